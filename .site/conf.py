@@ -28,8 +28,8 @@ html_show_sphinx = False
 templates_path = ["."]
 
 PARTS = {
-    "For developers": "docs/quickstart docs/embedding docs/clients docs/examples "
-    "docs/delivery docs/testing docs/api",
+    "For developers": "docs/quickstart docs/service docs/embedding docs/clients "
+    "docs/examples docs/delivery docs/testing docs/api",
     "For operators": "docs/deployment deploy/README docs/configuration docs/monitoring "
     "docs/troubleshooting docs/sizing docs/upgrading",
     "For reviewers": "docs/security",
