@@ -122,12 +122,13 @@ async def test_every_field_counter_and_argument_that_operators_are_told_of_exist
     for owner in (Node, Delegate, PlumtreeConfig):
         for name, method in inspect.getmembers(owner, callable):
             known |= {name, *inspect.signature(method).parameters} if name[0] != "_" else set()
-    # What `plumtree-quic cluster --json` prints, what Prometheus and the log are told, and fixtures
-    # for pytest.
+    # What `plumtree-quic cluster --json` prints, what Prometheus and the log are told, keys of a
+    # policy file, and fixtures for pytest.
     for source, words in (
         ("cli/cluster", r'"([a-z0-9_]+)":'),
         ("admin/metrics", r'"(\w+)"'),
         ("logs", r'"(\w+)"'),
+        ("security/policy", r'"(\w+)"'),
         ("testing/plugin", r"def (plumtree_\w+)"),
     ):
         known |= set(re.findall(words, (ROOT / "plumtree_quic" / f"{source}.py").read_text()))

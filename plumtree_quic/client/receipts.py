@@ -37,6 +37,8 @@ class ClientReceipt:
         Raises:
             NotCovered: fewer members had it after `timeout` seconds; `missing` names the others.
             ReplyLost: the connection that sent the message has ended, and no other one can tell.
+            LocalProtocolError: this client has made 1,024 later calls that broadcast.
+                `broadcast_many` makes one for each 64 KiB or 1,024 messages, or larger message.
         """
         from plumtree_quic.client.checks import seconds
         from plumtree_quic.node.receipt import Coverage
@@ -70,5 +72,7 @@ class BlockingClientReceipt:
         Raises:
             NotCovered: fewer members had it after `timeout` seconds; `missing` names the others.
             ReplyLost: the connection that sent the message has ended, and no other one can tell.
+            LocalProtocolError: this client has made 1,024 later calls that broadcast.
+                `broadcast_many` makes one for each 64 KiB or 1,024 messages, or larger message.
         """
         return self._thread.wait(self._receipt.covered(enough, timeout))
