@@ -85,7 +85,7 @@ class DirectMessages:
             del self._requests[target, seq]
 
     def member_gone(self, peer: NodeId) -> None:
-        """The member has failed: its replies are lost."""
+        """The member has failed, or its link has ended: its replies are lost."""
         for (target, _), reply in self._requests.items():
             if target == peer and not reply.done():
                 reply.set_exception(ReplyLost(f"{peer} went away before it replied"))

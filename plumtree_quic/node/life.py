@@ -520,6 +520,7 @@ class Life:
     def _on_link_down(self, peer: NodeId) -> None:
         self.handlers.link_down(peer)
         self.requests.member_gone(peer)
+        self.direct.member_gone(peer)
         self.anybody.forget(peer)
 
     def _on_security_event(self, kind: str, fields: dict[str, object]) -> None:

@@ -83,6 +83,8 @@ class Publisher:
     _forming_until: float = 0.0
     # One large message at a time, so that for receivers its numbers are one gap.
     _large: _Large | None = None
+    # Large messages of which the store lacks pieces, also if all of them have left.
+    _unsafe_large: set[_Large] = attrs.field(factory=set)
     _pace: Pace = attrs.field(factory=lambda: Pace(BLOCKED_S))
     # How much of each link's bulk lane must be acknowledged until the last burst has arrived.
     _underway: dict[LinkFace, int] = attrs.field(factory=dict)
@@ -225,6 +227,7 @@ class Publisher:
         first, self._next_seq = self._next_seq, self._next_seq + count
         done: asyncio.Future[bool] = self._loop.create_future()
         self._large = _Large(topic, payload, first, count, count, done, trace, headers)
+        self._unsafe_large.add(self._large)
         self._counters.messages_accepted += 1
         self._ask_for_turn()
         return first, self._next_seq - 1, done
@@ -280,11 +283,15 @@ class Publisher:
             if not waiter.done():
                 waiter.set_result(None)
 
-    @staticmethod
-    def _on_piece_safe(large: _Large) -> None:
+    def _on_piece_safe(self, large: _Large) -> None:
         large.unsafe -= 1
-        if not large.unsafe and not large.done.done():
-            large.done.set_result(True)
+        if not large.unsafe:
+            self._finish_large(large, is_safe=True)
+
+    def _finish_large(self, large: _Large, *, is_safe: bool) -> None:
+        self._unsafe_large.discard(large)
+        if not large.done.done():
+            large.done.set_result(is_safe)
 
     async def wait_until_safe(self, seq: int) -> bool:
         """Wait until the store has this message; return False when the node ends before."""
@@ -354,8 +361,8 @@ class Publisher:
         for _, waiter in self._safe_waiters:
             if not waiter.done():
                 waiter.set_result(None)
-        if self._large is not None and not self._large.done.done():
-            self._large.done.set_result(False)
+        for large in tuple(self._unsafe_large):
+            self._finish_large(large, is_safe=False)
         self._room_waiters.wake()
         self._large_waiters.wake()
 

@@ -146,6 +146,18 @@ async def test_a_request_that_nobody_can_answer_fails_at_once(pki):
             await a.request(b.id, b"?", timeout=WAIT_S)
 
 
+async def test_a_request_to_a_delegate_does_not_wait_for_a_member_that_has_left(pki, monkeypatch):
+    async with cluster(pki, "ab") as (a, b):
+        asked = asyncio.Event()
+        monkeypatch.setattr(type(inside.direct(b)), "_on_request", lambda *_: asked.set())
+        waiting = asyncio.create_task(a.request(b.id, b"?", timeout=WAIT_S))
+        await asked.wait()
+        await b.leave()
+        await b.shutdown()
+        with pytest.raises(ReplyLost):
+            await waiting
+
+
 async def test_a_failed_member_is_not_asked_and_owes_no_reply(pki, monkeypatch):
     class Server(Delegate):
         def on_request(self, sender, payload):
