@@ -323,6 +323,7 @@ class Status:
             clocks_behind=timestamps.behind(now),
             clock_jump_s=timestamps.jumped_s(now),
             why_revoked=self._renewal.why_revoked,
+            ca_fault=self._quic.ca_fault,
             is_draining=is_draining,
         )
 

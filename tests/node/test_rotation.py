@@ -8,6 +8,7 @@ from cryptography import x509
 
 from plumtree_quic import (
     CredentialsError,
+    HealthStatus,
     MemberState,
     Node,
     NotAllowed,
@@ -315,6 +316,8 @@ async def test_nothing_is_accepted_that_others_refuse_because_the_ca_has_ended(t
     async with running(*site.nodes()) as (a,):
         with pytest.raises(NotAllowed, match=r"others refuse what this node signs: .* CA"):
             await broadcast_on(a)
+        assert "no CA vouches" in "".join(a.readiness())
+        assert a.health().status is HealthStatus.UNHEALTHY
         site.pki = Pki("test")
         site.write("a", "ca", site.pki.ca_pem)
         site.issue("a")

@@ -90,7 +90,8 @@ class Facts:
     - troubles: what is wrong with functions of the application.
     - pause_s: the longest time in the last minute for which the event loop stood still.
       local_health: Lifeguard's score now.
-    - not_before, not_after: the dates of the certificate. wall: the date now.
+    - not_before, not_after: the dates of the certificate. wall: the date now. ca_fault: why no CA
+      vouches for the certificate any more.
     - clocks_ahead, clocks_behind: members whose clock differs from this machine's by more than a
       minute. clock_jump_s: by how much this machine's clock was set ahead; negative: back.
     """
@@ -139,6 +140,7 @@ class Facts:
     clocks_behind: tuple[NodeId, ...] = ()
     clock_jump_s: float = 0.0
     why_revoked: str = ""
+    ca_fault: str = ""
     is_draining: bool = False
 
 
@@ -214,6 +216,8 @@ def _certificate(facts: Facts, limits: HealthConfig) -> Iterator[_Found]:
     if facts.why_revoked:
         why = facts.why_revoked.replace("; ", ": ")
         yield _BAD, f"this node's certificate is revoked or denied, and others cut it: {why}"
+    if facts.ca_fault:
+        yield _BAD, "no CA vouches for this node's certificate any more: replace the CA"
     left_s = (facts.not_after - facts.wall).total_seconds()
     life_s = (facts.not_after - facts.not_before).total_seconds()
     fix = "put a new one in its place, which is taken while the node runs"

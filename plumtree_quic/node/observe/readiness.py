@@ -32,6 +32,8 @@ def _certificate(facts: Facts) -> Iterator[str]:
         yield f"our certificate ended at {facts.not_after}"
     if facts.why_revoked:
         yield "our certificate is revoked, or denied by our policy"
+    if facts.ca_fault:
+        yield f"no CA vouches for our certificate any more: {facts.ca_fault}"
 
 
 def _store(facts: Facts) -> Iterator[str]:
