@@ -35,8 +35,8 @@ class Delegate:
 
     A node calls these methods on its event loop. They must be plain methods that do not block:
     begin slow work in a task or a thread, and answer slow requests with `Node.handler` instead of
-    `on_request`. The node refuses a delegate with an `async def` or a misspelt name among them. An
-    exception in a callback is logged and counted, and the node goes on.
+    `on_request`. The node refuses a delegate with an `async def` among them, and finds most
+    misspelt names. An exception in a callback is logged and counted, and the node goes on.
 
     Example::
 

@@ -132,9 +132,9 @@ class Node(NotPicklable):
             opens and closes it. Without one, `config.storage` decides.
         state_dir: a directory for the start epoch, the known peers and the store of
             `config.storage`, made with mode 0700 when it is missing. With the epoch a restart
-            counts as later, even if the clock was set back. The next start dials the known peers
-            beside its seeds. With `instance`, processes on several ports can share the setting:
-            each has files of its own in it.
+            counts as later, even if the clock was set back by up to a day. The next start dials the
+            known peers beside its seeds. With `instance`, processes on several ports can share the
+            setting: each has files of its own in it.
         tracer: an OpenTelemetry tracer (the extra `tracing`), for spans of broadcasts and
             deliveries that belong to a sampled trace.
 
@@ -413,7 +413,8 @@ class Node(NotPicklable):
 
         The node is still a member: it relays and delivers. Returns False if half of
         `shutdown_timeout` was not enough, or if its broadcasts reached nobody because none of its
-        `seeds` has let it in. To publish again, start a new node.
+        `seeds` has let it in. It does not wait for members that it holds for failed. To publish
+        again, start a new node.
         """
         self._life.check_loop()
         return await self._life.drain()
@@ -605,15 +606,15 @@ class Node(NotPicklable):
 
         ack: with "manual", a message without a `message.ack()` comes again while the store has it,
         marked `redelivered`, to the next subscription with the same `name`, topics, `own` and
-        `since`; with a durable store also after a restart. A name begins where it is first used.
-        What was acknowledged does not come again, whatever `since` says. Only one such subscription
-        of a name can be open.
+        `since`; with a durable store also after a restart. A name begins where it is first used;
+        later, `since` may let older messages through. What was acknowledged before a subscription
+        opens does not come to it. Only one such subscription of a name can be open.
 
         on_gap: called without arguments, by the iteration, where the node notices that messages may
         be missing: after it has joined, was cut off or stood still for long, or when the buffer had
         no room, for example. Read there anew what the messages keep up to date, as with
-        ``on_gap=cache.clear``. "fifo" has a `Gap` instead, which comes with the next message of the
-        same origin.
+        ``on_gap=cache.clear``. "fifo" has a `Gap` instead, which comes only after a later message
+        of the same origin.
 
         Raises:
             ConfigError: an argument is out of range, or needs a store that this node does not have.
@@ -732,6 +733,7 @@ class Node(NotPicklable):
         Raises:
             LinkError: nothing was sent: the member is unknown, has failed, or could not be reached
                 within 10 s.
+            ConfigError: an argument is wrong.
             LocalProtocolError: `node_id` is this node.
             MessageTooLarge: the payload is above `max_message_size` or 65,536 bytes.
             NodeClosed: the node is not running.
@@ -756,9 +758,9 @@ class Node(NotPicklable):
         cancelled when the time is over, or with this call. No handler runs twice for one call. A
         node can ask its own handlers, but not its own delegate.
 
-        Payload and reply have at most `max_message_size` bytes, and without `handler` at most
-        65,536. With `handler`, what is above that travels in pieces, behind smaller messages, when
-        the other node has room for it.
+        Payload and reply have at most the `max_message_size` of their sender, and without `handler`
+        at most 65,536 bytes. With `handler`, what is above that travels in pieces, behind smaller
+        messages, when the other node has room for it.
 
         headers: short texts beside the payload, as for `broadcast`; they need a `handler`.
 
@@ -770,8 +772,9 @@ class Node(NotPicklable):
             TimedOut: no reply came within `timeout` seconds. The member may have carried out the
                 request. `ReplyLost`: the member, or the link to it, went away before the reply.
             ConfigError: an argument is out of range; nothing was sent.
-            MessageTooLarge: the payload is too large for this node or for the other one. The
-                handler has not started.
+            LocalProtocolError: `node_id` is this node, and no `handler` is named.
+            MessageTooLarge: the payload is too large for this node or, with `handler`, for the
+                other one. The handler has not started.
             NodeClosed: as for `send`.
         """
         self._life.check_loop()
@@ -962,7 +965,7 @@ class Node(NotPicklable):
 
     def tree(self) -> list[Branch]:
         """Return how broadcasts travel through this node: a branch for each origin that it has
-        heard since its start, itself included. The origin heard last is the first.
+        heard and not forgotten, itself included. The origin heard last is the first.
         """
         return self._life.running().status.tree()
 

@@ -47,6 +47,14 @@ async def test_what_does_not_come_in_time_is_a_gap_at_its_place(pki):
         assert [stats[f"order_{name}"] for name in ("gaps", "late", "held")] == [2, 1, 0]
 
 
+async def test_what_was_held_back_can_be_read_after_the_end_though_the_buffer_is_full(pki):
+    async with cluster(pki, "ab") as (a, b):
+        async with b.subscribe(order="fifo", buffer=4) as messages:
+            come(b, a, 1, 2, 3, 4, 6, 7)
+        assert await read(messages, 7) == [1, 2, 3, 4, (5, 5), 6, 7]
+        assert b.stats()["subscription_overflows"] == 0
+
+
 async def test_messages_of_other_topics_are_no_gaps(pki):
     async with cluster(pki, "ab") as (a, b), b.subscribe("t", order="fifo") as messages:
         come(b, a, 1)

@@ -28,7 +28,7 @@ from tests.rigs import inside, nodes
 from tests.rigs.byzantine import build_spoiled
 from tests.rigs.nodes import collect, joined, running
 from tests.rigs.store import Faulty
-from tests.rigs.waiting import ASIDE, linked, until
+from tests.rigs.waiting import ASIDE, WAIT_S, linked, until
 
 # What is older than this can be served by a store alone.
 SHORT = PlumtreeConfig.lan(message_cache_ttl=0.1)
@@ -179,6 +179,17 @@ async def test_what_was_not_acknowledged_comes_again_marked_and_nothing_else(pki
             await joined(a, b)
             await publish(a, 6)
             assert texts(await collect(messages, 1)) == [6]
+
+
+async def test_messages_stay_marked_after_a_subscription_that_read_fewer_of_them(pki):
+    async with node(pki, "a", MemoryStore()) as a:
+        subscribe = partial(a.subscribe, own=True, ack="manual", buffer=2)
+        async with subscribe() as messages:
+            await publish(a, *range(6))
+            await collect(messages, 6)
+        subscribe().close()
+        async with subscribe() as messages:
+            assert [each.redelivered for each in await collect(messages, 6)] == [True] * 6
 
 
 async def test_a_name_that_is_refused_leaves_no_reader_behind(pki):
@@ -415,7 +426,9 @@ async def test_an_acknowledgement_of_a_node_that_has_ended_or_a_reader_that_is_f
         second.ack()
 
 
-async def test_who_awaits_what_cannot_become_safe_any_more_is_told(pki, tmp_path, monkeypatch):
+@pytest.fixture
+def failing(tmp_path, monkeypatch):
+    """A store, and a list: once that has an item, the store cannot write."""
     monkeypatch.setattr("plumtree_quic.store.sqlite.CLOSE_S", 0.1)
     broken = []
 
@@ -425,7 +438,23 @@ async def test_who_awaits_what_cannot_become_safe_any_more_is_told(pki, tmp_path
             if broken and when == "before" and "BEGIN" in statement:
                 raise sqlite3.OperationalError("database or disk is full")
 
-    store = SqliteStore(tmp_path / "b.db", connect=partial(sqlite3.connect, factory=Full))
+    return SqliteStore(tmp_path / "b.db", connect=partial(sqlite3.connect, factory=Full)), broken
+
+
+async def test_a_large_broadcast_that_waits_for_the_disk_alone_ends_with_its_node(pki, failing):
+    store, broken = failing
+    async with node(pki, "b", store, PlumtreeConfig.lan(max_message_size=100_000)) as b:
+        await b.broadcast(b"behind what the start writes")
+        broken.append(True)
+        waiting = asyncio.create_task(b.broadcast(bytes(100_000), timeout=WAIT_S))
+        await until(lambda: b.stats()["chunks_sent"] == 4 or waiting.done())
+        await b.shutdown()
+        with pytest.raises(NodeClosed):
+            await waiting
+
+
+async def test_who_awaits_what_cannot_become_safe_any_more_is_told(pki, failing):
+    store, broken = failing
     async with running(node(pki, "a"), node(pki, "b", store)) as (a, b):
         async with b.subscribe("t", ack="manual") as messages:
             await publish(a, 1)

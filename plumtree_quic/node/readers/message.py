@@ -49,8 +49,8 @@ class Message:
     _headers: bytes = attrs.field(default=b"", converter=_packed, repr=False)
 
     def ack(self) -> Awaitable[None]:
-        """Acknowledge this message, so that no subscription of this name at this node gets it
-        again.
+        """Acknowledge this message, so that subscriptions of this name that open later at this node
+        do not get it.
 
         You need not await the result. With a durable store, await it to be certain that the
         acknowledgement survives a crash.

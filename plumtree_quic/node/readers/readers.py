@@ -108,7 +108,8 @@ class Readers:
         if catching is not None:
             self.catching = [each for each in self.catching if each is not catching]
             if catching.name:
-                self.handed_to[catching.name] = catching.next_at
+                before = self.handed_to.get(catching.name, 1)
+                self.handed_to[catching.name] = max(before, catching.next_at)
 
     def _end_soon(self, reader: object) -> None:
         """Close a collected subscription. Any thread may collect garbage, so the event loop's

@@ -365,8 +365,9 @@ class OrderedSubscription(_Reader[Message | Gap]):
     """As `Subscription`, with the messages of each origin in the order in which it sent them.
 
     Messages that come before their turn wait for missing ones as long as `gap_timeout` and the
-    buffer allow. Then the iteration returns a `Gap` in the place of the missing ones. Origins do
-    not wait for one another. When an origin was restarted, its new messages follow the old ones.
+    buffer allow. Then the iteration returns a `Gap` in the place of the missing ones. The messages
+    that waited then count against the buffer. Origins do not wait for one another. When an origin
+    was restarted, its new messages follow the old ones.
 
     Example::
 
@@ -415,7 +416,9 @@ class OrderedSubscription(_Reader[Message | Gap]):
 
     @property
     def late(self) -> int:
-        """How many messages, of any topic, came too late for their place."""
+        """How many messages, of any topic, came too late for their place. A large one counts once
+        for each of its pieces.
+        """
         return self._held.late
 
     @property
@@ -473,14 +476,19 @@ class OrderedSubscription(_Reader[Message | Gap]):
     def close(self) -> None:
         """Receive nothing more. The application can still read what is queued or was held back."""
         if not self._closed:
-            self._hand_over(self._held.flush(self._now))
+            self._hand_over_rest()
         super().close()
 
     def fail(self, error: str | PlumtreeError) -> None:
         """End with this error when the application has read what is queued or was held back."""
         if self.is_open:
-            self._hand_over(self._held.flush(self._now))
+            self._hand_over_rest()
         super().fail(error)
+
+    def _hand_over_rest(self) -> None:
+        """Queue all that is held back. It takes no more memory there, so it need not fit."""
+        self._when_full = "wait"
+        self._hand_over(self._held.flush(self._now))
 
     def _hand_over(self, items: Iterable[Message | Hole]) -> None:
         self.put_all([self._gap_of(each) if isinstance(each, Hole) else each for each in items])
