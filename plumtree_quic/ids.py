@@ -66,8 +66,8 @@ class NodeId(str):
         """Check `text` and return it as a NodeId.
 
         The identity must be a SPIFFE ID with a path (SPIFFE-ID, section 2). An instance name has up
-        to 63 lower-case letters, digits, dots, underscores and hyphens, and begins and ends with a
-        letter or digit.
+        to 63 lower-case letters, digits, dots, underscores and hyphens. It begins and ends with a
+        letter or digit, and so does the trust domain.
 
         Raises:
             ConfigError: `text` breaks a rule, which the message names.
@@ -88,7 +88,7 @@ class NodeId(str):
         if not _TRUST_DOMAIN.match(trust_domain):
             raise ConfigError(
                 f"identity {identity!r}: trust domain must be lower-case letters, digits, '.', "
-                "'_', '-'"
+                "'_', '-', with a letter or digit at both ends"
             )
         if len(trust_domain) > TRUST_DOMAIN_BYTES_MAX:
             raise ConfigError(

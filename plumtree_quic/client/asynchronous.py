@@ -53,7 +53,7 @@ class AsyncClient:
     """A `Client` for asyncio, with the same arguments and errors.
 
     It can be made at import. It calls functions of `subscriber` from its first use until `close`,
-    which cancels an `async def`.
+    which cancels an `async def`, and does not wait for a `def`.
 
     Example::
 
@@ -144,7 +144,9 @@ class AsyncClient:
 
         The size of all is checked before the first one is sent. If the call ends early, some of the
         first messages may be on their way; the error says what is known. The receipt has the id of
-        the first message, and its `covered` waits for all.
+        the first message, and its `covered` waits for all. That raises LocalProtocolError if they
+        took more than 1,024 calls to the node; a call has up to 64 KiB or 1,024 messages, or one
+        larger message.
         """
         from plumtree_quic.config.checks import check_payloads
 
@@ -189,9 +191,12 @@ class AsyncClient:
         `gap_timeout`, but:
 
         own: also receive what this client broadcasts from now on. Messages of others on the same
-        node come in any case.
+        node come in any case, and with `since` or ack="manual" so do its earlier ones.
 
         order: with "fifo", `on_gap` is called in place of a `Gap`.
+
+        when_full: with "wait", the subscription goes on if the store has deleted unread messages,
+        as after a lost connection.
 
         since: it counts once, and brings no older messages after a restart of the node.
 

@@ -111,8 +111,10 @@ class Client:
         Functions of `subscriber` have 5 s to finish the message at which they are, and get no
         other.
         """
-        while self._functions:
-            self._functions.pop().close()
+        from plumtree_quic.client.thread import close_workers
+
+        functions, self._functions = self._functions, []
+        close_workers(functions)
         if self._process == os.getpid() and self._parts is not None:
             self._do(lambda client: client.close())
 
@@ -152,7 +154,9 @@ class Client:
 
         The size of all is checked before the first one is sent. If the call ends early, some of the
         first messages may be on their way; the error says what is known. The receipt has the id of
-        the first message, and its `covered` waits for all.
+        the first message, and its `covered` waits for all. That raises LocalProtocolError if they
+        took more than 1,024 calls to the node; a call has up to 64 KiB or 1,024 messages, or one
+        larger message.
         """
         from plumtree_quic.client.receipts import BlockingClientReceipt
 
@@ -178,9 +182,12 @@ class Client:
         `gap_timeout`, but:
 
         own: also receive what this client broadcasts from now on. Messages of others on the same
-        node come in any case.
+        node come in any case, and with `since` or ack="manual" so do its earlier ones.
 
         order: with "fifo", `on_gap` is called in place of a `Gap`.
+
+        when_full: with "wait", the subscription goes on if the store has deleted unread messages,
+        as after a lost connection.
 
         since: it counts once, and brings no older messages after a restart of the node.
 

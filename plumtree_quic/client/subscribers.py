@@ -6,7 +6,7 @@ import logging
 import os
 import threading
 import time
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Coroutine, Sequence
 from math import inf
 from typing import TYPE_CHECKING, Any
 
@@ -14,7 +14,7 @@ import attrs
 
 from plumtree_quic.client.connection import Connection
 from plumtree_quic.client.feed import Feed, OnGap, Paused, ThreadFeed
-from plumtree_quic.client.thread import WORK_S, workers
+from plumtree_quic.client.thread import workers
 from plumtree_quic.errors import PlumtreeError
 from plumtree_quic.node.functions import check_function, name_of
 from plumtree_quic.node.readers.wanted import Wanted
@@ -82,13 +82,30 @@ class Subscriber:
     ) -> None:
         """Call a `def` with each of them, until `is_over` is set.
 
-        loop: runs its `on_gap` if that is an `async def`.
+        loop: runs acknowledgements, and `on_gap` if that is an `async def`.
         """
+
+        def wait(work: Coroutine[Any, Any, None]) -> None:
+            asyncio.run_coroutine_threadsafe(work, loop).result()
+
         for message in messages:
             if is_over.is_set():
                 return
-            if (work := self.call(message)) is not None:
-                asyncio.run_coroutine_threadsafe(self.finish(message, work), loop).result()
+            if (work := self.call(self.for_thread(message, wait))) is not None:
+                wait(self.finish(message, work))
+
+    def for_thread(
+        self, message: "Message | None", wait: Callable[[Coroutine[Any, Any, None]], object]
+    ) -> "Message | None":
+        """Return the message with an `ack` that a thread can call.
+
+        wait: runs a coroutine on the client's event loop, and returns when it is done.
+        """
+        if message is None or not self.wanted.name:
+            return message
+        from plumtree_quic.node.readers.message import with_blocking_ack
+
+        return with_blocking_ack(message, wait)
 
     async def finish(self, message: "Message | None", work: Any) -> None:
         """Await what `call` has returned."""
@@ -250,12 +267,6 @@ class SubscriberThread:
                 extra={"event": "subscriber.unfinished"},
             )
 
-    def close(self) -> None:
-        """Let the function finish, and call it no more."""
-        workers.discard(self)
-        self.pause()
-        self.join(WORK_S)
-
     def _run(self, before: threading.Thread | None) -> None:
         """Call the function until `pause`, or until the client is closed.
 
@@ -289,11 +300,7 @@ class SubscriberThread:
             thread.wait(_follow(client.connection, feed))
             self._feed = feed
             return
-        message = self._feed.get()
-        if message is not None and self._subscriber.wanted.name:
-            from plumtree_quic.node.readers.message import with_blocking_ack
-
-            message = with_blocking_ack(message, thread.wait)
+        message = self._subscriber.for_thread(self._feed.get(), thread.wait)
         work = self._subscriber.call(message)
         if work is not None:
             asyncio.run(self._subscriber.finish(message, work))

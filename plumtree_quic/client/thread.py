@@ -7,7 +7,7 @@ import selectors
 import threading
 import time
 import weakref
-from collections.abc import Coroutine, Generator
+from collections.abc import Coroutine, Generator, Sequence
 from concurrent.futures import CancelledError
 from typing import Any, Protocol, TypeVar
 
@@ -139,14 +139,25 @@ _paused: list[ClientThread] = []
 _paused_workers: list[Worker] = []
 
 
+def _pause_all(some: Sequence[Worker]) -> None:
+    """Give these workers no more messages, and WORK_S for those that they have."""
+    end_by = time.monotonic() + WORK_S
+    for each in some:
+        each.pause()
+    for each in some:
+        each.join(max(0.0, end_by - time.monotonic()))
+
+
+def close_workers(some: Sequence[Worker]) -> None:
+    """Let these workers finish their messages, and end them for good."""
+    workers.difference_update(some)
+    _pause_all(some)
+
+
 def _end_workers() -> None:
     """The loops still run, because a function may wait for one of them."""
-    end_by = time.monotonic() + WORK_S
     _paused_workers[:] = workers
-    for each in _paused_workers:
-        each.pause()
-    for each in _paused_workers:
-        each.join(max(0.0, end_by - time.monotonic()))
+    _pause_all(_paused_workers)
 
 
 def _resume_workers() -> None:

@@ -139,8 +139,7 @@ def _sends(
     """Offer a broadcast."""
 
     def send(node: "BlockingNode", work: "functools.partial[Any]") -> BlockingReceipt:
-        receipt: Receipt = node._wait(work())
-        return BlockingReceipt(receipt.id, receipt, node._wait)
+        return BlockingReceipt(node._wait(work()), node._wait)
 
     offered: Callable[Concatenate[BlockingNode, _P], BlockingReceipt] = _offer(method, send)
     return offered
@@ -204,16 +203,21 @@ class _Reader(Protocol[_Item_co]):
     async def __anext__(self) -> _Item_co: ...
 
 
-@attrs.frozen
+@attrs.frozen(repr=False)
 class BlockingReceipt(NotPicklable):
-    """The node has accepted a broadcast.
+    """The node has accepted a broadcast."""
 
-    id: the id of the message; for `broadcast_many` that of the first one.
-    """
+    _receipt: Receipt
+    _wait: _Wait = attrs.field(eq=False)
 
-    id: MessageId
-    _receipt: Receipt = attrs.field(eq=False, repr=False)
-    _wait: _Wait = attrs.field(eq=False, repr=False)
+    @property
+    def id(self) -> MessageId:
+        """The id of the message; for `broadcast_many` that of the first one."""
+        # Not a copy: a node that joins may give its first messages a later epoch.
+        return self._receipt.id
+
+    def __repr__(self) -> str:
+        return f"BlockingReceipt(id={self.id!r})"
 
     def covered(self, enough: int | float = 1.0, timeout: float = 10.0) -> Coverage:
         """Wait until enough other members have this message, as `Receipt.covered` does."""

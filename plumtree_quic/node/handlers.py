@@ -66,7 +66,8 @@ class Request:
     payload: what the asker sent.
     origin: the member that asks. Every member may, so check its `identity` if not all should.
     handler, headers: as the asker passed them.
-    deadline: the `time.monotonic()` at which the asker stops waiting.
+    deadline: the `time.monotonic()` at which the asker stops waiting, plus the time that the
+    request took to get here.
 
     Example::
 

@@ -68,8 +68,9 @@ class Receipt(NotPicklable):
 
         enough: how many members (an int), or which part of the living ones (a float up to 1.0). If
         no other member is alive, a part is reached without any. Call this soon: members that join
-        after the message count as well, and may never get it. One member that has the message can
-        pass it on after the end of this node. A member with a store on its disk has it there.
+        after the message count as well, and may never get it. Members that have refused it count,
+        too. A member that has accepted it can pass it on after the end of this node, and has it on
+        its disk if its store is there.
 
         Raises:
             NotCovered: fewer members had it after `timeout` seconds; `missing` names the others.

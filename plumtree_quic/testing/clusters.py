@@ -232,7 +232,8 @@ class _Net(Sequence[_N], Generic[_N]):
 
     def env(self, name: str) -> dict[str, str]:
         """Return the PLUMTREE_ variables for a service that makes its own node, here or in another
-        process: ``Node.from_env(net.env("shop"), join=True)``. Faults reach it by its name.
+        process: ``Node.from_env(net.env("shop"), join=True)``. Faults reach it by its name. The
+        variables do not include the cluster's `config`.
         """
         return self._lab.call(lambda: self._lab.make_env(name))
 
@@ -246,7 +247,7 @@ class Net(_Net[Node]):
         (`Node.subscriber`) have returned. Nodes that a service made with `env` are not asked.
 
         Others need 5 to 20 s to notice a crash. If half of the nodes or more have crashed, this
-        can take two minutes: pass a longer `timeout`, or start successors first.
+        can take several minutes: pass a longer `timeout`, or start successors first.
 
         Raises:
             TimedOut: they did not within `timeout` seconds.

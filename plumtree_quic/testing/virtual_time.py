@@ -210,11 +210,12 @@ def run_in_virtual_time(
     subscribers and handlers run in threads as always; what they compute takes no virtual time.
 
     seed: for the network, the nodes and the module `random`.
-    timeout: how many virtual seconds `main` may take; None: no limit.
+    timeout: for how many virtual seconds the loop may wait in all; None: no limit.
 
     Raises:
         TimedOut: `main` waits for something that never comes, or for longer than `timeout`. The
-            traceback shows where.
+            traceback shows where. Or a thread works for 60 real seconds, or the loop turns a
+            million times without waiting.
         LocalProtocolError: an event loop runs already, or `main` opens a socket or a process with
             asyncio.
     """

@@ -196,6 +196,49 @@ async def test_a_function_is_called_no_more_after_the_end_of_its_client(node, tm
     assert len(seen) == 1
 
 
+async def test_no_function_gets_a_message_while_close_waits_for_another(node, tmp_path, caplog):
+    client, may_end = Client(tmp_path), threading.Event()
+    quick, slow, before = [], [], set(threading.enumerate())
+    client.subscriber("a", quick.append)
+    (quick_thread,) = [each for each in {*threading.enumerate()} - before if "append" in each.name]
+
+    @client.subscriber("a")
+    def take(message):
+        slow.append(message)
+        may_end.wait()
+
+    while not (quick and slow):
+        await node.broadcast(b"early", "a")
+        await asyncio.sleep(0.01)
+    closing = asyncio.create_task(asyncio.to_thread(client.close))
+    await until(lambda: not quick_thread.is_alive())
+    await node.broadcast(b"late", "a")
+    may_end.set()
+    await closing
+    assert b"late" not in [each.payload for each in quick + slow]
+    assert "still works" not in caplog.text
+
+
+async def test_a_def_of_an_async_client_can_acknowledge(pki, tmp_path):
+    done = []
+    async with (
+        serving(pki, tmp_path, store=MemoryStore()) as node,
+        AsyncClient(tmp_path) as client,
+    ):
+
+        @client.subscriber("a", ack="manual", name="till", since=0)
+        def take(message):
+            message.ack()
+            done.append(message.payload)
+
+        await node.broadcast(b"first", "a")
+        await until(lambda: done)
+        await client.close()
+        await node.broadcast(b"second", "a")
+        async with client.subscribe("a", ack="manual", name="till") as again:
+            assert (await anext(again)).payload == b"second"
+
+
 @pytest.mark.parametrize("kind", [Client, AsyncClient])
 def test_a_function_that_cannot_be_called_is_refused(kind, tmp_path):
     client = kind(tmp_path)

@@ -20,6 +20,7 @@ from plumtree_quic import (
     TimedOut,
     testing,
 )
+from plumtree_quic.node.blocking import BlockingReceipt
 from plumtree_quic.testing import run_in_virtual_time
 from tests.node.test_contract import files
 from tests.rigs import inside
@@ -141,9 +142,9 @@ async def test_early_broadcasts_survive_a_clock_that_went_back(pki, monkeypatch)
         monkeypatch.setattr(again._life, "_new_epoch", lambda _recovered: epoch - 3_600_000)
         async with b.subscribe() as messages, again:
             receipt = await again.broadcast(b"early")
-            noted = {receipt.id: "early"}
+            noted, blocking = {receipt.id: "early"}, BlockingReceipt(receipt, None)
             (message,) = await collect(messages, 1)
-            assert message.id == receipt.id
+            assert message.id == receipt.id == blocking.id
             assert receipt.id.epoch == epoch + 1
             # An id that the application holds as a key stays what it was.
             (key,) = noted
