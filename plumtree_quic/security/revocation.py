@@ -33,6 +33,10 @@ _ED25519 = "1.3.101.112"
 _NEVER = datetime.datetime.min.replace(tzinfo=datetime.UTC)
 
 
+class _Damaged(ValueError):
+    """Bytes that should be a list are none, so nobody knows whose list is missing."""
+
+
 @attrs.frozen
 class _List:
     """One list.
@@ -106,7 +110,7 @@ class Revocation:
         lists: list[_List] = []
         problems: list[str] = []
         unusable: list[str] = []
-        is_blind = False
+        is_blind, was_blind = False, before is not None and before.is_blind
         for name, content in contents:
             good: list[_List] = []
             faults: list[str] = []
@@ -120,6 +124,8 @@ class Revocation:
                     each = _judge(name, part, anchors)
                 except ValueError as error:
                     faults.append(f"{name}: {error}")
+                    # A good list beside it does not make up for one that was never read.
+                    is_blind |= isinstance(error, _Damaged) and (not former or was_blind)
                     continue
                 if each.issuer in known or any(each.counts(ca) for ca in intermediates):
                     each = attrs.evolve(each, is_known=True)
@@ -141,7 +147,8 @@ class Revocation:
             unusable += faults
             lists += good
         for each in _gone(before, contents, lists, anchors):
-            unusable.append(f"{each.source}: is gone; what it revoked stays revoked")
+            what = "a list in it is gone" if each.source in dict(contents) else "is gone"
+            unusable.append(f"{each.source}: {what}; what it revoked stays revoked")
             problems.append(unusable[-1])
             lists.append(each)
         is_blind = is_blind or (bool(contents) and not any(each.is_known for each in lists))
@@ -169,16 +176,12 @@ class Revocation:
             return ""
         for certificate, ca in zip_longest(path, path[1:]):
             issuer = certificate.issuer.public_bytes()
-            newest: _List | None = None
-            for each in self.lists:
-                if each.issuer != issuer or not each.counts(ca):
-                    continue
+            lists = [each for each in self.lists if each.issuer == issuer and each.counts(ca)]
+            for each in lists:
                 if certificate.serial_number in each.serials:
                     whose = "our own certificate" if certificate is path[0] else "a CA above it"
                     return f"{each.source} revokes {whose}; issue a new one"
-                if newest is None or each.next_update > newest.next_update:
-                    newest = each
-            if is_closed and newest is not None and newest.next_update < now:
+            if is_closed and lists and (newest := _newest(lists, ca)).next_update < now:
                 return (
                     f"{_overdue(newest)}; renew it, for with crl_on_stale = 'closed' everybody "
                     "below its CA is refused until then"
@@ -194,6 +197,12 @@ class Revocation:
                 newest[each.ca] = each
         past = [each for each in newest.values() if each.next_update < now]
         return tuple(map(_overdue, past))
+
+
+def _newest(lists: Sequence[_List], ca: x509.Certificate | None) -> _List:
+    """Return the list of `ca` that lasts longest. Those of other CAs with its name come last."""
+    signer = spki_sha256_of(ca) if ca is not None else None
+    return max(lists, key=lambda each: (each.signer == signer, each.next_update))
 
 
 def _overdue(each: _List) -> str:
@@ -260,7 +269,7 @@ def _judge(name: str, content: bytes, anchors: Sequence[x509.Certificate]) -> _L
         scope = _foreign_scope(crl.extensions)
         serials = frozenset(entry.serial_number for entry in crl)
     except (ValueError, UnsupportedAlgorithm, x509.DuplicateExtension):
-        raise ValueError("is no certificate revocation list (PEM or DER)")
+        raise _Damaged("is no certificate revocation list (PEM or DER)")
     if scope:
         raise ValueError(f"{scope}; give the CA's full list")
     if not isinstance(algorithm, _HASHES) and crl.signature_algorithm_oid.dotted_string != _ED25519:
@@ -281,18 +290,18 @@ def _gone(
     lists: Sequence[_List],
     anchors: Sequence[x509.Certificate],
 ) -> list[_List]:
-    """Return the former lists whose files are gone, unless another list is as new.
+    """Return the former lists that have left their files, or whose files are gone, unless another
+    list is as new.
 
-    Those of a CA that was trusted, and is not any more, are gone, too.
+    Not those of a CA that is trusted no more, nor empty ones of a CA that this node never knew.
     """
     if before is None or not contents:
         return []
-    names = {name for name, _ in contents}
     trusted = {(each.subject.public_bytes(), spki_sha256_of(each)) for each in anchors}
     return [
         each
         for each in before.lists
-        if each.source not in names
+        if (each.is_known or each.serials)
         and (each.crl is not None or each.ca in trusted)
         and not any(
             other.ca == each.ca and other.last_update >= each.last_update for other in lists

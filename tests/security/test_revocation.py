@@ -367,6 +367,38 @@ def test_a_list_that_vanishes_from_a_directory_takes_nothing_back(pki, left, is_
     assert not lists.is_revoked([bad], NOW)
 
 
+def test_a_list_that_vanishes_from_a_file_of_several_takes_nothing_back(pki):
+    bad, new = pki.node("a").cert, Pki("test", common_name="test CA")
+    anchors, own, others = [pki.ca.cert, new.ca.cert], crl(pki, bad), crl(new)
+    lists = Revocation.load([("crl", own + others)], anchors)
+    for _ in range(2):
+        lists = Revocation.load([("crl", others)], anchors, before=lists)
+        assert lists.is_revoked([bad, pki.ca.cert], NOW)
+        assert lists.unusable == ("crl: a list in it is gone; what it revoked stays revoked",)
+    assert Revocation.load([("crl", own + others)], anchors, before=lists).problems == ()
+
+
+def test_the_list_of_an_unknown_ca_that_was_there_by_mistake_is_not_missed(pki):
+    wrong = load(pki, crl(Pki("test", common_name="another CA")))
+    assert load(pki, crl(pki), before=wrong).problems == ()
+
+
+def test_a_good_list_does_not_make_up_for_a_damaged_one_in_its_file_that_was_never_read(pki):
+    other, a = Pki("test", common_name="another CA"), pki.node("a").cert
+    anchors, whole = [pki.ca.cert, other.ca.cert], crl(other) + crl(pki)
+
+    def read(content, before):
+        return Revocation.load([("crl", content)], anchors, on_stale="closed", before=before)
+
+    lists = None
+    for _ in range(2):
+        lists = read(whole[:-100], lists)
+        assert lists.is_revoked([a], NOW)
+    lists = read(whole, lists)
+    assert not lists.is_revoked([a], NOW)
+    assert not read(whole[:-100], lists).is_revoked([a], NOW)
+
+
 def test_the_list_of_an_intermediate_ca_that_vanishes_takes_nothing_back(pki):
     below = pki.authority("below")
     bad = pki.node("a", issuer=below)
@@ -415,6 +447,14 @@ def test_a_stale_list_says_nothing_of_another_cas_certificates(pki):
     assert not lists.is_revoked([other.node("a").cert, other.ca.cert], NOW)
     (sentence,) = lists.stale(NOW)
     assert sentence == f"old: was to be renewed by {days(-1):%Y-%m-%d %H:%M:%S} UTC"
+
+
+def test_a_fresh_list_does_not_make_up_for_the_stale_one_of_another_ca_with_its_name(pki):
+    new = Pki("test", common_name="test CA")
+    contents = [("crl", crl(pki, next_update=days(-1)) + crl(new))]
+    lists = Revocation.load(contents, [pki.ca.cert, new.ca.cert], on_stale="closed")
+    assert lists.is_revoked([pki.node("a").cert, pki.ca.cert], NOW)
+    assert not lists.is_revoked([new.node("a").cert, new.ca.cert], NOW)
 
 
 def test_the_development_ca_revokes_and_keeps_what_it_has_revoked(tmp_path):
