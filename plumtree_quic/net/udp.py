@@ -18,7 +18,10 @@ import attrs
 
 from plumtree_quic.config.addresses import Address, join_address
 from plumtree_quic.errors import LinkError
+from plumtree_quic.net.engine import HANDSHAKE_PACKET_BYTES
 from plumtree_quic.net.faces import OnDatagrams
+from plumtree_quic.net.packet_size import IPV4_HEADER_BYTES, IPV6_HEADER_BYTES, UDP_HEADER_BYTES
+from plumtree_quic.net.settings import LOOPBACK_BYTES
 
 DATAGRAMS_PER_WAKE_UP = 64
 BUFFER_BYTES = 4 << 20
@@ -32,6 +35,7 @@ SEGMENTS_MAX = 64
 SEGMENTED_BYTES_MAX = 65_000
 # Also of Linux (linux/in.h, linux/in6.h): packets leave whole, or not at all.
 IP_MTU_DISCOVER, IPV6_MTU_DISCOVER, PMTUDISC_PROBE = 10, 23, 3
+IP_MTU, IPV6_MTU = 14, 24
 # Errors of a kernel that cannot cut a run for this path: the device makes no checksums, or the
 # path takes smaller packets.
 _NO_SEGMENTS = (errno.EINVAL, errno.EIO, errno.EMSGSIZE)
@@ -323,3 +327,20 @@ def _explain(error: OSError, host: str, port: int) -> str:
         case errno.EACCES:
             return f"{where} needs more rights: ports below 1024 are reserved; choose a larger one"
     return f"{where} cannot be bound: {error.strerror or error}; give an IP address to listen on"
+
+
+def loopback_bytes(address: Address) -> int:
+    """Return the largest UDP payload to send from this loopback address. Some machines give their
+    loopback interface the MTU of an Ethernet.
+    """
+    family, option, header_bytes = (
+        (socket.AF_INET6, (socket.IPPROTO_IPV6, IPV6_MTU), IPV6_HEADER_BYTES)
+        if ":" in address[0]
+        else (socket.AF_INET, (socket.IPPROTO_IP, IP_MTU), IPV4_HEADER_BYTES)
+    )
+    if sys.platform == "linux":
+        with contextlib.suppress(OSError), socket.socket(family, socket.SOCK_DGRAM) as probe:
+            probe.connect(address)  # sends nothing
+            fits = probe.getsockopt(*option) - header_bytes - UDP_HEADER_BYTES
+            return max(HANDSHAKE_PACKET_BYTES, min(fits, LOOPBACK_BYTES))
+    return LOOPBACK_BYTES

@@ -66,7 +66,7 @@ from plumtree_quic.net.faces import LinkFace, MakeEndpoint, OpenSocket
 from plumtree_quic.net.link import CloseCode
 from plumtree_quic.net.refusals import TOO_MANY_INSTANCES
 from plumtree_quic.net.settings import NetSettings
-from plumtree_quic.net.udp import UdpSocket
+from plumtree_quic.net.udp import UdpSocket, loopback_bytes
 from plumtree_quic.node.admission import Admission
 from plumtree_quic.node.alarm import Alarm
 from plumtree_quic.node.author import Author
@@ -283,9 +283,11 @@ class Driver:
     def _make_links(self) -> None:
         """Make the endpoint, and what depends on it alone."""
         self.engine = choose_engine(self._config.engine)
+        is_loopback = self._socket.is_loopback
         settings = NetSettings(
             lane_window=self._config.lane_window,
-            loopback=self._socket.is_loopback,
+            loopback=is_loopback,
+            datagram_bytes_max=loopback_bytes(self._socket.address) if is_loopback else None,
             engine="aioquic" if self.engine.name == "aioquic" else self._config.engine,
         )
         self.endpoint = self._make_endpoint(

@@ -6,6 +6,7 @@ import errno
 import socket
 import subprocess
 import sys
+from pathlib import Path
 
 import pytest
 
@@ -354,3 +355,13 @@ async def test_a_path_that_takes_no_segments_gets_datagrams_one_by_one(make, mon
     a.send([(data, b.address) for data in sent])
     assert [data for data, _ in await inbox.wait(10)] == sent
     assert a.dropped == 0
+
+
+@pytest.mark.parametrize(("host", "fits"), [("127.0.0.1", 1_472), ("::1", 1_452)])
+async def test_packets_on_loopback_are_no_larger_than_its_mtu(make, monkeypatch, host, fits):
+    bound, _ = make(host)
+    mtu = int(Path("/sys/class/net/lo/mtu").read_text())
+    monkeypatch.setattr(udp, "LOOPBACK_BYTES", 60_000)
+    assert udp.loopback_bytes(bound.address) == min(60_000, mtu - 1_500 + fits)
+    monkeypatch.setattr(socket.socket, "getsockopt", lambda *_: 1_500)
+    assert udp.loopback_bytes(bound.address) == fits
