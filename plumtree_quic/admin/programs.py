@@ -11,7 +11,7 @@ import contextlib
 import json
 import logging
 import socket
-from collections import OrderedDict
+from collections import OrderedDict, deque
 from collections.abc import Awaitable, Callable
 from functools import partial
 from itertools import accumulate
@@ -39,7 +39,7 @@ from plumtree_quic.errors import (
     ReplyLost,
 )
 from plumtree_quic.node import Node, Receipt
-from plumtree_quic.node.node import broadcast_noting
+from plumtree_quic.node.node import broadcast_noting, driver_of
 from plumtree_quic.node.readers.subscription import raise_at_gap
 
 logger = logging.getLogger("plumtree_quic")
@@ -153,6 +153,9 @@ class _Session:
         self._forwarders: dict[int, Forwarder] = {}
         self._forwarding: dict[int, asyncio.Task[None]] = {}
         self._receipts: OrderedDict[int, Receipt] = OrderedDict()
+        # Topic, first and last number of the latest broadcasts, for subscriptions that begin
+        # before the node has delivered these.
+        self._sent: deque[tuple[str, int, int]] = deque(maxlen=RECEIPTS_MAX)
         self._does: dict[str, Callable[[int, dict[str, Any], bytes], Awaitable[Frame]]] = {
             "publish": self._publish,
             "covered": self._covered,
@@ -311,6 +314,7 @@ class _Session:
         def note(first: int, last: int) -> None:
             nonlocal is_numbered
             is_numbered = True
+            self._sent.append((topic, first, last))
             for each in self._forwarders.values():
                 each.note_sent(topic, first, last)
 
@@ -329,6 +333,7 @@ class _Session:
                 raise
             raise _NothingSent from error
         self._receipts[number] = receipt
+        self._receipts.move_to_end(number)  # a number can be used again
         if len(self._receipts) > RECEIPTS_MAX:
             self._receipts.popitem(last=False)
         name = receipt.id
@@ -440,9 +445,14 @@ class _Session:
             on_gap=raise_at_gap if fields.get("gaps") else None,
         )
         own = bool(fields.get("own"))
-        self._forwarders[number] = Forwarder(
+        forwarder = self._forwarders[number] = Forwarder(
             self._node, self._writer, number, messages, own=own, window=window
         )
+        driver = driver_of(self._node)
+        assert driver is not None  # or it had no subscription
+        for topic, first, last in self._sent:
+            if not driver.publisher.is_safe(last):
+                forwarder.note_sent(topic, first, last)
         return {}, b""
 
     async def _ack(self, _number: int, fields: dict[str, Any], _payload: bytes) -> Frame:

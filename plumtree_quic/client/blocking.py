@@ -182,7 +182,7 @@ class Client:
         `gap_timeout`, but:
 
         own: also receive what this client broadcasts from now on. Messages of others on the same
-        node come in any case, and with `since` or ack="manual" so do its earlier ones.
+        node come in any case, and with `since` or ack="manual" its earlier ones can come, too.
 
         order: with "fifo", `on_gap` is called in place of a `Gap`.
 

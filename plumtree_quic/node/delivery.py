@@ -110,7 +110,9 @@ class Delivery:
         self._large.note(bundle)
         readers = self.readers.live(bundle.topics, is_own)
         hears = self._callbacks.hears and not is_own
-        if not readers and not hears:
+        # Readers of the store leave out a message that is too large, and it is counted here.
+        may_lose = self.readers.catching and bundle.body_bytes > self._config.max_message_size
+        if not (readers or hears or may_lose):
             return
         messages = self._open(kept)
         if not is_own:

@@ -293,6 +293,12 @@ class Publisher:
         if not large.done.done():
             large.done.set_result(is_safe)
 
+    def is_safe(self, last: int) -> bool:
+        """Whether the message that ends with this number has left, and is in the store if any."""
+        if any(each.first <= last < each.first + each.count for each in self._unsafe_large):
+            return False
+        return last <= self._safe_seq
+
     async def wait_until_safe(self, seq: int) -> bool:
         """Wait until the store has this message; return False when the node ends before."""
         if seq > self._safe_seq and not self._closed:

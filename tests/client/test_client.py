@@ -159,6 +159,17 @@ async def test_own_means_this_client_and_not_its_node(node, tmp_path):
         assert got[50].payload == b"last"
 
 
+async def test_an_own_message_does_not_come_to_a_subscription_that_begins_before_it_leaves(
+    pki, tmp_path
+):
+    config = PlumtreeConfig.lan(linger=1)
+    async with serving(pki, tmp_path, config=config) as node, AsyncClient(tmp_path) as client:
+        await client.broadcast(b"own")
+        async with client.subscribe() as messages:
+            await node.broadcast(b"of the node")
+            assert (await read(messages)).payload == b"of the node"
+
+
 async def test_a_subscriber_goes_on_after_on_gap_when_the_node_has_restarted(pki, tmp_path):
     gaps = []
     async with AsyncClient(tmp_path) as client:

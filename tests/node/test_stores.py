@@ -252,6 +252,27 @@ async def test_what_a_name_has_fetched_from_others_and_not_acknowledged_comes_ag
                 ]
 
 
+async def test_what_a_name_has_fetched_comes_again_after_a_restart_without_since(pki):
+    store = MemoryStore()
+    async with node(pki, "a", MemoryStore()) as a:
+        await publish(a, 1)
+        async with node(pki, "b", store) as b, b.subscribe(ack="manual", since=0) as messages:
+            await b.join([a.address])
+            assert texts(await collect(messages, 1)) == [1]
+        async with node(pki, "b", store) as b, b.subscribe(ack="manual", own=True) as messages:
+            await publish(b, 2)
+            assert texts(await collect(messages, 1)) == [1]
+
+
+async def test_a_message_that_is_too_large_for_readers_of_the_store_is_counted(pki):
+    small = PlumtreeConfig.lan(max_message_size=1)
+    async with running(node(pki, "a"), node(pki, "b", MemoryStore(), small)) as (a, b):
+        async with b.subscribe(ack="manual") as messages:
+            await publish(a, 10, 1)
+            assert texts(await collect(messages, 1)) == [1]
+        await until(lambda: b.stats()["messages_oversized"] == 1)
+
+
 async def test_what_was_gone_before_a_name_was_used_is_no_loss_to_it(pki):
     async with node(pki, "a", MemoryStore(messages_max=10)) as a:
         await publish(a, *range(30))

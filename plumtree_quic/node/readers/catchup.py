@@ -327,10 +327,10 @@ class CatchUp:
         place = self._place
         if kept.at < place.had_below:
             return True
-        if place.since_ms is None:
-            return not kept.history
         # Whatever this name may have had comes again, whatever the date.
         is_kept = not kept.history or kept.at < place.redelivered_below
+        if place.since_ms is None:
+            return is_kept
         return kept.bundle.signed_at >= place.since_ms or (kept.at >= place.new_at and is_kept)
 
     def _with_acks(self, kept: Kept, messages: list[Message]) -> list[Message]:
