@@ -41,3 +41,11 @@ def test_the_first_example_runs_where_the_package_is_installed(source, tmp_path)
     assert where.startswith(str(tmp_path / "site"))
     run(sys.executable, "-m", "plumtree_quic", "certs", "a", "b", **own)
     assert "b'one coffee'" in run(sys.executable, "-c", EXAMPLE, **own)
+
+
+def test_the_long_runs_need_no_pytest():
+    """`scripts/soak` installs the extra `cli` alone for them."""
+    rigs = re.findall(r"python -m (tests\.rigs\.\w+)", (ROOT / "scripts" / "soak").read_text())
+    assert rigs
+    program = f"import sys; sys.modules['pytest'] = None; import {', '.join(rigs)}"
+    subprocess.run([sys.executable, "-c", program], cwd=ROOT, check=True)

@@ -1,5 +1,6 @@
 """Values as env files, shells and web pages leave them: tidied, split and expanded."""
 
+import base64
 import os
 from pathlib import Path
 
@@ -243,6 +244,8 @@ def test_a_key_that_stands_where_its_file_belongs_is_never_shown():
     said = refused(KEY="-----BEGIN " + "PRIVATE KEY-----\nsecret\n")
     assert "PLUMTREE_KEY holds the PEM text itself" in said
     assert "secret" not in said
+    encoded = base64.b64encode(b"-----BEGIN " + b"PRIVATE KEY-----\nsecret\n").decode()
+    assert encoded[-12:] not in refused(KEY=encoded)
 
 
 def test_a_folder_whose_name_has_a_dollar_or_a_hash_can_be_named(home):

@@ -4,6 +4,7 @@ security/certs.py has the CA, and security/identity.py the check.
 """
 
 import datetime
+import os
 from collections.abc import Sequence
 from pathlib import Path
 from typing import Any
@@ -234,7 +235,7 @@ def _check(
     """
     anchors = [leaf]
     if ca_path is not None:
-        anchors, left_out = load_anchors(_read(ca_path), str(ca_path))
+        anchors, left_out = load_anchors(_read(ca_path), str(ca_path), _password())
         for each in left_out:
             _line("CA", _shown(each))
     now = datetime.datetime.now(datetime.UTC)
@@ -296,7 +297,12 @@ def _refused(number: int, alert: int, why: str) -> None:
 
 
 def _load(path: Path) -> list[x509.Certificate]:
-    return load_certificates(_read(path), str(path))
+    return load_certificates(_read(path), str(path), _password())
+
+
+def _password() -> str | None:
+    """Return the password with which a node opens PKCS#12 files."""
+    return os.environ.get("PLUMTREE_KEY_PASSWORD") or None
 
 
 def _read(path: Path) -> bytes:

@@ -46,7 +46,8 @@ def request(
     """Send MESSAGE to a handler, and print its reply. The message is standard input if it is
     missing or '-'.
 
-    Exits with 1 if no member has answered. With --all, each line has a member and its reply.
+    Exits with 1 if no member has answered. With --all, each line has a member and its reply. On a
+    terminal, and with --all, control characters are escaped.
     Members that have not answered are named on standard error.
     """
     if member is not None and is_all:
@@ -68,19 +69,25 @@ def request(
     answer = ask(path, question, payload, patience_s=timeout_s + ANSWER_S)
     if not is_all:
         reply = base64.b64decode(answer["payload"])
-        sys.stdout.buffer.write(reply)
-        if sys.stdout.isatty() and not reply.endswith(b"\n"):
-            click.echo()
+        if sys.stdout.isatty():
+            for line in reply.removesuffix(b"\n").split(b"\n"):
+                click.echo(_shown(line))
+        else:
+            sys.stdout.buffer.write(reply)
         sys.stdout.flush()
         return
     for each in answer["replies"]:
         if "error" in each:
             click.echo(f"{each['origin']}: {each['error']}", err=True)
         else:
-            text = base64.b64decode(each["payload"]).decode("utf-8", "backslashreplace")
-            safe = "".join(c if c.isprintable() else ascii(c)[1:-1] for c in text)
-            click.echo(f"{each['origin']} {safe}")
+            click.echo(f"{each['origin']} {_shown(base64.b64decode(each['payload']))}")
     if not answer["replies"]:
         raise LinkError(f"no living member has a handler {handler!r}")
     if all("error" in each for each in answer["replies"]):
         raise PlumtreeError(f"none of {len(answer['replies'])} members has answered")
+
+
+def _shown(payload: bytes) -> str:
+    """Return what a member sent as one line, in which a terminal finds no commands."""
+    text = payload.decode("utf-8", "backslashreplace")
+    return "".join(each if each.isprintable() else ascii(each)[1:-1] for each in text)

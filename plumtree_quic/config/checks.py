@@ -13,7 +13,7 @@ import reprlib
 from collections.abc import Iterable, Sequence
 from typing import Any, TypeVar
 
-from plumtree_quic.config.spelling import expand_path
+from plumtree_quic.config.spelling import expand_path, holds_pem
 from plumtree_quic.errors import ConfigError, TimedOut
 from plumtree_quic.ids import NodeId, check_text
 
@@ -179,7 +179,7 @@ def check_path(name: str, value: object) -> str:
     """Take a path of a file or a directory, as a text or as a Path. In a text ``~`` and ``$NAME``
     are replaced, as in a setting; what names no variable stays as it is.
     """
-    if isinstance(value, str) and "-----BEGIN " in value:
+    if isinstance(value, str) and holds_pem(value):
         raise ConfigError(f"{name} holds PEM text, not the path of a file; see QuicConfig.from_pem")
     if isinstance(value, str):
         with contextlib.suppress(ConfigError):

@@ -145,7 +145,7 @@ def expand_path(text: str, environ: Mapping[str, str] | None = None) -> Place:
         ConfigError: a variable is not set, or `text` is no path.
     """
     known = os.environ if environ is None else {**os.environ, **environ}
-    if "-----BEGIN " in text:
+    if holds_pem(text):
         raise ConfigError("holds the PEM text itself; write that into a file, and name the file")
     if "\0" in text:
         raise ConfigError(f"is {text!r}, and no path has a zero byte")
@@ -233,3 +233,8 @@ def why_no_number(text: str) -> str:
     if re.fullmatch(r"\d+,\d+", text, re.ASCII):
         return f"; write {text.replace(',', '.')}"
     return ""
+
+
+def holds_pem(text: str) -> bool:
+    """Whether `text` is a key or a certificate, also in base64, as a Secret of Kubernetes is."""
+    return "-----BEGIN " in text or "LS0tLS1CRUdJTi" in text

@@ -409,7 +409,7 @@ def _serials(value: object, where: str, warnings: list[str]) -> frozenset[tuple[
 
 def _identities(value: object, name: str, own: NodeId, warnings: list[str]) -> frozenset[str]:
     try:
-        found = [NodeId.parse(text) for text in _texts(value, f"{name}: identities")]
+        found = [NodeId.parse(text.lower()) for text in _texts(value, f"{name}: identities")]
     except ConfigError as error:
         raise ConfigError(f"{name}: deny_certificates.identities: {error}")
     warnings += [

@@ -10,6 +10,7 @@ import sys
 
 import pytest
 from cryptography import x509
+from cryptography.hazmat.primitives.serialization import BestAvailableEncryption, pkcs12
 
 from plumtree_quic import NodeId, Policy, QuicConfig
 from plumtree_quic.cli.main import COMMANDS, run
@@ -450,3 +451,15 @@ def test_the_reader_may_go_away(out):
     )
     assert "Traceback" not in done.stderr
     assert "Exception ignored" not in done.stderr
+
+
+def test_inspect_opens_pkcs12_with_the_password_that_a_node_takes(tmp_path, monkeypatch):
+    pki = Pki("test")
+    a, how = pki.node("a"), BestAvailableEncryption(b"secret")
+    own = pkcs12.serialize_key_and_certificates(b"a", a.key, a.cert, None, how)
+    cas = pkcs12.serialize_key_and_certificates(None, None, None, [pki.ca.cert], how)
+    (tmp_path / "a.p12").write_bytes(own)
+    (tmp_path / "ca.p12").write_bytes(cas)
+    monkeypatch.chdir(tmp_path)
+    monkeypatch.setenv("PLUMTREE_KEY_PASSWORD", "secret")
+    assert run(["certs", "inspect", "--ca", "ca.p12", "a.p12"]) == 0

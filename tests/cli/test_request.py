@@ -48,6 +48,12 @@ async def test_the_reply_is_printed_as_it_came(ask, capfdbinary):
     assert capfdbinary.readouterr().out == b"2"
 
 
+async def test_a_reply_cannot_command_a_terminal(ask, capfd, monkeypatch):
+    monkeypatch.setattr("sys.stdout.isatty", lambda: True)
+    assert await ask("\x1b[31m", "--handler=price") == 0
+    assert capfd.readouterr().out == "\\x1b[31M\n\\x00\n"
+
+
 async def test_all_members_are_asked_and_the_silent_ones_are_named(ask, capfd):
     assert await ask("x", "--handler=both", "--all") == 0
     said = capfd.readouterr()

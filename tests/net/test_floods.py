@@ -1,7 +1,7 @@
 """Floods against an endpoint: by strangers, by the path, by an authenticated peer that is evil.
 
 Each flood is many times as large as the bound that it tests, and still ends within seconds;
-`scripts/soak floods` makes them 50 times larger (PLUMTREE_FLOOD_SCALE=50). Time is virtual.
+`scripts/soak floods` makes some 50 times larger (PLUMTREE_FLOOD_SCALE=50). Time is virtual.
 """
 
 import logging

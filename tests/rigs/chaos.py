@@ -14,7 +14,6 @@ import time
 import attrs
 
 from tests.rigs import soak
-from tests.rigs.engines import BOTH
 from tests.rigs.fleet import Fleet, run_fleet
 from tests.rigs.soak import option
 from tests.rigs.verdict import NEVER, Record
@@ -116,7 +115,7 @@ class _Storm(Fleet):
 
     def options(self, name):
         # A cluster of both packet engines.
-        return {"engine": BOTH[self.record.names.index(name) % 2]}
+        return {"engine": ("aioquic", "qh3")[self.record.names.index(name) % 2]}
 
     async def go(self):
         plan = self.plan

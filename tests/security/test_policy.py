@@ -352,3 +352,8 @@ def test_a_capital_letter_too_many_lets_nobody_in(denied, asked):
     assert not Policy.from_toml(allowed + rule, "policy.toml", ME).may_join(asked)
     listed = f'[deny_certificates]\nidentities = ["spiffe://prod/node/{denied}"]\n'
     assert Policy.from_toml(allowed + listed, "policy.toml", ME).denies((), asked)
+
+
+def test_a_denied_process_may_be_written_in_capital_letters_throughout():
+    made = policy('[deny_certificates]\nidentities = ["spiffe://PROD/Node/a#ONE"]\n')
+    assert made.denied_identities == {"spiffe://prod/node/a#one"}
