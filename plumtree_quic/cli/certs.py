@@ -34,6 +34,7 @@ from plumtree_quic.security.identity import (
     CheckFailed,
     check_chain,
     check_key,
+    is_issued_by,
     parse_identity,
 )
 from plumtree_quic.security.policy import spki_sha256_of
@@ -240,6 +241,8 @@ def _check(
             _line("CA", _shown(each))
     now = datetime.datetime.now(datetime.UTC)
     way: list[x509.Certificate] = []
+    # As a node does, leave out a root at the end of the file.
+    chain = [each for each in chain if not is_issued_by(each, each)]
     try:
         check_key(public_key_of(leaf))
         try:

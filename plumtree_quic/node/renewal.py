@@ -189,6 +189,7 @@ class Renewal:
                 yield "crl.unusable", {"reason": sentence}
         self._stale_told = stale
         driver.judge_again()
+        yield from self._own_revocation(driver)
 
     def _own_revocation(self, driver: Driver) -> Iterator[SecurityNote]:
         """Report once that this node's certificate is revoked or denied: others cut it off."""

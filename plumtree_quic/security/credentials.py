@@ -3,6 +3,7 @@
 identity.py has the rules, and explain.py the texts of the errors.
 """
 
+import contextlib
 import datetime
 import logging
 import os
@@ -88,9 +89,9 @@ class _Files:
 class QuicConfig:
     """The identity and the trust of one node: its certificate, its key, and the CA of all nodes.
 
-    The constructor rejects files that every peer would reject, but accepts a certificate that is
-    revoked: `Node.health` reports that. Certificates may be PEM, DER, PKCS#7 or PKCS#12, and keys
-    PEM, DER or PKCS#12.
+    The constructor checks the files as the handshake of a peer does, but accepts a certificate that
+    is revoked: `Node.health` reports that. Certificates may be PEM, DER, PKCS#7 or PKCS#12, and
+    keys PEM, DER or PKCS#12.
 
     Example::
 
@@ -222,7 +223,7 @@ class QuicConfig:
         return config
 
     def reload(self) -> bool:
-        """Read the files again. Return whether they have changed since they were last read.
+        """Read the files again. Return whether they differ from those in use.
 
         The certificate must name the same node. A running node does all this by itself (see
         `Node.reload_credentials`).
@@ -263,17 +264,28 @@ class QuicConfig:
         try:
             pems = self._read_again()
         except CredentialsError as error:
+            self._take_lists_alone(accept)
             return str(error), str(error)
         if pems != self._pems:
             try:
                 other = self._with(pems, accept)
             except ConfigError as error:
+                self._take_lists_alone(accept)
                 return pems, str(error)
             if pems != before and other._is_worse_than(self):
                 return pems, ""
             self._adopt(other)
         unusable = self._credentials.revocation.unusable
         return pems, pems.lists_problem or "".join(unusable[:1]) or self._ca_fault
+
+    def _take_lists_alone(self, accept: Accept | None) -> None:
+        """Use new lists with the other files as they were: no revocation waits for their repair."""
+        pems = attrs.evolve(self._pems, lists=self._read_lists()[0])
+        if pems != self._pems:
+            with contextlib.suppress(ConfigError):
+                other = self._with(pems, accept)
+                if not other._is_worse_than(self):
+                    self._adopt(other)
 
     @property
     def ca_fault(self) -> str:
@@ -358,8 +370,13 @@ class QuicConfig:
         return _Files(cert, key, ca, lists), key_status
 
     def _read_again(self) -> "_Files":
-        """Read all files again. If the lists cannot be read, keep the old ones, so that
-        certificates can still be renewed.
+        """Read all files again."""
+        lists, problem = self._read_lists()
+        return attrs.evolve(self._read_files(lists)[0], lists_problem=problem)
+
+    def _read_lists(self) -> tuple[tuple[tuple[str, bytes], ...], str]:
+        """Return the lists and "". If they cannot be read, return the old ones and the reason, so
+        that certificates can still be renewed.
         """
         lists, problem = self._pems.lists, ""
         try:
@@ -367,7 +384,7 @@ class QuicConfig:
                 lists = tuple(read_lists(self._crl_path))
         except CredentialsError as error:
             problem = f"{error}; what was there before goes on to count"
-        return attrs.evolve(self._read_files(lists)[0], lists_problem=problem)
+        return lists, problem
 
     def _load(
         self,

@@ -32,6 +32,8 @@ _HASHES = (hashes.SHA256, hashes.SHA384, hashes.SHA512)
 _ED25519 = "1.3.101.112"
 _NEVER = datetime.datetime.min.replace(tzinfo=datetime.UTC)
 
+_Series = tuple[bytes, bytes, bytes]
+
 
 class _Damaged(ValueError):
     """Bytes that should be a list are none, so nobody knows whose list is missing."""
@@ -46,6 +48,8 @@ class _List:
       the CA on the path in question.
     is_known: whether a trusted CA signed it, or one that is or was on this node's own path.
     signer: the digest of the key of the trusted CA that signed it, or b"". CAs may share a name.
+    series: tells lists of one name apart that do not replace each other: the part of the
+      certificates that the list covers and, without a `signer`, the key identifier of its CA.
     """
 
     source: str
@@ -56,11 +60,12 @@ class _List:
     crl: x509.CertificateRevocationList | None = attrs.field(default=None, eq=False)
     is_known: bool = True
     signer: bytes = b""
+    series: bytes = b""
 
     @property
-    def ca(self) -> tuple[bytes, bytes]:
-        """Tell the lists of one CA from those of others."""
-        return self.issuer, self.signer
+    def ca(self) -> _Series:
+        """Lists with the same value replace each other."""
+        return self.issuer, self.signer, self.series
 
     def counts(self, ca: x509.Certificate | None) -> bool:
         """Whether the list applies to certificates of `ca`, which has the name of its issuer."""
@@ -190,7 +195,7 @@ class Revocation:
 
     def stale(self, now: datetime.datetime) -> tuple[str, ...]:
         """Return one sentence for each CA whose newest list is past its nextUpdate."""
-        newest: dict[tuple[bytes, bytes], _List] = {}
+        newest: dict[_Series, _List] = {}
         for each in self.lists:
             other = newest.setdefault(each.ca, each)
             if each.next_update > other.next_update:
@@ -276,12 +281,19 @@ def _judge(name: str, content: bytes, anchors: Sequence[x509.Certificate]) -> _L
         raise ValueError("is signed with a hash that is weak or unknown; SHA-256, -384, -512 are")
     signers = [each for each in anchors if each.subject == issuer and _may_sign(each)]
     made = _List(name, issuer.public_bytes(), serials, last_update, next_update or _NEVER)
+    part = _extension_bytes(crl, x509.IssuingDistributionPoint)
     if not any(each.subject == issuer for each in anchors):
-        return attrs.evolve(made, crl=crl, is_known=False)
+        key_id = _extension_bytes(crl, x509.AuthorityKeyIdentifier)
+        return attrs.evolve(made, crl=crl, is_known=False, series=part + key_id)
     signer = next((each for each in signers if _is_signed_by(crl, each)), None)
     if signer is None:
         raise ValueError("is not signed by a CA that we trust; is it that of ca_path?")
-    return attrs.evolve(made, signer=spki_sha256_of(signer))
+    return attrs.evolve(made, signer=spki_sha256_of(signer), series=part)
+
+
+def _extension_bytes(crl: x509.CertificateRevocationList, kind: type[x509.ExtensionType]) -> bytes:
+    """Return the DER of an extension, or b"" if the list lacks it."""
+    return b"".join(each.value.public_bytes() for each in crl.extensions if each.oid == kind.oid)
 
 
 def _gone(
@@ -302,7 +314,7 @@ def _gone(
         each
         for each in before.lists
         if (each.is_known or each.serials)
-        and (each.crl is not None or each.ca in trusted)
+        and (each.crl is not None or (each.issuer, each.signer) in trusted)
         and not any(
             other.ca == each.ca and other.last_update >= each.last_update for other in lists
         )
@@ -313,12 +325,12 @@ def _newer(former: Sequence[_List], fresh: Sequence[_List]) -> list[_List]:
     """Return the newest former list of each CA whose new lists are all older: an attack, or a
     mistake.
     """
-    newest: dict[tuple[bytes, bytes], _List] = {}
+    newest: dict[_Series, _List] = {}
     for each in former:
         other = newest.setdefault(each.ca, each)
         if each.last_update > other.last_update:
             newest[each.ca] = each
-    latest: dict[tuple[bytes, bytes], datetime.datetime] = {}
+    latest: dict[_Series, datetime.datetime] = {}
     for each in fresh:
         latest[each.ca] = max(latest.get(each.ca, _NEVER), each.last_update)
     return [

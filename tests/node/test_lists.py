@@ -130,6 +130,20 @@ async def test_time_alone_makes_a_list_stale(tmp_path):
             await until(lambda name=name: site.watches[name].of("crl.unusable"))
             assert len(site.watches[name].of("crl.unusable")) == 1
         assert inside.renewal(a).generation == inside.renewal(b).generation == 2
+        assert "revoked" in "".join(a.readiness())
+
+
+@pytest.mark.parametrize("key", [None, b"half"], ids=["gone", "damaged"])
+async def test_a_revocation_does_not_wait_until_the_own_key_file_is_repaired(tmp_path, key):
+    site = Site(tmp_path, "a", "b")
+    site.ca.revoke()
+    async with running(site.node("a"), site.node("b")) as (a, _):
+        (path,) = tmp_path.rglob("a.key")
+        path.unlink() if key is None else path.write_bytes(key)
+        await until(lambda: inside.renewal(a).disk_error)
+        site.ca.revoke("b")
+        await until(lambda: site.watches["a"].of("revoked.closed"))
+        assert "a.key" in inside.renewal(a).disk_error
 
 
 def test_closed_without_lists_is_an_error(tmp_path):

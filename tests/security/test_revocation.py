@@ -411,6 +411,33 @@ def test_the_list_of_an_intermediate_ca_that_vanishes_takes_nothing_back(pki):
     assert lists.problems == ("a.crl: is gone; what it revoked stays revoked",)
 
 
+def test_two_intermediates_with_one_name_have_lists_of_their_own(pki):
+    old, new = (pki.authority("below") for _ in range(2))
+    bad = pki.node("a", issuer=old).cert
+
+    def list_of(ca, *certs, **dates):
+        key_id = x509.AuthorityKeyIdentifier.from_issuer_public_key(ca.key.public_key())
+        return crl(pki, *certs, ca=ca, extensions=[(key_id, False)], **dates)
+
+    contents = [("old", list_of(old, bad, next_update=days(-1))), ("new", list_of(new))]
+    before = Revocation.load(contents, [pki.ca.cert])
+    assert [each.partition(":")[0] for each in before.stale(NOW)] == ["old"]
+    lists = Revocation.load(contents[1:], [pki.ca.cert], before=before)
+    assert lists.is_revoked([bad, old.cert, pki.ca.cert], NOW)
+
+
+def test_one_part_of_a_divided_list_does_not_replace_another(pki):
+    def part(uri, *certs):
+        name = [x509.UniformResourceIdentifier(uri)]
+        point = x509.IssuingDistributionPoint(name, None, False, False, None, False, False)
+        return uri, crl(pki, *certs, extensions=[(point, True)])
+
+    bad = pki.node("a").cert
+    contents = [part("urn:one", bad), part("urn:two")]
+    before = Revocation.load(contents, [pki.ca.cert])
+    assert Revocation.load(contents[1:], [pki.ca.cert], before=before).is_revoked([bad], NOW)
+
+
 def test_a_list_older_than_the_one_that_it_replaces_takes_nothing_back(pki):
     first, second, third = (pki.node(name).cert for name in "abc")
     lists = load(pki, crl(pki, first, second, last_update=days(-2)))
