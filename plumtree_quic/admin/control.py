@@ -71,7 +71,10 @@ class ControlServer:
         if own is not None:
             self.path = socket_path(own)
         path = self.path
-        path.parent.mkdir(mode=0o700, parents=True, exist_ok=True)
+        try:
+            path.parent.mkdir(mode=0o700, parents=True, exist_ok=True)
+        except OSError as error:
+            raise ConfigError(f"state_dir {path.parent} cannot be made: {error.strerror}")
         if path.exists():
             if not stat.S_ISSOCK(path.lstat().st_mode):
                 raise ConfigError(f"{path} exists and is not a socket; move it away")

@@ -41,6 +41,7 @@ from plumtree_quic.errors import (
 from plumtree_quic.node import Node, Receipt
 from plumtree_quic.node.node import broadcast_noting, driver_of
 from plumtree_quic.node.readers.subscription import raise_at_gap
+from plumtree_quic.node.receipt import spanning
 
 logger = logging.getLogger("plumtree_quic")
 
@@ -340,8 +341,9 @@ class _Session:
         return {"origin": name.origin, "epoch": name.epoch, "seq": name.seq}, b""
 
     async def _covered(self, _number: int, fields: dict[str, Any], _payload: bytes) -> Frame:
-        receipt = self._receipts.get(fields["publish"])
-        if receipt is None:
+        first = self._receipts.get(fields["publish"])
+        last = self._receipts.get(fields.get("through", fields["publish"]))
+        if first is None or last is None:
             raise LocalProtocolError(
                 f"the node remembers the last {RECEIPTS_MAX} broadcasts of a program, and this one "
                 "is older"
@@ -349,7 +351,7 @@ class _Session:
         enough = fields["count"] if "count" in fields else fields.get("part", 1.0)
         if "count" not in fields and type(enough) is int:
             enough = float(enough)  # other languages write 1 for 1.0
-        coverage = await receipt.covered(enough, fields.get("timeout", 10.0))
+        coverage = await spanning(first, last).covered(enough, fields.get("timeout", 10.0))
         missing = json.dumps(coverage.missing).encode()
         return {"count": coverage.count}, missing
 

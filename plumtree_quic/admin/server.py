@@ -27,8 +27,8 @@ class AdminServer:
     """Serves the operator and the clients of one node, over HTTP and Unix sockets, as the settings
     say.
 
-    Enter its context before that of the node. Then it serves health until the node has ended, and
-    `plumtree-quic leave` waits for that::
+    Enter its context before that of the node. Then it serves health over HTTP until the node has
+    ended, and `plumtree-quic leave` waits for that::
 
         async with AdminServer(node, settings) as admin, node:
             await admin.start()

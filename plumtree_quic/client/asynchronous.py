@@ -128,7 +128,7 @@ class AsyncClient:
             fields["trace"] = trace
         link, number, (answer, _) = await self._call(fields, payload, timeout)
         name = MessageId(NodeId(answer["origin"]), answer["epoch"], answer["seq"])
-        return ClientReceipt(name, [partial(_ask_who_has, link, number)])
+        return ClientReceipt(name, [partial(_ask_who_has, link, [number])])
 
     async def broadcast_many(
         self,
@@ -156,7 +156,8 @@ class AsyncClient:
         (await self.connection.reach(end_by)).check_size(max(map(len, all_payloads)))
         fields: dict[str, Any] = {"op": "publish", "topic": topic_of(topic), "trace": trace}
         fields["headers"] = headers_of(headers)
-        name, asks, sent = None, [], 0
+        name, sent = None, 0
+        numbers: dict[Link, list[int]] = {}
         for some in parts_of(all_payloads):
             left_s = max(0.0, end_by - self.connection.use().time())
             fields["sizes"] = [len(each) for each in some]
@@ -168,10 +169,10 @@ class AsyncClient:
                     raise
                 raise after_some(error, sent, len(all_payloads))
             sent += len(some)
-            asks.append(partial(_ask_who_has, link, number))
+            numbers.setdefault(link, []).append(number)
             name = name or MessageId(NodeId(answer["origin"]), answer["epoch"], answer["seq"])
         assert name is not None
-        return ClientReceipt(name, asks)
+        return ClientReceipt(name, [partial(_ask_who_has, *each) for each in numbers.items()])
 
     def subscribe(
         self,
@@ -190,15 +191,18 @@ class AsyncClient:
         """Receive the messages of `topic`. The arguments are those of `Node.subscribe` without
         `gap_timeout`, but:
 
-        own: also receive what this client broadcasts from now on. Messages of others on the same
-        node come in any case, and with `since` or ack="manual" its earlier ones can come, too.
+        own: also receive what this client broadcasts. Messages of others on the same node come in
+        any case, and with `since` or ack="manual" its earlier ones can come, too.
+
+        buffer, buffer_bytes: they count in this program. The node holds 16,384 messages or 8 MiB
+        for it, so a larger burst can lose messages. With a store, when_full="wait" prevents that.
 
         order: with "fifo", `on_gap` is called in place of a `Gap`.
 
         when_full: with "wait", the subscription goes on if the store has deleted unread messages,
         as after a lost connection.
 
-        since: it counts once, and brings no older messages after a restart of the node.
+        since: it counts once, not again after a restart of the node.
 
         name: if several nodes share the state directory, each remembers its own names.
 
@@ -424,11 +428,12 @@ def read_reply(fields: dict[str, Any], payload: bytes) -> "Reply":
 
 
 async def _ask_who_has(
-    link: Link, number: int, wanted: dict[str, Any], timeout_s: float
+    link: Link, numbers: list[int], wanted: dict[str, Any], timeout_s: float
 ) -> "Coverage":
-    """Ask the node which members have what the call `number` has sent."""
+    """Ask the node which members have what the calls with these numbers have sent."""
     from plumtree_quic.node.receipt import Coverage
 
-    fields = {"op": "covered", "publish": number, "timeout": timeout_s, **wanted}
+    calls = {"publish": numbers[0], "through": numbers[-1]}
+    fields = {"op": "covered", "timeout": timeout_s, **calls, **wanted}
     _, (answer, missing) = await link.ask(fields, b"", link.now() + timeout_s)
     return Coverage(answer["count"], tuple(map(NodeId, json.loads(missing))))

@@ -40,8 +40,8 @@ _S = TypeVar("_S", bound="Callable[[Message], object]")
 
 
 class Client:
-    """Publish, subscribe and ask through a node of this host that has an `AdminServer`, as
-    `plumtree-quic node` has.
+    """Publish, subscribe and ask through a node of this host that has an `AdminServer` and a state
+    directory, as `plumtree-quic node` has.
 
     It connects at its first use, and again after a restart of the node and after `fork()`. So it
     can be made at import, and every thread can use it. It can make requests, but not answer them.
@@ -64,6 +64,8 @@ class Client:
         ReplyLost: the connection to the node, or to the member that was asked, ended first. The
             call may have been carried out, or a part of it.
         TimedOut: no answer came in time. The call may have been carried out.
+        NotAllowed: this user lacks the right to the call.
+        LocalProtocolError: the client has 32 subscriptions already.
     """
 
     def __init__(
@@ -74,6 +76,8 @@ class Client:
         self._process = 0
         self._parts: tuple[ClientThread, AsyncClient] | None = None
         self._functions: list[SubscriberThread] = []
+        # How often `close` was called: subscriptions that a child has inherited end by it.
+        self.closes = 0
 
     def parts(self) -> "tuple[ClientThread, AsyncClient]":
         """Return the thread and the client that do the work in this process."""
@@ -115,6 +119,7 @@ class Client:
 
         functions, self._functions = self._functions, []
         close_workers(functions)
+        self.closes += 1
         if self._process == os.getpid() and self._parts is not None:
             self._do(lambda client: client.close())
 
@@ -161,6 +166,8 @@ class Client:
         from plumtree_quic.client.receipts import BlockingClientReceipt
 
         thread, client = self.parts()
+        if isinstance(payloads, Iterator):
+            payloads = list(payloads)  # a generator may need the caller's thread
         sent = client.broadcast_many(payloads, topic, headers=headers, timeout=timeout, trace=trace)
         return BlockingClientReceipt(self, thread.wait(sent), thread)
 
@@ -181,15 +188,18 @@ class Client:
         """Receive the messages of `topic`. The arguments are those of `Node.subscribe` without
         `gap_timeout`, but:
 
-        own: also receive what this client broadcasts from now on. Messages of others on the same
-        node come in any case, and with `since` or ack="manual" its earlier ones can come, too.
+        own: also receive what this client broadcasts. Messages of others on the same node come in
+        any case, and with `since` or ack="manual" its earlier ones can come, too.
+
+        buffer, buffer_bytes: they count in this program. The node holds 16,384 messages or 8 MiB
+        for it, so a larger burst can lose messages. With a store, when_full="wait" prevents that.
 
         order: with "fifo", `on_gap` is called in place of a `Gap`.
 
         when_full: with "wait", the subscription goes on if the store has deleted unread messages,
         as after a lost connection.
 
-        since: it counts once, and brings no older messages after a restart of the node.
+        since: it counts once, not again after a restart of the node.
 
         name: if several nodes share the state directory, each remembers its own names.
 

@@ -23,7 +23,8 @@ _PAUSE_S, _PAUSE_MAX_S = 0.02, 0.5
 # A node that says nothing for so long is stopped or blocked. Another one may answer.
 _HELLO_S = 5.0
 # A starting node makes its files before it opens them to a group. So a closed socket may still open
-# to this user, but not after this time.
+# to this user, but not after this time. A client that had a connection waits for the next one as
+# long as its call may: systemd closes the directory for the whole start of a node.
 _CLOSED_S = 0.25
 
 
@@ -41,6 +42,7 @@ class Connection:
         socket_of(directory)  # raises ConfigError
         self._timeout_s = timeout_s
         self._begun = begun
+        self._was_let_in = False
         self._forget()
 
     def _forget(self) -> None:
@@ -58,6 +60,8 @@ class Connection:
 
     async def close(self) -> None:
         """End all subscriptions and the connection. The next call makes a new one."""
+        if self._link is not None and self.is_used:
+            await self._link.wait_for_acks()
         for feed in tuple(self._feeds):
             self.end(feed)
         waiting = [each for each in (*self._following, self._opening) if each is not None]
@@ -132,12 +136,13 @@ class Connection:
             for path in self._paths():
                 if await self._try(path):
                     assert self._link is not None
+                    self._was_let_in = True
                     return self._link
                 is_closed = is_closed and bool(self._closed)
                 for feed in self._feeds:
                     feed.interrupt()
             closed_at = min(closed_at, loop.time()) if is_closed else math.inf
-            if loop.time() >= closed_at + _CLOSED_S:
+            if loop.time() >= closed_at + _CLOSED_S and not self._was_let_in:
                 self._refused.set()
             else:
                 self._refused.clear()

@@ -30,6 +30,8 @@ from plumtree_quic.forks import Held, watch
 _GRACE_S = 0.5
 # A store may take this long to write an acknowledgement.
 _ACK_S = 30.0
+# A client that closes waits this long for acknowledgements that are on their way.
+_LAST_ACKS_S = 5.0
 # No frame of a node is longer.
 _REST_BYTES_MAX = 256 << 20
 
@@ -61,6 +63,7 @@ class Link:
         self._payload_bytes_max = 0
         self._number = 0
         self._answers: dict[int, asyncio.Future[Frame]] = {}
+        self._acks: set[asyncio.Task[Any]] = set()
         self._takes: dict[int, Take] = {}
         self.is_open = True
         self.lost: Callable[[], None] = lambda: None
@@ -186,6 +189,11 @@ class Link:
         if self.is_open:
             self._writer.write(pack({"op": "cancel", "number": number}))
 
+    async def wait_for_acks(self) -> None:
+        """Give the node time for acknowledgements that the program has not awaited."""
+        if self._acks:
+            await asyncio.wait(self._acks, timeout=_LAST_ACKS_S)
+
     async def close(self) -> None:
         """End the connection."""
         if self._reading is not None:
@@ -205,6 +213,8 @@ class Link:
             task = asyncio.create_task(self.ask(fields, b"", end_by))
         # A program need not wait for it.
         task.add_done_callback(lambda task: task.cancelled() or task.exception())
+        self._acks.add(task)
+        task.add_done_callback(self._acks.discard)
         return task
 
     def confirm(self, number: int, size: int) -> None:

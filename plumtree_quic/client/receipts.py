@@ -22,7 +22,7 @@ class ClientReceipt:
     """
 
     id: MessageId
-    # Asks the node who has the messages: one function for each call that sent some.
+    # Asks the node who has the messages: one function for each connection that sent some.
     _asks: "Sequence[Callable[[dict[str, Any], float], Awaitable[Coverage]]]" = attrs.field(
         eq=False, repr=False
     )

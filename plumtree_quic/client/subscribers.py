@@ -160,7 +160,11 @@ class Subscribers:
         for each in self._all:
             task = self._tasks.get(each)
             if task is None or task.done() or task.get_loop() is not loop:
-                self._tasks[each] = loop.create_task(_serve(connection, each))
+                self._tasks[each] = loop.create_task(_serve(connection, each, self._is_wanted))
+
+    def _is_wanted(self, subscriber: Subscriber) -> bool:
+        """Whether this task is to go on. `end` cannot cancel the one that has called it."""
+        return self._tasks.get(subscriber) is asyncio.current_task()
 
     async def end(self) -> None:
         """Call no function any more."""
@@ -174,7 +178,9 @@ class Subscribers:
             await asyncio.wait(others)
 
 
-async def _serve(connection: Connection, subscriber: Subscriber) -> None:
+async def _serve(
+    connection: Connection, subscriber: Subscriber, is_wanted: Callable[[Subscriber], bool]
+) -> None:
     """Call one function until its task is cancelled, or the client closed."""
     thread = None if subscriber.is_async else Workers(1, f"subscriber {subscriber.name}")
     wanted, is_over = subscriber.wanted, threading.Event()
@@ -184,7 +190,8 @@ async def _serve(connection: Connection, subscriber: Subscriber) -> None:
             feed = Feed(wanted, goes_on=goes_on, begins_with_gap=True)
             connection.follow(feed)
             try:
-                await _read(feed, subscriber, thread, is_over)
+                await _read(feed, subscriber, thread, is_over, is_wanted)
+                return
             except StopAsyncIteration:
                 return
             except PlumtreeError as error:
@@ -200,12 +207,18 @@ async def _serve(connection: Connection, subscriber: Subscriber) -> None:
 
 
 async def _read(
-    feed: Feed, subscriber: Subscriber, thread: Workers | None, is_over: threading.Event
+    feed: Feed,
+    subscriber: Subscriber,
+    thread: Workers | None,
+    is_over: threading.Event,
+    is_wanted: Callable[[Subscriber], bool],
 ) -> None:
-    """Call the function with each message of a feed. Raises what ends the feed."""
+    """Call the function with each message of a feed, while it is wanted. Raises what ends the
+    feed.
+    """
     loop = asyncio.get_running_loop()
     turn_ends_at = time.monotonic() + _TURN_S
-    while True:
+    while is_wanted(subscriber):
         message = await feed.next()
         if thread is not None:
             some = [message]

@@ -90,6 +90,8 @@ class ClientSubscription:
         self._wanted = wanted
         self._on_gap = on_gap
         self._process = 0
+        # None once this is closed; it also ends when its client is closed once more.
+        self._closes: int | None = client.closes
         self._begin()
 
     def _begin(self) -> None:
@@ -99,6 +101,10 @@ class ClientSubscription:
         is_forked = self._process != 0
         # The parent reads older messages.
         wanted = self._feed.wanted if is_forked else self._wanted
+        if is_forked and self._closes != self._client.closes:
+            self._feed, self._process = ThreadFeed(wanted, goes_on=False), os.getpid()
+            self._feed.end()
+            return
         feed = ThreadFeed(wanted, goes_on=self._on_gap is not None, begins_with_gap=is_forked)
         thread, client = self._client.parts()
         reader = AsyncSubscription(client.connection, feed, None)
@@ -131,7 +137,8 @@ class ClientSubscription:
 
     def close(self) -> None:
         """Receive nothing more. The program can still read what is queued."""
-        if self._process == os.getpid():
+        is_open, self._closes = self._closes == self._client.closes, None
+        if is_open and self._process == os.getpid():
             self._thread.wait(_closed(self._reader))
 
     def __enter__(self) -> Self:

@@ -133,13 +133,20 @@ def _iterates(
     return offered
 
 
+def _listed(value: object) -> object:
+    return list(value) if isinstance(value, Iterator) else value
+
+
 def _sends(
     method: Callable[Concatenate[Node, _P], Coroutine[Any, Any, Receipt]],
 ) -> "Callable[Concatenate[BlockingNode, _P], BlockingReceipt]":
     """Offer a broadcast."""
 
     def send(node: "BlockingNode", work: "functools.partial[Any]") -> BlockingReceipt:
-        return BlockingReceipt(node._wait(work()), node._wait)
+        # A generator may need the caller's thread.
+        args = [_listed(each) for each in work.args]
+        options = {name: _listed(each) for name, each in work.keywords.items()}
+        return BlockingReceipt(node._wait(work.func(*args, **options)), node._wait)
 
     offered: Callable[Concatenate[BlockingNode, _P], BlockingReceipt] = _offer(method, send)
     return offered
@@ -332,6 +339,7 @@ class BlockingNode(NotPicklable):
     `shutdown`, and every other thread may call it. But on its event loop, where callbacks of the
     delegate and each `async def` run, most methods raise LocalProtocolError. At the end of the
     program the node leaves the cluster by `atexit`, so not after an unhandled signal like SIGTERM.
+    `shutdown` drops unread `events`.
 
     `Node.blocking` returns one for a node on an event loop of your program.
 

@@ -69,11 +69,13 @@ class Receipt(NotPicklable):
         enough: how many members (an int), or which part of the living ones (a float up to 1.0). If
         no other member is alive, a part is reached without any. Call this soon: members that join
         after the message count as well, and may never get it. Members that have refused it count,
-        too. A member that has accepted it can pass it on after the end of this node, and has it on
-        its disk if its store is there.
+        too. A member that has accepted it has it on its disk, if its store is there. If it may
+        relay, it can pass the message on after the end of this node.
 
         Raises:
-            NotCovered: fewer members had it after `timeout` seconds; `missing` names the others.
+            NotCovered: fewer members had confirmed it after `timeout` seconds; `missing` names the
+                others. A member confirms about 50 calls a second, so send many messages with
+                `broadcast_many`.
             ConfigError: an argument is out of range.
             NodeClosed: the node was shut down.
         """
@@ -115,7 +117,7 @@ class Receipt(NotPicklable):
             coverage = Coverage(len(alive) - len(missing), missing)
             # A node that joins its seeds keeps messages until then.
             has_left = self._last <= self._running().publisher.last_seq
-            if has_left and coverage.count >= max(count, part * len(alive)):
+            if has_left and coverage.count >= max(count, round(part * len(alive), 6)):
                 return coverage
             if time.monotonic() >= deadline:
                 who = f"missing: {', '.join(missing[:5])}" if missing else "no more are alive"
@@ -182,3 +184,9 @@ def renumber(receipt: Receipt, epoch: int) -> None:
     """
     if receipt.id.epoch != epoch:
         object.__setattr__(receipt, "id", attrs.evolve(receipt.id, epoch=epoch))
+
+
+def spanning(one: Receipt, other: Receipt) -> Receipt:
+    """Return a receipt for the messages of both, and for all between them."""
+    first = min(one, other, key=lambda each: each.id.seq)
+    return attrs.evolve(first, last=max(one._last, other._last))

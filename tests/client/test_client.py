@@ -2,7 +2,9 @@
 
 import asyncio
 import contextlib
+import errno
 import inspect
+import sqlite3
 
 import pytest
 
@@ -13,6 +15,7 @@ from plumtree_quic import (
     HealthStatus,
     LinkError,
     LocalProtocolError,
+    MemoryStore,
     MessageTooLarge,
     Node,
     NoHandler,
@@ -21,6 +24,7 @@ from plumtree_quic import (
     ReplyLost,
 )
 from plumtree_quic.admin.control import ControlServer
+from plumtree_quic.client.link import Link
 from plumtree_quic.config.patterns import Topic
 from tests.rigs import inside, nodes
 from tests.rigs.clients import read, run, serving
@@ -555,3 +559,86 @@ def test_a_client_subscribes_with_the_defaults_of_a_node(kind):
     of_a_node = inspect.signature(Node.subscribe).parameters
     for name, parameter in inspect.signature(kind.subscribe).parameters.items():
         assert parameter.default == of_a_node[name].default, name
+
+
+async def test_acknowledgements_that_nobody_awaits_outlast_the_close_of_a_client(pki, tmp_path):
+    async with serving(pki, tmp_path, store=MemoryStore()) as node:
+        async with AsyncClient(tmp_path) as client:
+            messages = await client.subscribe(ack="manual").__aenter__()
+            await node.broadcast_many([b"first"] * 2_000)
+            for each in [await read(messages) for _ in range(2_000)]:
+                each.ack()
+        await node.broadcast(b"last")
+        async with AsyncClient(tmp_path) as client, client.subscribe(ack="manual") as messages:
+            assert (await read(messages)).payload == b"last"
+
+
+async def test_one_question_covers_messages_that_took_many_calls(pki, tmp_path):
+    async with (
+        serving(pki, tmp_path) as node,
+        nodes.node(pki, "b", seeds=[node.address]) as other,
+        AsyncClient(tmp_path, timeout=WAIT_S) as client,
+    ):
+        await node.wait_for_peers(1)
+        receipt = await client.broadcast_many([bytes(33_000)] * 300)
+        assert len(receipt._asks) == 1
+        assert (await receipt.covered(1, timeout=WAIT_S)).count == 1
+        await until(lambda: other.stats()["messages_delivered"] == 300)
+
+
+async def test_a_generator_of_payloads_runs_in_the_thread_of_its_caller(node, tmp_path):
+    def send(sender):
+        with contextlib.closing(sqlite3.connect(":memory:")) as database:
+            sender.broadcast_many(row[0] for row in database.execute("SELECT x'01'"))
+
+    async with node.subscribe(own=True) as messages:
+        with Client(tmp_path) as client:
+            for sender in (client, node.blocking):
+                await asyncio.to_thread(send, sender)
+                assert (await read(messages)).payload == b"\x01"
+            await asyncio.to_thread(client.close)
+
+
+CLOSING_CHILD = """
+import os, sys
+from plumtree_quic import Client, NodeClosed
+
+for closed in ("client", "subscription"):
+    client = Client(sys.argv[1])
+    subscription = client.subscribe()
+    if not (child := os.fork()):
+        globals()[closed].close()
+        try:
+            subscription.get(timeout=5)
+        except NodeClosed:
+            subscription.close()
+            os._exit(0)
+    assert os.waitpid(child, 0)[1] == 0
+    client.close()
+"""
+
+
+async def test_a_subscription_that_a_child_has_inherited_stays_closed(node, tmp_path):
+    program = await run(CLOSING_CHILD, tmp_path)
+    said = await program.communicate()
+    assert (program.returncode, *said) == (0, b"", b"")
+
+
+async def test_a_client_that_was_let_in_waits_while_the_next_node_has_a_closed_directory(
+    pki, tmp_path, monkeypatch
+):
+    tries, open_link = [], Link.open
+
+    async def open_late(path):
+        tries.append(path)
+        if len(tries) < 7:  # for a second
+            raise PermissionError(errno.EACCES, "Permission denied")
+        return await open_link(path)
+
+    async with AsyncClient(tmp_path, timeout=WAIT_S) as client:
+        async with serving(pki, tmp_path):
+            await client.members()
+        await until(lambda: not client.connection._link or not client.connection._link.is_open)
+        monkeypatch.setattr(Link, "open", open_late)
+        async with serving(pki, tmp_path):
+            assert await client.members()

@@ -219,6 +219,21 @@ async def test_no_function_gets_a_message_while_close_waits_for_another(node, tm
     assert "still works" not in caplog.text
 
 
+async def test_a_function_that_closes_its_client_is_called_no_more(node, tmp_path):
+    client, tasks = AsyncClient(tmp_path), []
+
+    @client.subscriber("a", on_gap=lambda: tasks.append(None))
+    async def take(message):
+        tasks.append(asyncio.current_task())
+        await client.close()
+
+    async with client:
+        await until(lambda: tasks)
+        await node.broadcast_many([b""] * 50, "a")
+        await until(lambda: tasks[-1] and tasks[-1].done())
+    assert len(tasks) == 2
+
+
 async def test_a_def_of_an_async_client_can_acknowledge(pki, tmp_path):
     done = []
     async with (
