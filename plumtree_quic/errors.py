@@ -87,8 +87,8 @@ class NodeClosed(LocalProtocolError):
 
 
 class NotAllowed(LocalProtocolError):
-    """The node's policy does not let it publish under this topic, or its certificate is not valid
-    any more. Or the user of a client lacks the right to this call.
+    """The node's policy does not let it publish under this topic, or the node signs and its
+    certificate is not valid any more. Or the user of a client lacks the right to this call.
     """
 
 

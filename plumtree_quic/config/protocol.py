@@ -116,8 +116,9 @@ class HealthConfig:
     there were 50 or more. 0.5 (guess)."""
 
     loop_lag_degraded: float = seconds_field(2.0, 0.01, 3_600)
-    """DEGRADED when the event loop stood still for more than this many seconds at a time within the
-    last minute. 2 s (guess)."""
+    """DEGRADED when a timer of the event loop was more than this many seconds late (0.1 at least)
+    within the last minute. 2 s (guess).
+    """
 
     certificate_degraded: float = seconds_field(7 * 86_400.0, 0, 366 * 86_400)
     """DEGRADED this many seconds before the node's certificate expires, but not before the last
@@ -171,8 +172,10 @@ class PlumtreeConfig:
 
     max_peers: int | None = count_field(None, 2, 256, optional=True)
     """The largest cluster in which every member links to every other. In larger ones, a member
-    seeks at most this many links. None stands for 16, without that limit on links. A full mesh has
-    the shortest paths and the most links. None (guide)."""
+    seeks at most this many links. None stands for 16, without that limit on links. A value is at
+    least `eager_fanout` + `lazy_fanout`. A full mesh has the shortest paths and the most links.
+    None (guide).
+    """
 
     eager_fanout: int = count_field(3, 1, 64)
     """On up to this many links within its zone, a node pushes a new origin's messages until their
@@ -364,7 +367,7 @@ class PlumtreeConfig:
         """Read each setting from the first place that has it: the PLUMTREE_ variables of `environ`
         (by default, of the process), the file that PLUMTREE_CONFIG names, the preset.
 
-        It leaves out settings of the node, such as PLUMTREE_LISTEN, and the variables that
+        It does not use settings of the node, such as PLUMTREE_LISTEN, nor the variables that
         Kubernetes sets for a Service whose name begins with "plumtree".
 
         Raises:

@@ -90,7 +90,7 @@ class Author:
         """
         signer = signer or self._keys.signer
         if signer is None:
-            # Receivers judge the age of unsigned things, too.
+            # Stores, and nodes that forget an origin, need the age of unsigned things, too.
             return {"signed_at": self._wall_ms()}
         return {
             "algorithm": signer.algorithm,

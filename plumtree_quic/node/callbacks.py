@@ -88,7 +88,7 @@ class Callbacks:
             reply = check_reply(reply, bytes_max)
         except _FAILURES as error:
             self._note_error("on_request", ())
-            return DirectKind.FAILURE, pack_failure(type(error).__name__, str(error))
+            return DirectKind.FAILURE, failure_of(error)
         return DirectKind.REPLY, reply
 
     def _note_error(self, name: str, args: tuple[object, ...]) -> None:
@@ -226,3 +226,12 @@ def _meant(name: str) -> str | None:
 def _plain(name: str) -> str:
     """Return `name` in a form that is the same for onDeliver and on_deliver."""
     return name.lower().replace("_", "")
+
+
+def failure_of(error: BaseException) -> bytes:
+    """Return what an asker is told of an exception of the application."""
+    try:
+        text = str(error)
+    except Exception:
+        text = "its text cannot be made"
+    return pack_failure(type(error).__name__, text)

@@ -36,7 +36,7 @@ class Delegate:
     A node calls these methods on its event loop. They must be plain methods that do not block:
     begin slow work in a task or a thread, and answer slow requests with `Node.handler` instead of
     `on_request`. The node refuses a delegate with an `async def` among them, and finds most
-    misspelt names. An exception in a callback is logged and counted, and the node goes on.
+    misspelt names. An `Exception` in a callback is logged and counted, and the node goes on.
 
     Example::
 
@@ -55,7 +55,9 @@ class Delegate:
         """A member is alive that was unknown, had failed or had left."""
 
     def on_member_left(self, node_id: NodeId) -> None:
-        """A member left the cluster."""
+        """A member left the cluster, or was dropped because its identity has more than
+        `max_instances`.
+        """
 
     def on_member_failed(self, node_id: NodeId) -> None:
         """A member was suspected and has not refuted that in time."""
@@ -91,7 +93,7 @@ class Delegate:
 
     def on_graft_failed(self, origin: NodeId | None) -> None:
         """The peers that announced some missing messages of this origin were asked in vain.
-        Anti-entropy still looks for them.
+        Anti-entropy, if it is on, still looks for them.
         """
 
     def on_loss(self, loss: Loss) -> None:
@@ -110,7 +112,8 @@ class Delegate:
         """Answer a request (`Node.request`): return the reply.
 
         If this raises an exception or does not return bytes, the sender gets a RemoteError with the
-        name and text of the exception. If you do not override it, the sender gets NoHandler.
+        name and text of the exception, up to 1,024 bytes. If you do not override it, the sender
+        gets NoHandler.
         """
         raise NotImplementedError
 

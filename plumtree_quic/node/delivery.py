@@ -93,7 +93,8 @@ class Delivery:
         if kept.at:
             self._next_at = kept.next_at
         is_own = kept.origin == self._me
-        if not is_own and not bundle.is_chunk:
+        # A large message counts when it is whole; an old one is put together by its readers alone.
+        if not is_own and (not bundle.is_chunk or (kept.history and bundle.chunk_index == 0)):
             self.delivered += bundle.count
         for catching in self.readers.catching:
             catching.offer(kept)

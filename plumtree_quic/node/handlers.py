@@ -22,7 +22,7 @@ from plumtree_quic.config.checks import check_count
 from plumtree_quic.errors import ConfigError, MessageTooLarge, PlumtreeError
 from plumtree_quic.ids import NodeId
 from plumtree_quic.messages import Direct, DirectKind, Refusal
-from plumtree_quic.node.callbacks import check_reply
+from plumtree_quic.node.callbacks import check_reply, failure_of
 from plumtree_quic.node.functions import Outcome, call, call_async, check_function, name_of
 from plumtree_quic.node.observe.work import CROWDED_S, Trouble, Work
 from plumtree_quic.node.steps import Steps
@@ -362,10 +362,7 @@ class Handlers:
         except BaseException as failure:
             # SystemExit, too: an asker must not end a node.
             self._note_error(job, failure)
-            kind, payload = (
-                DirectKind.FAILURE,
-                wire.pack_failure(type(failure).__name__, str(failure)),
-            )
+            kind, payload = DirectKind.FAILURE, failure_of(failure)
         if asyncio.iscoroutine(result):
             result.close()
         answer = Direct(kind, job.seq, payload)

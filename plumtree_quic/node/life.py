@@ -571,6 +571,7 @@ class Life:
         if not self._is_live():
             return True
         self.state = "draining"
+        self.handlers.is_leaving = True
         timeout_s = self._config.shutdown_timeout / 2
         end_by, early = time.monotonic() + timeout_s, self.broadcaster.early
         if early is not None and early.waiting:

@@ -133,8 +133,8 @@ class Node(NotPicklable):
         state_dir: a directory for the start epoch, the known peers and the store of
             `config.storage`, made with mode 0700 when it is missing. With the epoch a restart
             counts as later, even if the clock was set back by up to a day. The next start dials the
-            known peers beside its seeds. With `instance`, processes on several ports can share the
-            setting: each has files of its own in it.
+            known peers beside its seeds. With `instance`, processes with the same `listen` can
+                share the setting: each has files of its own in it.
         tracer: an OpenTelemetry tracer (the extra `tracing`), for spans of broadcasts and
             deliveries that belong to a sampled trace.
 
@@ -331,16 +331,17 @@ class Node(NotPicklable):
             LinkError: the address cannot be bound.
             LocalProtocolError: the node was started before, or two functions of `subscriber`
                 acknowledge messages under one name.
-            StoreError: the store cannot be used.
+            StoreError: the store cannot be used, or does not take the name of a `subscriber`.
+            NodeClosed: the node was shut down meanwhile.
         """
         await self._life.start()
 
     def reload_credentials(self) -> bool:
-        """Read the certificate, key, CA and revocation files again. Return whether they have
-        changed since the node last read them.
+        """Read the certificate, key, CA and revocation files again. Return whether they differ from
+        those in use.
 
-        A running node does this by itself once a second. It replaces links that were made with the
-        old credentials, a few at a time.
+        A running node does this by itself once a second. After a new certificate, key or CA it
+        replaces its links, a few at a time.
 
         Raises:
             CredentialsError: the certificate, key or CA cannot be used. The old ones stay in use.
@@ -387,7 +388,7 @@ class Node(NotPicklable):
                 raise TimedOut(f"not ready after {timeout:g} s: {'; '.join(reasons)}")
 
     async def wait_for_peers(self, count: int, timeout: float = 30.0) -> None:  # noqa: ASYNC109
-        """Wait until at least `count` other members are alive.
+        """Wait until at least `count` other members are alive, suspected ones included.
 
         Raises:
             TimedOut: there were fewer after `timeout` seconds; the message says how many.
@@ -489,8 +490,8 @@ class Node(NotPicklable):
             NodeClosed: the node is not running, or was drained.
             ConfigError: an argument is wrong. A topic has at most 255 bytes, and no control
                 characters.
-            NotAllowed: the policy does not let this node publish under `topic`, or its certificate
-                is not valid any more.
+            NotAllowed: the policy does not let this node publish under `topic`, or the node signs
+                and its certificate is not valid any more.
             StoreError: the store cannot be written just now; nothing was sent.
             TimedOut: `timeout` is over. The error says whether the broadcast is on its way all the
                 same.
@@ -576,7 +577,7 @@ class Node(NotPicklable):
 
         topic: a topic, a pattern, or a list of them; None stands for all. A message that several of
         them match comes once. In a pattern, ``*`` stands for any characters between two dots, and
-        ``**`` for one segment or more: "orders.*" matches "orders.new", "orders.**" also
+        a segment ``**`` for one segment or more: "orders.*" matches "orders.new", "orders.**" also
         "orders.new.urgent", and neither matches "orders". A `Topic` is no pattern.
 
         own: also receive this node's own broadcasts.
@@ -596,8 +597,8 @@ class Node(NotPicklable):
         from the store later; if that has deleted it, the subscription ends with an error.
         "disconnect", the default: the subscription ends with an error, or drops all that waits if
         it has `on_gap`. "drop_oldest", "drop_newest": messages are dropped, counted
-        (`Subscription.dropped`) and logged; not with "fifo". With `since` or ack="manual" it is
-        always "wait".
+        (`Subscription.dropped`) and logged; not with "fifo". With `since` or ack="manual", "wait"
+        is the default and the only choice.
 
         since: also receive older messages, from this time on: a datetime with a time zone, or
         seconds since 1970 (0: all there are). They come from the store, and on a node that joined
@@ -606,9 +607,10 @@ class Node(NotPicklable):
 
         ack: with "manual", a message without a `message.ack()` comes again while the store has it,
         marked `redelivered`, to the next subscription with the same `name`, topics, `own` and
-        `since`; with a durable store also after a restart. A name begins where it is first used;
-        later, `since` may let older messages through. What was acknowledged before a subscription
-        opens does not come to it. Only one such subscription of a name can be open.
+        `since`; with a durable store also after a restart. A name begins where it is first used, so
+        a large message that was already arriving may not come again. `since` is exact only at this
+        first use. What was acknowledged before a subscription opens does not come to it. Only one
+        such subscription of a name can be open.
 
         on_gap: called without arguments, by the iteration, where the node notices that messages may
         be missing: after it has joined, was cut off or stood still for long, or when the buffer had
@@ -758,9 +760,9 @@ class Node(NotPicklable):
         cancelled when the time is over, or with this call. No handler runs twice for one call. A
         node can ask its own handlers, but not its own delegate.
 
-        Payload and reply have at most the `max_message_size` of their sender, and without `handler`
-        at most 65,536 bytes. With `handler`, what is above that travels in pieces, behind smaller
-        messages, when the other node has room for it.
+        With `handler`, payload and reply must fit the `max_message_size` of both nodes. Without it,
+        they must fit that of their sender, and 65,536 bytes. Larger ones need a `handler`, and
+        travel in pieces, behind smaller messages, when the other node has room for it.
 
         headers: short texts beside the payload, as for `broadcast`; they need a `handler`.
 
@@ -878,14 +880,14 @@ class Node(NotPicklable):
         the asker stops waiting. A `def` runs in a thread, which nobody can cancel: let it look at
         `Request.time_left`.
 
-        name: 1 to 63 letters, digits, dots, underscores and hyphens. All names of a node, with a
-        space between them, have at most 512 bytes.
+        name: 1 to 63 ASCII letters, digits, dots, underscores and hyphens. All names of a node,
+        with a space between them, have at most 512 bytes.
 
         concurrency: how many requests the function answers at once. 1,000 more may wait until
         their deadline, and others get `HandlerBusy`.
 
         Raises:
-            ConfigError: the name is taken or not allowed, or the function cannot be a handler.
+            ConfigError: the name is taken, or an argument cannot be used.
             NodeClosed: the node has ended.
         """
         check_handler_decorated(name)
@@ -914,8 +916,9 @@ class Node(NotPicklable):
         """Tell all other members these values about this node. They find them in `Member.data`.
 
         Values that you do not name stay, and None removes one. All together take at most 512 bytes
-        of JSON. The others usually hear of them within half a minute. Frequent changes may wait for
-        10 s, and then leave together. You can call this before the start, too.
+        of JSON, or less beside very large certificates. The others usually hear of them within half
+        a minute. Frequent changes may wait for 10 s, and then leave together. You can call this
+        before the start, too.
 
         Raises:
             ConfigError: a value has no JSON, or all together are too large.
@@ -937,7 +940,7 @@ class Node(NotPicklable):
 
     @property
     def address(self) -> str:
-        """The address that other nodes dial, "host:port". Known once the node has started."""
+        """The address that other nodes dial, "host:port". Known while the node runs."""
         return self._life.driver().author.address
 
     @property
@@ -999,8 +1002,9 @@ class Node(NotPicklable):
         """Say why others should not rely on the node yet. The result is empty when it is ready.
 
         A node is ready when it has started, its certificate is valid, it takes broadcasts, and it
-        reaches another member. A node that reaches none becomes ready, too, unless a link to a seed
-        is refused: it may be the first node of its cluster, or the last.
+        reaches another member. A node that reaches none becomes ready, too, once its `join` has
+        ended, unless a link to a seed is refused: it may be the first node of its cluster, or the
+        last.
         """
         return self._life.readiness()
 

@@ -278,6 +278,7 @@ class Status:
             cached_s = max(cached_s, REPAIR_S)
         leaf = self._quic.credentials.leaf
         links = self._living_links()
+        ahead, behind = timestamps.ahead(now), timestamps.behind(now)
         return Facts(
             links=links,
             dial_error=str(driver.dialler.dial_error() or ""),
@@ -319,8 +320,13 @@ class Status:
             not_before=leaf.not_valid_before_utc,
             not_after=leaf.not_valid_after_utc,
             wall=wall,
-            clocks_ahead=timestamps.ahead(now),
-            clocks_behind=timestamps.behind(now),
+            clocks_ahead=ahead,
+            clocks_behind=behind,
+            outsiders=frozenset(
+                each
+                for each in (*ahead, *behind)
+                if table.state_of(member_key(each)) not in (MemberState.ALIVE, MemberState.SUSPECT)
+            ),
             clock_jump_s=timestamps.jumped_s(now),
             why_revoked=self._renewal.why_revoked,
             ca_fault=self._quic.ca_fault,

@@ -203,14 +203,17 @@ def run_in_virtual_time(
 ) -> _T:
     """Run a test as asyncio.run does, on an event loop whose clock jumps instead of waiting.
 
-    The same seed gives the same run, but for what threads do at the same time. Each `Node` that
-    starts in `main` has a simulated network instead of sockets, also those of `cluster`; a
-    `BlockingNode` cannot join them. `time.monotonic()`, `time.time()` and `time.sleep()` use the
-    virtual time; `datetime`, names imported from `time` before, and your own threads do not. `def`
-    subscribers and handlers run in threads as always; what they compute takes no virtual time.
+    The same seed gives the same run, but for the date, the epochs in ids, and what threads do at
+    the same time. Each `Node` that starts in `main` has a simulated network, also those of
+    `cluster`; a `BlockingNode` cannot join them. A node with `instance` still binds its port, and
+    needs a `listen` of its own. Certificates and cluster names are not simulated.
+    `time.monotonic()`, `time.time()` and `time.sleep()` use the virtual time; `datetime`, names
+    imported from `time` before, and your own threads do not. `def` subscribers and handlers run in
+    threads as always; what they compute takes no virtual time.
 
     seed: for the network, the nodes and the module `random`.
-    timeout: for how many virtual seconds the loop may wait in all; None: no limit.
+    timeout: for how many virtual seconds the loop may wait in all; None: no limit, so a test with
+    nodes may never end.
 
     Raises:
         TimedOut: `main` waits for something that never comes, or for longer than `timeout`. The

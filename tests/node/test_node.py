@@ -140,6 +140,17 @@ async def test_direct_messages_and_requests(pki):
             await a.send("spiffe://test/node/nobody", b"x")
 
 
+async def test_a_seed_that_has_left_does_not_count_for_a_later_join(pki):
+    async with cluster(pki, "ab") as (a, b):
+        seeds = [b.address]
+        assert await a.join(seeds) == 1
+        await b.leave()
+        await b.shutdown()
+        await until(lambda: not a.peer_count())
+        with pytest.raises(JoinError):
+            await a.join(seeds, timeout=0.3)
+
+
 async def test_a_request_that_nobody_can_answer_fails_at_once(pki):
     async with cluster(pki, "ab") as (a, b):
         with pytest.raises(NoHandler, match=r"no Delegate\.on_request"):

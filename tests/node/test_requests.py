@@ -12,11 +12,13 @@ from plumtree_quic import (
     HandlerBusy,
     LinkError,
     MessageTooLarge,
+    Node,
     NodeClosed,
     NoHandler,
     RemoteError,
     ReplyLost,
     TimedOut,
+    testing,
 )
 from tests.rigs import inside
 from tests.rigs.nodes import cluster, node, running
@@ -221,3 +223,49 @@ async def test_requests_end_with_their_node(pki):
             await asking
         with pytest.raises(NodeClosed):
             await a.request(b.id, b"", handler="price")
+
+
+async def test_an_exception_without_a_text_is_answered_and_frees_its_place(pki):
+    class Mute(Exception):
+        def __str__(self):
+            raise ValueError
+
+    def fail(_request):
+        raise Mute
+
+    async with cluster(pki, "ab") as (a, b):
+        b.handler("fail", fail, concurrency=1)
+        for _ in range(2):
+            with pytest.raises(RemoteError, match="Mute"):
+                await a.request(b.id, b"", handler="fail")
+
+
+def test_requests_that_wait_for_a_link_which_ends_do_not_blame_the_version():
+    async def ask_into_a_cut():
+        async with testing.cluster(2) as net:
+            a, b = net
+            b.handler("echo", lambda request: request.payload)
+            await net.converged()
+            net.partition(b)
+            calls = [a.request(b.id, bytes(60_000), 50, handler="echo") for _ in range(150)]
+            return await asyncio.gather(*calls, return_exceptions=True)
+
+    errors = testing.run_in_virtual_time(ask_into_a_cut())
+    assert {type(each) for each in errors} == {LinkError, ReplyLost}
+
+
+def test_a_node_that_drains_takes_no_request_while_it_waits_for_its_seeds():
+    async def ask_while_it_drains():
+        async with testing.cluster(1) as net:
+            environ = net.env("late") | {"PLUMTREE_SEEDS": "127.0.0.1:9"}
+            async with Node.from_env(environ, join=True) as late:
+                late.handler("echo", lambda request: request.payload)
+                await late.broadcast(b"early")
+                draining = asyncio.create_task(late.drain())
+                await net[0].join([late.address])
+                with pytest.raises(LinkError, match="draining"):
+                    await net[0].request(late.id, b"", handler="echo")
+                assert not draining.done()
+                await draining
+
+    testing.run_in_virtual_time(ask_while_it_drains())

@@ -122,6 +122,11 @@ def test_the_first_node_is_alone_and_healthy():
         ({"clock_jump_s": -120.0}, DEGRADED, "clock was set back by 120 s, and no message has"),
         ({"clocks_ahead": ("b",)}, DEGRADED, "refuses what b sends, which is dated more than a"),
         ({"clocks_ahead": tuple("bcdef")}, UNHEALTHY, "this machine's clock is behind"),
+        (
+            {"clocks_ahead": tuple("bcdef"), "outsiders": frozenset("bcde")},
+            DEGRADED,
+            "one of the clocks is wrong",
+        ),
         ({"clocks_behind": ("b",)}, DEGRADED, "messages of b are more than a minute old"),
         ({"clocks_behind": tuple("bcdef")}, UNHEALTHY, "this machine's clock is ahead"),
         ({"is_draining": True}, DEGRADED, "draining: this node takes no more broadcasts until"),

@@ -92,8 +92,9 @@ class Facts:
       local_health: Lifeguard's score now.
     - not_before, not_after: the dates of the certificate. wall: the date now. ca_fault: why no CA
       vouches for the certificate any more.
-    - clocks_ahead, clocks_behind: members whose clock differs from this machine's by more than a
-      minute. clock_jump_s: by how much this machine's clock was set ahead; negative: back.
+    - clocks_ahead, clocks_behind: nodes whose clock differs from this machine's by more than a
+      minute. outsiders: those of them that are no living members. clock_jump_s: by how much this
+      machine's clock was set ahead; negative: back.
     """
 
     links: int = 0
@@ -138,6 +139,7 @@ class Facts:
     wall: datetime.datetime
     clocks_ahead: tuple[NodeId, ...] = ()
     clocks_behind: tuple[NodeId, ...] = ()
+    outsiders: frozenset[NodeId] = frozenset()
     clock_jump_s: float = 0.0
     why_revoked: str = ""
     ca_fault: str = ""
@@ -393,7 +395,7 @@ def _clock(facts: Facts, _limits: HealthConfig) -> Iterator[_Found]:
             "for nodes refuse what is dated more than a minute in the future",
         )
     if ahead:
-        is_ours = len(ahead) > 1 and len(ahead) >= facts.alive
+        is_ours = _are_all(ahead, facts)
         whose = "this machine's clock is behind" if is_ours else "one of the clocks is wrong"
         yield (
             _BAD if is_ours else _POOR,
@@ -401,7 +403,7 @@ def _clock(facts: Facts, _limits: HealthConfig) -> Iterator[_Found]:
             f"the future: {whose}; set it right (`timedatectl` shows whether it is synchronized)",
         )
     if behind:
-        is_ours = len(behind) > 1 and len(behind) >= facts.alive
+        is_ours = _are_all(behind, facts)
         whose = "this machine's clock is ahead" if is_ours else "one of the clocks is wrong"
         yield (
             _BAD if is_ours else _POOR,
@@ -409,6 +411,11 @@ def _clock(facts: Facts, _limits: HealthConfig) -> Iterator[_Found]:
             "and where this one is ahead, others refuse what this node sends; set it right "
             "(`timedatectl` shows whether it is synchronized)",
         )
+
+
+def _are_all(nodes: tuple[NodeId, ...], facts: Facts) -> bool:
+    """Whether these are two nodes at least, and every living member is among them."""
+    return len(nodes) > 1 and len(set(nodes) - facts.outsiders) >= facts.alive
 
 
 def _ending(facts: Facts, _limits: HealthConfig) -> Iterator[_Found]:

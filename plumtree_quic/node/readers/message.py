@@ -57,9 +57,11 @@ class Message:
 
         Raises:
             LocalProtocolError: the message did not come from a subscription with ack="manual" in
-                this process. A subscription of a `Client` must still be open.
+                this process. A subscription of a `Client` must still be open, and can acknowledge
+                    only the newest 16,384 messages that wait for it.
             NodeClosed: the node ended before the store had written the acknowledgement.
-            LinkError, ReplyLost: a `Client` lost its node before that. The message may come again.
+            LinkError, ReplyLost, TimedOut: a `Client` lost its node before that, or got no answer.
+                The message may come again.
         """
         if self._acknowledge is None:
             raise LocalProtocolError(

@@ -172,6 +172,8 @@ class Seeds:
                 continue
             seed = self._seeds.setdefault(address, _Seed(due=now))
             seed.attempts = 0
+            # The node that answered an earlier call may be gone.
+            seed.answered = seed.answered and address in self._served
             seed.served = seed.served or address in self._served
             effects += self._dial(address, seed, now)
         return effects
