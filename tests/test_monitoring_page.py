@@ -123,7 +123,8 @@ def test_the_page_has_every_metric_with_its_type_and_labels():
 def test_no_other_name_is_on_the_page_but_those_that_it_says_are_not_here():
     there, not_here = parts()
     prefixes = {"plumtree_quic"}
-    assert set(re.findall(r"plumtree_\w+", there)) - set(metrics()) - prefixes == set()
+    buckets = {f"{name}_bucket" for name, (kind, _) in metrics().items() if kind == "histogram"}
+    assert set(re.findall(r"plumtree_\w+", there)) - set(metrics()) - buckets - prefixes == set()
     cells = re.findall(r"^\| (`plumtree_.*?) \| (.*) \|$", not_here, re.MULTILINE)
     for old, new in cells:
         assert set(re.findall(r"plumtree_\w+", old)) & set(metrics()) == set()

@@ -171,10 +171,10 @@ class PlumtreeConfig:
     # Four defaults in a docstring are those of default / lan / wan / large_cluster.
 
     max_peers: int | None = count_field(None, 2, 256, optional=True)
-    """The largest cluster in which every member links to every other. In larger ones, a member
-    seeks at most this many links. None stands for 16, without that limit on links. A value is at
-    least `eager_fanout` + `lazy_fanout`. A full mesh has the shortest paths and the most links.
-    None (guide).
+    """Up to this many members, every member links to every other; in a cluster that was larger,
+    below three quarters of it. Otherwise a member seeks at most this many links to members that
+    answer. None stands for 16, without that limit on links. A value is at least `eager_fanout` +
+    `lazy_fanout`. A full mesh has the shortest paths and the most links. None (guide).
     """
 
     eager_fanout: int = count_field(3, 1, 64)

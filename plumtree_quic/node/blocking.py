@@ -339,7 +339,8 @@ class BlockingNode(NotPicklable):
     `shutdown`, and every other thread may call it. But on its event loop, where callbacks of the
     delegate and each `async def` run, most methods raise LocalProtocolError. At the end of the
     program the node leaves the cluster by `atexit`, so not after an unhandled signal like SIGTERM.
-    `shutdown` drops unread `events`.
+    `shutdown` drops unread `events`. The `on_gap` of `subscribe` must be a `def`. Iterators have no
+    `close`: they end when your program no longer holds them.
 
     `Node.blocking` returns one for a node on an event loop of your program.
 

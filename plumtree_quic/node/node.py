@@ -132,9 +132,9 @@ class Node(NotPicklable):
             opens and closes it. Without one, `config.storage` decides.
         state_dir: a directory for the start epoch, the known peers and the store of
             `config.storage`, made with mode 0700 when it is missing. With the epoch a restart
-            counts as later, even if the clock was set back by up to a day. The next start dials the
-            known peers beside its seeds. With `instance`, processes with the same `listen` can
-                share the setting: each has files of its own in it.
+            counts as later, even if the clock was set back by up to a day. The next start dials
+                known peers beside its seeds, at most 8 of each identity. With `instance`, processes
+                with the same `listen` can share the setting: each has files of its own in it.
         tracer: an OpenTelemetry tracer (the extra `tracing`), for spans of broadcasts and
             deliveries that belong to a sampled trace.
 
@@ -352,6 +352,8 @@ class Node(NotPicklable):
 
     async def join(self, seeds: Sequence[str], *, timeout: float = 30.0) -> int:  # noqa: ASYNC109
         """Dial all `seeds` ("host:port") at once; return how many have answered.
+
+        A seed at which the node knows a living member already counts without a dial.
 
         Returns soon after the first answer. The result can be 0 when another member has let the
         node in. It is 0, too, when one of the seeds is this node, and no other has answered within
