@@ -133,6 +133,7 @@ class QuicConfig:
     _names: tuple[str, str, str]
     _key_password: str | bytes | None
     _ca_fault: str = ""
+    _lists_seen: object = None
 
     def __init__(
         self,
@@ -281,10 +282,11 @@ class QuicConfig:
     def _take_lists_alone(self, accept: Accept | None) -> None:
         """Use new lists with the other files as they were: no revocation waits for their repair."""
         pems = attrs.evolve(self._pems, lists=self._read_lists()[0])
+        before, self._lists_seen = self._lists_seen, pems.lists
         if pems != self._pems:
             with contextlib.suppress(ConfigError):
                 other = self._with(pems, accept)
-                if not other._is_worse_than(self):
+                if pems.lists == before or not other._is_worse_than(self):
                     self._adopt(other)
 
     @property

@@ -152,9 +152,12 @@ class Revocation:
             unusable += faults
             lists += good
         for each in _gone(before, contents, lists, anchors):
-            what = "a list in it is gone" if each.source in dict(contents) else "is gone"
-            unusable.append(f"{each.source}: {what}; what it revoked stays revoked")
-            problems.append(unusable[-1])
+            has_file = each.source in dict(contents)
+            what = "a list in it is gone" if has_file else "is gone"
+            problems.append(f"{each.source}: {what}; what it revoked stays revoked")
+            # A CA outside ca_path may be out of use, and then its list leaves the file for good.
+            if each.crl is None or not has_file:
+                unusable.append(problems[-1])
             lists.append(each)
         is_blind = is_blind or (bool(contents) and not any(each.is_known for each in lists))
         return cls(tuple(lists), on_stale, tuple(problems), is_blind, tuple(unusable))
@@ -305,7 +308,7 @@ def _gone(
     """Return the former lists that have left their files, or whose files are gone, unless another
     list is as new.
 
-    Not those of a CA that is trusted no more, nor empty ones of a CA that this node never knew.
+    Not those of a CA that is trusted no more, nor empty ones of a CA outside ca_path.
     """
     if before is None or not contents:
         return []
@@ -313,12 +316,17 @@ def _gone(
     return [
         each
         for each in before.lists
-        if (each.is_known or each.serials)
-        and (each.crl is not None or (each.issuer, each.signer) in trusted)
-        and not any(
-            other.ca == each.ca and other.last_update >= each.last_update for other in lists
-        )
+        if (each.serials if each.crl is not None else (each.issuer, each.signer) in trusted)
+        and not any(_replaces(other, each) for other in lists)
     ]
+
+
+def _replaces(new: _List, old: _List) -> bool:
+    """Whether `new` makes `old` needless. In another series, it must revoke all the same."""
+    # The CA of `old` may have come into ca_path since.
+    is_of_its_ca = new.crl is None and new.issuer == old.issuer and old.signer in (b"", new.signer)
+    is_whole = new.ca == old.ca or (is_of_its_ca and new.serials >= old.serials)
+    return is_whole and new.last_update >= old.last_update
 
 
 def _newer(former: Sequence[_List], fresh: Sequence[_List]) -> list[_List]:

@@ -438,6 +438,44 @@ def test_one_part_of_a_divided_list_does_not_replace_another(pki):
     assert Revocation.load(contents[1:], [pki.ca.cert], before=before).is_revoked([bad], NOW)
 
 
+@pytest.mark.parametrize("list_first", [False, True])
+@pytest.mark.parametrize("name", ["test CA", "new CA"])
+def test_a_ca_is_replaced_in_the_steps_of_the_manual_and_nothing_stays_unusable(
+    pki, name, list_first
+):
+    new = Pki("test", common_name=name)
+    old_ca, new_ca = [pki.ca.cert], [new.ca.cert]
+    old_list, new_list = crl(pki, pki.node("a").cert), crl(new, new.node("a").cert)
+    both = old_list + new_list
+    steps = [
+        (old_list, old_ca),
+        (both, old_ca) if list_first else (old_list, old_ca + new_ca),
+        (both, old_ca + new_ca),
+        (new_list, old_ca + new_ca) if list_first else (both, new_ca),
+        (new_list, new_ca),
+    ]
+    lists = None
+    for number, (content, anchors) in enumerate(steps):
+        lists = Revocation.load([("crl", content)], anchors, before=lists)
+        assert number % 2 or lists.unusable == ()
+
+
+def test_an_intermediate_is_replaced_in_its_file_and_what_it_revoked_stays_revoked(pki, below):
+    bad = pki.node("a", issuer=below).cert
+    before = load(pki, crl(pki, bad, ca=below))
+    lists = load(pki, crl(pki, ca=pki.authority("fresh")), before=before)
+    assert lists.is_revoked([bad, below.cert, pki.ca.cert], NOW)
+    assert lists.unusable == ()
+
+
+def test_a_list_that_names_another_place_replaces_one_whose_revocations_it_has(pki):
+    name, bad = [x509.UniformResourceIdentifier("urn:one")], pki.node("a").cert
+    point = x509.IssuingDistributionPoint(name, None, False, False, None, False, False)
+    before = load(pki, crl(pki, bad, extensions=[(point, True)]))
+    lists = load(pki, crl(pki, bad), before=before)
+    assert (lists.problems, len(lists.lists)) == ((), 1)
+
+
 def test_a_list_older_than_the_one_that_it_replaces_takes_nothing_back(pki):
     first, second, third = (pki.node(name).cert for name in "abc")
     lists = load(pki, crl(pki, first, second, last_update=days(-2)))
