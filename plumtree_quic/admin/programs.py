@@ -41,7 +41,7 @@ from plumtree_quic.errors import (
 from plumtree_quic.node import Node, Receipt
 from plumtree_quic.node.node import broadcast_noting, driver_of
 from plumtree_quic.node.readers.subscription import raise_at_gap
-from plumtree_quic.node.receipt import spanning
+from plumtree_quic.node.receipt import covered_through
 
 logger = logging.getLogger("plumtree_quic")
 
@@ -351,7 +351,7 @@ class _Session:
         enough = fields["count"] if "count" in fields else fields.get("part", 1.0)
         if "count" not in fields and type(enough) is int:
             enough = float(enough)  # other languages write 1 for 1.0
-        coverage = await spanning(first, last).covered(enough, fields.get("timeout", 10.0))
+        coverage = await covered_through(first, last, enough, fields.get("timeout", 10.0))
         missing = json.dumps(coverage.missing).encode()
         return {"count": coverage.count}, missing
 

@@ -17,6 +17,7 @@ from plumtree_quic.client.feed import Feed, OnGap, Paused, ThreadFeed
 from plumtree_quic.client.thread import workers
 from plumtree_quic.errors import PlumtreeError
 from plumtree_quic.node.functions import check_function, name_of
+from plumtree_quic.node.loop_thread import running_loop
 from plumtree_quic.node.readers.wanted import Wanted
 from plumtree_quic.node.workers import Workers
 
@@ -91,21 +92,25 @@ class Subscriber:
         for message in messages:
             if is_over.is_set():
                 return
-            if (work := self.call(self.for_thread(message, wait))) is not None:
+            if (work := self.call(self.for_thread(message, wait, loop))) is not None:
                 wait(self.finish(message, work))
 
     def for_thread(
-        self, message: "Message | None", wait: Callable[[Coroutine[Any, Any, None]], object]
+        self,
+        message: "Message | None",
+        wait: Callable[[Coroutine[Any, Any, None]], object],
+        loop: asyncio.AbstractEventLoop | None = None,
     ) -> "Message | None":
         """Return the message with an `ack` that a thread can call.
 
-        wait: runs a coroutine on the client's event loop, and returns when it is done.
+        wait: runs a coroutine on the client's event loop, and returns when it is done. loop: that
+        loop, if code of the program runs on it, too.
         """
         if message is None or not self.wanted.name:
             return message
         from plumtree_quic.node.readers.message import with_blocking_ack
 
-        return with_blocking_ack(message, wait)
+        return with_blocking_ack(message, wait, lambda: loop is not None and running_loop() is loop)
 
     async def finish(self, message: "Message | None", work: Any) -> None:
         """Await what `call` has returned."""
@@ -218,7 +223,7 @@ async def _read(
     """
     loop = asyncio.get_running_loop()
     turn_ends_at = time.monotonic() + _TURN_S
-    while is_wanted(subscriber):
+    while True:
         message = await feed.next()
         if thread is not None:
             some = [message]
@@ -228,6 +233,8 @@ async def _read(
             continue
         if (work := subscriber.call(message)) is not None:
             await subscriber.finish(message, work)
+            if not is_wanted(subscriber):
+                return
         if time.monotonic() >= turn_ends_at:
             await asyncio.sleep(0)
             turn_ends_at = time.monotonic() + _TURN_S

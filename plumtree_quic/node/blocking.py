@@ -212,7 +212,14 @@ class _Reader(Protocol[_Item_co]):
 
 @attrs.frozen(repr=False)
 class BlockingReceipt(NotPicklable):
-    """The node has accepted a broadcast."""
+    """The node has accepted a broadcast.
+
+    Example::
+
+        with BlockingNode(quic, listen="127.0.0.1:0") as shop:
+            receipt: BlockingReceipt = shop.broadcast(b"one tea", "orders")
+            print(receipt.id)
+    """
 
     _receipt: Receipt
     _wait: _Wait = attrs.field(eq=False)

@@ -6,7 +6,7 @@ proto/broadcast/coverage.py asks the members and counts them.
 import asyncio
 import math
 import time
-from collections.abc import Callable
+from collections.abc import Awaitable, Callable
 from numbers import Integral
 from typing import TYPE_CHECKING, Any
 
@@ -79,6 +79,10 @@ class Receipt(NotPicklable):
             ConfigError: an argument is out of range.
             NodeClosed: the node was shut down.
         """
+        return await self._covered(self._last, enough, timeout)
+
+    async def _covered(self, last: int, enough: int | float, timeout: float) -> Coverage:  # noqa: ASYNC109
+        """Wait for the messages from this one to number `last`."""
         from plumtree_quic.proto.broadcast.coverage import ASKED_IDS_MAX, KEY_BYTES
 
         count, part = _split(enough)
@@ -88,9 +92,9 @@ class Receipt(NotPicklable):
         deadline = math.inf if within_s is None else time.monotonic() + within_s
         # A question covers ASKED_IDS_MAX messages. For the first number of each: who has them.
         having: dict[int, set[bytes]] = {
-            first: set() for first in range(message.seq, self._last + 1, ASKED_IDS_MAX)
+            first: set() for first in range(message.seq, last + 1, ASKED_IDS_MAX)
         }
-        last_of = {first: min(first + ASKED_IDS_MAX - 1, self._last) for first in having}
+        last_of = {first: min(first + ASKED_IDS_MAX - 1, last) for first in having}
         # The first bytes of the keys of all other members; None until the first round is over.
         others: set[bytes] | None = None
         wide = False
@@ -116,7 +120,7 @@ class Receipt(NotPicklable):
             missing = tuple(each for each in alive if member_key(each)[:KEY_BYTES] not in found)
             coverage = Coverage(len(alive) - len(missing), missing)
             # A node that joins its seeds keeps messages until then.
-            has_left = self._last <= self._running().publisher.last_seq
+            has_left = last <= self._running().publisher.last_seq
             if has_left and coverage.count >= max(count, round(part * len(alive), 6)):
                 return coverage
             if time.monotonic() >= deadline:
@@ -186,7 +190,9 @@ def renumber(receipt: Receipt, epoch: int) -> None:
         object.__setattr__(receipt, "id", attrs.evolve(receipt.id, epoch=epoch))
 
 
-def spanning(one: Receipt, other: Receipt) -> Receipt:
-    """Return a receipt for the messages of both, and for all between them."""
+def covered_through(
+    one: Receipt, other: Receipt, enough: int | float, timeout_s: float
+) -> Awaitable[Coverage]:
+    """Wait as `Receipt.covered` does, for the messages of both and all between them."""
     first = min(one, other, key=lambda each: each.id.seq)
-    return attrs.evolve(first, last=max(one._last, other._last))
+    return first._covered(max(one._last, other._last), enough, timeout_s)

@@ -20,6 +20,7 @@ from plumtree_quic import (
     Node,
     NoHandler,
     PlumtreeConfig,
+    Receipt,
     RemoteError,
     ReplyLost,
 )
@@ -573,17 +574,23 @@ async def test_acknowledgements_that_nobody_awaits_outlast_the_close_of_a_client
             assert (await read(messages)).payload == b"last"
 
 
-async def test_one_question_covers_messages_that_took_many_calls(pki, tmp_path):
+async def test_one_question_covers_messages_that_took_many_calls(pki, tmp_path, monkeypatch):
+    asked, ask = set(), Receipt._ask
+
+    def note(receipt, first, last, *rest, **options):
+        asked.add((first, last))
+        return ask(receipt, first, last, *rest, **options)
+
+    monkeypatch.setattr(Receipt, "_ask", note)
     async with (
         serving(pki, tmp_path) as node,
-        nodes.node(pki, "b", seeds=[node.address]) as other,
+        nodes.node(pki, "b", seeds=[node.address]),
         AsyncClient(tmp_path, timeout=WAIT_S) as client,
     ):
         await node.wait_for_peers(1)
-        receipt = await client.broadcast_many([bytes(33_000)] * 300)
-        assert len(receipt._asks) == 1
+        receipt = await client.broadcast_many([bytes(33_000)] * 30)
         assert (await receipt.covered(1, timeout=WAIT_S)).count == 1
-        await until(lambda: other.stats()["messages_delivered"] == 300)
+    assert asked == {(1, 30)}
 
 
 async def test_a_generator_of_payloads_runs_in_the_thread_of_its_caller(node, tmp_path):

@@ -234,8 +234,13 @@ async def test_a_function_that_closes_its_client_is_called_no_more(node, tmp_pat
     assert len(tasks) == 2
 
 
-async def test_a_def_of_an_async_client_can_acknowledge(pki, tmp_path):
-    done = []
+@pytest.mark.parametrize("where", ["in its thread", "on the loop"])
+async def test_a_def_of_an_async_client_can_acknowledge(pki, tmp_path, where):
+    done, loop = [], asyncio.get_running_loop()
+
+    async def acknowledge(message):
+        await message.ack()
+
     async with (
         serving(pki, tmp_path, store=MemoryStore()) as node,
         AsyncClient(tmp_path) as client,
@@ -243,7 +248,10 @@ async def test_a_def_of_an_async_client_can_acknowledge(pki, tmp_path):
 
         @client.subscriber("a", ack="manual", name="till", since=0)
         def take(message):
-            message.ack()
+            if where == "on the loop":
+                asyncio.run_coroutine_threadsafe(acknowledge(message), loop).result()
+            else:
+                message.ack()
             done.append(message.payload)
 
         await node.broadcast(b"first", "a")

@@ -165,17 +165,22 @@ class AlreadyDone:
 
 
 def with_blocking_ack(
-    message: Message, wait: Callable[[Coroutine[Any, Any, None]], object]
+    message: Message,
+    wait: Callable[[Coroutine[Any, Any, None]], object],
+    is_on_loop: Callable[[], bool] = lambda: False,
 ) -> Message:
     """Return a copy of this message whose `ack` blocks until the acknowledgement is safe.
 
-    wait: runs a coroutine on the loop of the message, and returns when it is done.
+    wait: runs a coroutine on the loop of the message, and returns when it is done. is_on_loop:
+    whether the caller runs on this loop, and so must not block.
     """
 
     async def acknowledge() -> None:
         await message.ack()
 
-    def ack() -> AlreadyDone:
+    def ack() -> Awaitable[None]:
+        if is_on_loop():
+            return message.ack()
         wait(acknowledge())
         return AlreadyDone()
 
