@@ -111,8 +111,8 @@ class Delivery:
         self._large.note(bundle)
         readers = self.readers.live(bundle.topics, is_own)
         hears = self._callbacks.hears and not is_own
-        # Readers of the store leave out a message that is too large, and it is counted here.
-        may_lose = self.readers.catching and bundle.body_bytes > self._config.max_message_size
+        # A message that is too large is counted here, also for those who read the store later.
+        may_lose = bundle.body_bytes > self._config.max_message_size
         if not (readers or hears or may_lose):
             return
         messages = self._open(kept)

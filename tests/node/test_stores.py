@@ -267,10 +267,12 @@ async def test_what_a_name_has_fetched_comes_again_after_a_restart_without_since
 async def test_a_message_that_is_too_large_for_readers_of_the_store_is_counted(pki):
     small = PlumtreeConfig.lan(max_message_size=1)
     async with running(node(pki, "a"), node(pki, "b", MemoryStore(), small)) as (a, b):
-        async with b.subscribe(ack="manual") as messages:
-            await publish(a, 10, 1)
-            assert texts(await collect(messages, 1)) == [1]
+        b.subscribe(ack="manual").close()
+        await publish(a, 10, 1)
         await until(lambda: b.stats()["messages_oversized"] == 1)
+        async with b.subscribe(ack="manual") as messages:
+            assert texts(await collect(messages, 1)) == [1]
+        assert b.stats()["messages_oversized"] == 1
 
 
 async def test_what_was_gone_before_a_name_was_used_is_no_loss_to_it(pki):
