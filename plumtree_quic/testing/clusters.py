@@ -247,8 +247,8 @@ class Net(_Net[Node]):
         subscribers (`Node.subscriber`) have returned. It does not wait for older messages that
         `since` reads. Nodes that a service made with `env` are not asked.
 
-        Others need 5 to 20 s to notice a crash. If half of the nodes or more have crashed, this
-        can take several minutes: pass a longer `timeout`, or start successors first.
+        With each preset, others need 5 to 20 s to notice a crash. If half of the nodes or more have
+        crashed, this can take several minutes: pass a longer `timeout`, or start successors first.
 
         Raises:
             TimedOut: they did not within `timeout` seconds.
