@@ -133,8 +133,8 @@ class Node(NotPicklable):
         state_dir: a directory for the start epoch, the known peers and the store of
             `config.storage`, made with mode 0700 when it is missing. With the epoch a restart
             counts as later, even if the clock was set back by up to a day. The next start dials
-                known peers beside its seeds, at most 8 of each identity. With `instance`, processes
-                with the same `listen` can share the setting: each has files of its own in it.
+            known peers beside its seeds, at most 8 of each identity. With `instance`, processes
+            with the same `listen` can share the setting: each has files of its own in it.
         tracer: an OpenTelemetry tracer (the extra `tracing`), for spans of broadcasts and
             deliveries that belong to a sampled trace.
 

@@ -58,7 +58,7 @@ class Message:
         Raises:
             LocalProtocolError: the message did not come from a subscription with ack="manual" in
                 this process. A subscription of a `Client` must still be open, and can acknowledge
-                    only the newest 16,384 messages that wait for it.
+                only the newest 16,384 messages that wait for it.
             NodeClosed: the node ended before the store had written the acknowledgement.
             LinkError, ReplyLost, TimedOut: a `Client` lost its node before that, or got no answer.
                 The message may come again.
