@@ -159,8 +159,7 @@ def subscribe(
             missing = f"{gap['first']} to {gap['last']} of {gap['origin']}/{gap['epoch']}"
             click.echo(f"gap: {missing} did not come in time", err=True)
         else:
-            text = base64.b64decode(message["payload"]).decode("utf-8", "backslashreplace")
-            safe = "".join(c if c.isprintable() else ascii(c)[1:-1] for c in text)
+            safe = escaped(base64.b64decode(message["payload"]))
             topic = f"[{message['topic']}] " if message.get("topic") else ""
             click.echo(f"{message['id']} {topic}{safe}")
         if count is not None and received >= count:
@@ -306,3 +305,9 @@ def wait(state_dir: str, condition: str, timeout: str, as_json: bool) -> None:
     if lacks:
         after = f"{waited_s:.0f}s" if is_over else timeout
         raise PlumtreeError(f"not {condition} after {after}: {'; '.join(lacks)}")
+
+
+def escaped(payload: bytes) -> str:
+    """Return what a member sent as one line, in which a terminal finds no commands."""
+    text = payload.decode("utf-8", "backslashreplace")
+    return "".join(each if each.isprintable() else ascii(each)[1:-1] for each in text)

@@ -6,7 +6,7 @@ import sys
 import click
 
 from plumtree_quic.admin.client import ANSWER_S, ask, socket_path
-from plumtree_quic.cli.control import read_message, with_headers, with_state_dir
+from plumtree_quic.cli.control import escaped, read_message, with_headers, with_state_dir
 from plumtree_quic.cli.flags import seconds
 from plumtree_quic.cli.names import find_member
 from plumtree_quic.errors import LinkError, PlumtreeError
@@ -47,8 +47,8 @@ def request(
     missing or '-'.
 
     Exits with 1 if no member has answered. With --all, each line has a member and its reply. On a
-    terminal, and with --all, control characters are escaped.
-    Members that have not answered are named on standard error.
+    terminal, and with --all, control characters are escaped. Members that have not answered are
+    named on standard error.
     """
     if member is not None and is_all:
         raise click.UsageError("--to asks one member, and --all asks all: give one of them")
@@ -71,7 +71,7 @@ def request(
         reply = base64.b64decode(answer["payload"])
         if sys.stdout.isatty():
             for line in reply.removesuffix(b"\n").split(b"\n"):
-                click.echo(_shown(line))
+                click.echo(escaped(line))
         else:
             sys.stdout.buffer.write(reply)
         sys.stdout.flush()
@@ -80,14 +80,8 @@ def request(
         if "error" in each:
             click.echo(f"{each['origin']}: {each['error']}", err=True)
         else:
-            click.echo(f"{each['origin']} {_shown(base64.b64decode(each['payload']))}")
+            click.echo(f"{each['origin']} {escaped(base64.b64decode(each['payload']))}")
     if not answer["replies"]:
         raise LinkError(f"no living member has a handler {handler!r}")
     if all("error" in each for each in answer["replies"]):
         raise PlumtreeError(f"none of {len(answer['replies'])} members has answered")
-
-
-def _shown(payload: bytes) -> str:
-    """Return what a member sent as one line, in which a terminal finds no commands."""
-    text = payload.decode("utf-8", "backslashreplace")
-    return "".join(each if each.isprintable() else ascii(each)[1:-1] for each in text)

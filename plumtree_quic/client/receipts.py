@@ -38,7 +38,7 @@ class ClientReceipt:
             NotCovered: fewer members had it after `timeout` seconds; `missing` names the others.
             ReplyLost: the connection that sent the message has ended, and no other one can tell.
             LocalProtocolError: this client has made 1,024 later calls that broadcast.
-                `broadcast_many` makes one for each 64 KiB or 1,024 messages, or larger message.
+                A large `broadcast_many` makes several.
         """
         from plumtree_quic.client.checks import seconds
         from plumtree_quic.node.receipt import Coverage
@@ -73,6 +73,6 @@ class BlockingClientReceipt:
             NotCovered: fewer members had it after `timeout` seconds; `missing` names the others.
             ReplyLost: the connection that sent the message has ended, and no other one can tell.
             LocalProtocolError: this client has made 1,024 later calls that broadcast.
-                `broadcast_many` makes one for each 64 KiB or 1,024 messages, or larger message.
+                A large `broadcast_many` makes several.
         """
         return self._thread.wait(self._receipt.covered(enough, timeout))

@@ -90,7 +90,7 @@ class ClientSubscription:
         self._wanted = wanted
         self._on_gap = on_gap
         self._process = 0
-        # None once this is closed; it also ends when its client is closed once more.
+        # Differs from `client.closes` once this subscription or its client was closed.
         self._closes: int | None = client.closes
         self._begin()
 

@@ -92,6 +92,10 @@ class Post:
         except TimeoutError:
             raise LinkError(f"no link to {target} came up within {LINK_WITHIN_S:.0f} s")
 
+    def has_link(self, target: NodeId) -> bool:
+        """Whether a link to `target` is up."""
+        return self._link(target) is not None
+
     def speaks(self, target: NodeId, kind: DirectKind) -> bool:
         """Whether `target` has a link, and can read messages of this kind."""
         if target == self.me:

@@ -294,7 +294,9 @@ class Publisher:
             large.done.set_result(is_safe)
 
     def is_safe(self, last: int) -> bool:
-        """Whether the message that ends with this number has left, and is in the store if any."""
+        """Whether the message that ends with this number is known to have left, and to be in the
+        store if there is one. A large one counts only after a later small one.
+        """
         if any(each.first <= last < each.first + each.count for each in self._unsafe_large):
             return False
         return last <= self._safe_seq

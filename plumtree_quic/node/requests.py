@@ -97,7 +97,7 @@ class Requests:
             except TimeoutError:
                 raise LinkError(f"{what} was not asked: no link to it had room in time")
         if not self._post.speaks(target, DirectKind.CALL):
-            if not self._post.speaks(target, DirectKind.REQUEST):  # as every link does
+            if not self._post.has_link(target):
                 raise LinkError(f"{what} was not asked: the link to it has ended")
             raise NoHandler(f"{target} runs an older version, which has no handlers")
         left_s = end_by - loop.time()

@@ -46,7 +46,8 @@ class Peer:
     zone: the peer's; "" for none, or while it is unknown.
     version: the wire version of this link, like "1.0": that of its older end.
     undialable: the IP address that the peer advertises, if its link comes from another one, and
-    this node could not dial it; or "". engine: the packet engine of this link, like "qh3".
+    this node could not dial it; or "".
+    engine: the packet engine of this link, like "qh3".
 
     Example::
 

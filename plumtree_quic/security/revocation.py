@@ -48,8 +48,8 @@ class _List:
       the CA on the path in question.
     is_known: whether a trusted CA signed it, or one that is or was on this node's own path.
     signer: the digest of the key of the trusted CA that signed it, or b"". CAs may share a name.
-    series: tells lists of one name apart that do not replace each other: the part of the
-      certificates that the list covers and, without a `signer`, the key identifier of its CA.
+    extensions: the DER of those that tell lists of one name apart: which part of the certificates
+      the list covers and, without a `signer`, the key identifier of its CA.
     """
 
     source: str
@@ -60,12 +60,12 @@ class _List:
     crl: x509.CertificateRevocationList | None = attrs.field(default=None, eq=False)
     is_known: bool = True
     signer: bytes = b""
-    series: bytes = b""
+    extensions: bytes = b""
 
     @property
-    def ca(self) -> _Series:
+    def series(self) -> _Series:
         """Lists with the same value replace each other."""
-        return self.issuer, self.signer, self.series
+        return self.issuer, self.signer, self.extensions
 
     def counts(self, ca: x509.Certificate | None) -> bool:
         """Whether the list applies to certificates of `ca`, which has the name of its issuer."""
@@ -144,9 +144,9 @@ class Revocation:
             if newer:
                 faults.append(f"{name}: is older than it was; what was revoked stays revoked")
             if faults:
-                renewed = {each.ca for each in good}
+                renewed = {each.series for each in good}
                 good += newer
-                good += [each for each in former if each.ca not in renewed]
+                good += [each for each in former if each.series not in renewed]
                 is_blind = is_blind or not good
             problems += faults
             unusable += faults
@@ -200,9 +200,9 @@ class Revocation:
         """Return one sentence for each CA whose newest list is past its nextUpdate."""
         newest: dict[_Series, _List] = {}
         for each in self.lists:
-            other = newest.setdefault(each.ca, each)
+            other = newest.setdefault(each.series, each)
             if each.next_update > other.next_update:
-                newest[each.ca] = each
+                newest[each.series] = each
         past = [each for each in newest.values() if each.next_update < now]
         return tuple(map(_overdue, past))
 
@@ -287,11 +287,11 @@ def _judge(name: str, content: bytes, anchors: Sequence[x509.Certificate]) -> _L
     part = _extension_bytes(crl, x509.IssuingDistributionPoint)
     if not any(each.subject == issuer for each in anchors):
         key_id = _extension_bytes(crl, x509.AuthorityKeyIdentifier)
-        return attrs.evolve(made, crl=crl, is_known=False, series=part + key_id)
+        return attrs.evolve(made, crl=crl, is_known=False, extensions=part + key_id)
     signer = next((each for each in signers if _is_signed_by(crl, each)), None)
     if signer is None:
         raise ValueError("is not signed by a CA that we trust; is it that of ca_path?")
-    return attrs.evolve(made, signer=spki_sha256_of(signer), series=part)
+    return attrs.evolve(made, signer=spki_sha256_of(signer), extensions=part)
 
 
 def _extension_bytes(crl: x509.CertificateRevocationList, kind: type[x509.ExtensionType]) -> bytes:
@@ -322,10 +322,10 @@ def _gone(
 
 
 def _replaces(new: _List, old: _List) -> bool:
-    """Whether `new` makes `old` needless. In another series, it must revoke all the same."""
+    """Whether `new` makes `old` needless. A list of another series must have all its serials."""
     # The CA of `old` may have come into ca_path since.
     is_of_its_ca = new.crl is None and new.issuer == old.issuer and old.signer in (b"", new.signer)
-    is_whole = new.ca == old.ca or (is_of_its_ca and new.serials >= old.serials)
+    is_whole = new.series == old.series or (is_of_its_ca and new.serials >= old.serials)
     return is_whole and new.last_update >= old.last_update
 
 
@@ -335,16 +335,16 @@ def _newer(former: Sequence[_List], fresh: Sequence[_List]) -> list[_List]:
     """
     newest: dict[_Series, _List] = {}
     for each in former:
-        other = newest.setdefault(each.ca, each)
+        other = newest.setdefault(each.series, each)
         if each.last_update > other.last_update:
-            newest[each.ca] = each
+            newest[each.series] = each
     latest: dict[_Series, datetime.datetime] = {}
     for each in fresh:
-        latest[each.ca] = max(latest.get(each.ca, _NEVER), each.last_update)
+        latest[each.series] = max(latest.get(each.series, _NEVER), each.last_update)
     return [
-        newest[ca]
-        for ca, updated in latest.items()
-        if ca in newest and updated < newest[ca].last_update
+        newest[series]
+        for series, updated in latest.items()
+        if series in newest and updated < newest[series].last_update
     ]
 
 

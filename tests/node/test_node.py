@@ -141,7 +141,7 @@ async def test_direct_messages_and_requests(pki):
 
 
 async def test_a_seed_that_has_left_does_not_count_for_a_later_join(pki):
-    async with cluster(pki, "ab") as (a, b):
+    async with node(pki, "a") as a, node(pki, "b") as b:
         seeds = [b.address]
         assert await a.join(seeds) == 1
         await b.leave()

@@ -266,7 +266,7 @@ ALSO = (
     (_LISTS, "if is_closed and self.is_blind:", "if False:"),
     (_LISTS, "if is_closed and lists and", "if False and"),
     (_LISTS, "is_blind = is_blind or not good", "pass"),
-    (_LISTS, "if each.ca not in renewed]", "if False]"),
+    (_LISTS, "if each.series not in renewed]", "if False]"),
     (_LISTS, "good += newer", "pass"),
     (_LISTS, "if scope:", "if False:"),
     (_LISTS, "if not isinstance(algorithm, _HASHES) and", "if False and"),
