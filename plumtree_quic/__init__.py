@@ -62,7 +62,7 @@ if TYPE_CHECKING:
     from plumtree_quic.store.memory import MemoryStore
     from plumtree_quic.store.sqlite import SqliteStore
 
-__version__ = "0.2.0"
+__version__ = "0.3.0"
 
 __all__ = [
     "AsyncClient",

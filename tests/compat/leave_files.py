@@ -30,7 +30,7 @@ async def leave(target: Path, scratch: Path) -> None:
 
     state = scratch / "state"
     keeper = member("keeper", store=SqliteStore(state / "messages.db"), state_dir=state)
-    ann, ben = member("ann"), member("ben")
+    ann, ben = member("ann"), member("ben", instance="one")
     told, acknowledged = [], []
     # The keeper ends first, so its file of known peers has the others.
     async with ann, ben, keeper:
@@ -41,10 +41,12 @@ async def leave(target: Path, scratch: Path) -> None:
         for number in range(4):
             for origin in (keeper, ann, ben):
                 payload = f"{origin.id.name} {number}"
-                receipt = await origin.broadcast(payload.encode(), ("", "orders")[number % 2])
+                receipt = await origin.broadcast(
+                    payload.encode(), ("", "orders")[number % 2], headers={"text": payload}
+                )
                 await receipt.covered(1.0)
                 told.append([str(receipt.id), payload])
-        receipt = await ben.broadcast(LARGE, "documents")
+        receipt = await ben.broadcast(LARGE, "documents", headers={"text": "LARGE"})
         told.append([str(receipt.id), "LARGE"])
         for number in range(len(told)):
             message = await anext(reader)

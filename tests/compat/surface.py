@@ -38,6 +38,8 @@ MODULES = {
     "plumtree_quic.store.contract": (),
     "plumtree_quic.store.memory": (),
     "plumtree_quic.store.sqlite": (),
+    "plumtree_quic.testing": (),
+    "plumtree_quic.admin.exits": ("exit_status",),
     "plumtree_quic.admin.metrics": ("NodeMetrics", "render"),
     "plumtree_quic.admin.server": ("AdminServer",),
     "plumtree_quic.config": ("NodeSettings", "PlumtreeConfig", "Setting", "Settings", "Written"),
@@ -50,12 +52,16 @@ MODULES = {
 }
 # Applications write these, and the node calls them: it can neither drop nor add an argument.
 WRITTEN_BY_USERS = ("Delegate", "MessageStore")
-# Methods of readers that only the node calls.
-FOR_THE_NODE = re.compile(
-    "begin|fail|has_room|is_fed|is_open|is_waiting|knows_reader|lose|note_progress|on_room|put"
-    "|settle|take|wants"
+# Members that look public, but are undocumented and only called by the package itself.
+INTERNAL = re.compile(
+    r"\w*Subscription\.(attach|begin|fail|forget|has_room|is_fed|is_open|is_waiting|lose|miss"
+    r"|note_progress|on_gap|on_room|patterns|put|put_all|settle|take|unread|wants)"
+    r"|\w+Store\.knows_reader|QuicConfig\.(ca_fault|look|take)|Client\.parts|Fault\.path"
+    r"|Written\.(meant|note)"
 )
-SPECIAL = re.compile("__(aenter|aexit|aiter|anext|call|iter|lt)__")
+# Calls return these, and programs never construct them.
+RETURNED = re.compile("Blocking(Net|Receipt|Subscription)|Fault|Net")
+SPECIAL = re.compile("__(aenter|aexit|aiter|anext|call|enter|exit|getitem|iter|len|lt|next)__")
 
 # Settings of one node, each with a value that stands for what people write.
 NODE = {
@@ -64,7 +70,8 @@ NODE = {
     "HTTP_NAMES": "node.example", "HTTP_PROBES": "127.0.0.1:0", "KEY": "a.key",
     "LISTEN": "127.0.0.1:0", "LOG_FORMAT": "json", "POLICY": "policy.toml",
     "SECURITY_LOG": "security.log", "SEEDS": "127.0.0.1:1,127.0.0.1:2", "STATE_DIR": "state",
-    "TRACING": "console", "TRUST_DOMAIN": "dev",
+    "TRACING": "console", "TRUST_DOMAIN": "dev", "INSTANCE": "auto", "LOG_LEVEL": "info",
+    "SOCKET_GROUP": "web=publish",
 }  # fmt: skip
 FILES = "--cert ca/a.crt --key ca/a.key --ca ca/ca.crt"
 CALLS = (
@@ -112,7 +119,7 @@ def of_class(name: str, value: type) -> Iterator[str]:
             yield f"{name}.{member.name} offers {member.value!r}"
         return
     is_protocol = getattr(value, "_is_protocol", False)
-    if not is_protocol:
+    if not is_protocol and not RETURNED.fullmatch(value.__name__):
         yield from of_call(name, value)
     for key in sorted({*dir(value), *getattr(value, "__annotations__", ())}):
         is_ours = any(
@@ -121,7 +128,7 @@ def of_class(name: str, value: type) -> Iterator[str]:
             if each.__module__.startswith("plumtree_quic")
         )
         is_public = not key.startswith("_") or SPECIAL.fullmatch(key)
-        if not (is_ours and is_public) or FOR_THE_NODE.fullmatch(key):
+        if not (is_ours and is_public) or INTERNAL.fullmatch(f"{value.__name__}.{key}"):
             continue
         member = inspect.getattr_static(value, key, None)
         if is_protocol:

@@ -1,4 +1,4 @@
-"""What 0.1.0 left on a disk opens whole."""
+"""The files that each release left on disk open without loss."""
 
 import asyncio
 import json
@@ -17,17 +17,17 @@ CENTURY_S = 100 * 365 * 86_400.0
 
 
 @pytest.fixture
-def state(tmp_path):
+def state(release, tmp_path):
     copy = tmp_path / "state"
-    shutil.copytree(HERE / "stored-0.1.0", copy)
+    shutil.copytree(HERE / f"stored-{release}", copy)
     for each in (copy, *copy.iterdir()):
         each.chmod(0o700 if each.is_dir() else 0o600)
     return copy
 
 
 @pytest.fixture
-def expected():
-    return json.loads((HERE / "stored-0.1.0/expected.json").read_text())
+def expected(release):
+    return json.loads((HERE / f"stored-{release}/expected.json").read_text())
 
 
 def keeper(tmp_path, state):
@@ -50,13 +50,16 @@ def told(messages):
     )
 
 
-async def test_a_stored_message_is_read_whole_and_in_order(tmp_path, state, expected):
+async def test_a_stored_message_is_read_whole_and_in_order(tmp_path, release, state, expected):
     wanted = [tuple(each) for each in expected["messages"]]
     async with keeper(tmp_path, state) as node:
         assert told(await read(node.subscribe(since=0, own=True), len(wanted))) == sorted(wanted)
         ordered = await read(node.subscribe(since=0, own=True, order="fifo"), len(wanted))
+        for message in ordered:
+            text = "LARGE" if message.payload == LARGE else message.payload.decode()
+            assert message.headers == ({} if release == "0.1.0" else {"text": text})
         for origin in ("ann", "ben", "keeper"):
-            ids = [str(each.id) for each in ordered if each.origin.name == origin]
+            ids = [str(each.id) for each in ordered if each.origin.identity.name == origin]
             assert ids == [each for each, _ in wanted if each.startswith(origin)]
 
 

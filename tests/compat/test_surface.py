@@ -26,7 +26,7 @@ def accepted():
     return {each[0]: each[1:] for each in lines if each and each[0] != "#"}
 
 
-def test_what_0_1_0_offered_is_still_offered(current, tmp_path):
+def test_the_public_surface_of_a_release_is_intact(release, current, tmp_path):
     done = subprocess.run(
         [sys.executable, HERE / "surface.py"],
         env=current,
@@ -35,7 +35,7 @@ def test_what_0_1_0_offered_is_still_offered(current, tmp_path):
         text=True,
     )
     assert done.returncode == 0, done.stderr
-    was = set((HERE / "offered-0.1.0.txt").read_text().splitlines())
+    was = set((HERE / f"offered-{release}.txt").read_text().splitlines())
     assert broken(was, set(done.stdout.splitlines()), accepted()) == []
 
 

@@ -1,4 +1,4 @@
-"""Nodes of 0.1.0 and of this version are one cluster, and the old ones can be replaced."""
+"""Nodes of a release and of this version are one cluster, and the old ones can be replaced."""
 
 import asyncio
 import contextlib
@@ -12,6 +12,8 @@ from tests.compat.conftest import HERE
 from tests.compat.member import FORMS
 from tests.rigs.pki import Pki
 from tests.rigs.waiting import WAIT_S
+
+only_0_1_0 = pytest.mark.parametrize("release", ["0.1.0"], indirect=True)
 
 
 class Process:
@@ -113,6 +115,7 @@ async def test_old_and_new_nodes_understand_each_other_through_a_rolling_update(
         await running.pop(name).end()
 
 
+@only_0_1_0
 async def test_old_nodes_see_the_cluster_without_its_instances(
     released, current, tmp_path, cluster
 ):
@@ -151,6 +154,7 @@ async def test_old_nodes_see_the_cluster_without_its_instances(
     assert not [line for line in old[0].lines if "#" in line]
 
 
+@only_0_1_0
 async def test_old_nodes_see_the_cluster_without_members_whose_keys_they_cannot_use(
     released, current, tmp_path, cluster
 ):

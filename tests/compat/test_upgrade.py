@@ -1,4 +1,4 @@
-"""Release 0.1.0 is replaced under load, `instance` switched on last: nothing is lost."""
+"""A released version is replaced under load, `instance` switched on last: nothing is lost."""
 
 import pytest
 

@@ -1,4 +1,4 @@
-"""A cluster of release 0.1.0 is upgraded under load, and then shares one identity by instances.
+"""A released version is upgraded under load, and then shares one identity by instances.
 
 Each node is restarted with this version, and then with `instance`. See rolling.py for the rules.
 """
@@ -12,7 +12,7 @@ from tests.rigs.rolling import Rolling, Update
 
 
 class _Upgrade(Rolling):
-    """released: the environment of a process that runs release 0.1.0."""
+    """released: the environment of a process that runs that release."""
 
     def __init__(self, released, *others):
         super().__init__(*others)

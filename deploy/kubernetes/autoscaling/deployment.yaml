@@ -38,7 +38,7 @@ spec:
       containers:
         - name: node
           # Your service with a node in it takes the place of this image: see README.md.
-          image: plumtree-quic:0.2.0
+          image: plumtree-quic:0.3.0
           args: [node]
           env:
             # All pods have the same certificate. This names each of them after its address.

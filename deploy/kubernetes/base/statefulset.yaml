@@ -45,7 +45,7 @@ spec:
       containers:
         - name: node
           # Built from deploy/Containerfile and pushed to your registry: see "images" in README.md.
-          image: plumtree-quic:0.2.0
+          image: plumtree-quic:0.3.0
           args: [node]
           env:
             - name: PLUMTREE_ADVERTISE_ADDR
