@@ -11,6 +11,7 @@ from plumtree_quic.node.readers.message import Message
 from plumtree_quic.store import memory
 from plumtree_quic.store.memory import MemoryStore
 from tests.rigs.broadcast import bundle, node
+from tests.rigs.store import TRUSTING
 
 RUNS = 8
 
@@ -64,7 +65,7 @@ def catch_up(store, reader, place=None):
     catching = CatchUp(
         store, reader, place, me=node("me"), handed_at=lambda: store.head, read=read,
         clock=lambda: 0.0, when_safe=lambda ticket: ticket,
-        join=lambda pieces: read(pieces[0]), chunks=Chunks(1 << 20, 10.0),
+        join=lambda pieces: read(pieces[0]), chunks=Chunks(1 << 20, 10.0), signers=TRUSTING,
     )  # fmt: skip
     return catching, place
 

@@ -20,6 +20,7 @@ from plumtree_quic.cli.flags import file_path
 from plumtree_quic.errors import ConfigError, CredentialsError
 from plumtree_quic.security.certs import CRL_DAYS, DAYS_MAX, KEY_TYPES, LEAF_DAYS, DevCa, check_name
 from plumtree_quic.security.credentials import load_anchors, load_certificates, sent_along
+from plumtree_quic.security.crl import read_crls
 from plumtree_quic.security.explain import (
     NEW_CERT,
     describe_key,
@@ -38,7 +39,7 @@ from plumtree_quic.security.identity import (
     parse_identity,
 )
 from plumtree_quic.security.policy import spki_sha256_of
-from plumtree_quic.security.revocation import Revocation, read_lists
+from plumtree_quic.security.revocation import Revocation
 
 _STEP_REVOKED = 11  # of identity.py's CHECKS
 
@@ -260,10 +261,11 @@ def _check(
         return False
     if crl_path is None:
         return True
-    lists = Revocation.load(read_lists(crl_path), anchors)
-    for problem in lists.problems:
+    revocation = Revocation.load(read_crls(crl_path), anchors, intermediates=way[1:])
+    result = revocation.check(way, now)
+    for problem in dict.fromkeys(filter(None, (*revocation.problems, result.reason))):
         _line("lists", _shown(problem))
-    if lists.is_revoked(way, now):
+    if result.is_rejected:
         why = f"{path} is revoked: every node that is started with --crl {crl_path} refuses it"
         _refused(_STEP_REVOKED, Alert.CERTIFICATE_REVOKED, f"{why}; {NEW_CERT}")
         return False

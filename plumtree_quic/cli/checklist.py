@@ -18,7 +18,6 @@ from importlib.util import find_spec
 from pathlib import Path
 
 import attrs
-from cryptography import x509
 
 from plumtree_quic.admin.client import ask, socket_path
 from plumtree_quic.admin.rights import Access
@@ -42,7 +41,7 @@ from plumtree_quic.node.place import is_taken, open_next
 from plumtree_quic.node.stores import STORE_FILE
 from plumtree_quic.security.audit import Audit
 from plumtree_quic.security.credentials import Credentials, QuicConfig
-from plumtree_quic.security.identity import OWN_IDENTITY, check_chain
+from plumtree_quic.security.identity import OWN_IDENTITY
 from plumtree_quic.security.policy import POLICY_BYTES_MAX, Policy
 from plumtree_quic.security.printed import attributes_of, parse_issuer
 from plumtree_quic.store.database import examine
@@ -182,17 +181,15 @@ def _days_left(check: str, said: str, left: datetime.timedelta, fix: str) -> Fin
 
 
 def _revocation(own: Credentials, crl: str, now: datetime.datetime) -> Iterator[Finding]:
-    chain = [x509.load_der_x509_certificate(each) for each in own.chain_der]
-    why = own.revocation.why_refused(check_chain(own.leaf, chain, own.anchors, now), now)
-    if why:
-        said, _, fix = why.partition("; ")
-        yield Finding("revocation", Verdict.FAILURE, said, fix)
-        return
-    problems = (*own.revocation.problems, *own.revocation.stale(now))
-    for problem in problems:
+    revocation = own.revocation
+    result = revocation.check(own.path, now)
+    problems = (result.reason, *revocation.problems, *revocation.stale(now))
+    for problem in dict.fromkeys(filter(None, problems)):
+        is_fatal = result.is_rejected and problem == result.reason
         said, _, fix = problem.partition("; ")
-        yield Finding("revocation", Verdict.WARNING, said, fix or f"renew the lists in {crl}")
-    if not problems:
+        verdict = Verdict.FAILURE if is_fatal else Verdict.WARNING
+        yield Finding("revocation", verdict, said, fix)
+    if not any(problems):
         yield _passed("revocation", f"{crl} is up to date and does not have our certificate")
 
 
@@ -217,12 +214,11 @@ def _policy(file: str, own: Credentials) -> Iterator[Finding]:
     except ConfigError:
         return
     yield from (_unwise("policy", warning) for warning in policy.warnings)
-    chain = [x509.load_der_x509_certificate(each) for each in own.chain_der]
-    if policy.denies((own.leaf, *chain), own.node_id):
+    if policy.denies(own.path, own.node_id):
         yield Finding(
             "policy", Verdict.FAILURE, f"{file} denies our own certificate", "issue another one"
         )
-    known = [attributes_of(each.subject) for each in (*own.anchors, *chain)]
+    known = [attributes_of(each.subject) for each in (*own.anchors, *own.path[1:])]
     for issuer in sorted({issuer for issuer, _ in policy.denied_serials}):
         wanted = attributes_of(parse_issuer(issuer))
         if not any(wanted <= each for each in known):

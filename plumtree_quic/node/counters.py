@@ -21,6 +21,7 @@ class Counters:
     bundle_bytes_built: int = 0
     messages_accepted: int = 0
     messages_duplicate: int = 0
+    messages_revoked: int = 0
     chunks_sent: int = 0
     pieces_sent: int = 0
     pieces_received: int = 0

@@ -26,6 +26,7 @@ from plumtree_quic.node.observe.windows import WINDOW_S
 from plumtree_quic.node.readers.catchup import CatchUp, Place
 from plumtree_quic.node.readers.message import Message, open_messages
 from plumtree_quic.node.readers.readers import Readers
+from plumtree_quic.node.readers.signers import StoredSigners
 from plumtree_quic.node.readers.subscription import OrderedSubscription, Reader, Subscription
 from plumtree_quic.node.readers.wanted import Wanted, check_store
 from plumtree_quic.store.contract import Kept, MessageStore, Recovered
@@ -81,6 +82,7 @@ class Delivery:
         if store is not None:
             former = frozenset(each.key for each in recovered.streams)
             self._large.recover(store, former, self._head)
+        self._signers = StoredSigners(driver.keys.check_stored, driver.offences.stored_revoked)
         self.delivered = self._oversized = 0
         self.timestamps = Timestamps(WINDOW_S)
         self._settling: asyncio.TimerHandle | None = None
@@ -238,6 +240,7 @@ class Delivery:
             when_safe=self._driver.ledger.when_safe,
             check=self._check,
             taken=self._settle_soon,
+            signers=self._signers,
         )
         self.readers.feed(reader, catching)
         if since_ms is not None:

@@ -8,13 +8,20 @@ import attrs
 from cryptography import x509
 
 from plumtree_quic.ids import NodeId, member_key
-from plumtree_quic.messages import SignatureAlgorithm
+from plumtree_quic.messages import Bundle, SignatureAlgorithm
 from plumtree_quic.node.clocks import wall_ms
 from plumtree_quic.security.credentials import QuicConfig
 from plumtree_quic.security.gate import Unsigned, Verifier
+from plumtree_quic.security.issuers import complete_path
 from plumtree_quic.security.keyring import KeyRing
 from plumtree_quic.security.policy import Policy
+from plumtree_quic.security.revocation import Result, Status
 from plumtree_quic.security.signatures import Kind, Signer, key_id_of
+
+# Bounds on what is remembered until the CRLs, the CAs or the policy change.
+UNKNOWN_MAX = 256
+STORED_MAX = 4_096
+_GOOD = Result(Status.GOOD)
 
 
 class SignerFace(Protocol):
@@ -44,6 +51,7 @@ class Keys:
         key: the short form of the name.
         signer: None in a cluster that does not sign.
         verifier: judges the signatures of others.
+        unknown: why the revocation status of certificates that the node has met is unknown.
     """
 
     def __init__(self, node_id: NodeId, signer: SignerFace | None, verifier: Verifier) -> None:
@@ -51,6 +59,7 @@ class Keys:
         self.key = member_key(node_id)
         self.signer = signer
         self.verifier = verifier
+        self.unknown: dict[str, None] = {}
 
     def take_instance(self, instance: str) -> None:
         """Speak as this process of the identity from now on. Call it before anything is signed."""
@@ -73,6 +82,10 @@ class Keys:
     def is_revoked(self, path: Sequence[x509.Certificate], node_id: NodeId) -> bool:  # noqa: ARG002
         """Return whether a certificate of `path` is revoked, or denied to `node_id`."""
         return False
+
+    def check_stored(self, bundle: Bundle, origin: NodeId) -> Result:  # noqa: ARG002
+        """Return whether the signer of a bundle that was accepted earlier is rejected by now."""
+        return _GOOD
 
     def why_own_refused(self) -> str:
         """Return why this node's own certificate counts as revoked or denied, and the remedy; ""
@@ -99,6 +112,7 @@ class CertifiedKeys(Keys):
         self._quic = quic
         self._policy = Policy.default(quic.node_id)
         self._ring: KeyRing | None = None
+        self._stored: dict[tuple[bytes, NodeId], Result] = {}
         if signs:
             self._ring = KeyRing(
                 quic.credentials,
@@ -121,7 +135,7 @@ class CertifiedKeys(Keys):
         credentials = self._quic.credentials
         if self._ring is not None:
             self._ring.use(credentials)
-            self._ring.judge_again()
+        self.judge_again()
         if self.signer is None or self.signer.key_id == key_id_of(credentials.leaf_der):
             return False
         self.signer = Signer(credentials)
@@ -129,6 +143,8 @@ class CertifiedKeys(Keys):
 
     def judge_again(self) -> None:
         """As Keys."""
+        self.unknown.clear()
+        self._stored.clear()
         if self._ring is not None:
             self._ring.judge_again()
 
@@ -139,18 +155,37 @@ class CertifiedKeys(Keys):
 
     def is_revoked(self, path: Sequence[x509.Certificate], node_id: NodeId) -> bool:
         """As Keys."""
-        revocation = self._quic.credentials.revocation
-        return self._policy.denies(path, node_id) or revocation.is_revoked(
-            path, datetime.datetime.now(datetime.UTC)
-        )
+        return self._check(path, node_id).is_rejected
+
+    def check_stored(self, bundle: Bundle, origin: NodeId) -> Result:
+        """As Keys."""
+        result = self._stored.get((bundle.key_id, origin))
+        if result is None:
+            path = self._ring.path_of(bundle.key_id) if self._ring is not None else ()
+            if not self._policy.may_join(origin):
+                result = Result(Status.REVOKED, f"{self._policy.name} does not admit it", True)
+            else:
+                # Without a path, its CA was replaced. That does not invalidate what it signed.
+                result = self._check(path, origin) if path else _GOOD
+            if len(self._stored) >= STORED_MAX:
+                self._stored.clear()
+            self._stored[bundle.key_id, origin] = result
+        return result
 
     def why_own_refused(self) -> str:
         """As Keys."""
+        result = self._check(self._quic.credentials.path, self.node_id)
+        return result.reason if result.is_rejected else ""
+
+    def _check(self, path: Sequence[x509.Certificate], node_id: NodeId) -> Result:
+        """Check a chain against the policy's deny lists and the CRLs."""
         own = self._quic.credentials
-        path = (own.leaf, *(x509.load_der_x509_certificate(each) for each in own.chain_der))
-        if self._policy.denies(path, self.node_id):
-            return f"{self._policy.name} denies it; issue another"
-        return own.revocation.why_refused(path, datetime.datetime.now(datetime.UTC))
+        if self._policy.denies(complete_path(path, own.anchors), node_id):
+            return Result(Status.REVOKED, f"{self._policy.name} denies it; issue another", True)
+        result = own.revocation.check(path, datetime.datetime.now(datetime.UTC))
+        if result.status is Status.UNKNOWN and len(self.unknown) < UNKNOWN_MAX:
+            self.unknown[result.reason] = None
+        return result
 
     def counters(self) -> dict[str, int]:
         """As Keys."""

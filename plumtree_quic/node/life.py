@@ -50,7 +50,7 @@ from plumtree_quic.node.state_dir import StateDir
 from plumtree_quic.node.status import Status
 from plumtree_quic.node.stores import accepted_age_s, close_store, make_store, open_store
 from plumtree_quic.node.subscribers import Function, Subscribers
-from plumtree_quic.node.threads import outlast
+from plumtree_quic.node.threads import in_thread, outlast
 from plumtree_quic.node.waiters import Waiters
 from plumtree_quic.proto.effects import (
     Effect,
@@ -155,6 +155,7 @@ class Life:
     _joiner: asyncio.Task[None] | None = None
     _keeper: asyncio.Task[None] | None = None
     _stopping: asyncio.Task[None] | None = None
+    _reading_crls: asyncio.Future[None] | None = None
     # When `shutdown` must have ended after a `leave` (monotonic seconds).
     _end_by: float = 0.0
 
@@ -406,6 +407,9 @@ class Life:
         delivery, status = parts.delivery, parts.status
         while True:
             await asyncio.sleep(LOOK_EVERY_S)
+            if self._quic.has_crls:
+                # A disk that hangs must not stop the checks below: CRLs still become stale.
+                await asyncio.wait([self.read_crls()], timeout=LOOK_EVERY_S)
             for look in (
                 delivery.pull,
                 delivery.give_up_large,
@@ -423,6 +427,12 @@ class Life:
                         "a check that runs once a second failed; going on",
                         extra={"event": "node.error"},
                     )
+
+    def read_crls(self) -> asyncio.Future[None]:
+        """Read and verify the CRLs in a thread, unless one is doing so already."""
+        if self._reading_crls is None or self._reading_crls.done():
+            self._reading_crls = in_thread(self._quic.read_crls, "crl-reader")
+        return self._reading_crls
 
     def _look_at_files(self) -> None:
         """Read certificates, revocation lists and the policy again if they have changed."""

@@ -98,6 +98,11 @@ class Offences:
         told = {"origin": origin, "topics": ", ".join(bundle.topics), "messages": bundle.count}
         self._tell("publish.refused", told)
 
+    def stored_revoked(self, origin: NodeId, count: int, reason: str) -> None:
+        """A subscription did not get `count` stored messages, because `origin` is now rejected."""
+        self._counters.messages_revoked += count
+        self._tell("stored.revoked", {"origin": origin, "messages": count, "reason": reason})
+
     def equivocated(self, effect: Equivocated, origin: NodeId | None) -> None:
         """An origin signed two bundles under one number. The log gets both, as a proof."""
         bundle, held = effect.bundle, effect.held

@@ -65,7 +65,8 @@ class Renewal:
         self.generation = 0
         self.why_revoked = ""
         self._expiry_told: set[int] = set()
-        self._stale_told: tuple[str, ...] = ()
+        self._stale: tuple[str, ...] = ()
+        self._crl_warnings: set[str] = set()
         # What the files held at the last look, and when they were last refused.
         self._seen: object = None
         self._refused: object = None
@@ -102,15 +103,13 @@ class Renewal:
         """The node has started: report what is wrong with its credentials from the beginning."""
         credentials = self._quic.credentials
         self.generation = credentials.generation
-        for problem in credentials.revocation.problems:
-            yield "crl.unusable", {"reason": problem}
-        yield from self._stale_lists(driver)
         yield from self._own_revocation(driver)
+        yield from self._check_crls(driver)
 
     def look(self, driver: Driver) -> Iterator[SecurityNote]:
         """Use what has changed. Files that cannot be used are reported at the second look, once."""
         yield from self._expiry()
-        yield from self._stale_lists(driver)
+        yield from self._check_crls(driver)
         yield from self._take_policy(driver)
         before = self._seen
         self._seen, problem = self._quic.look(before, partial(_check_room, driver))
@@ -137,6 +136,7 @@ class Renewal:
             return
         self.generation = credentials.generation
         self._expiry_told.clear()
+        self._crl_warnings.clear()
         yield (
             "credentials.rotated",
             {
@@ -147,11 +147,9 @@ class Renewal:
                 "revoked": sum(len(each.serials) for each in credentials.revocation.lists),
             },
         )
-        for problem in credentials.revocation.problems:
-            yield "crl.unusable", {"reason": problem}
         driver.use_credentials()
-        yield from self._stale_lists(driver)
         yield from self._own_revocation(driver)
+        yield from self._check_crls(driver)
 
     def _take_policy(self, driver: Driver) -> Iterator[SecurityNote]:
         if self._policy_path is None:
@@ -177,19 +175,19 @@ class Renewal:
         driver.use_policy(policy)
         yield from self._own_revocation(driver)
 
-    def _stale_lists(self, driver: Driver) -> Iterator[SecurityNote]:
-        """Report stale revocation lists. With crl_on_stale="closed" the node then cuts its links to
-        nodes of their CAs.
-        """
-        stale = self._quic.credentials.revocation.stale(datetime.datetime.now(datetime.UTC))
-        if stale == self._stale_told:
-            return
-        for sentence in stale:
-            if sentence not in self._stale_told:
-                yield "crl.unusable", {"reason": sentence}
-        self._stale_told = stale
-        driver.judge_again()
-        yield from self._own_revocation(driver)
+    def _check_crls(self, driver: Driver) -> Iterator[SecurityNote]:
+        """Check all peers again when a CRL becomes stale or valid. Report each problem once."""
+        revocation = self._quic.credentials.revocation
+        stale = revocation.stale(datetime.datetime.now(datetime.UTC))
+        unknown = tuple(driver.keys.unknown)
+        if stale != self._stale:
+            self._stale = stale
+            driver.judge_again()
+            yield from self._own_revocation(driver)
+        for reason in (*revocation.problems, *stale, *unknown):
+            if reason not in self._crl_warnings:
+                self._crl_warnings.add(reason)
+                yield "crl.unusable", {"reason": reason}
 
     def _own_revocation(self, driver: Driver) -> Iterator[SecurityNote]:
         """Report once that this node's certificate is revoked or denied: others cut it off."""

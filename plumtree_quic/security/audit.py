@@ -20,7 +20,7 @@ KINDS: dict[str, str] = {
     "credentials.refused": "new certificate, key, CA or list files are unusable; the old ones stay",
     "credentials.revoked": "this node's own revocation lists or policy reject its certificate",
     "credentials.rotated": "new certificate, key, CA or list files are in use",
-    "crl.unusable": "a revocation list is unreadable, stale, or of another CA",
+    "crl.unusable": "a CRL is unreadable, stale or from another CA, or a CA has none",
     "handshake.rejected": "a handshake failed, because this node rejected the peer",
     "identity.conflict": "another process runs with this node's identity",
     "limit.hit": "a stranger or a peer has reached one of its limits",
@@ -36,6 +36,7 @@ KINDS: dict[str, str] = {
     "quota.throttled": "a peer is above one of its limits; the excess is ignored",
     "revoked.closed": "a link was closed, because its peer's certificate is revoked",
     "signature.refused": "a message with an unacceptable signature was rejected",
+    "stored.revoked": "stored messages were not delivered, because their signer is now rejected",
 }
 """Every kind of event, and what it means, in words for the live page."""
 

@@ -15,7 +15,7 @@ from cryptography.x509.oid import ExtendedKeyUsageOID, NameOID
 from plumtree_quic.errors import ConfigError, CredentialsError
 from plumtree_quic.ids import NodeId
 from plumtree_quic.security.credentials import QuicConfig, load_certificates
-from plumtree_quic.security.revocation import number_of
+from plumtree_quic.security.crl import number_of
 
 __all__ = ["CA_DAYS", "DAYS_MAX", "KEY_TYPES", "LEAF_DAYS", "DevCa", "Issued", "check_name"]
 
@@ -210,7 +210,7 @@ class DevCa:
             ).credentials
             if own.node_id != node_id:
                 raise CredentialsError(f"{cert_path} is that of {own.node_id}")
-            if own.revocation.is_revoked([own.leaf, *own.anchors], _now()):
+            if own.revocation.check(own.path, _now()).is_rejected:
                 raise CredentialsError(f"{cert_path} is revoked")
         except CredentialsError as error:
             why = str(error).partition("; ")[0]

@@ -21,6 +21,7 @@ from plumtree_quic.config import Settings
 from plumtree_quic.config.checks import check_instance, check_path, check_text_type, refuse
 from plumtree_quic.errors import ConfigError, CredentialsError
 from plumtree_quic.ids import NodeId
+from plumtree_quic.security.crl import CrlFile, read_crls
 from plumtree_quic.security.explain import NEW_CERT, explain, is_ca, public_key_of
 from plumtree_quic.security.formats import is_pkcs12, private_key_in, read_certificates
 from plumtree_quic.security.identity import (
@@ -33,7 +34,8 @@ from plumtree_quic.security.identity import (
     parse_certificates,
     parse_identity,
 )
-from plumtree_quic.security.revocation import ON_STALE, Revocation, read_lists
+from plumtree_quic.security.issuers import complete_path
+from plumtree_quic.security.revocation import ON_STALE, Revocation
 
 logger = logging.getLogger("plumtree_quic.security")
 
@@ -64,6 +66,8 @@ class Credentials:
     """Increases when links must be replaced: with another certificate, key or CA, but not with
     another revocation list."""
     revocation: Revocation = attrs.field(factory=Revocation)
+    path: tuple[x509.Certificate, ...] = attrs.field(default=(), repr=False)
+    """The validated chain, from the leaf to the topmost trusted CA."""
 
 
 Accept = Callable[[Credentials], None]
@@ -72,12 +76,12 @@ Accept = Callable[[Credentials], None]
 
 @attrs.frozen
 class _Files:
-    """The content of the files: PEM texts, and the revocation lists with their names."""
+    """The content of the files: PEM texts, and the CRLs."""
 
     cert: bytes
     key: bytes = attrs.field(repr=False)
     ca: bytes
-    lists: tuple[tuple[str, bytes], ...] = ()
+    lists: tuple[CrlFile, ...] = ()
     lists_problem: str = ""
     """Why these lists are older than their files."""
 
@@ -105,13 +109,10 @@ class QuicConfig:
             bits.
         ca_path: the certificates of the CAs that issue those of all nodes. While you replace a CA,
             put the old and the new one into the file.
-        crl_path: certificate revocation lists (PEM or DER, no deltas), also of intermediate CAs. A
-            file, or a directory with at most 256 files (hidden ones are ignored), 4 MiB each and 16
-            MiB in all.
-        crl_on_stale: what to do when all lists of a CA are past their nextUpdate, or a list is
-            unusable. The node reports both. "open" goes on with the lists that it has, old ones as
-            well. "closed" rejects every certificate of a CA whose lists are all overdue, and may
-            reject all certificates for an unusable list.
+        crl_path: certificate revocation lists (CRLs, PEM or DER), one from each root and
+            intermediate CA. A file, or a directory, whose hidden files are ignored.
+        crl_on_stale: what to do with a certificate of unknown status, which no current CRL from
+            its issuer covers. "open" accepts it with a warning, and "closed" rejects it.
         key_password: the one password of an encrypted key and of all PKCS#12 files.
         trust_domain: None takes the domain of the certificate.
         cluster: the name of the cluster, 1 to 64 bytes of printable text. Nodes with different
@@ -134,6 +135,8 @@ class QuicConfig:
     _key_password: str | bytes | None
     _ca_fault: str = ""
     _lists_seen: object = None
+    # The result of the last `read_crls`: the files, and why they are not those on disk.
+    _crls: tuple[tuple[CrlFile, ...], str] = ((), "")
 
     def __init__(
         self,
@@ -160,8 +163,9 @@ class QuicConfig:
         self._crl_path = Path(crl_path) if crl_path is not None else None
         self._crl_on_stale = crl_on_stale
         self._key_password = key_password
-        lists = tuple(read_lists(self._crl_path)) if self._crl_path is not None else ()
-        pems, key_status = self._read_files(lists)
+        if self._crl_path is not None:
+            self._crls = read_crls(self._crl_path), ""
+        pems, key_status = self._read_files()
         self._load(
             pems=pems,
             names=(cert_path, key_path, ca_path),
@@ -241,7 +245,8 @@ class QuicConfig:
         """As `reload`, and `accept` may refuse the new content, too."""
         if self._paths is None:
             raise ConfigError("these credentials did not come from files; make a new QuicConfig")
-        pems = self._read_again()
+        self.read_crls()
+        pems, _ = self._read_files()
         if pems == self._pems:
             return False
         self._adopt(self._with(pems, accept))
@@ -249,6 +254,8 @@ class QuicConfig:
 
     def look(self, before: object = None, accept: Accept | None = None) -> tuple[object, str]:
         """Read the files, and use their content if it is good. Never raises.
+
+        The CRLs are those of the last `read_crls`.
 
         Some programs write these files in place, one after the other. So the node accepts a change
         for the worse (a missing CA, an unusable list) only if two reads in a row find it.
@@ -265,7 +272,7 @@ class QuicConfig:
             return None, ""
         self._ca_fault = self._fault_of_ca()
         try:
-            pems = self._read_again()
+            pems, _ = self._read_files()
         except CredentialsError as error:
             self._take_lists_alone(accept)
             return str(error), str(error)
@@ -283,7 +290,7 @@ class QuicConfig:
 
     def _take_lists_alone(self, accept: Accept | None) -> None:
         """Use new lists with the other files as they were: no revocation waits for their repair."""
-        pems = attrs.evolve(self._pems, lists=self._read_lists()[0])
+        pems = attrs.evolve(self._pems, lists=self._crls[0])
         before, self._lists_seen = self._lists_seen, pems.lists
         if pems != self._pems:
             with contextlib.suppress(ConfigError):
@@ -356,39 +363,45 @@ class QuicConfig:
         """Whether the files have changed since the last call. Never raises."""
         if self._paths is None:
             return False
+        self.read_crls()
         try:
-            pems: _Files | None = self._read_again()
+            pems: _Files | None = self._read_files()[0]
         except CredentialsError:
             pems = None
         changed = pems != self._looked_at
         self._looked_at = pems
         return changed
 
-    def _read_files(self, lists: tuple[tuple[str, bytes], ...]) -> tuple["_Files", os.stat_result]:
-        """Return the content of the files, with `lists`, and the status of the key's file."""
+    @property
+    def has_crls(self) -> bool:
+        """Whether `crl_path` is set."""
+        return self._crl_path is not None
+
+    def read_crls(self) -> None:
+        """Read, parse and verify the CRLs for the next `look`. Never raises.
+
+        This is slow for large CRLs, so a node calls it in a thread. If they cannot be read, the
+        previous ones stay, so that certificates can still be renewed.
+        """
+        if self._crl_path is None:
+            return
+        before, own = self._crls[0], self._credentials
+        try:
+            files = read_crls(self._crl_path, before)
+        except CredentialsError as error:
+            self._crls = before, f"{error}; keeping the previous CRLs"
+            return
+        own.revocation.verify(set(files) - set(before), own.path[1:])
+        self._crls = files, ""
+
+    def _read_files(self) -> tuple["_Files", os.stat_result]:
+        """Return the content of the files, and the status of the key's file."""
         assert self._paths is not None
         cert_path, key_path, ca_path = self._paths
         cert, _ = _read(cert_path, "cert_path")
         key, key_status = _read(key_path, "key_path")
         ca, _ = _read(ca_path, "ca_path")
-        return _Files(cert, key, ca, lists), key_status
-
-    def _read_again(self) -> "_Files":
-        """Read all files again."""
-        lists, problem = self._read_lists()
-        return attrs.evolve(self._read_files(lists)[0], lists_problem=problem)
-
-    def _read_lists(self) -> tuple[tuple[tuple[str, bytes], ...], str]:
-        """Return the lists and "". If they cannot be read, return the old ones and the reason, so
-        that certificates can still be renewed.
-        """
-        lists, problem = self._pems.lists, ""
-        try:
-            if self._crl_path is not None:
-                lists = tuple(read_lists(self._crl_path))
-        except CredentialsError as error:
-            problem = f"{error}; what was there before goes on to count"
-        return lists, problem
+        return _Files(cert, key, ca, *self._crls), key_status
 
     def _load(
         self,
@@ -418,13 +431,13 @@ class QuicConfig:
         unwise += left_out
         leaf, chain = _own_chain(certificates, key, cert_name, key_name)
         try:
-            node_id = _judge(leaf, chain, anchors, trust_domain)
+            node_id, path = _judge(leaf, chain, anchors, trust_domain)
         except CheckFailed as failed:
             raise CredentialsError(
                 explain(failed, leaf, chain, anchors, cert_name=cert_name, ca_name=ca_name)
             ) from None
         revocation = Revocation.load(
-            pems.lists, anchors, intermediates=chain, on_stale=crl_on_stale, before=before
+            pems.lists, anchors, intermediates=path[1:], on_stale=crl_on_stale, before=before
         )
         if pems.lists_problem:
             problems = (*revocation.problems, pems.lists_problem)
@@ -441,6 +454,7 @@ class QuicConfig:
             generation=generation,
             link_generation=link_generation,
             revocation=revocation,
+            path=tuple(complete_path(path, anchors)),
         )
         self._pems = self._looked_at = pems
         self._names = names
@@ -652,11 +666,11 @@ def _judge(
     chain: Sequence[x509.Certificate],
     anchors: Sequence[x509.Certificate],
     trust_domain: str | None,
-) -> NodeId:
-    """Apply steps 4, 5, 8, 9 and 10 of the check to this node's own certificate."""
+) -> tuple[NodeId, list[x509.Certificate]]:
+    """Apply steps 4, 5, 8, 9 and 10 to this node's own certificate. Return its name and path."""
     parse_certificates([_der(each) for each in (leaf, *chain)])
     check_key(public_key_of(leaf))
     now = datetime.datetime.now(datetime.UTC)
     check_clock(now)
-    check_chain(leaf, chain, anchors, now)
-    return parse_identity(leaf, trust_domain)
+    path = check_chain(leaf, chain, anchors, now)
+    return parse_identity(leaf, trust_domain), path

@@ -173,7 +173,9 @@ def uris_of(cert: x509.Certificate) -> list[str]:
     return [] if names is None else names.get_values_for_type(x509.UniformResourceIdentifier)
 
 
-def extension_of(cert: x509.Certificate, kind: type[_Extension]) -> _Extension | None:
+def extension_of(
+    cert: x509.Certificate | x509.CertificateRevocationList, kind: type[_Extension]
+) -> _Extension | None:
     """Return the extension of that kind, or None if it is missing or malformed."""
     try:
         return cert.extensions.get_extension_for_class(kind).value

@@ -47,6 +47,8 @@ renew their certificates at the same time, and messages under the former ones ar
 way."""
 # After the retention window only late messages need a certificate.
 KEEP_EXTRA_S = 60.0
+# A store deletes a bundle up to 5 % after its retention, and checks its signer on every replay.
+KEEP_SHARE = 1.1
 _AHEAD_S = AHEAD_MS // 1000
 # Marks a key of this node that was in use until the next sweep.
 _UNTIL_NOW = float("inf")
@@ -152,7 +154,7 @@ class KeyRing:
     ) -> None:
         self._wall_ms = wall_ms
         self._retention_ms = int(retention_s * 1000) + AHEAD_MS
-        self._keep_s = retention_s + KEEP_EXTRA_S
+        self._keep_s = retention_s * KEEP_SHARE + KEEP_EXTRA_S
         self._is_revoked = is_revoked
         # In order of their last use, the oldest first. By identity, to limit the number of each.
         self._keys: OrderedDict[bytes, Key] = OrderedDict()
@@ -222,13 +224,19 @@ class KeyRing:
         key = self._keys.get(key_id)
         return key.chain if key is not None else None
 
+    def path_of(self, key_id: bytes) -> tuple[x509.Certificate, ...]:
+        """Return the path from this certificate to a trusted CA; empty if none is known."""
+        key = self._keys.get(key_id)
+        span = self._latest_path(key) if key is not None else None
+        return span.path if span is not None else ()
+
     def name_of(self, key_id: bytes) -> NodeId | None:
         """Return the owner of this certificate."""
         key = self._keys.get(key_id)
         return key.node_id if key is not None else None
 
     def expire(self, now: float, kept: Collection[bytes] = ()) -> None:
-        """Forget certificates that nothing has used for the retention window and a minute.
+        """Forget certificates that nothing has used for a little over the retention window.
 
         kept: the certificates that signed the records of living members. They stay, and that of
             this node, too.

@@ -65,7 +65,9 @@ _TYPES: dict[str, ObjectIdentifier] = {
 # --- names --------------------------------------------------------------------------------------
 
 
-def attributes_of(name: x509.Name) -> frozenset[tuple[ObjectIdentifier, str | bytes]]:
+def attributes_of(
+    name: x509.Name | x509.RelativeDistinguishedName,
+) -> frozenset[tuple[ObjectIdentifier, str | bytes]]:
     """Return the attributes of a name, in a form that is equal for equal names in any order."""
     # Case and runs of blanks are ignored (RFC 5280, section 7.1).
     return frozenset(

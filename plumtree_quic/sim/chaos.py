@@ -25,6 +25,7 @@ from plumtree_quic.messages import Bundle
 from plumtree_quic.node.readers.catchup import CatchUp, Place
 from plumtree_quic.node.readers.chunks import Chunks
 from plumtree_quic.node.readers.message import Gap, Message, open_messages
+from plumtree_quic.node.readers.signers import StoredSigners
 from plumtree_quic.node.readers.subscription import OrderedSubscription
 from plumtree_quic.sim.cluster import Cluster
 from plumtree_quic.sim.faults import Blow, Kind, Storm, Weather
@@ -109,6 +110,9 @@ class _Reader:
             read=lambda kept: open_messages(kept.bundle, kept.origin, kept.hop, 0.0),
             join=_join,
             chunks=Chunks(host.config.max_message_size, host.config.storage.retention),
+            signers=StoredSigners(
+                host.driver.keys.check_stored, host.driver.offences.stored_revoked
+            ),
             clock=host.now,
             # The driver has no ledger before its start.
             when_safe=lambda ticket: host.driver.ledger.when_safe(ticket),  # noqa: PLW0108

@@ -173,9 +173,8 @@ def revoked(out, name):
         out / f"{name}.crt", out / f"{name}.key", out / "ca.crt", crl_path=out / "ca.crl"
     ).credentials
     assert credentials.revocation.problems == ()
-    return credentials.revocation.is_revoked(
-        [credentials.leaf, *credentials.anchors], datetime.datetime.now(datetime.UTC)
-    )
+    now = datetime.datetime.now(datetime.UTC)
+    return credentials.revocation.check(credentials.path, now).is_rejected
 
 
 def test_revoke_puts_certificates_on_the_list_that_nodes_read_and_takes_none_off(out, capsys):
@@ -353,7 +352,7 @@ def test_inspect_says_what_is_revoked(out, tmp_path, capsys):
     (tmp_path / "other.crl").write_bytes((out / "ca.crl").read_bytes())
     (out / "ca.crl").write_bytes(b"nonsense")
     assert run(["certs", "inspect", str(out / "a.crt")]) == 0
-    assert "is no certificate revocation list" in capsys.readouterr().out
+    assert "is not a valid CRL" in capsys.readouterr().out
     call = ["certs", "inspect", str(out / "a.crt"), "--crl"]
     assert run([*call, str(tmp_path / "other.crl")]) == 1
     assert run([*call, str(tmp_path / "nowhere.crl")]) == 1

@@ -148,7 +148,7 @@ def test_a_certificate_that_its_own_lists_revoke_fails(capsys, ca):
     assert checked(capsys, "--crl", "certs/ca.crl")["revocation"][0][0] == "pass"
     ca.revoke("a")
     assert checked(capsys, "--crl", "certs/ca.crl")["revocation"] == [
-        ("failure", "certs/ca.crl revokes our own certificate; issue a new one")
+        ("failure", "certs/ca.crl revokes the certificate; issue a new one")
     ]
 
 
@@ -161,6 +161,15 @@ def test_a_closed_node_is_told_which_list_is_no_good_and_not_that_it_is_revoked(
     assert verdict == "failure"
     assert "lists/next.crl" in text
     assert "revokes" not in text
+
+
+@pytest.mark.parametrize(("on_stale", "expected"), [("open", "warning"), ("closed", "failure")])
+def test_an_issuer_without_a_crl_is_reported(capsys, on_stale, expected):
+    Path("other.crl").write_bytes(DevCa.create("other").revoke().read_bytes())
+    findings = checked(capsys, "--crl", "other.crl", "--crl-on-stale", on_stale)
+    verdict, text = findings["revocation"][0]
+    assert verdict == expected
+    assert text.startswith("no usable CRL from 'CN=dev CA'")
 
 
 def test_lists_that_cannot_be_used_warn(capsys):

@@ -1,19 +1,31 @@
 """Revocation lists under running nodes: renewed, damaged, gone, stale, and our own certificate."""
 
+import contextlib
 import datetime
 import functools
+import threading
 
 import pytest
 from cryptography import x509
 from cryptography.hazmat.primitives import hashes
 from cryptography.hazmat.primitives.serialization import Encoding, load_pem_private_key
 
-from plumtree_quic import ConfigError, NotAllowed
+from plumtree_quic import (
+    ConfigError,
+    HealthStatus,
+    JoinError,
+    Node,
+    NotAllowed,
+    PlumtreeConfig,
+    QuicConfig,
+)
 from plumtree_quic.net.settings import NetSettings
+from plumtree_quic.security.issuers import Signature
 from tests.rigs import inside
-from tests.rigs.nodes import running
+from tests.rigs.nodes import Watch, running
+from tests.rigs.pki import Cert, crl
 from tests.rigs.site import Site, peers
-from tests.rigs.waiting import until
+from tests.rigs.waiting import WAIT_S, until
 
 
 @pytest.fixture(autouse=True)
@@ -26,7 +38,7 @@ def write_list(site, ends_s):
     """A list that revokes nobody, until so many seconds from now."""
     key = load_pem_private_key((site.folder / "ca.key").read_bytes(), None)
     now = datetime.datetime.now(datetime.UTC)
-    crl = (
+    made = (
         x509.CertificateRevocationListBuilder()
         .issuer_name(site.ca.cert.subject)
         .last_update(now - datetime.timedelta(days=1))
@@ -34,7 +46,7 @@ def write_list(site, ends_s):
         .sign(key, hashes.SHA256())
     )
     new = site.crl.with_suffix(".new")
-    new.write_bytes(crl.public_bytes(Encoding.PEM))
+    new.write_bytes(made.public_bytes(Encoding.PEM))
     new.rename(site.crl)
 
 
@@ -108,7 +120,7 @@ async def test_a_list_that_becomes_stale_is_told_then_and_cuts_everybody_when_cl
         write_list(site, -1)
         for name in "ab":
             await until(lambda name=name: site.watches[name].of("crl.unusable"))
-            assert "was to be renewed by" in site.watches[name].of("crl.unusable")[0]["reason"]
+            assert "stale since" in site.watches[name].of("crl.unusable")[0]["reason"]
         await until(lambda: not peers(a))
         # A newer one heals it.
         write_list(site, 3600)
@@ -164,3 +176,67 @@ async def test_a_damaged_list_degrades_the_node_until_it_is_good_again(tmp_path)
         assert reason.startswith(f"a file on the disk is unusable: {site.crl}")
         site.crl.write_bytes(good)
         await until(lambda: not a.health().reasons)
+
+
+def two_level_node(folder, pki, below, name, *, trusted=(), crls=(), **options):
+    """A node whose certificate is from `below`, or from the root if that is None."""
+    home = folder / name
+    home.mkdir()
+    (home / "ca.crt").write_bytes(b"".join(each.leaf_pem for each in (pki.ca, *trusted)))
+    if crls:
+        (home / "crls.pem").write_bytes(b"".join(crls))
+        options["crl_path"] = home / "crls.pem"
+    leaf = pki.node(name, issuer=below)
+    files = (Cert(leaf.cert, leaf.key) if trusted else leaf).write(home, name)
+    watch = Watch()
+    quic = QuicConfig(*files, home / "ca.crt", **options)
+    return Node(quic, PlumtreeConfig.lan(), listen="127.0.0.1:0", delegate=watch), watch
+
+
+@pytest.mark.parametrize("on_stale", ["open", "closed"])
+async def test_a_peer_whose_issuer_has_no_crl_is_logged_and_rejected_if_closed(
+    tmp_path, pki, on_stale
+):
+    a, watch = two_level_node(tmp_path, pki, None, "a", crls=[crl(pki)], crl_on_stale=on_stale)
+    b, _ = two_level_node(tmp_path, pki, pki.authority("below"), "b")
+    async with a, b:
+        with pytest.raises(JoinError) if on_stale == "closed" else contextlib.nullcontext():
+            await a.join([b.address], timeout=1 if on_stale == "closed" else WAIT_S)
+        await until(lambda: watch.of("crl.unusable"))
+        [event] = watch.of("crl.unusable")
+        assert event["reason"].startswith("no usable CRL from 'CN=below'")
+
+
+async def test_health_reports_a_revoked_intermediate_in_ca_path(tmp_path, pki):
+    below = pki.authority("below")
+    crls = [crl(pki, below.cert), crl(pki, ca=below)]
+    a, _ = two_level_node(tmp_path, pki, below, "a", trusted=[below], crls=crls)
+    async with a:
+        assert a.health().status is HealthStatus.UNHEALTHY
+        assert "revokes the CA 'CN=below'" in a.health().reasons[0]
+
+
+async def test_a_new_crl_is_parsed_and_verified_once_and_off_the_event_loop(
+    tmp_path, pki, monkeypatch
+):
+    below, calls = pki.authority("below"), []
+    a, watch = two_level_node(tmp_path, pki, None, "a", crls=[crl(pki), crl(pki, ca=below)])
+    others = [two_level_node(tmp_path, pki, below, name)[0] for name in "bcd"]
+
+    def record(method):
+        original = getattr(Signature, method)
+
+        def recorded(*arguments):
+            calls.append((method, threading.current_thread().name))
+            return original(*arguments)
+
+        monkeypatch.setattr(Signature, method, recorded)
+
+    async with running(a, *others):
+        record("__init__")
+        record("_verify")
+        (tmp_path / "new").write_bytes(crl(pki) + crl(pki, ca=below))
+        (tmp_path / "new").rename(tmp_path / "a/crls.pem")
+        await until(lambda: watch.of("credentials.rotated"))
+        assert len(peers(a)) == 3
+    assert calls == [("__init__", "crl-reader")] * 2 + [("_verify", "crl-reader")] * 2

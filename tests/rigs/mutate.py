@@ -76,7 +76,11 @@ WIRED = {
     ),
     "plumtree_quic/config/patterns.py": ("tests/security/test_policy.py",),
     "plumtree_quic/security/policy.py": ("tests/security/test_policy.py",),
-    "plumtree_quic/security/revocation.py": ("tests/security/test_revocation.py",),
+    "plumtree_quic/security/revocation.py": (
+        "tests/security/test_revocation.py",
+        "tests/security/test_revocation_openssl.py",
+    ),
+    "plumtree_quic/security/crl.py": ("tests/security/test_revocation.py",),
     "plumtree_quic/security/audit.py": ("tests/security/test_audit.py",),
     "plumtree_quic/security/credentials.py": (
         "tests/security/test_renewal.py",
@@ -180,6 +184,7 @@ _LEDGER = "plumtree_quic/node/ledger.py"
 _GATE = "plumtree_quic/security/gate.py"
 _POLICY = "plumtree_quic/security/policy.py"
 _LISTS = "plumtree_quic/security/revocation.py"
+_CRL = "plumtree_quic/security/crl.py"
 _QUOTA = "plumtree_quic/node/quota.py"
 _ENDPOINT = "plumtree_quic/net/endpoint.py"
 _HELLO = "plumtree_quic/net/hello.py"
@@ -257,28 +262,26 @@ ALSO = (
     (_POLICY, "spki_sha256_of(certificate) in self.denied_keys", "False"),
     (_POLICY, "if not policy.may_join(own) or policy.denies((), own):", "if False:"),
     (_POLICY, "if len(self._answers) >= ANSWERS_MAX:", "if False:"),
-    (_LISTS, "if certificate.serial_number in each.serials:", "if False:"),
-    (_LISTS, "if each.issuer == issuer and each.counts(ca)]", "if each.counts(ca)]"),
-    (_LISTS, "(each for each in signers if _is_signed_by(crl, each))", "iter(signers)"),
-    (_LISTS, "if each.next_update < now]", "if False]"),
-    (_LISTS, "and each.counts(ca)]", "]"),
-    (_LISTS, "_may_sign(ca) and _is_signed_by(self.crl, ca)", "_may_sign(ca)"),
-    (_LISTS, "if is_closed and self.is_blind:", "if False:"),
-    (_LISTS, "if is_closed and lists and", "if False and"),
-    (_LISTS, "is_blind = is_blind or not good", "pass"),
-    (_LISTS, "if each.series not in renewed]", "if False]"),
-    (_LISTS, "good += newer", "pass"),
-    (_LISTS, "if scope:", "if False:"),
-    (_LISTS, "if not isinstance(algorithm, _HASHES) and", "if False and"),
-    (_LISTS, 'if not each.name.startswith(".") and each.is_file()', "if each.is_file()"),
-    (_LISTS, "if left < 0:", "if False:"),
-    (_LISTS, "if each.subject == issuer and _may_sign(each)]", "if each.subject == issuer]"),
+    (_LISTS, "if certificate.serial_number in crl.serials and", "if False and"),
+    (_LISTS, "in crl.serials and crl.is_signed_by(ca):", "in crl.serials:"),
+    (_LISTS, "if crl.names(ca) and crl.is_signed_by(ca))", "if crl.names(ca))"),
+    (_LISTS, " if not crl.why_unusable(ca)]", "]"),
+    (_LISTS, " if crl.has_in_scope(certificate)]", "]"),
+    (_LISTS, "return min(reasons)", 'return ""'),
+    (_LISTS, "reasons = list(self.unread.values())", "reasons = []"),
+    (_LISTS, "whole = complete_path(path, self.anchors)", "whole = list(path)"),
+    (_LISTS, "lists.append(old)", "pass"),
+    (_CRL, "if self.next_update < now:", "if False:"),
+    (_CRL, "if not isinstance(crl.signature_hash_algorithm, _STRONG_HASHES):", "if False:"),
+    (_CRL, "if critical:", "if False:"),
+    (_CRL, 'if not each.name.startswith(".") and each.is_file()', "if each.is_file()"),
+    (_CRL, "if left < 0:", "if False:"),
     (_POLICY, "in self.denied_serials\n", "in ()\n"),
     ("plumtree_quic/config/patterns.py", "(?>.*?", "(?:.*?"),
     (
         "plumtree_quic/node/renewal.py",
-        "        self._stale_told = stale\n        driver.judge_again()",
-        "        self._stale_told = stale",
+        "self._stale = stale\n            driver.judge_again()",
+        "self._stale = stale",
     ),
     ("plumtree_quic/node/renewal.py", "elif self._seen == before:", "else:"),
     (
@@ -383,8 +386,8 @@ ALSO = (
     ),
     (
         "plumtree_quic/node/keys.py",
-        "return self._policy.denies(path, node_id) or revocation.is_revoked(",
-        "return revocation.is_revoked(",
+        "if self._policy.denies(complete_path(path, own.anchors), node_id):",
+        "if False:",
     ),
     (_DRIVER, "self.endpoint.judge_links(self._loop.time())", "pass"),
     (_ADMISSION, "self._offences.accounts.may_link(peer, key_id, now)", "True"),

@@ -289,3 +289,33 @@ class Pki:
         for extension, critical in (*good, *extensions):
             builder = builder.add_extension(extension, critical=critical)
         return Cert(_signed(builder, signing_key, hash_algorithm, rsa_pss), key, chain)
+
+
+def crl(
+    pki,
+    *certs,
+    next_update=None,
+    last_update=None,
+    ca=None,
+    key=None,
+    encoding=serialization.Encoding.PEM,
+    extensions=(),
+):
+    """A CRL from `ca`, by default the root of `pki`, that lists `certs`."""
+    ca = ca or pki.ca
+    builder = (
+        x509.CertificateRevocationListBuilder()
+        .issuer_name(ca.cert.subject)
+        .last_update(last_update or utc(days=-9))
+        .next_update(next_update or utc(days=1))
+    )
+    for extension, critical in extensions:
+        builder = builder.add_extension(extension, critical)
+    for cert in certs:
+        builder = builder.add_revoked_certificate(
+            x509.RevokedCertificateBuilder()
+            .serial_number(cert.serial_number)
+            .revocation_date(utc())
+            .build()
+        )
+    return builder.sign(key or ca.key, hashes.SHA256()).public_bytes(encoding)

@@ -29,7 +29,7 @@ from plumtree_quic.node.readers.catchup import CatchUp, Place
 from plumtree_quic.node.readers.message import Message
 from plumtree_quic.proto.effects import Deliver
 from tests.rigs.broadcast import bundle, key, node
-from tests.rigs.store import sqlite_store
+from tests.rigs.store import TRUSTING, sqlite_store
 from tests.rigs.store_crash import Deadly, deadly
 from tests.rigs.waiting import WAIT_S
 
@@ -102,7 +102,7 @@ class Life:
             self.store, self,
             Place(state.start, name="log", acked=acked, redelivered_below=self.store.head),
             me=node(ME), handed_at=lambda: self.handed_at, read=self.read_bundle,
-            clock=lambda: 0.0, when_safe=lambda ticket: ticket,
+            clock=lambda: 0.0, when_safe=lambda ticket: ticket, signers=TRUSTING,
         )  # fmt: skip
         self.catching.pull()
 

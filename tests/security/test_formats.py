@@ -16,7 +16,8 @@ from cryptography.hazmat.primitives.serialization import (
 
 from plumtree_quic import ConfigError, CredentialsError, QuicConfig
 from plumtree_quic.cli.main import run
-from plumtree_quic.security.revocation import Revocation, read_lists
+from plumtree_quic.security.crl import CrlFile, read_crls
+from plumtree_quic.security.revocation import Revocation, Status
 from tests.rigs.pki import Pki, key_pem, utc
 
 PKI = Pki("test")
@@ -270,26 +271,26 @@ def test_a_ca_that_is_marked_as_rejected_is_not_trusted():
 def test_a_revocation_list_counts_in_every_form(form):
     pem = revocations(PKI, A.cert.serial_number).public_bytes(Encoding.PEM)
     content = der(pem) if form == "DER" else ANY_TEXT[form](pem)
-    lists = Revocation.load([("ca.crl", content)], [PKI.ca.cert])
+    lists = Revocation.load([CrlFile.parse("ca.crl", content)], [PKI.ca.cert])
     assert lists.problems == ()
-    assert lists.is_revoked([A.cert, BETWEEN.cert], utc()) is False
-    assert lists.why_refused([PKI.node("b", serial=A.cert.serial_number).cert], utc())
+    assert lists.check([A.cert, BETWEEN.cert], utc()).status is Status.UNKNOWN
+    assert lists.check([PKI.node("b", serial=A.cert.serial_number).cert], utc()).is_rejected
 
 
 def test_a_ca_with_an_ed25519_key_can_revoke():
     pki = Pki("test", key_type="ed25519")
     content = revocations(pki, 4711).public_bytes(Encoding.PEM)
-    lists = Revocation.load([("ca.crl", content)], [pki.ca.cert])
+    lists = Revocation.load([CrlFile.parse("ca.crl", content)], [pki.ca.cert])
     assert lists.problems == ()
-    assert lists.is_revoked([pki.node("a", serial=4711).cert], utc())
+    assert lists.check([pki.node("a", serial=4711).cert], utc()).is_rejected
 
 
 def test_other_files_beside_the_lists_are_named_and_refuse_nobody(tmp_path):
     (tmp_path / "ca.crl").write_bytes(revocations().public_bytes(Encoding.PEM))
     (tmp_path / "README").write_text("the lists of our CA\n")
     (tmp_path / "ca.pem").write_bytes(PKI.ca_pem)
-    lists = Revocation.load(read_lists(tmp_path), [PKI.ca.cert], on_stale="closed")
-    assert lists.why_refused([A.cert, BETWEEN.cert, PKI.ca.cert], utc()) == ""
+    lists = Revocation.load(read_crls(tmp_path), [PKI.ca.cert], on_stale="closed")
+    assert lists.check([PKI.node("b").cert], utc()).status is Status.GOOD
     assert [each.partition(":")[0] for each in lists.problems] == [
         str(tmp_path / "README"),
         str(tmp_path / "ca.pem"),
@@ -302,8 +303,8 @@ def test_other_files_beside_the_lists_are_named_and_refuse_nobody(tmp_path):
 def test_what_was_meant_to_be_a_list_refuses_everybody_when_closed_and_is_named(tmp_path, content):
     (tmp_path / "ca.crl").write_bytes(revocations().public_bytes(Encoding.PEM))
     (tmp_path / "more.crl").write_bytes(content)
-    lists = Revocation.load(read_lists(tmp_path), [PKI.ca.cert], on_stale="closed")
-    assert str(tmp_path / "more.crl") in lists.why_refused([A.cert], utc())
+    lists = Revocation.load(read_crls(tmp_path), [PKI.ca.cert], on_stale="closed")
+    assert str(tmp_path / "more.crl") in lists.check([PKI.node("b").cert], utc()).reason
 
 
 def test_inspect_trusts_what_a_node_trusts_of_a_damaged_bundle(tmp_path, capsys):

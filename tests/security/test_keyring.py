@@ -603,15 +603,15 @@ def test_every_verdict_is_counted_under_its_name():
 # --- what is kept -------------------------------------------------------------------------------
 
 
-def test_a_key_is_forgotten_when_nothing_used_it_for_the_retention_window_and_a_minute():
+def test_a_key_is_forgotten_when_nothing_used_it_for_longer_than_a_store_keeps_its_bundles():
     one, other = speaker("a"), speaker("b")
     ring = Ring(OWN, one, other)
     assert ring.check_bundle(one.bundle(), 100.0) is GOOD
-    ring.expire(119.9)
+    ring.expire(125.9)
     assert names_of(ring, one, other) == [True, True]
-    ring.expire(120.0)
+    ring.expire(126.1)
     assert names_of(ring, one, other) == [True, False]
-    ring.expire(220.0)
+    ring.expire(226.1)
     assert names_of(ring, one, other) == [False, False]
     assert ring.counters.keys_forgotten == 2
 
@@ -622,7 +622,7 @@ def test_a_forgery_does_not_keep_the_key_that_it_names():
     raw[-1] ^= 1
     ring = Ring(OWN, one)
     assert ring.check_bundle(wire.parse_bundle(bytes(raw)), 100.0) is Verdict.BAD_SIGNATURE
-    ring.expire(120.0)
+    ring.expire(126.1)
     assert names_of(ring, one) == [False]
 
 
@@ -643,9 +643,9 @@ def test_our_own_key_stays_and_our_former_one_while_what_it_signed_travels():
     fresh = credentials()
     ring.use(fresh)
     ring.expire(1e6 + 30)
-    ring.expire(1e6 + 149)
+    ring.expire(1e6 + 155)
     assert ring.chain(former) == (OWN.leaf_der,)
-    ring.expire(1e6 + 150)
+    ring.expire(1e6 + 157)
     assert ring.chain(former) is None
     assert ring.chain(key_id_of(fresh.leaf_der)) == (fresh.leaf_der,)
 

@@ -1,14 +1,15 @@
 """What a running node says of its files while they change, and when a new start would fail."""
 
 import datetime
-from types import SimpleNamespace
 
 import pytest
 
 from plumtree_quic import QuicConfig
 from plumtree_quic.ids import NodeId
+from plumtree_quic.node.keys import Keys
 from plumtree_quic.node.renewal import Renewal
 from plumtree_quic.security.certs import DevCa
+from plumtree_quic.security.gate import Unsigned
 from tests.rigs.pki import Pki, utc
 
 ADMITS_A = '[[allow]]\nidentities = ["/node/a"]\nmay = ["join"]\n'
@@ -17,7 +18,7 @@ ADMITS_A = '[[allow]]\nidentities = ["/node/a"]\nmay = ["join"]\n'
 class Driver:
     """Takes what the real one takes, and does nothing with it."""
 
-    keys = SimpleNamespace(node_id=NodeId("spiffe://test/node/a"), signer=None, why_own_refused=str)
+    keys = Keys(NodeId("spiffe://test/node/a"), None, Unsigned())
 
     def use_credentials(self):
         pass
@@ -157,6 +158,7 @@ def test_lists_and_a_policy_that_would_stop_the_next_start_show_too(tmp_path):
     list(renewal.begin(Driver()))
     lists.unlink()
     policy.write_text("[[allow")
+    quic.read_crls()
     told = [[kind for kind, _ in renewal.look(Driver())] for _ in range(3)]
     assert told == [[], ["policy.refused", "credentials.rotated", "crl.unusable"], []]
     assert f"{lists} (crl_path) does not exist" in renewal.disk_error

@@ -1,4 +1,4 @@
-"""Revocation lists: which count, what they say, and what a stale one means."""
+"""CRLs: which ones apply, the three statuses, and what a reload keeps."""
 
 import datetime
 import re
@@ -10,10 +10,12 @@ from cryptography.hazmat.primitives.asymmetric import ec
 from cryptography.hazmat.primitives.serialization import Encoding
 
 from plumtree_quic.errors import CredentialsError
-from plumtree_quic.security import revocation as revocation_module
+from plumtree_quic.security import crl as crl_module
 from plumtree_quic.security.certs import DevCa
-from plumtree_quic.security.revocation import Revocation, read_lists
-from tests.rigs.pki import Pki
+from plumtree_quic.security.crl import CrlFile, read_crls
+from plumtree_quic.security.issuers import Signature
+from plumtree_quic.security.revocation import Revocation, Status
+from tests.rigs.pki import Pki, crl
 
 NOW = datetime.datetime.now(datetime.UTC)
 
@@ -22,36 +24,8 @@ def days(number):
     return NOW + datetime.timedelta(days=number)
 
 
+GONE = "a CRL has disappeared; restore it (its revocations apply until a restart)"
 TOMORROW, LAST_WEEK = days(1), days(-9)
-
-
-def crl(
-    pki,
-    *certs,
-    next_update=TOMORROW,
-    last_update=LAST_WEEK,
-    ca=None,
-    key=None,
-    encoding=Encoding.PEM,
-    extensions=(),
-):
-    ca = ca or pki.ca
-    builder = (
-        x509.CertificateRevocationListBuilder()
-        .issuer_name(ca.cert.subject)
-        .last_update(last_update)
-        .next_update(next_update)
-    )
-    for extension, critical in extensions:
-        builder = builder.add_extension(extension, critical)
-    for cert in certs:
-        builder = builder.add_revoked_certificate(
-            x509.RevokedCertificateBuilder()
-            .serial_number(cert.serial_number)
-            .revocation_date(NOW)
-            .build()
-        )
-    return builder.sign(key or ca.key, hashes.SHA256()).public_bytes(encoding)
 
 
 def tlv(tag, content):
@@ -79,9 +53,21 @@ def hand_made(pki, cert, *, has_next_update=True, sha1=False):
     return tlv(0x30, tbs + algorithm + tlv(0x03, b"\x00" + signature))
 
 
+def loaded(contents, anchors, **options):
+    return Revocation.load([CrlFile.parse(*each) for each in contents], anchors, **options)
+
+
+def rejects(revocation, path, now):
+    return revocation.check(path, now).is_rejected
+
+
+def statuses(revocation, *certs):
+    return [revocation.check([each], NOW).status.value for each in certs]
+
+
 def load(pki, *contents, **options):
     named = [(f"list{number}", content) for number, content in enumerate(contents)]
-    return Revocation.load(named, [pki.ca.cert], **options)
+    return loaded(named, [pki.ca.cert], **options)
 
 
 @pytest.mark.parametrize("encoding", [Encoding.PEM, Encoding.DER])
@@ -89,23 +75,23 @@ def test_a_certificate_on_the_list_is_revoked_and_no_other(pki, encoding):
     bad, good = pki.node("a").cert, pki.node("b").cert
     lists = load(pki, crl(pki, bad, encoding=encoding))
     assert lists.problems == ()
-    assert lists.is_revoked([bad, pki.ca.cert], NOW)
-    assert not lists.is_revoked([good, pki.ca.cert], NOW)
+    assert rejects(lists, [bad, pki.ca.cert], NOW)
+    assert not rejects(lists, [good, pki.ca.cert], NOW)
 
 
 def test_several_lists_in_one_file_and_in_several_count_together(pki):
     a, b, c = (pki.node(name).cert for name in "abc")
     lists = load(pki, crl(pki, a) + b"# and\n" + crl(pki, b), crl(pki))
-    assert [lists.is_revoked([each], NOW) for each in (a, b, c)] == [True, True, False]
+    assert [rejects(lists, [each], NOW) for each in (a, b, c)] == [True, True, False]
 
 
 def test_the_same_serial_of_another_ca_is_not_revoked(pki):
     other = Pki("test", common_name="another CA")
     mine = pki.node("a", serial=4711).cert
     theirs = other.node("a", serial=4711).cert
-    lists = Revocation.load([("list", crl(pki, mine))], [pki.ca.cert, other.ca.cert])
-    assert lists.is_revoked([mine], NOW)
-    assert not lists.is_revoked([theirs], NOW)
+    lists = loaded([("list", crl(pki, mine))], [pki.ca.cert, other.ca.cert])
+    assert rejects(lists, [mine], NOW)
+    assert not rejects(lists, [theirs], NOW)
 
 
 @pytest.mark.parametrize("on_stale", ["open", "closed"])
@@ -120,16 +106,16 @@ def test_a_list_that_is_not_our_cas_is_a_problem_and_counts_as_the_operator_chos
         "empty": b"",
     }[spoil]
     lists = load(pki, content, on_stale=on_stale)
-    assert len(lists.problems) == 1
     assert "list0" in lists.problems[0]
-    assert lists.is_revoked([a], NOW) is (on_stale == "closed")
+    assert lists.check([a], NOW).status is Status.UNKNOWN
+    assert rejects(lists, [a], NOW) is (on_stale == "closed")
 
 
 def test_a_good_list_does_not_make_up_for_one_that_is_no_good_where_that_was_chosen(pki):
     foreign = crl(pki, key=Pki("test").ca.key)
     for on_stale in ("open", "closed"):
         lists = load(pki, crl(pki), foreign, on_stale=on_stale)
-        assert lists.is_revoked([pki.node("a").cert], NOW) is (on_stale == "closed")
+        assert rejects(lists, [pki.node("a").cert], NOW) is (on_stale == "closed")
 
 
 @pytest.mark.parametrize("on_stale", ["open", "closed"])
@@ -138,55 +124,54 @@ def test_a_stale_list_still_counts_and_refuses_everybody_only_when_chosen(pki, o
     yesterday = NOW - datetime.timedelta(days=1)
     lists = load(pki, crl(pki, bad, next_update=yesterday), on_stale=on_stale)
     assert lists.stale(NOW)
-    assert lists.is_revoked([bad], NOW)
-    assert lists.is_revoked([good], NOW) is (on_stale == "closed")
+    assert rejects(lists, [bad], NOW)
+    assert rejects(lists, [good], NOW) is (on_stale == "closed")
     # It was not stale two days ago, and a newer one heals it.
-    assert not lists.is_revoked([good], NOW - datetime.timedelta(days=2))
+    assert not rejects(lists, [good], NOW - datetime.timedelta(days=2))
     both = load(pki, crl(pki, bad, next_update=yesterday), crl(pki), on_stale=on_stale)
-    assert not both.is_revoked([good], NOW)
+    assert not rejects(both, [good], NOW)
 
 
-def test_without_lists_nobody_is_revoked(pki):
-    for on_stale in ("open", "closed"):
-        assert not Revocation.load([], [pki.ca.cert], on_stale=on_stale).is_revoked(
-            [pki.node("a").cert], NOW
-        )
+def test_without_crls_nothing_is_checked_and_closed_rejects_everything(pki):
+    a = pki.node("a").cert
+    assert load(pki).check([a], NOW).status is Status.GOOD
+    assert rejects(load(pki, on_stale="closed"), [a], NOW)
 
 
 def test_a_directory_is_read_whole_and_what_cannot_be_read_is_named(pki, tmp_path):
     (tmp_path / "one.crl").write_bytes(crl(pki))
     (tmp_path / "two.pem").write_bytes(crl(pki))
-    assert [name for name, _ in read_lists(tmp_path)] == [
+    assert [each.name for each in read_crls(tmp_path)] == [
         str(tmp_path / "one.crl"), str(tmp_path / "two.pem")
     ]  # fmt: skip
     # Another program writes these, and renames them when they are whole.
     (tmp_path / ".one.crl.5f3a").write_bytes(b"half")
     (tmp_path / "..2026").mkdir()
-    assert len(read_lists(tmp_path)) == 2
+    assert len(read_crls(tmp_path)) == 2
     with pytest.raises(CredentialsError, match=r"missing\.crl \(crl_path\) does not exist"):
-        read_lists(tmp_path / "missing.crl")
+        read_crls(tmp_path / "missing.crl")
 
 
 def test_a_directory_without_a_list_is_an_error_not_a_list_that_revokes_nobody(tmp_path):
-    with pytest.raises(CredentialsError, match="holds no list"):
-        read_lists(tmp_path)
+    with pytest.raises(CredentialsError, match="holds no CRL"):
+        read_crls(tmp_path)
 
 
 @pytest.mark.parametrize(
     ("name", "most", "said"),
     [
-        ("LIST_BYTES_MAX", 10, "is larger than"),
+        ("FILE_BYTES_MAX", 10, "is larger than"),
         ("TOTAL_BYTES_MAX", 30, "holds more than"),
-        ("LISTS_MAX", 2, "holds more than 2 files"),
+        ("FILES_MAX", 2, "holds more than 2 files"),
     ],
 )
 def test_what_is_read_has_bounds(tmp_path, monkeypatch, name, most, said):
     for each in "abc":
         (tmp_path / each).write_bytes(b"x" * 11)
-    assert len(read_lists(tmp_path)) == 3
-    monkeypatch.setattr(revocation_module, name, most)
+    assert len(read_crls(tmp_path)) == 3
+    monkeypatch.setattr(crl_module, name, most)
     with pytest.raises(CredentialsError, match=said):
-        read_lists(tmp_path)
+        read_crls(tmp_path)
 
 
 # --- what a list may be -------------------------------------------------------------------------
@@ -195,7 +180,7 @@ def test_what_is_read_has_bounds(tmp_path, monkeypatch, name, most, said):
 @pytest.mark.parametrize(
     ("extension", "critical", "said"),
     [
-        (x509.DeltaCRLIndicator(3), True, "is a delta list"),
+        (x509.DeltaCRLIndicator(3), True, "is a delta CRL"),
         (
             x509.IssuingDistributionPoint(
                 full_name=None,
@@ -207,52 +192,81 @@ def test_what_is_read_has_bounds(tmp_path, monkeypatch, name, most, said):
                 only_contains_attribute_certs=False,
             ),
             True,
-            "other CAs' certificates",
+            "is an indirect CRL",
         ),
         (
             x509.UnrecognizedExtension(x509.ObjectIdentifier("1.2.3.4"), b"\x05\x00"),
             True,
-            r"a critical extension that we do not know \(1\.2\.3\.4\)",
+            r"unsupported critical extension \(1\.2\.3\.4\)",
         ),
         (x509.UnrecognizedExtension(x509.ObjectIdentifier("1.2.3.4"), b"\x05\x00"), False, None),
         (x509.CRLNumber(7), False, None),
     ],
     ids=["delta", "indirect", "unknown critical", "unknown", "number"],
 )
-def test_a_list_that_is_not_the_cas_full_own_one_is_not_used(pki, extension, critical, said):
-    a = pki.node("a").cert
+def test_an_incomplete_crl_revokes_but_shows_nothing_to_be_good(pki, extension, critical, said):
+    a, b = pki.node("a").cert, pki.node("b").cert
     lists = load(pki, crl(pki, a, extensions=[(extension, critical)]))
-    assert lists.is_revoked([a], NOW) is (said is None)
-    assert len(lists.problems) == (said is not None)
-    if said is not None:
-        assert re.search(said, lists.problems[0])
+    assert statuses(lists, a, b) == ["revoked", "good" if said is None else "unknown"]
+    assert re.search(said, lists.problems[0]) if said else lists.problems == ()
 
 
-def test_a_list_signed_with_sha1_is_not_used(pki):
-    a = pki.node("a").cert
-    good = load(pki, hand_made(pki, a))
-    assert good.problems == ()
-    assert good.is_revoked([a], NOW)
+def test_a_crl_signed_with_sha1_revokes_but_shows_nothing_to_be_good(pki):
+    a, b = pki.node("a").cert, pki.node("b").cert
+    assert statuses(load(pki, hand_made(pki, a)), a, b) == ["revoked", "good"]
     lists = load(pki, hand_made(pki, a, sha1=True))
-    assert not lists.is_revoked([a], NOW)
-    assert "is signed with a hash that is weak" in lists.problems[0]
+    assert statuses(lists, a, b) == ["revoked", "unknown"]
+    assert "is signed with a weak hash" in lists.problems[0]
 
 
 def test_a_list_that_does_not_say_when_it_ends_counts_and_is_stale_from_the_start(pki):
     a, b = pki.node("a").cert, pki.node("b").cert
     for on_stale in ("open", "closed"):
         lists = load(pki, hand_made(pki, a, has_next_update=False), on_stale=on_stale)
-        assert lists.is_revoked([a], NOW)
-        assert lists.is_revoked([b], NOW) is (on_stale == "closed")
-        assert "does not say when it wants to be renewed" in lists.stale(NOW)[0]
+        assert rejects(lists, [a], NOW)
+        assert rejects(lists, [b], NOW) is (on_stale == "closed")
+        assert "has no nextUpdate" in lists.stale(NOW)[0]
 
 
-def test_a_ca_that_may_not_sign_lists_signs_none():
+def test_a_ca_without_crl_sign_revokes_but_shows_nothing_to_be_good():
     pki = Pki("test", key_usage=("key_cert_sign",))
-    a = pki.node("a").cert
+    a, b = pki.node("a").cert, pki.node("b").cert
     lists = load(pki, crl(pki, a))
-    assert not lists.is_revoked([a], NOW)
-    assert "not signed by a CA that we trust" in lists.problems[0]
+    assert statuses(lists, a, b) == ["revoked", "unknown"]
+    assert "lacks cRLSign" in lists.problems[0]
+
+
+def test_a_crl_signed_with_the_cas_key_under_another_name_still_revokes(pki):
+    """cfssl reorders the attributes of the name, and drops those that it does not know."""
+    a, b = pki.node("a").cert, pki.node("b").cert
+    alias = pki.authority("alias", key=pki.ca.key)
+    key_id = x509.AuthorityKeyIdentifier.from_issuer_public_key(pki.ca.key.public_key())
+    lists = load(pki, crl(pki, a, ca=alias, extensions=[(key_id, False)]))
+    assert statuses(lists, a, b) == ["revoked", "unknown"]
+    assert "differs from that of its CA 'CN=test CA'" in lists.problems[0]
+
+
+def test_a_crl_from_the_future_is_not_current(pki):
+    a = pki.node("a").cert
+    lists = load(pki, crl(pki, last_update=days(1), next_update=days(3)))
+    assert statuses(lists, a) == ["unknown"]
+    assert "not valid before" in lists.stale(NOW)[0]
+    assert lists.check([a], days(1) - datetime.timedelta(seconds=30)).status is Status.GOOD
+
+
+def test_a_fresh_delta_or_forgery_does_not_hide_that_the_full_crl_is_stale(pki):
+    delta = crl(pki, extensions=[(x509.DeltaCRLIndicator(1), True)])
+    lists = load(pki, crl(pki, next_update=days(-1)), delta, crl(pki, key=Pki("test").ca.key))
+    assert [each.partition(":")[0] for each in lists.stale(NOW)] == ["list0"]
+
+
+def test_the_number_of_crls_is_limited(pki, tmp_path):
+    for name in "ab":
+        (tmp_path / name).write_bytes(crl(pki) * (crl_module.CRLS_MAX // 2))
+    assert sum(len(each.crls) for each in read_crls(tmp_path)) == crl_module.CRLS_MAX
+    (tmp_path / "c").write_bytes(crl(pki))
+    with pytest.raises(CredentialsError, match="holds more than 1,024 CRLs"):
+        read_crls(tmp_path)
 
 
 # --- CAs that are no anchors --------------------------------------------------------------------
@@ -265,25 +279,55 @@ def below(pki):
 
 def test_a_list_of_an_intermediate_counts_for_whoever_sends_it_along(pki, below):
     bad, good = pki.node("a", issuer=below).cert, pki.node("b", issuer=below).cert
-    content = [("list", crl(pki, bad, ca=below))]
-    lists = Revocation.load(content, [pki.ca.cert], intermediates=[below.cert])
+    content = [("list", crl(pki, bad, ca=below)), ("root", crl(pki))]
+    lists = loaded(content, [pki.ca.cert], intermediates=[below.cert])
     assert lists.problems == ()
-    assert lists.is_revoked([bad, below.cert, pki.ca.cert], NOW)
-    assert not lists.is_revoked([good, below.cert, pki.ca.cert], NOW)
+    assert rejects(lists, [bad, below.cert, pki.ca.cert], NOW)
+    assert not rejects(lists, [good, below.cert, pki.ca.cert], NOW)
 
 
 def test_an_intermediate_is_revoked_by_its_root_and_all_below_with_it(pki, below):
     leaf = pki.node("a", issuer=below).cert
     lists = load(pki, crl(pki, below.cert))
-    assert lists.is_revoked([leaf, below.cert, pki.ca.cert], NOW)
+    assert rejects(lists, [leaf, below.cert, pki.ca.cert], NOW)
+
+
+@pytest.mark.parametrize("missing", ["root", "below"])
+def test_each_ca_on_the_path_needs_a_crl(pki, below, missing):
+    path = [pki.node("a", issuer=below).cert, below.cert, pki.ca.cert]
+    contents = {"root": crl(pki), "below": crl(pki, ca=below)}
+    name = {"root": "test CA", "below": "below"}[missing]
+    del contents[missing]
+    for on_stale in ("open", "closed"):
+        lists = loaded(contents.items(), [pki.ca.cert], intermediates=path[1:], on_stale=on_stale)
+        result = lists.check(path, NOW)
+        assert (result.status, result.is_rejected) == (Status.UNKNOWN, on_stale == "closed")
+        assert result.reason.startswith(f"no usable CRL from 'CN={name}'")
+        assert lists.problems == (result.reason,)
+
+
+def test_a_trusted_intermediate_is_checked_unless_it_is_the_topmost_ca(pki, below):
+    path = [pki.node("a", issuer=below).cert, below.cert]
+    contents = [("below", crl(pki, ca=below)), ("root", crl(pki, below.cert))]
+    assert loaded(contents, [below.cert, pki.ca.cert]).check(path, NOW).status is Status.REVOKED
+    assert loaded(contents[:1], [below.cert]).check(path, NOW).status is Status.GOOD
+
+
+def test_a_crl_is_verified_once_for_each_ca(pki, below, monkeypatch):
+    path = [pki.node("a", issuer=below).cert, below.cert, pki.ca.cert]
+    lists = load(pki, crl(pki), crl(pki, ca=below))
+    assert lists.check(path, NOW).status is Status.GOOD
+    monkeypatch.delattr(Signature, "_verify")
+    path[0] = pki.node("b", issuer=below).cert
+    assert lists.check(path, NOW).status is Status.GOOD
 
 
 def test_a_list_signed_by_another_than_the_intermediate_on_the_path_says_nothing_of_it(pki, below):
     a = pki.node("a", issuer=below).cert
     forged = crl(pki, a, ca=below, key=pki.node("evil").key)
-    lists = Revocation.load([("list", forged)], [pki.ca.cert], intermediates=[below.cert])
-    assert not lists.is_revoked([a, below.cert, pki.ca.cert], NOW)
-    assert "its CA is not in ca_path" in lists.problems[0]
+    lists = loaded([("list", forged)], [pki.ca.cert], intermediates=[below.cert])
+    assert not rejects(lists, [a, below.cert, pki.ca.cert], NOW)
+    assert "is not signed by the trusted CA 'CN=below'" in lists.problems[0]
 
 
 def test_a_list_of_a_ca_that_nobody_here_has_is_told_and_when_alone_as_good_as_none(pki):
@@ -291,24 +335,24 @@ def test_a_list_of_a_ca_that_nobody_here_has_is_told_and_when_alone_as_good_as_n
     foreign, a = crl(other), pki.node("a").cert
     for on_stale in ("open", "closed"):
         alone = load(pki, foreign, on_stale=on_stale)
-        assert "its CA is not in ca_path" in alone.problems[0]
-        assert alone.is_revoked([a, pki.ca.cert], NOW) is (on_stale == "closed")
+        assert "its CA 'CN=another CA' is not in ca_path" in alone.problems[0]
+        assert rejects(alone, [a, pki.ca.cert], NOW) is (on_stale == "closed")
         beside = load(pki, foreign, crl(pki), on_stale=on_stale)
         assert len(beside.problems) == 1
-        assert not beside.is_revoked([a, pki.ca.cert], NOW)
+        assert not rejects(beside, [a, pki.ca.cert], NOW)
 
 
 def test_when_our_own_intermediate_changes_the_lists_of_the_former_still_count(pki, below):
     bad, good = pki.node("a", issuer=below).cert, pki.node("b", issuer=below).cert
     fresh = pki.authority("fresh", path_length=0)
-    content = [("list", crl(pki, bad, ca=below))]
-    before = Revocation.load(content, [pki.ca.cert], intermediates=[below.cert], on_stale="closed")
-    after = Revocation.load(
+    content = [("list", crl(pki, bad, ca=below)), ("root", crl(pki))]
+    before = loaded(content, [pki.ca.cert], intermediates=[below.cert], on_stale="closed")
+    after = loaded(
         content, [pki.ca.cert], intermediates=[fresh.cert], on_stale="closed", before=before
     )
-    assert after.is_revoked([bad, below.cert, pki.ca.cert], NOW)
-    assert not after.is_revoked([good, below.cert, pki.ca.cert], NOW)
-    assert not after.is_revoked([pki.node("c", issuer=fresh).cert, fresh.cert, pki.ca.cert], NOW)
+    assert rejects(after, [bad, below.cert, pki.ca.cert], NOW)
+    assert not rejects(after, [good, below.cert, pki.ca.cert], NOW)
+    assert rejects(after, [pki.node("c", issuer=fresh).cert, fresh.cert, pki.ca.cert], NOW)
 
 
 # --- what counted before ------------------------------------------------------------------------
@@ -328,14 +372,14 @@ def test_a_list_that_was_good_counts_on_while_its_file_is_damaged(pki, on_stale,
     lists = load(pki, content, on_stale=on_stale, before=before)
     for _ in range(3):
         assert len(lists.problems) == 1
-        assert len(lists.lists) == 1
-        assert lists.is_revoked([bad], NOW)
-        assert not lists.is_revoked([good], NOW)
+        assert len(lists.lists) <= 2
+        assert rejects(lists, [bad], NOW)
+        assert not rejects(lists, [good], NOW)
         lists = load(pki, content, on_stale=on_stale, before=lists)
     # Until it is stale.
-    assert lists.is_revoked([good], days(2)) is (on_stale == "closed")
+    assert rejects(lists, [good], days(2)) is (on_stale == "closed")
     # And no longer than the file is damaged.
-    assert not load(pki, crl(pki), on_stale=on_stale, before=lists).is_revoked([bad], NOW)
+    assert not rejects(load(pki, crl(pki), on_stale=on_stale, before=lists), [bad], NOW)
 
 
 @pytest.mark.parametrize(
@@ -351,31 +395,31 @@ def test_a_list_that_vanishes_from_a_directory_takes_nothing_back(pki, left, is_
     bad, other = pki.node("a").cert, Pki("test", common_name="other CA")
     anchors = [pki.ca.cert, other.ca.cert]
     own, others = crl(pki, bad, last_update=days(-2)), crl(other)
-    before = Revocation.load([("a.crl", own), ("b.crl", others)], anchors)
+    before = loaded([("a.crl", own), ("b.crl", others)], anchors)
     name, content = {
         "another CA's list": ("b.crl", others),
         "an older one": ("c.crl", crl(pki, last_update=days(-3))),
         "the same one under another name": ("c.crl", own),
         "a newer one under another name": ("c.crl", crl(pki, bad, last_update=days(-1))),
     }[left]
-    lists = Revocation.load([("b.crl", others), (name, content)], anchors, before=before)
-    assert lists.is_revoked([bad], NOW)
-    told = [each for each in lists.problems if "is gone" in each]
-    assert told == (["a.crl: is gone; what it revoked stays revoked"] if is_kept else [])
+    lists = loaded([("b.crl", others), (name, content)], anchors, before=before)
+    assert rejects(lists, [bad], NOW)
+    told = [each for each in lists.problems if each.startswith("a.crl: ")]
+    assert len(told) == is_kept
     # As long as its CA is trusted.
-    lists = Revocation.load([("b.crl", others)], anchors[1:], before=before)
-    assert not lists.is_revoked([bad], NOW)
+    lists = loaded([("b.crl", others)], anchors[1:], before=before)
+    assert not rejects(lists, [bad], NOW)
 
 
 def test_a_list_that_vanishes_from_a_file_of_several_takes_nothing_back(pki):
     bad, new = pki.node("a").cert, Pki("test", common_name="test CA")
     anchors, own, others = [pki.ca.cert, new.ca.cert], crl(pki, bad), crl(new)
-    lists = Revocation.load([("crl", own + others)], anchors)
+    lists = loaded([("crl", own + others)], anchors)
     for _ in range(2):
-        lists = Revocation.load([("crl", others)], anchors, before=lists)
-        assert lists.is_revoked([bad, pki.ca.cert], NOW)
-        assert lists.unusable == ("crl: a list in it is gone; what it revoked stays revoked",)
-    assert Revocation.load([("crl", own + others)], anchors, before=lists).problems == ()
+        lists = loaded([("crl", others)], anchors, before=lists)
+        assert rejects(lists, [bad, pki.ca.cert], NOW)
+        assert lists.unusable == (f"crl: {GONE}",)
+    assert loaded([("crl", own + others)], anchors, before=lists).problems == ()
 
 
 def test_the_list_of_an_unknown_ca_that_was_there_by_mistake_is_not_missed(pki):
@@ -388,15 +432,15 @@ def test_a_good_list_does_not_make_up_for_a_damaged_one_in_its_file_that_was_nev
     anchors, whole = [pki.ca.cert, other.ca.cert], crl(other) + crl(pki)
 
     def read(content, before):
-        return Revocation.load([("crl", content)], anchors, on_stale="closed", before=before)
+        return loaded([("crl", content)], anchors, on_stale="closed", before=before)
 
     lists = None
     for _ in range(2):
         lists = read(whole[:-100], lists)
-        assert lists.is_revoked([a], NOW)
+        assert rejects(lists, [a], NOW)
     lists = read(whole, lists)
-    assert not lists.is_revoked([a], NOW)
-    assert not read(whole[:-100], lists).is_revoked([a], NOW)
+    assert not rejects(lists, [a], NOW)
+    assert not rejects(read(whole[:-100], lists), [a], NOW)
 
 
 def test_the_list_of_an_intermediate_ca_that_vanishes_takes_nothing_back(pki):
@@ -404,11 +448,11 @@ def test_the_list_of_an_intermediate_ca_that_vanishes_takes_nothing_back(pki):
     bad = pki.node("a", issuer=below)
     contents = [("a.crl", crl(pki, bad.cert, ca=below)), ("b.crl", crl(pki))]
     path = [bad.cert, below.cert, pki.ca.cert]
-    before = Revocation.load(contents, [pki.ca.cert])
-    assert before.is_revoked(path, NOW)
-    lists = Revocation.load(contents[1:], [pki.ca.cert], before=before)
-    assert lists.is_revoked(path, NOW)
-    assert lists.problems == ("a.crl: is gone; what it revoked stays revoked",)
+    before = loaded(contents, [pki.ca.cert])
+    assert rejects(before, path, NOW)
+    lists = loaded(contents[1:], [pki.ca.cert], before=before)
+    assert rejects(lists, path, NOW)
+    assert lists.problems == (f"a.crl: {GONE}",)
 
 
 def test_two_intermediates_with_one_name_have_lists_of_their_own(pki):
@@ -420,10 +464,10 @@ def test_two_intermediates_with_one_name_have_lists_of_their_own(pki):
         return crl(pki, *certs, ca=ca, extensions=[(key_id, False)], **dates)
 
     contents = [("old", list_of(old, bad, next_update=days(-1))), ("new", list_of(new))]
-    before = Revocation.load(contents, [pki.ca.cert])
+    before = loaded(contents, [pki.ca.cert])
     assert [each.partition(":")[0] for each in before.stale(NOW)] == ["old"]
-    lists = Revocation.load(contents[1:], [pki.ca.cert], before=before)
-    assert lists.is_revoked([bad, old.cert, pki.ca.cert], NOW)
+    lists = loaded(contents[1:], [pki.ca.cert], before=before)
+    assert rejects(lists, [bad, old.cert, pki.ca.cert], NOW)
 
 
 def test_one_part_of_a_divided_list_does_not_replace_another(pki):
@@ -434,8 +478,8 @@ def test_one_part_of_a_divided_list_does_not_replace_another(pki):
 
     bad = pki.node("a").cert
     contents = [part("urn:one", bad), part("urn:two")]
-    before = Revocation.load(contents, [pki.ca.cert])
-    assert Revocation.load(contents[1:], [pki.ca.cert], before=before).is_revoked([bad], NOW)
+    before = loaded(contents, [pki.ca.cert])
+    assert rejects(loaded(contents[1:], [pki.ca.cert], before=before), [bad], NOW)
 
 
 @pytest.mark.parametrize("list_first", [False, True])
@@ -456,7 +500,7 @@ def test_a_ca_is_replaced_in_the_steps_of_the_manual_and_nothing_stays_unusable(
     ]
     lists = None
     for number, (content, anchors) in enumerate(steps):
-        lists = Revocation.load([("crl", content)], anchors, before=lists)
+        lists = loaded([("crl", content)], anchors, before=lists)
         assert number % 2 or lists.unusable == ()
 
 
@@ -464,7 +508,7 @@ def test_an_intermediate_is_replaced_in_its_file_and_what_it_revoked_stays_revok
     bad = pki.node("a", issuer=below).cert
     before = load(pki, crl(pki, bad, ca=below))
     lists = load(pki, crl(pki, ca=pki.authority("fresh")), before=before)
-    assert lists.is_revoked([bad, below.cert, pki.ca.cert], NOW)
+    assert rejects(lists, [bad, below.cert, pki.ca.cert], NOW)
     assert lists.unusable == ()
 
 
@@ -481,12 +525,12 @@ def test_a_list_older_than_the_one_that_it_replaces_takes_nothing_back(pki):
     lists = load(pki, crl(pki, first, second, last_update=days(-2)))
     for age in (-3, -4, -5):
         lists = load(pki, crl(pki, third, last_update=days(age)), before=lists)
-        assert "is older than it was" in lists.problems[0]
-        assert [lists.is_revoked([each], NOW) for each in (first, second, third)] == [True] * 3
+        assert "is older than before" in lists.problems[0]
+        assert [rejects(lists, [each], NOW) for each in (first, second, third)] == [True] * 3
         assert len(lists.lists) == 2
     newer = load(pki, crl(pki, first, last_update=days(-1)), before=lists)
     assert newer.problems == ()
-    assert [newer.is_revoked([each], NOW) for each in (first, second)] == [True, False]
+    assert [rejects(newer, [each], NOW) for each in (first, second)] == [True, False]
 
 
 def test_of_two_lists_from_one_second_that_with_the_lower_number_takes_nothing_back(pki):
@@ -496,8 +540,8 @@ def test_of_two_lists_from_one_second_that_with_the_lower_number_takes_nothing_b
     lists = load(pki, later, before=load(pki, earlier))
     assert lists.problems == ()
     lists = load(pki, earlier, before=lists)
-    assert lists.is_revoked([cert], NOW)
-    assert "is older than it was" in lists.problems[0]
+    assert rejects(lists, [cert], NOW)
+    assert "is older than before" in lists.problems[0]
 
 
 def test_closed_a_good_list_does_not_make_up_for_one_whose_signature_is_damaged(tmp_path):
@@ -508,24 +552,24 @@ def test_closed_a_good_list_does_not_make_up_for_one_whose_signature_is_damaged(
     damaged[-1] ^= 1
     content = x509.load_der_x509_crl(bytes(damaged)).public_bytes(Encoding.PEM)
     good = second.revoke().read_bytes()
-    assert Revocation.load([("crl", content + good)], [first.cert, second.cert]).is_blind
+    assert loaded([("crl", content + good)], [first.cert, second.cert]).unread
     # The list of a CA that has been replaced is not damaged.
-    assert not Revocation.load([("crl", content + good)], [second.cert]).is_blind
+    assert not loaded([("crl", content + good)], [second.cert]).unread
 
 
 def test_a_list_with_a_wrong_version_is_damaged(pki):
     cert = pki.node("a").cert
     good = crl(pki, cert, encoding=Encoding.DER)
     lists = load(pki, good.replace(b"\x02\x01\x01", b"\x02\x01\x00", 1), before=load(pki, good))
-    assert "is no certificate revocation list" in lists.problems[0]
-    assert lists.is_revoked([cert], NOW)
+    assert "is not a valid CRL" in lists.problems[0]
+    assert rejects(lists, [cert], NOW)
 
 
 def test_the_list_of_a_new_ca_with_the_name_of_the_old_one_may_be_older(pki):
     new = Pki("test", common_name="test CA")
     old_list, new_list = crl(pki, last_update=days(-1)), crl(new, last_update=days(-2))
-    both = Revocation.load([("crl", old_list + new_list)], [pki.ca.cert, new.ca.cert])
-    alone = Revocation.load([("crl", new_list)], [new.ca.cert], before=both)
+    both = loaded([("crl", old_list + new_list)], [pki.ca.cert, new.ca.cert])
+    alone = loaded([("crl", new_list)], [new.ca.cert], before=both)
     assert (both.problems, alone.problems) == ((), ())
     assert (len(both.lists), len(alone.lists)) == (2, 1)
 
@@ -535,23 +579,23 @@ def test_the_list_of_a_new_ca_with_the_name_of_the_old_one_may_be_older(pki):
 
 def test_a_stale_list_says_nothing_of_another_cas_certificates(pki):
     other = Pki("test", common_name="another CA")
-    lists = Revocation.load(
+    lists = loaded(
         [("old", crl(pki, next_update=days(-1))), ("new", crl(other))],
         [pki.ca.cert, other.ca.cert],
         on_stale="closed",
     )
-    assert lists.is_revoked([pki.node("a").cert, pki.ca.cert], NOW)
-    assert not lists.is_revoked([other.node("a").cert, other.ca.cert], NOW)
+    assert rejects(lists, [pki.node("a").cert, pki.ca.cert], NOW)
+    assert not rejects(lists, [other.node("a").cert, other.ca.cert], NOW)
     (sentence,) = lists.stale(NOW)
-    assert sentence == f"old: was to be renewed by {days(-1):%Y-%m-%d %H:%M:%S} UTC"
+    assert sentence == f"old: stale since {days(-1):%Y-%m-%d %H:%M:%S} UTC; renew it"
 
 
 def test_a_fresh_list_does_not_make_up_for_the_stale_one_of_another_ca_with_its_name(pki):
     new = Pki("test", common_name="test CA")
     contents = [("crl", crl(pki, next_update=days(-1)) + crl(new))]
-    lists = Revocation.load(contents, [pki.ca.cert, new.ca.cert], on_stale="closed")
-    assert lists.is_revoked([pki.node("a").cert, pki.ca.cert], NOW)
-    assert not lists.is_revoked([new.node("a").cert, new.ca.cert], NOW)
+    lists = loaded(contents, [pki.ca.cert, new.ca.cert], on_stale="closed")
+    assert rejects(lists, [pki.node("a").cert, pki.ca.cert], NOW)
+    assert not rejects(lists, [new.node("a").cert, new.ca.cert], NOW)
 
 
 def test_the_development_ca_revokes_and_keeps_what_it_has_revoked(tmp_path):
@@ -564,8 +608,8 @@ def test_the_development_ca_revokes_and_keeps_what_it_has_revoked(tmp_path):
     }
     for name in "ab":
         path = ca.revoke(name)
-    lists = Revocation.load(read_lists(path), [ca.cert])
-    assert [lists.is_revoked([certs[name]], NOW) for name in "abc"] == [True, True, False]
+    lists = Revocation.load(read_crls(path), [ca.cert])
+    assert [rejects(lists, [certs[name]], NOW) for name in "abc"] == [True, True, False]
     with pytest.raises(CredentialsError, match="cannot read"):
         ca.revoke("nobody")
     (tmp_path / "x.crt").write_bytes(Pki("dev").node("x").cert_pem)

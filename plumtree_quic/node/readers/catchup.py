@@ -14,6 +14,7 @@ from plumtree_quic.ids import MemberKey, NodeId
 from plumtree_quic.intervals import Intervals
 from plumtree_quic.node.readers.chunks import Chunks, Reason
 from plumtree_quic.node.readers.message import Message, with_ack
+from plumtree_quic.node.readers.signers import StoredSigners
 from plumtree_quic.node.readers.subscription import Reader
 from plumtree_quic.store.contract import ACKED_RUNS_MAX, Kept, MessageStore, Page
 
@@ -67,6 +68,7 @@ class CatchUp:
         join: returns the message that these pieces make, or nothing.
         chunks: keeps the pieces of large messages. By default no large message is taken.
         fetch: finds pieces from before the node's start, when the first piece of a message comes.
+        signers: checks the signers of stored bundles again.
 
     Attributes:
         next_at: the arrival number behind the last message that the subscription got.
@@ -85,6 +87,7 @@ class CatchUp:
     _join: Callable[[Sequence[Kept]], list[Message]] = lambda _pieces: []
     chunks: Chunks[Kept] = attrs.field(factory=lambda: Chunks(0, 0.0))
     _fetch: Callable[[Kept, Callable[[Kept], None]], None] = lambda _kept, _take: None
+    _signers: StoredSigners = attrs.field(kw_only=True)
     next_at: int = attrs.field(init=False)
     _begun: bool = attrs.field(init=False)
     # The arrival number of the last bundle that was taken.
@@ -183,7 +186,7 @@ class CatchUp:
         before = self.next_at
         has_last = bool(last.kept) and last.kept[0].at == self._had_at
         for kept in page.kept:
-            if not reader.is_open or not self._has_room(kept):
+            if not reader.is_open or not self._has_room(kept) or self._signers.must_wait(kept):
                 self._hold_up()
                 break
             if kept.at > self.next_at:
@@ -246,6 +249,11 @@ class CatchUp:
         messages = self._read(kept)
         if self.name:
             messages = self._with_acks(kept, messages)
+        if self._signers.is_revoked(kept):
+            self._signers.discard(kept, sum(self.reader.wants(each.topic) for each in messages))
+            messages = []
+            if self.name:
+                self._store.acknowledge(self.name, kept.at, kept.next_at - 1)
         self.reader.take(kept, messages, self._clock())
         self._taken()
 
@@ -277,6 +285,9 @@ class CatchUp:
             self._taken()
             return
         messages = self._join(whole.pieces)
+        if revoked := next(filter(self._signers.is_revoked, whole.pieces), None):
+            self._signers.discard(revoked, len(messages))
+            messages = []
         if not messages:
             self._done_with(whole.pieces)
         elif self.name:

@@ -1,0 +1,270 @@
+"""Reads and parses certificate revocation lists (RFC 5280, section 5).
+
+revocation.py applies them to certificates.
+"""
+
+import datetime
+from collections.abc import Iterable, Sequence
+from pathlib import Path
+
+import attrs
+from cryptography import x509
+from cryptography.exceptions import UnsupportedAlgorithm
+from cryptography.hazmat.primitives import hashes
+
+from plumtree_quic.errors import CredentialsError
+from plumtree_quic.security.explain import extension_of, is_ca
+from plumtree_quic.security.formats import lists_in
+from plumtree_quic.security.identity import NOT_BEFORE_GRACE
+from plumtree_quic.security.issuers import Signature, normalized
+
+FILE_BYTES_MAX = 4 << 20
+FILES_MAX = 256
+# A running node reads all files once a second.
+TOTAL_BYTES_MAX = 16 << 20
+CRLS_MAX = 1_024
+
+# Ed25519 has no separate hash.
+_STRONG_HASHES = (hashes.SHA256, hashes.SHA384, hashes.SHA512, type(None))
+_PARSE_ERRORS = (
+    ValueError,
+    UnsupportedAlgorithm,
+    x509.DuplicateExtension,
+    x509.InvalidVersion,
+    x509.UnsupportedGeneralNameType,
+)
+
+
+@attrs.define(eq=False)
+class Crl:
+    """One parsed CRL.
+
+    Attributes:
+        source: the name of its file.
+        key_id: its authority key identifier, if it has one.
+        scope: its issuing distribution point, if it has one.
+        number: its CRL number, or 0.
+        flaw: why it cannot show that a certificate is good, or "". Its entries count regardless.
+        signer: the CA that signed it, once that is known.
+    """
+
+    source: str
+    issuer: x509.Name
+    key_id: bytes | None
+    scope: x509.IssuingDistributionPoint | None
+    number: int
+    last_update: datetime.datetime
+    next_update: datetime.datetime | None
+    flaw: str
+    serials: frozenset[int] = attrs.field(repr=False)
+    _signature: Signature = attrs.field(repr=False)
+    signer: x509.Certificate | None = None
+
+    @classmethod
+    def parse(cls, source: str, der: bytes) -> "Crl":
+        """Parse a CRL. Raises one of `_PARSE_ERRORS`."""
+        crl = x509.load_der_x509_crl(der)
+        authority = extension_of(crl, x509.AuthorityKeyIdentifier)
+        return cls(
+            source,
+            crl.issuer,
+            authority.key_identifier if authority is not None else None,
+            extension_of(crl, x509.IssuingDistributionPoint),
+            number_of(crl),
+            crl.last_update_utc,
+            crl.next_update_utc,
+            _flaw_of(crl),
+            frozenset(entry.serial_number for entry in crl),
+            Signature(crl),
+        )
+
+    @property
+    def issued(self) -> tuple[datetime.datetime, int]:
+        """Sorts CRLs by age. Dates are whole seconds, so the CRL number breaks ties."""
+        return self.last_update, self.number
+
+    def is_signed_by(self, ca: x509.Certificate) -> bool:
+        """Whether the key of `ca` signed this CRL."""
+        if not self._signature.is_by(ca):
+            return False
+        self.signer = self.signer or ca
+        return True
+
+    def find_signer(self, cas: Iterable[x509.Certificate]) -> None:
+        """Verify the signature with each of `cas` that the CRL names, by name or key identifier."""
+        for ca in cas:
+            if self.names(ca) or (self.key_id is not None and self.key_id == _key_id_of(ca)):
+                self.is_signed_by(ca)
+
+    def names(self, ca: x509.Certificate) -> bool:
+        """Whether the CRL claims to be from `ca`."""
+        if normalized(self.issuer) != normalized(ca.subject):
+            return False
+        return self.key_id is None or _key_id_of(ca) in (None, self.key_id)
+
+    def why_unusable(self, ca: x509.Certificate) -> str:
+        """Return why this CRL, which `ca` signed, shows no certificate to be good; or ""."""
+        if not self.names(ca):
+            return (
+                f"its issuer {name_of(self.issuer)} or key identifier differs from that of its CA "
+                f"{name_of(ca.subject)}; issue it with the CA's exact name"
+            )
+        usage = extension_of(ca, x509.KeyUsage)
+        if usage is not None and not usage.crl_sign:
+            return "the key usage of its CA lacks cRLSign; use the policy's deny lists instead"
+        return self.flaw
+
+    def why_not_current(self, now: datetime.datetime) -> str:
+        """Return why the CRL is not valid at `now`, or ""."""
+        if self.next_update is None:
+            return f"{self.source}: has no nextUpdate, so it counts as stale; issue it with one"
+        if self.next_update < now:
+            return f"{self.source}: stale since {self.next_update:%Y-%m-%d %H:%M:%S} UTC; renew it"
+        if self.last_update - now > NOT_BEFORE_GRACE:
+            when = f"{self.last_update:%Y-%m-%d %H:%M:%S} UTC"
+            return f"{self.source}: not valid before {when}; check the clocks"
+        return ""
+
+    def has_in_scope(self, certificate: x509.Certificate) -> bool:
+        """Whether its issuer would list `certificate` on this CRL (RFC 5280, section 6.3.3)."""
+        scope, names = self.scope, set[object]()
+        if scope is not None:
+            if is_ca(certificate) and scope.only_contains_user_certs:
+                return False
+            if not is_ca(certificate) and scope.only_contains_ca_certs:
+                return False
+            names = _point_names(scope)
+        for point in extension_of(certificate, x509.CRLDistributionPoints) or ():
+            if point.crl_issuer is None and (not names or names & _point_names(point)):
+                # With reasons, the CA lists other revocations elsewhere.
+                return point.reasons is None
+        return not names
+
+
+@attrs.frozen(eq=False)
+class CrlFile:
+    """One file of CRLs, PEM or DER.
+
+    Attributes:
+        crls: those that parse.
+        is_damaged: whether it holds something that should be a CRL and does not parse.
+    """
+
+    name: str
+    content: bytes = attrs.field(repr=False)
+    crls: tuple[Crl, ...]
+    is_damaged: bool
+
+    @classmethod
+    def parse(cls, name: str, content: bytes) -> "CrlFile":
+        """Parse a file. Raises CredentialsError if it holds too many CRLs."""
+        parts, crls = lists_in(content, name), []
+        if len(parts) > CRLS_MAX:
+            raise CredentialsError(f"{name} (crl_path) holds more than {CRLS_MAX:,} CRLs")
+        for part in parts:
+            try:
+                crls.append(Crl.parse(name, part))
+            except _PARSE_ERRORS:
+                continue
+        return cls(name, content, tuple(crls), len(crls) < len(parts))
+
+
+def read_crls(path: Path, before: Sequence[CrlFile] = ()) -> tuple[CrlFile, ...]:
+    """Read and parse the file `path`, or every file in that directory. This blocks.
+
+    before: the previous result. Files that have not changed are not parsed again.
+
+    Raises:
+        CredentialsError: it is missing, unreadable or beyond a limit.
+    """
+    known = {each.name: each for each in before}
+    files: list[CrlFile] = []
+    for name, content in _read_contents(path):
+        file = known.get(name)
+        files.append(file if file and file.content == content else CrlFile.parse(name, content))
+        if sum(len(each.crls) for each in files) > CRLS_MAX:
+            raise CredentialsError(f"{path} (crl_path) holds more than {CRLS_MAX:,} CRLs")
+    return tuple(files)
+
+
+def _read_contents(path: Path) -> list[tuple[str, bytes]]:
+    try:
+        files = _files_in(path) if path.is_dir() else [path]
+        if len(files) > FILES_MAX:
+            raise CredentialsError(f"{path} (crl_path) holds more than {FILES_MAX} files")
+        if not files:
+            raise CredentialsError(f"{path} (crl_path) holds no CRL; add one, even if it is empty")
+        contents = []
+        left = TOTAL_BYTES_MAX
+        for file in files:
+            with file.open("rb") as opened:
+                content = opened.read(FILE_BYTES_MAX + 1)
+            if len(content) > FILE_BYTES_MAX:
+                raise CredentialsError(
+                    f"{file} (crl_path) is larger than {FILE_BYTES_MAX >> 20} MiB"
+                )
+            left -= len(content)
+            if left < 0:
+                raise CredentialsError(
+                    f"{path} (crl_path) holds more than {TOTAL_BYTES_MAX >> 20} MiB"
+                )
+            contents.append((str(file), content))
+    except FileNotFoundError:
+        raise CredentialsError(
+            f"{path} (crl_path) does not exist; for a development CA: plumtree-quic certs revoke "
+            "--out DIR"
+        ) from None
+    except OSError as error:
+        raise CredentialsError(f"{path} (crl_path) cannot be read: {error.strerror}") from None
+    return contents
+
+
+def _files_in(directory: Path) -> list[Path]:
+    # Tools write to a hidden file first, and rename it when it is complete.
+    return sorted(
+        each for each in directory.iterdir() if not each.name.startswith(".") and each.is_file()
+    )
+
+
+def number_of(crl: x509.CertificateRevocationList) -> int:
+    """Return the CRL number (RFC 5280, section 5.2.3), or 0 if there is none."""
+    number = extension_of(crl, x509.CRLNumber)
+    return number.crl_number if number is not None else 0
+
+
+def name_of(name: x509.Name) -> str:
+    """Return a name in quotes, escaped for a message."""
+    return ascii(name.rfc4514_string())
+
+
+def _key_id_of(ca: x509.Certificate) -> bytes | None:
+    key_id = extension_of(ca, x509.SubjectKeyIdentifier)
+    return key_id.digest if key_id is not None else None
+
+
+def _point_names(point: x509.DistributionPoint | x509.IssuingDistributionPoint) -> set[object]:
+    return {point.relative_name} if point.relative_name else set(point.full_name or ())
+
+
+def _flaw_of(crl: x509.CertificateRevocationList) -> str:
+    """Return why a certificate that `crl` does not list may still be revoked, or ""."""
+    full = "add the CA's full CRL"
+    if extension_of(crl, x509.DeltaCRLIndicator) is not None:
+        return f"is a delta CRL; {full}"
+    scope = extension_of(crl, x509.IssuingDistributionPoint)
+    if scope is not None and (scope.indirect_crl or scope.only_contains_attribute_certs):
+        return f"is an indirect CRL, or one for attribute certificates; {full}"
+    if scope is not None and scope.only_some_reasons:
+        return f"covers only some revocation reasons; {full}"
+    if not isinstance(crl.signature_hash_algorithm, _STRONG_HASHES):
+        return "is signed with a weak hash; use SHA-256, SHA-384 or SHA-512"
+    critical = [each for each in crl.extensions if each.critical and each.value is not scope]
+    try:
+        critical += [each for entry in crl for each in entry.extensions if each.critical]
+    except _PARSE_ERRORS:
+        return "has an entry whose extensions do not parse; issue it again"
+    if critical:
+        # RFC 5280, sections 5.2 and 5.3.
+        oid = critical[0].oid.dotted_string
+        return f"has an unsupported critical extension ({oid}); issue it without that"
+    return ""

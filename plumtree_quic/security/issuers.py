@@ -1,0 +1,104 @@
+"""Determines which CA issued a certificate or a CRL.
+
+The key decides. Names only narrow the search, and are compared by value: tools encode the same name
+in different ASN.1 string types.
+"""
+
+import functools
+from collections.abc import Sequence
+from contextlib import suppress
+
+from cryptography import x509
+from cryptography.exceptions import InvalidSignature, UnsupportedAlgorithm
+from cryptography.hazmat.primitives import hashes
+from cryptography.hazmat.primitives.asymmetric import ec, ed25519, padding, rsa
+from cryptography.hazmat.primitives.asymmetric.utils import Prehashed
+
+from plumtree_quic.security.printed import attributes_of
+
+# A signature remembers its result for this many CAs.
+RESULTS_MAX = 1_024
+
+
+class Signature:
+    """The signature of a certificate or a CRL, which is verified once for each CA.
+
+    The signed bytes are hashed in the constructor, so the cost of a verification does not depend on
+    their size. Ed25519 is the exception: it has no separate hash step.
+    """
+
+    def __init__(self, signed: x509.Certificate | x509.CertificateRevocationList) -> None:
+        is_crl = isinstance(signed, x509.CertificateRevocationList)
+        self._data: bytes = getattr(signed, f"tbs_{'certlist' if is_crl else 'certificate'}_bytes")
+        self._signature = signed.signature
+        self._parameters = signed.signature_algorithm_parameters
+        self._hash = signed.signature_hash_algorithm
+        self._results: dict[x509.Certificate, bool] = {}
+        if self._hash is not None:
+            digest = hashes.Hash(self._hash)
+            digest.update(self._data)
+            self._data = digest.finalize()
+
+    def is_by(self, ca: x509.Certificate) -> bool:
+        """Whether the key of `ca` made this signature."""
+        result = self._results.get(ca)
+        if result is None:
+            if len(self._results) >= RESULTS_MAX:
+                self._results.clear()
+            result = self._results[ca] = self._verify(ca)
+        return result
+
+    def _verify(self, ca: x509.Certificate) -> bool:
+        signature, data = self._signature, self._data
+        try:
+            match ca.public_key(), self._hash, self._parameters:
+                case ed25519.Ed25519PublicKey() as key, None, _:
+                    key.verify(signature, data)
+                case ec.EllipticCurvePublicKey() as key, hashes.HashAlgorithm() as digest, _:
+                    key.verify(signature, data, ec.ECDSA(Prehashed(digest)))
+                case (
+                    rsa.RSAPublicKey() as key,
+                    hashes.HashAlgorithm() as digest,
+                    padding.AsymmetricPadding() as scheme,
+                ):
+                    key.verify(signature, data, scheme, Prehashed(digest))
+                case _:
+                    return False
+        except (InvalidSignature, UnsupportedAlgorithm, ValueError):
+            return False
+        return True
+
+
+@functools.lru_cache(maxsize=4_096)
+def normalized(name: x509.Name) -> tuple[object, ...]:
+    """Return a value that is equal for names that match (RFC 5280, section 7.1)."""
+    return tuple(map(attributes_of, name.rdns))
+
+
+def complete_path(
+    path: Sequence[x509.Certificate], anchors: Sequence[x509.Certificate]
+) -> list[x509.Certificate]:
+    """Extend `path` (leaf first) up to the topmost of the trusted CAs above it.
+
+    Path validation stops at the first trusted CA. If that is an intermediate, a CRL or a deny list
+    can still reject it, or a CA above it.
+    """
+    whole = list(path)
+    while (issuer := _issuer_of(whole[-1], tuple(anchors))) is not None and issuer not in whole:
+        whole.append(issuer)
+    return whole
+
+
+@functools.lru_cache(maxsize=1_024)
+def _issuer_of(
+    certificate: x509.Certificate, anchors: tuple[x509.Certificate, ...]
+) -> x509.Certificate | None:
+    """Return the trusted CA that issued `certificate`. A trusted root is its own issuer."""
+    name = normalized(certificate.issuer)
+    candidates = [each for each in anchors if normalized(each.subject) == name]
+    # Prefer a root to a cross-certificate with the same key, which is only an alternative path.
+    candidates.sort(key=lambda each: (each != certificate, each.subject != each.issuer))
+    with suppress(UnsupportedAlgorithm, ValueError):
+        signature = Signature(certificate)
+        return next(filter(signature.is_by, candidates), None)
+    return None
