@@ -169,7 +169,7 @@ def test_an_issuer_without_a_crl_is_reported(capsys, on_stale, expected):
     findings = checked(capsys, "--crl", "other.crl", "--crl-on-stale", on_stale)
     verdict, text = findings["revocation"][0]
     assert verdict == expected
-    assert text.startswith("no usable CRL from 'CN=dev CA'")
+    assert text.startswith("no usable CRL from 'CN=test CA'")
 
 
 def test_lists_that_cannot_be_used_warn(capsys):
