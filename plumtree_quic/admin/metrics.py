@@ -271,6 +271,11 @@ _READINGS = (
         "reason",
     ),
     _Reading(
+        "plumtree_quota_pauses_total",
+        "Times that a peer's requests exceeded its quota, so its credit was withheld",
+        "lanes_paused",
+    ),
+    _Reading(
         "plumtree_lane_sent_bytes_total",
         "Bytes of frames sent, by lane",
         {lane: f"net_lane_{lane}_sent" for lane in _LANES},

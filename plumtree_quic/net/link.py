@@ -317,6 +317,8 @@ class Link:
     def inherit(self, older: "Link") -> None:
         """Let those that wait for room on `older` wait for room here."""
         self._sending.inherit(older._sending)
+        # Requests that still wait for credit on `older` would be lost when it closes.
+        older.hold(Lane.DIRECT, False)
 
     def take_undecided(self) -> list[Event]:
         """Return the events that were kept until the endpoint chose this link or another."""

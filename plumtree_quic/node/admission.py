@@ -8,7 +8,7 @@ from collections.abc import Callable, Iterable, Sequence
 import attrs
 
 from plumtree_quic.ids import NodeId, member_key
-from plumtree_quic.messages import Bundle, Chunk, Gossip, Hello, Message, Repair
+from plumtree_quic.messages import LANE_OF, Bundle, Chunk, Gossip, Hello, Lane, Message, Repair
 from plumtree_quic.net.events import LinkDown
 from plumtree_quic.net.faces import LinkFace
 from plumtree_quic.net.link import CloseCode
@@ -38,6 +38,7 @@ class Admission:
         offences: told who breaks a rule.
         counters: count the copies of bundles that arrive.
         perform: carries out effects of the core.
+        pause: withholds credit from a peer on a lane until the given time.
 
     Attributes:
         policy: the one that holds now.
@@ -52,6 +53,7 @@ class Admission:
     _offences: Offences
     _counters: Counters
     _perform: Callable[[Iterable[Effect], float], None]
+    _pause: Callable[[NodeId, Lane, float], None]
     _gate: Gate = attrs.field(init=False)
     _swept_at: float = 0.0
     trace_copy: Callable[[Bundle], None] | None = None
@@ -120,7 +122,9 @@ class Admission:
         """Return what the protocol may see of a message, and of those that waited for it."""
         quota = self._offences.accounts.quota(peer)
         step = quota.charge(message, now) if quota is not None else Step.LOOK
-        if step is not Step.LOOK:
+        if step is Step.PAUSE and quota is not None:
+            self._pause(peer, LANE_OF[type(message)], quota.paused_until)
+        elif step is not Step.LOOK:
             self._offences.above_quota(link, step, now)
             if step is Step.DEMOTE:
                 self._perform(self._core().broadcasts.demote(peer, now), now)

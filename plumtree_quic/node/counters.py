@@ -36,6 +36,7 @@ class Counters:
     grafts_busy: int = 0
     strikes: int = 0
     frames_throttled: int = 0
+    lanes_paused: int = 0
     peers_demoted: int = 0
     peers_cut: int = 0
     blocked: int = 0

@@ -231,6 +231,7 @@ class Driver:
             self.offences,
             self.counters,
             self._perform,
+            lambda peer, lane, until: self._pressure.pause(peer, lane, until),  # noqa: PLW0108
         )
         self.measures = Measures()
         self.closed = True
@@ -382,7 +383,7 @@ class Driver:
         self.ledger.attach(self._recovered, self._on_commit)
 
     def _make_core(self) -> Core:
-        return self._new_core(
+        core = self._new_core(
             self.author.record(0),
             self._config,
             self._machine.rng,
@@ -394,6 +395,8 @@ class Driver:
             is_safe=lambda origin, epoch, *run: not self.ledger.is_pending((origin, epoch), run),
             keeps_s=accepted_age_s(self._config, self._store),
         )
+        core.broadcasts.set_relaying(self.admission.policy.may_relay(self.keys.node_id))
+        return core
 
     def _name_of(self, key: MemberKey) -> NodeId | None:
         return self.core.node_id_of(key)
@@ -401,6 +404,8 @@ class Driver:
     def use_policy(self, policy: Policy) -> None:
         """Use another policy for who may join, relay and publish."""
         self.admission.use_policy(policy)
+        relays = policy.may_relay(self.keys.node_id)
+        self._perform(self.core.broadcasts.set_relaying(relays), self._loop.time())
         self.judge_again()
 
     def judge_again(self) -> None:

@@ -4,6 +4,8 @@ A node pushes bundles to its peers. A link has no room for more while its peer d
 what was sent. Then the node gives no more credit to the peers that those bundles came from, so the
 wait reaches the publisher. After BLOCKED_S the link counts as congested: the core announces bundles
 on it instead of pushing them, and nobody waits for it any more.
+
+A peer whose requests exceed its quota (quota.py) gets no credit for a while, too.
 """
 
 import attrs
@@ -39,7 +41,7 @@ class Pressure:
 
     Attributes:
         is_disk_full: whether all peers wait for the node's own disk.
-        due: when `judge` is to be called; infinity while no link is full.
+        due: when `judge` is to be called; infinity while no link is full or paused.
     """
 
     _endpoint: EndpointFace
@@ -53,6 +55,8 @@ class Pressure:
     # The lanes on which peers get no credit for that reason.
     _held: set[_LaneTo] = attrs.field(factory=set)
     _congested: set[_LaneTo] = attrs.field(factory=set)
+    # The lanes that are above their quota, and until when.
+    _paused: dict[_LaneTo, float] = attrs.field(factory=dict)
 
     def has_room(self, lane: Lane) -> bool:
         """Return whether no link is full on `lane`, and at most half of them are congested."""
@@ -91,6 +95,15 @@ class Pressure:
         self._congested.discard(to)
         return was_congested
 
+    def pause(self, peer: NodeId, lane: Lane, until: float) -> None:
+        """Give `peer` no credit on `lane` before `until`, also on a new link."""
+        is_new = (peer, lane) not in self._paused
+        self._paused[peer, lane] = until
+        if is_new:
+            self._counters.lanes_paused += 1
+            self.due = min(self.due, until)
+            self._apply_to(peer)
+
     def link_down(self, peer: NodeId) -> None:
         """The node has no link to `peer` any more."""
         for lane in _PUSHED:
@@ -98,7 +111,11 @@ class Pressure:
             self.note_room(peer, lane)
 
     def judge(self, now: float) -> list[_LaneTo]:
-        """Return the lanes that have become congested."""
+        """End the pauses that are over. Return the lanes that have become congested."""
+        for to, until in tuple(self._paused.items()):
+            if until <= now:
+                del self._paused[to]
+                self._apply_to(to[0])
         congested = []
         for to, state in tuple(self._blocked.items()):
             if state.judged_at + BLOCKED_S > now:
@@ -116,7 +133,8 @@ class Pressure:
             self._counters.congested += 1
             congested.append(to)
         oldest = next(iter(self._blocked.values()), None)
-        self.due = oldest.judged_at + BLOCKED_S if oldest is not None else float("inf")
+        due = oldest.judged_at + BLOCKED_S if oldest is not None else float("inf")
+        self.due = min((due, *self._paused.values()))
         return congested
 
     def hold_all(self, is_disk_full: bool) -> None:
@@ -129,8 +147,10 @@ class Pressure:
     def apply(self, link: LinkFace) -> None:
         """Give the peer of `link` credit, or none, as things are."""
         for lane in _PUSHED:
-            link.hold(lane, self.is_disk_full or (link.peer, lane) in self._held)
+            is_held = (link.peer, lane) in self._held or (link.peer, lane) in self._paused
+            link.hold(lane, self.is_disk_full or is_held)
         link.hold(Lane.SYNC, self.is_disk_full)
+        link.hold(Lane.DIRECT, (link.peer, Lane.DIRECT) in self._paused)
 
     def _unblock(self, to: _LaneTo) -> None:
         self._blocked.pop(to, None)
@@ -145,6 +165,9 @@ class Pressure:
         if held == (source in self._held):
             return
         (self._held.add if held else self._held.discard)(source)
-        link = self._endpoint.link(source[0])
+        self._apply_to(source[0])
+
+    def _apply_to(self, peer: NodeId) -> None:
+        link = self._endpoint.link(peer)
         if link is not None:
             self.apply(link)

@@ -2,14 +2,20 @@
 
 The limits are far above what an honest node sends at its busiest, and far below what keeps a
 processor busy. The node ignores frames above a limit (throttle). If a peer goes on, it is the
-parent of no tree any more (demote), and then loses its link (cut). The accounts belong to members
-and survive a link, so a new link does not reset them. Strikes and bans belong to certificates, so a
-new instance name does not reset them either.
+parent of no tree any more (demote), and then loses its link (cut).
+
+Requests, replies and direct messages are different, because nothing repairs them. Above their
+limit the node still accepts them, and withholds flow-control credit until the peer is back within
+it (pause).
+
+The accounts belong to members and survive a link, so a new link does not reset them. Strikes and
+bans belong to certificates, so a new instance name does not reset them either.
 
 Other limits stand elsewhere: credit bounds the bytes on their way, probing.py pings, the broadcast
 half grafts and announced ids, and net/budget.py handshakes.
 """
 
+from collections import defaultdict
 from enum import Enum
 
 import attrs
@@ -46,6 +52,7 @@ from plumtree_quic.messages import (
     Undialable,
     Wanted,
 )
+from plumtree_quic.net.lanes import WINDOW_BYTES_MAX
 from plumtree_quic.rates import TokenBucket
 
 DEMOTE_AFTER_S = 5.0
@@ -100,8 +107,12 @@ here (benchmarks/link.py)."""
 SIGNATURES_PER_S = (2_000.0, 20_000.0)
 """Signatures and certificates that are checked because of this peer. A core checks about 10,000 a
 second (benchmarks/signatures.py), and one peer gets a fifth of that in the long run."""
+PAUSED_FRAMES_MAX = 2 * WINDOW_BYTES_MAX // 4
+"""How far a paused peer can exceed its limit: the largest window of a link and of its replacement,
+full of 4-byte frames. Only a peer that redials to get new credit goes beyond that."""
 
-
+_PAUSED = (Direct, Piece)
+_BUNDLES = (Gossip, Chunk, Repair)
 # Messages with signatures to check.
 _SIGNED = frozenset((Gossip, Chunk, Repair, Facts, Records, Ping, Ack, Certificates))
 
@@ -110,21 +121,14 @@ class Step(Enum):
     """What to do with a frame and its sender."""
 
     LOOK = "look"
+    PAUSE = "pause"
+    """Accept the frame, and withhold credit on its lane until `PeerQuota.paused_until`."""
     THROTTLE = "throttle"
     """Ignore the frame."""
     DEMOTE = "demote"
     """Ignore it, and accept no origin from this peer as a parent. Returned once."""
     CUT = "cut"
     """Ignore it, and close the link. Returned once."""
-
-
-def _size(message: Message) -> int:
-    match message:
-        case Gossip(bundle=bundle) | Chunk(bundle=bundle) | Repair(bundle=bundle):
-            return len(bundle.raw)
-        case Direct() | Piece():
-            return len(message.payload)
-    return 0
 
 
 @attrs.define
@@ -134,14 +138,18 @@ class PeerQuota:
     above: the limit that it last exceeded.
     refused: the number of ignored frames.
     told_at: when the security log was last informed.
+    paused_until: the end of the last pause.
     """
 
     above: str = ""
     refused: int = 0
     told_at: float = float("-inf")
+    paused_until: float = 0.0
     _buckets: dict[type, TokenBucket] = attrs.field(factory=dict)
     _announced: TokenBucket = attrs.field(factory=lambda: TokenBucket(*ANNOUNCED_PER_S))
-    _bytes: dict[Lane, TokenBucket] = attrs.field(factory=dict)
+    _bytes: dict[Lane, TokenBucket] = attrs.field(
+        factory=lambda: defaultdict(lambda: TokenBucket(*BYTES_PER_S))
+    )
     _signatures: TokenBucket = attrs.field(factory=lambda: TokenBucket(*SIGNATURES_PER_S))
     _in_debt: bool = False
     _since: float | None = None
@@ -162,18 +170,17 @@ class PeerQuota:
             if limit is None:
                 return Step.LOOK
             bucket = self._buckets[kind] = TokenBucket(*limit)
+        if isinstance(message, _PAUSED):
+            return self._charge_direct(message, bucket, now)
         if not bucket.take(now):
             return self._refuse(f"{kind.__name__} frames", now)
-        size = _size(message)
-        if size:
+        if isinstance(message, _BUNDLES):
             lane = LANE_OF[kind]
-            carried = self._bytes.get(lane)
-            if carried is None:
-                carried = self._bytes[lane] = TokenBucket(*BYTES_PER_S)
+            carried = self._bytes[lane]
             carried.refill(now)
             if carried.level <= 0:
                 return self._refuse(f"bytes on {lane.name.lower()}", now)
-            carried.level -= size
+            carried.level -= len(message.bundle.raw)
         if kind in _SIGNED:
             if self._in_debt:
                 self._signatures.refill(now)
@@ -186,6 +193,19 @@ class PeerQuota:
                 return self._refuse("announcements", now)
             self._announced.level -= len(message.announcements)
         return Step.LOOK
+
+    def _charge_direct(self, message: Direct | Piece, frames: TokenBucket, now: float) -> Step:
+        carried = self._bytes[LANE_OF[type(message)]]
+        frames.refill(now)
+        carried.refill(now)
+        if frames.level < -PAUSED_FRAMES_MAX:
+            return self._refuse(f"{type(message).__name__} frames", now)
+        frames.level -= 1
+        carried.level -= len(message.payload)
+        if frames.level >= 0 and carried.level >= 0:
+            return Step.LOOK
+        self.paused_until = now - min(frames.level / frames.rate, carried.level / carried.rate)
+        return Step.PAUSE
 
     def note_signatures(self, count: int, now: float) -> None:
         """Count signatures that were checked for this peer. Above the limit, it must wait."""

@@ -48,7 +48,9 @@ def test_every_message_that_reaches_a_core_has_a_limit():
     assert set(LIMITS) == (set(LANE_OF) | {Ping, Ack}) - {Hello, Credit}
 
 
-@pytest.mark.parametrize("kind", LIMITS, ids=lambda kind: kind.__name__)
+@pytest.mark.parametrize(
+    "kind", [each for each in LIMITS if each not in (Direct, Piece)], ids=lambda kind: kind.__name__
+)
 def test_a_burst_and_the_rate_are_looked_at_and_what_is_above_is_not(kind):
     rate, burst = LIMITS[kind]
     examples = {
@@ -56,8 +58,6 @@ def test_a_burst_and_the_rate_are_looked_at_and_what_is_above_is_not(kind):
         Gossip: Gossip(1, BUNDLE),
         Chunk: Chunk(1, PIECE),
         Repair: Repair(1, BUNDLE),
-        Direct: Direct(DirectKind.MESSAGE, 1, b""),
-        Piece: Piece(False, 1, 0, b""),
     }
     message = examples.get(kind) or object.__new__(kind)
     made = PeerQuota()
@@ -101,14 +101,38 @@ def test_announcements_are_counted_as_well_as_their_frames():
     assert made.above == "announcements"
 
 
-def test_bytes_of_bundles_and_direct_messages_are_bounded_a_second():
+def test_bytes_of_bundles_are_bounded_a_second(monkeypatch):
+    size = len(BUNDLE.raw)
+    monkeypatch.setattr(quota, "BYTES_PER_S", (10 * size, 40 * size))
     made = PeerQuota()
-    large = Direct(DirectKind.MESSAGE, 1, bytes(65_536))
-    looked = sum(made.charge(large, 0.0) is Step.LOOK for _ in range(20_000))
-    assert looked * 65_536 <= quota.BYTES_PER_S[1] + 65_536
-    assert made.above == "bytes on direct"
-    looked = sum(made.charge(large, 1.0) is Step.LOOK for _ in range(20_000))
-    assert looked * 65_536 <= quota.BYTES_PER_S[0] + 65_536
+    for now, expected in ((0.0, 40), (1.0, 10)):
+        assert sum(made.charge(Gossip(1, BUNDLE), now) is Step.LOOK for _ in range(99)) == expected
+    assert made.above == "bytes on gossip"
+
+
+@pytest.mark.parametrize(
+    ("message", "rate", "burst"),
+    [
+        (Direct(DirectKind.CALL, 1, b""), *LIMITS[Direct]),
+        (Piece(False, 1, 0, b""), *LIMITS[Piece]),
+        (Direct(DirectKind.REPLY, 1, bytes(65_536)), *(x / 65_536 for x in quota.BYTES_PER_S)),
+    ],
+    ids=["requests", "pieces", "bytes"],
+)
+def test_direct_frames_above_the_limit_pause_their_lane_until_they_are_earned(message, rate, burst):
+    made = PeerQuota()
+    steps = [made.charge(message, 0.0) for _ in range(int(burst + rate / 2))]
+    assert steps == [Step.LOOK] * int(burst) + [Step.PAUSE] * int(rate / 2)
+    assert made.paused_until == pytest.approx(0.5)
+    assert made.charge(message, 0.51) is Step.LOOK
+    assert made.refused == 0
+
+
+def test_a_peer_that_evades_its_pause_is_throttled_and_cut(monkeypatch):
+    monkeypatch.setitem(LIMITS, Direct, (10.0, 10.0))
+    monkeypatch.setattr(quota, "PAUSED_FRAMES_MAX", 100)
+    steps = flood(PeerQuota(), Direct(DirectKind.CALL, 1, b""), 100, 20.0)
+    assert first(steps, Step.PAUSE) < first(steps, Step.THROTTLE) < first(steps, Step.CUT)
 
 
 def test_signature_checks_above_the_limit_have_to_be_earned_before_more_is_looked_at():

@@ -6,10 +6,10 @@ import pytest
 from cryptography.hazmat.primitives import hashes
 
 from plumtree_quic import ConfigError, JoinError, NotAllowed, Policy, wire
-from plumtree_quic.messages import Gossip
+from plumtree_quic.messages import Gossip, Graft, GraftEntry
 from plumtree_quic.security.signatures import Kind
 from tests.rigs import inside
-from tests.rigs.nodes import running
+from tests.rigs.nodes import collect, running
 from tests.rigs.site import ALL, Site, peers
 from tests.rigs.waiting import until
 
@@ -153,6 +153,39 @@ async def test_what_comes_from_a_peer_that_may_not_relay_counts_only_when_it_is_
         inside.send(b, c.id, Gossip(2, held))
         await until(lambda: c.stats()["gate_refused"] > refused)
         assert c.stats()["strikes"] == 0
+
+
+@pytest.mark.parametrize("since", ["start", "reload"])
+async def test_a_node_that_may_not_relay_forwards_nothing_and_still_publishes(tmp_path, since):
+    site = Site(tmp_path, "a", "edge", "c")
+    rule = '[[deny]]\nidentities = ["/node/edge"]\nmay = ["relay"]\n'
+    site.rule(rule if since == "start" else "")
+    async with running(*map(site.node, site.watches)) as (a, edge, c):
+        at_c, at_edge = c.subscribe(), edge.subscribe()
+        if since == "reload":
+            # Make edge a parent of c.
+            await a.broadcast(b"first")
+            await collect(at_c, 1)
+            await collect(at_edge, 1)
+            own = inside.core(a)
+            entry = GraftEntry(own.key, own.record.epoch, (), True)
+            inside.send(c, edge.id, Graft((entry,)))
+            await until(lambda: any(c.id in each.children for each in edge.tree()))
+            site.rule(rule)
+            await until(lambda: all(each.of("policy.changed") for each in site.watches.values()))
+        before = edge.stats()
+        for _ in range(5):
+            await (await a.broadcast(b"tea")).covered(2)
+        await collect(at_edge, 5)
+        own = inside.core(a)
+        inside.send(c, edge.id, Graft((GraftEntry(own.key, own.record.epoch, ((1, 5),), True),)))
+        await until(lambda: edge.stats()["grafts_received"] > before["grafts_received"])
+        for counter in ("bundles_sent", "repairs_sent"):
+            assert edge.stats()[counter] == before[counter]
+        assert [each.children for each in edge.tree() if each.origin == a.id] == [()]
+        await edge.broadcast(b"own")
+        assert [each.payload for each in await collect(at_c, 6)] == [b"tea"] * 5 + [b"own"]
+        assert a.stats()["gate_refused"] == c.stats()["gate_refused"] == 0
 
 
 # --- revocation ---------------------------------------------------------------------------------

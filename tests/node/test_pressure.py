@@ -97,7 +97,7 @@ def test_a_publisher_waits_once_most_links_are_congested(endpoint, pressure):
 
 def test_everybody_waits_while_the_disk_is_full(endpoint, pressure):
     pressure.hold_all(True)
-    held = dict.fromkeys((Lane.GOSSIP, Lane.BULK, Lane.SYNC), True)
+    held = dict.fromkeys((Lane.GOSSIP, Lane.BULK, Lane.SYNC), True) | {Lane.DIRECT: False}
     assert [each.held for each in endpoint.links()] == [held] * 3
     pressure.hold_all(False)
     assert [any(each.held.values()) for each in endpoint.links()] == [True, False, False]

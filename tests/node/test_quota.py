@@ -3,8 +3,10 @@
 import asyncio
 import functools
 
-from plumtree_quic.messages import BucketHashes, Facts
+from plumtree_quic import PlumtreeConfig
+from plumtree_quic.messages import BucketHashes, Direct, Facts
 from plumtree_quic.net.settings import NetSettings
+from plumtree_quic.node.quota import LIMITS
 from plumtree_quic.proto.effects import Strike
 from tests.rigs import inside
 from tests.rigs.nodes import Watch, cluster, joined, node, running
@@ -99,3 +101,48 @@ async def test_a_process_that_was_cut_does_not_return_under_a_new_instance_name(
                 await joined(a, third)
             inside.pardon(a)
             await until(lambda: second.id in [each.node_id for each in a.peers()])
+
+
+async def test_requests_above_the_quota_are_slowed_down_and_all_answered(pki, monkeypatch):
+    """Both directions exceed the quota, and need several windows of credit."""
+    monkeypatch.setitem(LIMITS, Direct, (500.0, 50.0))
+    payload = bytes(1_000)
+    async with cluster(pki, "ab") as (a, b):
+
+        async def echo(request):
+            return request.payload
+
+        async def ask():
+            return [await a.request(b.id, payload, 60, handler="echo") for _ in range(10)]
+
+        b.handler("echo", echo)
+        assert await asyncio.gather(*(ask() for _ in range(100))) == [[payload] * 10] * 100
+        for each in (a, b):
+            stats = each.stats()
+            assert stats["lanes_paused"] > 0
+            assert (stats["frames_throttled"], stats["links_down"]) == (0, 0)
+
+
+async def test_a_paused_peer_can_send_no_more_than_its_window(pki, monkeypatch):
+    monkeypatch.setitem(LIMITS, Direct, (0.001, 1.0))
+    got, watch = [], Watch()
+    watch.on_direct = lambda _sender, payload: got.append(payload)
+    async with cluster(pki, "ab", delegates={"b": watch}) as (a, b):
+        sent = 0
+
+        async def flood():
+            nonlocal sent
+            while True:
+                await a.send(b.id, bytes(10_000))
+                sent += 10_000
+
+        flooding = asyncio.create_task(flood())
+        await until(lambda: b.stats()["lanes_paused"])
+        # Other lanes are not affected. Credit would have arrived before this answer.
+        await (await a.broadcast(b"still here")).covered(1)
+        flooding.cancel()
+        assert sent <= PlumtreeConfig.lan().lane_window + 10_000
+        # The last message is incomplete. It arrives when the link is replaced.
+        assert inside.endpoint(b).replace(a.id, inside.now(b))
+        inside.turn(b)
+        await until(lambda: sum(map(len, got)) == sent)

@@ -8,7 +8,8 @@ bundle whose signature was not checked.
 
 One rule holds everything together. From the moment of its delivery a bundle is, for each link that
 is up, either pushed, or owed an announcement, or known to be there already. Bundles that were
-delivered before a link came up are in the hashes that both ends compare first (sync.py).
+delivered before a link came up are in the hashes that both ends compare first (sync.py). A node
+that may not relay applies the rule to its own bundles only.
 """
 
 from collections.abc import Callable, Sequence
@@ -197,6 +198,12 @@ class Plumtree:
         self.links.is_mesh = mesh
         self.links.zone_members = zone_members
         self._choose_soon_links()
+
+    def set_relaying(self, relays: bool) -> list[Effect]:
+        """Start or stop forwarding other origins' bundles. Without that, this node is a leaf."""
+        effects: list[Effect] = []
+        self.trees.set_relaying(relays, effects)
+        return effects
 
     def peer_moved(self, peer: NodeId, zone: str) -> None:
         """The newest record of `peer` names this zone."""
@@ -455,7 +462,8 @@ class Plumtree:
         origin, links = stream.origin, self.links
         settles = origin.settling > 0 and not links.is_mesh
         at_once = settles and origin.started
-        if not origin.started:
+        relays = link is None or self.trees.relays
+        if relays and not origin.started:
             self.trees.start(origin, link, known, effects, repair=repair)
         origin.heard_at = origin.came_at = now
         origin.hops = hop
@@ -468,7 +476,7 @@ class Plumtree:
         if self._sweep_at == inf:
             self._sweep_at = now + self._config.message_cache_ttl
         if link is not None:
-            known |= link.bit
+            known |= link.bit if relays else links.all
         full = links.congested
         if bundle.chunk_count > 1:
             full |= links.bulk_congested

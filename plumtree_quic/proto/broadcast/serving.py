@@ -80,6 +80,12 @@ class Serving:
             return
         room = GRAFT_ANSWER_BYTES_MAX
         for entry in message.entries:
+            if not self._trees.serves(entry.origin):
+                if entry.promote:
+                    _refuse(link, entry, (), RefusedReason.FULL, effects)
+                if entry.ranges:
+                    _refuse(link, entry, entry.ranges, RefusedReason.GONE, effects)
+                continue
             origin = self._streams.origins.get(entry.origin)
             if entry.promote and origin is not None:
                 if self._trees.may_push(origin, link):

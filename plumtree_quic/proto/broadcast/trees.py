@@ -58,6 +58,9 @@ class Trees:
         links: the links that are up.
         origins: all origins by their keys.
         counters: of the broadcast half.
+
+    Attributes:
+        relays: whether this node forwards the bundles of other origins.
     """
 
     _me: MemberKey
@@ -66,8 +69,21 @@ class Trees:
     _links: Links
     _origins: dict[MemberKey, Origin]
     _counters: Counters
+    relays: bool = True
 
     # --- children -------------------------------------------------------------------------------
+
+    def set_relaying(self, relays: bool, effects: list[Effect]) -> None:
+        """Set `relays`. Without it, this node has children in its own tree only."""
+        self.relays = relays
+        for origin in self._origins.values():
+            if not relays and origin.key != self._me:
+                self.forget(origin, effects)
+                origin.started = False
+
+    def serves(self, origin: MemberKey) -> bool:
+        """Whether this node pushes or repairs the bundles of `origin`."""
+        return self.relays or origin == self._me
 
     def set_push(self, origin: Origin, link: Link, on: bool, effects: list[Effect]) -> None:
         """Begin or end to push `origin` to `link`. Only this method changes that."""
