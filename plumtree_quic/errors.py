@@ -89,9 +89,9 @@ class NodeClosed(LocalProtocolError):
 
 
 class NotAllowed(LocalProtocolError):
-    """The node's policy does not let it publish under this topic, or the node signs and would
-    reject its own certificate, such as an expired one. Or the user of a client lacks the right to
-    this call.
+    """The policy does not let this node publish to the topic or call the handler, or does not let
+    the target serve it. Or the node signs and would reject its own certificate, such as an expired
+    one. Or the user of a client lacks the right to this call.
     """
 
 

@@ -172,6 +172,7 @@ class Record:
     minor: the newest minor version of wire version 1 that the member speaks. Records of 1.1 and
         older do not say it.
     handlers: the names of the functions with which the member answers requests.
+    policy_digest: identifies the policy and the CRLs that the member says it uses; or empty.
     """
 
     node_id: NodeId
@@ -190,6 +191,7 @@ class Record:
     signed_span: tuple[int, int] = attrs.field(repr=False, eq=False)
     minor: int = 1
     handlers: tuple[str, ...] = attrs.field(default=(), repr=False)
+    policy_digest: bytes = attrs.field(default=b"", repr=False)
 
     @property
     def instance(self) -> str:
@@ -407,6 +409,8 @@ class Feature(IntFlag):
     PIECES = 2
     """The node takes large calls and replies, whose payloads travel as `Piece`. Since version 1.2.
     """
+    AUTHORIZATION = 8
+    """The node understands `Refusal.NOT_ALLOWED`. Since release 0.3.0."""
 
 
 @attrs.frozen
@@ -854,6 +858,8 @@ class Refusal(IntEnum):
     """The node leaves the cluster."""
     TOO_LARGE = 4
     """The payload is longer than the node accepts."""
+    NOT_ALLOWED = 5
+    """The node's policy does not let the sender call it. Needs `Feature.AUTHORIZATION`."""
 
 
 @attrs.frozen

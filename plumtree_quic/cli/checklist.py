@@ -42,7 +42,8 @@ from plumtree_quic.node.stores import STORE_FILE
 from plumtree_quic.security.audit import Audit
 from plumtree_quic.security.credentials import Credentials, QuicConfig
 from plumtree_quic.security.identity import OWN_IDENTITY
-from plumtree_quic.security.policy import POLICY_BYTES_MAX, Policy
+from plumtree_quic.security.policy import Policy
+from plumtree_quic.security.policy_file import POLICY_BYTES_MAX
 from plumtree_quic.security.printed import attributes_of, parse_issuer
 from plumtree_quic.store.database import examine
 

@@ -42,6 +42,11 @@ plumtree-quic node --print --listen 127.0.0.1:7946 --state-dir state \\
 plumtree-quic node --config node.toml""",
     "peers": """\
 plumtree-quic peers --state-dir state""",
+    "policy": """\
+plumtree-quic policy explain policy.toml /node/web-1""",
+    "policy explain": """\
+plumtree-quic policy explain policy.toml /node/web-1
+plumtree-quic policy explain policy.toml /node/web-1 call payments.charge""",
     "publish": """\
 plumtree-quic publish --topic orders "one coffee"
 plumtree-quic publish --topic orders --header content-type=application/json <order.json""",

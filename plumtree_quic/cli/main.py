@@ -22,6 +22,7 @@ COMMANDS: dict[str, tuple[str, str]] = {
         "Effective settings and where each came from; checks before a start.",
     ),
     "connect": ("plumtree_quic.cli.connect:connect", "One handshake with a node, step by step."),
+    "policy": ("plumtree_quic.cli.policy:policy", "Explain what a policy file allows."),
     "node": ("plumtree_quic.cli.node:node", "Run one node."),
     "publish": ("plumtree_quic.cli.control:publish", "Broadcast through a running node."),
     "subscribe": ("plumtree_quic.cli.control:subscribe", "Print what a running node delivers."),
@@ -53,7 +54,7 @@ SECTIONS = {
     "Run": ("node", "publish", "subscribe", "request"),
     "Look": ("status", "top", "members", "peers", "tree", "wait", "config", "connect"),
     "Change": ("describe", "reload", "drain", "leave"),
-    "Certificates": ("certs",),
+    "Security": ("certs", "policy"),
     "Measure": ("cluster", "cluster-member", "sim"),
 }
 """The commands in the order of ``--help``."""

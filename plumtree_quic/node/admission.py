@@ -168,7 +168,11 @@ class Admission:
     def may_spread(self, bundle: Bundle) -> bool:
         """Whether a new bundle of a known member may be forwarded. Asked once for each."""
         origin = self._core().node_id_of(bundle.origin)
-        if origin is not None and not self.policy.may_publish(origin, bundle.topics):
+        policy = self.policy
+        # A relay with another policy may forward bundles from an origin that this one excludes.
+        if origin is not None and not (
+            policy.may_join(origin) and policy.may_publish(origin, bundle.topics)
+        ):
             self._offences.published(origin, bundle)
             return False
         return self._judge is None or self._judge(bundle)

@@ -11,11 +11,13 @@ from plumtree_quic.errors import (
     LinkError,
     MessageTooLarge,
     NoHandler,
+    NotAllowed,
     RemoteError,
     TimedOut,
 )
 from plumtree_quic.ids import NodeId
 from plumtree_quic.messages import MemberState, Record
+from plumtree_quic.node.authorization import Authorization
 from plumtree_quic.node.balance import Balance
 from plumtree_quic.node.post import Post
 from plumtree_quic.node.reply import Reply
@@ -30,7 +32,7 @@ LINK_WITHIN_S = 2.0
 # To look through a thousand members takes about a millisecond, so not each request does it.
 KNOWN_FOR_S = 0.1
 # To ask the same member again would change nothing.
-_FINAL = (NoHandler, MessageTooLarge)
+_FINAL = (NoHandler, MessageTooLarge, NotAllowed)
 
 Who = Iterable[NodeId | str | Member]
 
@@ -42,6 +44,7 @@ class Anybody:
     Args:
         requests: asks a member.
         post: knows the links.
+        authorization: decides who may receive a request.
         members: returns the records and states of all members.
         own_handlers: returns the names of this node's handlers, of which its record learns later.
         meet: waits, while the node joins, until a condition holds.
@@ -52,6 +55,7 @@ class Anybody:
 
     _requests: Requests
     _post: Post
+    _authorization: Authorization
     _members: Callable[[], Iterable[tuple[Record, MemberState]]]
     _own_handlers: Callable[[], Sequence[str]]
     _meet: Callable[[Callable[[], bool]], Awaitable[None]]
@@ -65,11 +69,11 @@ class Anybody:
 
     async def one(
         self, question: Question, among: tuple[NodeId, ...] | None, *, own: bool
-    ) -> bytes:
-        """See `Node.request_any`."""
+    ) -> tuple[NodeId, bytes]:
+        """See `Node.request_any`. Return the member that answered, and its reply."""
         loop = asyncio.get_running_loop()
         end_by, pause_s = loop.time() + question.timeout_s, FIRST_PAUSE_S
-        refused: dict[NodeId, LinkError | MessageTooLarge] = {}
+        refused: dict[NodeId, LinkError | MessageTooLarge | NotAllowed] = {}
         await self._wait_for_members(question, among, end_by, own=own)
         while True:
             members = self._having(question.handler, among, own=own)
@@ -78,16 +82,17 @@ class Anybody:
                 target = self._balance.choose(others, question.handler, loop.time())
                 link_by = min(end_by, loop.time() + LINK_WITHIN_S)
                 try:
-                    return await self._ask(target, question, end_by, link_by)
-                except (LinkError, MessageTooLarge) as error:
+                    return target, await self._ask(target, question, end_by, link_by)
+                except (LinkError, MessageTooLarge, NotAllowed) as error:
                     refused[target] = error
                     continue
             if all(isinstance(each, NoHandler) for each in refused.values()):
                 where = "no living member" if among is None else "none of these members"
-                raise NoHandler(f"{where} has a handler {question.handler!r}")
+                note = self._authorization.note_on(question.handler)
+                raise NoHandler(f"{where} has a handler {question.handler!r}{note}")
             passing = [each for each in refused.values() if not isinstance(each, _FINAL)]
             if not passing:
-                raise next(x for x in refused.values() if isinstance(x, MessageTooLarge))
+                raise next(x for x in refused.values() if not isinstance(x, NoHandler))
             if loop.time() + pause_s >= end_by:
                 raise passing[0]
             await asyncio.sleep(pause_s * self.rng.uniform(0.5, 1.0))
@@ -118,7 +123,7 @@ class Anybody:
     async def _reply(self, target: NodeId, question: Question, end_by: float) -> Reply:
         try:
             return Reply(target, None, await self._ask(target, question, end_by, end_by))
-        except (LinkError, MessageTooLarge, RemoteError, TimedOut) as error:
+        except (LinkError, MessageTooLarge, NotAllowed, RemoteError, TimedOut) as error:
             return Reply(target, error)
 
     async def _ask(
@@ -145,7 +150,7 @@ class Anybody:
         self._balance.forget(member)
 
     def _having(self, handler: str, among: tuple[NodeId, ...] | None, *, own: bool) -> list[NodeId]:
-        """Return the living members that have this handler."""
+        """Return the living members that have this handler, and may serve it."""
         now = asyncio.get_running_loop().time()
         known, until = self._known.get(handler, ((), 0.0))
         found = self._allowed(known, among, own=own) if now < until else []
@@ -156,6 +161,7 @@ class Anybody:
                 for record, state in self._members()
                 if handler in (self._own_handlers() if record.node_id == me else record.handlers)
                 and state in (MemberState.ALIVE, MemberState.SUSPECT)
+                and self._authorization.may_serve(record.node_id, handler)
             ]
             found = self._allowed(known, among, own=own)
             if known:

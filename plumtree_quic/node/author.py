@@ -45,7 +45,7 @@ class Author:
 
     Attributes:
         address: where others can dial the node, as host:port. It is set once the node listens.
-        said: stands in each new record.
+        said, policy_digest: go into each new record.
     """
 
     def __init__(
@@ -59,6 +59,7 @@ class Author:
         self.epoch = epoch
         self.address = ""
         self.said = Said()
+        self.policy_digest = b""
         self._keys = keys
         self._zone = config.zone
         self._zstd_level = config.compression.level if config.compression.enabled else None
@@ -134,6 +135,7 @@ class Author:
             zone=self._zone,
             meta=said.meta,
             handlers=said.handlers,
+            policy_digest=self.policy_digest,
             valid_until=self._wall_ms() + valid_ms,
             minor=wire.MINOR,
             chain=signer.chain if signer is not None else (),

@@ -503,6 +503,7 @@ class BlockingNode(NotPicklable):
     send = _waits(Node.send)
     request = _waits(Node.request)
     request_any = _waits(Node.request_any)
+    request_any_reply = _waits(Node.request_any_reply)
     request_all = _iterates(Node.request_all)
     handler = _registers(Node.handler)
     describe = _waits(Node.describe)

@@ -10,12 +10,14 @@ from plumtree_quic.errors import (
     LocalProtocolError,
     MessageTooLarge,
     NoHandler,
+    NotAllowed,
     PlumtreeError,
     RemoteError,
     ReplyLost,
 )
 from plumtree_quic.ids import NodeId
 from plumtree_quic.messages import Direct, DirectKind, Refusal
+from plumtree_quic.node.authorization import DELEGATE, Authorization
 from plumtree_quic.node.callbacks import Callbacks
 from plumtree_quic.node.post import Post
 
@@ -46,11 +48,13 @@ class DirectMessages:
             frame takes.
         callbacks: the application, which gets messages and answers requests.
         post: sends the messages.
+        authorization: decides who may send and receive them.
     """
 
     _message_bytes_max: int
     _callbacks: Callbacks
     _post: Post
+    _authorization: Authorization
     # Requests without a reply, by the member that was asked and the request's number.
     _requests: dict[tuple[NodeId, int], asyncio.Future[bytes]] = attrs.field(factory=dict)
 
@@ -60,13 +64,16 @@ class DirectMessages:
         """Send `payload` when the link has room; return the number that the message got.
 
         Raises:
-            LinkError, LocalProtocolError, MessageTooLarge, NodeClosed: as `Node.send`.
+            LinkError, LocalProtocolError, MessageTooLarge, NodeClosed, NotAllowed: as `Node.send`.
         """
         self._post.check_running()
         check_size(payload, self._message_bytes_max)
         if target == self._post.me:
             raise LocalProtocolError("a node does not send to itself")
+        self._authorization.check_server(target, DELEGATE)
         await self._post.reach(target)
+        # The policy may have changed meanwhile.
+        self._authorization.check_server(target, DELEGATE)
         return self._post.send(target, kind, payload)
 
     async def request(self, target: NodeId, payload: bytes) -> bytes:
@@ -74,7 +81,7 @@ class DirectMessages:
 
         Raises:
             RemoteError, LinkError, LocalProtocolError, MessageTooLarge, NodeClosed, NoHandler,
-            ReplyLost: as `Node.request`.
+            NotAllowed, ReplyLost: as `Node.request`.
         """
         seq = await self.send(target, DirectKind.REQUEST, payload)
         reply: asyncio.Future[bytes] = asyncio.get_running_loop().create_future()
@@ -101,17 +108,19 @@ class DirectMessages:
     def receive(self, peer: NodeId, message: Direct) -> None:
         """Handle a message that `peer` sent to this node."""
         if message.kind is DirectKind.MESSAGE:
-            self._callbacks.call("on_direct", peer, message.payload)
+            if self._authorization.refusal(peer, DELEGATE) is None:
+                self._callbacks.call("on_direct", peer, message.payload)
         elif message.kind is DirectKind.REQUEST:
             self._on_request(peer, message)
         else:
             self._on_reply(peer, message)
 
     def _on_request(self, peer: NodeId, request: Direct) -> None:
-        if self._callbacks.answers:
+        reason = self._authorization.refusal(peer, DELEGATE)
+        if reason is None and self._callbacks.answers:
             kind, payload = self._callbacks.answer(peer, request.payload, self._message_bytes_max)
         else:
-            kind, payload = DirectKind.REFUSAL, wire.pack_refusal(Refusal.NO_HANDLER)
+            kind, payload = DirectKind.REFUSAL, wire.pack_refusal(reason or Refusal.NO_HANDLER)
         if self._post.speaks(peer, kind):
             self._post.answer(peer, Direct(kind, request.seq, payload))
         else:
@@ -129,7 +138,9 @@ class DirectMessages:
             waiting.set_result(reply.payload)
         elif reply.kind is DirectKind.REFUSAL:
             waiting.set_exception(
-                Unanswered(f"{peer} answers no requests: it has no Delegate.on_request")
+                NotAllowed(f"the policy of {peer} does not let this node call its delegate")
+                if wire.read_refusal(reply.payload) is Refusal.NOT_ALLOWED
+                else Unanswered(f"{peer} answers no requests: it has no Delegate.on_request")
             )
         else:
             waiting.set_exception(RemoteError(peer, *wire.read_failure(reply.payload)))

@@ -300,7 +300,9 @@ class Driver:
             # Not bound methods, because the core is replaced when the epoch must rise.
             yours=lambda peer: self.core.yours(peer),  # noqa: PLW0108
             wanted=lambda peer: self.core.overlay.wants(peer),  # noqa: PLW0108
-            features=Feature.PIECES | (0 if self.keys.signer is not None else Feature.UNSIGNED),
+            features=Feature.PIECES
+            | Feature.AUTHORIZATION
+            | (0 if self.keys.signer is not None else Feature.UNSIGNED),
             judge_hello=self.admission.judge_hello,
             admit=lambda peer, key: self.admission.may_link(peer, key, self._loop.time()),
             is_revoked=self.keys.is_revoked,
@@ -407,6 +409,12 @@ class Driver:
         relays = policy.may_relay(self.keys.node_id)
         self._perform(self.core.broadcasts.set_relaying(relays), self._loop.time())
         self.judge_again()
+
+    def use_policy_digest(self, digest: bytes) -> None:
+        """Put `digest` into the node's record."""
+        if digest != self.author.policy_digest:
+            self.author.policy_digest = digest
+            self.renew_record()
 
     def judge_again(self) -> None:
         """Close links that the policy, revocation lists or dates do not allow any more."""

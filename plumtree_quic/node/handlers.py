@@ -21,7 +21,7 @@ from plumtree_quic import wire
 from plumtree_quic.config.checks import check_count
 from plumtree_quic.errors import ConfigError, MessageTooLarge, PlumtreeError
 from plumtree_quic.ids import NodeId
-from plumtree_quic.messages import Direct, DirectKind, Refusal
+from plumtree_quic.messages import Direct, DirectKind, Feature, Refusal
 from plumtree_quic.node.callbacks import check_reply, failure_of
 from plumtree_quic.node.functions import Outcome, call, call_async, check_function, name_of
 from plumtree_quic.node.observe.work import CROWDED_S, Trouble, Work
@@ -29,6 +29,7 @@ from plumtree_quic.node.steps import Steps
 from plumtree_quic.node.workers import Workers
 
 if TYPE_CHECKING:
+    from plumtree_quic.node.authorization import Authorization
     from plumtree_quic.node.piece_collector import Collecting
     from plumtree_quic.node.post import Post
 
@@ -64,7 +65,7 @@ class Request:
     """What a handler gets. `Request(b"coffee")` makes one for a unit test.
 
     payload: what the asker sent.
-    origin: the member that asks. Every member may, so check its `identity` if not all should.
+    origin: the member that asks. Every member may, unless the policy has `private_handlers`.
     handler, headers: as the asker passed them.
     deadline: the `time.monotonic()` at which the asker stops waiting, plus the time that the
     request took to get here.
@@ -195,6 +196,7 @@ class Handlers:
     Args:
         bytes_max: longer requests are refused, and longer replies fail.
         post: sends the answers.
+        authorization: decides who may call a handler.
         tell: takes the names of all handlers when there is another one. Raises ConfigError if they
             cannot be told.
 
@@ -205,6 +207,7 @@ class Handlers:
 
     _bytes_max: int
     _post: "Post"
+    _authorization: "Authorization"
     _tell: Callable[[tuple[str, ...]], None]
     is_leaving: bool = False
     _handlers: dict[str, _Handler] = attrs.field(factory=dict)
@@ -270,7 +273,9 @@ class Handlers:
             size, packed = wire.read_large(packed)
         call = wire.read_call(packed)
         handler = self._handlers.get(call.name)
-        if self.is_leaving:
+        if (reason := self._authorization.refusal(peer, call.name)) is not None:
+            self._refuse(peer, message.seq, reason)
+        elif self.is_leaving:
             self._refuse(peer, message.seq, Refusal.LEAVING)
         elif handler is None:
             self._refuse(peer, message.seq, Refusal.NO_HANDLER)
@@ -388,7 +393,7 @@ class Handlers:
     def _is_remote(self, job: _Job, size: int) -> bool:
         """Whether the reply has to travel. Raises MessageTooLarge if its asker takes no pieces."""
         asker = job.request.origin
-        if not self._post.takes_pieces(asker):
+        if not self._post.has_feature(asker, Feature.PIECES):
             raise MessageTooLarge(
                 f"the reply has {size} bytes, and {asker} runs an older version, which takes at "
                 f"most {wire.PAYLOAD_BYTES_MAX}"

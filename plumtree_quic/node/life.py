@@ -24,6 +24,7 @@ from plumtree_quic.messages import Bundle, Direct, DirectKind, MemberState, Reco
 from plumtree_quic.net.endpoint import Endpoint
 from plumtree_quic.net.engine.selftest import self_test
 from plumtree_quic.node.anybody import Anybody
+from plumtree_quic.node.authorization import Authorization
 from plumtree_quic.node.away import AWAY_S, Away
 from plumtree_quic.node.broadcaster import Broadcaster
 from plumtree_quic.node.callbacks import Callbacks
@@ -166,10 +167,11 @@ class Life:
         self.broadcaster = Broadcaster(me, bytes_max, self._spans, self._accepting, self.driver)
         frame_bytes_max = min(bytes_max, wire.PAYLOAD_BYTES_MAX)
         self._post = Post(me, self.driver, self.peers, self._meet, self._on_direct)
-        self.direct = DirectMessages(frame_bytes_max, self._callbacks, self._post)
+        rights = Authorization(self._renewal, self._post, self._on_security_event)
+        self.direct = DirectMessages(frame_bytes_max, self._callbacks, self._post, rights)
         self.profile = Profile(self.driver)
         self.handlers = Handlers(
-            bytes_max, self._post, lambda names: self.profile.change(handlers=names)
+            bytes_max, self._post, rights, lambda names: self.profile.change(handlers=names)
         )
         self.subscribers = Subscribers(
             self.subscribe,
@@ -177,9 +179,14 @@ class Life:
             self._miss,
             Away(min(AWAY_S, self._config.message_cache_ttl / 2)),
         )
-        self.requests = Requests(bytes_max, self._post)
+        self.requests = Requests(bytes_max, self._post, rights)
         self.anybody = Anybody(
-            self.requests, self._post, self._members, lambda: self.handlers.names, self._meet
+            self.requests,
+            self._post,
+            rights,
+            self._members,
+            lambda: self.handlers.names,
+            self._meet,
         )
         watch(self, self._after_fork)
 
@@ -262,6 +269,7 @@ class Life:
             self._spans.me = me
         driver.author.epoch = self._new_epoch(recovered)
         driver.author.said = self.profile.said
+        driver.author.policy_digest = self._renewal.digest
         return me
 
     def _start(self, driver: Driver, recovered: Recovered) -> None:

@@ -21,7 +21,7 @@ LOSSES: dict[str, str] = {
     "chunks_dropped_lie": "large messages came whose pieces contradict one another",
     "chunks_refused": "large messages were refused by Delegate.validate",
     "tree_refused": "bundles were refused, by Delegate.validate or the policy",
-    "bundles_not_allowed": "bundles came on topics that their origin may not publish to",
+    "bundles_not_allowed": "bundles came from an origin that may not join, or not use their topic",
     "bundles_malformed": "bundles came whose body cannot be read",
     "gate_refused": "bundles, records or facts came whose signature is worth nothing",
     "tree_equivocations": "bundles came that say something else under a number that is taken",

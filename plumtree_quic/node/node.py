@@ -742,6 +742,7 @@ class Node(NotPicklable):
             ConfigError: an argument is wrong.
             LocalProtocolError: `node_id` is this node.
             MessageTooLarge: the payload is above `max_message_size` or 65,536 bytes.
+            NotAllowed: this node's policy does not let the member serve the empty handler name.
             NodeClosed: the node is not running.
         """
         self._life.check_loop()
@@ -782,6 +783,8 @@ class Node(NotPicklable):
             LocalProtocolError: `node_id` is this node, and no `handler` is named.
             MessageTooLarge: the payload is too large for this node or, with `handler`, for the
                 other one. The handler has not started.
+            NotAllowed: this node's policy does not let the member serve the handler, or the
+                member's policy does not let this node call it. The handler has not started.
             NodeClosed: as for `send`.
         """
         self._life.check_loop()
@@ -814,7 +817,8 @@ class Node(NotPicklable):
         timeout: float = 10.0,  # noqa: ASYNC109
         headers: Mapping[str, str] | None = None,
     ) -> bytes:
-        """Send a request to one living member that has `handler`, and return its reply.
+        """Send a request to one living member that has `handler` and may serve it, and return its
+        reply. `request_any_reply` also names that member.
 
         Of two members at random, the node asks the one that will probably reply first. It asks
         another one only if the handler has not started. While all are busy, the call waits for a
@@ -825,12 +829,32 @@ class Node(NotPicklable):
 
         Raises:
             NoHandler: the node knows no living member with this handler that it may ask.
-            ConfigError, LinkError, MessageTooLarge, NodeClosed, RemoteError, TimedOut: as
-                `request`.
+            ConfigError, LinkError, MessageTooLarge, NodeClosed, NotAllowed, RemoteError, TimedOut:
+                as `request`.
         """
         self._life.check_loop()
         question = self._life.requests.read(payload, handler, headers, timeout)
-        return await self._life.anybody.one(question, check_among(among), own=own)
+        _, reply = await self._life.anybody.one(question, check_among(among), own=own)
+        return reply
+
+    async def request_any_reply(
+        self,
+        payload: Payload,
+        *,
+        handler: str,
+        among: Iterable[NodeId | str | Member] | None = None,
+        own: bool = False,
+        timeout: float = 10.0,  # noqa: ASYNC109
+        headers: Mapping[str, str] | None = None,
+    ) -> Reply:
+        """Like `request_any`, but return a `Reply`, whose `origin` is the member that answered.
+
+        It raises the same errors, so the reply's `error` is always None.
+        """
+        self._life.check_loop()
+        question = self._life.requests.read(payload, handler, headers, timeout)
+        origin, reply = await self._life.anybody.one(question, check_among(among), own=own)
+        return Reply(origin, None, reply)
 
     def request_all(
         self,
@@ -842,8 +866,8 @@ class Node(NotPicklable):
         timeout: float = 10.0,
         headers: Mapping[str, str] | None = None,
     ) -> AsyncIterator[Reply]:
-        """Send a request to every living member that is known here to have `handler`, or to all of
-        `among`.
+        """Send a request to every living member that is known here to have `handler` and may serve
+        it, or to all of `among`.
 
         ::
 

@@ -93,7 +93,7 @@ class Offences:
         )
 
     def published(self, origin: NodeId, bundle: Bundle) -> None:
-        """The policy does not let `origin` publish under the topics of this bundle."""
+        """The policy does not let `origin` join, or publish under the topics of this bundle."""
         self._counters.bundles_not_allowed += 1
         told = {"origin": origin, "topics": ", ".join(bundle.topics), "messages": bundle.count}
         self._tell("publish.refused", told)

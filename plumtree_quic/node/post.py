@@ -103,6 +103,13 @@ class Post:
         link = self._link(target)
         return link is not None and link.version >= SINCE.get(kind, (0, 0))
 
+    def has_feature(self, target: NodeId, feature: Feature) -> bool:
+        """Whether `target` has a link, and supports `feature`."""
+        if target == self.me:
+            return True
+        link = self._link(target)
+        return link is not None and bool(link.features & feature)
+
     def rtt_s(self, target: NodeId) -> float:
         """Return the round trip to `target`; a guess if it has no link yet."""
         if target == self.me:
@@ -153,13 +160,6 @@ class Post:
         return direct.send(target, message)
 
     # --- large calls and replies ----------------------------------------------------------------
-
-    def takes_pieces(self, target: NodeId) -> bool:
-        """Whether `target` takes calls and replies that are too large for one frame."""
-        if target == self.me:
-            return True
-        link = self._link(target)
-        return link is not None and bool(link.features & Feature.PIECES)
 
     def offer_call(self, target: NodeId, call: wire.Call) -> Sending:
         """Offer a large call. Its payload leaves when `target` asks for it, and until `stop` is

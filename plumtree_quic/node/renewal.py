@@ -4,6 +4,7 @@ If new files cannot be used, the node keeps what it had, and reports that.
 """
 
 import datetime
+import hashlib
 import os
 from collections.abc import Iterator
 from functools import partial
@@ -16,8 +17,10 @@ from plumtree_quic.errors import ConfigError
 from plumtree_quic.node.author import Said
 from plumtree_quic.node.driver import Driver
 from plumtree_quic.security.credentials import Credentials, QuicConfig
-from plumtree_quic.security.policy import POLICY_BYTES_MAX, Policy
+from plumtree_quic.security.policy import Policy
+from plumtree_quic.security.policy_file import POLICY_BYTES_MAX
 from plumtree_quic.security.signatures import Signer
+from plumtree_quic.wire.signed import POLICY_DIGEST_BYTES
 
 SecurityNote = tuple[str, dict[str, object]]
 """The kind and the fields of a security event."""
@@ -46,7 +49,7 @@ class Renewal:
         policy: as `Node` takes it. Raises ConfigError for a file that cannot be used.
 
     Attributes:
-        policy: the policy at the start; None for the default one.
+        policy: the policy in use.
         generation: the generation of the credentials that the driver uses.
         why_revoked: why the node's certificate counts as revoked or denied, and the remedy; or "".
     """
@@ -55,7 +58,7 @@ class Renewal:
         self._quic = quic
         self._policy_path: Path | None = None
         self._policy_text = ""
-        self.policy: Policy | None = None
+        self.policy = Policy.default(quic.node_id)
         if isinstance(policy, Policy):
             self.policy = policy
         elif policy is not None:
@@ -80,6 +83,15 @@ class Renewal:
         The running node goes on with what they held before.
         """
         return "; ".join(filter(None, (self._files_error, self._policy_error)))
+
+    @property
+    def digest(self) -> bytes:
+        """Identifies the policy and the revocations in use, so that operators can follow a rollout.
+
+        It does not change when a CRL is renewed with the same entries.
+        """
+        crls = sorted({each.digest for each in self._quic.credentials.revocation.lists})
+        return hashlib.sha256(b"".join((self.policy.digest, *crls))).digest()[:POLICY_DIGEST_BYTES]
 
     @property
     def why_refused(self) -> str:
@@ -148,6 +160,7 @@ class Renewal:
             },
         )
         driver.use_credentials()
+        driver.use_policy_digest(self.digest)
         yield from self._own_revocation(driver)
         yield from self._check_crls(driver)
 
@@ -170,9 +183,10 @@ class Renewal:
             yield "policy.refused", {"reason": problem}
         if policy is None:
             return
-        self._policy_text = text
-        yield "policy.changed", {"file": str(self._policy_path)}
+        self._policy_text, self.policy = text, policy
         driver.use_policy(policy)
+        driver.use_policy_digest(self.digest)
+        yield "policy.changed", {"file": str(self._policy_path)}
         yield from self._own_revocation(driver)
 
     def _check_crls(self, driver: Driver) -> Iterator[SecurityNote]:

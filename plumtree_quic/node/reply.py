@@ -1,4 +1,4 @@
-"""What `request_all` returns for each member."""
+"""What `request_all` and `request_any_reply` return for a member."""
 
 import attrs
 
@@ -8,7 +8,7 @@ from plumtree_quic.ids import NodeId
 
 @attrs.frozen
 class Reply:
-    """One member's answer to `request_all`.
+    """One member's answer to `request_all` or `request_any_reply`.
 
     error: what `Node.request` would raise; None with an answer.
 

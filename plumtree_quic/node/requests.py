@@ -11,13 +11,15 @@ from plumtree_quic.errors import (
     LinkError,
     MessageTooLarge,
     NoHandler,
+    NotAllowed,
     PlumtreeError,
     RemoteError,
     ReplyLost,
     TimedOut,
 )
 from plumtree_quic.ids import NodeId
-from plumtree_quic.messages import Direct, DirectKind, Refusal
+from plumtree_quic.messages import Direct, DirectKind, Feature, Refusal
+from plumtree_quic.node.authorization import Authorization
 from plumtree_quic.node.post import Post
 
 
@@ -41,10 +43,12 @@ class Requests:
     Args:
         payload_bytes_max: longer payloads and replies are refused.
         post: sends the requests.
+        authorization: decides who may receive a request.
     """
 
     _payload_bytes_max: int
     _post: Post
+    _authorization: Authorization
     # Requests without an answer, by the member that was asked and the request's number.
     _waiting: dict[tuple[NodeId, int], asyncio.Future[Direct]] = attrs.field(factory=dict)
 
@@ -78,8 +82,8 @@ class Requests:
         """Ask one member, and return its reply.
 
         Raises:
-            HandlerBusy, LinkError, MessageTooLarge, NoHandler, NodeClosed, RemoteError, ReplyLost,
-                TimedOut: as `Node.request`.
+            HandlerBusy, LinkError, MessageTooLarge, NoHandler, NodeClosed, NotAllowed, RemoteError,
+                ReplyLost, TimedOut: as `Node.request`.
         """
         end_by = asyncio.get_running_loop().time() + question.timeout_s
         return await self.ask(target, question, end_by, end_by)
@@ -90,12 +94,15 @@ class Requests:
         """
         loop = asyncio.get_running_loop()
         what = f"handler {question.handler!r} of {target}"
+        self._authorization.check_server(target, question.handler)
         if not self._post.reaches(target):
             try:
                 async with asyncio.timeout_at(link_by):
                     await self._post.reach(target)
             except TimeoutError:
                 raise LinkError(f"{what} was not asked: no link to it had room in time")
+            # The policy may have changed meanwhile.
+            self._authorization.check_server(target, question.handler)
         if not self._post.speaks(target, DirectKind.CALL):
             if not self._post.has_link(target):
                 raise LinkError(f"{what} was not asked: the link to it has ended")
@@ -126,7 +133,7 @@ class Requests:
         self, target: NodeId, call: wire.Call, end_by: float, late: TimedOut
     ) -> Direct:
         """Send a call in pieces, and wait for its answer."""
-        if not self._post.takes_pieces(target):
+        if not self._post.has_feature(target, Feature.PIECES):
             raise MessageTooLarge(
                 f"payload of {len(call.payload)} bytes: {target} runs an older version, which "
                 f"takes at most {wire.PAYLOAD_BYTES_MAX}"
@@ -218,6 +225,8 @@ def _fail(answer: "asyncio.Future[Direct]", error: PlumtreeError) -> None:
 def _refused(reason: Refusal, what: str, size: int) -> PlumtreeError:
     if reason is Refusal.NO_HANDLER:
         return NoHandler(f"{what} does not exist")
+    if reason is Refusal.NOT_ALLOWED:
+        return NotAllowed(f"{what} rejected the request: its policy does not let this node call it")
     if reason is Refusal.BUSY:
         return HandlerBusy(f"{what} has no place left: ask again later, or another member")
     if reason is Refusal.TOO_LARGE:

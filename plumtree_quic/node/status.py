@@ -135,6 +135,7 @@ class Status:
                 row.zone,
                 row.meta,
                 row.handlers,
+                row.policy_digest.hex(),
             )
             for row, state in self._driver.core.table.members()
         ]

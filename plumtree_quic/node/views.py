@@ -16,6 +16,8 @@ class Member:
     """A member of the cluster, as this node knows it.
 
     meta: the bytes of `data`. handlers: the names by which it answers requests.
+    policy_digest: 16 hex digits that are equal on members with the same policy and revocations, as
+    they report them; "" before release 0.3.0.
 
     Example::
 
@@ -30,6 +32,7 @@ class Member:
     zone: str
     meta: bytes
     handlers: tuple[str, ...] = ()
+    policy_digest: str = ""
 
     @property
     def data(self) -> Mapping[str, Any]:

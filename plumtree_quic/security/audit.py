@@ -15,6 +15,7 @@ import attrs
 
 KINDS: dict[str, str] = {
     "bundle.malformed": "a member signed a bundle whose body does not fit its header",
+    "call.refused": "a request was rejected, because its sender may not call that handler",
     "cert.expiring": "this node's certificate expires within a week, a day or an hour",
     "clock.jump": "the wall clock jumped by over a minute, so certificates are checked again",
     "credentials.refused": "new certificate, key, CA or list files are unusable; the old ones stay",
@@ -30,7 +31,7 @@ KINDS: dict[str, str] = {
     "origin.equivocated": "a member signed two different messages with one number",
     "policy.changed": "a new policy is in use",
     "policy.refused": "the policy file cannot be used; the old policy stays",
-    "publish.refused": "a member published to a topic that the policy forbids to it",
+    "publish.refused": "a message came from an identity that may not join, or not use its topic",
     "quota.cut": "a link was closed, because its peer stayed above its limits",
     "quota.demoted": "a peer is above its limits, so it is the parent of no origin any more",
     "quota.throttled": "a peer is above one of its limits; the excess is ignored",

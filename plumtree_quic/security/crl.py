@@ -4,6 +4,7 @@ revocation.py applies them to certificates.
 """
 
 import datetime
+import hashlib
 from collections.abc import Iterable, Sequence
 from pathlib import Path
 
@@ -45,6 +46,7 @@ class Crl:
         scope: its issuing distribution point, if it has one.
         number: its CRL number, or 0.
         flaw: why it cannot show that a certificate is good, or "". Its entries count regardless.
+        digest: a hash of its issuer and serial numbers.
         signer: the CA that signed it, once that is known.
     """
 
@@ -57,6 +59,7 @@ class Crl:
     next_update: datetime.datetime | None
     flaw: str
     serials: frozenset[int] = attrs.field(repr=False)
+    digest: bytes = attrs.field(repr=False)
     _signature: Signature = attrs.field(repr=False)
     signer: x509.Certificate | None = None
 
@@ -65,6 +68,7 @@ class Crl:
         """Parse a CRL. Raises one of `_PARSE_ERRORS`."""
         crl = x509.load_der_x509_crl(der)
         authority = extension_of(crl, x509.AuthorityKeyIdentifier)
+        serials = frozenset(entry.serial_number for entry in crl)
         return cls(
             source,
             crl.issuer,
@@ -74,7 +78,8 @@ class Crl:
             crl.last_update_utc,
             crl.next_update_utc,
             _flaw_of(crl),
-            frozenset(entry.serial_number for entry in crl),
+            serials,
+            hashlib.sha256(f"{crl.issuer.rfc4514_string()}{sorted(serials)}".encode()).digest(),
             Signature(crl),
         )
 

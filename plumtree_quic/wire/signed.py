@@ -35,6 +35,7 @@ RECORD_BYTES_MAX = 8_000
 # Nodes of wire version 1.1 take 640, and get no facts that members with instance names signed.
 FACT_BYTES_MAX = 640 + 1 + INSTANCE_BYTES_MAX
 META_BYTES_MAX = 512
+POLICY_DIGEST_BYTES = 8
 ADDRESSES_MAX = 8
 ADDRESS_BYTES_MAX = 262
 CHAIN_CERTIFICATES_MAX = 4
@@ -123,6 +124,7 @@ def build_record(
     chain: tuple[bytes, ...] = (),
     minor: int = 0,
     handlers: tuple[str, ...] = (),
+    policy_digest: bytes = b"",
     algorithm: SignatureAlgorithm = SignatureAlgorithm.NONE,
     key_id: bytes = b"",
     signed_at: int = 0,
@@ -131,7 +133,7 @@ def build_record(
     """Make and sign this node's own record.
 
     minor: the newest minor version that the node speaks; 0 leaves it out, as version 1.1 does.
-    handlers: need a `minor`.
+    handlers, policy_digest: need a `minor`.
 
     Raises:
         ConfigError: other nodes would reject the record; the message says why.
@@ -150,7 +152,8 @@ def build_record(
             key_id,
             signed_at,
             *((minor,) if minor else ()),
-            *((" ".join(handlers),) if handlers else ()),
+            *((" ".join(handlers),) if handlers or policy_digest else ()),
+            *((policy_digest,) if policy_digest else ()),
         )
     )
     for number, each in enumerate(chain):
@@ -187,6 +190,7 @@ def parse_record(raw: bytes) -> Record:
     addresses = tuple(
         read_text(item, ADDRESS_BYTES_MAX) for item in read_array(fields[3], ADDRESSES_MAX)
     )
+    digest = fields[13] if len(fields) > 13 else None
     return Record(
         node_id=node_id,
         epoch=read_epoch(fields[1]),
@@ -206,6 +210,10 @@ def parse_record(raw: bytes) -> Record:
         handlers=(
             tuple(read_text(fields[12], HANDLERS_BYTES_MAX).split()) if len(fields) > 12 else ()
         ),
+        # Older nodes forward any value here, so a malformed one must not close their links.
+        policy_digest=digest
+        if type(digest) is bytes and len(digest) == POLICY_DIGEST_BYTES
+        else b"",
     )
 
 

@@ -16,6 +16,7 @@ from plumtree_quic.node.observe.work import CROWDED_S
 from tests.rigs.virtual_time import run
 
 ASKER = NodeId("spiffe://test/node/a")
+OPEN = SimpleNamespace(refusal=lambda _peer, _name: None)
 
 
 class Post:
@@ -54,7 +55,7 @@ def post():
 
 @pytest.fixture
 def handlers(post):
-    return Handlers(100_000, post, lambda _names: None)
+    return Handlers(100_000, post, OPEN, lambda _names: None)
 
 
 def call(seq, payload=b"", name="price", left_s=10.0):
@@ -364,7 +365,7 @@ def test_a_large_request_takes_no_place_until_all_of_it_is_here(handlers, post):
 
 def test_a_request_above_max_message_size_is_refused_also_when_it_fits_one_frame(post):
     async def main():
-        handlers = Handlers(10, post, lambda _names: None)
+        handlers = Handlers(10, post, OPEN, lambda _names: None)
         handlers.add("price", lambda request: request.payload, 1)
         ask(handlers, bytes(11))
         assert post.told() == [refusal(1, Refusal.TOO_LARGE)]

@@ -5,7 +5,7 @@ import asyncio
 import pytest
 from cryptography.hazmat.primitives import hashes
 
-from plumtree_quic import ConfigError, JoinError, NotAllowed, Policy, wire
+from plumtree_quic import ConfigError, JoinError, Node, NotAllowed, PlumtreeConfig, Policy, wire
 from plumtree_quic.messages import Gossip, Graft, GraftEntry
 from plumtree_quic.security.signatures import Kind
 from tests.rigs import inside
@@ -93,6 +93,51 @@ def test_a_policy_file_that_is_not_there_is_named_at_construction(tmp_path):
     site = Site(tmp_path, "a")
     with pytest.raises(ConfigError, match=r"nowhere\.toml \(policy\) cannot be read"):
         site.node("a", policy=tmp_path / "nowhere.toml")
+
+
+@pytest.mark.parametrize("sign", ["all", "off"])
+@pytest.mark.parametrize(
+    "rule",
+    [
+        '[[deny]]\nidentities = ["/node/old"]\nmay = ["join"]\n',
+        '[deny_certificates]\nidentities = ["spiffe://test/node/old"]\n',
+    ],
+    ids=["rule", "deny list"],
+)
+async def test_a_relay_cannot_deliver_for_an_identity_that_may_not_join(tmp_path, rule, sign):
+    site = Site(tmp_path, "hub", "vault", "old")
+    config, options = PlumtreeConfig.lan(sign=sign), {"listen": "127.0.0.1:0"}
+    hub, old = (Node(site.quic(name), config, **options) for name in ("hub", "old"))
+    vault = Node(site.quic("vault"), config, policy=site.policy, **options)
+    async with running(hub, vault, old):
+        site.rule(rule)
+        await until(lambda: peers(vault) == {"hub"})
+        subscription = vault.subscribe()
+        await old.broadcast(b"open the door")
+        await until(lambda: vault.stats()["copies_gossip"] + vault.stats()["copies_repair"])
+        await hub.broadcast(b"the end")
+        assert [each.payload for each in await collect(subscription, 1)] == [b"the end"]
+
+
+async def test_the_policy_digest_in_members_follows_a_rollout(tmp_path):
+    site = Site(tmp_path, "a", "b")
+    own = tmp_path / "own.toml"
+    own.write_text(f"# The same rules.\n{ALL}")
+    async with running(site.node("a"), site.node("b", policy=own)) as (a, _):
+
+        def digests():
+            return {each.policy_digest for each in a.members()}
+
+        [first] = digests()
+        assert len(first) == 16
+        site.rule('[[deny]]\nidentities = ["/node/x"]\nmay = ["join"]\n')
+        await until(lambda: len(digests()) == 2)
+        own.write_text(site.policy.read_text())
+        await until(lambda: len(digests()) == 1)
+        [second] = digests()
+        site.ca.issue("x")
+        site.ca.revoke("x")
+        await until(lambda: len(digests()) == 1 and digests().isdisjoint({first, second}))
 
 
 # --- publishing and relaying --------------------------------------------------------------------

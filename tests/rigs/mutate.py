@@ -81,6 +81,7 @@ WIRED = {
         "tests/security/test_revocation_openssl.py",
     ),
     "plumtree_quic/security/crl.py": ("tests/security/test_revocation.py",),
+    "plumtree_quic/node/authorization.py": ("tests/node/test_authorization.py",),
     "plumtree_quic/security/audit.py": ("tests/security/test_audit.py",),
     "plumtree_quic/security/credentials.py": (
         "tests/security/test_renewal.py",
@@ -185,6 +186,7 @@ _GATE = "plumtree_quic/security/gate.py"
 _POLICY = "plumtree_quic/security/policy.py"
 _LISTS = "plumtree_quic/security/revocation.py"
 _CRL = "plumtree_quic/security/crl.py"
+_RIGHTS = "plumtree_quic/node/authorization.py"
 _QUOTA = "plumtree_quic/node/quota.py"
 _ENDPOINT = "plumtree_quic/net/endpoint.py"
 _HELLO = "plumtree_quic/net/hello.py"
@@ -257,10 +259,14 @@ ALSO = (
     (_GATE, "and not policy.may_join(record.node_id)", "and False"),
     (_GATE, "if len(self._facts) > FACTS_REMEMBERED_MAX:", "if False:"),
     (_GATE, "        self._facts.clear()", "        pass"),
-    (_POLICY, " and not any(rule.concerns(node_id, action, topic) for rule in self.deny)", ""),
+    (_POLICY, '(False, "deny", self.deny)', '(False, "deny", ())'),
+    (_POLICY, " and not self.is_private(name):", ":"),
+    (_RIGHTS, "if policy.private_handlers and not policy.may_serve(", "if False and not ("),
+    (_RIGHTS, "if not policy.may_call(caller, handler):", "if False:"),
+    (_RIGHTS, "elif not policy.may_serve(self._post.me, handler):", "elif False:"),
     (_POLICY, "if denied and not denied.isdisjoint(", "if False and not denied.isdisjoint("),
     (_POLICY, "spki_sha256_of(certificate) in self.denied_keys", "False"),
-    (_POLICY, "if not policy.may_join(own) or policy.denies((), own):", "if False:"),
+    (_POLICY, "if not policy.may_join(own):", "if False:"),
     (_POLICY, "if len(self._answers) >= ANSWERS_MAX:", "if False:"),
     (_LISTS, "if certificate.serial_number in crl.serials and", "if False and"),
     (_LISTS, "in crl.serials and crl.is_signed_by(ca):", "in crl.serials:"),
@@ -276,7 +282,7 @@ ALSO = (
     (_CRL, "if critical:", "if False:"),
     (_CRL, 'if not each.name.startswith(".") and each.is_file()', "if each.is_file()"),
     (_CRL, "if left < 0:", "if False:"),
-    (_POLICY, "in self.denied_serials\n", "in ()\n"),
+    (_POLICY, "in self.denied_serials:", "in ():"),
     ("plumtree_quic/config/patterns.py", "(?>.*?", "(?:.*?"),
     (
         "plumtree_quic/node/renewal.py",
@@ -374,11 +380,8 @@ ALSO = (
         "held is None or not self.streams.contradicts(held, bundle)",
         "True",
     ),
-    (
-        _ADMISSION,
-        "if origin is not None and not self.policy.may_publish(origin, bundle.topics):",
-        "if False:",
-    ),
+    (_ADMISSION, " and policy.may_publish(origin, bundle.topics)", ""),
+    (_ADMISSION, "policy.may_join(origin) and ", ""),
     (
         _ADMISSION,
         "step = quota.charge(message, now) if quota is not None else Step.LOOK",

@@ -1,5 +1,6 @@
 """Who may join, relay and publish: patterns, denies, files that are wrong."""
 
+import json
 import random
 import re
 
@@ -7,10 +8,11 @@ import pytest
 from cryptography.hazmat.primitives import hashes
 from cryptography.hazmat.primitives.serialization import Encoding, PublicFormat
 
+from plumtree_quic.config.patterns import PatternTree
 from plumtree_quic.errors import ConfigError
 from plumtree_quic.ids import NodeId
 from plumtree_quic.security import policy as policy_module
-from plumtree_quic.security.policy import ACTIONS, Policy, Rule
+from plumtree_quic.security.policy import Policy, Rule
 from tests.rigs.pki import Pki
 
 ME = NodeId.parse("spiffe://prod/node/me")
@@ -68,7 +70,7 @@ def test_what_no_rule_allows_is_refused():
     assert not made.may_join(node("/node/b"))
 
 
-@pytest.mark.parametrize("action", ACTIONS)
+@pytest.mark.parametrize("action", ["join", "relay", "publish"])
 def test_deny_wins_over_every_allow(action):
     made = policy(
         '[[allow]]\nidentities = ["/node/*"]\nmay = ["join", "relay", "publish"]\n'
@@ -357,3 +359,149 @@ def test_a_capital_letter_too_many_lets_nobody_in(denied, asked):
 def test_a_denied_process_may_be_written_in_capital_letters_throughout():
     made = policy('[deny_certificates]\nidentities = ["spiffe://PROD/Node/a#ONE"]\n')
     assert made.denied_identities == {"spiffe://prod/node/a#one"}
+
+
+# --- handlers -----------------------------------------------------------------------------------
+
+EVERYONE = '[[allow]]\nidentities = ["/node/*"]\nmay = ["join"]\n'
+
+
+def rule(kind, may, **lists):
+    lines = [f"[[{kind}]]", 'identities = ["/node/web"]', f"may = {json.dumps(may)}"]
+    return "\n".join([*lines, *(f"{key} = {json.dumps(x)}" for key, x in lists.items()), ""])
+
+
+def private(patterns, text=""):
+    top = f"private_handlers = {json.dumps(patterns)}\n"
+    return Policy.from_toml(top + EVERYONE + text, "policy.toml", ME)
+
+
+def test_only_private_handlers_need_a_right():
+    made = private(["payments.*"], rule("allow", ["call"], handlers=["payments.charge"]))
+    web, other = node("/node/web"), node("/node/other")
+    assert made.warnings == ()
+    assert made.may_call(web, "payments.charge")
+    assert not made.may_serve(web, "payments.charge")
+    assert not made.may_call(web, "payments.refund")
+    assert not made.may_call(other, "payments.charge")
+    for open_policy, name in ((made, "price"), (made, ""), (policy(""), "payments.charge")):
+        assert open_policy.may_call(other, name)
+        assert open_policy.may_serve(other, name)
+
+
+def test_a_deny_rule_applies_even_to_a_handler_that_is_not_private():
+    made = private(["payments.*"], rule("deny", ["call"], handlers=["admin.*"]))
+    assert not made.may_call(node("/node/web"), "admin.reset")
+    assert made.may_call(node("/node/other"), "admin.reset")
+
+
+def test_topics_do_not_narrow_handlers_nor_handlers_topics():
+    both = rule("allow", ["publish", "call"], topics=["t"], handlers=["h"])
+    made, web = private(["**"], both), node("/node/web")
+    assert [made.may_publish(web, [each]) for each in "th"] == [True, False]
+    assert [made.may_call(web, each) for each in "th"] == [False, True]
+
+
+@pytest.mark.parametrize(
+    ("text", "said"),
+    [
+        (rule("allow", ["call"]), "no private_handlers"),
+        (rule("deny", ["serve"], handlers=["x"]), "no private_handlers"),
+        (rule("allow", ["publish"], handlers=["x"]), "applies only to 'call' and 'serve'"),
+        ('private_handlers = ["x"]\n', "move it to the top of the file"),
+        ('[deny_certificates]\nprivate_handlers = ["x"]\n', "move it to the top of the file"),
+    ],
+)
+def test_rules_for_handlers_that_would_protect_nothing_are_errors(text, said):
+    assert said in refused(text)
+
+
+def test_allowing_a_handler_that_is_not_private_warns():
+    [warning] = private(["payments.*"], rule("allow", ["call"], handlers=["admin.*"])).warnings
+    assert "'admin.*' is not covered by private_handlers" in warning
+
+
+# --- mistakes -----------------------------------------------------------------------------------
+
+
+@pytest.mark.parametrize(
+    ("patterns", "advice"),
+    [
+        (["audit.>"], "write 'audit.**'"),
+        (["audit.#"], "write 'audit.**'"),
+        (["audit.+.x"], "write 'audit.*.x'"),
+        (["audit.%"], "write 'audit.**'"),
+        (["audit."], "write 'audit.**'"),
+        (["audit**"], "write 'audit*'"),
+        (["audit/#"], "write 'audit/*'"),
+        (["^audit\\..*"], "write 'audit.**'"),
+        ([".*"], "write '**'"),
+        (["orders, audit.>"], "write 'orders', 'audit.**'"),
+        (["orders audit.*"], "write 'orders', 'audit.*'"),
+        (["orders|audit"], "write 'orders', 'audit'"),
+        (["(a|b)\\.x"], "list each alternative"),
+        (["audit.{a,b}"], "list each alternative"),
+        (["audit.[ab]?"], "list each alternative"),
+        ([], 'write ["**"]'),
+    ],
+)
+def test_a_pattern_in_another_syntax_is_logged_with_the_right_spelling(patterns, advice, caplog):
+    for made in (
+        policy(rule("deny", ["publish"], topics=patterns)),
+        policy(rule("allow", ["publish"], topics=patterns)),
+        private(["**"], rule("deny", ["call"], handlers=patterns)),
+        private(patterns),
+    ):
+        [warning] = made.warnings
+        assert advice in warning
+        assert warning in caplog.messages
+
+
+def test_ordinary_patterns_cause_no_warning():
+    topics = ["", "*", "**", "a.*", "a.**.b", "eu-*-x", "a/b", "my topic", "c++", "$SYS.x", "ü"]
+    assert policy(rule("deny", ["publish"], topics=topics)).warnings == ()
+    assert "matches no handler" in private(["payments/charge"]).warnings[0]
+
+
+@pytest.mark.parametrize(
+    ("text", "said"),
+    [
+        (rule("deny", ["publish"], topics=["t"] * 1_025), "1,025 entries, and the limit is 1,024"),
+        (rule("deny", ["join"]) * 257, "257 rules, and the limit is 256"),
+        (f"[deny_certificates]\nsha256 = {['ab' * 32] * 10_001}", "the limit is 10,000"),
+        (rule("deny", ["publish"], topics=["*" * 4_097]), "limit of 4,096 characters"),
+        ("#" * (1 << 20), "larger than 1 MiB"),
+    ],
+    ids=["patterns", "rules", "deny list", "entry", "file"],
+)
+def test_beyond_a_limit_the_error_names_it(text, said):
+    assert said in refused(text)
+
+
+def test_the_largest_policy_compiles_each_pattern_once(monkeypatch):
+    text = "".join(
+        rule(kind, ["publish", "call"], topics=[f"{kind}{n}-*"], handlers=[f"{kind}{n}-*"])
+        for kind in ("allow", "deny")
+        for n in range(255)
+    )
+    made = private(["**"], text)
+    monkeypatch.delattr(PatternTree, "add")
+    assert made.may_publish(node("/node/web"), ["allow254-x"])
+    assert made.may_call(node("/node/web"), "allow254-x")
+
+
+def test_the_digest_depends_on_the_rules_and_not_on_their_layout():
+    one, other = rule("deny", ["publish"], topics=["a", "b"]), rule("deny", ["relay"])
+    same = f"# a comment\n{other}\n{rule('deny', ['publish'], topics=['b', 'a'])}"
+    assert policy(one + other).digest == policy(same).digest
+    digests = [
+        policy(one + other).digest,
+        policy(one).digest,
+        policy(one.replace("deny", "allow")).digest,
+        policy(rule("deny", ["publish"])).digest,
+        policy(rule("deny", ["publish"], topics=[])).digest,
+        policy('[deny_certificates]\nidentities = ["spiffe://prod/node/x"]').digest,
+        private(["a"]).digest,
+        private(["b"]).digest,
+    ]
+    assert len(set(digests)) == len(digests)

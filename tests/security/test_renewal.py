@@ -26,6 +26,9 @@ class Driver:
     def use_policy(self, policy):
         pass
 
+    def use_policy_digest(self, digest):
+        pass
+
     def judge_again(self):
         pass
 

@@ -1,11 +1,13 @@
 """Requests above 64 KiB travel in pieces: in virtual time, with what nodes use for them."""
 
 from contextvars import copy_context
+from types import SimpleNamespace
 
 import attrs
 import pytest
 
-from plumtree_quic import LinkError, PlumtreeConfig, PlumtreeError, TimedOut
+from plumtree_quic import LinkError, PlumtreeConfig, PlumtreeError, Policy, TimedOut
+from plumtree_quic.node.authorization import Authorization
 from plumtree_quic.node.handlers import KINDS, Handlers
 from plumtree_quic.node.post import Post
 from plumtree_quic.node.requests import Requests
@@ -47,8 +49,9 @@ class Service:
         self.host = host
         self.post = Post(host.id, lambda: host.driver, Waiters(), meet, self.receive)
         size = host.config.max_message_size
-        self.handlers = Handlers(size, self.post, lambda _names: None)
-        self.requests = Requests(size, self.post)
+        rights = Authorization(SimpleNamespace(policy=Policy()), self.post, print)
+        self.handlers = Handlers(size, self.post, rights, lambda _names: None)
+        self.requests = Requests(size, self.post, rights)
         host.direct = self.receive_soon
 
     def receive_soon(self, peer, message):

@@ -1,0 +1,83 @@
+"""`plumtree-quic policy explain`: what a policy file lets an identity do, and why."""
+
+from pathlib import Path
+
+import click
+
+from plumtree_quic.config.textfiles import read_text
+from plumtree_quic.ids import NodeId
+from plumtree_quic.security.policy import Policy
+from plumtree_quic.security.policy_file import POLICY_BYTES_MAX, parse_policy
+from plumtree_quic.security.rules import ACTIONS, RPC_ACTIONS
+
+_UNNAMED = ("join", "relay")
+
+
+@click.group()
+def policy() -> None:
+    """Check a policy file before you roll it out."""
+
+
+@policy.command(short_help="Whether an identity may do something, and which rule decides.")
+@click.argument("file")
+@click.argument("identity")
+@click.argument("action", metavar="[ACTION]", type=click.Choice(ACTIONS), required=False)
+@click.argument("name", required=False)
+def explain(file: str, identity: str, action: str | None, name: str | None) -> int:
+    """Show whether FILE lets IDENTITY do ACTION, and which rule decides.
+
+    IDENTITY is a SPIFFE ID or its path, such as /node/web-1. ACTION is join, relay, publish TOPIC,
+    call HANDLER or serve HANDLER. Without ACTION, it shows join, relay and the other rules that
+    apply. Rules are numbered from 0. To check certificate deny lists, use `config check`.
+
+    Exits with 0 if the action (by default, join) is allowed, 1 if it is denied, and 2 on an error.
+    """
+    if action is not None and (name is None) != (action in _UNNAMED):
+        needs = "takes no name" if action in _UNNAMED else "needs a topic or handler name"
+        raise click.UsageError(f"{action} {needs}")
+    text = read_text(Path(file), POLICY_BYTES_MAX, "policy")
+    domain = None if identity.startswith("/") else NodeId.parse(identity).trust_domain
+    rules = Policy(**parse_policy(text, file, domain))
+    node_id = NodeId.parse(identity if domain else _with_domain(identity, rules))
+    for warning in rules.warnings:
+        click.echo(f"warning: {warning}", err=True)
+    is_allowed = _show(rules, node_id, action or "join", name)
+    if action is None and is_allowed:
+        _show(rules, node_id, "relay", None)
+        _show_rules(rules, node_id)
+    return 0 if is_allowed else 1
+
+
+def _with_domain(path: str, rules: Policy) -> str:
+    """Complete a path. The trust domain matters only if the deny list names this identity."""
+    denied = (NodeId(each) for each in rules.denied_identities)
+    lowered = path.lower().partition("#")[0]
+    domain = next((each.trust_domain for each in denied if each.path == lowered), "cluster")
+    return f"spiffe://{domain}{path}"
+
+
+def _show(rules: Policy, node_id: NodeId, action: str, name: str | None) -> bool:
+    is_allowed, reason = rules.explain(node_id, "join")
+    if action != "join" and not is_allowed:
+        reason = f"it may not join: {reason}"
+    else:
+        is_allowed, reason = rules.explain(node_id, action, name)
+    what = action if name is None else f"{action} {name!a}"
+    click.echo(f"{what}: {'allowed' if is_allowed else 'denied'} ({reason})")
+    if action in RPC_ACTIONS and name is not None:
+        click.echo(f"handler {name!a} is {'private' if rules.is_private(name) else 'not private'}")
+    return is_allowed
+
+
+def _show_rules(rules: Policy, node_id: NodeId) -> None:
+    for action in (each for each in ACTIONS if each not in _UNNAMED):
+        for kind, verb, some in (("allow", "allows", rules.allow), ("deny", "denies", rules.deny)):
+            for number, rule in enumerate(some):
+                if rule.concerns(node_id, action, None):
+                    names = rule.handlers if action in RPC_ACTIONS else rule.topics
+                    click.echo(f"{action}: {kind}[{number}] {verb} {_listed(names)}")
+    click.echo(f"private handlers: {_listed(rules.private_handlers)}")
+
+
+def _listed(patterns: tuple[str, ...] | None) -> str:
+    return "all" if patterns is None else ", ".join(map(ascii, patterns)) or "none"

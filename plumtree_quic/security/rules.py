@@ -1,0 +1,56 @@
+"""One allow or deny rule of a policy."""
+
+from collections.abc import Iterable
+
+import attrs
+
+from plumtree_quic.config.patterns import PatternTree
+from plumtree_quic.ids import NodeId
+
+RPC_ACTIONS = ("call", "serve")
+ACTIONS = ("join", "relay", "publish", *RPC_ACTIONS)
+
+
+def compile_patterns(patterns: Iterable[str], separator: str = ".") -> PatternTree[bool]:
+    """Return a tree whose `find` is true for the texts that one of `patterns` matches."""
+    tree: PatternTree[bool] = PatternTree(separator)
+    for pattern in patterns:
+        tree.add(pattern, True)
+    return tree
+
+
+@attrs.frozen
+class Rule:
+    """One rule that allows or denies.
+
+    topics: for "publish" only; None stands for all topics.
+    ignores_case: whether `identities`, in lower case, also match those with capital letters.
+    handlers: for "call" and "serve" only; None stands for all handlers.
+    """
+
+    identities: tuple[str, ...]
+    may: frozenset[str]
+    topics: tuple[str, ...] | None = None
+    ignores_case: bool = False
+    handlers: tuple[str, ...] | None = attrs.field(default=None, kw_only=True)
+    _trees: dict[str, PatternTree[bool]] = attrs.field(init=False, eq=False, repr=False)
+
+    @_trees.default
+    def _compile(self) -> dict[str, PatternTree[bool]]:
+        trees = {"identities": compile_patterns(self.identities, "/")}
+        if self.topics is not None:
+            trees["publish"] = compile_patterns(self.topics)
+        if self.handlers is not None:
+            trees["call"] = trees["serve"] = compile_patterns(self.handlers)
+        return trees
+
+    def concerns(self, node_id: NodeId, action: str, topic: str | None) -> bool:
+        """Whether this rule applies to `node_id` doing `action`.
+
+        topic: the topic for "publish", or the handler for "call" and "serve". None matches any.
+        """
+        path = node_id.path.lower() if self.ignores_case else node_id.path
+        if action not in self.may or not self._trees["identities"].find(path):
+            return False
+        names = self._trees.get(action)
+        return topic is None or names is None or bool(names.find(topic))
