@@ -7,11 +7,11 @@ import contextlib
 import json
 import os
 import socket
-import struct
 from collections.abc import Iterator, Sequence
 from pathlib import Path
 from typing import Any
 
+from plumtree_quic.admin.peercred import pid_of
 from plumtree_quic.client.closed import why_closed
 from plumtree_quic.errors import ConfigError, LinkError, NotAllowed, PlumtreeError
 
@@ -163,12 +163,11 @@ def _greet(connection: socket.socket, path: Path) -> None:
 
 def _frozen(connection: socket.socket, path: Path) -> NodeFrozen:
     """Return the error for a process that does not answer, with its reason and the remedy."""
-    credentials = connection.getsockopt(
-        socket.SOL_SOCKET, socket.SO_PEERCRED, struct.calcsize("3i")
-    )
-    pid = struct.unpack("3i", credentials)[0]
+    pid = pid_of(connection)
     who = f"the node at {path}" + (f" (process {pid})" if pid else "")
     text = f"{who} has not answered for {connection.gettimeout():.3g} s: "
+    if not pid:
+        return NodeFrozen(f"{text}it is stopped, its event loop is blocked, or it gets no CPU")
     match _state_of(pid):
         case "T" | "t":
             cure = f"it is stopped, by a signal or a debugger; `kill -CONT {pid}` lets it go on"

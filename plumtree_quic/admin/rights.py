@@ -2,7 +2,8 @@
 
 The user that runs the node, and root, may do everything. The setting `socket_group` gives rights to
 other users: file modes let their processes reach the sockets in the state directory, and the kernel
-names the user and the groups of each process that connects.
+names the user and the groups of each process that connects. Where it cannot be trusted to do so,
+the sockets have mode 0600, and whoever can connect is the owner.
 """
 
 import asyncio
@@ -11,14 +12,13 @@ import grp
 import logging
 import os
 import pwd
-import socket
 import stat
-import struct
 from collections.abc import AsyncIterator, Iterator, Sequence
 from pathlib import Path
 
 import attrs
 
+from plumtree_quic.admin.peercred import NO_ID, Peer, peer_of, why_untrusted
 from plumtree_quic.config.groups import RIGHTS, read_groups
 from plumtree_quic.errors import ConfigError, NotAllowed
 
@@ -37,10 +37,6 @@ _NEEDS = {
     **dict.fromkeys(("health", "lacks", "members", "peers"), _ANY),
     **dict.fromkeys(("pulse", "status", "tree", "update_order"), _ANY),
 }
-# linux/include/uapi/asm-generic/socket.h; Python has no name for it.
-_SO_PEERGROUPS = 59
-_GROUPS_BYTES_MAX = 1_024  # the most that Python's getsockopt returns
-_NO_GID = 2**32 - 1
 GUESTS_MAX = 240
 """Connections of other users. Fewer than the sockets take, so that the owner always has a place."""
 # Processes without a right get an answer, and so a connection. They may have so many, for so long.
@@ -50,34 +46,6 @@ _STRANGER_S = 5.0
 
 class Refused(NotAllowed):
     """The process has no right to this call, so nothing of it was read."""
-
-
-@attrs.frozen
-class Peer:
-    """The user and the groups of a process at the time when it connected."""
-
-    uid: int
-    gids: frozenset[int]
-
-
-def peer_of(connection: socket.socket) -> Peer:
-    """Return who is at the other end of a Unix socket."""
-    size = struct.calcsize("3i")
-    credentials = connection.getsockopt(socket.SOL_SOCKET, socket.SO_PEERCRED, size)
-    _, uid, gid = struct.unpack("3i", credentials)
-    try:
-        more = connection.getsockopt(socket.SOL_SOCKET, _SO_PEERGROUPS, _GROUPS_BYTES_MAX)
-        gids = struct.unpack(f"{len(more) // 4}I", more)
-    except OSError:  # more than 256 groups, or a system that does not tell them
-        gids = _groups_of_user(uid, gid)
-    return Peer(uid, frozenset((gid, *gids)))
-
-
-def _groups_of_user(uid: int, gid: int) -> tuple[int, ...]:
-    try:
-        return tuple(os.getgrouplist(pwd.getpwuid(uid).pw_name, gid))
-    except (KeyError, OSError):
-        return ()
 
 
 @attrs.frozen
@@ -112,10 +80,17 @@ class Access:
     groups: as in the setting `socket_group`.
 
     Raises:
-        ConfigError: this host has no such group.
+        ConfigError: this host has no such group, or cannot identify the processes that connect.
     """
 
     def __init__(self, groups: Sequence[str] = ()) -> None:
+        untrusted = why_untrusted()
+        if groups and untrusted:
+            raise ConfigError(
+                f"socket_group needs peer credentials to tell users apart, but {untrusted}; remove "
+                "socket_group, and run the clients as the node's user"
+            )
+        self._has_credentials = not untrusted
         self._groups = [
             _Group(_gid_of(name), name, frozenset(rights))
             for name, rights in read_groups(groups).items()
@@ -133,8 +108,11 @@ class Access:
             ConnectionRefusedError: there is no place for it, and it gets no answer.
             ConnectionAbortedError: it has no right, and its time for asking is over.
         """
-        peer = peer_of(writer.get_extra_info("socket"))
-        if peer.uid in (os.getuid(), 0):
+        try:
+            peer = peer_of(writer.get_extra_info("socket")) if self._has_credentials else None
+        except OSError:
+            peer = Peer(NO_ID, frozenset())
+        if peer is None or peer.uid in (os.geteuid(), 0):
             yield _ALL
             return
         rights = self._rights_of(peer)
@@ -285,7 +263,7 @@ def _gid_of(name: str) -> int:
     try:
         return grp.getgrnam(name).gr_gid
     except KeyError:
-        if name.isascii() and name.isdigit() and int(name) < _NO_GID:
+        if name.isascii() and name.isdigit() and int(name) < NO_ID:
             return int(name)
         raise ConfigError(
             f"this host has no group {name!r}; make it with `groupadd {name}`, or correct the name"
@@ -296,4 +274,4 @@ def _user(uid: int) -> str:
     try:
         return pwd.getpwuid(uid).pw_name
     except KeyError:
-        return str(uid)
+        return "(unknown)" if uid == NO_ID else str(uid)
