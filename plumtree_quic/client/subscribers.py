@@ -53,7 +53,7 @@ class Subscriber:
 
     @classmethod
     def read(
-        cls, topic: object, function: object, on_gap: OnGap | None, **options: object
+        cls, topic: object, function: object, on_gap: OnGap | None, **options: Any
     ) -> "Subscriber":
         """Check the arguments of `subscriber`. Raises ConfigError."""
         wanted = Wanted.read(topic=topic, **options)

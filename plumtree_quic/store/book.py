@@ -202,6 +202,11 @@ class Book:
             outcome, corrupt=len(damaged)
         )
 
+    def unowned(self) -> set[str]:
+        """Return the readers that an earlier release stored, and that nobody has used since."""
+        marked = {name for (name,) in self._db.execute("SELECT name FROM unowned_readers")}
+        return {name for name in self.readers if name.encode() in marked}
+
     def _meta(self) -> tuple[int, int, int]:
         row = self._db.execute("SELECT head, applied, joined, crc FROM meta").fetchone()
         if row is None or row[3] != _checksum(*row[:3]) or not row[0]:
@@ -487,8 +492,16 @@ class Book:
     def forget_reader(self, name: str) -> None:
         """Forget a reader."""
         if self.readers.pop(name, None) is not None:
+            self._db.execute("DELETE FROM unowned_readers WHERE name = ?", (name.encode(),))
             self._draft.readers.add(name)
             self._draft.closed.pop(name, None)
+
+    def claim_reader(self, name: str, key: str) -> None:
+        """Move an unowned reader to the key of its owner, which may equal `name`."""
+        position = self.readers[name]
+        self.forget_reader(name)
+        self.readers[key] = position
+        self._draft.readers.add(key)
 
     def drop(self, at: int) -> None:
         """Delete a bundle whose row is damaged."""

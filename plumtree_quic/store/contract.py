@@ -40,7 +40,7 @@ StreamKey = tuple[MemberKey, int]
 """(origin, epoch)."""
 
 READERS_MAX = 64
-"""The most named readers of one store."""
+"""The most named readers of one user."""
 ACKED_RUNS_MAX = 4_096
 """The most gaps in what a reader has acknowledged. Above it, the store closes gaps that nothing can
 fill any more: those below the oldest readable bundle, and below the last acknowledgement."""
@@ -259,6 +259,8 @@ class MessageStore(Protocol):
         If that one was deleted, the answer begins with a larger arrival number.
         """
 
+    # A node gives names to other local users only if the store has `isolates_users = True`; see
+    # names.py.
     def reader(self, name: str, begin: int | None = None) -> ReaderState:
         """Return the position of the reader `name`. A new one starts at `begin`, or at `head`.
 
@@ -300,6 +302,6 @@ def check_reader(name: str, others: int) -> None:
         )
     if others >= READERS_MAX:
         raise StoreError(
-            f"reader {name!r}: this store remembers {others} readers already, which is as many as "
-            "it takes; forget one with Node.forget_reader"
+            f"reader {name!r}: the limit is {READERS_MAX} durable subscription names per user; "
+            "forget one with Node.forget_reader"
         )

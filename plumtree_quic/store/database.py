@@ -10,6 +10,7 @@ import contextlib
 import errno
 import fcntl
 import os
+import re
 import sqlite3
 import stat
 import struct
@@ -37,6 +38,12 @@ PAGE_BYTES_MIN = 512
 BUSY_S = 1.0
 # The size that the write-ahead log keeps when it begins again.
 WAL_BYTES_MAX = 16 << 20
+# Each file may have this size, or this multiple of the store's `bytes_max` if that is more. A file
+# does not shrink when `bytes_max` is lowered, so the minimum is generous.
+FILE_BYTES_MAX = 64 << 30
+FILE_BYTES_FACTOR = 4
+# SQLite opens all of these if they exist.
+_SUFFIXES = ("", "-wal", "-shm", "-journal")
 
 
 # --- schema -------------------------------------------------------------------------------------
@@ -70,6 +77,16 @@ MIGRATIONS: list[Callable[[sqlite3.Connection], None]] = [_create]
 version."""
 
 
+def _mark_unowned_readers(db: sqlite3.Connection) -> None:
+    """Record the readers of a file written before 0.3.0, when names had no owner.
+
+    This is not a schema version, so that older releases still open the file after a rollback.
+    """
+    db.execute("CREATE TABLE IF NOT EXISTS unowned_readers AS SELECT name FROM readers")
+    # Such a release may have forgotten some. The mark must not pass to a new reader of that name.
+    db.execute("DELETE FROM unowned_readers WHERE name NOT IN (SELECT name FROM readers)")
+
+
 # --- the file -----------------------------------------------------------------------------------
 
 
@@ -92,19 +109,26 @@ def is_damage(error: Exception) -> bool:
     return code in (sqlite3.SQLITE_CORRUPT, sqlite3.SQLITE_NOTADB)
 
 
+def reason_of(error: Exception) -> str:
+    """Return the message of an error, without the file content that SQLite quotes in some."""
+    if isinstance(error, sqlite3.Error):
+        return re.split(r"(?<=database schema) |(?<=decode to UTF-8) ", str(error))[0]
+    return str(error)
+
+
 def explain(path: Path, error: Exception) -> StoreError:
     """Return the error for a store that SQLite cannot open."""
     # SQLite's message may contain the name of a damaged table, and then cannot be decoded.
     if isinstance(error, UnicodeDecodeError) or is_damage(error):
-        return unusable(path, f"it is damaged or no store: {error}", MOVE_AWAY)
+        return unusable(path, f"it is damaged or no store: {reason_of(error)}", MOVE_AWAY)
     return unusable(
         path,
-        f"it cannot be opened: {error}",
+        f"it cannot be opened: {reason_of(error)}",
         "look whether its disk is full or failing, and who may write there; or " + MOVE_AWAY,
     )
 
 
-def reserve(path: Path) -> int:
+def reserve(path: Path, bytes_max: int) -> int:
     """Take the file for this process alone, and create it with mode 0600 if there is none. Return
     the descriptor of the lock, to be closed at the end.
 
@@ -131,7 +155,8 @@ def reserve(path: Path) -> int:
         fcntl.flock(lock, fcntl.LOCK_EX | fcntl.LOCK_NB)
         # Touch the file only now: closing a file releases all locks that SQLite has on it in this
         # process.
-        size = _touch(path)
+        _check_files(path, bytes_max)
+        _touch(path)
         for suffix in ("-wal", "-shm"):
             _restrict(path.with_name(path.name + suffix))
         _sync_directory(directory)
@@ -149,18 +174,28 @@ def reserve(path: Path) -> int:
             f"it cannot be used: {error.strerror or error}",
             "make it a regular file that this user may read and write, or " + MOVE_AWAY,
         )
-    try:
-        _check_size(path, size)
     except StoreError:
         os.close(lock)
         raise
     return lock
 
 
-def _check_size(path: Path, size: int) -> None:
-    if 0 < size < PAGE_BYTES_MIN:
-        # SQLite would take it for empty, and overwrite it.
-        raise unusable(path, "it is no database", MOVE_AWAY)
+def _check_files(path: Path, bytes_max: int) -> None:
+    """Reject files that would block SQLite, such as a FIFO, or keep it reading for hours."""
+    limit = max(FILE_BYTES_MAX, FILE_BYTES_FACTOR * bytes_max)
+    for file in (path.with_name(path.name + suffix) for suffix in _SUFFIXES):
+        try:
+            info = file.stat()
+        except FileNotFoundError:
+            continue
+        if not stat.S_ISREG(info.st_mode):
+            raise OSError(errno.EINVAL, f"{file.name} is not a regular file")
+        if info.st_size > limit:
+            what = f"{file.name} is larger than the limit of {limit >> 30} GiB"
+            raise unusable(path, what, "raise storage.max_bytes, or " + MOVE_AWAY)
+        if file == path and 0 < info.st_size < PAGE_BYTES_MIN:
+            # SQLite would take it for empty, and overwrite it.
+            raise unusable(path, "it is no database", MOVE_AWAY)
 
 
 def _open_private(path: Path) -> int:
@@ -179,13 +214,9 @@ def _open_private(path: Path) -> int:
     return descriptor
 
 
-def _touch(path: Path) -> int:
-    """Make the file if there is none, and return its size."""
-    descriptor = _open_private(path)
-    try:
-        return os.fstat(descriptor).st_size
-    finally:
-        os.close(descriptor)
+def _touch(path: Path) -> None:
+    """Make the file if there is none."""
+    os.close(_open_private(path))
 
 
 def _restrict(path: Path) -> None:
@@ -253,9 +284,10 @@ def prepare(db: sqlite3.Connection, path: Path) -> None:
                 MIGRATIONS[each](db)
             db.execute(f"PRAGMA application_id = {APPLICATION_ID}")
             db.execute(f"PRAGMA user_version = {len(MIGRATIONS)}")
+    _mark_unowned_readers(db)
 
 
-def examine(path: Path) -> None:
+def examine(path: Path, bytes_max: int = 0) -> None:
     """Check the file of a store that is not in use as `prepare` does, and change nothing.
 
     Raises:
@@ -266,12 +298,12 @@ def examine(path: Path) -> None:
     has_log = path.with_name(path.name + "-wal").exists()
     mode = "mode=ro" if has_log else "immutable=1"
     try:
-        _check_size(path, path.stat().st_size)
+        _check_files(path, bytes_max)
         address = f"{path.absolute().as_uri()}?{mode}"
         with contextlib.closing(sqlite3.connect(address, uri=True, timeout=BUSY_S)) as db:
             _check(db, path)
     except (sqlite3.Error, OSError, UnicodeDecodeError) as error:
-        raise explain(path, error)
+        raise explain(path, error) from None
 
 
 def _check(db: sqlite3.Connection, path: Path) -> int:

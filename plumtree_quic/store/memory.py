@@ -22,9 +22,9 @@ from plumtree_quic.store.contract import (
     Recovered,
     StoredStream,
     StreamKey,
-    check_reader,
     check_retention,
 )
+from plumtree_quic.store.names import check_new_key
 
 __all__ = ["MemoryStore"]
 
@@ -41,6 +41,7 @@ class MemoryStore:
     """
 
     durable = False
+    isolates_users = True
     failing = ""
     waiting_bytes = 0
 
@@ -216,7 +217,7 @@ class MemoryStore:
         """Return the position of a reader."""
         is_new = name not in self._readers
         if is_new:
-            check_reader(name, len(self._readers))
+            check_new_key(name, self._readers)
             self._readers[name] = (begin or self.head, Intervals())
         start, acked = self._readers[name]
         return ReaderState(start, tuple(acked.ranges()), is_new)

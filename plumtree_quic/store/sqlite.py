@@ -34,7 +34,6 @@ from plumtree_quic.store.contract import (
     ReaderState,
     Recovered,
     StreamKey,
-    check_reader,
     check_retention,
 )
 from plumtree_quic.store.database import (
@@ -46,9 +45,11 @@ from plumtree_quic.store.database import (
     explain,
     is_damage,
     prepare,
+    reason_of,
     reserve,
     unusable,
 )
+from plumtree_quic.store.names import check_new_key, split_key
 
 __all__ = ["SqliteStore"]
 
@@ -129,6 +130,7 @@ class SqliteStore:
     """
 
     durable = True
+    isolates_users = True
 
     def __init__(
         self,
@@ -157,6 +159,7 @@ class SqliteStore:
         self._damage = ""
         # The readers as the callers know them. The book's copy is one commit behind.
         self._readers: dict[str, tuple[int, Intervals]] = {}
+        self._unowned: set[str] = set()
         self._teller: (
             tuple[Callable[[Callable[[], None]], object], Callable[[Committed], None]] | None
         ) = None
@@ -202,7 +205,7 @@ class SqliteStore:
                 "it was open in the process that forked this one, and SQLite may damage it here",
                 "take another file, or start this process by `spawn` and not by `fork`",
             )
-        lock = reserve(self._path)
+        lock = reserve(self._path, self.bytes_max)
         opened: list[sqlite3.Connection] = []
         try:
             db = connect_writer(self._path, self._synchronous, self._connect)
@@ -216,7 +219,7 @@ class SqliteStore:
                 each.close()
             os.close(lock)
             if isinstance(error, sqlite3.Error | OSError | UnicodeDecodeError):
-                raise explain(self._path, error)
+                raise explain(self._path, error) from None
             raise
         self._lock = lock
         self._begin_anew()
@@ -225,6 +228,7 @@ class SqliteStore:
             name: (start, Intervals.of(acked.ranges()))
             for name, (start, acked) in book.readers.items()
         }
+        self._unowned = book.unowned()
         self._count(outcome)
         self._writer = threading.Thread(
             target=self._write, args=(book, db), name="store-writer", daemon=True
@@ -331,6 +335,7 @@ class SqliteStore:
     def forget_reader(self, name: str) -> int:
         """Forget a reader."""
         self._readers.pop(name, None)
+        self._unowned.discard(name)
         return self._queue(lambda book: book.forget_reader(name))
 
     def expire(self, now_ms: int) -> None:
@@ -359,15 +364,25 @@ class SqliteStore:
 
     def reader(self, name: str, begin: int | None = None) -> ReaderState:
         """Return the position of a reader."""
+        self._claim(name)
         known = self._readers.get(name)
         is_new = known is None
         if known is None:
-            check_reader(name, len(self._readers))
+            check_new_key(name, self._readers.keys() - self._unowned)
             start = begin or self.head
             known = self._readers[name] = (start, Intervals())
             self._queue(lambda book: book.begin_reader(name, start))
         start, acked = known
         return ReaderState(start, tuple(acked.ranges()), is_new)
+
+    def _claim(self, key: str) -> None:
+        """Give a name that an earlier release stored, and its position, to its first user."""
+        _, name = split_key(key)
+        if name in self._unowned:
+            check_new_key(key, self._readers.keys() - self._unowned)
+            self._unowned.remove(name)
+            self._readers[key] = self._readers.pop(name)
+            self._queue(lambda book: book.claim_reader(name, key))
 
     def stats(self) -> dict[str, int]:
         """Return counters and sizes of the committed data."""
@@ -497,10 +512,10 @@ class SqliteStore:
 
     def _fail(self, error: Exception) -> None:
         self._commit_errors += 1
-        waiting = self._waiting
+        waiting, reason = self._waiting, reason_of(error)
         self.failing = (
-            f"store {self._path} cannot be written: {error}; {waiting} changes wait and are tried "
-            "again every second; look whether its disk is full or failing"
+            f"store {self._path} cannot be written: {reason}; {waiting} changes wait and are "
+            "tried again every second; look whether its disk is full or failing"
         )
         if self._tell_failing.due():
             # An error that does not come from the disk is a bug here, so log its traceback.
@@ -509,7 +524,7 @@ class SqliteStore:
                 "%s",
                 self.failing,
                 exc_info=error if ours else None,
-                extra={"event": "store.failing", "reason": str(error), "waiting": waiting},
+                extra={"event": "store.failing", "reason": reason, "waiting": waiting},
             )
 
     def _wait_to_retry(self, is_closing: bool) -> bool:
@@ -548,18 +563,18 @@ class SqliteStore:
                 page = self._read_page(db, decode, wanted)
             except Exception as error:
                 self._read_errors += 1
-                page = Page((), more=True)
+                page, reason = Page((), more=True), reason_of(error)
                 if is_damage(error):
                     # The next start would reject the file, so nothing that is written now is safe.
-                    what = f"it is damaged: {error}"
+                    what = f"it is damaged: {reason}"
                     self.failing = self._damage = str(unusable(self._path, what, MOVE_AWAY))
                 if self._tell_unreadable.due():
                     logger.error(
                         "store %s cannot be read: %s",
                         self._path,
-                        error,
+                        reason,
                         exc_info=error if not isinstance(error, sqlite3.Error) else None,
-                        extra={"event": "store.unreadable", "reason": str(error)},
+                        extra={"event": "store.unreadable", "reason": reason},
                     )
             self._post(partial(wanted.done, page))
         db.close()

@@ -41,6 +41,7 @@ class Wanted:
     topic: one topic or pattern, or several; None for all topics. gap_timeout_s: None for the
     default. since_ms: milliseconds since 1970; None without `since`.
     name: "" unless ack="manual". is_stored: whether the subscription reads from the store.
+    uid: the local user whose `name` it is; None for the node's owner.
     """
 
     topic: str | tuple[str, ...] | None
@@ -54,6 +55,7 @@ class Wanted:
     name: str
     is_stored: bool
     on_gap: OnGap | None = None
+    uid: int | None = None
 
     @classmethod
     def read(
@@ -70,6 +72,7 @@ class Wanted:
         gap_timeout: object = None,
         when_full: object = None,
         on_gap: object = None,
+        uid: int | None = None,
     ) -> "Wanted":
         """Check the arguments. Raises ConfigError."""
         is_manual = check_choice("ack", ack, ("auto", "manual")) == "manual"
@@ -114,6 +117,7 @@ class Wanted:
             name=str(name) if is_manual else "",
             is_stored=is_stored,
             on_gap=cast("OnGap | None", on_gap),
+            uid=uid,
         )
 
 
