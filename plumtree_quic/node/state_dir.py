@@ -26,6 +26,7 @@ from plumtree_quic.config.addresses import parse_address
 from plumtree_quic.errors import ConfigError
 from plumtree_quic.ids import NodeId
 from plumtree_quic.messages import MemberState
+from plumtree_quic.node.permissions import warn_if_writable
 from plumtree_quic.node.threads import in_thread
 from plumtree_quic.node.views import Member
 from plumtree_quic.proto.membership.members import EPOCH_AHEAD_MS
@@ -40,9 +41,11 @@ ADDRESS_BYTES_MAX = 262
 FILE_BYTES_MAX = 4 << 20
 # The node writes the known peers at most this often. A guess.
 PEERS_EVERY_S = 30.0
+_EPOCH_FILE = "epoch"
 _FORMAT = b"plumtree-quic peers 1"
 # Milliseconds since 1970 need 13 digits. 15 digits last for 30,000 years and fit the wire format.
 _EPOCH_DIGITS_MAX = 15
+EPOCH_BYTES_MAX = 4 << 10
 
 
 class KnownPeer(NamedTuple):
@@ -67,7 +70,7 @@ class StateDir:
     def __init__(self, path: Path, trust_domain: str, cluster: str) -> None:
         self.path = path
         self.lock = path / "lock"
-        self._epoch = path / "epoch"
+        self._epoch = path / _EPOCH_FILE
         self._peers = path / "peers"
         self._trust_domain = trust_domain
         self._cluster = cluster
@@ -145,12 +148,12 @@ class StateDir:
         Raises:
             ConfigError: the directory cannot be used, or the file is damaged.
         """
+        self._make()
+        warn_if_writable(self.path)
+        last = read_epoch(self.path)
+        if last is not None and last <= epoch + EPOCH_AHEAD_MS:
+            epoch = max(epoch, last + 1)
         try:
-            self.path.mkdir(mode=0o700, parents=True, exist_ok=True)
-            if self._epoch.exists():
-                last = self._read_epoch()
-                if last <= epoch + EPOCH_AHEAD_MS:
-                    epoch = max(epoch, last + 1)
             _replace(self._epoch, str(epoch).encode())
         except OSError as error:
             raise self._cannot_be_used(error)
@@ -166,15 +169,6 @@ class StateDir:
                 error,
                 extra={"event": "node.epoch_not_kept"},
             )
-
-    def _read_epoch(self) -> int:
-        text = self._epoch.read_bytes().strip()
-        if not text.isdigit() or len(text) > _EPOCH_DIGITS_MAX:
-            raise ConfigError(
-                f"{self._epoch} is damaged: it must hold the time of the last start, in "
-                "milliseconds; remove it when this machine's clock is right"
-            )
-        return int(text)
 
     # --- the known peers ------------------------------------------------------------------------
 
@@ -203,7 +197,7 @@ class StateDir:
     def read_peers(self) -> list[KnownPeer]:
         """Return the known peers. Log a line and return none when the file cannot be used."""
         try:
-            self._kept = self._parse(self._load_peers())
+            self._kept = self._parse(_read(self._peers, FILE_BYTES_MAX))
             return self._kept
         except FileNotFoundError:
             return []
@@ -230,17 +224,7 @@ class StateDir:
         checksum = hashlib.sha256(body).hexdigest().encode()
         _replace(self._peers, _FORMAT + b" " + checksum + b"\n" + body)
 
-    def _load_peers(self) -> bytes:
-        # O_NONBLOCK, because opening a FIFO would wait for a writer without it.
-        flags = os.O_RDONLY | os.O_NOFOLLOW | os.O_NONBLOCK | os.O_CLOEXEC
-        with open(os.open(self._peers, flags), "rb") as file:
-            if not stat.S_ISREG(os.fstat(file.fileno()).st_mode):
-                raise OSError("not a regular file")
-            return file.read(FILE_BYTES_MAX + 1)
-
     def _parse(self, content: bytes) -> list[KnownPeer]:
-        if len(content) > FILE_BYTES_MAX:
-            raise _Unusable(f"it is larger than {FILE_BYTES_MAX >> 20} MiB")
         head, _, body = content.partition(b"\n")
         if not head.startswith(_FORMAT + b" "):
             raise _Unusable("it is not a file of known peers in a format that we know")
@@ -273,6 +257,35 @@ class StateDir:
 
 class _Unusable(Exception):
     """The file of known peers cannot be used; the message says why."""
+
+
+def read_epoch(directory: Path) -> int | None:
+    """Return the epoch of the last start, or None if there was none. Raises ConfigError."""
+    path, fix = directory / _EPOCH_FILE, "remove it when this machine's clock is right"
+    try:
+        text = _read(path, EPOCH_BYTES_MAX).strip()
+    except FileNotFoundError:
+        return None
+    except OSError as error:
+        raise ConfigError(f"{path} cannot be read: {error.strerror or error}; {fix}")
+    if not text.isdigit() or len(text) > _EPOCH_DIGITS_MAX:
+        raise ConfigError(
+            f"{path} is damaged: it must hold the time of the last start, in milliseconds; {fix}"
+        )
+    return int(text)
+
+
+def _read(path: Path, bytes_max: int) -> bytes:
+    """Return the content of a regular file of at most `bytes_max` bytes. Raises OSError."""
+    # O_NONBLOCK, because opening a FIFO would wait for a writer without it.
+    more = os.O_NOFOLLOW | os.O_NONBLOCK | os.O_NOCTTY
+    with open(path, "rb", opener=lambda name, flags: os.open(name, flags | more)) as file:
+        if not stat.S_ISREG(os.fstat(file.fileno()).st_mode):
+            raise OSError("not a regular file")
+        content = file.read(bytes_max + 1)
+    if len(content) > bytes_max:
+        raise OSError(f"larger than the limit of {bytes_max:,} bytes")
+    return content
 
 
 def _replace(path: Path, content: bytes) -> None:
