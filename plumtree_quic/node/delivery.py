@@ -30,6 +30,7 @@ from plumtree_quic.node.readers.signers import StoredSigners
 from plumtree_quic.node.readers.subscription import OrderedSubscription, Reader, Subscription
 from plumtree_quic.node.readers.wanted import Wanted, check_store
 from plumtree_quic.store.contract import Kept, MessageStore, Recovered
+from plumtree_quic.store.names import key_of
 
 # How often ordered subscriptions look whether a missing message is still to come: far shorter than
 # their timeouts, far longer than a turn of the event loop.
@@ -165,7 +166,10 @@ class Delivery:
             ConfigError, LocalProtocolError, StoreError: as `Node.subscribe`.
         """
         check_store(wanted, has_store=self._store is not None)
-        if wanted.name and self.readers.has_name(wanted.name):
+        key = ""
+        if self._store is not None and wanted.name:
+            key = key_of(self._store, wanted.name, wanted.uid)
+        if key and self.readers.has_name(key):
             raise LocalProtocolError(
                 f"a subscription named {wanted.name!r} is open; close it, or take another name"
             )
@@ -180,7 +184,7 @@ class Delivery:
             reader.on_gap = wanted.on_gap
         self.readers.add(reader)
         if self._store is not None and wanted.is_stored:
-            self._catch_up(self._store, reader, wanted)
+            self._catch_up(self._store, reader, wanted, key)
         return reader
 
     def _new_ordered(self, wanted: Wanted) -> OrderedSubscription:
@@ -205,9 +209,9 @@ class Delivery:
                 ordered.begin(key, epoch, self._large.chunks.begin(key, epoch, next_seq), now)
         return ordered
 
-    def _catch_up(self, store: MessageStore, reader: Reader, wanted: Wanted) -> None:
-        """Let this subscription read from the store whenever it is behind."""
-        since_ms, name = wanted.since_ms, wanted.name
+    def _catch_up(self, store: MessageStore, reader: Reader, wanted: Wanted, name: str) -> None:
+        """Let this subscription read from the store whenever it is behind. name: its key there."""
+        since_ms = wanted.since_ms
         place = Place(self._next_at if since_ms is None else 1, since_ms, self._next_at)
         if name:
             try:
@@ -249,7 +253,7 @@ class Delivery:
             catching.begin_with(self._large.chunks.pieces())
         catching.pull()
 
-    def forget(self, name: str) -> None:
+    def forget(self, name: str, uid: int | None) -> None:
         """Let the store forget how far this name has acknowledged.
 
         Raises:
@@ -257,10 +261,11 @@ class Delivery:
         """
         if self._store is None:
             raise ConfigError("this node has no store, and so no readers that it remembers")
-        if self.readers.has_name(name):
+        key = key_of(self._store, name, uid)
+        if self.readers.has_name(key):
             raise LocalProtocolError(f"a subscription named {name!r} is open; close it first")
-        self._store.forget_reader(name)
-        self.readers.handed_to.pop(name, None)
+        self._store.forget_reader(key)
+        self.readers.handed_to.pop(key, None)
 
     def _settle_soon(self) -> None:
         """Look again soon, if an ordered subscription waits for a message that may never come. Not

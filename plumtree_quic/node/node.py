@@ -720,8 +720,10 @@ class Node(NotPicklable):
 
         return add if function is None else add(function)
 
-    def forget_reader(self, name: str) -> None:
+    def forget_reader(self, name: str, *, uid: int | None = None) -> None:
         """Let the store forget this name of subscriptions. Its next use begins anew.
+
+        uid: forget the name of this other local user (see `socket_group`) instead of the node's.
 
         Raises:
             ConfigError: the node has no store.
@@ -729,7 +731,8 @@ class Node(NotPicklable):
             NodeClosed: the node does not run.
         """
         self._life.check_loop()
-        self._life.running().delivery.forget(check_text_type("name", name))
+        uid = None if uid is None else check_count("uid", uid, 0, "(root)")
+        self._life.running().delivery.forget(check_text_type("name", name), uid)
 
     async def send(self, node_id: NodeId | str, payload: Payload) -> None:
         """Send `payload` to one member, whose `Delegate.on_direct` gets it.
@@ -1120,6 +1123,18 @@ def directory_of(node: Node) -> Path | None:
     """
     own = node._life.place.state_dir
     return None if node._life.instance is None or own is None else own.path
+
+
+def state_dir_of(node: Node) -> Path | None:
+    """Return the directory with the files of `node`, or None. For this package's own servers."""
+    own = node._life.place.state_dir
+    return None if own is None else own.path
+
+
+def subscribe_to(node: Node, wanted: Wanted) -> Subscription | OrderedSubscription:
+    """Subscribe as `Node.subscribe`, on behalf of `wanted.uid`. For this package's own servers."""
+    node._life.check_loop()
+    return node._life.subscribe(wanted)
 
 
 def broadcast_noting(
