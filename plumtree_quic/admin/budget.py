@@ -19,7 +19,7 @@ def seconds_for(size: int) -> float:
 
 
 class Budget:
-    """The bytes that the large calls of all programs may take together."""
+    """The bytes that the large calls of a class of programs may take together."""
 
     def __init__(self, payload_bytes_max: int) -> None:
         self._left = _FRAMES * max(payload_bytes_max, _FRAME_BYTES_MIN)
@@ -45,7 +45,10 @@ class Budget:
     def give_back(self, size: int) -> None:
         """Let the next call have it."""
         self._left += size
+        # A cancelled waiter removes itself, and then calls this again.
         while self._waiting and self._waiting[0][0] <= self._left:
+            if self._waiting[0][1].cancelled():
+                return
             taken, turn = self._waiting.popleft()
             self._left -= taken
             turn.set_result(None)

@@ -30,7 +30,8 @@ from plumtree_quic.admin.views import lacks, members, peers, pulse, status, tree
 from plumtree_quic.client.frames import socket_of
 from plumtree_quic.errors import ConfigError, MessageTooLarge, PlumtreeError
 from plumtree_quic.node import Gap, Message, Node, OrderedSubscription, Subscription
-from plumtree_quic.node.node import credentials_of, directory_of
+from plumtree_quic.node.node import credentials_of, directory_of, state_dir_of
+from plumtree_quic.node.permissions import warn_if_writable
 from plumtree_quic.node.reply import Reply
 
 logger = logging.getLogger("plumtree_quic")
@@ -75,6 +76,8 @@ class ControlServer:
             path.parent.mkdir(mode=0o700, parents=True, exist_ok=True)
         except OSError as error:
             raise ConfigError(f"state_dir {path.parent} cannot be made: {error.strerror}")
+        if path.parent != state_dir_of(self._node):  # the node reports its own directory
+            warn_if_writable(path.parent)
         if path.exists():
             if not stat.S_ISSOCK(path.lstat().st_mode):
                 raise ConfigError(f"{path} exists and is not a socket; move it away")

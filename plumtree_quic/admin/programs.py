@@ -11,7 +11,7 @@ import contextlib
 import json
 import logging
 import socket
-from collections import OrderedDict, deque
+from collections import OrderedDict, defaultdict, deque
 from collections.abc import Awaitable, Callable
 from functools import partial
 from itertools import accumulate
@@ -19,6 +19,7 @@ from typing import Any
 
 from plumtree_quic.admin.budget import LARGE_BYTES, Budget, Unread, seconds_for
 from plumtree_quic.admin.forwarding import Forwarder, read_window
+from plumtree_quic.admin.peercred import NO_ID
 from plumtree_quic.admin.rights import Access, Rights
 from plumtree_quic.client.frames import (
     READ_BYTES,
@@ -35,18 +36,20 @@ from plumtree_quic.errors import (
     ConfigError,
     LocalProtocolError,
     NodeClosed,
+    NotAllowed,
     PlumtreeError,
     ReplyLost,
 )
 from plumtree_quic.node import Node, Receipt
-from plumtree_quic.node.node import broadcast_noting, driver_of
+from plumtree_quic.node.node import broadcast_noting, driver_of, subscribe_to
 from plumtree_quic.node.readers.subscription import raise_at_gap
+from plumtree_quic.node.readers.wanted import Wanted
 from plumtree_quic.node.receipt import covered_through
 
 logger = logging.getLogger("plumtree_quic")
 
 PROGRAMS_MAX = 256
-"""How many programs may be connected."""
+"""How many programs of the node's owner may be connected. Other users have a limit of their own."""
 CALLS_MAX = 64
 CALL_BYTES_MAX = 4 << 20
 """A program's calls, and their bytes, above which its next call waits in the socket."""
@@ -82,7 +85,12 @@ class ProgramServer:
         self._node = node
         self._access = access
         self._leaves = leaves
-        self._budget = Budget(node.config.max_message_size)
+        # One for the owner, one for guests who may send payloads, and one for other guests. So a
+        # stalled upload cannot hold up a more privileged user's connection, and its acks.
+        self._budgets: defaultdict[tuple[bool, bool], Budget] = defaultdict(
+            partial(Budget, node.config.max_message_size)
+        )
+        self._owner_sessions: set[asyncio.Task[None]] = set()
         self._server: asyncio.Server | None = None
         self._sessions: set[asyncio.Task[None]] = set()
 
@@ -106,15 +114,19 @@ class ProgramServer:
         assert task is not None
         self._sessions.add(task)
         try:
-            if len(self._sessions) > PROGRAMS_MAX:
-                logger.warning(
-                    "%d programs use this node already; another one was refused",
-                    PROGRAMS_MAX,
-                    extra={"event": "program.refused"},
-                )
-                return
             async with self._access.admit(writer) as rights:
-                await _Session(self._node, reader, writer, self._leaves, rights, self._budget).run()
+                is_owner = rights.uid is None
+                if is_owner:
+                    self._owner_sessions.add(task)
+                if is_owner and len(self._owner_sessions) > PROGRAMS_MAX:
+                    logger.warning(
+                        "%d programs use this node already; another one was refused",
+                        PROGRAMS_MAX,
+                        extra={"event": "program.refused"},
+                    )
+                    return
+                budget = self._budgets[is_owner, bool(rights.held & {"publish", "request"})]
+                await _Session(self._node, reader, writer, self._leaves, rights, budget).run()
         except (ConnectionError, EOFError, asyncio.CancelledError):
             pass  # the program went away, or we close
         except ValueError as error:
@@ -125,6 +137,7 @@ class ProgramServer:
             )
         finally:
             self._sessions.discard(task)
+            self._owner_sessions.discard(task)
             writer.close()
 
 
@@ -434,8 +447,8 @@ class _Session:
         if not isinstance(patterns, list | None) or not isinstance(literal, list):
             raise ConfigError("topics and literal_topics are lists of texts")
         window = read_window(fields.get("window"))
-        messages = self._node.subscribe(
-            [*(patterns or ()), *map(Topic, literal)] if literal else patterns,
+        wanted = Wanted.read(
+            topic=[*(patterns or ()), *map(Topic, literal)] if literal else patterns,
             own=True,
             buffer=MESSAGES_MAX,
             buffer_bytes=MESSAGE_BYTES_MAX,
@@ -445,7 +458,22 @@ class _Session:
             name=fields.get("name", "default"),
             when_full="wait" if window is not None else None,
             on_gap=raise_at_gap if fields.get("gaps") else None,
+            uid=self._rights.uid,
         )
+        if wanted.name and wanted.uid == NO_ID:
+            raise NotAllowed(
+                'ack="manual" needs a known user, but this uid is not mapped into the user '
+                "namespace of the node"
+            )
+        messages = subscribe_to(self._node, wanted)
+        if wanted.name and wanted.uid is not None:
+            # Node.forget_reader needs both values.
+            logger.info(
+                "uid %d opened its durable subscription %r",
+                wanted.uid,
+                wanted.name,
+                extra={"event": "program.subscribed", "uid": wanted.uid},
+            )
         own = bool(fields.get("own"))
         forwarder = self._forwarders[number] = Forwarder(
             self._node, self._writer, number, messages, own=own, window=window

@@ -13,6 +13,7 @@ import logging
 import os
 import pwd
 import stat
+from collections import Counter
 from collections.abc import AsyncIterator, Iterator, Sequence
 from pathlib import Path
 
@@ -38,7 +39,7 @@ _NEEDS = {
     **dict.fromkeys(("pulse", "status", "tree", "update_order"), _ANY),
 }
 GUESTS_MAX = 240
-"""Connections of other users. Fewer than the sockets take, so that the owner always has a place."""
+"""Connections of other users, who share them fairly. The owner's connections do not count."""
 # Processes without a right get an answer, and so a connection. They may have so many, for so long.
 _STRANGERS_MAX = 16
 _STRANGER_S = 5.0
@@ -50,9 +51,13 @@ class Refused(NotAllowed):
 
 @attrs.frozen
 class Rights:
-    """What one process may do. why: the end of the error when it lacks a right."""
+    """What one process may do.
+
+    uid: its user; None for the node's owner. why: the end of the error when it lacks a right.
+    """
 
     held: frozenset[str]
+    uid: int | None
     why: str = ""
 
     def check(self, op: object) -> None:
@@ -64,7 +69,7 @@ class Rights:
             raise Refused(f"{op!s:.40} needs the right {needed!r} on this node: {self.why}")
 
 
-_ALL = Rights(frozenset(RIGHTS))
+_ALL = Rights(frozenset(RIGHTS), None)
 
 
 @attrs.frozen
@@ -95,7 +100,8 @@ class Access:
             _Group(_gid_of(name), name, frozenset(rights))
             for name, rights in read_groups(groups).items()
         ]
-        self._guests = 0
+        # The uid of each connection of another user, oldest first. Its timeout can end it.
+        self._guests: dict[asyncio.Timeout, int] = {}
         self._strangers = 0
 
     # --- processes that connect -----------------------------------------------------------------
@@ -106,7 +112,8 @@ class Access:
 
         Raises:
             ConnectionRefusedError: there is no place for it, and it gets no answer.
-            ConnectionAbortedError: it has no right, and its time for asking is over.
+            ConnectionAbortedError: it has no right and its time for asking is over, or it was
+              evicted for another user.
         """
         try:
             peer = peer_of(writer.get_extra_info("socket")) if self._has_credentials else None
@@ -126,26 +133,47 @@ class Access:
             )
             if not self._groups or self._strangers >= _STRANGERS_MAX:
                 raise ConnectionRefusedError  # without groups, there is nothing to explain
-        if self._guests >= GUESTS_MAX:
+        if len(self._guests) >= GUESTS_MAX and (is_stranger or not self._evict_for(peer.uid)):
             logger.warning(
                 "other users have %d connections already; another one was refused",
                 GUESTS_MAX,
                 extra={"event": "program.refused"},
             )
             raise ConnectionRefusedError
-        self._guests += 1
+        timeout = asyncio.timeout(_STRANGER_S if is_stranger else None)
+        self._guests[timeout] = peer.uid
         self._strangers += is_stranger
         try:
-            async with asyncio.timeout(_STRANGER_S if is_stranger else None):
+            async with timeout:
                 yield rights
+                writer.close()
+                await writer.wait_closed()
         except TimeoutError:
             raise ConnectionAbortedError
         finally:
-            self._guests -= 1
+            self._guests.pop(timeout, None)
             self._strangers -= is_stranger
-            if is_stranger and writer.transport.get_write_buffer_size():
+            if writer.transport.get_write_buffer_size():
                 # `close` would keep the socket, uncounted, until it reads its answers.
                 writer.transport.abort()
+
+    def _evict_for(self, uid: int) -> bool:
+        """End the newest connection of the user who has most, if `uid` has at least two fewer."""
+        counts = Counter(self._guests.values())
+        most = max(counts.values(), default=0)
+        for timeout, other in reversed(self._guests.items()):
+            if counts[uid] + 1 < counts[other] == most:
+                del self._guests[timeout]
+                if not timeout.expired():
+                    timeout.reschedule(0)
+                logger.warning(
+                    "other users have %d connections; closed one of user %s, who has the most",
+                    GUESTS_MAX,
+                    _user(other),
+                    extra={"event": "program.refused", "uid": other},
+                )
+                return True
+        return False
 
     def _rights_of(self, peer: Peer) -> Rights:
         found = [each for each in self._groups if each.gid in peer.gids]
@@ -153,11 +181,12 @@ class Access:
             names = ", ".join(each.name for each in found)
             held = frozenset().union(*(each.rights for each in found))
             listed = ", ".join(each for each in RIGHTS if each in held)
-            return Rights(held, f"socket_group gives {names} only {listed}")
+            return Rights(held, peer.uid, f"socket_group gives {names} only {listed}")
         user = _user(peer.uid)
         names = ", ".join(each.name for each in self._groups)
         return Rights(
             frozenset(),
+            peer.uid,
             f"user {user} is in no group of socket_group ({names}); add it with `usermod -aG GROUP "
             f"{user}`, and start the program again in a new session",
         )

@@ -1,0 +1,299 @@
+"""One local user cannot touch or use up the durable subscriptions of another."""
+
+import asyncio
+import contextlib
+import json
+import os
+import select
+import socket
+import tempfile
+from pathlib import Path
+
+import pytest
+
+from plumtree_quic import (
+    AsyncClient,
+    LocalProtocolError,
+    MemoryStore,
+    MessageStore,
+    NotAllowed,
+    PlumtreeConfig,
+    SqliteStore,
+    StoreError,
+)
+from plumtree_quic.admin import budget, programs, rights
+from plumtree_quic.admin.client import socket_path
+from plumtree_quic.admin.control import ControlServer
+from plumtree_quic.admin.peercred import NO_ID, Peer
+from plumtree_quic.client.frames import FrameReader, pack, socket_of
+from plumtree_quic.store.contract import READERS_MAX
+from plumtree_quic.store.names import GUEST_USERS_MAX, key_of
+from tests.rigs import nodes, outsiders
+from tests.rigs.clients import read
+from tests.rigs.outsiders import GROUP
+from tests.rigs.waiting import WAIT_S, until
+
+OWNER = os.geteuid()
+ALICE, BOB = OWNER + 1_001, OWNER + 1_002
+BILLING = {"own": True, "ack": "manual", "name": "billing"}
+
+
+class Host:
+    """Runs a node, and connects to it as any user. The test process has only one real uid."""
+
+    def __init__(self, pki, state_dir, monkeypatch):
+        self.pki, self.state_dir, self.monkeypatch = pki, state_dir, monkeypatch
+
+    @contextlib.asynccontextmanager
+    async def node(self, store=None, **options):
+        store = store or SqliteStore(self.state_dir / "messages.db", synchronous="normal")
+        async with nodes.node(self.pki, store=store, **options) as node:
+            self.control = ControlServer(node, self.state_dir, [f"{GROUP}=subscribe"])
+            await self.control.start()
+            try:
+                yield node
+            finally:
+                await self.control.close()
+
+    def become(self, uid):
+        self.monkeypatch.setattr(rights, "peer_of", lambda _: Peer(uid, frozenset([GROUP])))
+
+    @contextlib.asynccontextmanager
+    async def client(self, uid):
+        self.become(uid)
+        async with AsyncClient(self.state_dir) as client:
+            await client.members()
+            yield client
+
+    @contextlib.asynccontextmanager
+    async def raw(self, uid):
+        self.become(uid)
+        reader, writer = await asyncio.open_unix_connection(str(socket_of(self.state_dir)))
+        try:
+            writer.write(pack({"version": 1}))
+            frames = FrameReader(reader, 65_536)
+            await frames.next()
+            yield frames, writer
+        finally:
+            writer.transport.abort()
+
+
+@pytest.fixture
+def host(pki, monkeypatch):
+    with tempfile.TemporaryDirectory(prefix="guests-") as directory:
+        yield Host(pki, Path(directory), monkeypatch)
+
+
+async def create(client, name="billing"):
+    async with client.subscribe(ack="manual", name=name):
+        pass
+
+
+async def consume(client, count):
+    async with client.subscribe(**BILLING) as messages:
+        received = [await read(messages) for _ in range(count)]
+        for each in received:
+            await each.ack()
+    return [each.payload for each in received]
+
+
+async def call(connection, **fields):
+    frames, writer = connection
+    writer.write(pack(fields))
+    return (await asyncio.wait_for(frames.next(), WAIT_S))[0]
+
+
+async def test_real_guest_cannot_acknowledge_for_the_embedding_application(host, monkeypatch):
+    code = """
+with Client(state_dir) as client:
+    with client.subscribe(own=True, since=0, ack="manual", name="billing") as messages:
+        message = messages.get(timeout=20)
+        message.ack()
+print(json.dumps(message.payload.decode()))
+"""
+    async with host.node() as node:
+        node.subscribe(**BILLING).close()
+        await node.broadcast(b"1")
+        assert await outsiders.run(monkeypatch, code, host.state_dir, group=GROUP) == "1"
+        await node.broadcast(b"2")
+        assert await consume(node, 1) == [b"1"]
+
+
+async def test_each_user_has_its_own_position_across_restarts(host):
+    async with host.node() as node:
+        for uid in (ALICE, BOB, OWNER):
+            async with host.client(uid) as client:
+                await create(client)
+        await node.broadcast_many([b"1", b"2", b"3"])
+        for uid, count in ((ALICE, 2), (BOB, 1)):
+            async with host.client(uid) as client:
+                await consume(client, count)
+    async with host.node() as node:
+        for uid, expected in ((ALICE, b"3"), (BOB, b"2"), (OWNER, b"1")):
+            async with host.client(uid) as client:
+                assert await consume(client, 1) == [expected]
+        # The application and the owner's clients are one user.
+        assert await consume(node, 1) == [b"2"]
+
+
+async def test_open_name_blocks_only_its_own_user(host):
+    async with host.node() as node, host.client(ALICE) as alice, alice.subscribe(**BILLING):
+        async with host.client(BOB) as bob:
+            await create(bob)
+        await create(node)
+        node.forget_reader("billing")
+        with pytest.raises(LocalProtocolError, match="named 'billing' is open"):
+            await create(alice)
+        with pytest.raises(LocalProtocolError, match="named 'billing' is open"):
+            node.forget_reader("billing", uid=ALICE)
+
+
+@pytest.mark.parametrize("uid", [BOB, OWNER])
+async def test_crafted_name_cannot_reach_another_namespace(host, uid):
+    async with host.node(store := MemoryStore()), host.client(ALICE) as alice:
+        await create(alice)
+        async with host.client(uid) as other:
+            for name in (key_of(store, "billing", ALICE), "\0billing", "billing\0", "x" * 256):
+                with pytest.raises(StoreError, match="1 to 255 bytes"):
+                    await create(other, name)
+            await create(other, "x" * 255)
+
+
+async def test_forged_frames_do_not_acknowledge_or_cancel_for_another_user(host):
+    subscribe = {"number": 1, "op": "subscribe", **BILLING}
+    async with host.node() as node, host.raw(OWNER) as owner, host.raw(ALICE) as alice:
+        assert "answer" in await call(owner, **subscribe)
+        await node.broadcast(b"1")
+        place = (await owner[0].next())[0]["message"]["place"]
+        ack = {"op": "ack", "subscription": 1, "place": place, "name": "billing", "uid": None}
+        assert "error" in await call(alice, number=2, **ack)
+        assert "answer" in await call(alice, **subscribe, uid=None)
+        assert "error" in await call(alice, number=3, **ack)
+        alice[1].write(pack({"number": 1, "op": "cancel"}))
+        assert "error" in await call(alice, number=4, op="forget_reader", name="billing")
+        assert "answer" in await call(owner, number=2, **ack)
+
+
+async def test_admin_socket_has_no_durable_subscriptions(host):
+    async with host.node() as node:
+        await create(node)
+        host.become(ALICE)
+        reader, writer = await asyncio.open_unix_connection(str(socket_path(host.state_dir)))
+        writer.write(json.dumps({"op": "subscribe", **BILLING}).encode() + b"\n")
+        assert json.loads(await reader.readline())["ok"]
+        await node.broadcast(b"1")
+        await reader.readline()
+        assert await consume(node, 1) == [b"1"]
+        writer.close()
+
+
+async def test_guests_cannot_use_up_the_names_of_others(host):
+    async with host.node(store := MemoryStore()) as node, host.client(ALICE) as alice:
+        await create(alice)
+        async with host.client(BOB) as bob:
+            for number in range(READERS_MAX):
+                await create(bob, str(number))
+            with pytest.raises(StoreError, match=r"limit is 64 durable subscription names"):
+                await create(bob)
+        for uid in range(BOB + 1, BOB + GUEST_USERS_MAX - 1):
+            store.reader(key_of(store, "x", uid))
+        async with host.client(BOB + 1_000) as late:
+            with pytest.raises(StoreError, match="limit is 64 users"):
+                await create(late)
+            node.forget_reader("x", uid=BOB + 1)
+            await create(late)
+        for number in range(READERS_MAX - 1):
+            await create(alice, str(number))
+            await create(node, str(number))
+
+
+def released_store():
+    """Return a custom store that has only the members of `MessageStore`."""
+    inner = MemoryStore()
+    members = {*vars(MessageStore), *MessageStore.__annotations__}
+
+    class Custom:
+        def __getattr__(self, name):
+            if name not in members:
+                raise AttributeError(name)
+            return getattr(inner, name)
+
+    return Custom()
+
+
+async def test_custom_store_serves_the_owner_and_gives_guests_no_names(host):
+    async with host.node(released_store()) as node, host.client(OWNER) as owner:
+        await create(owner)
+        await node.broadcast(b"1")
+        async with host.client(ALICE) as alice:
+            with pytest.raises(StoreError, match="Custom does not keep"):
+                await create(alice)
+            async with alice.subscribe(since=0) as messages:
+                assert (await read(messages)).payload == b"1"
+        assert await consume(owner, 1) == [b"1"]
+
+
+async def test_unmapped_users_get_no_names(host):
+    async with host.node(), host.client(NO_ID) as client:
+        with pytest.raises(NotAllowed, match="user namespace"):
+            await create(client)
+
+
+async def test_guest_cannot_hold_the_connections_of_others(host, monkeypatch):
+    monkeypatch.setattr(rights, "GUESTS_MAX", 3)
+    monkeypatch.setattr(programs, "PROGRAMS_MAX", 1)
+    async with host.node(), contextlib.AsyncExitStack() as stack:
+        *kept, newest = [await stack.enter_async_context(host.raw(ALICE)) for _ in range(3)]
+        kept += [await stack.enter_async_context(host.raw(uid)) for uid in (BOB, OWNER)]
+        with pytest.raises((EOFError, ConnectionError)):
+            await asyncio.wait_for(newest[0].next(), WAIT_S)
+        for uid in (ALICE, BOB):  # both have their share now
+            with pytest.raises((EOFError, ConnectionError)):
+                await stack.enter_async_context(host.raw(uid))
+        for each in kept:
+            assert "answer" in await call(each, number=1, op="members")
+
+
+async def test_guest_cannot_keep_an_uncounted_socket_by_not_reading(host):
+    async with host.node() as node:
+        await node.broadcast_many([os.urandom(60_000) for _ in range(40)])
+        host.become(ALICE)
+        with socket.socket(socket.AF_UNIX) as deaf:
+            deaf.connect(str(socket_of(host.state_dir)))
+            deaf.sendall(pack({"version": 1}) + pack({"number": 1, "op": "subscribe", "since": 0}))
+            deaf.setblocking(False)
+            await until(lambda: unread_bytes(deaf) > 50_000)
+            for _ in range(100):  # one turn for each message that fits into the buffers
+                await asyncio.sleep(0)
+            deaf.shutdown(socket.SHUT_WR)
+            hangup = select.poll()
+            hangup.register(deaf, select.POLLHUP)
+            await until(lambda: hangup.poll(0))
+
+
+def unread_bytes(connection):
+    with contextlib.suppress(BlockingIOError):
+        return len(connection.recv(1 << 20, socket.MSG_PEEK))
+    return 0
+
+
+async def test_stalled_uploads_of_a_guest_do_not_hold_up_the_owner(host, monkeypatch):
+    size = 8 << 20
+    monkeypatch.setattr(programs, "seconds_for", lambda _size: None)
+    config = PlumtreeConfig.lan(max_message_size=size)
+    async with host.node(MemoryStore(), config=config), contextlib.AsyncExitStack() as stack:
+        for _ in range(9):
+            _, writer = await stack.enter_async_context(host.raw(ALICE))
+            writer.write(size.to_bytes(4, "big"))
+        async with host.client(OWNER) as owner:
+            await owner.broadcast(bytes(2 * budget.LARGE_BYTES))
+
+
+async def test_budget_survives_a_waiter_that_is_cancelled_as_memory_is_freed():
+    shared = budget.Budget(0)
+    await shared.take(64 << 20)
+    cancelled, waiting = (asyncio.create_task(shared.take(1)) for _ in range(2))
+    await asyncio.sleep(0)
+    cancelled.cancel()
+    shared.give_back(1)
+    await asyncio.wait_for(waiting, WAIT_S)

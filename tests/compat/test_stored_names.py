@@ -1,0 +1,113 @@
+"""Durable names that a release stored keep their position, and belong to their first user."""
+
+# ruff: noqa: F811 - fixtures are imported
+
+import shutil
+import sqlite3
+import subprocess
+import sys
+from contextlib import closing
+
+import pytest
+
+from plumtree_quic import PlumtreeConfig, SqliteStore
+from plumtree_quic.store.contract import READERS_MAX
+from plumtree_quic.store.names import key_of
+from tests.admin.test_guests import ALICE, BOB, OWNER, host  # noqa: F401
+from tests.compat.conftest import HERE
+from tests.compat.test_stored import CENTURY_S, expected, read, state, told  # noqa: F401
+from tests.rigs.store import opened
+
+CLERK = {"own": True, "ack": "manual", "name": "clerk"}
+
+
+def store_in(directory, **options):
+    return SqliteStore(directory / "messages.db", retention_s=CENTURY_S, **options)
+
+
+def position(directory, uid):
+    with opened(store_in(directory)) as driven:
+        return driven.store.reader(key_of(driven.store, "clerk", uid))
+
+
+@pytest.mark.parametrize(("first", "second"), [(OWNER, ALICE), (ALICE, OWNER), (ALICE, BOB)])
+async def test_first_user_gets_the_position_and_keeps_it(host, release, expected, first, second):
+    shutil.copy(HERE / f"stored-{release}/messages.db", host.state_dir)
+    config = PlumtreeConfig.lan(max_message_size=1 << 20)
+    left = sorted(tuple(x) for x in expected["messages"] if x[0] not in expected["acknowledged"])
+    async with host.node(store_in(host.state_dir), config=config):
+        pass  # a start alone assigns nothing
+    for _ in range(2):
+        async with host.node(store_in(host.state_dir), config=config) as node:
+            async with host.client(first) as client, client.subscribe(**CLERK) as messages:
+                again = await read(messages, len(left))
+                assert told(again) == left
+                assert all(each.redelivered for each in again)
+            async with host.client(second) as client, client.subscribe(**CLERK) as messages:
+                receipt = await node.broadcast(b"new")
+                (message,) = await read(messages, 1)
+                assert message.id == receipt.id
+                await message.ack()
+
+
+def test_forgotten_name_cannot_be_claimed_after_the_owner_reuses_it(state):
+    with opened(store_in(state)) as driven:
+        driven.store.forget_reader("clerk")
+        driven.store.reader("clerk", 1)
+    assert position(state, ALICE).is_new
+    assert position(state, None).start == 1
+
+
+def test_name_forgotten_during_a_rollback_cannot_be_claimed_after_the_owner_reuses_it(state):
+    with opened(store_in(state)):
+        pass
+    with closing(sqlite3.connect(state / "messages.db", isolation_level=None)) as db:
+        db.execute("DELETE FROM readers")
+    assert position(state, None).is_new
+    assert position(state, ALICE).is_new
+
+
+def test_unclaimed_names_count_against_nobody(state):
+    with opened(store_in(state)) as driven:
+        for number in range(READERS_MAX):
+            driven.store.reader(str(number))
+    assert not position(state, ALICE).is_new
+
+
+def test_crash_at_any_statement_leaves_the_position_with_exactly_one_user(state, tmp_path):
+    shutil.copytree(state, tmp_path / "reference")
+    before = position(tmp_path / "reference", None)
+    crashes = []
+
+    def snapshot(_statement):
+        crashes.append(tmp_path / str(len(crashes)))
+        # In another process: closing a file here would drop the locks of SQLite.
+        subprocess.run(["cp", "-r", state, crashes[-1]], check=True)
+
+    def connect(*arguments, **options):
+        db = sqlite3.connect(*arguments, **options)
+        db.set_trace_callback(lambda sql: sql.startswith(("SELECT", "--")) or snapshot(sql))
+        return db
+
+    with opened(store_in(state, connect=connect)) as driven:
+        driven.store.reader(key_of(driven.store, "clerk", ALICE))
+    outcomes = set()
+    for directory in crashes:
+        found = [position(directory, uid) for uid in (None, ALICE)]
+        assert [each for each in found if not each.is_new] == [before]
+        outcomes.add(found[0].is_new)
+    assert outcomes == {False, True}
+
+
+def test_release_still_finds_the_position_of_the_owner_after_a_rollback(state, released):
+    before = position(state, None)
+    position(state, ALICE)
+    code = f"""
+from plumtree_quic import SqliteStore
+store = SqliteStore("messages.db", retention_s={CENTURY_S})
+store.open(None, 0)
+print(store.reader("clerk").acked)
+store.close()
+"""
+    printed = subprocess.check_output([sys.executable, "-c", code], env=released, cwd=state)
+    assert printed.decode().strip() == str(before.acked)
