@@ -37,7 +37,9 @@ from plumtree_quic.net.engine.choice import choose_engine
 from plumtree_quic.net.engine.selftest import self_test
 from plumtree_quic.net.udp import BUFFER_BYTES, leads_to, open_socket
 from plumtree_quic.node import Node
+from plumtree_quic.node.permissions import writable_by_others
 from plumtree_quic.node.place import is_taken, open_next
+from plumtree_quic.node.state_dir import read_epoch
 from plumtree_quic.node.stores import STORE_FILE
 from plumtree_quic.security.audit import Audit
 from plumtree_quic.security.credentials import Credentials, QuicConfig
@@ -271,6 +273,7 @@ def _state_dir(settings: Settings, *, runs: bool) -> Iterator[Finding]:
         )
         return
     directory = Path(settings.node.state_dir)
+    yield from (_unwise("state_dir", each) for each in writable_by_others(directory))
     if runs:
         yield Finding(
             "state_dir",
@@ -299,6 +302,11 @@ def _state_dir(settings: Settings, *, runs: bool) -> Iterator[Finding]:
     there = _existing(directory)
     finding = _writable("state_dir", there, f"{directory} can be written")
     if finding.verdict is Verdict.PASSED:
+        try:
+            read_epoch(directory)
+        except ConfigError as error:
+            yield _refused("state_dir", error)
+            return
         free = shutil.disk_usage(there).free
         storage = settings.config.storage
         needed = STATE_BYTES + (storage.max_bytes if storage.enabled else 0)
@@ -322,7 +330,7 @@ def _store(settings: Settings) -> Iterator[Finding]:
     if not path.exists():
         return
     try:
-        examine(path)
+        examine(path, settings.config.storage.max_bytes)
     except StoreError as error:
         yield _refused("store", error)
     else:

@@ -311,6 +311,23 @@ def test_a_group_that_cannot_use_the_sockets_fails(capsys):
         assert said in found[1]
 
 
+def test_socket_group_fails_without_peer_credentials(capsys, monkeypatch):
+    monkeypatch.delattr(socket, "SO_PEERCRED")
+    [(verdict, text)] = checked(capsys, "--socket-group", str(os.getegid()))["socket_group"]
+    assert verdict == "failure"
+    assert "needs peer credentials" in text
+
+
+def test_writable_state_directory_warns_and_oversized_epoch_file_fails(capsys):
+    Path("state").mkdir()
+    Path("state").chmod(0o777)
+    Path("state/epoch").write_bytes(bytes(5_000))
+    warning, failure = checked(capsys)["state_dir"]
+    assert (warning[0], failure[0]) == ("warning", "failure")
+    assert "(mode 0777) is writable by all users; run `chmod go-w " in warning[1]
+    assert "limit of 4,096 bytes" in failure[1]
+
+
 def test_a_store_that_may_outgrow_the_disk_warns(capsys):
     # In memory: no machine has a TiB of it free there.
     with tempfile.TemporaryDirectory(dir="/dev/shm") as small:
