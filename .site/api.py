@@ -37,8 +37,8 @@ ELSEWHERE = {
 }
 # What an application uses of classes whose other members are for the node.
 MEMBERS = {
-    "Client": "close broadcast broadcast_many subscribe subscriber request request_any request_all "
-    "members health",
+    "Client": "close broadcast broadcast_many subscribe subscriber request request_any "
+    "request_any_reply request_all members health",
     "MemoryStore": "",
     "Net": "partition lose delay crash node env converged",
     "NodeMetrics": "",

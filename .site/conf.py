@@ -30,8 +30,8 @@ templates_path = ["."]
 PARTS = {
     "For developers": "docs/quickstart docs/service docs/embedding docs/clients "
     "docs/examples docs/delivery docs/testing docs/api",
-    "For operators": "docs/deployment deploy/README docs/configuration docs/monitoring "
-    "docs/troubleshooting docs/sizing docs/upgrading",
+    "For operators": "docs/deployment deploy/README docs/certificates docs/configuration "
+    "docs/monitoring docs/troubleshooting docs/sizing docs/upgrading",
     "For reviewers": "docs/security",
     "For contributors": "docs/architecture docs/wire docs/simulation CHANGELOG",
 }

@@ -30,7 +30,7 @@ from plumtree_quic.admin.views import lacks, members, peers, pulse, status, tree
 from plumtree_quic.client.frames import socket_of
 from plumtree_quic.errors import ConfigError, MessageTooLarge, PlumtreeError
 from plumtree_quic.node import Gap, Message, Node, OrderedSubscription, Subscription
-from plumtree_quic.node.node import credentials_of, directory_of, state_dir_of
+from plumtree_quic.node.node import credentials_of, directory_of, read_crls_of, state_dir_of
 from plumtree_quic.node.permissions import warn_if_writable
 from plumtree_quic.node.reply import Reply
 
@@ -187,6 +187,7 @@ class ControlServer:
             case "request":
                 return await _ask(node, request, await self._payload(request, reader))
             case "reload":
+                await read_crls_of(node)
                 reloaded = node.reload_credentials()
                 if lost := credentials_of(node).revocation.unusable:
                     raise ConfigError("; ".join(lost))
@@ -277,9 +278,8 @@ async def _ask(node: Node, request: dict[str, Any], payload: bytes) -> dict[str,
         replies = [each async for each in node.request_all(payload, own=True, **asked)]
         return {"replies": [_reply(each) for each in replies]}
     if request.get("to") is None:
-        reply = await node.request_any(payload, own=True, **asked)
-    else:
-        reply = await node.request(request["to"], payload, **asked)
+        return _reply(await node.request_any_reply(payload, own=True, **asked))
+    reply = await node.request(request["to"], payload, **asked)
     return {"payload": base64.b64encode(reply).decode()}
 
 

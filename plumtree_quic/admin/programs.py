@@ -177,6 +177,8 @@ class _Session:
             "ack": self._ack,
             "request": self._request,
             "request_any": self._request_any,
+            # An older node rejects this name, instead of answering without an origin.
+            "request_any_reply": self._request_any,
             "request_all": self._request_all,
             "members": self._members,
             "health": self._health,
@@ -380,7 +382,7 @@ class _Session:
 
     async def _request_any(self, _number: int, fields: dict[str, Any], payload: bytes) -> Frame:
         # The program is not this node, so this node may answer, too.
-        reply = await self._node.request_any(
+        reply = await self._node.request_any_reply(
             payload,
             handler=fields["handler"],
             among=fields.get("among"),
@@ -388,7 +390,7 @@ class _Session:
             timeout=fields.get("timeout", 10.0),
             headers=fields.get("headers"),
         )
-        return {}, reply
+        return {"origin": reply.origin}, reply.payload
 
     async def _request_all(self, number: int, fields: dict[str, Any], payload: bytes) -> Frame:
         replies = self._node.request_all(
@@ -426,6 +428,7 @@ class _Session:
                 "zone": each.zone,
                 "meta": base64.b64encode(each.meta).decode(),
                 "handlers": each.handlers,
+                "policy_digest": each.policy_digest,
             }
             for each in self._node.members(identity=fields.get("identity"))
         ]

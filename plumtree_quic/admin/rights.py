@@ -34,6 +34,7 @@ _NEEDS = {
     "ack": "subscribe",
     "request": "request",
     "request_any": "request",
+    "request_any_reply": "request",
     "request_all": "request",
     **dict.fromkeys(("health", "lacks", "members", "peers"), _ANY),
     **dict.fromkeys(("pulse", "status", "tree", "update_order"), _ANY),

@@ -30,6 +30,7 @@ def members(node: Node) -> dict[str, Any]:
                 "epoch": each.epoch,
                 "incarnation": each.incarnation,
                 "handlers": list(each.handlers),
+                "policy_digest": each.policy_digest,
                 "data": each.data,
                 "seed": each.node_id in seeds,
             }

@@ -48,7 +48,7 @@ def request(
 
     Exits with 1 if no member has answered. With --all, each line has a member and its reply. On a
     terminal, and with --all, control characters are escaped. Members that have not answered are
-    named on standard error.
+    named on standard error. So is, on a terminal, the member that the node chose.
     """
     if member is not None and is_all:
         raise click.UsageError("--to asks one member, and --all asks all: give one of them")
@@ -70,6 +70,8 @@ def request(
     if not is_all:
         reply = base64.b64decode(answer["payload"])
         if sys.stdout.isatty():
+            if "origin" in answer:
+                click.echo(f"from {answer['origin']}:", err=True)
             for line in reply.removesuffix(b"\n").split(b"\n"):
                 click.echo(escaped(line))
         else:

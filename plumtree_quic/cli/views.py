@@ -91,6 +91,9 @@ def status(state_dir: str, as_json: bool) -> None:
 def members(state_dir: str, identity: str | None, update_order: bool, as_json: bool) -> None:
     """Show all members that the node knows.
 
+    The column "policy" is a digest of each member's policy and revocations, as that member reports
+    it. A rollout is complete when all are equal.
+
     --update-order prints the living members in the order in which to restart them one by one.
     Members that relay least come first, as far as this node sees: by the number of other origins
     whose messages a member brings here, then by the number of trees that use the link to it.
@@ -125,8 +128,9 @@ def _member_table(members: list[dict[str, Any]]) -> Table:
     has_data = any(each.get("data") for each in members)
     # Nodes of version 0.1 do not report handlers.
     has_handlers = any(each.get("handlers") for each in members)
+    has_policy = any(each.get("policy_digest") for each in members)
     more = [*(["handlers"] if has_handlers else []), *(["data"] if has_data else [])]
-    table = _table(*columns, "started", "seed", *more)
+    table = _table(*columns, "started", "seed", *(["policy"] if has_policy else []), *more)
     for each in members:
         node_id = _id_of(each)
         _add(
@@ -138,6 +142,7 @@ def _member_table(members: list[dict[str, Any]]) -> Table:
             ", ".join(each["addresses"]),
             f"{datetime.datetime.fromtimestamp(each['epoch'] / 1000):%Y-%m-%d %H:%M:%S}",
             "seed" if each["seed"] else "",
+            *([each["policy_digest"][:8] or "-"] if has_policy else []),
             *([", ".join(each["handlers"])] if has_handlers else []),
             *([_data_text(each["data"])] if has_data else []),
         )

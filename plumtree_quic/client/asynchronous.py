@@ -342,14 +342,25 @@ class AsyncClient:
 
         The node of this host may answer, too.
         """
-        fields = {
-            "op": "request_any",
-            "handler": handler,
-            "among": ids_of(among),
-            "headers": headers_of(headers),
-        }
+        fields = _to_handler("request_any", handler, among, headers)
         _, _, (_, reply) = await self._call(fields, payload, timeout)
         return reply
+
+    async def request_any_reply(
+        self,
+        payload: Payload,
+        *,
+        handler: str,
+        among: "Iterable[NodeId | str | Member] | None" = None,
+        timeout: float | None = None,  # noqa: ASYNC109
+        headers: Mapping[str, str] | None = None,
+    ) -> "Reply":
+        """Like `request_any`, but return a `Reply`, whose `origin` is the member that answered."""
+        from plumtree_quic.node.reply import Reply
+
+        fields = _to_handler("request_any_reply", handler, among, headers)
+        _, _, (about, reply) = await self._call(fields, payload, timeout)
+        return Reply(NodeId(about["origin"]), None, reply)
 
     def request_all(
         self,
@@ -370,12 +381,7 @@ class AsyncClient:
         The node of this host may answer, too.
         """
         timeout_s = self._timeout_s if timeout is None else seconds(timeout)
-        fields = {
-            "op": "request_all",
-            "handler": handler,
-            "among": ids_of(among),
-            "headers": headers_of(headers),
-        }
+        fields = _to_handler("request_all", handler, among, headers)
         return self._replies(fields, payload_of(payload), timeout_s)
 
     async def _replies(
@@ -409,6 +415,7 @@ class AsyncClient:
                 zone=each["zone"],
                 meta=base64.b64decode(each["meta"]),
                 handlers=tuple(each["handlers"]),
+                policy_digest=each.get("policy_digest", ""),
             )
             for each in json.loads(found)
         ]
@@ -419,6 +426,16 @@ class AsyncClient:
 
         _, _, (answer, reasons) = await self._call({"op": "health"})
         return Health(HealthStatus(answer["status"]), tuple(json.loads(reasons)))
+
+
+def _to_handler(
+    op: str,
+    handler: str,
+    among: "Iterable[NodeId | str | Member] | None",
+    headers: Mapping[str, str] | None,
+) -> dict[str, Any]:
+    """Return the fields of a request whose target the node chooses."""
+    return {"op": op, "handler": handler, "among": ids_of(among), "headers": headers_of(headers)}
 
 
 def read_reply(fields: dict[str, Any], payload: bytes) -> "Reply":

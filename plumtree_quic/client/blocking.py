@@ -337,6 +337,22 @@ class Client:
             )
         )
 
+    def request_any_reply(
+        self,
+        payload: "Payload",
+        *,
+        handler: str,
+        among: "Iterable[NodeId | str | Member] | None" = None,
+        timeout: float | None = None,
+        headers: Mapping[str, str] | None = None,
+    ) -> "Reply":
+        """Like `request_any`, but return a `Reply`, whose `origin` is the member that answered."""
+        return self._do(
+            lambda client: client.request_any_reply(
+                payload, handler=handler, among=among, timeout=timeout, headers=headers
+            )
+        )
+
     def request_all(
         self,
         payload: "Payload",

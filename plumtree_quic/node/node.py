@@ -1161,6 +1161,11 @@ def credentials_of(node: Node) -> "Credentials":
     return node._quic.credentials
 
 
+async def read_crls_of(node: Node) -> None:
+    """Parse the CRLs of `node` in a thread, so that a following reload does not block the loop."""
+    await asyncio.shield(node._life.read_crls())
+
+
 def _check_seeds(seeds: object) -> tuple[str, ...]:
     """Take a list of "host:port" that can be dialled."""
     checked = check_texts("seeds", seeds, "10.0.0.5:7946")

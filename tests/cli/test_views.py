@@ -55,6 +55,15 @@ def test_every_command_answers_with_one_json_object_on_one_line(pair, capsys):
     assert json.loads(line)["reached"] is True
 
 
+def test_members_shows_the_policy_digest(pair, capsys):
+    _, b = pair
+    found = json.loads(said(capsys, "members", "--state-dir", b, "--json"))["members"]
+    [digest] = {each["policy_digest"] for each in found}
+    header, *rows = said(capsys, "members", "--state-dir", b).splitlines()
+    assert "policy" in header.split()
+    assert [digest[:8] in row.split() for row in rows] == [True, True]
+
+
 def test_what_is_printed_fits_80_columns_and_names_everybody(pair, capsys):
     _, b = pair
     said(capsys, "publish", "--state-dir", b, "hello")

@@ -343,6 +343,8 @@ async def test_requests_reach_other_members_and_their_errors_come_back(pki, tmp_
                 await client.request(b.id, b"tea", handler="price", headers=headers)
             assert (caught.value.origin, caught.value.kind) == (b.id, "KeyError")
             assert await client.request_any(b"coffee", handler="price", headers=headers) == b"EUR"
+            named = await client.request_any_reply(b"coffee", handler="price", headers=headers)
+            assert (named.origin, named.payload) == (b.id, b"EUR")
             with pytest.raises(NoHandler):
                 await client.request_any(b"", handler="price", among=[a.id], timeout=1)
             receipt = await client.broadcast(b"x")

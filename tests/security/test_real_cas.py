@@ -1,0 +1,192 @@
+"""Certificates and CRLs from openssl, easy-rsa, cfssl and Vault, on running nodes.
+
+The openssl and Vault commands are the recipes in docs/certificates.md.
+"""
+
+import datetime
+import os
+import shutil
+import socket
+import subprocess
+import time
+
+import pytest
+from cryptography import x509
+
+from plumtree_quic import HealthStatus, JoinError, Node, PlumtreeConfig, QuicConfig
+from plumtree_quic.security.revocation import Status
+from tests.rigs.nodes import Watch, collect, running
+from tests.rigs.pages import ROOT, blocks
+from tests.rigs.site import peers
+from tests.rigs.waiting import WAIT_S, until
+
+RECIPES = [each.text for each in blocks(ROOT / "docs/certificates.md") if each.language == "bash"]
+OPENSSL, VAULT = RECIPES[:4], RECIPES[4:]
+# Debian does not put it on PATH.
+EASY_RSA = shutil.which("easyrsa", path=f"{os.environ['PATH']}:/usr/share/easy-rsa")
+
+
+def needs(*programs):
+    missing = [each for each in programs if shutil.which(each) is None]
+    return pytest.mark.skipif(bool(missing), reason=f"needs {', '.join(missing)}")
+
+
+class Ca:
+    """A CA in a folder, run by four shell scripts. Each gets a node's name as $NAME."""
+
+    def __init__(self, folder, scripts, **environ):
+        self.folder, self.environ = folder, {"PATH": os.environ["PATH"], "HOME": folder, **environ}
+        create, self._issue, self._revoke, self._publish = scripts
+        self.run(create)
+        for name in "abc":
+            self.run(self._issue, name)
+        self.run(self._publish)
+
+    def run(self, script, name=""):
+        done = subprocess.run(
+            ["bash", "-euo", "pipefail", "-c", script],
+            cwd=self.folder,
+            env=self.environ | {"NAME": name},
+            capture_output=True,
+            text=True,
+            timeout=WAIT_S,
+        )
+        assert done.returncode == 0, done.stderr
+
+    def revoke(self, name):
+        self.run(self._revoke, name)
+        self.run(self._publish)
+
+    def quic(self, name, on_stale="closed", crl="crls.pem"):
+        files = (self.folder / each for each in (f"{name}.crt", f"{name}.key", "ca.crt"))
+        return QuicConfig(*files, crl_path=self.folder / crl, crl_on_stale=on_stale)
+
+    def status(self, name, **options):
+        own = self.quic(name, **options).credentials
+        return own.revocation.check(own.path, datetime.datetime.now(datetime.UTC)).status
+
+
+@pytest.fixture(autouse=True)
+def impatient(monkeypatch):
+    monkeypatch.setattr("plumtree_quic.node.life.LOOK_EVERY_S", 0.1)
+
+
+async def check_cluster_and_revocation(ca):
+    """Three nodes exchange a message. Then one is revoked, loses its links and cannot return."""
+    watch, config = Watch(), PlumtreeConfig.lan()
+    nodes = [Node(ca.quic(name), config, listen="127.0.0.1:0", delegate=watch) for name in "abc"]
+    async with running(*nodes) as (a, b, c):
+        subscription = a.subscribe()
+        await c.broadcast(b"hello")
+        assert (await collect(subscription, 1))[0].origin == "spiffe://prod/node/c"
+        assert watch.of("crl.unusable") == []
+        ca.revoke("c")
+        await until(lambda: peers(a) == {"b"} and peers(b) == {"a"})
+        await until(lambda: "revoked" in "".join(c.health().reasons))
+        assert c.health().status is HealthStatus.UNHEALTHY
+        await c.shutdown()
+        rejected = a.stats()["net_refused_revoked"]
+        thief = QuicConfig(*(ca.folder / each for each in ("c.crt", "c.key", "ca.crt")))
+        async with Node(thief, config, listen="127.0.0.1:0") as again:
+            with pytest.raises(JoinError):
+                await again.join([a.address], timeout=0.1)
+            await until(lambda: a.stats()["net_refused_revoked"] > rejected)
+        assert peers(a) == {"b"}
+
+
+@needs("openssl")
+async def test_the_openssl_recipe(tmp_path):
+    await check_cluster_and_revocation(Ca(tmp_path, OPENSSL))
+
+
+@needs("openssl", EASY_RSA or "easyrsa")
+async def test_easy_rsa(tmp_path):
+    scripts = (
+        "$EASY init-pki; $EASY build-ca nopass; cp pki/ca.crt .",
+        """$EASY --san="URI:spiffe://prod/node/$NAME" build-serverClient-full $NAME nopass
+        cp pki/issued/$NAME.crt pki/private/$NAME.key .""",
+        "$EASY revoke $NAME",
+        "$EASY gen-crl; mv pki/crl.pem crls.pem",
+    )
+    await check_cluster_and_revocation(Ca(tmp_path, scripts, EASY=EASY_RSA, EASYRSA_BATCH="1"))
+
+
+# cfssl prints base64. It encodes the issuer as a PrintableString, and openssl as a UTF8String.
+CFSSL = "touch serials; cfssl gencrl serials ca.crt ca.key > crls.new; mv crls.new crls.pem"
+
+
+class CfsslCrls(Ca):
+    """Certificates from openssl, and CRLs from cfssl."""
+
+    def __init__(self, folder, subject="/CN=prod CA"):
+        create, issue, *_ = OPENSSL
+        super().__init__(folder, (create.replace("/CN=prod CA", subject), issue, "", CFSSL))
+
+    def revoke(self, name):
+        certificate = x509.load_pem_x509_certificate((self.folder / f"{name}.crt").read_bytes())
+        (self.folder / "serials").write_text(f"{certificate.serial_number}\n")
+        super().revoke(name)
+
+
+@needs("openssl", "cfssl")
+async def test_a_crl_from_cfssl_for_a_ca_from_openssl(tmp_path):
+    ca = CfsslCrls(tmp_path)
+    own = ca.quic("a").credentials
+    assert own.revocation.lists[0].issuer.public_bytes() != own.leaf.issuer.public_bytes()
+    await check_cluster_and_revocation(ca)
+
+
+@needs("openssl", "cfssl")
+def test_a_crl_in_which_cfssl_has_changed_the_issuers_name_still_revokes(tmp_path):
+    ca = CfsslCrls(tmp_path, "/CN=prod CA/O=Example/emailAddress=ca@example.org")
+    ca.revoke("c")
+    assert [ca.status(name) for name in "ac"] == [Status.UNKNOWN, Status.REVOKED]
+    assert "differs from that of its CA" in ca.quic("a").credentials.revocation.problems[0]
+
+
+@pytest.fixture
+def vault(tmp_path):
+    """The environment for a Vault server in development mode, on the loopback interface."""
+    with socket.socket() as probe:
+        probe.bind(("127.0.0.1", 0))
+        address = "{}:{}".format(*probe.getsockname())
+    environ = {"VAULT_ADDR": f"http://{address}", "VAULT_TOKEN": "test"}
+    command = ["vault", "server", "-dev", "-dev-no-store-token", "-dev-root-token-id=test"]
+    log = tmp_path / "vault.log"
+    with log.open("w") as output:
+        server = subprocess.Popen(
+            [*command, f"-dev-listen-address={address}"],
+            env={
+                "PATH": os.environ["PATH"],
+                "HOME": tmp_path,
+                "VAULT_CLUSTER_ADDR": "http://127.0.0.1:0",
+            },
+            stdout=output,
+            stderr=output,
+        )
+    try:
+        deadline = time.monotonic() + WAIT_S
+        while "Root Token:" not in log.read_text():
+            assert server.poll() is None, log.read_text()
+            assert time.monotonic() < deadline, log.read_text()
+            time.sleep(0.05)
+        yield environ
+    finally:
+        server.kill()
+        server.wait()
+
+
+@pytest.mark.slow
+@needs("openssl", "vault")
+async def test_the_vault_recipe(tmp_path, vault):
+    ca = Ca(tmp_path, VAULT, **vault)
+    assert len(ca.quic("a").credentials.path) == 3
+    await check_cluster_and_revocation(ca)
+    # Neither CRL is enough alone.
+    for mount, statuses in (("pki", ["unknown"] * 2), ("pki_int", ["unknown", "revoked"])):
+        ca.run(f"vault read -field=certificate {mount}/cert/crl > one.crl")
+        assert [ca.status(name, crl="one.crl").value for name in "ac"] == statuses
+    # Revoking the intermediate revokes every node below it.
+    ca.run("vault write pki/revoke certificate=@issuing.crt")
+    ca.run(VAULT[-1])
+    assert ca.status("a") is Status.REVOKED
