@@ -12,14 +12,17 @@ from typing import Any
 import click
 from cryptography import x509
 from cryptography.hazmat.primitives import hashes
-from cryptography.hazmat.primitives.asymmetric import rsa
-from cryptography.hazmat.primitives.serialization import Encoding
 from cryptography.x509.oid import ExtendedKeyUsageOID
 
 from plumtree_quic.cli.flags import file_path
 from plumtree_quic.errors import ConfigError, CredentialsError
 from plumtree_quic.security.certs import CRL_DAYS, DAYS_MAX, KEY_TYPES, LEAF_DAYS, DevCa, check_name
-from plumtree_quic.security.credentials import load_anchors, load_certificates, sent_along
+from plumtree_quic.security.credentials import (
+    load_anchors,
+    load_certificates,
+    sent_along,
+    why_too_large,
+)
 from plumtree_quic.security.crl import read_crls
 from plumtree_quic.security.explain import (
     NEW_CERT,
@@ -256,7 +259,11 @@ def _check(
         why = explain(failed, leaf, chain, anchors, cert_name=str(path), ca_name=str(ca_path))
         _refused(failed.step, failed.alert, why)
         return False
-    if problem := _too_large(path, leaf, chain):
+    try:
+        problem = why_too_large(leaf, sent_along(chain, str(path)))
+    except CredentialsError as error:
+        problem = str(error)
+    if problem:
         _line("check", f"REFUSED by its own node: {problem}")
         return False
     if crl_path is None:
@@ -270,29 +277,6 @@ def _check(
         _refused(_STEP_REVOKED, Alert.CERTIFICATE_REVOKED, f"{why}; {NEW_CERT}")
         return False
     return True
-
-
-def _too_large(path: Path, leaf: x509.Certificate, chain: Sequence[x509.Certificate]) -> str:
-    """Return why a node that signs could not send these certificates to others, or ""."""
-    from plumtree_quic.wire import build_record
-
-    key = public_key_of(leaf)
-    signature = bytes(key.key_size // 8 if isinstance(key, rsa.RSAPublicKey) else 64)
-    try:
-        build_record(
-            node_id=parse_identity(leaf, None),
-            epoch=1,
-            incarnation=0,
-            addresses=(),
-            valid_until=1,
-            chain=tuple(
-                each.public_bytes(Encoding.DER) for each in (leaf, *sent_along(chain, str(path)))
-            ),
-            sign=lambda _header, _body: signature,
-        )
-    except ConfigError as error:
-        return str(error)
-    return ""
 
 
 def _refused(number: int, alert: int, why: str) -> None:

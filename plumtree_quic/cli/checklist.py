@@ -42,7 +42,7 @@ from plumtree_quic.node.place import is_taken, open_next
 from plumtree_quic.node.state_dir import read_epoch
 from plumtree_quic.node.stores import STORE_FILE
 from plumtree_quic.security.audit import Audit
-from plumtree_quic.security.credentials import Credentials, QuicConfig
+from plumtree_quic.security.credentials import TOO_LARGE, Credentials, QuicConfig
 from plumtree_quic.security.identity import OWN_IDENTITY
 from plumtree_quic.security.policy import Policy
 from plumtree_quic.security.policy_file import POLICY_BYTES_MAX
@@ -166,7 +166,11 @@ def _credentials(settings: Settings) -> Generator[Finding, None, Credentials | N
     about_key = [each for each in quic.warnings if each.startswith(f"{settings.node.key} is open")]
     for warning in quic.warnings:
         said, _, fix = warning.partition("; ")
-        yield Finding("key file" if warning in about_key else "CA", Verdict.WARNING, said, fix)
+        if said.endswith(TOO_LARGE):
+            signs = settings.config.sign == "all"
+            yield Finding("certificate", Verdict.FAILURE if signs else Verdict.WARNING, said, fix)
+        else:
+            yield Finding("key file" if warning in about_key else "CA", Verdict.WARNING, said, fix)
     if not about_key:
         yield _passed("key file", f"{settings.node.key} is its owner's alone")
     if settings.node.crl is not None:

@@ -9,6 +9,7 @@ import logging
 import os
 import stat
 import sys
+import warnings
 from collections.abc import Callable, Sequence
 from pathlib import Path
 
@@ -20,7 +21,7 @@ from cryptography.hazmat.primitives.asymmetric import ec, ed25519, rsa
 from plumtree_quic.config import Settings
 from plumtree_quic.config.checks import check_instance, check_path, check_text_type, refuse
 from plumtree_quic.errors import ConfigError, CredentialsError
-from plumtree_quic.ids import NodeId
+from plumtree_quic.ids import INSTANCE_BYTES_MAX, ZONE_BYTES_MAX, NodeId
 from plumtree_quic.security.crl import CrlFile, read_crls
 from plumtree_quic.security.explain import NEW_CERT, explain, is_ca, public_key_of
 from plumtree_quic.security.formats import is_pkcs12, private_key_in, read_certificates
@@ -42,7 +43,11 @@ logger = logging.getLogger("plumtree_quic.security")
 PrivateKey = ec.EllipticCurvePrivateKey | ed25519.Ed25519PrivateKey | rsa.RSAPrivateKey
 
 CLUSTER_BYTES_MAX = 64
-_FILE_BYTES_MAX = 1 << 20
+FILE_BYTES_MAX = 1 << 20
+"""The largest certificate, key or CA file."""
+TOO_LARGE = "is too large to sign with"
+CAS_MAX = 1_024
+"""The most certificates in `ca_path`. The public Web PKI has about 150 roots."""
 
 
 @attrs.frozen(kw_only=True, eq=False)
@@ -436,6 +441,10 @@ class QuicConfig:
             raise CredentialsError(
                 explain(failed, leaf, chain, anchors, cert_name=cert_name, ca_name=ca_name)
             ) from None
+        if before is None and (problem := why_too_large(leaf, chain)):
+            unwise += (f"{cert_name} {TOO_LARGE}; {problem}",)
+            # Scripts that only validate new files often have no logging.
+            warnings.warn(unwise[-1], stacklevel=3)
         revocation = Revocation.load(
             pems.lists, anchors, intermediates=path[1:], on_stale=crl_on_stale, before=before
         )
@@ -539,7 +548,7 @@ def _read(path: Path, argument: str) -> tuple[bytes, os.stat_result]:
     try:
         with path.open("rb") as file:
             status = os.fstat(file.fileno())
-            content = file.read(_FILE_BYTES_MAX + 1)
+            content = file.read(FILE_BYTES_MAX + 1)
     except FileNotFoundError:
         raise CredentialsError(
             f"{path} ({argument}) does not exist; "
@@ -553,7 +562,7 @@ def _read(path: Path, argument: str) -> tuple[bytes, os.stat_result]:
         ) from None
     except OSError as error:
         raise CredentialsError(f"{path} ({argument}) cannot be read: {error.strerror}") from None
-    if len(content) > _FILE_BYTES_MAX:
+    if len(content) > FILE_BYTES_MAX:
         raise CredentialsError(f"{path} ({argument}) is larger than 1 MiB; is it the right file?")
     return content, status
 
@@ -596,6 +605,11 @@ def load_anchors(
         CredentialsError: the file has no CA, or it ends within a certificate.
     """
     found = read_certificates(pem, name, password)
+    if len(found.good) > CAS_MAX:
+        raise CredentialsError(
+            f"{name} holds {len(found.good):,} certificates, and the limit is {CAS_MAX:,}; keep "
+            "only the CAs that issue your nodes' certificates"
+        )
     left_out = [f"{name}: {each}; the others count" for each in found.faults]
     anchors = []
     for each in found.good:
@@ -659,6 +673,34 @@ def sent_along(chain: Sequence[x509.Certificate], cert_name: str) -> list[x509.C
             "is not on its path, or put the upper intermediates into everybody's ca_path"
         )
     return chain
+
+
+def why_too_large(leaf: x509.Certificate, chain: Sequence[x509.Certificate]) -> str:
+    """Return why these certificates may not fit into a node's signed record, or ""."""
+    # Imported here, so that `plumtree-quic certs` does not load the codecs.
+    from plumtree_quic.wire.signed import ADDRESS_BYTES_MAX, POLICY_DIGEST_BYTES, build_record
+
+    key = public_key_of(leaf)
+    signature_bytes = key.key_size // 8 if isinstance(key, rsa.RSAPublicKey) else 139  # P-521
+    try:
+        # The other fields are as long as any setting can make them.
+        build_record(
+            node_id=parse_identity(leaf, None).with_instance("x" * INSTANCE_BYTES_MAX),
+            epoch=1 << 40,
+            incarnation=0,
+            addresses=("x" * ADDRESS_BYTES_MAX,),
+            zone="x" * ZONE_BYTES_MAX,
+            valid_until=1 << 40,
+            chain=tuple(map(_der, (leaf, *chain))),
+            minor=1,
+            policy_digest=bytes(POLICY_DIGEST_BYTES),
+            key_id=bytes(16),
+            signed_at=1 << 40,
+            sign=lambda _header, _body: bytes(signature_bytes),
+        )
+    except ConfigError as error:
+        return str(error)
+    return ""
 
 
 def _judge(

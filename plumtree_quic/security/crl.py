@@ -4,6 +4,7 @@ revocation.py applies them to certificates.
 """
 
 import datetime
+import functools
 import hashlib
 from collections.abc import Iterable, Sequence
 from pathlib import Path
@@ -42,6 +43,7 @@ class Crl:
 
     Attributes:
         source: the name of its file.
+        name: `issuer`, normalized for comparisons.
         key_id: its authority key identifier, if it has one.
         scope: its issuing distribution point, if it has one.
         number: its CRL number, or 0.
@@ -52,6 +54,7 @@ class Crl:
 
     source: str
     issuer: x509.Name
+    name: object = attrs.field(repr=False)
     key_id: bytes | None
     scope: x509.IssuingDistributionPoint | None
     number: int
@@ -72,6 +75,7 @@ class Crl:
         return cls(
             source,
             crl.issuer,
+            normalized(crl.issuer),
             authority.key_identifier if authority is not None else None,
             extension_of(crl, x509.IssuingDistributionPoint),
             number_of(crl),
@@ -95,17 +99,10 @@ class Crl:
         self.signer = self.signer or ca
         return True
 
-    def find_signer(self, cas: Iterable[x509.Certificate]) -> None:
-        """Verify the signature with each of `cas` that the CRL names, by name or key identifier."""
-        for ca in cas:
-            if self.names(ca) or (self.key_id is not None and self.key_id == _key_id_of(ca)):
-                self.is_signed_by(ca)
-
     def names(self, ca: x509.Certificate) -> bool:
         """Whether the CRL claims to be from `ca`."""
-        if normalized(self.issuer) != normalized(ca.subject):
-            return False
-        return self.key_id is None or _key_id_of(ca) in (None, self.key_id)
+        name, key_id = _identify(ca)
+        return name == self.name and (key_id == self.key_id or None in (key_id, self.key_id))
 
     def why_unusable(self, ca: x509.Certificate) -> str:
         """Return why this CRL, which `ca` signed, shows no certificate to be good; or ""."""
@@ -144,6 +141,22 @@ class Crl:
                 # With reasons, the CA lists other revocations elsewhere.
                 return point.reasons is None
         return not names
+
+
+class CaIndex:
+    """Finds the CAs that a CRL names, without comparing it with all of them."""
+
+    def __init__(self, cas: Iterable[x509.Certificate]) -> None:
+        self._cas: dict[object, list[x509.Certificate]] = {}
+        for ca in dict.fromkeys(cas):
+            name, key_id = _identify(ca)
+            for key in (name, key_id or (name, None)):
+                self._cas.setdefault(key, []).append(ca)
+
+    def candidates(self, crl: Crl) -> list[x509.Certificate]:
+        """Return the CAs with the CRL's key identifier. If either lacks one, the name decides."""
+        keys = (crl.key_id, (crl.name, None)) if crl.key_id else (crl.name,)
+        return [ca for key in keys for ca in self._cas.get(key, ())]
 
 
 @attrs.frozen(eq=False)
@@ -242,9 +255,11 @@ def name_of(name: x509.Name) -> str:
     return ascii(name.rfc4514_string())
 
 
-def _key_id_of(ca: x509.Certificate) -> bytes | None:
+@functools.lru_cache(maxsize=4_096)
+def _identify(ca: x509.Certificate) -> tuple[object, bytes | None]:
+    """Return the normalized name and the key identifier of a CA."""
     key_id = extension_of(ca, x509.SubjectKeyIdentifier)
-    return key_id.digest if key_id is not None else None
+    return normalized(ca.subject), key_id.digest if key_id is not None else None
 
 
 def _point_names(point: x509.DistributionPoint | x509.IssuingDistributionPoint) -> set[object]:

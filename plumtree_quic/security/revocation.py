@@ -12,7 +12,7 @@ from itertools import pairwise
 import attrs
 from cryptography import x509
 
-from plumtree_quic.security.crl import Crl, CrlFile, name_of
+from plumtree_quic.security.crl import CaIndex, Crl, CrlFile, name_of
 from plumtree_quic.security.issuers import complete_path, normalized
 
 ON_STALE = ("open", "closed")
@@ -94,7 +94,7 @@ class Revocation:
         self, certificate: x509.Certificate, ca: x509.Certificate, now: datetime.datetime
     ) -> str:
         """Return why no current CRL from `ca` covers `certificate`, or "" if one does."""
-        usable = _usable(self.lists, ca)
+        usable = [crl for crl in self.lists if _is_usable(crl, ca)]
         if not usable:
             return _no_crl_from(ca)
         reasons = [crl.why_not_current(now) for crl in usable if crl.has_in_scope(certificate)]
@@ -109,7 +109,7 @@ class Revocation:
         """Return a sentence for each CA and scope whose CRLs are all stale or not yet valid."""
         reasons: dict[object, list[str]] = {}
         for crl in self.lists:
-            series = normalized(crl.issuer), crl.key_id, crl.signer, crl.scope, crl.flaw
+            series = crl.name, crl.key_id, crl.signer, crl.scope, crl.flaw
             reasons.setdefault(series, []).append(crl.why_not_current(now))
         return tuple(filter(None, map(min, reasons.values())))
 
@@ -141,29 +141,31 @@ class Revocation:
             return cls(anchors=tuple(anchors), on_stale=on_stale)
         issuers = tuple(dict.fromkeys((*anchors, *intermediates)))
         before.verify(files, issuers)
-        retired = (before._retired | set(before.anchors)) - set(anchors)
+        index, trusted, names = CaIndex(issuers), set(anchors), {file.name for file in files}
+        retired = (before._retired | set(before.anchors)) - trusted
         had_crls = {crl.source for crl in before.lists} - before.unread.keys()
         damaged = {
             file.name: f"{file.name}: {damage}"
             for file in files
-            if (damage := _damage_of(file, issuers, had_crls=file.name in had_crls))
+            if (damage := _damage_of(file, index, had_crls=file.name in had_crls))
         }
         lists = [crl for file in files for crl in file.crls]
         unusable = list(damaged.values())
         notes = [note for file in files if file.name not in damaged for note in _notes_on(file)]
         for old, is_rolled_back in _not_replaced(before.lists, lists):
-            is_trusted = old.signer in anchors
+            is_trusted = old.signer in trusted
             if not is_trusted and (not old.serials or _is_retired(old, retired, anchors)):
                 continue
             lists.append(old)
             if old.source not in damaged:
                 what = "is older than before" if is_rolled_back else "a CRL has disappeared"
                 # An intermediate that is out of use leaves a shared file for good.
-                is_fault = is_trusted or is_rolled_back or all(old.source != x.name for x in files)
+                is_fault = is_trusted or is_rolled_back or old.source not in names
                 (unusable if is_fault else notes).append(
                     f"{old.source}: {what}; restore it (its revocations apply until a restart)"
                 )
-        notes += [_no_crl_from(ca) for ca in issuers if not _usable(lists, ca)]
+        covered = {ca for crl in lists for ca in index.candidates(crl) if _is_usable(crl, ca)}
+        notes += [_no_crl_from(ca) for ca in issuers if ca not in covered]
         return cls(
             tuple(lists),
             tuple(anchors),
@@ -181,16 +183,15 @@ class Revocation:
         Call this in a thread before `load`, which then has nothing left to verify.
         """
         signers = (crl.signer for crl in self.lists if crl.signer is not None)
-        known = dict.fromkeys((*cas, *self.anchors, *signers))
-        for file in files:
-            for crl in file.crls:
-                crl.find_signer(known)
+        index = CaIndex((*cas, *self.anchors, *signers))
+        for crl in (crl for file in files for crl in file.crls):
+            for ca in index.candidates(crl):
+                crl.is_signed_by(ca)
 
 
-def _usable(lists: Iterable[Crl], ca: x509.Certificate) -> list[Crl]:
-    """Return the CRLs that can show a certificate from `ca` to be good."""
-    signed = (crl for crl in lists if crl.names(ca) and crl.is_signed_by(ca))
-    return [crl for crl in signed if not crl.why_unusable(ca)]
+def _is_usable(crl: Crl, ca: x509.Certificate) -> bool:
+    """Whether `crl` can show a certificate from `ca` to be good."""
+    return crl.names(ca) and crl.is_signed_by(ca) and not crl.why_unusable(ca)
 
 
 def _no_crl_from(ca: x509.Certificate) -> str:
@@ -200,12 +201,12 @@ def _no_crl_from(ca: x509.Certificate) -> str:
     )
 
 
-def _damage_of(file: CrlFile, issuers: Sequence[x509.Certificate], *, had_crls: bool) -> str:
+def _damage_of(file: CrlFile, issuers: CaIndex, *, had_crls: bool) -> str:
     """Return why `file` may hide revocations, or ""."""
     if file.is_damaged or (had_crls and not file.crls):
         return "is not a valid CRL (PEM or DER); copy it again"
     for crl in file.crls:
-        if crl.signer is None and any(map(crl.names, issuers)):
+        if crl.signer is None and any(map(crl.names, issuers.candidates(crl))):
             return f"is not signed by the trusted CA {name_of(crl.issuer)}; copy it again"
     return ""
 
@@ -227,12 +228,12 @@ def _not_replaced(former: Sequence[Crl], fresh: Sequence[Crl]) -> list[tuple[Crl
     """Return each former CRL that nothing replaces, and whether an older one took its place."""
     by_issuer: dict[object, list[Crl]] = {}
     for crl in (*fresh, *former):
-        by_issuer.setdefault(normalized(crl.issuer), []).append(crl)
+        by_issuer.setdefault(crl.name, []).append(crl)
     kept, current = [], set(fresh)
     for old in former:
         if old in current:
             continue
-        others = [each for each in by_issuer[normalized(old.issuer)] if _succeeds(each, old)]
+        others = [each for each in by_issuer[old.name] if _succeeds(each, old)]
         # A former CRL can replace another, so that rollbacks do not accumulate.
         if not any(
             each.issued > old.issued or (each in current and each.issued == old.issued)

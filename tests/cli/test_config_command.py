@@ -28,6 +28,7 @@ from plumtree_quic.net.engine import qh3
 from plumtree_quic.security.certs import DevCa
 from tests.rigs.pki import Pki, utc
 from tests.rigs.relay import free_port
+from tests.rigs.site import ALL
 from tests.rigs.waiting import ASIDE, WAIT_S
 
 
@@ -141,6 +142,26 @@ def test_a_key_that_others_can_read_warns(capsys):
     [(verdict, text)] = checked(capsys)["key file"]
     assert verdict == "warning"
     assert "chmod 600 certs/a.key" in text
+
+
+@pytest.mark.filterwarnings("ignore:.*too large to sign with")
+@pytest.mark.parametrize(("sign", "expected"), [("all", "failure"), ("off", "warning")])
+def test_a_certificate_too_large_to_sign_with_is_reported(capsys, sign, expected):
+    pki = Pki("test")
+    names = [x509.DNSName(f"host-{each}.shop.prod.svc.cluster.example") for each in range(120)]
+    pki.node("a", sans=names).write("certs", "a")
+    Path("certs/ca.crt").write_bytes(pki.ca_pem)
+    verdict, text = checked(capsys, "--set", f"sign={sign}")["certificate"][-1]
+    assert verdict == expected
+    assert "too large to sign with" in text
+
+
+def test_a_pattern_in_another_syntax_is_reported(capsys):
+    rule = '[[deny]]\nidentities = ["/node/b"]\nmay = ["publish"]\ntopics = ["audit.>"]\n'
+    Path("policy.toml").write_text(ALL + rule)
+    [(verdict, text)] = checked(capsys, "--policy", "policy.toml")["policy"]
+    assert verdict == "warning"
+    assert text.endswith("write 'audit.**'")
 
 
 def test_a_certificate_that_its_own_lists_revoke_fails(capsys, ca):

@@ -514,3 +514,33 @@ def test_a_nodes_certificate_beside_the_ca_is_trusted_by_nobody_and_named(pki):
     assert quic.credentials.anchors == (pki.ca.cert,)
     (warning,) = quic.warnings
     assert "no CA's ('CN=b')" in warning
+
+
+def with_names(pki, count, issuer=None):
+    names = [x509.DNSName(f"host-{each}.shop.prod.svc.cluster.example") for each in range(count)]
+    return pki.node("a", sans=names, issuer=issuer)
+
+
+@pytest.mark.parametrize("what", ["certificate", "chain"])
+def test_a_certificate_too_large_to_sign_with_causes_a_warning(pki, what, caplog):
+    made = with_names(pki, 120)
+    if what == "chain":
+        padding = (x509.UnrecognizedExtension(x509.ObjectIdentifier("1.2.3"), bytes(3_500)), False)
+        made = with_names(pki, 90, pki.authority("below", extensions=[padding]))
+    with pytest.warns(UserWarning, match="cert is too large to sign with") as caught:
+        quic = QuicConfig.from_pem(cert=made.cert_pem, key=made.key_pem, ca=pki.ca_pem)
+    assert caught[0].filename == __file__
+    assert list(quic.warnings) == caplog.messages == [str(caught[0].message)]
+
+
+def test_the_number_of_trusted_cas_is_limited(pki):
+    made = pki.node("a")
+    others = [pki.authority(f"CA {each}", issuer="self").leaf_pem for each in range(1_024)]
+
+    def load(count):
+        bundle = b"".join((pki.ca_pem, *others[: count - 1]))
+        return QuicConfig.from_pem(cert=made.cert_pem, key=made.key_pem, ca=bundle)
+
+    assert len(load(1_024).credentials.anchors) == 1_024
+    with pytest.raises(CredentialsError, match="1,025 certificates, and the limit is 1,024"):
+        load(1_025)

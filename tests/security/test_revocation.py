@@ -260,6 +260,15 @@ def test_a_fresh_delta_or_forgery_does_not_hide_that_the_full_crl_is_stale(pki):
     assert [each.partition(":")[0] for each in lists.stale(NOW)] == ["list0"]
 
 
+def test_loading_compares_each_crl_with_its_own_ca_only(pki, monkeypatch):
+    cas = [pki.authority(f"CA {each}", issuer="self") for each in range(50)]
+    contents = [("crls", b"".join(crl(pki, ca=each) for each in cas))]
+    compared, names = set(), crl_module.Crl.names
+    monkeypatch.setattr(crl_module.Crl, "names", lambda *pair: compared.add(pair) or names(*pair))
+    assert loaded(contents, [each.cert for each in cas]).problems == ()
+    assert len(compared) == 50
+
+
 def test_the_number_of_crls_is_limited(pki, tmp_path):
     for name in "ab":
         (tmp_path / name).write_bytes(crl(pki) * (crl_module.CRLS_MAX // 2))
