@@ -27,7 +27,9 @@ VERSION_1 = b"\x00\x00\x00\x01"
 
 
 class Shape(Enum):
-    """The kind of a datagram, by its first packet."""
+    """The kind of a datagram, by its first packet. Only INITIAL can open a connection; an Initial
+    packet in a datagram that is too small for that counts as LONG.
+    """
 
     DROP = 0
     SHORT = 1
@@ -106,11 +108,12 @@ def _look_long(data: bytes, size: int) -> Verdict:
         if length < AFTER_PACKET_NUMBER_BYTES_MIN or here + length > size:
             return _DROP
         if verdict is None:
-            if kind == 0 and (
-                size < INITIAL_DATAGRAM_BYTES_MIN or len(destination_cid) < INITIAL_CID_BYTES_MIN
-            ):
+            if kind == 0 and len(destination_cid) < INITIAL_CID_BYTES_MIN:
                 return _DROP
-            shape = Shape.INITIAL if kind == 0 else Shape.LONG
+            # An acceptor does not pad an Initial that only acknowledges a part of the ClientHello.
+            shape = (
+                Shape.INITIAL if kind == 0 and size >= INITIAL_DATAGRAM_BYTES_MIN else Shape.LONG
+            )
             verdict = Verdict(shape, destination_cid, source_cid, token)
         elif destination_cid != verdict.destination_cid:
             return _DROP

@@ -66,10 +66,10 @@ def test_an_endpoint_without_links_has_nothing_to_do():
     a.endpoint.advance(net.now)
 
 
-def test_one_retry_and_one_link_a_dial():
+def test_a_dial_costs_one_link_and_a_retry_for_each_datagram_of_its_client_hello():
     net = Net()
     a, b = net.linked()
-    assert (b.endpoint.counters.retries, b.endpoint.counters.accepted) == (1, 1)
+    assert (b.endpoint.counters.retries, b.endpoint.counters.accepted) == (2, 1)
     assert a.endpoint.counters.dialled == 1
     assert [len(each.open_links()) for each in (a, b)] == [1, 1]
 

@@ -469,8 +469,11 @@ def test_windows_and_limits_are_the_settings():
     )
     pair = Pair(our_dialler(), our_acceptor(settings=settings)).step(10)
     pair.dialler.send_stream_data(2, bytes(300_000))
-    pair.step(4)
-    assert pair.dialler._streams[2].sender.highest_offset <= 50_000 + 80_000
+    for _ in range(30):
+        pair.step()
+        consumed = len(received(pair, "acceptor")[2])
+        assert pair.dialler._streams[2].max_stream_data_remote <= consumed + 50_000
+        assert pair.dialler._remote_max_data <= consumed + 80_000
     pair.run(3.0)
     assert len(received(pair, "acceptor")[2]) == 300_000
     pair.dialler.send_stream_data(14, b"a fourth stream")

@@ -1,9 +1,10 @@
-"""Attacks that aioquic 1.7.2 alone does not stop, and the engine's guard against each.
+"""Attacks on a connection, each stopped by a guard of the engine or by aioquic itself.
 
 Attackers are strangers, hosts on the path and authenticated peers. Guards that a handshake, a
 socket or an endpoint shows are tested in the files of those.
 """
 
+import cProfile
 import logging
 import os
 import random
@@ -15,13 +16,14 @@ from aioquic import tls
 from aioquic.buffer import encode_uint_var
 from aioquic.quic.connection import QuicConnection
 from aioquic.quic.packet import QuicPreferredAddress, encode_quic_retry
+from aioquic.quic.recovery import MAX_ACK_RANGES
 
 import plumtree_quic
 from plumtree_quic.errors import LocalProtocolError
 from plumtree_quic.ids import NodeId
 from plumtree_quic.net.engine import EngineFailed, EngineSettings, HandshakePolicy, limits
 from plumtree_quic.net.engine import aioquic as engine
-from plumtree_quic.net.engine.aioquic import guarded
+from plumtree_quic.net.engine.aioquic import guarded, reassembly
 from plumtree_quic.net.engine.aioquic.engine import ACK_ONLY_PACKETS_PER_PING
 from plumtree_quic.net.events import DialFailed
 from tests.rigs.evil_quic import (
@@ -142,7 +144,7 @@ def test_gapped_initials_neither_grow_our_acks_nor_stop_our_sending():
     acceptor, send = initials_of_a_stranger()
     for number in range(0, 3000, 3):
         send(crypto_frame(b"\x01\0\x10\0"[:1], 0) + b"\x01", number=number)
-    assert len(acceptor._spaces[tls.Epoch.INITIAL].ack_queue) <= guarded.ACK_RANGES_MAX
+    assert len(acceptor._spaces[tls.Epoch.INITIAL].ack_queue) <= MAX_ACK_RANGES
     assert acceptor.datagrams_to_send(1.1)
 
 
@@ -231,27 +233,27 @@ def test_a_handshake_of_single_bytes_with_holes_is_refused():
             break
     assert acceptor.close_event.error_code == CRYPTO_BUFFER
     runs = acceptor._crypto_streams[tls.Epoch.INITIAL].receiver._ranges
-    assert len(runs) <= guarded.CRYPTO_RUNS_MAX + 1
+    assert len(runs) <= 65
 
 
-@pytest.mark.parametrize("claimed", [33 * 1024, 1 << 20, (1 << 24) - 1])
+@pytest.mark.parametrize("claimed", [64 * 1024 + 1, 1 << 20, (1 << 24) - 1])
 def test_a_handshake_message_that_claims_too_much_ends_at_its_header(claimed):
     acceptor, send = initials_of_a_stranger()
     send(crypto_frame(b"\x01" + claimed.to_bytes(3, "big")))
-    assert acceptor.close_event.error_code == 0x100 + 50
-    assert (acceptor.failure.step, acceptor.failure.reason) == (1, "message too long")
+    assert acceptor.close_event.error_code == 0x100 + 47
+    assert (acceptor.failure.step, acceptor.failure.reason) == (1, "illegal_parameter")
 
 
 def test_one_handshake_holds_at_most_64_kib():
     acceptor, send = initials_of_a_stranger()
-    header = b"\x01" + (32 * 1024).to_bytes(3, "big")
+    header = b"\x01" + (64 * 1024).to_bytes(3, "big")
     send(crypto_frame(header))
     offset, chunk = len(header), 1000
     while not acceptor.ended and offset < 100 * 1024:
         send(crypto_frame(bytes(chunk), offset))
         offset += chunk
-    assert acceptor.ended
-    assert offset <= 64 * 1024
+    assert acceptor.close_event.error_code == CRYPTO_BUFFER
+    assert len(acceptor.tls._receive_buffer) <= 64 * 1024
 
 
 @pytest.mark.parametrize(("total", "up"), [(1000, False), (5000, True)])
@@ -315,7 +317,16 @@ def test_single_bytes_with_holes_end_the_connection_before_they_cost_much():
             break
     assert outcome.ours.close_event.reason_phrase == "too many holes"
     runs = outcome.ours._streams[2].receiver._ranges
-    assert len(runs) <= guarded.STREAM_RUNS_MAX + 1
+    assert len(runs) <= reassembly.RANGES_MAX + 1
+
+
+@pytest.mark.aioquic
+def test_a_gap_costs_no_memory_in_a_stream_that_a_higher_one_opened():
+    outcome, send = evil_link()
+    send(stream_frame(6, b"x"))
+    send(stream_frame(2, b"x", 256 * 1024 - 1))
+    receiver = outcome.ours._streams[2].receiver
+    assert (len(receiver._buffer), len(receiver._blocks)) == (0, 1)
 
 
 def test_a_window_of_which_every_second_packet_came_is_no_offence():
@@ -416,26 +427,31 @@ def test_gapped_packets_leave_a_bounded_table():
             outcome.ours.datagrams_to_send(outcome.pair.now)
     assert not outcome.ours.ended
     if outcome.ours.name == "aioquic":
-        assert len(outcome.ours.space.ack_queue) <= guarded.ACK_RANGES_MAX
+        assert len(outcome.ours.space.ack_queue) <= MAX_ACK_RANGES
+
+
+def alternate_acks(last, *, gaps):
+    """An ACK frame of every second packet, from `last` down."""
+    return b"\x02" + b"".join(map(encode_uint_var, (last, 0, gaps, 0))) + b"\0\0" * gaps
 
 
 @pytest.mark.aioquic
-def test_an_ack_of_more_ranges_than_we_ever_make_ends_the_connection():
+def test_an_ack_of_more_ranges_than_we_ever_make_costs_linear_work():
     outcome, send = evil_link()
-    pair = outcome.pair
-    for _ in range(2 * guarded.ACK_RANGES_MAX + 8):
+    for _ in range(1_010):
         outcome.ours.ping(0)
-        pair.step(2)
+        outcome.pair.step(2)
     last = outcome.ours.path().sent - 1
 
-    def alternate(ranges):
-        return b"\x02" + b"".join(map(encode_uint_var, (last, 0, ranges, 0))) + b"\0\0" * ranges
+    def calls(gaps):
+        with cProfile.Profile() as profile:
+            send(alternate_acks(last, gaps=gaps))
+        # An insertion moves all ranges behind it, so it is not one unit of work.
+        assert not any("'insert' of 'list'" in str(each.code) for each in profile.getstats())
+        return sum(each.callcount for each in profile.getstats())
 
-    assert last > 2 * guarded.ACK_RANGES_MAX + 2
-    send(alternate(guarded.ACK_RANGES_MAX))
+    assert calls(500) < 5 * calls(100)
     assert not outcome.ours.ended
-    send(alternate(guarded.ACK_RANGES_MAX + 1))
-    assert outcome.ours.close_event.reason_phrase == "too many ack ranges"
 
 
 def packets_held(side):
@@ -477,6 +493,21 @@ def test_an_ack_of_a_packet_never_sent_ends_the_connection():
     assert not outcome.ours.ended
     send(ack_frame(last + 1))
     assert outcome.ours.close_event.error_code == PROTOCOL_VIOLATION
+
+
+@pytest.mark.aioquic
+def test_an_ack_with_gaps_is_checked_against_the_packets_of_the_fast_path():
+    outcome, send = evil_link()
+    ours = outcome.ours
+    ours.send_stream_data(3, bytes(5_000))
+    while ours.path().bytes_in_flight < 5_000:
+        outcome.pair.now += 0.001
+        ours.datagrams_to_send(outcome.pair.now)
+    last = ours.path().sent - 1
+    send(alternate_acks(last, gaps=1))
+    assert not ours.ended
+    send(alternate_acks(last + 1, gaps=1))
+    assert ours.close_event.error_code == PROTOCOL_VIOLATION
 
 
 @pytest.mark.aioquic

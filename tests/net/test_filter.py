@@ -237,8 +237,8 @@ def test_padding_behind_a_packet_is_zeros_to_the_end():
 
 
 @pytest.mark.parametrize("size", [100, 1_199])
-def test_an_initial_datagram_has_at_least_1200_bytes(size):
-    assert shape(initial(size=size)) is Shape.DROP
+def test_only_an_initial_datagram_of_1200_bytes_can_open_a_connection(size):
+    assert shape(initial(size=size)) is Shape.LONG
     assert shape(initial(size=1_200)) is Shape.INITIAL
 
 

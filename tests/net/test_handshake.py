@@ -50,7 +50,7 @@ from tests.rigs.pki import ANY, CLIENT, SERVER, Pki, make_key, utc
 
 NO_CERTIFICATE, BAD, UNSUPPORTED, EXPIRED = 116, 42, 43, 45
 ILLEGAL, UNKNOWN_CA, DENIED, DECODE, DECRYPT = 47, 48, 49, 50, 51
-UNEXPECTED, FAILURE, NO_ALPN = 10, 40, 120
+UNEXPECTED, FAILURE, UNSUPPORTED_EXTENSION, NO_ALPN = 10, 40, 110, 120
 
 STRANGERS = Pki("test")
 both = pytest.mark.parametrize("evil_is", ["dialler", "acceptor"])
@@ -119,7 +119,7 @@ def test_self_test_refuses_to_start_when_a_hook_is_not_called(hook, monkeypatch)
 
 
 @pytest.mark.parametrize(
-    "version", ["1.3.0", "1.7.1", "1.7.2rc1", "1.8.0.dev1", "1.8.0", "2.0", "unknown", ""]
+    "version", ["1.7.2", "1.9.2", "1.9.3rc1", "1.10.0.dev1", "1.10.0", "2.0", "unknown", ""]
 )
 def test_another_aioquic_is_refused(version, monkeypatch):
     selftest.self_test.cache_clear()
@@ -135,7 +135,7 @@ def test_python_without_assertions_is_refused():
     assert done.stderr.strip().splitlines()[-1].startswith("plumtree_quic.errors.ConfigError")
 
 
-@pytest.mark.parametrize("version", ["1.7.3rc1", "1.7.2.post1", "1.7.4+debian", "1.7.10.dev2"])
+@pytest.mark.parametrize("version", ["1.9.4rc1", "1.9.3.post1", "1.9.4+debian", "1.9.10.dev2"])
 def test_a_version_that_is_no_plain_number_is_judged_by_what_it_does(version, monkeypatch):
     selftest.self_test.cache_clear()
     monkeypatch.setattr("aioquic.__version__", version)
@@ -315,7 +315,7 @@ def test_17_kib_are_refused_on_the_wire(evil_is):
 def test_200_copies_are_refused_at_the_length_of_the_message(evil_is):
     cert = PKI.node("evil")
     outcome = meet(cert, evil_is=evil_is, arm=lists(cert.der, *[PKI.ca.der] * 199))
-    outcome.assert_refused(DECODE, step=1)
+    outcome.assert_refused(ILLEGAL, step=1)
 
 
 @both
@@ -663,7 +663,7 @@ def test_a_dialler_refuses_a_valid_certificate_of_another_identity():
 def ticket():
     return tls.SessionTicket(
         age_add=1,
-        cipher_suite=tls.CipherSuite.AES_128_GCM_SHA256,
+        cipher_suite=tls.CipherSuite.TLS_AES_128_GCM_SHA256,
         not_valid_after=utc(days=1),
         not_valid_before=utc(days=-1),
         resumption_secret=bytes(32),
@@ -700,7 +700,7 @@ def test_an_acceptor_that_accepts_early_data_is_refused():
 
     patches = {"push_encrypted_extensions": early}
     outcome = meet(PKI.node("evil"), evil_is="acceptor", patches=patches)
-    outcome.assert_refused(FAILURE, step=13)
+    outcome.assert_refused(UNSUPPORTED_EXTENSION, step=1)
 
 
 def test_a_session_ticket_ends_the_connection():
@@ -776,16 +776,17 @@ def test_handshake_done_in_an_initial_packet_is_refused(to):
     assert side.close_event.error_code == 0x0A  # PROTOCOL_VIOLATION
 
 
-def server_hello_bytes(pair):
+def deliver_server_hello(pair, held):
+    """Give the dialer the Initial packets of `held`, and return the length of the ServerHello."""
+    for datagram in held[:2]:
+        pair.deliver(datagram[: header_of(datagram).packet_length], to="dialler")
+    assert pair.dialler.tls.state is tls.State.CLIENT_EXPECT_ENCRYPTED_EXTENSIONS
     return len(pair.acceptor._crypto_streams[tls.Epoch.INITIAL].sender._buffer)
 
 
 def test_encrypted_extensions_in_an_initial_packet_are_refused():
     pair, held = half_open()
-    offset = server_hello_bytes(pair)
-    initial_end = header_of(held[0]).packet_length
-    pair.deliver(held[0][:initial_end], to="dialler")  # only the ServerHello
-    assert pair.dialler.tls.state is tls.State.CLIENT_EXPECT_ENCRYPTED_EXTENSIONS
+    offset = deliver_server_hello(pair, held)
     extensions = b"\x08\x00\x00\x02\x00\x00"
     pair.deliver(forged_initial(pair, crypto_frame(extensions, offset), to="dialler"), to="dialler")
     assert pair.dialler.close_event.error_code == 0x100 + UNEXPECTED
@@ -794,8 +795,7 @@ def test_encrypted_extensions_in_an_initial_packet_are_refused():
 
 def test_part_of_a_message_at_the_wrong_level_is_refused_at_once():
     pair, held = half_open()
-    offset = server_hello_bytes(pair)
-    pair.deliver(held[0][: header_of(held[0]).packet_length], to="dialler")
+    offset = deliver_server_hello(pair, held)
     pair.deliver(forged_initial(pair, crypto_frame(b"\x08", offset), to="dialler"), to="dialler")
     assert pair.dialler.close_event.error_code == 0x100 + UNEXPECTED
 

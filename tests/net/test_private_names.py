@@ -23,22 +23,23 @@ pytestmark = pytest.mark.aioquic
 METHODS = {
     tls.Context: """
         handle_message _handle_reassembled_message _check_certificate_verify_signature
-        _client_send_hello _client_handle_certificate_request _client_handle_certificate
+        _client_handle_hello _client_handle_certificate_request _client_handle_certificate
         _client_handle_finished _server_handle_certificate _server_handle_finished _set_state
-        _signature_algorithms_for_private_key
+        _server_handle_hello _signature_algorithms_for_private_key
     """,
     QuicConnection: """
         _initialize _handle_ack_frame _handle_connection_close_frame _handle_crypto_frame
         _on_connection_limit_delivery _on_max_stream_data_delivery _get_or_create_stream
         _get_or_create_stream_for_send _parse_transport_parameters _receive_retry_packet
-        _write_connection_limits _write_stream_limits _idle_timeout _payload_received
+        _apply_transport_parameters _idle_timeout _payload_received
         _write_application _on_ack_delivery _update_traffic_key _replenish_connection_ids
         _confirm_handshake _flush_builder
     """,
     CryptoPair: "_update_key",
     HeaderProtection: "_mask",
     QuicPacketRecovery: """
-        on_ack_received _detect_loss _in_persistent_congestion _on_packets_lost
+        on_ack_received on_first_flight_rejected _detect_loss _in_persistent_congestion
+        _on_packets_lost
     """,
     QuicStreamReceiver: "handle_frame",
 }

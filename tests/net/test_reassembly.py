@@ -16,8 +16,7 @@ pytestmark = pytest.mark.aioquic
 
 def made():
     receiver = QuicStreamReceiver(stream_id=3, readable=True)
-    receiver.__class__ = Reassembly
-    receiver.adopt()
+    Reassembly.install(receiver)
     return receiver
 
 

@@ -143,6 +143,8 @@ class Evil(QuicConnection):
         if number is None:
             number = self._packet_number
             self._packet_number += 1
+        space = self._spaces[epoch]
+        space.largest_sent_packet = max(space.largest_sent_packet, number)
         crypto = self._cryptos[epoch]
         header = (
             bytes([0x40 | crypto.key_phase << 2 | 1])

@@ -44,6 +44,7 @@ TARGETS = {
     "plumtree_quic/security/formats.py": ("tests/security/test_formats.py",),
     "plumtree_quic/net/engine/aioquic/tls.py": (
         "tests/net/test_handshake.py",
+        "tests/net/test_key_exchange.py",
         "tests/net/test_engine_guards.py",
     ),
 }
@@ -442,12 +443,7 @@ ALSO = (
     ),
     (
         "plumtree_quic/net/engine/aioquic/guarded.py",
-        "MutualTlsContext.install(self.tls, self._policy)",
-        "pass",
-    ),
-    (
-        "plumtree_quic/net/engine/aioquic/guarded.py",
-        "self._remote_preferred_address = None",
+        "MutualTlsContext.install(self.tls, self._policy, self._settings.key_exchanges)",
         "pass",
     ),
     ("plumtree_quic/net/engine/aioquic/guarded.py", "<= RETRY_TOKEN_BYTES_MAX", "<= 10_000"),
@@ -463,13 +459,13 @@ ALSO = (
     ),
     (
         "plumtree_quic/net/engine/aioquic/guarded.py",
-        "taken = stream.receiver.starting_offset()",
+        "taken = stream.receiver._buffer_start",
         "taken = stream.receiver.highest_offset",
     ),
     (
         "plumtree_quic/net/engine/aioquic/guarded.py",
-        "consumed += taken",
-        "consumed += stream.receiver.highest_offset",
+        "= self._local_max_data_consumed,",
+        "= self._local_max_data.used,",
     ),
     (
         "plumtree_quic/net/engine/aioquic/guarded.py",
@@ -533,7 +529,6 @@ ALSO = (
 EQUIVALENT = {
     "_look_long: source_end > size [or]": "what is read after it is beyond the end, and drops",
     "_look_long: here + token_bytes > size [or]": "as is the length that follows the token",
-    "len(space.ack_queue) > ACK_RANGES_MAX [or]": "aioquic 1.7.2 keeps at most 64 ranges",
     "self.overlay.links_max": "_make_room, asked after each link, turns the same one away",
     "handshake was tampered with": "aioquic compares Finished, too, though not in constant time",
 }

@@ -55,7 +55,8 @@ class EngineFailed(LinkError):
 class EngineSettings:
     """Limits of one connection. stream/link_window_bytes: what the peer may send beyond what was
     consumed, on one stream and on all. streams_max: streams that it may hold open. only_looks: the
-    dialler wants to see the acceptor's hello without saying one.
+    dialler wants to see the acceptor's hello without saying one. key_exchanges: the TLS groups to
+    offer and accept. Releases before 0.3.0 have only the two classical ones.
     """
 
     idle_timeout_s: float = 15.0
@@ -64,6 +65,7 @@ class EngineSettings:
     streams_max: int = 16
     initial_rtt_s: float = 0.1
     only_looks: bool = False
+    key_exchanges: tuple[str, ...] = ("X25519MLKEM768", "X25519", "SECP256R1")
 
 
 @attrs.frozen
@@ -320,6 +322,10 @@ class Engine(Protocol):
     @property
     def peer_certificates(self) -> "tuple[x509.Certificate, ...]":
         """The peer's certificates as they came, its own first, whether or not accepted."""
+
+    @property
+    def key_exchange(self) -> str:
+        """The TLS group that the handshake negotiated, like "X25519MLKEM768"; empty before that."""
 
     @property
     def report(self) -> list[StepResult]:

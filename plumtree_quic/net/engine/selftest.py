@@ -1,7 +1,7 @@
 """Tests once a process, in memory, that handshakes really check certificates.
 
-One good handshake must succeed and four bad ones must fail. The test has a CA of its own, and uses
-neither disk nor sockets.
+One good handshake must succeed and four bad ones must fail, with and without a HelloRetryRequest.
+The test has a CA of its own, and uses neither disk nor sockets.
 """
 
 import datetime
@@ -33,7 +33,12 @@ from plumtree_quic.security.credentials import Credentials
 _DIALLER, _ACCEPTOR = ("192.0.2.1", 1), ("192.0.2.2", 2)
 _DOMAIN = "selftest"
 _ROUNDS_MAX = 20
-_VERSION_MIN, _VERSION_END = (1, 7, 2), (1, 8, 0)
+_VERSION_MIN, _VERSION_END = (1, 9, 3), (1, 10, 0)
+# Settings of the acceptor. A dialer sends no key share for P-256 until it is asked for one.
+_PATHS = {
+    "": EngineSettings(),
+    " after a HelloRetryRequest": EngineSettings(key_exchanges=("SECP256R1",)),
+}
 
 
 @functools.cache
@@ -64,8 +69,8 @@ def _check_version(version: str) -> None:
         if _VERSION_MIN <= release < _VERSION_END and not is_early:
             return
     raise ConfigError(
-        f"aioquic {version} is installed; plumtree-quic needs at least 1.7.2 and below 1.8: "
-        "pip install 'aioquic>=1.7.2,<1.8'"
+        f"aioquic {version} is installed; plumtree-quic needs at least 1.9.3 and below 1.10: "
+        "pip install 'aioquic>=1.9.3,<1.10'"
     )
 
 
@@ -92,21 +97,24 @@ def throwaway(*names: str) -> list[Credentials]:
 def _expect(
     what: str, connects: bool, make: Callable[[], QuicConnection], acceptor: Credentials
 ) -> None:
-    dialler = make()
-    accepted = _shake(dialler, acceptor)
-    up = accepted is not None and accepted.peer_id is not None
-    if isinstance(dialler, AioquicEngine):
-        # The dialler completes the handshake before the acceptor has checked it.
-        up = up and dialler.peer_id is not None and not dialler.ended
-    if up != connects:
-        raise ConfigError(
-            f"power-on self-test: {what} was {'refused' if connects else 'ACCEPTED'}; this "
-            "aioquic does not authenticate as it must. Install a version that plumtree-quic "
-            "names in its dependencies"
-        )
+    for path, settings in _PATHS.items():
+        dialler = make()
+        accepted = _shake(dialler, acceptor, settings)
+        up = accepted is not None and accepted.peer_id is not None
+        if isinstance(dialler, AioquicEngine):
+            # The dialler completes the handshake before the acceptor has checked it.
+            up = up and dialler.peer_id is not None and not dialler.ended
+        if up != connects:
+            raise ConfigError(
+                f"power-on self-test: {what} was {'refused' if connects else 'ACCEPTED'}{path}; "
+                "this aioquic does not authenticate as it must. Install a version that "
+                "plumtree-quic names in its dependencies"
+            )
 
 
-def _shake(dialler: QuicConnection, acceptor: Credentials) -> AioquicEngine | None:
+def _shake(
+    dialler: QuicConnection, acceptor: Credentials, settings: EngineSettings
+) -> AioquicEngine | None:
     accepted: AioquicEngine | None = None
     now = 0.0
     dialler.connect(_ACCEPTOR, now)
@@ -118,7 +126,7 @@ def _shake(dialler: QuicConnection, acceptor: Credentials) -> AioquicEngine | No
                 header = pull_quic_header(Buffer(data=data), host_cid_length=8)
                 accepted = accept(
                     HandshakePolicy(acceptor),
-                    settings=EngineSettings(),
+                    settings=settings,
                     original_destination_cid=header.destination_cid,
                     retry_source_cid=None,
                 )

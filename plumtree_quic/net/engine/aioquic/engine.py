@@ -11,6 +11,7 @@ from operator import attrgetter
 from typing import Any
 
 from aioquic import tls
+from aioquic.buffer import Buffer
 from aioquic.quic import connection as quic
 from aioquic.quic import events
 from aioquic.quic.crypto import CryptoError
@@ -62,10 +63,10 @@ _FORM_BITS, _SHORT_FORM, _SPIN_BIT, _RESERVED_BITS = 0xC0, 0x40, 0x20, 0x18
 _STREAM_ID = attrgetter("stream_id")
 
 _REMAINS = (
-    "_address_changes",
     "_close_event",
     "_close_pending",
     "_handshake_complete",
+    "address_changes",
     "fresh_at",
 )
 """Attributes that a released connection keeps."""
@@ -232,6 +233,13 @@ class AioquicEngine(GuardedConnection):
         if len(space.sent_packets) < before:
             self.fresh_at = now
 
+    def _handle_ack_frame(self, context: Any, frame_type: int, buf: Buffer) -> None:
+        sent = self._spaces[context.epoch].sent_packets
+        before = len(sent)
+        super()._handle_ack_frame(context, frame_type, buf)
+        if len(sent) < before:
+            self.fresh_at = context.time
+
     def next_event(self) -> EngineEvent | None:  # type: ignore[override]
         """As `Engine`."""
         queue = self._events
@@ -256,8 +264,6 @@ class AioquicEngine(GuardedConnection):
 
     def datagrams_to_send(self, now: float) -> list[tuple[bytes, Address]]:
         """As `Engine`."""
-        if not self._network_paths:
-            return []
         try:
             if self._handshake_complete:
                 self._before_send(now)
@@ -323,7 +329,6 @@ class AioquicEngine(GuardedConnection):
             or self._handshake_done_pending
             or self._retire_connection_ids
             or self._streams_blocked_pending
-            or not self._crypto_streams[tls.Epoch.ONE_RTT].sender.buffer_is_empty
         ):
             return False
         # Loops are faster than generators here, and every turn of a link runs them.

@@ -1,15 +1,15 @@
 """aioquic's connection with guards against a hostile peer.
 
 Our TLS context checks the peer's certificate. Windows and stream limits are constants above what
-was consumed, and handshake buffers and tables are bounded. An acknowledgement of a packet that was
-never sent ends the connection. Close reasons are short and fixed.
+was consumed, and handshake buffers and tables are bounded. Close reasons are short and fixed.
 
-Only this package uses private names of aioquic 1.7.2. tests/net/test_private_names.py lists the
+Only this package uses private names of aioquic 1.9. tests/net/test_private_names.py lists the
 methods that it overrides or calls, and checks that they exist.
 """
 
 import datetime
 import logging
+from collections.abc import Iterable
 from operator import attrgetter
 from typing import Any
 
@@ -18,8 +18,8 @@ from aioquic.buffer import Buffer
 from aioquic.quic import connection as quic
 from aioquic.quic.configuration import QuicConfiguration
 from aioquic.quic.connection import QuicConnectionError
-from aioquic.quic.packet import QuicFrameType
-from aioquic.quic.packet_builder import QuicDeliveryState, QuicPacketBuilder
+from aioquic.quic.packet import QuicFrameType, QuicTransportParameters
+from aioquic.quic.packet_builder import QuicDeliveryState
 from cryptography import x509
 
 from plumtree_quic.errors import LocalProtocolError
@@ -47,14 +47,8 @@ CRYPTO_AHEAD_BYTES_MAX = 32 * 1024
 CRYPTO_BYTES_MAX = 64 * 1024
 # One flight of our handshake messages, with our certificate chain.
 FLIGHT_BYTES_MAX = 32 * 1024
-# Runs of bytes that wait behind a hole. aioquic walks over all of them for each frame. A handshake
-# of 64 KiB has 55 packets. The number for streams is a guess: 2 MiB with every fifth packet lost
-# make 230 runs.
-CRYPTO_RUNS_MAX = 64
-STREAM_RUNS_MAX = 512
-ACK_RANGES_MAX = 256
 ADDRESS_CHANGES_PER_MINUTE_MAX = 4
-PEER_ACK_DELAY_S_MAX = 0.1
+PEER_ACK_DELAY_MS_MAX = 100
 # Datagrams between two looks at the tables that a peer can grow.
 TABLES_CHECKED_EVERY = 64
 _RESET_TOKEN_PARAMETER = 0x02
@@ -74,7 +68,7 @@ class GuardedConnection(quic.QuicConnection):
 
     Attributes:
         lanes: the streams that we write, in the order of their ids.
-        fresh_at: see `PathStats`.
+        address_changes, fresh_at: as `Engine`.
     """
 
     _events: Any
@@ -93,6 +87,7 @@ class GuardedConnection(quic.QuicConnection):
         self.lanes: list[Any] = []
         self._crypto_bytes: dict[tls.Epoch, int] = {}
         self._address_changes: list[float] = []
+        self.address_changes = 0
         self._known_addresses: list[Address] = []
         self._received = 0
         self._received_when_raised = 0
@@ -106,9 +101,9 @@ class GuardedConnection(quic.QuicConnection):
 
     def _initialize(self, peer_cid: bytes) -> None:
         super()._initialize(peer_cid)
-        # aioquic 1.7.2 has room for 16 KiB. A chain of that size needs more, with its messages.
+        # aioquic has room for 16 KiB. A chain of that size needs more, with its messages.
         self._crypto_buffers[tls.Epoch.HANDSHAKE] = Buffer(capacity=FLIGHT_BYTES_MAX)
-        MutualTlsContext.install(self.tls, self._policy)
+        MutualTlsContext.install(self.tls, self._policy, self._settings.key_exchanges)
 
     # --- what a link asks about the peer and the end ---------------------------------------------
 
@@ -146,8 +141,12 @@ class GuardedConnection(quic.QuicConnection):
     @property
     def peer_certificates(self) -> tuple[x509.Certificate, ...]:
         """As `Engine`."""
-        leaf = getattr(self.tls, "_peer_certificate", None)
-        return () if leaf is None else (leaf, *self.tls._peer_certificate_chain)
+        return tuple(self.tls.peer_certificates) if self.tls is not None else ()
+
+    @property
+    def key_exchange(self) -> str:
+        """As `Engine`."""
+        return self.tls.key_exchange if self.tls is not None else ""
 
     @property
     def connection_ids(self) -> list[bytes]:
@@ -213,65 +212,36 @@ class GuardedConnection(quic.QuicConnection):
             raise QuicConnectionError(
                 quic.QuicErrorCode.CRYPTO_BUFFER_EXCEEDED, frame_type, "handshake is too long"
             )
-        if len(stream.receiver._ranges) > CRYPTO_RUNS_MAX:
-            raise QuicConnectionError(
-                quic.QuicErrorCode.CRYPTO_BUFFER_EXCEEDED, frame_type, "too many holes"
-            )
         self.tls.level = context.epoch
         super()._handle_crypto_frame(context, frame_type, buf)
 
-    def _parse_transport_parameters(self, data: bytes, from_session_ticket: bool = False) -> None:
+    def _parse_transport_parameters(
+        self, extensions: Iterable[tls.Extension], from_session_ticket: bool = False
+    ) -> QuicTransportParameters:
         # aioquic takes repeated parameters, and reset tokens of any length (RFC 9000, sections 7.4
         # and 18.2).
+        data = dict(extensions).get(tls.ExtensionType.QUIC_TRANSPORT_PARAMETERS, b"")
         reason = _unsound_parameters(data)
         if not reason:
-            super()._parse_transport_parameters(data, from_session_ticket=from_session_ticket)
-            # A dialler stays with the address that it dialled.
-            self._remote_preferred_address = None
-            if self._loss.max_ack_delay > PEER_ACK_DELAY_S_MAX:
+            parameters = super()._parse_transport_parameters(extensions, from_session_ticket)
+            if (parameters.max_ack_delay or 0) > PEER_ACK_DELAY_MS_MAX:
                 reason = "max_ack_delay is too large"
-            elif (self._remote_max_datagram_frame_size or 0) < DATAGRAM_FRAME_BYTES_MAX:
+            elif (parameters.max_datagram_frame_size or 0) < DATAGRAM_FRAME_BYTES_MAX:
                 reason = "datagrams are too small"
-        if reason:
-            raise QuicConnectionError(
-                quic.QuicErrorCode.TRANSPORT_PARAMETER_ERROR, QuicFrameType.CRYPTO, reason
-            )
+            else:
+                return parameters
+        raise QuicConnectionError(
+            quic.QuicErrorCode.TRANSPORT_PARAMETER_ERROR, QuicFrameType.CRYPTO, reason
+        )
 
     def _get_or_create_stream(self, frame_type: int, stream_id: int) -> Any:
         stream = self._streams.get(stream_id)
         if stream is None:
             stream = super()._get_or_create_stream(frame_type, stream_id)
-            receiver: Any = stream.receiver
-            receiver.__class__ = Reassembly
-            receiver.adopt()
-            return stream
-        if len(stream.receiver._ranges) > STREAM_RUNS_MAX:
-            # Single bytes with holes between them cost quadratic time.
-            raise QuicConnectionError(
-                quic.QuicErrorCode.INTERNAL_ERROR, frame_type, "too many holes"
-            )
+            # Opening a stream also opens those with lower ids (RFC 9000, section 2.1).
+            for each in self._streams.values():
+                Reassembly.install(each.receiver)
         return stream
-
-    def _handle_ack_frame(self, context: Any, frame_type: int, buf: Buffer) -> None:
-        # The largest acknowledged number comes first (RFC 9000, section 19.3). One that was never
-        # sent would inflate our congestion window.
-        at = buf.tell()
-        largest, _delay, ranges = buf.pull_uint_var(), buf.pull_uint_var(), buf.pull_uint_var()
-        buf.seek(at)
-        if ranges > ACK_RANGES_MAX:
-            # An honest peer never has so many, and many such frames would cost quadratic time.
-            raise QuicConnectionError(
-                quic.QuicErrorCode.INTERNAL_ERROR, frame_type, "too many ack ranges"
-            )
-        if largest >= self._packet_number:
-            raise QuicConnectionError(
-                quic.QuicErrorCode.PROTOCOL_VIOLATION, frame_type, "ack of a packet never sent"
-            )
-        space = self._spaces[context.epoch]
-        before = len(space.sent_packets)
-        super()._handle_ack_frame(context, frame_type, buf)
-        if len(space.sent_packets) < before:
-            self.fresh_at = context.time
 
     def receive_datagram(self, data: bytes, addr: Address, now: float) -> None:
         """As `Engine`. Also checks the tables that a peer can grow."""
@@ -301,7 +271,7 @@ class GuardedConnection(quic.QuicConnection):
 
     def _check_tables(self) -> None:
         for space in self._spaces.values():
-            if len(space.ack_queue) > ACK_RANGES_MAX or len(space.sent_packets) > SENT_PACKETS_MAX:
+            if len(space.sent_packets) > SENT_PACKETS_MAX:
                 self.close(quic.QuicErrorCode.INTERNAL_ERROR, 0, "table limit")
 
     def _check_addresses(self, now: float) -> None:
@@ -313,18 +283,13 @@ class GuardedConnection(quic.QuicConnection):
             moved = bool(new) or self._known_addresses[0] != before[0]
             self._address_changes += [now] * max(len(new), moved)
         self._address_changes = [at for at in self._address_changes if at > now - 60.0]
-        if len(self._address_changes) > ADDRESS_CHANGES_PER_MINUTE_MAX:
+        self.address_changes = len(self._address_changes)
+        if self.address_changes > ADDRESS_CHANGES_PER_MINUTE_MAX:
             self.close(quic.QuicErrorCode.PROTOCOL_VIOLATION, 0, "too many addresses")
 
-    @property
-    def address_changes(self) -> int:
-        """As `Engine`."""
-        return len(self._address_changes)
-
     # --- windows: consumed + constant -------------------------------------------------------------
-    # aioquic doubles a window when the highest offset seen passes half of it, even if nothing was
-    # read: 296 bytes of a peer reserve 128 MiB. It raises the limit of streams in the same way.
-    # Here a window only moves on by bytes that the link has got, in order.
+    # aioquic doubles a window when less than half of it is left, up to 16 times its size.
+    # `_raise_limits` runs first and always leaves more than half, so windows keep their size.
 
     def _raise_limits(self) -> None:
         """Move each window on by the bytes that were consumed, once they are half of it.
@@ -336,44 +301,16 @@ class GuardedConnection(quic.QuicConnection):
             return
         self._received_when_raised = self._received
         window = self._settings.stream_window_bytes
-        consumed = 0
         for stream in self._streams.values():
-            taken = stream.receiver.starting_offset()
-            consumed += taken
+            taken = stream.receiver._buffer_start
             limit = stream.max_stream_data_local
             if limit and taken + window - limit >= window // 2:
                 stream.max_stream_data_local = taken + window
                 self._limits_due = True
-        window = self._settings.link_window_bytes
+        consumed, window = self._local_max_data_consumed, self._settings.link_window_bytes
         if consumed + window - self._local_max_data.value >= window // 2:
             self._local_max_data.value = consumed + window
             self._limits_due = True
-
-    def _write_connection_limits(self, builder: QuicPacketBuilder, space: Any) -> None:
-        del space
-        limit = self._local_max_data
-        if limit.value != limit.sent:
-            buf = builder.start_frame(
-                limit.frame_type,
-                capacity=quic.CONNECTION_LIMIT_FRAME_CAPACITY,
-                handler=self._on_connection_limit_delivery,
-                handler_args=(limit,),
-            )
-            buf.push_uint_var(limit.value)
-            limit.sent = limit.value
-
-    def _write_stream_limits(self, builder: QuicPacketBuilder, space: Any, stream: Any) -> None:
-        del space
-        if stream.max_stream_data_local_sent != stream.max_stream_data_local:
-            buf = builder.start_frame(
-                QuicFrameType.MAX_STREAM_DATA,
-                capacity=quic.MAX_STREAM_DATA_FRAME_CAPACITY,
-                handler=self._on_max_stream_data_delivery,
-                handler_args=(stream,),
-            )
-            buf.push_uint_var(stream.stream_id)
-            buf.push_uint_var(stream.max_stream_data_local)
-            stream.max_stream_data_local_sent = stream.max_stream_data_local
 
     def _on_connection_limit_delivery(self, delivery: QuicDeliveryState, limit: Any) -> None:
         super()._on_connection_limit_delivery(delivery, limit)
@@ -431,9 +368,10 @@ class GuardedConnection(quic.QuicConnection):
 
     def unacknowledged_bytes(self) -> int:
         """As `Engine`."""
-        return sum(
-            stream.sender._buffer_stop - stream.sender._buffer_start for stream in self.lanes
-        )
+        waiting: int = 0
+        for stream in self.lanes:
+            waiting += stream.sender._buffer_stop - stream.sender._buffer_start
+        return waiting
 
 
 def _unsound_parameters(data: bytes) -> str:

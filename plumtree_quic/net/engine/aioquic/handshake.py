@@ -43,8 +43,8 @@ class Handshake(AioquicEngine):
         super().__init__(**parts)
 
     def datagrams_to_send(self, now: float) -> list[tuple[bytes, Address]]:
-        """As `Engine`. Zeros behind the very first packet test whether the path takes larger ones.
-        Every acceptor skips them. If the packet is lost, the next one is small.
+        """As `Engine`. Zeros behind each packet of the first flight test whether the path takes
+        larger ones. Every acceptor skips them. If these packets are lost, the next ones are small.
         """
         sent = super().datagrams_to_send(now)
         if sent and self._is_client and not self._flights and not self._handshake_complete:
@@ -66,10 +66,13 @@ class Handshake(AioquicEngine):
             self._carrier().receive_datagram(data[at:], addr, now)
 
     def _receive_retry_packet(self, header: Any, packet_without_tag: bytes, now: float) -> None:
-        self._trip_s = now - self._asked_at
-        if self._flights == 1:
-            self._passes = FIRST_PACKET_BYTES
+        # Each datagram of the ClientHello gets a Retry. Only the first valid one measures the path.
+        retries = self._retry_count
         super()._receive_retry_packet(header, packet_without_tag, now)
+        if self._retry_count > retries:
+            self._trip_s = now - self._asked_at
+            if self._flights == 1:
+                self._passes = FIRST_PACKET_BYTES
 
     def _update_traffic_key(
         self, direction: Any, epoch: Any, cipher_suite: Any, secret: bytes
@@ -95,6 +98,10 @@ class Handshake(AioquicEngine):
         peer = self.peer_id
         assert peer is not None
         assert self._cipher_suite is not None
+        if self._pending_server_transport_parameters is not None:
+            # aioquic applies them when it installs the 1-RTT keys, which we have kept from it.
+            self._apply_transport_parameters(self._pending_server_transport_parameters)
+            self._pending_server_transport_parameters = None
         carriage = self._choose(peer, self._trip_s, self._passes, self.reads_names)
         handover = Handover(
             handshake=self,

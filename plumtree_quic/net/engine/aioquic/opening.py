@@ -82,11 +82,12 @@ def _configuration(
         congestion_control_algorithm=congestion.NAME,
         max_datagram_frame_size=65_535,
         cipher_suites=[
-            tls.CipherSuite.AES_128_GCM_SHA256,
-            tls.CipherSuite.AES_256_GCM_SHA384,
-            tls.CipherSuite.CHACHA20_POLY1305_SHA256,
+            tls.CipherSuite.TLS_AES_128_GCM_SHA256,
+            tls.CipherSuite.TLS_AES_256_GCM_SHA384,
+            tls.CipherSuite.TLS_CHACHA20_POLY1305_SHA256,
         ],
         supported_versions=[quic.QuicProtocolVersion.VERSION_1],
+        migrate_to_preferred_address=False,
         # SNI would name the peer in clear text, and the certificate check does not use it.
         server_name=None,
         quic_logger=None,

@@ -119,6 +119,7 @@ def _take(
         return begin
     receiver._buffer_start = receiver.highest_offset = reached
     limit.used += size
+    connection._local_max_data_consumed += size
     connection.gathered.add(stream_id, payload[at:stop])
     return stop
 
@@ -136,7 +137,7 @@ def _read_ack(connection: Any, payload: bytes, begin: int, now: float) -> int:
     if (
         holes
         or more > newest
-        or newest >= connection._packet_number
+        or newest > connection.space.largest_sent_packet
         or not loss.peer_completed_address_validation
     ):
         return begin

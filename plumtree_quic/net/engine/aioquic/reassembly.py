@@ -6,19 +6,28 @@ end of a window costs the memory of the whole window.
 
 from aioquic.quic import events
 from aioquic.quic.packet import QuicStreamFrame
-from aioquic.quic.stream import QuicStreamReceiver
+from aioquic.quic.stream import QuicStreamReceiver, TooManyRangesError
 
 # A single byte costs one block. The data of a packet fills one or two.
 BLOCK_BYTES = 1_024
+# Ranges that wait behind a gap, each of which may cost a block. This replaces aioquic's limit,
+# which depends on its buffer. A guess: 2 MiB with every fifth packet lost make 230 ranges.
+RANGES_MAX = 512
 
 
 class Reassembly(QuicStreamReceiver):
-    """The receiving half of a stream. aioquic makes the object; call `adopt` next."""
+    """The receiving half of a stream. `install` makes it from aioquic's."""
 
-    def adopt(self) -> None:
-        """Set the attributes that this class adds."""
-        # The key is the offset of a block in the stream, divided by BLOCK_BYTES.
-        self._blocks: dict[int, bytearray] = {}
+    # The key is the offset of a block in the stream, divided by BLOCK_BYTES.
+    _blocks: dict[int, bytearray]
+
+    @classmethod
+    def install(cls, receiver: QuicStreamReceiver) -> None:
+        """Turn aioquic's receiver into ours, before its first frame. Does nothing to ours."""
+        if not isinstance(receiver, cls):
+            receiver.__class__ = cls
+            assert isinstance(receiver, cls)
+            receiver._blocks = {}
 
     def handle_frame(self, frame: QuicStreamFrame) -> events.StreamDataReceived | None:
         """As the base class."""
@@ -38,6 +47,8 @@ class Reassembly(QuicStreamReceiver):
         if data:
             self._keep(frame.offset + known, data)
         data = self._take()
+        if len(self._ranges) > RANGES_MAX:
+            raise TooManyRangesError("too many holes")
         self.is_finished = self._buffer_start == self._final_size
         if not data and not self.is_finished:
             return None

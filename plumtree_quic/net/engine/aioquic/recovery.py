@@ -103,7 +103,7 @@ class Recovery(QuicPacketRecovery):
             self._find_mistakes(ack_rangeset, now)
         if self._control is not None:
             self._control.ack_delay_s = min(ack_delay, self.max_ack_delay)
-        newest = space.sent_packets.get(ack_rangeset.bounds().stop - 1)
+        newest = space.sent_packets.get(ack_rangeset.stop - 1)
         if newest is not None and newest.sent_bytes > HANDSHAKE_PACKET_BYTES:
             self._newest_large = newest.packet_number
             self.large_losses = 0
@@ -176,6 +176,7 @@ class Recovery(QuicPacketRecovery):
         """Note packets as sent. Returns whether the peer must acknowledge any of them."""
         assert self._control is not None
         sent = space.sent_packets
+        space.largest_sent_packet = packets[-1].packet_number
         count = size = 0
         for packet in packets:
             sent[packet.packet_number] = packet
@@ -188,6 +189,12 @@ class Recovery(QuicPacketRecovery):
         self._time_of_last_sent_ack_eliciting_packet = packets[-1].sent_time
         self._control.on_bytes_sent(size)
         return True
+
+    def on_first_flight_rejected(self, *, now: float) -> None:
+        """As the base class. Packets that a Retry answered were not lost."""
+        lost = self.lost
+        super().on_first_flight_rejected(now=now)
+        self.lost = lost
 
     def _find_mistakes(self, ack_rangeset: Any, now: float) -> None:
         for number, (patience, forget_at) in tuple(self._given_up.items()):

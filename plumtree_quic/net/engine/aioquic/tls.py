@@ -7,11 +7,12 @@ when these methods are no longer called.
 """
 
 import hmac
+from collections.abc import Sequence
 from typing import NoReturn, cast
 
 import attrs
 from aioquic import tls
-from aioquic.buffer import Buffer, BufferReadError
+from aioquic.buffer import Buffer
 from aioquic.quic.connection import QuicConnectionError
 from cryptography import x509
 from cryptography.hazmat.primitives.asymmetric import ec, ed25519, rsa
@@ -39,9 +40,6 @@ ALPN_NAMES = "plumtree-quic/1.2"
 """Shows before any hello that a peer can read the names of all members: it speaks 1.2 or later."""
 ALPN_LOOK = "plumtree-quic/1.2-look"
 """As ALPN_NAMES, but the acceptor says hello first, to a dialler that closes the link then."""
-MESSAGE_BYTES_MAX = 32 * 1024
-_MESSAGE_HEADER_BYTES = 4
-
 
 _SIGNATURE_ALGORITHMS = [
     tls.SignatureAlgorithm.ECDSA_SECP256R1_SHA256,
@@ -88,18 +86,20 @@ class MutualTlsContext(tls.Context):
 
     policy: HandshakePolicy
     level: tls.Epoch
+    key_exchange: str
     peer_id: NodeId | None
     peer_leaf: x509.Certificate | None
     report: list[StepResult]
     failure: CheckFailed | None
 
     @classmethod
-    def install(cls, context: tls.Context, policy: HandshakePolicy) -> "MutualTlsContext":
+    def install(cls, context: tls.Context, policy: HandshakePolicy, groups: Sequence[str]) -> None:
         """Turn aioquic's context into ours, before its first message."""
         context.__class__ = cls
         assert isinstance(context, cls)
         context.policy = policy
         context.level = tls.Epoch.INITIAL
+        context.key_exchange = ""
         context.peer_id = None
         context.peer_leaf = None
         context.report = []
@@ -107,30 +107,28 @@ class MutualTlsContext(tls.Context):
         context._request_client_certificate = not context._is_client
         context._signature_algorithms = list(_SIGNATURE_ALGORITHMS)
         context._verify_mode = 0  # ssl.CERT_NONE: `_judge` verifies the certificate
-        # A fast group and one that every library has. Each costs a key pair a handshake.
-        context._supported_groups = [tls.Group.X25519, tls.Group.SECP256R1]
+        # aioquic lists the groups that this build of `cryptography` has, post-quantum first.
+        context._supported_groups = [
+            each for each in context._supported_groups if tls.Group(each).name in groups
+        ]
         # Resumption and early data would skip the certificates.
         context.session_ticket = None
         context.get_session_ticket_cb = None
         context.new_session_ticket_cb = None
         context._max_early_data = None
-        return context
 
     # --- step 1: messages -----------------------------------------------------------------------
 
     def handle_message(self, input_data: bytes, output_buf: dict[tls.Epoch, Buffer]) -> None:
         """As the parent. Every error becomes an alert."""
         try:
-            if self.state is tls.State.CLIENT_HANDSHAKE_START:
-                self._client_send_hello(output_buf[tls.Epoch.INITIAL])
-            else:
-                self._take(input_data, output_buf)
+            super().handle_message(input_data, output_buf)
+            if self._receive_buffer and _LEVEL_IN.get(self.state) is not self.level:
+                raise CheckFailed(1, Alert.UNEXPECTED_MESSAGE, "bytes across a key change")
         except CheckFailed as failed:
             self._fail(failed)
         except tls.Alert as alert:
             self._fail(self._from_alert(int(alert.description)))
-        except BufferReadError:
-            self._fail(CheckFailed(1, Alert.DECODE_ERROR, "message does not parse"))
         except QuicConnectionError as error:
             # Transport parameters have close codes of their own.
             self.note_failure(CheckFailed(2, Alert.HANDSHAKE_FAILURE, error.reason_phrase[:32]))
@@ -142,24 +140,12 @@ class MutualTlsContext(tls.Context):
                 )
             )
 
-    def _take(self, data: bytes, output_buf: dict[tls.Epoch, Buffer]) -> None:
-        self._receive_buffer += data
-        while len(self._receive_buffer) >= _MESSAGE_HEADER_BYTES:
-            length = int.from_bytes(self._receive_buffer[1:_MESSAGE_HEADER_BYTES], "big")
-            if length > MESSAGE_BYTES_MAX:
-                raise CheckFailed(1, Alert.DECODE_ERROR, "message too long")
-            end = _MESSAGE_HEADER_BYTES + length
-            if len(self._receive_buffer) < end:
-                break
-            self._check_level()
-            message, self._receive_buffer = self._receive_buffer[:end], self._receive_buffer[end:]
-            self._handle_reassembled_message(message[0], Buffer(data=message), output_buf)
-        if self._receive_buffer and _LEVEL_IN.get(self.state) is not self.level:
-            raise CheckFailed(1, Alert.UNEXPECTED_MESSAGE, "bytes across a key change")
-
-    def _check_level(self) -> None:
+    def _handle_reassembled_message(
+        self, message_type: int, input_buf: Buffer, output_buf: dict[tls.Epoch, Buffer]
+    ) -> None:
         if _LEVEL_IN.get(self.state) is not self.level:
             raise CheckFailed(1, Alert.UNEXPECTED_MESSAGE, "message at the wrong level")
+        super()._handle_reassembled_message(message_type, input_buf, output_buf)
 
     def _from_alert(self, description: int) -> CheckFailed:
         """Return the failed step for an alert that aioquic raised. The peer never gets its text."""
@@ -175,6 +161,24 @@ class MutualTlsContext(tls.Context):
         if isinstance(own, ec.EllipticCurvePrivateKey) and isinstance(own.curve, ec.SECP521R1):
             return [tls.SignatureAlgorithm.ECDSA_SECP521R1_SHA512]
         return super()._signature_algorithms_for_private_key()
+
+    # --- the key exchange: aioquic does not keep the group that it negotiated --------------------
+
+    def _client_handle_hello(self, input_buf: Buffer, output_buf: Buffer) -> None:
+        super()._client_handle_hello(input_buf, output_buf)
+        self._note_key_exchange(input_buf.data)
+
+    def _server_handle_hello(
+        self, input_buf: Buffer, initial_buf: Buffer, handshake_buf: Buffer
+    ) -> None:
+        start = initial_buf.tell()
+        super()._server_handle_hello(input_buf, initial_buf, handshake_buf)
+        self._note_key_exchange(initial_buf.data[start:])
+
+    def _note_key_exchange(self, server_hello: bytes) -> None:
+        key_share = tls.pull_server_hello(Buffer(data=server_hello)).key_share
+        if key_share is not None:  # a HelloRetryRequest has none
+            self.key_exchange = tls.Group(key_share[0]).name
 
     # --- steps 2 to 5: the certificate list -----------------------------------------------------
 
@@ -302,8 +306,8 @@ class TlsRemains:
     peer_leaf: x509.Certificate | None
     report: list[StepResult]
     failure: CheckFailed | None
-    _peer_certificate: x509.Certificate | None
-    _peer_certificate_chain: list[x509.Certificate]
+    peer_certificates: list[x509.Certificate]
+    key_exchange: str
 
     @classmethod
     def of(cls, context: "MutualTlsContext | TlsRemains") -> "TlsRemains":
@@ -317,8 +321,8 @@ class TlsRemains:
             context.peer_leaf,
             context.report,
             failure,
-            context._peer_certificate,
-            context._peer_certificate_chain,
+            context.peer_certificates,
+            context.key_exchange,
         )
 
 

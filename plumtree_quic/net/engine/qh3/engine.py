@@ -75,6 +75,7 @@ class CoreEngine:
         self.dialler_is_first = handover.handshake.dialler_is_first
         self.peer_not_after = handover.handshake.peer_not_after
         self.peer_certificates = handover.handshake.peer_certificates
+        self.key_exchange = handover.handshake.key_exchange
         self.report = handover.handshake.report
         self.failure = handover.handshake.failure
         self._confirm_handshake = handover.confirm
@@ -424,17 +425,16 @@ class CoreEngine:
         if self._end is not None:
             # None until the close has left.
             return self._ends_at
-        before = None if self._is_confirmed else self._handshake.get_timer()
-        due = [] if before is None else [before]
-        timer = self._core.get_timer() if self._may_look_at_clock() else None
+        due = None if self._is_confirmed else self._handshake.get_timer()
+        timer = self._core.get_timer() if self._is_heard or self._may_look_at_clock() else None
         if timer is not None:
             kind, at = timer
             if kind == "ack_application":
                 at = self._now + ACK_DELAY_S if self._ack_at is None else self._ack_at
-            due.append(at)
+            due = at if due is None else min(due, at)
         if self._again_at is not None:
-            due.append(self._again_at)
-        return min(due, default=None)
+            due = self._again_at if due is None else min(due, self._again_at)
+        return due
 
     def _may_look_at_clock(self) -> bool:
         """Whether the core may use its timers. If a dialler's first probe is due before any packet

@@ -13,6 +13,7 @@ from aioquic.quic.packet import pull_quic_header
 
 from plumtree_quic.net.engine import (
     Carriage,
+    EngineFailed,
     EngineSettings,
     HandshakeCompleted,
     HandshakePolicy,
@@ -128,4 +129,6 @@ class _Trial:
                 self._came[event.stream_id] += event.data
             elif isinstance(event, HandshakeCompleted):
                 one = event.engine
+        if isinstance(one, CoreEngine) and one._core.next_event() is not None:
+            raise EngineFailed("has_events hides an event")
         return one
