@@ -88,8 +88,6 @@ class Strangers:
         settings = self._settings
         # On loopback all nodes share one address, so limits per address would hit honest nodes.
         loopback = settings.loopback
-        if settings.rate_limits and not loopback and not self._budget.may_accept(address[0], now):
-            return "handshakes a second"
         if len(self._half_open) >= settings.half_open_max:
             return "half-open connections"
         if not loopback:
@@ -101,6 +99,9 @@ class Strangers:
             return "links"
         if self._per_host.get(address[0], 0) >= settings.links_per_address_max and not loopback:
             return "links of one address"
+        # Last, because it spends budget: each datagram of a rejected ClientHello comes here.
+        if settings.rate_limits and not loopback and not self._budget.may_accept(address[0], now):
+            return "handshakes a second"
         return None
 
     def add(self, link: Link) -> None:
