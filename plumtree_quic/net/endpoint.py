@@ -8,6 +8,7 @@ to dial, trust.py whom to believe.
 import datetime
 import logging
 from collections.abc import Callable, Sequence
+from operator import itemgetter
 from random import Random
 from typing import Any
 
@@ -40,6 +41,7 @@ TRACEBACKS_MAX = 10
 # The events of a link wait until `Pairs` has chosen between it and an older one. Above this number
 # all of them are passed on.
 UNDECIDED_EVENTS_MAX = 64
+_PAYLOAD = itemgetter(0)
 
 
 class Endpoint:
@@ -108,8 +110,9 @@ class Endpoint:
         self._wishes = Wishes(me, settings, rng, wanted)
         wants, note_up = self._wishes.wants, self._trust.note_up
         self._pairs = Pairs(me, self.counters, wants, tell, self._touched, note_up)
-        # For short: each packet needs it.
+        # For short: each packet needs them.
         self._pair_of = self._pairs.by_peer
+        self._taken_bytes = settings.taken_bytes
         self._relief = Relief(self._touched, self._connector.avoid_large_packets)
         self._greeter = Greeter(credentials, settings, features, record, yours, wants, judge_hello)
         # Bytes that links which are gone had sent and received, by lane.
@@ -295,7 +298,7 @@ class Endpoint:
             or link.state is not LinkState.UP
             or link.address != address
             or data[0] & 0xC0 != 0x40
-            or run.size > self._settings.taken_bytes
+            or run.size > self._taken_bytes
         ):
             return False
         self._touched[link] = self._fed[link] = None
@@ -314,7 +317,7 @@ class Endpoint:
         """Take one UDP payload. Never raises, whatever it contains."""
         self.counters.datagrams_in += 1
         self.counters.bytes_in += len(data)
-        verdict = look(data, self._settings.taken_bytes)
+        verdict = look(data, self._taken_bytes)
         if verdict.shape is Shape.DROP:
             self.counters.filtered += 1
             return
@@ -417,7 +420,7 @@ class Endpoint:
                 if pair is None or pair.contenders:
                     self._take(link, now)
         self.counters.datagrams_out += len(out)
-        self.counters.bytes_out += sum([len(data) for data, _ in out])
+        self.counters.bytes_out += sum(map(len, map(_PAYLOAD, out)))
         return out
 
     # --- time -----------------------------------------------------------------------------------
