@@ -395,6 +395,7 @@ def _tell_steps(attempt: Attempt, credentials: Credentials, ca_name: str) -> Non
             f"{link.peer} would let us in: cluster {hello.cluster!a}, wire version "
             f"{'.'.join(map(str, link.version))}, {attempt.seconds * 1000:.0f} ms"
         )
+        click.echo(f"key exchange: {link.engine.key_exchange}")
         if link.features & Feature.UNSIGNED:
             click.echo('its cluster does not sign messages: nodes need sign = "off" to join')
         return

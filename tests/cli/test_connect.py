@@ -67,6 +67,7 @@ async def test_a_good_pair_passes_every_step_and_exits_0(ca, capsys):
             assert f"pass  {check.step:>2}  {check.name}" in out
         assert "pass  14  the peer lets us in" in out
         assert "spiffe://test/node/a would let us in" in out
+        assert "key exchange: X25519MLKEM768\n" in out
         assert "FAIL" not in out
 
 
