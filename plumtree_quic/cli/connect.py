@@ -5,6 +5,7 @@ has sent its greeting, before it gets one.
 """
 
 import contextlib
+import errno
 import ipaddress
 import os
 import select
@@ -278,12 +279,12 @@ def _dial(
                     error, done = str(event.error), True
             if done:
                 break
-            # After the events: once the peer has sent its greeting, ours must not leave.
-            _send(sock, endpoint.transmit(now))
-            deadline = endpoint.next_deadline()
-            wait = 1.0 if deadline is None else max(0.0, deadline - time.monotonic())
-            select.select([sock], [], [], wait)
             try:
+                # After the events: once the peer has sent its greeting, ours must not leave.
+                _send(sock, endpoint.transmit(now))
+                deadline = endpoint.next_deadline()
+                wait = 1.0 if deadline is None else max(0.0, deadline - time.monotonic())
+                select.select([sock], [], [], wait)
                 silence = _receive(sock, endpoint, address, silence)
             except ConnectionRefusedError:
                 # Anybody can forge this ICMP message, so believe it only before the first answer.
@@ -298,7 +299,8 @@ def _dial(
         now = time.monotonic()
         seconds = now - began
         link.close(CloseCode.GOING_AWAY, "connect", now)
-        _send(sock, endpoint.transmit(now))
+        with contextlib.suppress(OSError):
+            _send(sock, endpoint.transmit(now))
     return Attempt(address, link, up, error, silence, seconds)
 
 
@@ -319,10 +321,14 @@ def _receive(
 
 
 def _send(sock: socket.socket, datagrams: list[tuple[bytes, Address]]) -> None:
+    """Send datagrams. Raises OSError if the kernel reports an ICMP error for an earlier one."""
     for data, _ in datagrams:
-        # A packet that the kernel does not accept is lost, and will be sent again.
-        with contextlib.suppress(OSError):
+        try:
             sock.send(data)
+        except OSError as error:
+            # After any other error the packet is lost, and will be sent again.
+            if error.errno in (errno.ECONNREFUSED, errno.EHOSTUNREACH, errno.ENETUNREACH):
+                raise
 
 
 def _bare_record(credentials: Credentials) -> Record:
