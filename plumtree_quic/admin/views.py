@@ -149,4 +149,5 @@ def _peer(peer: Peer) -> dict[str, Any]:
         "wire": peer.version,
         "undialable": peer.undialable,
         "engine": peer.engine,
+        "key_exchange": peer.key_exchange,
     }

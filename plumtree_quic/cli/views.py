@@ -8,6 +8,7 @@ import datetime
 import json
 import os
 import sys
+from collections import Counter
 from collections.abc import Callable, Iterable
 from typing import Any
 
@@ -206,6 +207,10 @@ def tree(state_dir: str, as_json: bool) -> None:
 def show_status(console: Console, answer: dict[str, Any]) -> None:
     """Print the head, the reasons, and one line for each member."""
     console.print(*head(answer), sep="\n")
+    groups = Counter(each["key_exchange"] for each in answer["peers"] if each.get("key_exchange"))
+    if groups:
+        counts = ", ".join(f"{group} ({count})" for group, count in groups.most_common())
+        console.print(Text(f"links by key exchange: {counts}"))
     links = {each["node_id"]: each for each in answer["peers"]}
     name = short_names(each["node_id"] for each in answer["members"])
     table = _table("member", "state", "zone", "address", "link", "rtt ms")
@@ -245,7 +250,7 @@ def head(answer: dict[str, Any]) -> list[RenderableType]:
 
 def link_table(links: list[dict[str, Any]], name: Callable[[str], str]) -> Table:
     """Return a table with one line for each link."""
-    table = _table("peer", "zone", "address", "link", "rtt ms")
+    table = _table("peer", "zone", "address", "link", "rtt ms", "key exchange")
     for each in links:
         _add(
             table,
@@ -254,6 +259,7 @@ def link_table(links: list[dict[str, Any]], name: Callable[[str], str]) -> Table
             each["address"] + _doubt(each),
             "eager" if each["eager"] else "lazy",
             f"{each['rtt_ms']:.1f}",
+            each.get("key_exchange", ""),  # nodes before 0.3.0 do not report it
         )
     return table
 

@@ -32,6 +32,10 @@ class EngineFace(Protocol):
     def name(self) -> str:
         """Which packet engine it is."""
 
+    @property
+    def key_exchange(self) -> str:
+        """The TLS group that the handshake negotiated."""
+
     def acknowledge_now(self) -> None:
         """Acknowledge what has arrived with the next packet, without the usual delay."""
 

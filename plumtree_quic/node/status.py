@@ -169,6 +169,7 @@ class Status:
                     version,
                     driver.reach.undialable.get(view.node_id, ""),
                     engine,
+                    link.engine.key_exchange if link is not None else "",
                 )
             )
         return peers

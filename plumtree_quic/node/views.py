@@ -52,6 +52,8 @@ class Peer:
     undialable: the "ip:port" that the peer advertises, if its link comes from another one, and this
     node could not dial it; or "".
     engine: the packet engine of this link, like "qh3".
+    key_exchange: the TLS group of this link: the post-quantum "X25519MLKEM768", or "X25519" with
+    releases before 0.3.0.
 
     Example::
 
@@ -68,6 +70,7 @@ class Peer:
     version: str
     undialable: str = ""
     engine: str = ""
+    key_exchange: str = ""
 
 
 @attrs.frozen

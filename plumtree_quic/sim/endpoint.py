@@ -86,6 +86,7 @@ class _Engine:
     """Acknowledges every packet at once."""
 
     name = "simulated"
+    key_exchange = ""
 
     def acknowledge_now(self) -> None:
         return

@@ -55,6 +55,17 @@ def test_a_peer_that_cannot_be_dialled_where_it_says_is_marked(capsys, monkeypat
     assert "cannot" not in right
 
 
+def test_status_and_peers_show_the_key_exchange(capsys):
+    common = {"zone": "", "address": "x:1", "eager": False, "rtt_ms": 7.0}
+    groups = {"b": "X25519", "c": "X25519MLKEM768", "d": "X25519MLKEM768"}
+    links = [{**common, "node_id": name, "key_exchange": group} for name, group in groups.items()]
+    Console().print(views.link_table(links, str))
+    _, *rows = capsys.readouterr().out.splitlines()
+    assert [row.split()[-1] for row in rows] == list(groups.values())
+    status = shown(capsys, [{"node_id": name} for name in groups], links)
+    assert "links by key exchange: X25519MLKEM768 (2), X25519 (1)\n" in status
+
+
 def test_a_long_reason_stays_indented(capsys):
     _, *reason, _, _ = shown(capsys, [{"node_id": "a"}], reasons=["many words " * 9]).splitlines()
     assert len(reason) > 1

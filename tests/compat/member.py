@@ -4,8 +4,9 @@
 
 It prints its address, each message that its store or its cluster has, and who has failed. On
 standard input, `say WORD` broadcasts that word in every form, `ask` asks every other member, and
-`health` asks for its own. When the input ends it leaves, and prints what went wrong between the
-versions. NAME#INSTANCE shares the certificate of NAME, which 0.1.0 cannot do.
+`health` asks for its own. `groups` prints the key exchange of each link (since 0.3.0). When the
+input ends it leaves, and prints what went wrong between the versions. NAME#INSTANCE shares the
+certificate of NAME, which 0.1.0 cannot do.
 """
 
 import asyncio
@@ -87,6 +88,8 @@ async def obey(node: Node, lines: asyncio.StreamReader) -> None:
             await asyncio.gather(*(say_it(node, line[1], form) for form in FORMS))
         if line[0] == "health":
             say("health", *node.health().reasons)
+        for peer in node.peers() if line[0] == "groups" else ():
+            say("group", peer.node_id.name, peer.key_exchange)
         for each in node.members() if line[0] == "ask" else ():
             if each.node_id != node.id and each.state.name == "ALIVE":
                 answer = await node.request(each.node_id, b"well?")

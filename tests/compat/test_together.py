@@ -115,6 +115,27 @@ async def test_old_and_new_nodes_understand_each_other_through_a_rolling_update(
         await running.pop(name).end()
 
 
+@pytest.mark.parametrize("dialer", ["old", "new"])
+async def test_links_with_a_release_fall_back_to_x25519_in_both_directions(
+    released, current, tmp_path, cluster, dialer
+):
+    ca = DevCa.create(tmp_path / "ca")
+    for name in ("old", "new", "other"):
+        ca.issue(name)
+    if dialer == "old":
+        new = await cluster("new", current)
+        await cluster("old", released, new.at)
+    else:
+        old = await cluster("old", released)
+        new = await cluster("new", current, old.at)
+    await cluster("other", current, new.at)
+    for name in ("old", "other"):
+        cluster.running[name].order("say hello")
+        await new.has(of(name, "hello"))
+    new.order("groups")
+    await new.has({"group old X25519", "group other X25519MLKEM768"})
+
+
 @only_0_1_0
 async def test_old_nodes_see_the_cluster_without_its_instances(
     released, current, tmp_path, cluster

@@ -143,6 +143,8 @@ async def test_engine_says_who_carries_the_packets_of_our_end(pki, engine):
         assert (a.engine.name, [each.engine for each in a.peers()]) == (engine, [engine])
         assert [each.engine for each in b.peers()] == ["aioquic"]
         assert shown_by(a)["engine"]["name"] == engine
+        assert [each.key_exchange for each in a.peers() + b.peers()] == ["X25519MLKEM768"] * 2
+        assert [each["key_exchange"] for each in shown_by(a)["peers"]] == ["X25519MLKEM768"]
 
 
 @shows_effect_of("shutdown_timeout")
