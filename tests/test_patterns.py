@@ -1,5 +1,6 @@
 """Patterns of topics, as policy files and subscriptions use them."""
 
+import gc
 import sys
 
 import pytest
@@ -19,6 +20,7 @@ def lines_run(call):
         count += event == "line"
         return trace
 
+    gc.collect()  # or a collection may run its callbacks during the call
     before = sys.gettrace()
     sys.settrace(trace)
     try:
@@ -81,16 +83,33 @@ def test_a_topic_is_taken_literally():
     assert tree.find("a.b") == ("pattern",)
 
 
-@pytest.mark.parametrize("pattern", ["client.{}", "client.{}.*", "*.{}", "**.{}", "client.{}.**"])
+@pytest.mark.parametrize(
+    "pattern",
+    ["client.{}", "client.{}.*", "*.{}", "**.{}", "client.{}.**", "t{:04}-*", "client.*-{:04}"],
+)
 def test_ten_thousand_patterns_cost_a_new_topic_no_more_than_ten(pattern):
     steps = []
     for count in (10, 10_000):
         tree = PatternTree()
         for number in range(count):
             tree.add(pattern.format(number), number)
-        tree.find("client.9.warm")  # compiles what it needs
         steps.append(lines_run(lambda tree=tree: tree.find("client.7.new")))
     assert steps[0] == steps[1]
+
+
+@pytest.mark.parametrize("pattern", ["t{}-*", "*-{}-*", "orders.{}.*", "**.*{}*x"])
+def test_the_cost_of_add_find_and_remove_is_at_most_linear(pattern):
+    def work(count):
+        tree = PatternTree()
+        patterns = [pattern.format(number) for number in range(count)]
+        for each in patterns:
+            tree.add(each, each)
+        for number in range(5):
+            tree.find(f"orders.{number}")
+        for each in patterns:
+            tree.remove(each, each)
+
+    assert lines_run(lambda: work(5_000)) <= 5 * lines_run(lambda: work(1_000))
 
 
 def test_a_tree_remembers_the_results_for_a_bounded_number_of_topics():
