@@ -4,6 +4,8 @@ import ipaddress
 import re
 
 from plumtree_quic.config import Settings
+from plumtree_quic.config.checks import check_texts
+from plumtree_quic.config.node import SEEDS_MAX, check_seed_count
 from plumtree_quic.config.spelling import unfilled
 from plumtree_quic.errors import ConfigError
 
@@ -11,6 +13,8 @@ Address = tuple[str, int]
 
 USUAL_PORT = 7946
 """The default port of a node."""
+HOST_CHARACTERS_MAX = 255
+"""The longest name of a seed: the limit of DNS (RFC 1035, section 2.3.4)."""
 
 # Letters of any language, for the resolver encodes them.
 _NAME = re.compile(r"\w[\w-]*(\.\w[\w-]*)*\.?")
@@ -188,10 +192,24 @@ def _is_of_many(host: str) -> bool:
 def check_seed(seed: str) -> None:
     """Raise ConfigError for a seed that nobody can dial."""
     host, port = parse_address(seed)
+    if len(host) > HOST_CHARACTERS_MAX:
+        raise ConfigError(
+            f"{seed[:40]!r}... is too long: the limit for a host name is {HOST_CHARACTERS_MAX} "
+            "characters"
+        )
     if not (host and port) or _is_of_many(host):
         raise ConfigError(
             f"{seed!r} cannot be dialled; a seed is a host and a port, like 10.0.0.5:{USUAL_PORT}"
         )
+
+
+def check_seeds(seeds: object) -> tuple[str, ...]:
+    """Take a list of at most SEEDS_MAX "host:port" that can be dialed."""
+    checked = check_texts("seeds", seeds, f"10.0.0.5:{USUAL_PORT}", SEEDS_MAX + 1)
+    check_seed_count(checked)
+    for seed in checked:
+        check_seed(seed)
+    return checked
 
 
 def check_addresses(settings: Settings) -> None:

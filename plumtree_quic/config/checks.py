@@ -11,6 +11,7 @@ import operator
 import os
 import reprlib
 from collections.abc import Iterable, Sequence
+from itertools import islice
 from typing import Any, TypeVar
 
 from plumtree_quic.config.spelling import expand_path, holds_pem
@@ -90,13 +91,16 @@ def check_text_type(name: str, value: object) -> str:
     return str.__str__(value)
 
 
-def check_texts(name: str, values: object, like: str) -> tuple[str, ...]:
-    """Take a list of texts, or anything else that gives them one by one; but not one text alone."""
+def check_texts(name: str, values: object, like: str, count: int | None = None) -> tuple[str, ...]:
+    """Take a list of texts, or anything else that gives them one by one; but not one text alone.
+
+    count: read no more than this many, because an iterator may be endless.
+    """
     if isinstance(values, str):
         raise ConfigError(f"{name}={values!r:.80} is one text: give a list, [{values!r:.80}]")
     if isinstance(values, bytes | bytearray | memoryview) or not isinstance(values, Iterable):
         raise refuse(name, values, f"a list of texts, like [{like!r}]")
-    texts = tuple(values)
+    texts = tuple(islice(values, count))
     for each in texts:
         if not isinstance(each, str):
             raise refuse(name, values, f"a list of texts, like [{like!r}]; {each!r:.80} is none")

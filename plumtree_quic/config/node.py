@@ -1,5 +1,6 @@
 """The settings of one node process: its addresses, files and seeds."""
 
+from collections.abc import Sized
 from typing import Any
 
 import attrs
@@ -7,7 +8,19 @@ import attrs
 from plumtree_quic.config.fields import among
 from plumtree_quic.config.groups import read_groups
 from plumtree_quic.config.written import PREFIX
+from plumtree_quic.errors import ConfigError
 from plumtree_quic.ids import check_instance_name
+
+SEEDS_MAX = 1_024
+"""The most seeds in the settings, or in one call of `Node.join`."""
+
+
+def check_seed_count(seeds: Sized) -> None:
+    """Raise ConfigError for more than SEEDS_MAX seeds."""
+    if len(seeds) > SEEDS_MAX:
+        raise ConfigError(
+            f"too many seeds: the limit is {SEEDS_MAX:,}; three are enough for any cluster"
+        )
 
 
 def _own(
@@ -61,6 +74,7 @@ class NodeSettings:
         "HOST:PORT",
         "Another node, through which this one joins. May be repeated.",
         flag="--seed",
+        validator=lambda _settings, _field, seeds: check_seed_count(seeds),
     )
     instance: str | None = _own(
         None,

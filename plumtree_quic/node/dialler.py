@@ -16,7 +16,7 @@ from plumtree_quic.ids import NodeId, member_key
 from plumtree_quic.messages import MemberState
 from plumtree_quic.net.events import DialFailed
 from plumtree_quic.net.faces import EndpointFace, LinkFace
-from plumtree_quic.node.clocks import Loop
+from plumtree_quic.node.clocks import Loop, Timer
 from plumtree_quic.node.counters import Counters
 from plumtree_quic.node.lookup import Lookup
 from plumtree_quic.proto.core import Core
@@ -30,6 +30,10 @@ logger = logging.getLogger("plumtree_quic")
 REFUSED_FLOOR_S = 30.0
 # More than the dials between two to the same seed, at one a second. A guess.
 FAILURES_MAX = 256
+# Starting a handshake takes about 2 ms of CPU. After this many, the remaining seeds wait for
+# DIAL_PAUSE_S, so that a long list does not block the event loop.
+DIAL_BURST = 16
+DIAL_PAUSE_S = 0.02
 
 
 @attrs.define(eq=False)
@@ -50,7 +54,6 @@ class Dialler:
         counters: counts the dials that failed.
 
     Attributes:
-        seeds: the addresses that the node was told to join, without its own.
         own_seeds: seeds that have turned out to be the node itself.
         places: the addresses that each seed's name had when it was looked up last.
         last_seed_error: why the last dial to a seed failed.
@@ -69,12 +72,19 @@ class Dialler:
     _note_error: Callable[[str], None]
     _counters: Counters
     _lookup: Lookup = attrs.field(init=False)
-    seeds: list[str] = attrs.field(factory=list)
+    _seeds: dict[str, None] = attrs.field(factory=dict)
     own_seeds: set[str] = attrs.field(factory=set)
     places: dict[str, tuple[str, ...]] = attrs.field(factory=dict)
     last_seed_error: PlumtreeError | None = None
     seed_errors: dict[str, PlumtreeError] = attrs.field(factory=dict)
     dials: dict[LinkFace, str] = attrs.field(factory=dict)
+    # The same dials, by seed.
+    _dials_to: dict[str, set[LinkFace]] = attrs.field(factory=dict)
+    # Seeds that wait for the next burst, with their addresses.
+    _queue: dict[str, list[Address]] = attrs.field(factory=dict)
+    _queue_timer: Timer | None = None
+    _burst: int = 0
+    _pause_ends: float = float("-inf")
     _remembered: list[tuple[NodeId, Sequence[str]]] = attrs.field(factory=list)
     _remembered_at: float = 0.0
     # Whether the last process that was met with this node's identity was this one.
@@ -87,12 +97,26 @@ class Dialler:
 
     # --- whom to look for -----------------------------------------------------------------------
 
+    @property
+    def seeds(self) -> list[str]:
+        """The addresses that the node was told to join, without its own; the latest at the end."""
+        return list(self._seeds)
+
     def dial_seeds(self, addresses: Sequence[str]) -> None:
         """Dial these seeds now, and again until they answer."""
-        self.seeds += [each for each in addresses if each not in self.seeds]
+        for address in addresses:
+            self._seeds.pop(address, None)
+            self._seeds[address] = None
         now = self._loop.time()
         self._perform(self._core.dial_seeds(addresses, now), now)
         self._ask_for_turn()
+
+    def drop_seed(self, seed: str) -> None:
+        """Stop dialing a seed."""
+        for table in (self._seeds, self._queue, self.places, self.seed_errors):
+            table.pop(seed, None)
+        self._forget(seed)
+        self._core.seeds.remove(seed)
 
     def remember(self, peers: Sequence[tuple[NodeId, Sequence[str]]]) -> None:
         """Look for members that the node knew before its restart, until it has met them."""
@@ -170,13 +194,37 @@ class Dialler:
             now = self._loop.time()
             self._core.seeds.failed(address, now)
 
-        self._find(
-            address, "seed", lambda found: self._dial_found(address, found), failed, urgent=True
-        )
+        self._find(address, "seed", partial(self._enqueue, address), failed, urgent=True)
+
+    def _enqueue(self, address: str, found: list[Address]) -> None:
+        self._queue[address] = found
+        if self._queue_timer is None:
+            self._dial_queued()
+
+    def _dial_queued(self) -> None:
+        """Dial queued seeds until the burst is used up, and schedule the next burst."""
+        if self._loop.time() >= self._pause_ends:
+            self._burst = 0
+        while self._queue and self._burst < DIAL_BURST:
+            address = next(iter(self._queue))
+            found = self._queue.pop(address)
+            self._burst += len(found)
+            try:
+                self._dial_found(address, found)
+            except Exception:
+                self._note_error("an address could not be used; going on")
+            self._pause_ends = self._loop.time() + DIAL_PAUSE_S
+        if self._queue:
+            self._queue_timer = self._loop.call_at(self._pause_ends, self._next_burst)
+
+    def _next_burst(self) -> None:
+        self._queue_timer, self._burst = None, 0
+        self._dial_queued()
+        self._ask_for_turn()
 
     def _dial_found(self, address: str, found: list[Address]) -> None:
         # Members choose the addresses that others dial, and how many, so only seeds are kept here.
-        is_seed = address in self.seeds
+        is_seed = address in self._seeds
         if is_seed:
             self.places[address] = tuple(join_address(*each[:2]) for each in found)
         others = [each for each in found if each not in self._own_addresses]
@@ -199,7 +247,9 @@ class Dialler:
         if others and not strangers:
             self._core.seeds.answered(address, now)
         for numeric in strangers:
-            self.dials[self._endpoint.dial(numeric, None, now)] = address
+            link = self._endpoint.dial(numeric, None, now)
+            self.dials[link] = address
+            self._dials_to.setdefault(address, set()).add(link)
 
     def _find(
         self,
@@ -232,13 +282,13 @@ class Dialler:
         self._lookup.find(address, caller, then, urgent=urgent)
 
     def _on_slow_name(self, name: str, error: LinkError) -> None:
-        if name in self.seeds:
+        if name in self._seeds:
             self._note_seed_error(name, error)
 
     def _note_seed_error(self, seed: str, error: PlumtreeError) -> None:
         self.last_seed_error = error
         # Members choose the addresses of others that are dialled like seeds.
-        if seed in self.seeds:
+        if seed in self._seeds:
             self.seed_errors[seed] = error
 
     # --- what came of a dial --------------------------------------------------------------------
@@ -259,9 +309,9 @@ class Dialler:
         is_this: it is this very process, under an address that it does not know as its own.
         """
         self._was_this = is_this
-        seed = self.dials.pop(link, None)
-        if seed is None:
+        if link not in self.dials:
             return
+        seed = self._end_dial(link)
         if is_this:
             self.own_seeds.add(seed)
             self._seed_found()
@@ -272,7 +322,7 @@ class Dialler:
                 "of its own"
             )
             self._note_seed_error(seed, error)
-        if seed not in self.dials.values():
+        if seed not in self._dials_to:
             self._core.seeds.failed(seed, now)
 
     def link_up(self, link: LinkFace) -> str | None:
@@ -291,8 +341,16 @@ class Dialler:
     def _forget(self, seed: str) -> None:
         """One address of the seed has answered, so the dials to its others don't matter."""
         self.own_seeds.discard(seed)
-        for link in [each for each, name in self.dials.items() if name == seed]:
+        for link in self._dials_to.pop(seed, ()):
             del self.dials[link]
+
+    def _end_dial(self, link: LinkFace) -> str:
+        """Forget one dial, and return its seed."""
+        seed = self.dials.pop(link)
+        self._dials_to[seed].remove(link)
+        if not self._dials_to[seed]:
+            del self._dials_to[seed]
+        return seed
 
     def dial_failed(self, event: DialFailed, now: float) -> None:
         """Remember why, and tell the core."""
@@ -305,10 +363,10 @@ class Dialler:
         self._keep_failure(shown, event)
         dial = next((each for each in self.dials if each.ended and each.address == address), None)
         if dial is not None:
-            seed = self.dials.pop(dial)
+            seed = self._end_dial(dial)
             self.own_seeds.discard(seed)
             self._note_seed_error(seed, error)
-            if seed not in self.dials.values():
+            if seed not in self._dials_to:
                 floor_s = REFUSED_FLOOR_S if event.refused else 0.0
                 self._core.seeds.failed(seed, now, floor_s)
         if peer is not None:
@@ -332,7 +390,7 @@ class Dialler:
 
     def seed_refusal(self) -> PlumtreeError | None:
         """Return why a seed that answered and this node don't link; None when all are silent."""
-        places = {place for each in self.seeds for place in self.places.get(each, ())}
+        places = {place for each in self._seeds for place in self.places.get(each, ())}
         for address, failure in reversed(self._failures.items()):
             if failure.turned_down and address in places:
                 return failure.error
@@ -348,5 +406,7 @@ class Dialler:
         return None
 
     def close(self) -> None:
-        """Look up no more names."""
+        """Look up no more names, and dial no more seeds."""
+        if self._queue_timer is not None:
+            self._queue_timer.cancel()
         self._lookup.close()

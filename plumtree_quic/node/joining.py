@@ -7,6 +7,7 @@ from collections.abc import Callable, Collection, Sequence
 
 import attrs
 
+from plumtree_quic.config.node import SEEDS_MAX
 from plumtree_quic.errors import JoinError, PlumtreeError
 from plumtree_quic.node.driver import Driver
 from plumtree_quic.node.status import Status
@@ -88,6 +89,11 @@ class Joining:
         driver.dialler.own_seeds.update(set(seeds).difference(others))
         if others:
             driver.dialler.dial_seeds(others)
+        # A program may call `join` with new addresses for as long as it runs. Evict the oldest.
+        configured = set(self._seeds)
+        joined = [each for each in driver.dialler.seeds if each not in configured]
+        for seed in joined[:-SEEDS_MAX]:
+            driver.dialler.drop_seed(seed)
         return others
 
     def _has_answer(self, others: Sequence[str]) -> bool:

@@ -178,6 +178,10 @@ class Seeds:
             effects += self._dial(address, seed, now)
         return effects
 
+    def remove(self, address: str) -> None:
+        """Stop dialing a seed."""
+        self._seeds.pop(address, None)
+
     def answered(self, address: str, now: float) -> None:
         """Somebody greeted this node at a seed's address."""
         seed = self._seeds.get(address)

@@ -1,0 +1,94 @@
+"""A long list of seeds is dialed in bursts, and its length is limited."""
+
+import asyncio
+import contextlib
+import itertools
+import socket
+
+import pytest
+
+from plumtree_quic import ConfigError, JoinError
+from plumtree_quic.config import Settings, Written
+from plumtree_quic.config.addresses import HOST_CHARACTERS_MAX, check_seeds
+from plumtree_quic.config.node import SEEDS_MAX
+from plumtree_quic.node.dialler import DIAL_BURST
+from plumtree_quic.node.lookup import ADDRESSES_PER_NAME_MAX, resolve
+from tests.rigs import inside
+from tests.rigs.nodes import node
+from tests.rigs.waiting import WAIT_S
+
+TOO_MANY = [f"127.0.0.1:{port}" for port in range(1, SEEDS_MAX + 2)]
+LIMIT = f"too many seeds: the limit is {SEEDS_MAX:,}"
+
+
+@pytest.fixture
+def silent():
+    """Addresses of sockets that never answer."""
+    with contextlib.ExitStack() as stack:
+        addresses = []
+        for _ in range(5 * DIAL_BURST):
+            bound = stack.enter_context(socket.socket(type=socket.SOCK_DGRAM))
+            bound.bind(("127.0.0.1", 0))
+            addresses.append(f"127.0.0.1:{bound.getsockname()[1]}")
+        yield addresses
+
+
+async def test_the_event_loop_runs_between_bursts_and_the_last_seed_is_reached(pki, silent):
+    async with node(pki, "a") as a, node(pki, "b") as b:
+        joining = asyncio.create_task(a.join([*silent, b.address], timeout=WAIT_S))
+        counters, dials = inside.endpoint(a).counters, [0]
+        while not joining.done():
+            await asyncio.sleep(0)
+            dials.append(counters.dialled)
+        assert await joining == 1
+        assert dials[-1] > len(silent)
+        assert max(after - before for before, after in itertools.pairwise(dials)) <= DIAL_BURST
+
+
+async def test_no_queued_seed_is_dialed_after_shutdown(pki, silent):
+    async with node(pki, "a") as a:
+        counters = inside.endpoint(a).counters
+        inside.dialler(a).dial_seeds(silent)
+    dialed = counters.dialled
+    await asyncio.sleep(0.1)
+    assert counters.dialled == dialed < len(silent)
+
+
+async def test_repeated_joins_evict_the_oldest_seeds_but_no_configured_one(
+    pki, silent, monkeypatch
+):
+    monkeypatch.setattr("plumtree_quic.node.joining.SEEDS_MAX", 2)
+    configured, first, second, third = silent[:4]
+    async with node(pki, "a", seeds=[configured]) as a:
+        for seed in (first, second, first, third):
+            with pytest.raises(JoinError):
+                await a.join([seed], timeout=0.01)
+        assert inside.dialler(a).seeds == [configured, first, third]
+        assert second not in inside.dialler(a).places
+        assert second not in inside.core(a).seeds._seeds
+
+
+def test_settings_with_too_many_seeds_name_the_limit_and_the_source(tmp_path):
+    assert len(Settings.read({"PLUMTREE_SEEDS": ",".join(TOO_MANY[1:])}).node.seeds) == SEEDS_MAX
+    path = tmp_path / "node.toml"
+    path.write_text(f"[node]\nseeds = {TOO_MANY}")
+    for source, environ, arguments in (
+        ("PLUMTREE_SEEDS", {"PLUMTREE_SEEDS": ",".join(TOO_MANY)}, {}),
+        (r"\[node\] seeds", {"PLUMTREE_CONFIG": str(path)}, {}),
+        ("--seed", {}, {"node.seeds": Written(tuple(TOO_MANY), "--seed")}),
+    ):
+        with pytest.raises(ConfigError, match=f"{source}: {LIMIT}"):
+            Settings.read(environ, arguments)
+
+
+def test_an_endless_iterator_or_an_overlong_name_is_rejected():
+    with pytest.raises(ConfigError, match=LIMIT):
+        check_seeds(itertools.repeat("127.0.0.1:1"))
+    with pytest.raises(ConfigError, match=f"host name is {HOST_CHARACTERS_MAX} characters"):
+        check_seeds(["a" * (HOST_CHARACTERS_MAX + 1) + ":1"])
+
+
+def test_only_the_first_addresses_of_a_name_are_used(monkeypatch):
+    answers = [(0, 0, 0, "", (f"127.0.0.{host}", 1)) for host in range(1, 255)]
+    monkeypatch.setattr("socket.getaddrinfo", lambda *_, **__: answers)
+    assert len(resolve("many.example:1", socket.AF_INET)) == ADDRESSES_PER_NAME_MAX
