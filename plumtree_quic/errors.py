@@ -1,4 +1,4 @@
-"""The error classes of this package::
+"""The error classes of this package, and how their messages quote input::
 
     PlumtreeError
       ConfigError (ValueError)     a setting or an argument is wrong
@@ -33,8 +33,12 @@ RemoteError it has run. After a TimedOut it may have run::
     except TimedOut as error:  # or ReplyLost
         print("ask again if it may run twice:", error)
 
-An error's message says what happened, and often what to do.
+An error's message says what happened, and often what to do. It names paths, addresses, patterns and
+numbers, but no password, key, header value or line of a file.
 """
+
+import os
+import re
 
 __all__ = [
     "ConfigError",
@@ -60,12 +64,76 @@ __all__ = [
 ]
 
 
+_QUOTED_CHARACTERS_MAX = 300
+
+# Peers choose some of the input, so each pattern takes linear time.
+_SECRETS = (
+    (r"""(?is)-----BEGIN .*?(?:-----END [^-]*-----|(?=['"])|\Z)""", "***"),
+    # In base64, DER begins with "MC" to "MI", and PEM with "LS0t...".
+    (r"(?:(?<![\w+/])M[C-I][A-Za-z0-9+/]{62}|LS0tLS1CRUdJTi)(?:[A-Za-z0-9+/=\s]|\\[rn])*", "***"),
+    # scheme://user:password@host, and user:password@host
+    (r"(?<!\S)((?>[^\s@]*?://|[^\s/:@]*:))\S*@", r"\1***@"),
+    # scheme://host/path?query
+    (r"""(?<!\S)((?>\S*?://)[^\s?]*\?)[^\s'"]+""", r"\1***"),
+    # DB_PASSWORD=value, as in env files and connection strings
+    (r"""(?i)((?:passw|secret|token)\w{0,32}(?:=| ?= ?(?=")))(?:"[^"]*"?|[^\s'"]+)""", r"\1***"),
+)
+
+
+def redact(text: str) -> str:
+    """Replace the keys, URL credentials and password assignments in `text` with ``***``."""
+    for pattern, replacement in _SECRETS:
+        text = re.sub(pattern, replacement, text)
+    return text
+
+
+def is_document(text: str) -> bool:
+    """Whether `text` looks like the content of a file: several lines, or a JSON object."""
+    return re.search(r'[\r\n]|\A\{\s*"', text.strip()) is not None
+
+
+def quote(value: object) -> str:
+    """Format a rejected value for an error message. Use it instead of `repr`.
+
+    Numbers, paths and single lines of text are shown, redacted and shortened. Of bytes and other
+    objects only the type is shown, because they may hold anything.
+    """
+    if isinstance(value, os.PathLike):
+        value = os.fspath(value)
+    if isinstance(value, str):
+        if is_document(value):
+            return f"<text of {len(value):,} characters>"
+        text = redact(str.__str__(value))
+        return repr(text[:_QUOTED_CHARACTERS_MAX]) + "..." * (len(text) > _QUOTED_CHARACTERS_MAX)
+    items = value if isinstance(value, list | tuple) and len(value) <= 8 else [value]
+    if value is None or isinstance(value, type) or all(map(_is_number, items)):
+        return repr(value)
+    return f"<{type(value).__name__}>"
+
+
+def _is_number(value: object) -> bool:
+    # Python refuses to format an integer with thousands of digits.
+    return isinstance(value, float) or (isinstance(value, int) and value.bit_length() < 1_000)
+
+
+def quote_name(name: str) -> str:
+    """Format an unknown name, up to the first character that no name has: after a mistyped
+    separator, the rest is its value.
+    """
+    shown = re.split(r"[^\w.\[\]-]", redact(name)[:80], maxsplit=1)[0]
+    return shown if shown == name else f"{shown}..."
+
+
 class PlumtreeError(Exception):
     """The base class of this package's own errors."""
 
 
 class ConfigError(PlumtreeError, ValueError):
     """A setting or an argument is wrong."""
+
+    def __init__(self, *args: object) -> None:
+        # Any setting may have been given a secret by mistake, and errors are logged.
+        super().__init__(*(redact(each) if isinstance(each, str) else each for each in args))
 
 
 class CredentialsError(ConfigError):

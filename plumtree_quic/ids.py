@@ -7,7 +7,7 @@ from typing import NewType
 
 import attrs
 
-from plumtree_quic.errors import ConfigError
+from plumtree_quic.errors import ConfigError, quote
 
 __all__ = [
     "IDENTITY_BYTES_MAX",
@@ -73,7 +73,9 @@ class NodeId(str):
             ConfigError: `text` breaks a rule, which the message names.
         """
         if not isinstance(text, str):
-            raise ConfigError(f"identity {text!r:.80} must be a text")
+            raise ConfigError(f"identity {quote(text)} must be a text")
+        if not text.startswith("spiffe://"):
+            raise ConfigError(f"identity {quote(text)} must start with 'spiffe://'")
         identity, hash_mark, instance = text.partition("#")
         if hash_mark:
             check_instance_name(instance)
@@ -81,10 +83,7 @@ class NodeId(str):
             raise ConfigError(
                 f"identity is longer than {IDENTITY_BYTES_MAX} bytes: {identity[:40]!r}..."
             )
-        scheme, separator, rest = identity.partition("://")
-        if scheme != "spiffe" or not separator:
-            raise ConfigError(f"identity {identity!r} must start with 'spiffe://'")
-        trust_domain, slash, path = rest.partition("/")
+        trust_domain, slash, path = identity.removeprefix("spiffe://").partition("/")
         if not _TRUST_DOMAIN.match(trust_domain):
             raise ConfigError(
                 f"identity {identity!r}: trust domain must be lower-case letters, digits, '.', "
@@ -158,7 +157,7 @@ def check_instance_name(name: object) -> None:
     """Raise ConfigError if no node can have this instance name."""
     if not isinstance(name, str) or len(name) > INSTANCE_BYTES_MAX or _INSTANCE.match(name) is None:
         raise ConfigError(
-            f"instance {name!r:.80} must have 1 to {INSTANCE_BYTES_MAX} lower-case letters, "
+            f"instance {quote(name)} must have 1 to {INSTANCE_BYTES_MAX} lower-case letters, "
             "digits, '.', '_' or '-', with a letter or digit at both ends"
         )
 
@@ -199,6 +198,8 @@ def check_text(text: str, bytes_max: int) -> str:
     try:
         size = len(text.encode("utf-8"))
     except UnicodeEncodeError:
+        size = -1  # raise below: a chained UnicodeEncodeError would hold the text
+    if size < 0:
         raise ConfigError("text is not valid Unicode")
     if size > bytes_max:
         raise ConfigError(f"text is {size} bytes long, the limit is {bytes_max}")

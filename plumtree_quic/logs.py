@@ -111,20 +111,25 @@ def log_uncaught() -> None:
             logger.critical("%s", text, exc_info=(kind, error, trace), extra=extra)
 
     sys.excepthook = lambda kind, error, trace: tell(
-        kind, error, trace, f"an error that nobody caught ends the process: {error!r}"
+        kind, error, trace, f"an error that nobody caught ends the process: {_summary(error)}"
     )
     threading.excepthook = lambda args: tell(
         args.exc_type,
         args.exc_value,
         args.exc_traceback,
-        f"an error that nobody caught has ended a thread: {args.exc_value!r}",
+        f"an error that nobody caught has ended a thread: {_summary(args.exc_value)}",
     )
     sys.unraisablehook = lambda args: tell(
         args.exc_type,
         args.exc_value,
         args.exc_traceback,
-        f"{args.err_msg or 'an error was ignored'}: {args.exc_value!r}",
+        f"{args.err_msg or 'an error was ignored'}: {_summary(args.exc_value)}",
     )
+
+
+def _summary(error: BaseException | None) -> str:
+    # The repr of a UnicodeError has the whole text, which may be a password or a file.
+    return f"{type(error).__name__}: {error}" if isinstance(error, UnicodeError) else repr(error)
 
 
 @attrs.define

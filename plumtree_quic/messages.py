@@ -870,7 +870,7 @@ class Direct:
 
     kind: DirectKind
     seq: int
-    payload: bytes
+    payload: bytes = attrs.field(repr=False)  # that of a call has its headers
 
 
 @attrs.frozen

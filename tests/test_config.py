@@ -15,7 +15,7 @@ from plumtree_quic.config import (
     SyncConfig,
     parse_duration,
 )
-from plumtree_quic.errors import ConfigError
+from plumtree_quic.errors import ConfigError, quote
 
 PRESET_VALUES = {
     # field: default, lan, wan, large_cluster
@@ -189,7 +189,7 @@ CASES = [(PlumtreeConfig, field, value) for field, values in WRONG.items() for v
 def test_a_wrong_value_is_refused_naming_field_value_and_range(make, field, value):
     with pytest.raises(ConfigError) as refused:
         make(**{field: value})
-    assert str(refused.value).startswith(f"{field} is {value!r}; allowed: ") or (
+    assert str(refused.value).startswith(f"{field} is {quote(value)}; allowed: ") or (
         # Whole numbers have become floats by then.
         str(refused.value).startswith(f"{field} is {float(value)!r}; allowed: ")
     )
@@ -430,12 +430,12 @@ def test_a_toml_file_lays_its_table_over_the_preset(tmp_path):
         ),
         ("[plumtree.sync]\ninterval = 3", r"key sync\.interval; did you mean sync\.sync_interval"),
         ("[plumtree]\nsync = 3", r"sync is 3; allowed: a table \[plumtree\.sync\]"),
-        ("[plumtree.eager_fanout]\nx = 1", "eager_fanout is {'x': 1}; allowed"),
+        ("[plumtree.eager_fanout]\nx = 1", "eager_fanout is <dict>; allowed"),
         ("[plumtree]\neager_fanout = 3.5", "eager_fanout is 3.5; allowed"),
         ("[plumtree]\nuse_hash_ring = 1", "use_hash_ring is 1; allowed"),
         ("[plumtree]\nlinger = 'soon'", "linger: 'soon' is not a duration"),
         ("[plumtree]\npreset = 'mars'", "preset is 'mars'; allowed: default, lan"),
-        ("[plumtree]\npreset = ['lan']", "preset is .'lan'.; allowed"),
+        ("[plumtree]\npreset = ['lan']", "preset is <list>; allowed"),
         ("[plumtre]\nlinger = 0", r"no table \[plumtree\]"),
         ("plumtree = 3", r"no table \[plumtree\]"),
         ("[plumtree", "is not valid TOML"),

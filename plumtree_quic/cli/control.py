@@ -23,7 +23,7 @@ from plumtree_quic.admin.client import (
 from plumtree_quic.admin.client import leave as end
 from plumtree_quic.cli.flags import file_path
 from plumtree_quic.config import parse_duration
-from plumtree_quic.errors import LinkError, MessageTooLarge, PlumtreeError
+from plumtree_quic.errors import LinkError, MessageTooLarge, PlumtreeError, quote_name
 from plumtree_quic.wire import MESSAGE_BYTES_MAX, pack_headers
 
 # The time between two questions of a command that waits.
@@ -47,13 +47,14 @@ as_json = click.option("--json", "as_json", is_flag=True, help="Print one JSON o
 def read_pairs(_: click.Context, which: click.Parameter, values: tuple[str, ...]) -> dict[str, str]:
     """Read NAME=VALUE of an option or argument that may be repeated."""
     pairs: dict[str, str] = {}
-    for each in values:
+    for number, each in enumerate(values, 1):
         name, equals, value = each.partition("=")
         if not equals or not name:
             like = (which.metavar or "NAME=VALUE").rstrip(".")
-            raise click.BadParameter(f"{each!r} must be {like}", param=which)
+            # It may be a secret, so name only its position.
+            raise click.BadParameter(f"entry {number} must be {like}", param=which)
         if name in pairs:
-            raise click.BadParameter(f"{name!r} is given twice", param=which)
+            raise click.BadParameter(f"{quote_name(name)!r} is given twice", param=which)
         pairs[name] = value
     return pairs
 

@@ -17,7 +17,7 @@ from plumtree_quic.config import (
     unknown,
 )
 from plumtree_quic.config.spelling import expand_path
-from plumtree_quic.errors import ConfigError
+from plumtree_quic.errors import ConfigError, quote
 
 _Command = TypeVar("_Command", bound=Callable[..., Any])
 
@@ -114,12 +114,13 @@ def read_settings(flags: dict[str, Any]) -> Settings:
             written[name] = Written(flags[name], f"--{name}")
     for field in flags["fields"]:
         name, separator, value = field.partition("=")
-        place = f"--set {field!r}"
+        # Until the name is known to be a field, the value may be a password.
         if not separator:
-            raise ConfigError(f"{place}: expected FIELD=VALUE, e.g. ihave_interval=50ms")
+            raise ConfigError("--set: expected FIELD=VALUE, e.g. ihave_interval=50ms")
         path = name.strip().lower().replace("__", ".")
         if path not in PROTOCOL_PATHS and path != "preset":
             known = {each: each for each in PROTOCOL_PATHS}
-            raise unknown(f"{place}: unknown field", path, _FLAGS | known)
+            raise unknown("--set: unknown field", path, _FLAGS | known)
+        place = f"--set {quote(field)}"
         written[path] = Written(value, place, f"{place}: {path}")
     return Settings.read(arguments=written)

@@ -6,6 +6,7 @@ import importlib
 import importlib.util
 import io
 import os
+import re
 import sys
 from collections.abc import Sequence
 
@@ -13,7 +14,13 @@ import click
 
 import plumtree_quic
 from plumtree_quic.cli.examples import add_examples
-from plumtree_quic.errors import ConfigError, CredentialsError, IdentityConflict, PlumtreeError
+from plumtree_quic.errors import (
+    ConfigError,
+    CredentialsError,
+    IdentityConflict,
+    PlumtreeError,
+    redact,
+)
 
 COMMANDS: dict[str, tuple[str, str]] = {
     "certs": ("plumtree_quic.cli.certs:certs", "Issue development certificates; inspect any."),
@@ -133,7 +140,9 @@ def run(arguments: Sequence[str]) -> int:
         error.show()
         return 2
     except click.ClickException as error:
-        _tell(error.format_message().rstrip(".") + _hint(error))
+        # A stray argument may be part of a secret: --header authorization=Bearer TOKEN.
+        message = re.sub(r"(?s)(unexpected extra arguments?) \(.*", r"\1", error.format_message())
+        _tell(message.rstrip(".") + _hint(error))
         return error.exit_code
     except click.Abort:
         return 130
@@ -158,7 +167,7 @@ def run(arguments: Sequence[str]) -> int:
 
 def _tell(text: str) -> None:
     """Print a text in one line, whatever names and values it contains."""
-    safe = "".join(each if each.isprintable() else ascii(each)[1:-1] for each in text)
+    safe = "".join(each if each.isprintable() else ascii(each)[1:-1] for each in redact(text))
     click.echo(f"error: {safe}", err=True)
 
 

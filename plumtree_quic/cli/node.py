@@ -24,6 +24,7 @@ from plumtree_quic.errors import (
     JoinError,
     MessageTooLarge,
     PlumtreeError,
+    quote,
 )
 from plumtree_quic.logs import JsonLines, Limit, LogLines, log_uncaught
 from plumtree_quic.node import Delegate, Message, Node, Subscription
@@ -89,7 +90,7 @@ def node(prints: bool, reads: bool, topic: str, verbose: bool, **flags: Any) -> 
 def _serve(settings: Settings, *, prints: bool, reads: bool, topic: str) -> None:
     """Run the node until it ends."""
     if len(topic.encode("utf-8", "surrogateescape")) > TOPIC_BYTES_MAX:
-        raise ConfigError(f"--topic {topic[:40]!r}... is too long: {TOPIC_BYTES_MAX} bytes at most")
+        raise ConfigError(f"--topic {quote(topic)} is too long: {TOPIC_BYTES_MAX} bytes at most")
     tracing = _open_tracing(settings)
     try:
         tracer = tracing.get_tracer("plumtree_quic") if tracing is not None else None

@@ -6,8 +6,8 @@ import re
 from plumtree_quic.config import Settings
 from plumtree_quic.config.checks import check_texts
 from plumtree_quic.config.node import SEEDS_MAX, check_seed_count
-from plumtree_quic.config.spelling import unfilled
-from plumtree_quic.errors import ConfigError
+from plumtree_quic.config.spelling import holds_pem, unfilled
+from plumtree_quic.errors import ConfigError, is_document, quote, redact
 
 Address = tuple[str, int]
 
@@ -40,10 +40,9 @@ def parse_address(text: str, usual_port: int = USUAL_PORT) -> Address:
         and (_is_ipv6(plain) if bracketed else not host or _is_host(host))
     ):
         return (plain, int(port))
-    shown = text[:_SHOWN_CHARACTERS]
     raise ConfigError(
-        f"{shown!r} is not host:port (like 10.0.0.5:{usual_port} or [::1]:{usual_port}): "
-        f"{_why_not(shown, usual_port)}"
+        f"{quote(text)} is not host:port (like 10.0.0.5:{usual_port} or [::1]:{usual_port}): "
+        f"{_why_not(redact(text)[:_SHOWN_CHARACTERS], usual_port)}"
     )
 
 
@@ -90,11 +89,14 @@ def _why_not(text: str, usual_port: int) -> str:
 
 def _why_no_text(text: str) -> str:
     """Return what `text` is instead of an address; "" if it is nothing known."""
+    if is_document(text):
+        return "it has several lines or fields; give one address"
     if why := unfilled(text):
         return why
-    _, separator, rest = text.partition("://")
-    if separator:
-        return f"it is a URL; write {rest.partition('/')[0] or 'the host and the port'} alone"
+    if url := re.search(r"://(?:.*@)?([^/?]*)", text):
+        return f"it is a URL; write {url[1] or 'the host and the port'} alone"
+    if "@" in text:
+        return "it has a user name or a password; write the host and the port alone"
     if set(text) & set("\"'`\u201c\u201d\u2018\u2019"):
         return "it has quotes; write it without"
     if "#" in text:
@@ -142,7 +144,7 @@ def advertised_address(advertise: str, port: int) -> str:
     Raises:
         ConfigError: `advertise` is neither "host" nor "host:port", or nobody could dial it.
     """
-    if _is_ipv6(advertise) or _is_host(advertise):
+    if _is_ipv6(advertise) or (_is_host(advertise) and not holds_pem(advertise)):
         host, given = advertise, port
     elif advertise.startswith("[") and _is_ipv6(advertise[1:-1]):
         host, given = advertise[1:-1], port
@@ -159,8 +161,8 @@ def advertised_address(advertise: str, port: int) -> str:
 
 def _not_dialable(advertise: str, why: str) -> ConfigError:
     return ConfigError(
-        f"advertise={advertise!r} is not an address that others can dial ({why}): give this host's "
-        f"own, like 10.0.0.5 or 10.0.0.5:{USUAL_PORT}"
+        f"advertise={quote(advertise)} is not an address that others can dial ({why}): give this "
+        f"host's own, like 10.0.0.5 or 10.0.0.5:{USUAL_PORT}"
     )
 
 

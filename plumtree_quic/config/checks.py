@@ -9,13 +9,12 @@ import contextlib
 import math
 import operator
 import os
-import reprlib
 from collections.abc import Iterable, Sequence
 from itertools import islice
 from typing import Any, TypeVar
 
 from plumtree_quic.config.spelling import expand_path, holds_pem
-from plumtree_quic.errors import ConfigError, TimedOut
+from plumtree_quic.errors import ConfigError, TimedOut, is_document, quote, redact
 from plumtree_quic.ids import NodeId, check_text
 
 TOPIC_BYTES_MAX = 255
@@ -35,7 +34,7 @@ class TimeIsUp(TimedOut, ConfigError):
 
 def refuse(name: str, value: object, right: str) -> ConfigError:
     """Return the error for a wrong argument."""
-    return ConfigError(f"{name}={reprlib.repr(value)}: must be {right}")
+    return ConfigError(f"{name}={quote(value)}: must be {right}")
 
 
 def check_bytes(name: str, value: object) -> bytes:
@@ -77,7 +76,7 @@ def check_topic(topic: object) -> str:
         try:
             check_text(topic, TOPIC_BYTES_MAX)
         except ConfigError as error:
-            raise ConfigError(f"topic {topic[:40]!r}: {error}")
+            raise ConfigError(f"topic {quote(topic)}: {error}")
     return topic
 
 
@@ -97,13 +96,13 @@ def check_texts(name: str, values: object, like: str, count: int | None = None) 
     count: read no more than this many, because an iterator may be endless.
     """
     if isinstance(values, str):
-        raise ConfigError(f"{name}={values!r:.80} is one text: give a list, [{values!r:.80}]")
+        raise ConfigError(f"{name}={quote(values)} is one text: give a list, [{quote(values)}]")
     if isinstance(values, bytes | bytearray | memoryview) or not isinstance(values, Iterable):
         raise refuse(name, values, f"a list of texts, like [{like!r}]")
     texts = tuple(islice(values, count))
     for each in texts:
         if not isinstance(each, str):
-            raise refuse(name, values, f"a list of texts, like [{like!r}]; {each!r:.80} is none")
+            raise refuse(name, values, f"a list of texts, like [{like!r}]; {quote(each)} is none")
     return tuple(str.__str__(each) for each in texts)
 
 
@@ -183,8 +182,6 @@ def check_path(name: str, value: object) -> str:
     """Take a path of a file or a directory, as a text or as a Path. In a text ``~`` and ``$NAME``
     are replaced, as in a setting; what names no variable stays as it is.
     """
-    if isinstance(value, str) and holds_pem(value):
-        raise ConfigError(f"{name} holds PEM text, not the path of a file; see QuicConfig.from_pem")
     if isinstance(value, str):
         with contextlib.suppress(ConfigError):
             value = expand_path(value).path
@@ -194,6 +191,11 @@ def check_path(name: str, value: object) -> str:
         path = None
     if not isinstance(path, str) or not path or "\0" in path:
         raise refuse(name, value, "a path, as a text or a pathlib.Path")
+    # Later errors name the path, so it must not be a secret that was given in its place.
+    if holds_pem(path):
+        raise ConfigError(f"{name} holds PEM text, not the path of a file; see QuicConfig.from_pem")
+    if (is_document(path) or redact(path) != path) and not os.path.lexists(path):
+        raise refuse(name, path, "the path of a file, not its content or a password")
     return path
 
 

@@ -7,7 +7,7 @@ from typing import Any, TypeVar
 import attrs
 
 from plumtree_quic.config.written import unknown
-from plumtree_quic.errors import ConfigError
+from plumtree_quic.errors import ConfigError, quote
 from plumtree_quic.ids import check_text
 
 _T = TypeVar("_T")
@@ -15,12 +15,12 @@ _T = TypeVar("_T")
 
 def refusal(field: str, value: object, allowed: str) -> ConfigError:
     """Return the error that names a field, its value and what is allowed."""
-    return ConfigError(f"{field} is {value!r}; allowed: {allowed}")
+    return ConfigError(f"{field} is {quote(value)}; allowed: {allowed}")
 
 
 def _to_float(value: object) -> object:
     """Accept whole numbers for a float. The field's check judges all other values."""
-    return float(value) if type(value) is int else value
+    return float(value) if type(value) is int and value.bit_length() < 1_000 else value
 
 
 def number_field(

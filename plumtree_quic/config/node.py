@@ -8,7 +8,7 @@ import attrs
 from plumtree_quic.config.fields import among
 from plumtree_quic.config.groups import read_groups
 from plumtree_quic.config.written import PREFIX
-from plumtree_quic.errors import ConfigError
+from plumtree_quic.errors import ConfigError, redact
 from plumtree_quic.ids import check_instance_name
 
 SEEDS_MAX = 1_024
@@ -38,6 +38,7 @@ def _own(
     key in a configuration file, either.
     """
     metadata = {"metavar": metavar, "told": told, "flag": flag, "variable": variable}
+    options.setdefault("repr", lambda value: redact(repr(value)))
     return attrs.field(default=default, metadata=metadata, **options)
 
 

@@ -134,7 +134,7 @@ class PatternTree(Generic[_T]):
         return found
 
     def _segments(self, pattern: str) -> Iterator[tuple[_Shape | None, str]]:
-        """Yield the shape and the ends of each wildcard segment, and None and the text of others."""
+        """Yield the shape and the ends of each segment; for a literal one, None and its text."""
         for segment in pattern.split(self._separator):
             if "*" not in segment or isinstance(pattern, Topic):
                 yield None, segment

@@ -17,7 +17,7 @@ from plumtree_quic.config.node import NodeSettings, flag_of, variable_of
 from plumtree_quic.config.spelling import tidy
 from plumtree_quic.config.textfiles import parse_toml, read_text
 from plumtree_quic.config.written import PREFIX, Written, is_of_kubernetes, unknown
-from plumtree_quic.errors import ConfigError
+from plumtree_quic.errors import ConfigError, quote
 
 if TYPE_CHECKING:
     from plumtree_quic.config.protocol import PlumtreeConfig
@@ -74,7 +74,13 @@ def _keys_of(config: type[Any]) -> dict[str, dict[str, str]]:
     }
 
 
-_KINDS = {"config": "path", "node.key_password": "secret", "node.trust_domain": "domain"} | {
+_KINDS = {
+    "config": "path",
+    "node.key_password": "secret",
+    "node.trust_domain": "domain",
+    "node.seeds": "hosts",
+    "node.http_names": "hosts",
+} | {
     f"node.{field.name}": "path"
     for field in attrs.fields(NodeSettings)
     if field.metadata["metavar"] in ("FILE", "PATH", "DIR")
@@ -112,11 +118,13 @@ def _of_environment(config: type[Any], environ: Any) -> Paths:
     for name, value in environ.items():
         if not isinstance(name, str) or (name.startswith(PREFIX) and not isinstance(value, str)):
             # The message leaves out the value, which may be a password.
-            raise ConfigError(f"environ: {name!r} and its value must be texts, as in os.environ")
-        if re.match(rf"\W+{PREFIX}", name):
             raise ConfigError(
-                f"there is a variable {name!r}: the characters before {PREFIX} come from a file "
-                "that is not plain text; save it as UTF-8 without a byte order mark"
+                f"environ: {quote(name)} and its value must be texts, as in os.environ"
+            )
+        if found := re.match(rf"\W+{PREFIX}\w*", name):
+            raise ConfigError(
+                f"there is a variable {found[0]!r}: the characters before {PREFIX} come from a "
+                "file that is not plain text; save it as UTF-8 without a byte order mark"
             )
         if not name.startswith(PREFIX) or name in _SUITE:
             continue
@@ -165,7 +173,7 @@ def read_table(
         elif isinstance(value, dict):
             values |= {f"{key}.{inner}": each for inner, each in value.items()}
         else:
-            raise ConfigError(f"{file}: {key} is {value!r}; allowed: a table [{name}.{key}]")
+            raise ConfigError(f"{file}: {key} is {quote(value)}; allowed: a table [{name}.{key}]")
     for key in values:
         if key not in keys:
             known = {each: f"[{other}] {each}" for other in tables for each in tables[other]}

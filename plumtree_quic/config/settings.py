@@ -14,7 +14,7 @@ from plumtree_quic.config.protocol import PROTOCOL_PATHS, PlumtreeConfig
 from plumtree_quic.config.reading import Paths, apply, make_preset, naming_places, read_all
 from plumtree_quic.config.spelling import host_names, split_list, unfilled
 from plumtree_quic.config.written import Written
-from plumtree_quic.errors import ConfigError
+from plumtree_quic.errors import ConfigError, quote, redact
 
 
 @attrs.frozen
@@ -89,7 +89,7 @@ class Settings:
         for field in attrs.fields(NodeSettings):
             value, place = getattr(self.node, field.name), self.places.get(f"node.{field.name}")
             is_secret = not field.repr and value is not None
-            shown = None if is_secret else value
+            shown = None if is_secret else _redacted(value)
             yield Setting("node", field.name, shown, place or "default", is_secret)
         yield Setting("plumtree", "preset", self.preset, self.places.get("preset", "default"))
         preset, default = make_preset(PlumtreeConfig, self.preset), PlumtreeConfig()
@@ -101,6 +101,11 @@ class Settings:
             )
             unwritten = "default" if of_preset == of_default else f"preset {self.preset}"
             yield Setting(f"plumtree{dot}{part}", key, value, self.places.get(path, unwritten))
+
+
+def _redacted(value: object) -> object:
+    """Return a value without the credentials that a wrong one, such as a URL, may have."""
+    return redact(value) if isinstance(value, str) else value
 
 
 def _settle(written: Paths) -> NodeSettings:
@@ -133,6 +138,8 @@ def _entries(
     value = [written.value] if type(written.value) is str else written.value
     if not isinstance(value, list | tuple) or not all(type(each) is str for each in value):
         raise refusal(written.subject, written.value, f"a list like {like}")
-    if type(written.value) is not str and (why := next(filter(None, map(unfilled, value)), "")):
-        raise ConfigError(f"{written.subject} is {written.value!r}: {why}")
-    return tuple(dict.fromkeys(entry for each in value for entry in split(each)))
+    for each in value:
+        if why := unfilled(each):
+            raise ConfigError(f"{written.subject} has {quote(each)}: {why}")
+    # Redact first, because a password may contain a separator.
+    return tuple(dict.fromkeys(entry for each in value for entry in split(redact(each))))

@@ -15,14 +15,15 @@ from urllib.parse import urlsplit
 
 import attrs
 
-from plumtree_quic.errors import ConfigError
+from plumtree_quic.errors import ConfigError, is_document, quote, redact
 
 # Characters that str.strip() keeps: zero-width ones, marks of writing direction, a byte order mark.
 _INVISIBLE = "\u200b\u200c\u200d\u200e\u200f\u2060\ufeff\0"
+_BLANKS = _INVISIBLE + "".join(filter(str.isspace, map(chr, range(0x3001))))
 _PAIRS = {'"': '"', "'": "'", "\u201c": "\u201d", "\u2018": "\u2019", "\u201e": "\u201c"}
 
 _UNFILLED = re.compile(
-    r"\$\([^()]*\)|\$\{[^{}]*\}|\{\{.*?\}\}|(?<!\w)\$[A-Za-z_]\w*|(?<!\w)%[A-Za-z_]\w*%"
+    r"\$\([^()]*\)|\$\{[^{}]*\}|\{\{[^{}]*\}\}|(?<!\w)\$[A-Za-z_]\w*|(?<!\w)%[A-Za-z_]\w*%"
 )
 _VARIABLE = re.compile(r"\$(?:\{([A-Za-z_]\w*)\}|([A-Za-z_]\w*))", re.ASCII)
 _SEPARATORS = re.compile(r"[\s,;]+")
@@ -34,7 +35,7 @@ _EXPONENT = re.compile(r"\d+(?:\.\d+)?e\+?\d{1,2}", re.ASCII | re.IGNORECASE)
 def tidy(text: str) -> str:
     """Return `text` without blanks, line ends, invisible characters and quotes around it."""
     while True:
-        shorter = text.strip().strip(_INVISIBLE)
+        shorter = text.strip(_BLANKS)
         if len(shorter) > 1 and _PAIRS.get(shorter[0]) == shorter[-1]:
             inner = shorter[1:-1]
             if shorter[0] not in inner and shorter[-1] not in inner:
@@ -56,7 +57,7 @@ def unfilled(text: str) -> str:
 
     An example is ``$(POD_IP)``, which only Kubernetes replaces, if it knows the variable.
     """
-    found = _UNFILLED.search(text)
+    found = _UNFILLED.search(redact(text))
     if found is None:
         return ""
     if found[0].startswith("$("):
@@ -81,7 +82,7 @@ def split_list(text: str) -> tuple[str, ...]:
     if text.startswith("["):
         try:
             entries = json.loads(text)
-        except ValueError:
+        except (ValueError, RecursionError):
             entries = None
         if isinstance(entries, list) and all(isinstance(each, str) for each in entries):
             text = " ".join(entries)
@@ -120,7 +121,7 @@ def host_names(text: str) -> tuple[str, ...]:
         if _is_ip(each):
             host = each
         if not host:
-            raise ConfigError(f"{each!r} is no host name, like node-5.example")
+            raise ConfigError(f"{quote(each)} is no host name, like node-5.example")
         names.append(host)
     return tuple(dict.fromkeys(names))
 
@@ -148,7 +149,7 @@ def expand_path(text: str, environ: Mapping[str, str] | None = None) -> Place:
     if holds_pem(text):
         raise ConfigError("holds the PEM text itself; write that into a file, and name the file")
     if "\0" in text:
-        raise ConfigError(f"is {text!r}, and no path has a zero byte")
+        raise ConfigError(f"is {quote(text)}, and no path has a zero byte")
     try:
         path = _expanded(tidy(text), known)
     except ConfigError:
@@ -195,15 +196,20 @@ def _check_path_text(path: str) -> None:
     if any(each in path for each in "\b\t\n\f\r"):
         # "C:\temp" in TOML has a tab.
         raise ConfigError(
-            f"is {path!r}, with a tab or a line end in it; in TOML write paths with backslashes "
-            "in single quotes"
+            f"is {quote(path)}, with a tab or a line end in it; in TOML write paths with "
+            "backslashes in single quotes"
         )
+    if is_document(path):
+        raise ConfigError("holds the content of a file; write that into a file, and name the file")
     if "://" in path:
-        raise ConfigError(f"is the URL {path!r}; write the path of a file on this machine")
+        raise ConfigError(f"is the URL {quote(path)}; write the path of a file on this machine")
+    if redact(path) != path:
+        raise ConfigError(f"is {quote(path)}, which holds a password; write the path alone")
     comment = path.find(" #")
     if comment >= 0 and not _is_there(path, comment):
         raise ConfigError(
-            f"is {path!r}, with a comment behind the value; put the comment into a line of its own"
+            f"is {quote(path[:comment])}, with a comment behind the value; put the comment into a "
+            "line of its own"
         )
     left = _UNFILLED.search(_VARIABLE.sub("", path))
     if left is not None and not _is_there(path, path.find(left[0])):
@@ -240,5 +246,5 @@ def holds_pem(text: str) -> bool:
     or without its first and last line.
     """
     # DER begins with 0x30 and a length, which is "MC" to "MI" in base64.
-    is_bare = re.fullmatch(r"\s*M[C-I][A-Za-z0-9+/=\s]{62,}", text) is not None
+    is_bare = re.fullmatch(r"M[C-I][A-Za-z0-9+/=\s]{62,}", tidy(text)) is not None
     return is_bare or "-----BEGIN " in text or "LS0tLS1CRUdJTi" in text

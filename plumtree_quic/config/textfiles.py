@@ -2,17 +2,30 @@
 
 Windows writes byte order marks, UTF-16 and other line ends. Text from web pages has curly quotes
 and unusual spaces. Unambiguous texts are read, and all others raise an error that names the
-character.
+character. No error quotes a line, a key or a value: the file may hold another program's passwords.
 """
 
 import codecs
+import errno
 import os
 import re
+import select
+import time
 import unicodedata
 from pathlib import Path
 from typing import Any
 
 from plumtree_quic.errors import ConfigError
+
+CONFIG_BYTES_MAX = 1 << 20
+"""The largest configuration file."""
+STREAM_SECONDS_MAX = 5.0
+"""How long to read a pipe or a device that is given as a file."""
+# tomllib needs quadratic time and memory for a dotted key, and recurses into nested values.
+TOML_DEPTH_MAX = 32
+"""The most levels of dotted keys, arrays and inline tables in one TOML statement."""
+TOML_DOTS_MAX = 100_000
+"""The most dots outside strings and comments. Each may make a table, which costs tomllib 1 KB."""
 
 # The longer marks first, because that of UTF-32 begins with that of UTF-16.
 _MARKS = (
@@ -22,12 +35,21 @@ _MARKS = (
     (codecs.BOM_UTF16_LE, "utf-16"),
     (codecs.BOM_UTF16_BE, "utf-16"),
 )
-# The most characters of a line that a message quotes.
-_SHOWN_CHARACTERS = 60
 
+# Strings and comments, which may be unterminated, and the punctuation outside them.
+_TOKEN = re.compile(
+    r'"""(?:[^"\\]+|\\.|"(?!""))*"{0,5}|"(?:[^"\\\n]+|\\.)*"?'
+    r"|'{3}(?:[^']+|'(?!''))*'{0,5}|'[^'\n]*'?"
+    r"|#[^\n]*|[\[\]{}.,\n]",
+    re.DOTALL,
+)
+# The messages of tomllib that go on with a key or a character of the file.
+_QUOTING = re.compile(
+    r"(Cannot (?:declare|redefine|mutate)|Duplicate inline)|Found invalid character|Illegal char"
+)
 _PLACE = re.compile(r" \(at line (\d+), column (\d+)\)$")
 _TABLE = re.compile(r"\s*(\[\[?[^\]]*\]\]?)")
-_ENTRY = re.compile(r"""\s*((?:[\w.-]+|"[^"]*"|'[^']*')+)\s*([=:])\s*(.*?)\s*$""", re.ASCII)
+_ENTRY = re.compile(r"""\s*((?>[\w.-]+|"[^"]*"|'[^']*')+)\s*([=:])\s*(.*\S|)""", re.ASCII)
 _ENV_FILE = re.compile(r"\s*(?:export\s+)?PLUMTREE_\w+\s*=")
 _QUOTES = "\u2018\u2019\u201a\u201b\u201c\u201d\u201e\u201f\u00ab\u00bb\u2039\u203a\u0060\u00b4"
 
@@ -35,21 +57,53 @@ _QUOTES = "\u2018\u2019\u201a\u201b\u201c\u201d\u201e\u201f\u00ab\u00bb\u2039\u2
 # --- text ---------------------------------------------------------------------------------------
 
 
-def read_text(path: Path, bytes_max: int | None = None, what: str = "") -> str:
-    """Return the text of a file, with ``\n`` as its only line end. what: its kind, for errors.
+def read_text(
+    path: Path,
+    bytes_max: int = CONFIG_BYTES_MAX,
+    what: str = "",
+    *,
+    wait_s: float = STREAM_SECONDS_MAX,
+) -> str:
+    """Return the text of a file, with ``\n`` as its only line end.
+
+    what: its kind, for errors. wait_s: as in `read_bytes`.
 
     Raises:
         ConfigError: it cannot be read, is larger than `bytes_max`, or is no text.
     """
     name = f"{path} ({what})" if what else str(path)
     try:
-        with path.open("rb") as file:
-            content = file.read() if bytes_max is None else file.read(bytes_max + 1)
+        content = read_bytes(path, bytes_max + 1, wait_s)
     except OSError as error:
         raise ConfigError(f"{name} cannot be read: {error.strerror}{_cure(error)}")
-    if bytes_max is not None and len(content) > bytes_max:
+    if len(content) > bytes_max:
         raise ConfigError(f"{name} is larger than {bytes_max >> 20} MiB; is it the right file?")
     return decode(content, name)
+
+
+def read_bytes(path: Path, size: int, wait_s: float = STREAM_SECONDS_MAX) -> bytes:
+    """Return the first `size` bytes of a file, a pipe or a device.
+
+    Raises:
+        OSError: it cannot be read, or is a pipe or a device that has not ended after `wait_s`.
+    """
+    if not (path.is_fifo() or path.is_char_device()):
+        with path.open("rb") as file:
+            return file.read(size)
+    deadline, content = time.monotonic() + wait_s, bytearray()
+    # Without O_NONBLOCK, opening a FIFO waits for a writer forever.
+    with open(os.open(path, os.O_RDONLY | os.O_NONBLOCK | os.O_NOCTTY), "rb", 0) as stream:
+        poller = select.poll()
+        poller.register(stream, select.POLLIN)
+        while len(content) < size:
+            if not poller.poll(max(0.0, deadline - time.monotonic()) * 1000):
+                reason = f"it is a pipe or a device, and did not end within {wait_s:g} s"
+                raise TimeoutError(errno.ETIMEDOUT, reason, str(path))
+            chunk = stream.read(min(size - len(content), 65_536))
+            if chunk == b"":
+                break
+            content += chunk or b""
+    return bytes(content)
 
 
 def _cure(error: OSError) -> str:
@@ -73,22 +127,22 @@ def decode(content: bytes, name: str) -> str:
     try:
         text = content.decode(encoding or "utf-8")
     except UnicodeDecodeError as error:
-        raise ConfigError(f"{name} cannot be read: {_not_text(content, error)}")
-    if "\0" in text:
-        raise ConfigError(f"{name} cannot be read: it has zero bytes, so it is not a text file")
-    return re.sub(r"\r+\n|\r", "\n", text)
+        problem = _not_text(error)
+    else:
+        if "\0" not in text:
+            return re.sub(r"(?<!\r)\r+\n|\r", "\n", text)
+        problem = "it has zero bytes, so it is not a text file"
+    # Outside the handler, because a chained UnicodeDecodeError would hold the whole content.
+    raise ConfigError(f"{name} cannot be read: {problem}")
 
 
-def _not_text(content: bytes, error: UnicodeDecodeError) -> str:
+def _not_text(error: UnicodeDecodeError) -> str:
     if error.encoding not in ("utf-8", "utf-8-sig"):
         return f"it begins as {error.encoding.upper()} and goes on as something else; save it anew"
-    before = content[: error.start]
-    lines = re.split(rb"\r\n|\r|\n", before)
-    line = lines[-1] + re.split(rb"[\r\n]", content[error.start :], maxsplit=1)[0]
-    shown = line.decode("cp1252", "replace").strip()[:_SHOWN_CHARACTERS]
+    lines = re.split(r"\r\n|\r|\n", error.object[: error.start].decode())
     return (
-        f"line {len(lines)} is not UTF-8 text (byte 0x{content[error.start]:02x}; in Windows-1252 "
-        f"it reads {shown!r}); save it as UTF-8, or: iconv -f WINDOWS-1252 -t UTF-8 OLD > NEW"
+        f"line {len(lines)} is not UTF-8 text (column {len(lines[-1]) + 1}); save it as UTF-8, or: "
+        "iconv -f WINDOWS-1252 -t UTF-8 OLD > NEW"
     )
 
 
@@ -98,25 +152,57 @@ def _not_text(content: bytes, error: UnicodeDecodeError) -> str:
 def parse_toml(text: str, name: str) -> dict[str, Any]:
     """Return the tables of a TOML file. Errors call the file `name`. Raises ConfigError."""
     text = text.removeprefix("\ufeff")
+    _check_limits(text, name)
     try:
         import tomllib
 
         return tomllib.loads(text)
     except (ValueError, RecursionError) as error:
-        # Numbers with thousands of digits raise ValueError, and deeply nested lists RecursionError.
-        raise ConfigError(f"{name} is not valid TOML: {_explain(text, str(error))}") from None
+        # Numbers with thousands of digits raise ValueError.
+        message = str(error)
+    # Outside the handler, because a chained TOMLDecodeError would quote the file.
+    raise ConfigError(f"{name} is not valid TOML: {_explain(text, message)}")
 
 
-def _explain(text: str, said: str) -> str:
-    """Add the real mistake in the line to the parser's message, if it can be found."""
+def _check_limits(text: str, name: str) -> None:
+    """Raise ConfigError for a text that exceeds TOML_DEPTH_MAX or TOML_DOTS_MAX."""
+    depth, dots, opened = 0, 0, [0]
+    for token in _TOKEN.finditer(text):
+        match token[0]:
+            case ".":
+                depth += 1
+                dots += 1
+            case "[" | "{":
+                depth += 1
+                opened.append(depth)
+            case "]" | "}" if len(opened) > 1:
+                depth = opened.pop() - 1
+            case "," | "\n":
+                depth = opened[-1]
+        if dots > TOML_DOTS_MAX:
+            raise ConfigError(
+                f"{name} has too many dotted keys and decimals: the limit is {TOML_DOTS_MAX:,} dots"
+            )
+        if depth > TOML_DEPTH_MAX:
+            line = text.count("\n", 0, token.start()) + 1
+            raise ConfigError(
+                f"{name} is not valid TOML: line {line}: keys or values are nested too deeply; the "
+                f"limit is {TOML_DEPTH_MAX} levels"
+            )
+
+
+def _explain(text: str, message: str) -> str:
+    """Return the parser's message without what it quotes, and the real mistake if it is found."""
     lines = text.split("\n")
-    place = _PLACE.search(said)
+    place = _PLACE.search(message)
+    reason = message[: place.start()] if place else message
+    if quoting := _QUOTING.match(reason):
+        reason = "A key or table is defined twice" if quoting[1] else "Invalid character"
     if place is None:
-        return said + (_twice(lines) if "overwrite" in said else _at_the_end(lines))
+        return reason + (_twice(lines) if "overwrite" in reason else _at_the_end(lines))
     number, column = int(place[1]), int(place[2])
     line = lines[number - 1] if number <= len(lines) else ""
-    hint = _fault(line, column)
-    return f"line {number}: {said[: place.start()]}{hint}"
+    return f"line {number}: {reason} (column {column}){_fault(line, column)}"
 
 
 def _at_the_end(lines: list[str]) -> str:
@@ -138,9 +224,9 @@ def _twice(lines: list[str]) -> str:
     table = ""
     for number, line in enumerate(lines, 1):
         if header := _TABLE.match(line):
-            table = f"{header[1]} {number}" if header[1].startswith("[[") else header[1]
+            table = str(number) if header[1].startswith("[[") else header[1]
         elif (entry := _ENTRY.match(line)) and (first := seen.get((table, entry[1]))):
-            return f"; {entry[1]} stands in line {first} and again in line {number}: take one out"
+            return f"; a key stands in line {first} and again in line {number}: take one out"
         elif entry is not None:
             seen[table, entry[1]] = number
     return ""
@@ -168,19 +254,19 @@ def _fault(line: str, column: int) -> str:
         if line.lstrip().startswith(("{", "---")):
             return "; this looks like JSON or YAML: TOML has lines like key = value"
         return ""
-    key, sign, value = entry.groups()
+    _, sign, value = entry.groups()
     if sign == ":" and not value.startswith("="):
-        return f"; TOML has = between key and value: {key} = ..."
+        return "; TOML has = between key and value"
     if value.lower() in ("true", "false", "yes", "no", "on", "off"):
-        return f"; write true or false in small letters: {key} = true"
+        return "; write true or false in small letters"
     if "\\" in value and value.startswith('"'):
-        return f"; a backslash has a meaning in double quotes: write {key} = '...' in single ones"
+        return "; a backslash has a meaning in double quotes: use single quotes"
     if not value:
         return "; there is no value"
     if _is_open(value):
         return "; the quote is not closed"
     if value[0] not in "\"'[{":
-        return f'; a text needs quotes: {key} = "{value[:_SHOWN_CHARACTERS]}"'
+        return '; a text needs quotes: key = "value"'
     return ""
 
 

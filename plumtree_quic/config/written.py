@@ -1,5 +1,6 @@
 """A setting as it was written, with its place, and its conversion into a value."""
 
+import contextlib
 import difflib
 import functools
 import re
@@ -8,13 +9,25 @@ from typing import TYPE_CHECKING, Any, Self, get_args
 
 import attrs
 
-from plumtree_quic.config.spelling import expand_path, plain_text, unfilled, why_no_number
-from plumtree_quic.errors import ConfigError
+from plumtree_quic.config.spelling import (
+    expand_path,
+    holds_pem,
+    plain_text,
+    tidy,
+    unfilled,
+    why_no_number,
+)
+from plumtree_quic.errors import ConfigError, quote, quote_name
 
 if TYPE_CHECKING:
     from typed_settings.converters import TSConverter
 
 PREFIX = "PLUMTREE_"
+
+VALUE_CHARACTERS_MAX = 4_096
+"""The longest value of a setting: the longest path on Linux."""
+HOSTS_CHARACTERS_MAX = 512 << 10
+"""The same for a list of hosts. It holds the most seeds with the longest names."""
 
 # Kubernetes sets these variables in every pod if a Service's name begins with "plumtree". A port
 # that an operator has set may have the same name, but another value.
@@ -55,11 +68,12 @@ class Written:
         """Return the same with its text cleaned: without spaces and quotes around it, and with a
         full path.
 
-        kind: "path", "secret", "domain", or "text" for all else.
+        kind: "path", "secret", "domain", "hosts", or "text" for all else.
 
         Raises:
             ConfigError: the text has no meaning. The message begins with its place.
         """
+        self._check(kind)
         text, note = self.value, ""
         if type(text) is not str:
             return self
@@ -72,20 +86,36 @@ class Written:
             else:
                 if re.search("[\udc80-\udcff]", text):
                     raise ConfigError(
-                        f"is {text!a}, which is not UTF-8; save the env file as UTF-8"
+                        f"is {quote(text)}, which is not UTF-8; save the env file as UTF-8"
                     )
-                text = plain_text(text)
+                text = tidy(text) if kind == "hosts" else plain_text(text)
                 if kind == "domain":
                     text = text.removeprefix("spiffe://").removesuffix("/")
                 if why := unfilled(text):
-                    raise ConfigError(f"is {text!r}: {why}")
+                    raise ConfigError(f"is {quote(text)}: {why}")
                 if " #" in text:
                     note = (
-                        f"{text!r} has a # in it; docker --env-file takes a comment for the value"
+                        f"{quote(text)} has a # in it; docker --env-file takes a comment for the "
+                        "value"
                     )
         except ConfigError as error:
             raise ConfigError(f"{self.subject} {error}")
         return attrs.evolve(self, value=text, note=note)
+
+    def _check(self, kind: str) -> None:
+        """Reject a value that is too long, or that would expose a secret if it were used."""
+        values = self.value if isinstance(self.value, list | tuple) else [self.value]
+        texts = [each for each in values if isinstance(each, str)]
+        limit = HOSTS_CHARACTERS_MAX if kind == "hosts" else VALUE_CHARACTERS_MAX
+        if kind == "secret" and type(self.value) is not str:
+            raise ConfigError(f"{self.subject} must be a text")
+        if kind != "secret" and any(map(holds_pem, texts)):
+            raise ConfigError(
+                f"{self.subject} holds the PEM text itself; write that into a file, and name the "
+                "file as key, cert or ca"
+            )
+        if sum(map(len, texts)) > limit:
+            raise ConfigError(f"{self.subject} is too long: the limit is {limit:,} characters")
 
     def read(self, field: "attrs.Attribute[Any]") -> object:
         """Return the value for `field`. A text is converted; the field checks all other values.
@@ -108,11 +138,11 @@ class Written:
                 return None
             kind = options[0]
         assert isinstance(kind, type)
-        try:
+        # Raise outside the handler, because the converter's error quotes the text.
+        with contextlib.suppress(TypeError, ValueError):
             return _converter().structure(text.strip(), kind)
-        except (TypeError, ValueError):
-            hint = why_no_number(text.strip()) if kind in (int, float) else ""
-            raise ConfigError(f"{self.subject} is {text!r}, which is not {_SPOKEN[kind]}{hint}")
+        hint = why_no_number(text.strip()) if kind in (int, float) else ""
+        raise ConfigError(f"{self.subject} is {quote(text)}, which is not {_SPOKEN[kind]}{hint}")
 
 
 @functools.cache
@@ -131,7 +161,7 @@ def parse_duration(text: str) -> float:
     """
     match = _DURATION.match(text.strip())
     if match is None:
-        raise ConfigError(f"{text!r} is not a duration; write 200ms, 1.5s, 2m, 1h or seconds")
+        raise ConfigError(f"{quote(text)} is not a duration; write 200ms, 1.5s, 2m, 1h or seconds")
     return float(match[1]) * _UNIT_S[match[2]]
 
 
@@ -145,6 +175,7 @@ def unknown(what: str, name: str, known: Mapping[str, str]) -> ConfigError:
 
     known: known names, each with the text to show for it.
     """
+    name = quote_name(name)
     if name == "key_password":
         # The password must not be in files, which others may read, or in arguments, which other
         # users see.

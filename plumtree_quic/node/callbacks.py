@@ -12,7 +12,7 @@ import time
 from types import CodeType, FunctionType
 
 from plumtree_quic.config.checks import check_bytes
-from plumtree_quic.errors import ConfigError, MessageTooLarge, WireError
+from plumtree_quic.errors import ConfigError, MessageTooLarge, WireError, quote
 from plumtree_quic.ids import NodeId
 from plumtree_quic.messages import Bundle, DirectKind
 from plumtree_quic.node.delegate import Delegate
@@ -163,7 +163,7 @@ def _check(delegate: object) -> None:
 
 def _check_method(told: str, name: str, own: object) -> None:
     if not callable(own):
-        raise ConfigError(f"{told} is {own!r:.80}: must be a method")
+        raise ConfigError(f"{told} is {quote(own)}: must be a method")
     if _is_async(own) or _is_async(getattr(own, "__call__", None)):  # noqa: B004 - looked at
         cure = {
             "on_request": "return the reply as bytes",

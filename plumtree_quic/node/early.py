@@ -17,7 +17,7 @@ class _Kept:
     payloads: Sequence[bytes]
     topic: str
     trace: bytes
-    headers: bytes
+    headers: bytes = attrs.field(repr=False)
     receipt: Receipt
 
 

@@ -8,7 +8,7 @@ from collections.abc import Callable
 from contextvars import ContextVar
 from typing import Any
 
-from plumtree_quic.errors import ConfigError
+from plumtree_quic.errors import ConfigError, quote
 
 Outcome = tuple[object, BaseException | None]
 """What a function has returned, or the exception that it has raised."""
@@ -44,7 +44,7 @@ def check_function(said: str, function: object, *arguments: str) -> bool:
         ConfigError: the node cannot call it.
     """
     if not callable(function):
-        raise ConfigError(f"{said} is {function!r:.80}: must be a function")
+        raise ConfigError(f"{said} is {quote(function)}: must be a function")
     bodies = (function, getattr(function, "__call__", None))  # noqa: B004 - looked at
     if any(
         inspect.isgeneratorfunction(each) or inspect.isasyncgenfunction(each) for each in bodies

@@ -8,7 +8,7 @@ from collections.abc import Callable, Sequence
 
 from plumtree_quic import wire
 from plumtree_quic.config import PlumtreeConfig
-from plumtree_quic.errors import ConfigError, MessageTooLarge
+from plumtree_quic.errors import ConfigError, MessageTooLarge, quote
 
 # The most bytes that a message takes beside its payload.
 _OVERHEAD_BYTES = 8
@@ -27,7 +27,7 @@ def check_message(topic: str, payload: bytes, trace: bytes, bytes_max: int) -> N
     if len(payload) > bytes_max:
         raise MessageTooLarge(f"payload of {len(payload)} bytes: at most {bytes_max} can be sent")
     if not isinstance(topic, str):
-        raise ConfigError(f'a topic must be text ("" for none), and this is {topic!r:.60}')
+        raise ConfigError(f'a topic must be text ("" for none), and this is {quote(topic)}')
     if topic:
         wire.check_text(topic, wire.TOPIC_BYTES_MAX)
     if trace and (not isinstance(trace, bytes) or len(trace) != wire.TRACE_BYTES):

@@ -46,7 +46,7 @@ class _Large:
     unsafe: int
     done: asyncio.Future[bool]
     trace: bytes
-    headers: bytes
+    headers: bytes = attrs.field(repr=False)
     at: int = 0
 
 

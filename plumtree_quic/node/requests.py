@@ -32,7 +32,7 @@ class Question:
 
     handler: str
     payload: bytes
-    headers: bytes
+    headers: bytes = attrs.field(repr=False)
     timeout_s: float
 
 

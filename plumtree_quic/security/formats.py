@@ -6,6 +6,7 @@ byte order mark, in one line, or in base64 a second time. It does not judge what
 
 import base64
 import binascii
+import contextlib
 import re
 import warnings
 from collections.abc import Callable, Sequence
@@ -209,7 +210,11 @@ def lists_in(content: bytes, name: str) -> list[bytes]:
 
 
 def _bytes(password: str | bytes | None) -> bytes | None:
-    return (password.encode() if isinstance(password, str) else password) or None
+    if not isinstance(password, str):
+        return password or None
+    with contextlib.suppress(UnicodeEncodeError):  # which would hold the password
+        return password.encode() or None
+    raise CredentialsError("key_password is not valid UTF-8; save the env file as UTF-8")
 
 
 def _is_text(content: bytes) -> bool:

@@ -15,7 +15,7 @@ import re
 import attrs
 
 from plumtree_quic.config.checks import check_text_type
-from plumtree_quic.errors import ConfigError, WireError
+from plumtree_quic.errors import ConfigError, WireError, quote
 from plumtree_quic.messages import DirectKind, Refusal
 from plumtree_quic.wire.headers import HEADERS_BYTES_MAX
 from plumtree_quic.wire.values import (
@@ -47,7 +47,7 @@ class Call:
 
     name: str
     left_s: float
-    headers: bytes
+    headers: bytes = attrs.field(repr=False)
     payload: bytes
 
 
@@ -56,7 +56,7 @@ def check_handler_name(name: object) -> str:
     text = check_text_type("handler", name)
     if not _NAME.match(text):
         raise ConfigError(
-            f"handler {text!r:.80}: a name has 1 to {HANDLER_BYTES_MAX} of A-Z, a-z, 0-9, '.', "
+            f"handler {quote(text)}: a name has 1 to {HANDLER_BYTES_MAX} of A-Z, a-z, 0-9, '.', "
             "'_' and '-'"
         )
     return text

@@ -8,7 +8,6 @@ import re
 import struct
 from collections.abc import Mapping, Sequence
 
-from plumtree_quic.config.checks import refuse
 from plumtree_quic.errors import ConfigError
 from plumtree_quic.ids import check_text
 
@@ -35,7 +34,10 @@ def pack_headers(headers: object) -> bytes:
     if headers is None:
         return b""
     if not isinstance(headers, Mapping):
-        raise refuse("headers", headers, "a dict of texts, like {'content-type': 'text/plain'}")
+        raise ConfigError(
+            f"headers is of type {type(headers).__name__}: must be a dict of texts, like "
+            "{'content-type': 'text/plain'}"
+        )
     packed = b"".join(_pack_header(name, value) for name, value in headers.items())
     if len(packed) > HEADERS_BYTES_MAX:
         raise ConfigError(
@@ -47,12 +49,13 @@ def pack_headers(headers: object) -> bytes:
 
 def _pack_header(name: object, value: object) -> bytes:
     if not isinstance(name, str) or not _NAME.match(name):
-        cure = ""
+        rule = "may have only a-z, 0-9, '.', '_' and '-'"
         if isinstance(name, str) and _NAME.match(name.lower()):
-            cure = f": write {name.lower()!r}"
-        raise ConfigError(
-            f"headers: {name!r:.80} is no name: it may have only a-z, 0-9, '.', '_' and '-'{cure}"
-        )
+            raise ConfigError(
+                f"headers: {name!r:.80} is no name: it {rule}: write {name.lower()!r:.80}"
+            )
+        # It may be a whole header, like "Authorization: Bearer ...", so it is not quoted.
+        raise ConfigError(f"headers: a key is no name: it must be a text, and {rule}")
     # Values may be secret and errors are logged, so name only the type.
     if not isinstance(value, str):
         raise ConfigError(

@@ -28,7 +28,7 @@ class Held:
     came. peer: the peer that pushed it; None for this node's own and for answers to grafts.
     """
 
-    raw: bytes
+    raw: bytes = attrs.field(repr=False)
     first: int
     count: int
     hop: int

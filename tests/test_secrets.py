@@ -1,0 +1,337 @@
+"""No error, log line, command output or repr shows a secret, wherever it was put."""
+
+import base64
+import re
+import traceback
+from pathlib import Path
+
+import attrs
+import pytest
+
+from plumtree_quic import (
+    AsyncClient,
+    Client,
+    ConfigError,
+    Message,
+    Node,
+    NodeId,
+    PlumtreeConfig,
+    PlumtreeError,
+    QuicConfig,
+    SqliteStore,
+)
+from plumtree_quic.cli.main import run
+from plumtree_quic.config import NodeSettings, Settings, Written, flag_of, variable_of
+from plumtree_quic.config.addresses import check_addresses
+from plumtree_quic.errors import quote, redact
+from plumtree_quic.security.certs import DevCa
+from plumtree_quic.security.policy import Policy
+from plumtree_quic.testing import cluster
+from tests.rigs.nodes import node, quic
+
+SECRET = "s3cr3t"
+BODY = "MIGH" + SECRET * 10
+PEM = "-----BEGIN " + f"PRIVATE KEY-----\n{BODY}\n{SECRET}==\n-----END PRIVATE KEY-----\n"
+B = "spiffe://test/node/b"
+
+KEYS = {
+    "PEM": PEM,
+    "PEM in one line": PEM.replace("\n", " "),
+    "PEM with escaped line ends": PEM.replace("\n", "\\n"),
+    "PEM in base64": base64.b64encode(PEM.encode()).decode(),
+    "body of PEM": BODY,
+}
+TEXTS = KEYS | {
+    "URL": f"amqp://user:{SECRET}@localhost:5672/path",
+    "URL with a token as user": f"https://{SECRET}@localhost",
+    "URL with separators": f"amqp://user:{SECRET},@/#${SECRET};{SECRET}@localhost:5672",
+    "URL with a query": f"https://localhost/path?sig={SECRET}",
+    "user and password": f"user:{SECRET}@localhost:7946",
+    "two variables in one line": f"a:b PLUMTREE_KEY_PASSWORD={SECRET}",
+}
+DOCUMENTS = {"TOML": f'[database]\nlogin = "{SECRET}"\n', "JWK": f'{{"kty":"EC","d":"{SECRET}"}}'}
+OBJECTS = {
+    "bytes": SECRET.encode(),
+    "dict": {"login": SECRET},
+    "pairs": [("login", SECRET)],
+    "object": RuntimeError(SECRET),
+}
+
+
+def each_of(values):
+    return pytest.mark.parametrize("value", values.values(), ids=values)
+
+
+def assert_hidden(text):
+    assert SECRET not in text.lower()
+    assert KEYS["PEM in base64"][40:60] not in text
+
+
+def assert_clean(error):
+    """Check the error and all that are chained to it, even those that a traceback leaves out."""
+    assert_hidden("".join(traceback.format_exception(error)))
+    while error is not None:
+        assert_hidden(f"{error} {error!r} {vars(error)}")
+        error = error.__cause__ or error.__context__
+
+
+def rejected(call, *arguments, **options):
+    with pytest.raises(PlumtreeError) as caught:
+        call(*arguments, **options)
+    assert_clean(caught.value)
+    return str(caught.value)
+
+
+@pytest.fixture(autouse=True)
+def clean_log(caplog, tmp_path, monkeypatch):
+    monkeypatch.chdir(tmp_path)
+    caplog.set_level("DEBUG")
+    yield
+    assert_hidden(" ".join(str(vars(record)) for record in caplog.get_records("call")))
+
+
+# --- files --------------------------------------------------------------------------------------
+
+
+@pytest.mark.parametrize(
+    "content",
+    [
+        "[node]\nkey_password = S\n",
+        "[node]\nkey_password = S",
+        "[database]\npassword = 'S\n",
+        "[database]\npassword: S\n",
+        'password = "S\\q"\n',
+        'password = "S\x01"\n',
+        "password = 'S\x01'\n",
+        'password = "S\udce4"\n',
+        'password = "S\0"\n',
+        "DB_PASSWORD=S\nPLUMTREE_ZONE=a\n",
+        "export PLUMTREE_KEY_PASSWORD=S\n",
+        "S\n",
+        "S==\n",
+        "S: a\n",
+        "S = yes\n",
+        "S = 1\nS = 2",
+        "[S]\n[S]\n",
+        "a = {S = 1, S = 2}\n",
+        "S = {}\nS.a = 1\n",
+        "[a.S]\n[a]\nS.b = 1\n",
+        '{"password": "S"}',
+        PEM,
+    ],
+)
+def test_a_syntax_error_names_the_file_and_quotes_nothing_of_it(content):
+    content = re.sub(r"\bS\b", SECRET, content)
+    Path("app.toml").write_bytes(content.encode("utf-8", "surrogateescape"))
+    said = rejected(PlumtreeConfig.from_toml, "app.toml")
+    assert re.match(r"app\.toml .*(line \d|zero bytes)", said)
+    rejected(Settings.read, {"PLUMTREE_CONFIG": "app.toml"})
+    rejected(Policy.from_toml, content, "policy", NodeId(B))
+
+
+@pytest.mark.parametrize(
+    ("content", "named"),
+    [
+        ("[node]\nkey_password = 'S'", "key_password"),
+        ("[node]\nkey_pasword = 'S'", "key_pasword"),
+        ("[node]\n'key_password S' = 1", "key_password"),
+        ("[node]\nkey = {file = 'a.key', password = 'S'}", "[node] key"),
+        ("[node]\nseeds = [{login = 'S'}]", "[node] seeds"),
+        ("[node]\nseeds = ['$HOST:1', 'user:S@localhost:1']", "$HOST"),
+        ("[plumtree]\nstorage = ['S']", "storage"),
+        ("[plumtree.zone]\nlogin = 'S'", "zone"),
+        ("[database]\npassword = 'S'", "[database]"),
+    ],
+)
+def test_a_wrong_key_is_named_without_its_value(content, named):
+    Path("app.toml").write_text(re.sub(r"\bS\b", SECRET, content))
+    assert named in rejected(Settings.read, {"PLUMTREE_CONFIG": "app.toml"})
+
+
+# --- variables and flags ------------------------------------------------------------------------
+
+
+@pytest.mark.parametrize(
+    "name",
+    ["PLUMTREE_KEY_PASWORD", "\ufeffPLUMTREE_KEY_PASSWORD", f"PLUMTREE_KEY_PASSWORD {SECRET}"],
+)
+def test_a_misspelled_variable_is_named_without_its_value(name):
+    assert "PLUMTREE_KEY_PAS" in rejected(Settings.read, {name: SECRET})
+
+
+@each_of(TEXTS)
+def test_no_setting_shows_a_secret_that_was_given_in_its_place(value, capsys):
+    fields = attrs.fields(NodeSettings)
+    others = ("CONFIG", "PRESET", "LINGER", "EAGER_FANOUT", "SIGN", "SYNC__ENABLED")
+    for variable in (*map(variable_of, fields), *(f"PLUMTREE_{each}" for each in others)):
+        try:
+            settings = Settings.read({variable: value})
+            assert_hidden(f"{settings} {list(settings)}")
+            check_addresses(settings)
+        except ConfigError as error:
+            assert_clean(error)
+    for flag in ("--config", "--preset", *filter(None, map(flag_of, fields))):
+        for output in ((), ("--json",)):
+            run(["config", "show", f"{flag}={value}", *output])
+    for field in ("linger", "eager_fanout", "sign", "key_password", "unknown"):
+        assert run(["config", "show", "--set", f"{field}={value}"]) == 2
+    assert run(["config", "show", value]) == 2
+    assert_hidden("".join(capsys.readouterr()))
+
+
+@each_of(DOCUMENTS)
+@pytest.mark.parametrize("variable", ["PLUMTREE_CONFIG", "PLUMTREE_KEY", "PLUMTREE_POLICY"])
+def test_the_content_of_a_file_is_not_shown_in_place_of_its_path(variable, value):
+    assert variable in rejected(Settings.read, {variable: value})
+
+
+@pytest.mark.parametrize(
+    "words",
+    [
+        "config show --set S",
+        "config show --set key_password=S",
+        "config show --set key_pasword=S",
+        "config show --set key_password:S=",
+        "config show --key-password=S",
+        "config show --key-password S",
+        "PLUMTREE_KEY_PASSWORD=S node",
+        "publish --state-dir . --header S text",
+        "publish --state-dir . --header =S text",
+        "publish --state-dir . --header authorization:S text",
+        "publish --state-dir . --header authorization:S== text",
+        "publish --state-dir . --header authorization:S= --header authorization:S= text",
+        "publish --state-dir . --header Authorization=S text",
+        "publish --state-dir . --header authorization=S\x01 text",
+        "publish --state-dir . text --header authorization=Bearer S",
+        "request --state-dir . --handler price --header authorization:S text",
+        "describe --state-dir . S",
+    ],
+)
+def test_a_wrong_command_line_does_not_show_the_secret(words, capsys):
+    assert run(re.sub(r"\bS\b", SECRET, words).split()) == 2
+    assert_hidden("".join(capsys.readouterr()))
+
+
+def test_a_password_is_hidden_whatever_its_type_or_encoding():
+    files = DevCa.create(".").issue("a")
+    for password in (SECRET, f"{SECRET}\udce4", [SECRET], bytearray(SECRET.encode())):
+        rejected(QuicConfig, files.cert_path, files.key_path, "ca.crt", key_password=password)
+    assert "1234" not in rejected(Settings.read, {}, {"node.key_password": Written(1234, "-")})
+    assert_hidden(repr(Written(SECRET, "-")))
+
+
+# --- arguments ----------------------------------------------------------------------------------
+
+
+@each_of(TEXTS | DOCUMENTS | OBJECTS)
+def test_no_constructor_shows_a_secret_that_was_given_as_another_argument(pki, value):
+    good = {"quic": quic(pki), "listen": "127.0.0.1:0"}
+    for name in ("quic", "config", "listen", "advertise", "seeds", "instance", "store", "tracer"):
+        rejected(Node, **good | {name: value})
+    rejected(Node, **good, seeds=[value])
+    rejected(NodeId.parse, value)
+    for name in ("linger", "sign", "sync", "key_password"):
+        rejected(PlumtreeConfig, **{name: value})
+    rejected(QuicConfig.from_pem, cert=value, key=value, ca=value)
+
+
+@each_of(TEXTS | DOCUMENTS | OBJECTS | {"Path": Path(PEM)})
+def test_no_path_argument_shows_a_secret_that_was_given_in_its_place(pki, value):
+    for name in ("policy", "security_log", "state_dir"):
+        rejected(node, pki, **{name: value})
+    rejected(QuicConfig, value, value, value)
+    rejected(PlumtreeConfig.from_toml, value)
+    rejected(SqliteStore, value)
+
+
+WRONG_HEADERS = [
+    f"authorization: {SECRET}",
+    SECRET.encode(),
+    [("authorization", SECRET)],
+    {("authorization", SECRET)},
+    {"authorization": SECRET}.items(),
+    {"authorization": SECRET.encode()},
+    {"authorization": [SECRET]},
+    {"authorization": f"{SECRET}\n"},
+    {"authorization": f"{SECRET}\ud800"},
+    {"authorization": SECRET * 200},
+    {"Authorization": SECRET},
+    {f"authorization: {SECRET}": ""},
+    {("authorization", SECRET): ""},
+]
+
+
+def wrong_calls(sender):
+    """Calls with wrong headers, a wrong payload, or either in the place of another argument."""
+    for headers in WRONG_HEADERS:
+        yield lambda x=headers: sender.broadcast(b"", headers=x)
+        yield lambda x=headers: sender.broadcast_many([b""], headers=x)
+        yield lambda x=headers: sender.request(B, b"", handler="a", headers=x)
+        yield lambda x=headers: sender.request_any(b"", handler="a", headers=x)
+    for payload in (SECRET, {"login": SECRET}, [SECRET]):
+        yield lambda x=payload: sender.broadcast(x)
+        yield lambda x=payload: sender.broadcast_many(x)
+        yield lambda x=payload: sender.request(B, x, handler="a")
+    for value in OBJECTS.values():
+        yield lambda x=value: sender.broadcast(b"", x)
+        yield lambda x=value: sender.broadcast(b"", timeout=x)
+        yield lambda x=value: sender.request_any(b"", handler=x)
+
+
+async def test_an_async_api_shows_no_header_value_and_no_payload(pki):
+    async with node(pki) as running:
+        for call in (*wrong_calls(running), *wrong_calls(AsyncClient(".", timeout=0))):
+            with pytest.raises(PlumtreeError) as caught:
+                await call()
+            assert_clean(caught.value)
+
+
+def test_a_blocking_api_shows_no_header_value_and_no_payload():
+    client = Client(".", timeout=0)
+    with cluster(1) as net:
+        for call in (*wrong_calls(net[0]), *wrong_calls(client)):
+            rejected(call)
+    client.close()
+
+
+def test_a_message_with_wrong_headers_does_not_show_them():
+    for headers in WRONG_HEADERS:
+        if not isinstance(headers, bytes):
+            rejected(Message, B, 1, 1, "", b"", 0, 0.0, headers=headers)
+    assert_hidden(repr(Message(B, 1, 1, "", b"", 0, 0.0, headers={"authorization": SECRET})))
+
+
+# --- what is still named ------------------------------------------------------------------------
+
+
+@pytest.mark.parametrize(
+    "value",
+    [
+        "/etc/plumtree/secrets/a:b@c/key_password.txt",
+        "plumtree@1.service",
+        "[fe80::1%eth0]:7946",
+        "quic://node-7.example:7946",
+        "spiffe://shop/api#worker-1",
+        "orders.*.token",
+        -1,
+        2.5,
+        [1, 2],
+        None,
+    ],
+)
+def test_paths_addresses_patterns_and_numbers_are_named(value):
+    assert quote(value) == repr(value)
+    assert str(ConfigError(f"x is {value!r}; y")) == f"x is {value!r}; y"
+
+
+def test_a_url_with_credentials_is_named_by_its_host():
+    said = rejected(check_addresses, Settings.read({"PLUMTREE_SEEDS": TEXTS["URL"]}))
+    assert said.startswith("PLUMTREE_SEEDS: 'amqp://***@localhost:5672/path' is not host:port")
+    assert said.endswith("write localhost:5672 alone")
+
+
+@pytest.mark.parametrize("filler", ["://", "a:", "?", "token", 'token="', "MI", "-----END "])
+def test_redaction_does_not_backtrack(filler):
+    """With quadratic cost, none of these would end within the timeout of the test suite."""
+    for start in ("", "a://", "-----BEGIN "):
+        assert redact(start + filler * (1_000_000 // len(filler)))
