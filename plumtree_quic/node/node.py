@@ -29,7 +29,7 @@ from plumtree_quic.config import PlumtreeConfig, Settings
 from plumtree_quic.config.addresses import (
     advertised_address,
     check_addresses,
-    check_seed,
+    check_seeds,
     parse_address,
 )
 from plumtree_quic.config.checks import (
@@ -42,7 +42,6 @@ from plumtree_quic.config.checks import (
     check_path,
     check_payloads,
     check_text_type,
-    check_texts,
     check_timeout,
 )
 from plumtree_quic.errors import (
@@ -191,7 +190,7 @@ class Node(NotPicklable):
             advertised_address(check_text_type("advertise", advertise), address[1])
         if instance is not None:
             check_instance_name(instance)
-        seeds = _check_seeds(seeds)
+        seeds = check_seeds(seeds)
         callbacks = Callbacks(delegate)
         if policy is not None and not isinstance(policy, Policy):
             policy = check_path("policy", policy)
@@ -364,12 +363,12 @@ class Node(NotPicklable):
         Raises:
             JoinError: no seed has let the node in within `timeout` seconds. The node goes on trying
                 in the background.
-            ConfigError: a seed is no "host:port" that can be dialled.
+            ConfigError: a seed is no "host:port" that can be dialled, or there are more than 1,024.
             NodeClosed: the node is not running.
         """
         self._life.check_loop()
         joining, within_s = self._life.running().joining, check_timeout(timeout)
-        return await joining.join(_check_seeds(seeds), within_s)
+        return await joining.join(check_seeds(seeds), within_s)
 
     async def ready(self, timeout: float = 30.0) -> None:  # noqa: ASYNC109
         """Wait until the node is ready: see `readiness`.
@@ -1164,11 +1163,3 @@ def credentials_of(node: Node) -> "Credentials":
 async def read_crls_of(node: Node) -> None:
     """Parse the CRLs of `node` in a thread, so that a following reload does not block the loop."""
     await asyncio.shield(node._life.read_crls())
-
-
-def _check_seeds(seeds: object) -> tuple[str, ...]:
-    """Take a list of "host:port" that can be dialled."""
-    checked = check_texts("seeds", seeds, "10.0.0.5:7946")
-    for seed in checked:
-        check_seed(seed)
-    return checked

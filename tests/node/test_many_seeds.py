@@ -81,6 +81,16 @@ def test_settings_with_too_many_seeds_name_the_limit_and_the_source(tmp_path):
             Settings.read(environ, arguments)
 
 
+async def test_the_constructor_and_join_reject_too_many_seeds(pki):
+    # They are all the node's own address, so nothing is dialed if the check is missing.
+    async with node(pki) as a:
+        seeds = [a.address] * (SEEDS_MAX + 1)
+        with pytest.raises(ConfigError, match=LIMIT):
+            node(pki, seeds=seeds)
+        with pytest.raises(ConfigError, match=LIMIT):
+            await a.join(seeds)
+
+
 def test_an_endless_iterator_or_an_overlong_name_is_rejected():
     with pytest.raises(ConfigError, match=LIMIT):
         check_seeds(itertools.repeat("127.0.0.1:1"))
