@@ -143,7 +143,10 @@ class Link:
         except TypeError as error:
             raise ConfigError(f"an argument has a wrong type: {error}")
         if len(frame) - len(payload) > LINE_BYTES_MAX:
-            raise ConfigError("the other arguments are too long: nothing was sent")
+            raise ConfigError(
+                f"the topics and other arguments are too long: nothing was sent; the limit is "
+                f"{LINE_BYTES_MAX:,} bytes per call"
+            )
         self._number = number = self._number + 1
         answer = self._answers[number] = self._loop.create_future()
         if take is not None:

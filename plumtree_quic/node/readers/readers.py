@@ -13,7 +13,8 @@ from itertools import chain
 
 import attrs
 
-from plumtree_quic.config.patterns import PatternTree
+from plumtree_quic.config.patterns import NODE_SEGMENTS_MAX, PatternTree, count_segments
+from plumtree_quic.errors import ConfigError
 from plumtree_quic.node.readers.catchup import CatchUp
 from plumtree_quic.node.readers.subscription import OrderedSubscription, Reader, Subscription
 from plumtree_quic.node.waiters import Waiters
@@ -62,6 +63,7 @@ class Readers:
         # What is looked at for each bundle. Ordered subscriptions need all bundles of an origin.
         self._by_topic: PatternTree[_Entry] = PatternTree()
         self._ordered: dict[_Entry, None] = {}
+        self._segments = 0
         # Collected readers that are still to be closed, on the event loop's thread.
         self._unheld: deque[Reader] = deque()
         self.catching: list[CatchUp] = []
@@ -75,7 +77,14 @@ class Readers:
         return iter([each for each in found if each is not None])
 
     def add(self, reader: Reader) -> None:
-        """Begin to deliver messages to this subscription."""
+        """Begin to deliver messages to this subscription. Raises ConfigError at the limit."""
+        segments = count_segments(reader.patterns)
+        if self._segments + segments > NODE_SEGMENTS_MAX:
+            raise ConfigError(
+                f"too many topics and patterns: the limit is {NODE_SEGMENTS_MAX:,} segments in all "
+                "subscriptions of a node; close some, or use wildcards"
+            )
+        self._segments += segments
         waiters = reader.attach(self._end_soon)
         entry = self._entries[id(reader)] = _Entry(weakref.ref(reader), waiters)
         if isinstance(reader, OrderedSubscription):
@@ -95,6 +104,7 @@ class Readers:
         if entry is None:
             return
         if isinstance(reader, Reader):
+            self._segments -= count_segments(reader.patterns)
             self._dropped += reader.dropped
             self._overflows += reader.overflowed
         if isinstance(reader, OrderedSubscription):

@@ -16,7 +16,7 @@ from plumtree_quic.config.checks import (
     check_topic,
     refuse,
 )
-from plumtree_quic.config.patterns import Topic
+from plumtree_quic.config.patterns import SUBSCRIPTION_PATTERNS_MAX, Topic
 from plumtree_quic.errors import ConfigError
 from plumtree_quic.node.functions import check_function
 
@@ -138,6 +138,11 @@ def _topics(given: object) -> str | tuple[str, ...] | None:
         return _topic(given)
     if not given:
         raise ConfigError(f"topic={given!r} matches no topic; None stands for all of them")
+    if len(given) > SUBSCRIPTION_PATTERNS_MAX:
+        raise ConfigError(
+            f"topic has {len(given):,} entries: the limit is {SUBSCRIPTION_PATTERNS_MAX:,} topics "
+            "and patterns per subscription; use wildcards"
+        )
     # A pattern replaces the literal topic of the same text, because it matches that, too.
     found = sorted(map(_topic, given), key=lambda each: isinstance(each, Topic))
     return tuple(dict.fromkeys(found))

@@ -1,0 +1,28 @@
+"""Subscriptions above a limit on their patterns are rejected, with the limit in the error."""
+
+import pytest
+
+from plumtree_quic import ConfigError
+from plumtree_quic.config.patterns import SUBSCRIPTION_PATTERNS_MAX
+from tests.rigs.nodes import node
+
+
+async def test_a_subscription_with_too_many_or_too_long_patterns_is_rejected(pki):
+    async with node(pki) as a:
+        a.subscribe(["a"] * SUBSCRIPTION_PATTERNS_MAX).close()
+        with pytest.raises(ConfigError, match=f"the limit is {SUBSCRIPTION_PATTERNS_MAX:,} topics"):
+            a.subscribe(["a"] * (SUBSCRIPTION_PATTERNS_MAX + 1))
+        with pytest.raises(ConfigError, match="the limit is 255"):
+            a.subscribe(["a", "*" * 256])
+
+
+@pytest.mark.parametrize("order", ["unordered", "fifo"])
+async def test_the_subscriptions_of_a_node_share_one_limit(pki, monkeypatch, order):
+    monkeypatch.setattr("plumtree_quic.node.readers.readers.NODE_SEGMENTS_MAX", 5)
+    async with node(pki) as a, a.subscribe(["a.*", "b"], own=True) as first:
+        with pytest.raises(ConfigError, match="the limit is 5 segments"):
+            a.subscribe("c.d.e", order=order)
+        for _ in range(2):
+            a.subscribe("c.d", order=order).close()
+        await a.broadcast(b"still open", "a.x")
+        assert (await anext(first)).payload == b"still open"
