@@ -1,6 +1,8 @@
 """No error, log line, command output or repr shows a secret, wherever it was put."""
 
 import base64
+import importlib
+import pkgutil
 import re
 import traceback
 from pathlib import Path
@@ -8,6 +10,7 @@ from pathlib import Path
 import attrs
 import pytest
 
+import plumtree_quic
 from plumtree_quic import (
     AsyncClient,
     Client,
@@ -18,6 +21,7 @@ from plumtree_quic import (
     PlumtreeConfig,
     PlumtreeError,
     QuicConfig,
+    Request,
     SqliteStore,
 )
 from plumtree_quic.cli.main import run
@@ -242,6 +246,8 @@ def test_no_path_argument_shows_a_secret_that_was_given_in_its_place(pki, value)
     rejected(QuicConfig, value, value, value)
     rejected(PlumtreeConfig.from_toml, value)
     rejected(SqliteStore, value)
+    if isinstance(value, str | Path):
+        rejected(Client, value)
 
 
 WRONG_HEADERS = [
@@ -299,6 +305,25 @@ def test_a_message_with_wrong_headers_does_not_show_them():
         if not isinstance(headers, bytes):
             rejected(Message, B, 1, 1, "", b"", 0, 0.0, headers=headers)
     assert_hidden(repr(Message(B, 1, 1, "", b"", 0, 0.0, headers={"authorization": SECRET})))
+
+
+def test_the_repr_of_a_request_has_no_header_value():
+    assert_hidden(repr(Request(b"", headers={"authorization": SECRET})))
+
+
+def test_no_class_has_headers_or_a_secret_in_its_repr():
+    shown = [
+        f"{cls.__name__}.{field.name}"
+        for module in pkgutil.walk_packages(plumtree_quic.__path__, "plumtree_quic.")
+        if not module.name.endswith("__main__")
+        for cls in vars(importlib.import_module(module.name)).values()
+        if isinstance(cls, type) and attrs.has(cls)
+        for field in attrs.fields(cls)
+        if field.repr
+        and field.type is not bool
+        and re.search(r"(headers|password|secret|^raw)$", field.name)
+    ]
+    assert shown == []
 
 
 # --- what is still named ------------------------------------------------------------------------

@@ -2,7 +2,7 @@
 
 import os
 
-from plumtree_quic.errors import ConfigError
+from plumtree_quic.errors import ConfigError, is_document, quote, redact
 
 # How far a subscription may be behind by default, as in `Node.subscribe`.
 BUFFER = 262_144
@@ -16,4 +16,7 @@ def directory_of(state_dir: str | os.PathLike[str] | None) -> str:
         raise ConfigError(
             "no node is named: pass its state directory, or set PLUMTREE_STATE_DIR to it"
         )
-    return os.fspath(found)
+    path = os.fspath(found)
+    if (is_document(path) or redact(path) != path) and not os.path.lexists(path):
+        raise ConfigError(f"state_dir={quote(path)}: must be a directory, not a key or a password")
+    return path

@@ -3,7 +3,7 @@
 from collections.abc import Iterable, Mapping
 from typing import Any
 
-from plumtree_quic.errors import ConfigError
+from plumtree_quic.errors import ConfigError, quote
 
 Payload = bytes | bytearray | memoryview
 _FOREVER_S = 1e9
@@ -54,7 +54,7 @@ def ids_of(among: Any) -> list[str] | None:
         return None
     if isinstance(among, str | bytes) or not isinstance(among, Iterable):
         raise ConfigError(
-            f"among is {among!r:.80}: must be a list of members, like client.members(identity=...)"
+            f"among is {quote(among)}: must be a list of members, like client.members(identity=...)"
         )
     members: Iterable[Any] = among
     return [getattr(each, "node_id", each) for each in members]

@@ -84,7 +84,7 @@ class Request:
     payload: bytes
     origin: NodeId = NodeId("spiffe://example.org/test")  # noqa: RUF009 - it is immutable
     handler: str = ""
-    headers: Mapping[str, str] = attrs.field(factory=dict, hash=False)
+    headers: Mapping[str, str] = attrs.field(factory=dict, hash=False, repr=False)
     deadline: float = math.inf
     _asker: _Asker = attrs.field(factory=_Asker, repr=False, eq=False)
 

@@ -411,8 +411,8 @@ class Handover:
     peer_connection_id: bytes
     reset_token: bytes
     cipher_suite: int
-    read_secret: bytes
-    write_secret: bytes
+    read_secret: bytes = attrs.field(repr=False)
+    write_secret: bytes = attrs.field(repr=False)
 
 
 class EngineModule(Protocol):
