@@ -170,7 +170,8 @@ class Renewal:
         text = problem = ""
         policy = None
         try:
-            text = read_text(self._policy_path, POLICY_BYTES_MAX, "policy")
+            # This runs on the event loop, which must not wait for a pipe.
+            text = read_text(self._policy_path, POLICY_BYTES_MAX, "policy", wait_s=0)
             if text != self._policy_text:
                 policy = Policy.from_toml(text, str(self._policy_path), driver.keys.node_id)
         except ConfigError as error:
