@@ -131,9 +131,12 @@ class PlumtreeError(Exception):
 class ConfigError(PlumtreeError, ValueError):
     """A setting or an argument is wrong."""
 
-    def __init__(self, *args: object) -> None:
-        # Any setting may have been given a secret by mistake, and errors are logged.
-        super().__init__(*(redact(each) if isinstance(each, str) else each for each in args))
+    # Any setting may have been given a secret by mistake, and errors are logged.
+    def __str__(self) -> str:
+        return redact(super().__str__())
+
+    def __repr__(self) -> str:
+        return f"{type(self).__name__}({str(self)!r})"
 
 
 class CredentialsError(ConfigError):

@@ -75,7 +75,7 @@ def assert_clean(error):
     """Check the error and all that are chained to it, even those that a traceback leaves out."""
     assert_hidden("".join(traceback.format_exception(error)))
     while error is not None:
-        assert_hidden(f"{error} {error!r} {vars(error)}")
+        assert_hidden(f"{error} {error!r} {error.args} {vars(error)}")
         error = error.__cause__ or error.__context__
 
 
@@ -347,6 +347,13 @@ def test_no_class_has_headers_or_a_secret_in_its_repr():
 def test_paths_addresses_patterns_and_numbers_are_named(value):
     assert quote(value) == repr(value)
     assert str(ConfigError(f"x is {value!r}; y")) == f"x is {value!r}; y"
+
+
+def test_a_message_that_was_formatted_without_quote_is_redacted_too():
+    for value in TEXTS.values():
+        error = ConfigError(f"x is {value!r}; correct it")
+        assert_hidden(f"{error} {error!r}")
+        assert str(error).endswith("; correct it")
 
 
 def test_a_url_with_credentials_is_named_by_its_host():

@@ -115,7 +115,7 @@ def _why_no_host(host: str) -> str:
         return "only an IPv6 address stands in brackets"
     if _NUMBERS.fullmatch(host):
         return f"{host} is no IPv4 address, which is four numbers up to 255 without leading zeros"
-    return f"{host!r} is no name of a host"
+    return f"{quote(host)} is no name of a host"
 
 
 def numeric_address(text: str) -> Address | None:
