@@ -74,7 +74,7 @@ class NodeId(str):
         """
         if not isinstance(text, str):
             raise ConfigError(f"identity {quote(text)} must be a text")
-        if not text.startswith("spiffe://"):
+        if text[:9] != "spiffe://":
             raise ConfigError(f"identity {quote(text)} must start with 'spiffe://'")
         identity, hash_mark, instance = text.partition("#")
         if hash_mark:
@@ -83,7 +83,7 @@ class NodeId(str):
             raise ConfigError(
                 f"identity is longer than {IDENTITY_BYTES_MAX} bytes: {identity[:40]!r}..."
             )
-        trust_domain, slash, path = identity.removeprefix("spiffe://").partition("/")
+        trust_domain, slash, path = identity[9:].partition("/")
         if not _TRUST_DOMAIN.match(trust_domain):
             raise ConfigError(
                 f"identity {identity!r}: trust domain must be lower-case letters, digits, '.', "
