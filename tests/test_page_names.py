@@ -128,7 +128,7 @@ async def test_every_field_counter_and_argument_that_operators_are_told_of_exist
         ("cli/cluster", r'"([a-z0-9_]+)":'),
         ("admin/metrics", r'"(\w+)"'),
         ("logs", r'"(\w+)"'),
-        ("security/policy", r'"(\w+)"'),
+        ("security/policy_file", r'"(\w+)"'),
         ("testing/plugin", r"def (plumtree_\w+)"),
     ):
         known |= set(re.findall(words, (ROOT / "plumtree_quic" / f"{source}.py").read_text()))

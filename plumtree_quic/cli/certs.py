@@ -20,6 +20,7 @@ from plumtree_quic.security.certs import CRL_DAYS, DAYS_MAX, KEY_TYPES, LEAF_DAY
 from plumtree_quic.security.credentials import (
     load_anchors,
     load_certificates,
+    read_file,
     sent_along,
     why_too_large,
 )
@@ -240,7 +241,7 @@ def _check(
     """
     anchors = [leaf]
     if ca_path is not None:
-        anchors, left_out = load_anchors(_read(ca_path), str(ca_path), _password())
+        anchors, left_out = load_anchors(read_file(ca_path), str(ca_path), _password())
         for each in left_out:
             _line("CA", _shown(each))
     now = datetime.datetime.now(datetime.UTC)
@@ -286,19 +287,12 @@ def _refused(number: int, alert: int, why: str) -> None:
 
 
 def _load(path: Path) -> list[x509.Certificate]:
-    return load_certificates(_read(path), str(path), _password())
+    return load_certificates(read_file(path), str(path), _password())
 
 
 def _password() -> str | None:
     """Return the password with which a node opens PKCS#12 files."""
     return os.environ.get("PLUMTREE_KEY_PASSWORD") or None
-
-
-def _read(path: Path) -> bytes:
-    try:
-        return path.read_bytes()
-    except OSError as error:
-        raise CredentialsError(f"cannot read {path}: {error.strerror}") from None
 
 
 def _validity(cert: x509.Certificate) -> str:

@@ -50,7 +50,10 @@ _ALERTS: dict[int, tuple[str, str]] = {
         "unsupported_certificate",
         "our certificate's key or usages are not allowed; issue it new",
     ),
-    44: ("certificate_revoked", "our certificate was revoked; issue a new one"),
+    44: (
+        "certificate_revoked",
+        "our certificate was revoked, or it lacks a current CRL for our CA; see its log",
+    ),
     45: ("certificate_expired", "by its clock ours is not valid now; correct the clocks, or renew"),
     46: ("certificate_unknown", _MISMATCH),
     47: ("illegal_parameter", "both must run plumtree-quic, of versions that fit"),

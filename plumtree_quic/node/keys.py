@@ -175,6 +175,8 @@ class CertifiedKeys(Keys):
     def why_own_refused(self) -> str:
         """As Keys."""
         result = self._check(self._quic.credentials.path, self.node_id)
+        if result.is_rejected and result.status is Status.UNKNOWN:
+            return f"crl_on_stale is 'closed', and its status is unknown: {result.reason}"
         return result.reason if result.is_rejected else ""
 
     def _check(self, path: Sequence[x509.Certificate], node_id: NodeId) -> Result:

@@ -14,7 +14,7 @@ from cryptography.x509.oid import ExtendedKeyUsageOID, NameOID
 
 from plumtree_quic.errors import ConfigError, CredentialsError
 from plumtree_quic.ids import NodeId
-from plumtree_quic.security.credentials import QuicConfig, load_certificates
+from plumtree_quic.security.credentials import QuicConfig, load_certificates, read_file
 from plumtree_quic.security.crl import number_of
 
 __all__ = ["CA_DAYS", "DAYS_MAX", "KEY_TYPES", "LEAF_DAYS", "DevCa", "Issued", "check_name"]
@@ -137,7 +137,7 @@ class DevCa:
         """
         directory = Path(directory)
         cert_path, key_path = directory / "ca.crt", directory / "ca.key"
-        cert_pem, pem = _read(cert_path), _read(key_path)
+        cert_pem, pem = read_file(cert_path), read_file(key_path)
         cert = load_certificates(cert_pem, str(cert_path))[0]
         try:
             key = serialization.load_pem_private_key(pem, password=None)
@@ -309,7 +309,7 @@ class DevCa:
         for name in names:
             check_name(name)
             cert_path, _ = self._paths(name)
-            pem = _read(cert_path)
+            pem = read_file(cert_path)
             try:
                 cert = x509.load_pem_x509_certificate(pem)
                 cert.verify_directly_issued_by(self.cert)
@@ -342,7 +342,7 @@ class DevCa:
 
     def _read_list(self, path: Path) -> tuple[dict[int, x509.RevokedCertificate], int]:
         """Return the entries of a revocation list by serial number, and the list's own number."""
-        pem = _read(path)
+        pem = read_file(path)
         try:
             former = x509.load_pem_x509_crl(pem)
             entries = {each.serial_number: each for each in former}
@@ -438,13 +438,6 @@ def _make_directory(directory: Path) -> None:
         directory.mkdir(parents=True, exist_ok=True)
     except OSError as error:
         raise CredentialsError(f"cannot make directory {directory}: {error.strerror}") from None
-
-
-def _read(path: Path) -> bytes:
-    try:
-        return path.read_bytes()
-    except OSError as error:
-        raise CredentialsError(f"cannot read {path}: {error.strerror}") from None
 
 
 def _write(path: Path, content: bytes, *, mode: int, replace: bool) -> None:

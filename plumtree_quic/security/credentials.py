@@ -20,9 +20,10 @@ from cryptography.hazmat.primitives.asymmetric import ec, ed25519, rsa
 
 from plumtree_quic.config import Settings
 from plumtree_quic.config.checks import check_instance, check_path, check_text_type, refuse
-from plumtree_quic.errors import ConfigError, CredentialsError
+from plumtree_quic.config.textfiles import STREAM_SECONDS_MAX, read_bytes
+from plumtree_quic.errors import ConfigError, CredentialsError, quote
 from plumtree_quic.ids import INSTANCE_BYTES_MAX, ZONE_BYTES_MAX, NodeId
-from plumtree_quic.security.crl import CrlFile, read_crls
+from plumtree_quic.security.crl import CRL_FILE_BYTES_MAX, CrlFile, read_crls
 from plumtree_quic.security.explain import NEW_CERT, explain, is_ca, public_key_of
 from plumtree_quic.security.formats import is_pkcs12, private_key_in, read_certificates
 from plumtree_quic.security.identity import (
@@ -83,9 +84,10 @@ Accept = Callable[[Credentials], None]
 class _Files:
     """The content of the files: PEM texts, and the CRLs."""
 
-    cert: bytes
+    # One file may hold both the certificate and the key.
+    cert: bytes = attrs.field(repr=False)
     key: bytes = attrs.field(repr=False)
-    ca: bytes
+    ca: bytes = attrs.field(repr=False)
     lists: tuple[CrlFile, ...] = ()
     lists_problem: str = ""
     """Why these lists are older than their files."""
@@ -161,7 +163,7 @@ class QuicConfig:
         if crl_path is not None:
             crl_path = check_path("crl_path", crl_path)
         if crl_on_stale not in ON_STALE:
-            raise ConfigError(f"crl_on_stale is {crl_on_stale!r}; allowed: 'open', 'closed'")
+            raise ConfigError(f"crl_on_stale is {quote(crl_on_stale)}; allowed: 'open', 'closed'")
         if crl_on_stale == "closed" and crl_path is None:
             raise ConfigError("crl_on_stale is 'closed' without lists; give crl_path, too")
         self._paths = (Path(cert_path), Path(key_path), Path(ca_path))
@@ -170,7 +172,7 @@ class QuicConfig:
         self._key_password = key_password
         if self._crl_path is not None:
             self._crls = read_crls(self._crl_path), ""
-        pems, key_status = self._read_files()
+        pems, key_status = self._read_files(STREAM_SECONDS_MAX)
         self._load(
             pems=pems,
             names=(cert_path, key_path, ca_path),
@@ -392,20 +394,23 @@ class QuicConfig:
             return
         before, own = self._crls[0], self._credentials
         try:
-            files = read_crls(self._crl_path, before)
+            files = read_crls(self._crl_path, before, wait_s=0.0)
         except CredentialsError as error:
             self._crls = before, f"{error}; keeping the previous CRLs"
             return
         own.revocation.verify(set(files) - set(before), own.path[1:])
         self._crls = files, ""
 
-    def _read_files(self) -> tuple["_Files", os.stat_result]:
-        """Return the content of the files, and the status of the key's file."""
+    def _read_files(self, wait_s: float = 0.0) -> tuple["_Files", os.stat_result]:
+        """Return the content of the files, and the status of the key's file.
+
+        wait_s: how long to wait for a pipe. A running node must not.
+        """
         assert self._paths is not None
         cert_path, key_path, ca_path = self._paths
-        cert, _ = _read(cert_path, "cert_path")
-        key, key_status = _read(key_path, "key_path")
-        ca, _ = _read(ca_path, "ca_path")
+        cert, _ = _read(cert_path, "cert_path", wait_s)
+        key, key_status = _read(key_path, "key_path", wait_s)
+        ca, _ = _read(ca_path, "ca_path", wait_s)
         return _Files(cert, key, ca, *self._crls), key_status
 
     def _load(
@@ -516,10 +521,12 @@ def _refuse_optimized() -> None:
 
 def _check_cluster(cluster: str) -> None:
     if not 1 <= len(cluster.encode("utf-8", "replace")) <= CLUSTER_BYTES_MAX:
-        raise ConfigError(f"cluster is {cluster!r}; allowed are 1 to {CLUSTER_BYTES_MAX} bytes")
+        raise ConfigError(
+            f"cluster is {quote(cluster)}; allowed are 1 to {CLUSTER_BYTES_MAX} bytes"
+        )
     # Peers would reject this name, so a node must not start with it.
     if not cluster.isprintable():
-        raise ConfigError(f"cluster is {cluster!r}; allowed are printable characters only")
+        raise ConfigError(f"cluster is {quote(cluster)}; allowed are printable characters only")
 
 
 def _pem(name: str, value: object) -> bytes:
@@ -543,12 +550,10 @@ def _der(cert: x509.Certificate) -> bytes:
 # --- files --------------------------------------------------------------------------------------
 
 
-def _read(path: Path, argument: str) -> tuple[bytes, os.stat_result]:
+def _read(path: Path, argument: str, wait_s: float) -> tuple[bytes, os.stat_result]:
     """Return the content and the status of a file."""
     try:
-        with path.open("rb") as file:
-            status = os.fstat(file.fileno())
-            content = file.read(FILE_BYTES_MAX + 1)
+        content, status = read_bytes(path, FILE_BYTES_MAX + 1, wait_s), path.stat()
     except FileNotFoundError:
         raise CredentialsError(
             f"{path} ({argument}) does not exist; "
@@ -578,6 +583,17 @@ def _readable_by_others(key_path: str, file: os.stat_result) -> tuple[str, ...]:
         f"{key_path} is open to others than its owner (mode {mode:04o}); run: chmod 600 "
         f"{key_path} (in Kubernetes: defaultMode: 0400 on the volume, and an fsGroup)",
     )
+
+
+def read_file(path: Path) -> bytes:
+    """Return a certificate, key or CRL file for a command. Raises CredentialsError."""
+    try:
+        content = read_bytes(path, CRL_FILE_BYTES_MAX + 1)
+    except OSError as error:
+        raise CredentialsError(f"cannot read {path}: {error.strerror}") from None
+    if len(content) > CRL_FILE_BYTES_MAX:
+        raise CredentialsError(f"{path} is larger than {CRL_FILE_BYTES_MAX >> 20} MiB")
+    return content
 
 
 def load_certificates(

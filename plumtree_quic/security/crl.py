@@ -14,13 +14,14 @@ from cryptography import x509
 from cryptography.exceptions import UnsupportedAlgorithm
 from cryptography.hazmat.primitives import hashes
 
+from plumtree_quic.config.textfiles import STREAM_SECONDS_MAX, read_bytes
 from plumtree_quic.errors import CredentialsError
 from plumtree_quic.security.explain import extension_of, is_ca
 from plumtree_quic.security.formats import lists_in
 from plumtree_quic.security.identity import NOT_BEFORE_GRACE
 from plumtree_quic.security.issuers import Signature, normalized
 
-FILE_BYTES_MAX = 4 << 20
+CRL_FILE_BYTES_MAX = 4 << 20
 FILES_MAX = 256
 # A running node reads all files once a second.
 TOTAL_BYTES_MAX = 16 << 20
@@ -187,17 +188,20 @@ class CrlFile:
         return cls(name, content, tuple(crls), len(crls) < len(parts))
 
 
-def read_crls(path: Path, before: Sequence[CrlFile] = ()) -> tuple[CrlFile, ...]:
+def read_crls(
+    path: Path, before: Sequence[CrlFile] = (), wait_s: float = STREAM_SECONDS_MAX
+) -> tuple[CrlFile, ...]:
     """Read and parse the file `path`, or every file in that directory. This blocks.
 
     before: the previous result. Files that have not changed are not parsed again.
+    wait_s: how long to wait for a pipe.
 
     Raises:
         CredentialsError: it is missing, unreadable or beyond a limit.
     """
     known = {each.name: each for each in before}
     files: list[CrlFile] = []
-    for name, content in _read_contents(path):
+    for name, content in _read_contents(path, wait_s):
         file = known.get(name)
         files.append(file if file and file.content == content else CrlFile.parse(name, content))
         if sum(len(each.crls) for each in files) > CRLS_MAX:
@@ -205,7 +209,7 @@ def read_crls(path: Path, before: Sequence[CrlFile] = ()) -> tuple[CrlFile, ...]
     return tuple(files)
 
 
-def _read_contents(path: Path) -> list[tuple[str, bytes]]:
+def _read_contents(path: Path, wait_s: float) -> list[tuple[str, bytes]]:
     try:
         files = _files_in(path) if path.is_dir() else [path]
         if len(files) > FILES_MAX:
@@ -215,11 +219,10 @@ def _read_contents(path: Path) -> list[tuple[str, bytes]]:
         contents = []
         left = TOTAL_BYTES_MAX
         for file in files:
-            with file.open("rb") as opened:
-                content = opened.read(FILE_BYTES_MAX + 1)
-            if len(content) > FILE_BYTES_MAX:
+            content = read_bytes(file, CRL_FILE_BYTES_MAX + 1, wait_s)
+            if len(content) > CRL_FILE_BYTES_MAX:
                 raise CredentialsError(
-                    f"{file} (crl_path) is larger than {FILE_BYTES_MAX >> 20} MiB"
+                    f"{file} (crl_path) is larger than {CRL_FILE_BYTES_MAX >> 20} MiB"
                 )
             left -= len(content)
             if left < 0:

@@ -92,7 +92,11 @@ CHECKS: tuple[Check, ...] = (
         "exactly one identity in our trust domain",
         "issue it with one URI, spiffe://OUR-DOMAIN/PATH",
     ),
-    Check(11, "not revoked", "issue a new certificate"),
+    Check(
+        11,
+        "not revoked",
+        "issue a new certificate; with crl_on_stale 'closed', a CA may lack a current CRL instead",
+    ),
     Check(12, "identity is the one meant, and admitted", "dial the right address, or admit it"),
     Check(13, "handshake finished with an identity", "is this a plumtree-quic node?"),
 )

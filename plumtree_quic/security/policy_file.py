@@ -12,7 +12,7 @@ from plumtree_quic.config.checks import TOPIC_BYTES_MAX, check_text_type
 from plumtree_quic.config.pattern_lint import lint_pattern
 from plumtree_quic.config.spelling import tidy
 from plumtree_quic.config.textfiles import parse_toml
-from plumtree_quic.errors import ConfigError
+from plumtree_quic.errors import ConfigError, quote, quote_name
 from plumtree_quic.ids import NodeId, check_text
 from plumtree_quic.security.printed import parse_digest, parse_issuer, parse_serial
 from plumtree_quic.security.rules import ACTIONS, RPC_ACTIONS, Rule, compile_patterns
@@ -77,7 +77,7 @@ def _check_keys(given: dict[str, Any], allowed: Sequence[str], where: str) -> No
         if key not in allowed:
             near = difflib.get_close_matches(key, allowed, 1)
             hint = f"; did you mean {near[0]}?" if near else f"; allowed: {', '.join(allowed)}"
-            raise ConfigError(f"{where} has no setting {key!r}{hint}")
+            raise ConfigError(f"{where} has no setting {quote_name(key)!r}{hint}")
 
 
 def _texts(value: object, where: str, limit: int = PATTERNS_MAX) -> tuple[str, ...]:
@@ -115,16 +115,17 @@ def _rule(given: dict[str, Any], where: str, warnings: list[str], *, denies: boo
             path = "/" + pattern.removeprefix("spiffe://").partition("/")[2]
             like = path if pattern.startswith("spiffe://") else "/node/*"
             raise ConfigError(
-                f"{where}.identities: {pattern!r} is no path; it begins with '/', like {like!r}"
+                f"{where}.identities: {quote(pattern)} is no path; it begins with '/', like "
+                f"{like!r}"
             )
         if why := _why_vain(pattern):
-            problem = f"{where}.identities: {pattern!r} can match no identity: {why}"
+            problem = f"{where}.identities: {quote(pattern)} can match no identity: {why}"
             if denies:
                 raise ConfigError(problem)
             warnings.append(problem)
     may = frozenset(_texts(given["may"], f"{where}.may"))
     if unknown := may.difference(ACTIONS):
-        raise ConfigError(f"{where}.may: {min(unknown)!r} is none of {', '.join(ACTIONS)}")
+        raise ConfigError(f"{where}.may: {quote(min(unknown))} is none of {', '.join(ACTIONS)}")
     if "topics" in given and "publish" not in may:
         raise ConfigError(f"{where}.topics is of use beside 'publish' alone")
     if "handlers" in given and may.isdisjoint(RPC_ACTIONS):
@@ -153,12 +154,12 @@ def _patterns(
             check_text(pattern.replace("*", ""), TOPIC_BYTES_MAX)
         except ConfigError as error:
             what = "topic" if key == "topics" else "handler"
-            raise ConfigError(f"{where}: {pattern[:40]!r} can match no {what}: {error}")
+            raise ConfigError(f"{where}: {quote(pattern)} can match no {what}: {error}")
         problem = lint_pattern(pattern)
         if not problem and key != "topics" and not _HANDLER_PATTERN.fullmatch(pattern):
             problem = "matches no handler; names have only letters, digits, '.', '_' and '-'"
         if problem:
-            warnings.append(f"{where}: {pattern!r} {problem}")
+            warnings.append(f"{where}: {quote(pattern)} {problem}")
     return patterns
 
 
@@ -232,7 +233,8 @@ def _serials(value: object, where: str, warnings: list[str]) -> frozenset[tuple[
             name = parse_issuer(issuer if isinstance(issuer, str) else "").rfc4514_string()
         except ValueError as error:
             raise ConfigError(
-                f"{here}.issuer: {issuer!r} is not the name of a CA, like 'CN=prod CA': {error}"
+                f"{here}.issuer: {quote(issuer)} is not the name of a CA, like 'CN=prod CA': "
+                f"{error}"
             ) from None
         serials = given.get("serials", [])
         if isinstance(serials, list) and any(type(each) is int for each in serials):
@@ -244,8 +246,8 @@ def _serials(value: object, where: str, warnings: list[str]) -> frozenset[tuple[
                 meant = parse_serial(text)
             except ValueError:
                 raise ConfigError(
-                    f"{here}.serials: {text!r} is no serial number, in hex (1f:04:2b, 0x1f042b) or "
-                    "in decimal"
+                    f"{here}.serials: {quote(text)} is no serial number, in hex (1f:04:2b, "
+                    "0x1f042b) or in decimal"
                 ) from None
             if len(meant) > 1:
                 one, other = (f"0x{each:x}" for each in meant)

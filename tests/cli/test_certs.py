@@ -462,3 +462,8 @@ def test_inspect_opens_pkcs12_with_the_password_that_a_node_takes(tmp_path, monk
     monkeypatch.chdir(tmp_path)
     monkeypatch.setenv("PLUMTREE_KEY_PASSWORD", "secret")
     assert run(["certs", "inspect", "--ca", "ca.p12", "a.p12"]) == 0
+
+
+def test_inspect_stops_reading_an_endless_file(capsys):
+    assert run(["certs", "inspect", "/dev/zero"]) != 0
+    assert "/dev/zero is larger than 4 MiB" in capsys.readouterr().err

@@ -13,6 +13,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from plumtree_quic import ConfigError, CredentialsError, PlumtreeError, QuicConfig
+from plumtree_quic.security.certs import DevCa
 from tests.rigs.pki import Pki, utc
 
 
@@ -544,3 +545,15 @@ def test_the_number_of_trusted_cas_is_limited(pki):
     assert len(load(1_024).credentials.anchors) == 1_024
     with pytest.raises(CredentialsError, match="1,025 certificates, and the limit is 1,024"):
         load(1_025)
+
+
+@pytest.mark.parametrize("name", ["a.crt", "a.key", "ca.crt", "ca.crl"])
+def test_a_reload_does_not_wait_for_a_pipe(tmp_path, name):
+    ca = DevCa.create(tmp_path)
+    made = ca.issue("a")
+    quic = QuicConfig(made.cert_path, made.key_path, tmp_path / "ca.crt", crl_path=ca.revoke())
+    (tmp_path / name).unlink()
+    os.mkfifo(tmp_path / name)
+    quic.read_crls()
+    seen, _ = quic.look()
+    assert "it is a pipe or a device" in quic.look(seen)[1]

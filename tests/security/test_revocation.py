@@ -160,7 +160,7 @@ def test_a_directory_without_a_list_is_an_error_not_a_list_that_revokes_nobody(t
 @pytest.mark.parametrize(
     ("name", "most", "said"),
     [
-        ("FILE_BYTES_MAX", 10, "is larger than"),
+        ("CRL_FILE_BYTES_MAX", 10, "is larger than"),
         ("TOTAL_BYTES_MAX", 30, "holds more than"),
         ("FILES_MAX", 2, "holds more than 2 files"),
     ],
