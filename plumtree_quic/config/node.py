@@ -90,11 +90,11 @@ class NodeSettings:
     """The password of an encrypted key. It comes from the environment alone: other users can see
     arguments, and files are often readable."""
     ca: str | None = _own(None, "FILE", "The CA of all nodes.")
-    crl: str | None = _own(None, "PATH", "The CA's revocation lists: a file or a directory.")
+    crl: str | None = _own(None, "PATH", "CRLs, one from each CA: a file or a directory.")
     crl_on_stale: str = _own(
         "open",
         "[open|closed]",
-        "When a list is out of date: go on, or reject the CA's certificates. Default: open.",
+        "Accept (open, the default) or reject a certificate that no current CRL covers.",
         validator=among(("open", "closed")),
     )
     policy: str | None = _own(
