@@ -26,7 +26,7 @@ from plumtree_quic import (
 )
 from plumtree_quic.cli.main import run
 from plumtree_quic.config import NodeSettings, Settings, Written, flag_of, variable_of
-from plumtree_quic.config.addresses import check_addresses
+from plumtree_quic.config.addresses import check_addresses, parse_address
 from plumtree_quic.errors import quote, redact
 from plumtree_quic.security.certs import DevCa
 from plumtree_quic.security.policy import Policy
@@ -354,6 +354,13 @@ def test_a_message_that_was_formatted_without_quote_is_redacted_too():
         error = ConfigError(f"x is {value!r}; correct it")
         assert_hidden(f"{error} {error!r}")
         assert str(error).endswith("; correct it")
+
+
+@pytest.mark.parametrize("seed", ["s3cr3t@host:4222", "nats://user:a s3cr3t@host:4222"])
+def test_a_token_before_the_host_of_an_address_is_hidden(seed):
+    with pytest.raises(ConfigError, match="host:4222") as caught:
+        parse_address(seed)
+    assert "s3cr3t" not in str(caught.value)
 
 
 def test_a_url_with_credentials_is_named_by_its_host():

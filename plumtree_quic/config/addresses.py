@@ -41,7 +41,7 @@ def parse_address(text: str, usual_port: int = USUAL_PORT) -> Address:
     ):
         return (plain, int(port))
     raise ConfigError(
-        f"{quote(text)} is not host:port (like 10.0.0.5:{usual_port} or [::1]:{usual_port}): "
+        f"{_shown(text)} is not host:port (like 10.0.0.5:{usual_port} or [::1]:{usual_port}): "
         f"{_why_not(redact(text)[:_SHOWN_CHARACTERS], usual_port)}"
     )
 
@@ -66,6 +66,11 @@ def _is_host(text: str) -> bool:
         return ipaddress.ip_address(text).version == 4
     except ValueError:
         return False
+
+
+def _shown(text: str) -> str:
+    """Quote an invalid address, without the user name, password or token before its host."""
+    return quote(re.sub(r"\A(\w+://)?.*@", r"\1***@", text))
 
 
 def _why_not(text: str, usual_port: int) -> str:
@@ -161,7 +166,7 @@ def advertised_address(advertise: str, port: int) -> str:
 
 def _not_dialable(advertise: str, why: str) -> ConfigError:
     return ConfigError(
-        f"advertise={quote(advertise)} is not an address that others can dial ({why}): give this "
+        f"advertise={_shown(advertise)} is not an address that others can dial ({why}): give this "
         f"host's own, like 10.0.0.5 or 10.0.0.5:{USUAL_PORT}"
     )
 

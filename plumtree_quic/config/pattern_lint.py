@@ -8,8 +8,8 @@ import re
 _REGEX = re.compile(r"^\^|\$$|[\\|()]|^\.[*+]|\.\.[*+]")
 _LIST_SEPARATOR = re.compile(r"\s*[,;|]\s*|\s+(?=\S*[.*])|(?<=\*)\s+")
 # NATS has >, MQTT # and +, AMQP #, and SQL %.
-_FOREIGN_WILDCARD = re.compile(r"(?<![^./])[>#+](?![^./])|[>#%]$")
-_UNSUPPORTED = re.compile(r"[?\[\]{}]|^!")
+_FOREIGN_WILDCARD = re.compile(r"(?<![^./])[>#%+](?![^./])|[>#%]+$")
+_UNSUPPORTED = re.compile(r"[?\[\]{}<]|^!|^/.*\*.*/$|^(?:re|regex|glob):")
 
 
 def lint_pattern(pattern: str) -> str:

@@ -13,6 +13,8 @@ SUBSCRIPTION_PATTERNS_MAX = 65_536
 """The most topics and patterns of one subscription."""
 NODE_SEGMENTS_MAX = 524_288
 """The most segments in the patterns of all subscriptions of a node. Each takes about 400 bytes."""
+GUEST_SEGMENTS_MAX = 65_536
+"""The same for each other local user, whose subscriptions do not count toward the node's."""
 # A tree remembers the results for this many texts, so that a topic in use costs one lookup.
 FOUND_MAX = 1_024
 

@@ -83,7 +83,7 @@ class Delivery:
         if store is not None:
             former = frozenset(each.key for each in recovered.streams)
             self._large.recover(store, former, self._head)
-        self._signers = StoredSigners(driver.keys.check_stored, driver.offences.stored_revoked)
+        self._signers = StoredSigners(driver.keys.check_stored, driver.offences)
         self.delivered = self._oversized = 0
         self.timestamps = Timestamps(WINDOW_S)
         self._settling: asyncio.TimerHandle | None = None
@@ -182,7 +182,7 @@ class Delivery:
             end = self.readers.end
             reader = Subscription(end, topic, own, buffer, when_full, buffer_bytes)
             reader.on_gap = wanted.on_gap
-        self.readers.add(reader)
+        self.readers.add(reader, wanted.uid)
         if self._store is not None and wanted.is_stored:
             self._catch_up(self._store, reader, wanted, key)
         return reader

@@ -12,6 +12,7 @@ from plumtree_quic.messages import Bundle, SignatureAlgorithm
 from plumtree_quic.node.clocks import wall_ms
 from plumtree_quic.security.credentials import QuicConfig
 from plumtree_quic.security.gate import Unsigned, Verifier
+from plumtree_quic.security.identity import CheckFailed, parse_certificates
 from plumtree_quic.security.issuers import complete_path
 from plumtree_quic.security.keyring import KeyRing
 from plumtree_quic.security.policy import Policy
@@ -51,6 +52,7 @@ class Keys:
         key: the short form of the name.
         signer: None in a cluster that does not sign.
         verifier: judges the signatures of others.
+        retired_chains: the certificates in the store that no trusted CA vouches for, by key_id.
         unknown: why the revocation status of certificates that the node has met is unknown.
     """
 
@@ -59,6 +61,7 @@ class Keys:
         self.key = member_key(node_id)
         self.signer = signer
         self.verifier = verifier
+        self.retired_chains: dict[bytes, tuple[bytes, ...]] = {}
         self.unknown: dict[str, None] = {}
 
     def take_instance(self, instance: str) -> None:
@@ -161,16 +164,42 @@ class CertifiedKeys(Keys):
         """As Keys."""
         result = self._stored.get((bundle.key_id, origin))
         if result is None:
-            path = self._ring.path_of(bundle.key_id) if self._ring is not None else ()
-            if not self._policy.may_join(origin):
-                result = Result(Status.REVOKED, f"{self._policy.name} does not admit it", True)
-            else:
-                # Without a path, its CA was replaced. That does not invalidate what it signed.
-                result = self._check(path, origin) if path else _GOOD
             if len(self._stored) >= STORED_MAX:
                 self._stored.clear()
-            self._stored[bundle.key_id, origin] = result
+            result = self._stored[bundle.key_id, origin] = self._check_stored(bundle.key_id, origin)
         return result
+
+    def _check_stored(self, key_id: bytes, origin: NodeId) -> Result:
+        path = self._ring.path_of(key_id) if self._ring is not None else ()
+        if path:
+            result = self._check(path, origin)
+        else:
+            # Its CA was replaced. That alone does not invalidate what it signed.
+            chain = self.verifier.chain(key_id) or self.retired_chains.get(key_id, ())
+            result = self._check_retired(chain, origin)
+        policy = self._policy
+        if result.status is Status.REVOKED or policy.may_join(origin):
+            return result
+        # A missing allow rule may be a typo, so unlike a deny it is not final.
+        is_final = any(rule.concerns(origin, "join", None) for rule in policy.deny)
+        status = Status.REVOKED if is_final else Status.GOOD
+        return Result(status, f"{policy.name} does not let it join", is_rejected=True)
+
+    def _check_retired(self, chain: Sequence[bytes], origin: NodeId) -> Result:
+        try:
+            certificates = parse_certificates(chain)
+        except CheckFailed:
+            certificates = []
+        if self._policy.denies(certificates, origin):
+            return self._denied()
+        if not certificates:
+            return _GOOD
+        now = datetime.datetime.now(datetime.UTC)
+        result = self._quic.credentials.revocation.check(certificates, now)
+        return result if result.status is Status.REVOKED else _GOOD
+
+    def _denied(self) -> Result:
+        return Result(Status.REVOKED, f"{self._policy.name} denies it; issue another", True)
 
     def why_own_refused(self) -> str:
         """As Keys."""
@@ -183,7 +212,7 @@ class CertifiedKeys(Keys):
         """Check a chain against the policy's deny lists and the CRLs."""
         own = self._quic.credentials
         if self._policy.denies(complete_path(path, own.anchors), node_id):
-            return Result(Status.REVOKED, f"{self._policy.name} denies it; issue another", True)
+            return self._denied()
         result = own.revocation.check(path, datetime.datetime.now(datetime.UTC))
         if result.status is Status.UNKNOWN and len(self.unknown) < UNKNOWN_MAX:
             self.unknown[result.reason] = None

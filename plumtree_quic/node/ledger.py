@@ -107,8 +107,9 @@ class Ledger:
 
     def attach(self, recovered: Recovered, on_commit: Callable[[Committed], None]) -> None:
         """Begin, with what an earlier start has left. `on_commit` must call `committed`."""
-        for chain in recovered.chains.values():
-            self._keys.verifier.offer(chain, self._loop.time())
+        for key_id, chain in recovered.chains.items():
+            if not self._keys.verifier.offer(chain, self._loop.time()):
+                self._keys.retired_chains[key_id] = chain
         if self._store is not None:
             self._store.attach(self._loop.call_soon_threadsafe, on_commit)
         self.recover(recovered)

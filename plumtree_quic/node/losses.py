@@ -14,7 +14,7 @@ LOSSES: dict[str, str] = {
     "order_gaps": "an ordered subscription was told of a gap",
     "order_late": "messages came after their gap was told",
     "messages_oversized": "messages above max_message_size came",
-    "messages_revoked": "stored messages were discarded, because their signer is now rejected",
+    "messages_revoked": "stored messages were not delivered, because their signer is now rejected",
     "chunks_dropped_memory": "large messages were given up, for too many were incomplete",
     "chunks_dropped_time": "large messages were given up of which nothing came for long",
     "chunks_dropped_past": "large messages were given up of which a part will not come",

@@ -103,6 +103,10 @@ class Offences:
         self._counters.messages_revoked += count
         self._tell("stored.revoked", {"origin": origin, "messages": count, "reason": reason})
 
+    def stored_waiting(self, origin: NodeId, reason: str) -> None:
+        """A subscription waits until the status of a stored message's signer is known."""
+        self._tell("stored.waiting", {"origin": origin, "reason": reason})
+
     def equivocated(self, effect: Equivocated, origin: NodeId | None) -> None:
         """An origin signed two bundles under one number. The log gets both, as a proof."""
         bundle, held = effect.bundle, effect.held

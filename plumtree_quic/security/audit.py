@@ -38,6 +38,7 @@ KINDS: dict[str, str] = {
     "revoked.closed": "a link was closed, because its peer's certificate is revoked",
     "signature.refused": "a message with an unacceptable signature was rejected",
     "stored.revoked": "stored messages were not delivered, because their signer is now rejected",
+    "stored.waiting": "a subscription waits for a CRL that covers the signer of a stored message",
 }
 """Every kind of event, and what it means, in words for the live page."""
 

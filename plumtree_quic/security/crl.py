@@ -11,7 +11,6 @@ from pathlib import Path
 
 import attrs
 from cryptography import x509
-from cryptography.exceptions import UnsupportedAlgorithm
 from cryptography.hazmat.primitives import hashes
 
 from plumtree_quic.config.textfiles import STREAM_SECONDS_MAX, read_bytes
@@ -29,13 +28,6 @@ CRLS_MAX = 1_024
 
 # Ed25519 has no separate hash.
 _STRONG_HASHES = (hashes.SHA256, hashes.SHA384, hashes.SHA512, type(None))
-_PARSE_ERRORS = (
-    ValueError,
-    UnsupportedAlgorithm,
-    x509.DuplicateExtension,
-    x509.InvalidVersion,
-    x509.UnsupportedGeneralNameType,
-)
 
 
 @attrs.define(eq=False)
@@ -49,6 +41,7 @@ class Crl:
         scope: its issuing distribution point, if it has one.
         number: its CRL number, or 0.
         flaw: why it cannot show that a certificate is good, or "". Its entries count regardless.
+        series: equal for CRLs from one CA that list the same kind of revocations.
         digest: a hash of its issuer and serial numbers.
         signer: the CA that signed it, once that is known.
     """
@@ -63,27 +56,30 @@ class Crl:
     next_update: datetime.datetime | None
     flaw: str
     serials: frozenset[int] = attrs.field(repr=False)
+    series: object = attrs.field(repr=False)
     digest: bytes = attrs.field(repr=False)
     _signature: Signature = attrs.field(repr=False)
     signer: x509.Certificate | None = None
 
     @classmethod
     def parse(cls, source: str, der: bytes) -> "Crl":
-        """Parse a CRL. Raises one of `_PARSE_ERRORS`."""
+        """Parse a CRL. For malformed input, `cryptography` raises exceptions of many types."""
         crl = x509.load_der_x509_crl(der)
         authority = extension_of(crl, x509.AuthorityKeyIdentifier)
+        scope, flaw = extension_of(crl, x509.IssuingDistributionPoint), _flaw_of(crl)
         serials = frozenset(entry.serial_number for entry in crl)
         return cls(
             source,
             crl.issuer,
             normalized(crl.issuer),
             authority.key_identifier if authority is not None else None,
-            extension_of(crl, x509.IssuingDistributionPoint),
+            scope,
             number_of(crl),
             crl.last_update_utc,
             crl.next_update_utc,
-            _flaw_of(crl),
+            flaw,
             serials,
+            (scope.public_bytes() if scope is not None else b"", flaw),
             hashlib.sha256(f"{crl.issuer.rfc4514_string()}{sorted(serials)}".encode()).digest(),
             Signature(crl),
         )
@@ -183,9 +179,11 @@ class CrlFile:
         for part in parts:
             try:
                 crls.append(Crl.parse(name, part))
-            except _PARSE_ERRORS:
+            except Exception:  # noqa: S112 - reported as damage
                 continue
-        return cls(name, content, tuple(crls), len(crls) < len(parts))
+        # A PEM block that has lost its first line is not among the parts.
+        expected = max(len(parts), content.count(b"-----END X509 CRL"))
+        return cls(name, content, tuple(crls), len(crls) < expected)
 
 
 def read_crls(
@@ -219,7 +217,7 @@ def _read_contents(path: Path, wait_s: float) -> list[tuple[str, bytes]]:
         contents = []
         left = TOTAL_BYTES_MAX
         for file in files:
-            content = read_bytes(file, CRL_FILE_BYTES_MAX + 1, wait_s)
+            content = b"" if file.is_dir() else read_bytes(file, CRL_FILE_BYTES_MAX + 1, wait_s)
             if len(content) > CRL_FILE_BYTES_MAX:
                 raise CredentialsError(
                     f"{file} (crl_path) is larger than {CRL_FILE_BYTES_MAX >> 20} MiB"
@@ -230,10 +228,10 @@ def _read_contents(path: Path, wait_s: float) -> list[tuple[str, bytes]]:
                     f"{path} (crl_path) holds more than {TOTAL_BYTES_MAX >> 20} MiB"
                 )
             contents.append((str(file), content))
-    except FileNotFoundError:
+    except FileNotFoundError as error:
         raise CredentialsError(
-            f"{path} (crl_path) does not exist; for a development CA: plumtree-quic certs revoke "
-            "--out DIR"
+            f"{error.filename or path} (crl_path) does not exist; for a development CA: "
+            "plumtree-quic certs revoke --out DIR"
         ) from None
     except OSError as error:
         raise CredentialsError(f"{path} (crl_path) cannot be read: {error.strerror}") from None
@@ -242,9 +240,7 @@ def _read_contents(path: Path, wait_s: float) -> list[tuple[str, bytes]]:
 
 def _files_in(directory: Path) -> list[Path]:
     # Tools write to a hidden file first, and rename it when it is complete.
-    return sorted(
-        each for each in directory.iterdir() if not each.name.startswith(".") and each.is_file()
-    )
+    return sorted(each for each in directory.iterdir() if not each.name.startswith("."))
 
 
 def number_of(crl: x509.CertificateRevocationList) -> int:
@@ -284,7 +280,7 @@ def _flaw_of(crl: x509.CertificateRevocationList) -> str:
     critical = [each for each in crl.extensions if each.critical and each.value is not scope]
     try:
         critical += [each for entry in crl for each in entry.extensions if each.critical]
-    except _PARSE_ERRORS:
+    except Exception:
         return "has an entry whose extensions do not parse; issue it again"
     if critical:
         # RFC 5280, sections 5.2 and 5.3.

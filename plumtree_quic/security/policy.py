@@ -4,7 +4,7 @@ Every member relays every topic, and so can read it: there are no rules for read
 
 A policy file is TOML, which policy_file.py parses::
 
-    private_handlers = ["payments.*"]           # only these need "call" and "serve"
+    private_handlers = ["payments.**"]          # only these need "call" and "serve"
 
     [[allow]]
     identities = ["/node/*", "/ns/prod/**"]     # patterns for the path of a NodeId

@@ -123,6 +123,11 @@ def _rule(given: dict[str, Any], where: str, warnings: list[str], *, denies: boo
             if denies:
                 raise ConfigError(problem)
             warnings.append(problem)
+        elif re.search(r"[-_]\.\*", pattern):
+            right = pattern.replace(".*", "*")
+            warnings.append(
+                f"{where}.identities: {quote(pattern)} needs a literal dot; write {right!r}"
+            )
     may = frozenset(_texts(given["may"], f"{where}.may"))
     if unknown := may.difference(ACTIONS):
         raise ConfigError(f"{where}.may: {quote(min(unknown))} is none of {', '.join(ACTIONS)}")
@@ -174,16 +179,17 @@ def _check_rpc_rules(
     if not private and any(rule.may.intersection(RPC_ACTIONS) for rule in (*allow, *deny)):
         raise ConfigError(
             f"{name} has rules for 'call' or 'serve', but no private_handlers; list the handlers "
-            'to protect at the top of the file, like private_handlers = ["payments.*"]'
+            'to protect at the top of the file, like private_handlers = ["payments.**"]'
         )
-    # With its wildcards as ordinary characters, a pattern is an example of what it matches.
     is_private = compile_patterns(private).find
     for number, rule in enumerate(allow):
         for pattern in rule.handlers or ():
-            if not is_private(pattern) and "*" not in pattern.partition(".")[0]:
+            # With * as an ordinary character, these are examples of what the pattern matches.
+            examples = (pattern.replace("**", ".".join("*" * depth)) for depth in (1, 2, 8))
+            if pattern.strip("*") and not all(map(is_private, examples)):
                 warnings.append(
-                    f"{name}: allow[{number}].handlers: {pattern!r} is not covered by "
-                    "private_handlers, so every member may call and serve it; add it there"
+                    f"{name}: allow[{number}].handlers: {pattern!r} is not fully covered by "
+                    "private_handlers, so every member may call and serve such names; add it there"
                 )
 
 
@@ -237,6 +243,8 @@ def _serials(value: object, where: str, warnings: list[str]) -> frozenset[tuple[
                 f"{error}"
             ) from None
         serials = given.get("serials", [])
+        if serials == []:
+            warnings.append(f"{here} has no serials, so it denies nothing; list them in serials")
         if isinstance(serials, list) and any(type(each) is int for each in serials):
             raise ConfigError(
                 f'{here}.serials: write each serial number in quotes, like "0x1f042b"'

@@ -7,7 +7,7 @@ the node's own chain and the command line. crl.py parses the CRLs, and policy.py
 import datetime
 from collections.abc import Iterable, Iterator, Sequence
 from enum import Enum
-from itertools import pairwise
+from itertools import chain, pairwise, zip_longest
 
 import attrs
 from cryptography import x509
@@ -73,11 +73,9 @@ class Revocation:
             return Result(Status.GOOD)
         whole = complete_path(path, self.anchors)
         top = whole[-1]
-        # A root can revoke itself.
-        root = [(top, top)] if normalized(top.issuer) == normalized(top.subject) else []
-        for certificate, ca in (*pairwise(whole), *root):
+        for certificate, ca in zip_longest(whole, whole[1:]):
             for crl in self.lists:
-                if certificate.serial_number in crl.serials and crl.is_signed_by(ca):
+                if certificate.serial_number in crl.serials and self._is_from(crl, certificate, ca):
                     what = "the certificate"
                     if certificate is not whole[0]:
                         what = f"the CA {name_of(certificate.subject)}"
@@ -89,6 +87,20 @@ class Revocation:
             reasons.append(f"{name_of(top.issuer)} is not a trusted CA; add it to ca_path")
         reason = next(filter(None, reasons), "")
         return Result(Status.UNKNOWN, reason, is_closed) if reason else Result(Status.GOOD)
+
+    def _is_from(
+        self, crl: Crl, certificate: x509.Certificate, ca: x509.Certificate | None
+    ) -> bool:
+        """Whether `crl` is from the issuer of `certificate`. ca: that issuer, if it is known."""
+        if ca is not None:
+            return crl.is_signed_by(ca)
+        if crl.name != normalized(certificate.issuer):
+            return False
+        if certificate in self.anchors:
+            # A root can revoke itself.
+            return crl.is_signed_by(certificate)
+        # The issuer has left ca_path, so only its name is left. Stored messages outlive a CA.
+        return crl.signer not in self.anchors
 
     def _why_unknown(
         self, certificate: x509.Certificate, ca: x509.Certificate, now: datetime.datetime
@@ -109,7 +121,7 @@ class Revocation:
         """Return a sentence for each CA and scope whose CRLs are all stale or not yet valid."""
         reasons: dict[object, list[str]] = {}
         for crl in self.lists:
-            series = crl.name, crl.key_id, crl.signer, crl.scope, crl.flaw
+            series = crl.name, crl.key_id, crl.signer, crl.series
             reasons.setdefault(series, []).append(crl.why_not_current(now))
         return tuple(filter(None, map(min, reasons.values())))
 
@@ -213,7 +225,7 @@ def _damage_of(file: CrlFile, issuers: CaIndex, *, had_crls: bool) -> str:
 
 def _notes_on(file: CrlFile) -> Iterator[str]:
     if not file.crls:
-        yield f"{file.name}: holds no CRL; move it out of crl_path"
+        yield f"{file.name}: is not a file with CRLs; move it out of crl_path"
     for crl in file.crls:
         if crl.signer is None:
             yield (
@@ -227,19 +239,22 @@ def _notes_on(file: CrlFile) -> Iterator[str]:
 def _not_replaced(former: Sequence[Crl], fresh: Sequence[Crl]) -> list[tuple[Crl, bool]]:
     """Return each former CRL that nothing replaces, and whether an older one took its place."""
     by_issuer: dict[object, list[Crl]] = {}
+    by_series: dict[object, list[Crl]] = {}
     for crl in (*fresh, *former):
         by_issuer.setdefault(crl.name, []).append(crl)
-    kept, current = [], set(fresh)
-    for old in former:
-        if old in current:
-            continue
-        others = [each for each in by_issuer[old.name] if _succeeds(each, old)]
+        by_series.setdefault((crl.name, crl.key_id, crl.series), []).append(crl)
+    current = set(fresh)
+
+    def replaces(new: Crl, old: Crl) -> bool:
         # A former CRL can replace another, so that rollbacks do not accumulate.
-        if not any(
-            each.issued > old.issued or (each in current and each.issued == old.issued)
-            for each in others
-        ):
-            kept.append((old, any(each in current for each in others)))
+        is_newer = new.issued >= old.issued if new in current else new.issued > old.issued
+        return is_newer and _succeeds(new, old)
+
+    kept = []
+    for old in former:
+        series = by_series[old.name, old.key_id, old.series]
+        if not any(replaces(each, old) for each in chain(series, by_issuer[old.name])):
+            kept.append((old, any(each in current and _succeeds(each, old) for each in series)))
     return kept
 
 
@@ -247,11 +262,9 @@ def _succeeds(new: Crl, old: Crl) -> bool:
     """Whether `new` is from the CA of `old`, and would list everything that `old` lists."""
     if new.key_id != old.key_id and None not in (new.key_id, old.key_id):
         return False
-    if old.signer is not None and not new.is_signed_by(old.signer):
+    if new.series != old.series and (new.flaw or not new.serials >= old.serials):
         return False
-    return (new.scope, new.flaw) == (old.scope, old.flaw) or (
-        not new.flaw and new.serials >= old.serials
-    )
+    return old.signer is None or new.is_signed_by(old.signer)
 
 
 def _is_retired(

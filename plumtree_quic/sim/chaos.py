@@ -110,9 +110,7 @@ class _Reader:
             read=lambda kept: open_messages(kept.bundle, kept.origin, kept.hop, 0.0),
             join=_join,
             chunks=Chunks(host.config.max_message_size, host.config.storage.retention),
-            signers=StoredSigners(
-                host.driver.keys.check_stored, host.driver.offences.stored_revoked
-            ),
+            signers=StoredSigners(host.driver.keys.check_stored, host.driver.offences),
             clock=host.now,
             # The driver has no ledger before its start.
             when_safe=lambda ticket: host.driver.ledger.when_safe(ticket),  # noqa: PLW0108

@@ -4,6 +4,8 @@ import pytest
 
 from plumtree_quic import ConfigError
 from plumtree_quic.config.patterns import SUBSCRIPTION_PATTERNS_MAX
+from plumtree_quic.node.node import subscribe_to
+from plumtree_quic.node.readers.wanted import Wanted
 from tests.rigs.nodes import node
 
 
@@ -26,3 +28,19 @@ async def test_the_subscriptions_of_a_node_share_one_limit(pki, monkeypatch, ord
             a.subscribe("c.d", order=order).close()
         await a.broadcast(b"still open", "a.x")
         assert (await anext(first)).payload == b"still open"
+
+
+def subscribe_as(owner, uid, topic):
+    options = {"own": False, "order": "unordered", "since": None, "ack": "auto", "name": None}
+    return subscribe_to(owner, Wanted.read(topic=topic, uid=uid, **options))
+
+
+async def test_another_local_user_cannot_use_up_the_limit_of_others(pki, monkeypatch):
+    for name in ("NODE_SEGMENTS_MAX", "GUEST_SEGMENTS_MAX"):
+        monkeypatch.setattr(f"plumtree_quic.node.readers.readers.{name}", 2)
+    async with node(pki) as a:
+        held = [subscribe_as(a, uid, "a.*") for uid in (1001, 1002, None)]
+        with pytest.raises(ConfigError, match="2 segments in all subscriptions of a user"):
+            subscribe_as(a, 1001, "b")
+        held[0].close()
+        subscribe_as(a, 1001, "b").close()

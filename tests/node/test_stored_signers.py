@@ -1,14 +1,15 @@
 """Stored messages are checked again when a subscription reads them: their signer may be revoked."""
 
 import contextlib
-import math
 
 import pytest
+from cryptography.hazmat.primitives.hashes import SHA256
 
 from plumtree_quic import Node, PlumtreeConfig, SqliteStore
+from plumtree_quic.security.certs import DevCa
 from tests.rigs import inside
 from tests.rigs.nodes import collect, running
-from tests.rigs.site import Site
+from tests.rigs.site import ALL, Site
 from tests.rigs.waiting import until
 
 LARGE = bytes(100_000)
@@ -82,9 +83,44 @@ async def test_closed_withholds_stored_messages_until_their_status_is_known(tmp_
     site.crl.write_text("damaged")
     async with node(site, "worker", "closed") as worker:
         jobs = worker.subscribe(ack="manual", name="jobs")
-        await until(lambda: inside.readers(worker).feeding(jobs).nears_loss(math.inf))
+        await until(lambda: site.watches["worker"].of("stored.waiting"))
         assert jobs.pending == 0
+        # Subscriptions to other topics do not wait for these messages.
+        other = worker.subscribe("other", since=0)
+        await until(lambda: inside.readers(worker).feeding(other).is_live)
         site.crl.unlink()
         site.ca.revoke()
         assert [each.payload for each in await collect(jobs, 3)] == [b"pay", LARGE, b"ship"]
         assert worker.stats()["messages_revoked"] == 0
+
+
+async def test_messages_withheld_for_a_missing_allow_rule_return_when_it_is_added(tmp_path):
+    site = Site(tmp_path, "worker", "stolen", "honest")
+    async with worker_with_backlog(site):
+        pass
+    narrow = ALL.replace('"/node/*"', '"/node/worker", "/node/honest"')
+    for text, expected in ((narrow, [b"ship"]), (ALL, [b"pay", LARGE, b"ship"])):
+        site.policy.write_text(text)
+        async with node(site, "worker") as worker:
+            jobs = worker.subscribe(ack="manual", name="jobs")
+            assert [each.payload for each in await collect(jobs, len(expected))] == expected
+
+
+@pytest.mark.parametrize("how", ["crl", "deny list"])
+async def test_a_revocation_outlives_the_removal_of_its_ca(tmp_path, how):
+    site = Site(tmp_path, "worker", "stolen", "honest")
+    async with worker_with_backlog(site):
+        pass
+    if how == "crl":
+        site.ca.revoke("stolen")
+    else:
+        digest = site.quic("stolen").credentials.leaf.fingerprint(SHA256()).hex()
+        site.rule(f'[deny_certificates]\nsha256 = ["{digest}"]')
+    new = DevCa.create(tmp_path / "new", trust_domain="test")
+    new.issue("worker")
+    site.crl.write_bytes(site.crl.read_bytes() + new.revoke().read_bytes())
+    for name in ("ca.crt", "worker.crt", "worker.key"):
+        (tmp_path / "new" / name).rename(tmp_path / name)
+    async with node(site, "worker", "closed") as worker:
+        jobs = worker.subscribe(ack="manual", name="jobs")
+        assert [each.payload for each in await collect(jobs, 1)] == [b"ship"]

@@ -75,7 +75,6 @@ WIRED = {
         "tests/security/test_gate.py",
         "tests/node/test_policy.py",
     ),
-    "plumtree_quic/config/patterns.py": ("tests/security/test_policy.py",),
     "plumtree_quic/security/policy.py": ("tests/security/test_policy.py",),
     "plumtree_quic/security/revocation.py": (
         "tests/security/test_revocation.py",
@@ -270,7 +269,7 @@ ALSO = (
     (_POLICY, "if not policy.may_join(own):", "if False:"),
     (_POLICY, "if len(self._answers) >= ANSWERS_MAX:", "if False:"),
     (_LISTS, "if certificate.serial_number in crl.serials and", "if False and"),
-    (_LISTS, "in crl.serials and crl.is_signed_by(ca):", "in crl.serials:"),
+    (_LISTS, "return crl.is_signed_by(ca)\n", "return True\n"),
     (_LISTS, "crl.names(ca) and crl.is_signed_by(ca) and", "crl.names(ca) and"),
     (_LISTS, " and not crl.why_unusable(ca)", ""),
     (_LISTS, " if crl.has_in_scope(certificate)]", "]"),
@@ -281,10 +280,9 @@ ALSO = (
     (_CRL, "if self.next_update < now:", "if False:"),
     (_CRL, "if not isinstance(crl.signature_hash_algorithm, _STRONG_HASHES):", "if False:"),
     (_CRL, "if critical:", "if False:"),
-    (_CRL, 'if not each.name.startswith(".") and each.is_file()', "if each.is_file()"),
+    (_CRL, ' if not each.name.startswith(".")', ""),
     (_CRL, "if left < 0:", "if False:"),
     (_POLICY, "in self.denied_serials:", "in ():"),
-    ("plumtree_quic/config/patterns.py", "(?>.*?", "(?:.*?"),
     (
         "plumtree_quic/node/renewal.py",
         "self._stale = stale\n            driver.judge_again()",

@@ -16,7 +16,7 @@ from plumtree_quic.wire import build_bundle, parse_bundle
 from tests.rigs.broadcast import key, node
 from tests.rigs.waiting import WAIT_S
 
-TRUSTING = StoredSigners(lambda bundle, origin: Result(Status.GOOD), print)
+TRUSTING = StoredSigners(lambda bundle, origin: Result(Status.GOOD), None)
 NOBODY = (key("nobody"), 1)
 LIMITS = {"retention_s": 1_000.0, "messages_max": 12, "bytes_max": 1 << 20}
 

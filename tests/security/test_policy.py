@@ -416,9 +416,18 @@ def test_rules_for_handlers_that_would_protect_nothing_are_errors(text, said):
     assert said in refused(text)
 
 
-def test_allowing_a_handler_that_is_not_private_warns():
-    [warning] = private(["payments.*"], rule("allow", ["call"], handlers=["admin.*"])).warnings
-    assert "'admin.*' is not covered by private_handlers" in warning
+@pytest.mark.parametrize("pattern", ["admin.*", "payments.**", "pay*", "*.charge", "payments"])
+def test_allowing_handlers_that_are_not_all_private_warns(pattern):
+    text = rule("allow", ["call"], handlers=[pattern, "payments.eu-*", "**"])
+    [warning] = private(["payments.*"], text).warnings
+    assert f"{pattern!r} is not fully covered by private_handlers" in warning
+    assert private(["**"], text).warnings == ()
+
+
+def test_denies_that_miss_what_they_seem_to_name_warn():
+    regex = policy('[[deny]]\nidentities = ["/node/old-.*"]\nmay = ["join"]')
+    assert "write '/node/old-*'" in regex.warnings[0]
+    assert "has no serials" in policy('[[deny_certificates.serials]]\nissuer = "CN=x"').warnings[0]
 
 
 # --- mistakes -----------------------------------------------------------------------------------
@@ -431,6 +440,11 @@ def test_allowing_a_handler_that_is_not_private_warns():
         (["audit.#"], "write 'audit.**'"),
         (["audit.+.x"], "write 'audit.*.x'"),
         (["audit.%"], "write 'audit.**'"),
+        (["audit.%.x"], "write 'audit.**.x'"),
+        (["audit.>>"], "write 'audit.**'"),
+        (["/audit.*/"], "list each alternative"),
+        (["re:audit.*"], "list each alternative"),
+        (["audit.<any>"], "list each alternative"),
         (["audit."], "write 'audit.**'"),
         (["audit**"], "write 'audit*'"),
         (["audit/#"], "write 'audit/*'"),

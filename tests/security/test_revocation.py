@@ -11,6 +11,7 @@ from cryptography.hazmat.primitives.serialization import Encoding
 
 from plumtree_quic.errors import CredentialsError
 from plumtree_quic.security import crl as crl_module
+from plumtree_quic.security import revocation as revocation_module
 from plumtree_quic.security.certs import DevCa
 from plumtree_quic.security.crl import CrlFile, read_crls
 from plumtree_quic.security.issuers import Signature
@@ -258,6 +259,47 @@ def test_a_fresh_delta_or_forgery_does_not_hide_that_the_full_crl_is_stale(pki):
     delta = crl(pki, extensions=[(x509.DeltaCRLIndicator(1), True)])
     lists = load(pki, crl(pki, next_update=days(-1)), delta, crl(pki, key=Pki("test").ca.key))
     assert [each.partition(":")[0] for each in lists.stale(NOW)] == ["list0"]
+
+
+def partition(pki, number, *certs, **dates):
+    name = [x509.UniformResourceIdentifier(f"urn:{number}")]
+    point = x509.IssuingDistributionPoint(name, None, False, False, None, False, False)
+    return crl(pki, *certs, extensions=[(point, True)], **dates)
+
+
+def test_renewing_partitioned_crls_compares_each_with_its_own_predecessor(pki, monkeypatch):
+    old, new = (
+        b"".join(partition(pki, n, last_update=days(age)) for n in range(50)) for age in (-2, -1)
+    )
+    before, compared = load(pki, old), []
+    succeeds = revocation_module._succeeds
+    monkeypatch.setattr(
+        revocation_module, "_succeeds", lambda *pair: compared.append(pair) or succeeds(*pair)
+    )
+    renewed = load(pki, new, before=before)
+    assert (len(renewed.lists), renewed.problems, renewed.stale(NOW)) == (50, (), ())
+    assert len(compared) == 50
+
+
+@pytest.mark.parametrize("damage", ["issuer is a bit string", "first line lost"])
+def test_a_crl_that_cannot_be_parsed_is_damage_and_hides_no_other_file(pki, damage):
+    a, b = pki.node("a").cert, pki.node("b").cert
+    content = crl(pki) + crl(pki, b).partition(b"\n")[2]
+    if damage == "issuer is a bit string":
+        content = crl(pki, encoding=Encoding.DER).replace(b"\x0c\x07test CA", b"\x03\x07\0est CA")
+    lists = load(pki, crl(pki, a), content)
+    assert statuses(lists, a, b) == ["revoked", "unknown"]
+    assert "list1: is not a valid CRL" in lists.problems[0]
+
+
+def test_a_subdirectory_and_a_dangling_link_are_not_ignored(pki, tmp_path):
+    (tmp_path / "ca.crl").write_bytes(crl(pki))
+    (tmp_path / "newer").mkdir()
+    [problem] = Revocation.load(read_crls(tmp_path), [pki.ca.cert]).problems
+    assert "newer: is not a file with CRLs" in problem
+    (tmp_path / "next.crl").symlink_to("nowhere")
+    with pytest.raises(CredentialsError, match=r"next\.crl \(crl_path\) does not exist"):
+        read_crls(tmp_path)
 
 
 def test_loading_compares_each_crl_with_its_own_ca_only(pki, monkeypatch):

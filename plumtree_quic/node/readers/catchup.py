@@ -186,7 +186,7 @@ class CatchUp:
         before = self.next_at
         has_last = bool(last.kept) and last.kept[0].at == self._had_at
         for kept in page.kept:
-            if not reader.is_open or not self._has_room(kept) or self._signers.must_wait(kept):
+            if not reader.is_open or not self._has_room(kept) or self._must_wait(kept):
                 self._hold_up()
                 break
             if kept.at > self.next_at:
@@ -201,6 +201,18 @@ class CatchUp:
         if self._store.durable and self.next_at != before:
             # A durable store calls this later, when `pull` has returned.
             self.pull()
+
+    def _must_wait(self, kept: Kept) -> bool:
+        """Whether the subscription would get messages whose signer's status is not known yet."""
+        must_wait = (
+            self._signers.is_undecided(kept)
+            and self._is_meant(kept)
+            and any(map(self.reader.wants, kept.bundle.topics))
+            and not self._place.acked.covers(kept.at, kept.next_at - 1)
+        )
+        if must_wait and self._held_up_at == math.inf:
+            self._signers.note_waiting(kept)
+        return must_wait
 
     def _hold_up(self) -> None:
         now = self._clock()
@@ -249,10 +261,9 @@ class CatchUp:
         messages = self._read(kept)
         if self.name:
             messages = self._with_acks(kept, messages)
-        if self._signers.is_revoked(kept):
-            self._signers.discard(kept, sum(self.reader.wants(each.topic) for each in messages))
-            messages = []
-            if self.name:
+        if self._signers.is_rejected(kept):
+            count, messages = sum(self.reader.wants(each.topic) for each in messages), []
+            if self._signers.withhold(kept, count) and self.name:
                 self._store.acknowledge(self.name, kept.at, kept.next_at - 1)
         self.reader.take(kept, messages, self._clock())
         self._taken()
@@ -285,10 +296,11 @@ class CatchUp:
             self._taken()
             return
         messages = self._join(whole.pieces)
-        if revoked := next(filter(self._signers.is_revoked, whole.pieces), None):
-            self._signers.discard(revoked, len(messages))
+        if rejected := next(filter(self._signers.is_rejected, whole.pieces), None):
+            if self._signers.withhold(rejected, len(messages)):
+                self._done_with(whole.pieces)
             messages = []
-        if not messages:
+        elif not messages:
             self._done_with(whole.pieces)
         elif self.name:
             again = max(each.at for each in whole.pieces) < place.redelivered_below

@@ -7,13 +7,18 @@ subscription, Python collects it, and the node closes it and forgets it.
 import asyncio
 import contextlib
 import weakref
-from collections import deque
+from collections import Counter, deque
 from collections.abc import Iterator, Sequence
 from itertools import chain
 
 import attrs
 
-from plumtree_quic.config.patterns import NODE_SEGMENTS_MAX, PatternTree, count_segments
+from plumtree_quic.config.patterns import (
+    GUEST_SEGMENTS_MAX,
+    NODE_SEGMENTS_MAX,
+    PatternTree,
+    count_segments,
+)
 from plumtree_quic.errors import ConfigError
 from plumtree_quic.node.readers.catchup import CatchUp
 from plumtree_quic.node.readers.subscription import OrderedSubscription, Reader, Subscription
@@ -31,6 +36,7 @@ class _Entry:
 
     reader: weakref.ref[Reader]
     waiters: Waiters
+    uid: int | None
     catching: CatchUp | None = None
 
 
@@ -63,7 +69,8 @@ class Readers:
         # What is looked at for each bundle. Ordered subscriptions need all bundles of an origin.
         self._by_topic: PatternTree[_Entry] = PatternTree()
         self._ordered: dict[_Entry, None] = {}
-        self._segments = 0
+        # The segments of all patterns, by local user. None is the owner.
+        self._segments: Counter[int | None] = Counter()
         # Collected readers that are still to be closed, on the event loop's thread.
         self._unheld: deque[Reader] = deque()
         self.catching: list[CatchUp] = []
@@ -76,17 +83,21 @@ class Readers:
         found = [entry.reader() for entry in list(self._entries.values())]
         return iter([each for each in found if each is not None])
 
-    def add(self, reader: Reader) -> None:
-        """Begin to deliver messages to this subscription. Raises ConfigError at the limit."""
+    def add(self, reader: Reader, uid: int | None = None) -> None:
+        """Begin to deliver messages to this subscription. Raises ConfigError at the limit.
+
+        uid: that of another local user, who has a limit of their own.
+        """
         segments = count_segments(reader.patterns)
-        if self._segments + segments > NODE_SEGMENTS_MAX:
+        limit, whose = (NODE_SEGMENTS_MAX, "node") if uid is None else (GUEST_SEGMENTS_MAX, "user")
+        if self._segments[uid] + segments > limit:
             raise ConfigError(
-                f"too many topics and patterns: the limit is {NODE_SEGMENTS_MAX:,} segments in all "
-                "subscriptions of a node; close some, or use wildcards"
+                f"too many topics and patterns: the limit is {limit:,} segments in all "
+                f"subscriptions of a {whose}; close some, or use wildcards"
             )
-        self._segments += segments
+        self._segments[uid] += segments
         waiters = reader.attach(self._end_soon)
-        entry = self._entries[id(reader)] = _Entry(weakref.ref(reader), waiters)
+        entry = self._entries[id(reader)] = _Entry(weakref.ref(reader), waiters, uid)
         if isinstance(reader, OrderedSubscription):
             self._ordered[entry] = None
         else:
@@ -104,7 +115,7 @@ class Readers:
         if entry is None:
             return
         if isinstance(reader, Reader):
-            self._segments -= count_segments(reader.patterns)
+            self._segments[entry.uid] -= count_segments(reader.patterns)
             self._dropped += reader.dropped
             self._overflows += reader.overflowed
         if isinstance(reader, OrderedSubscription):

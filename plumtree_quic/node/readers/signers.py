@@ -9,6 +9,7 @@ import attrs
 
 from plumtree_quic.ids import NodeId
 from plumtree_quic.messages import Bundle
+from plumtree_quic.node.offences import Offences
 from plumtree_quic.security.revocation import Result, Status
 from plumtree_quic.store.contract import Kept
 
@@ -19,23 +20,30 @@ class StoredSigners:
 
     Args:
         check: returns the current status of a bundle's signer.
-        report: counts and logs messages that were discarded.
+        offences: counts and logs what a subscription does not get.
     """
 
     _check: Callable[[Bundle, NodeId], Result]
-    _report: Callable[[NodeId, int, str], None]
+    _offences: Offences
 
-    def must_wait(self, kept: Kept) -> bool:
+    def is_undecided(self, kept: Kept) -> bool:
         """Whether its signer is rejected only for lack of a current CRL, which may yet come."""
         result = self._check(kept.bundle, kept.origin)
         return result.is_rejected and result.status is Status.UNKNOWN
 
-    def is_revoked(self, kept: Kept) -> bool:
-        """Whether its messages must be discarded."""
-        return self._check(kept.bundle, kept.origin).status is Status.REVOKED
+    def is_rejected(self, kept: Kept) -> bool:
+        """Whether its messages must not be delivered."""
+        return self._check(kept.bundle, kept.origin).is_rejected
 
-    def discard(self, kept: Kept, count: int) -> None:
-        """Report that `count` of its messages were discarded."""
+    def note_waiting(self, kept: Kept) -> None:
+        """Report that a subscription waits at this bundle."""
+        self._offences.stored_waiting(kept.origin, self._check(kept.bundle, kept.origin).reason)
+
+    def withhold(self, kept: Kept, count: int) -> bool:
+        """Report that `count` of its messages are not delivered. Return whether that is final, so
+        that a durable subscription should acknowledge them.
+        """
+        result = self._check(kept.bundle, kept.origin)
         if count:
-            reason = self._check(kept.bundle, kept.origin).reason.partition("; ")[0]
-            self._report(kept.origin, count, reason)
+            self._offences.stored_revoked(kept.origin, count, result.reason.partition("; ")[0])
+        return result.status is Status.REVOKED
