@@ -273,7 +273,7 @@ WRONG = {
     "a seed without a host": (("--seed", ":7946"), {}, "--seed: ':7946' cannot be dialled"),
     "every interface": (("--listen", ":7946"), {}, "--advertise"),
     "no address": ((), {"PLUMTREE_LISTEN": ""}, "takes every interface"),
-    "a field": (("--set", "eager_fanuot=3"), {}, "error: --set 'eager_fanuot=3': "),
+    "a field": (("--set", "eager_fanuot=3"), {}, "error: --set: unknown field eager_fanuot"),
     "a field's value": (
         ("--set", "sync.sync_interval=x"),
         {},

@@ -180,6 +180,7 @@ def test_a_client_hello_cannot_be_completed_from_another_address(arm):
 
 
 @pytest.mark.parametrize("arm", [None, WANTS_RETRY], ids=["one hello", "two hellos"])
+@pytest.mark.filterwarnings("ignore:.*too large to sign with")
 def test_without_a_retry_an_engine_sends_at_most_three_times_what_came(arm):
     padding = x509.UnrecognizedExtension(x509.ObjectIdentifier("2.5.29.99"), bytes(14_000))
     ours = credentials("long", extensions=[(padding, False)])

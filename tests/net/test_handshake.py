@@ -923,6 +923,7 @@ def test_version_negotiation_ends_a_dial_at_once_and_blames_no_identity():
 # --- amplification ---
 
 
+@pytest.mark.filterwarnings("ignore:.*too large to sign with")
 def test_the_longest_chain_that_we_may_have_fits_into_our_flight_in_both_roles():
     padding = x509.UnrecognizedExtension(x509.ObjectIdentifier("2.5.29.99"), bytes(15_380))
     ours = credentials("long", key_type="rsa4096", extensions=[(padding, False)])

@@ -18,7 +18,7 @@ def audit(path=None, at_ms=1_790_000_000_000):
 
 def test_every_kind_that_the_code_tells_is_in_the_table_and_no_other():
     text = "\n".join(path.read_text() for path in SOURCE.rglob("*.py") if path.name != "audit.py")
-    told_by = r'(?:security_event|_tell_security|_tell)\(\s*"([a-z_]+\.[a-z_.]+)"'
+    told_by = r'(?:security_event|_tell_security|_tell|_report)\(\s*"([a-z_]+\.[a-z_.]+)"'
     calls = told_by + r'|(?<= )"([a-z_]+\.[a-z_]+)"'
     named = {first or second for first, second in re.findall(calls, text)}
     assert set(KINDS) <= named
