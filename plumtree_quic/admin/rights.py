@@ -3,7 +3,7 @@
 The user that runs the node, and root, may do everything. The setting `socket_group` gives rights to
 other users: file modes let their processes reach the sockets in the state directory, and the kernel
 names the user and the groups of each process that connects. Where it cannot be trusted to do so,
-the sockets have mode 0600, and whoever can connect is the owner.
+the sockets have mode 0600, and any process that can connect is the owner.
 """
 
 import asyncio

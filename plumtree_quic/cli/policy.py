@@ -8,7 +8,7 @@ from plumtree_quic.config.textfiles import read_text
 from plumtree_quic.ids import NodeId
 from plumtree_quic.security.policy import Policy
 from plumtree_quic.security.policy_file import POLICY_BYTES_MAX, parse_policy
-from plumtree_quic.security.rules import ACTIONS, RPC_ACTIONS
+from plumtree_quic.security.rules import ALL_ACTIONS, RPC_ACTIONS
 
 _UNNAMED = ("join", "relay")
 
@@ -21,7 +21,7 @@ def policy() -> None:
 @policy.command(short_help="Whether an identity may do something, and which rule decides.")
 @click.argument("file")
 @click.argument("identity")
-@click.argument("action", metavar="[ACTION]", type=click.Choice(ACTIONS), required=False)
+@click.argument("action", metavar="[ACTION]", type=click.Choice(ALL_ACTIONS), required=False)
 @click.argument("name", required=False)
 def explain(file: str, identity: str, action: str | None, name: str | None) -> int:
     """Show whether FILE lets IDENTITY do ACTION, and which rule decides.
@@ -70,7 +70,7 @@ def _show(rules: Policy, node_id: NodeId, action: str, name: str | None) -> bool
 
 
 def _show_rules(rules: Policy, node_id: NodeId) -> None:
-    for action in (each for each in ACTIONS if each not in _UNNAMED):
+    for action in (each for each in ALL_ACTIONS if each not in _UNNAMED):
         for kind, verb, some in (("allow", "allows", rules.allow), ("deny", "denies", rules.deny)):
             for number, rule in enumerate(some):
                 if rule.concerns(node_id, action, None):

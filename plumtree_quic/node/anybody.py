@@ -150,7 +150,7 @@ class Anybody:
         self._balance.forget(member)
 
     def _having(self, handler: str, among: tuple[NodeId, ...] | None, *, own: bool) -> list[NodeId]:
-        """Return the living members that have this handler, and may serve it."""
+        """Return the live members that have this handler, and may serve it."""
         now = asyncio.get_running_loop().time()
         known, until = self._known.get(handler, ((), 0.0))
         found = self._allowed(known, among, own=own) if now < until else []

@@ -819,7 +819,7 @@ class Node(NotPicklable):
         timeout: float = 10.0,  # noqa: ASYNC109
         headers: Mapping[str, str] | None = None,
     ) -> bytes:
-        """Send a request to one living member that has `handler` and may serve it, and return its
+        """Send a request to one live member that has `handler` and may serve it, and return its
         reply. `request_any_reply` also names that member.
 
         Of two members at random, the node asks the one that will probably reply first. It asks
@@ -868,7 +868,7 @@ class Node(NotPicklable):
         timeout: float = 10.0,
         headers: Mapping[str, str] | None = None,
     ) -> AsyncIterator[Reply]:
-        """Send a request to every living member that is known here to have `handler` and may serve
+        """Send a request to every live member that is known here to have `handler` and may serve
         it, or to all of `among`.
 
         ::

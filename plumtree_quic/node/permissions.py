@@ -1,6 +1,6 @@
 """Finds out whether other users can write to a state directory, or replace it.
 
-Whoever can may forge stored messages, or put a socket of their own in place of the node's.
+Such a user could forge stored messages, or put a socket of their own in place of the node's.
 """
 
 import contextlib

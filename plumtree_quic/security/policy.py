@@ -33,7 +33,7 @@ A policy file is TOML, which policy_file.py parses::
     issuer = "CN=prod CA"     # as any tool prints it; a missing attribute matches any value
     serials = ["1f:04:2b"]    # hex or decimal; digits alone match both
 
-An action needs a rule that allows it, and no rule that denies it. Nodes accept nothing from an
+An action needs a rule that allows it, and no rule that denies it. Nodes deliver no messages from an
 identity that may not join. In patterns ``*`` stands for any characters within a segment, also none,
 and ``**`` for one segment or more. Segments are separated by ``/`` in identities and by ``.`` in
 topics and handlers. What denies identities ignores case.
@@ -98,12 +98,21 @@ class Policy:
     warnings: tuple[str, ...] = attrs.field(default=(), eq=False, kw_only=True)
     private_handlers: tuple[str, ...] = attrs.field(default=(), kw_only=True)
 
+    def __attrs_post_init__(self) -> None:
+        # Without private handlers, nodes do not check requests at all.
+        rules = (*self.allow, *self.deny)
+        if not self.private_handlers and any(x in each.may for each in rules for x in RPC_ACTIONS):
+            raise ConfigError(
+                f"{self.name} has rules for 'call' or 'serve', but no private_handlers; list the "
+                'handlers to protect at the top of the file: private_handlers = ["payments.**"]'
+            )
+
     @classmethod
     def default(cls, own: NodeId) -> "Policy":
         """The default: identities that differ from this node's only in their last segment may do
         everything.
         """
-        return cls(allow=(Rule((_siblings(own),), frozenset(("join", "relay", "publish"))),))
+        return cls(allow=(Rule((_siblings(own),), frozenset(ACTIONS)),))
 
     @classmethod
     def from_toml(cls, text: str, name: str, own: NodeId) -> "Policy":

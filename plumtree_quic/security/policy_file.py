@@ -15,7 +15,7 @@ from plumtree_quic.config.textfiles import parse_toml
 from plumtree_quic.errors import ConfigError, quote, quote_name
 from plumtree_quic.ids import NodeId, check_text
 from plumtree_quic.security.printed import parse_digest, parse_issuer, parse_serial
-from plumtree_quic.security.rules import ACTIONS, RPC_ACTIONS, Rule, compile_patterns
+from plumtree_quic.security.rules import ALL_ACTIONS, RPC_ACTIONS, Rule, compile_patterns
 
 POLICY_BYTES_MAX = 1 << 20
 RULES_MAX = 256
@@ -52,7 +52,7 @@ def parse_policy(text: str, name: str, trust_domain: str | None) -> dict[str, An
     warnings: list[str] = []
     private = _patterns(given, "private_handlers", f"{name}: private_handlers", warnings) or ()
     allow, deny = (_rules(given, kind, name, warnings) for kind in ("allow", "deny"))
-    _check_rpc_rules(allow, deny, private, name, warnings)
+    _check_coverage(allow, private, name, warnings)
     return {
         "allow": allow,
         "deny": deny,
@@ -129,8 +129,8 @@ def _rule(given: dict[str, Any], where: str, warnings: list[str], *, denies: boo
                 f"{where}.identities: {quote(pattern)} needs a literal dot; write {right!r}"
             )
     may = frozenset(_texts(given["may"], f"{where}.may"))
-    if unknown := may.difference(ACTIONS):
-        raise ConfigError(f"{where}.may: {quote(min(unknown))} is none of {', '.join(ACTIONS)}")
+    if unknown := may.difference(ALL_ACTIONS):
+        raise ConfigError(f"{where}.may: {quote(min(unknown))} is none of {', '.join(ALL_ACTIONS)}")
     if "topics" in given and "publish" not in may:
         raise ConfigError(f"{where}.topics is of use beside 'publish' alone")
     if "handlers" in given and may.isdisjoint(RPC_ACTIONS):
@@ -168,19 +168,10 @@ def _patterns(
     return patterns
 
 
-def _check_rpc_rules(
-    allow: Sequence[Rule],
-    deny: Sequence[Rule],
-    private: Sequence[str],
-    name: str,
-    warnings: list[str],
+def _check_coverage(
+    allow: Sequence[Rule], private: Sequence[str], name: str, warnings: list[str]
 ) -> None:
     """Find rules that look as if they restricted a handler, although every member may use it."""
-    if not private and any(rule.may.intersection(RPC_ACTIONS) for rule in (*allow, *deny)):
-        raise ConfigError(
-            f"{name} has rules for 'call' or 'serve', but no private_handlers; list the handlers "
-            'to protect at the top of the file, like private_handlers = ["payments.**"]'
-        )
     is_private = compile_patterns(private).find
     for number, rule in enumerate(allow):
         for pattern in rule.handlers or ():

@@ -7,8 +7,10 @@ import attrs
 from plumtree_quic.config.patterns import PatternTree
 from plumtree_quic.ids import NodeId
 
+ACTIONS = ("join", "relay", "publish")
+"""The rights that every member has under the default policy."""
 RPC_ACTIONS = ("call", "serve")
-ACTIONS = ("join", "relay", "publish", *RPC_ACTIONS)
+ALL_ACTIONS = (*ACTIONS, *RPC_ACTIONS)
 
 
 def compile_patterns(patterns: Iterable[str], separator: str = ".") -> PatternTree[bool]:

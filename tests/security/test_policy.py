@@ -12,7 +12,7 @@ from plumtree_quic.config.patterns import PatternTree
 from plumtree_quic.errors import ConfigError
 from plumtree_quic.ids import NodeId
 from plumtree_quic.security import policy as policy_module
-from plumtree_quic.security.policy import Policy, Rule
+from plumtree_quic.security.policy import ACTIONS, Policy, Rule
 from tests.rigs.pki import Pki
 
 ME = NodeId.parse("spiffe://prod/node/me")
@@ -70,7 +70,7 @@ def test_what_no_rule_allows_is_refused():
     assert not made.may_join(node("/node/b"))
 
 
-@pytest.mark.parametrize("action", ["join", "relay", "publish"])
+@pytest.mark.parametrize("action", ACTIONS)
 def test_deny_wins_over_every_allow(action):
     made = policy(
         '[[allow]]\nidentities = ["/node/*"]\nmay = ["join", "relay", "publish"]\n'
@@ -422,6 +422,15 @@ def test_allowing_handlers_that_are_not_all_private_warns(pattern):
     [warning] = private(["payments.*"], text).warnings
     assert f"{pattern!r} is not fully covered by private_handlers" in warning
     assert private(["**"], text).warnings == ()
+
+
+def test_a_policy_built_in_code_needs_private_handlers_for_its_handler_rules():
+    with pytest.raises(ConfigError, match="no private_handlers"):
+        Policy(deny=(Rule(("/node/web",), frozenset({"call"})),))
+
+
+def test_a_rule_with_all_released_actions_is_still_valid():
+    assert policy(rule("allow", list(ACTIONS))).may_relay(node("/node/web"))
 
 
 def test_denies_that_miss_what_they_seem_to_name_warn():
