@@ -411,6 +411,8 @@ class Feature(IntFlag):
     """
     AUTHORIZATION = 8
     """The node understands `Refusal.NOT_ALLOWED`. Since release 0.3.0."""
+    GOAWAY = 16
+    """The node answers `DirectKind.GOAWAY`. Since release 0.3.0."""
 
 
 @attrs.frozen
@@ -837,7 +839,7 @@ class DirectKind(IntEnum):
     """
     LARGE_CALL = 7
     """A CALL without its payload, and how long that is. The receiver asks for the pieces when it
-    has room. This kind and those below need `Feature.PIECES`.
+    has room. This kind and the next three need `Feature.PIECES`.
     """
     LARGE_REPLY = 8
     """How long the reply is. The asker asks for its pieces when it has room."""
@@ -845,6 +847,10 @@ class DirectKind(IntEnum):
     """Answers a LARGE_CALL or a LARGE_REPLY: send the pieces."""
     REPLY_REFUSED = 10
     """Answers a LARGE_REPLY that is longer than the asker accepts."""
+    GOAWAY = 11
+    """The sender is stopping, and rejects further calls. Needs `Feature.GOAWAY`."""
+    GOAWAY_ACK = 12
+    """Answers a GOAWAY: no more calls follow on this link."""
 
 
 class Refusal(IntEnum):

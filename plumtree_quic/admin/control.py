@@ -30,7 +30,13 @@ from plumtree_quic.admin.views import lacks, members, peers, pulse, status, tree
 from plumtree_quic.client.frames import socket_of
 from plumtree_quic.errors import ConfigError, MessageTooLarge, PlumtreeError
 from plumtree_quic.node import Gap, Message, Node, OrderedSubscription, Subscription
-from plumtree_quic.node.node import credentials_of, directory_of, read_crls_of, state_dir_of
+from plumtree_quic.node.node import (
+    credentials_of,
+    directory_of,
+    read_crls_of,
+    service_of,
+    state_dir_of,
+)
 from plumtree_quic.node.permissions import warn_if_writable
 from plumtree_quic.node.reply import Reply
 
@@ -112,6 +118,7 @@ class ControlServer:
             task.cancel()
         await asyncio.gather(*self._sessions, return_exceptions=True)
         self.path.unlink(missing_ok=True)
+        self._server = None  # Another process may take the paths now.
 
     def _bind(self, path: Path) -> socket.socket:
         listening = _bind(path, self._access.socket_mode)
@@ -204,6 +211,7 @@ class ControlServer:
                 return {"acknowledged": await node.drain()}
             case "leave":
                 self.leave_asked.set()
+                service_of(node).on_leave()
                 return {"within_s": node.config.shutdown_timeout}
             case other:
                 raise ValueError(f"unknown op {other!r}")

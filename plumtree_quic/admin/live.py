@@ -5,6 +5,7 @@ node's neighbours and the members in trouble, and counts all others by zone.
 """
 
 import asyncio
+import contextlib
 import itertools
 import time
 from collections import Counter, deque
@@ -21,6 +22,7 @@ from plumtree_quic.node import Branch, ClusterEvent, Member, Node, Peer
 from plumtree_quic.node.losses import LOSSES
 from plumtree_quic.node.observe.health import ends_soon
 from plumtree_quic.node.observe.histogram import bound_of
+from plumtree_quic.node.supervisor import Supervised
 from plumtree_quic.security.audit import KINDS
 
 MEMBERS_MAX = 100
@@ -68,18 +70,17 @@ class Recorder:
         self._node = node
         self._samples: deque[_Sample] = deque(maxlen=SAMPLES_MAX)
         self._events: deque[dict[str, Any]] = deque(maxlen=EVENTS_MAX)
-        self._tasks: list[asyncio.Task[None]] = []
+        self._tasks: list[Supervised] = []
 
     def start(self) -> None:
         """Begin to record. It ends with the node."""
-        loop = asyncio.get_running_loop()
-        self._tasks = [loop.create_task(self._count()), loop.create_task(self._listen())]
+        self._tasks = [Supervised("the live page", each) for each in (self._count, self._listen)]
 
     async def close(self) -> None:
         """Stop recording."""
         for task in self._tasks:
             task.cancel()
-        await asyncio.gather(*self._tasks, return_exceptions=True)
+        await asyncio.gather(*(each.task for each in self._tasks), return_exceptions=True)
 
     async def _count(self) -> None:
         try:
@@ -90,10 +91,11 @@ class Recorder:
             return  # the node has ended
 
     async def _listen(self) -> None:
-        async for event in self._node.events():
-            told = _event(event)
-            if told is not None:
-                self._events.appendleft(told)
+        with contextlib.suppress(PlumtreeError):  # the node has ended
+            async for event in self._node.events():
+                told = _event(event)
+                if told is not None:
+                    self._events.appendleft(told)
 
     def events(self) -> list[dict[str, Any]]:
         """Return the events, newest first."""

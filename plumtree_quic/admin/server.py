@@ -1,11 +1,13 @@
 """Serves the operator of a node, as its settings say, over HTTP and the Unix socket.
 
-The `node` command uses it, and services that embed a node can do so.
+The `node` command uses it, and so do `Node.run` and `Node.lifespan`.
 """
 
 import asyncio
+import contextlib
+import logging
 import socket
-from collections.abc import Iterable
+from collections.abc import Iterable, Iterator
 from types import TracebackType
 from typing import TYPE_CHECKING, Self
 
@@ -13,19 +15,27 @@ from plumtree_quic.admin.control import ControlServer
 from plumtree_quic.config import Settings
 from plumtree_quic.config.addresses import parse_address
 from plumtree_quic.config.checks import check_instance
-from plumtree_quic.errors import ConfigError
+from plumtree_quic.errors import ConfigError, PlumtreeError
 from plumtree_quic.forks import Held, is_disowned, watch
 from plumtree_quic.node import Node
+from plumtree_quic.node.node import service_of
+from plumtree_quic.node.supervisor import Supervised
 
 if TYPE_CHECKING:
     from plumtree_quic.admin.http import HttpServer
 
 __all__ = ["AdminServer"]
 
+logger = logging.getLogger("plumtree_quic")
+
 
 class AdminServer:
     """Serves the operator and the clients of one node, over HTTP and Unix sockets, as the settings
     say.
+
+    `Node.run` and `Node.lifespan` do this automatically. Make your own for a node that you start
+    with `async with`, or to get an error instead of a warning when a server cannot start. It
+    replaces the automatic one.
 
     Enter its context before that of the node. Then it serves health over HTTP until the node has
     ended, and `plumtree-quic leave` waits for that::
@@ -55,11 +65,17 @@ class AdminServer:
         check_instance("settings", settings, Settings, "what Settings.read() returns")
         self._is_open = False
         self._node = node
-        self._following: asyncio.Task[None] | None = None
+        self._following: Supervised | None = None
         watch(self, self._after_fork)
-        self.control = _control_server(node, settings)
-        self.http = _http_servers(node, settings)
+        self.control: ControlServer | None = None
+        self.http: list[HttpServer] = []
+        with self._attempt("the control socket"):
+            self.control = _control_server(node, settings)
+        for key in ("http", "http_probes"):
+            with self._attempt(key):
+                self.http += _http_servers(node, settings, key)
         self.leave_asked = self.control.leave_asked if self.control else asyncio.Event()
+        service_of(node).has_own_server |= not isinstance(self, AutomaticServer)
 
     async def __aenter__(self) -> Self:
         return self
@@ -80,12 +96,21 @@ class AdminServer:
             ConfigError: another node serves the state directory, or a setting cannot be used.
             LinkError: an address for HTTP cannot be used.
         """
+        service = service_of(self._node)
+        if service.automatic is not self:
+            await service.close_automatic()
         self._is_open = True
-        self._following = asyncio.create_task(self._follow_node())
+        self._following = Supervised("the admin server", self._follow_node)
         for server in self.http:
-            await server.start()
+            with self._attempt("http_probes" if server.probes_only else "http"):
+                await server.start()
         if self.control is not None:
-            await self.control.start()
+            with self._attempt("the control socket"):
+                await self.control.start()
+
+    def _attempt(self, what: str) -> contextlib.AbstractContextManager[None]:  # noqa: ARG002
+        """Return the context in which one server is made or started."""
+        return contextlib.nullcontext()
 
     async def close(self) -> None:
         """End all servers."""
@@ -116,6 +141,22 @@ class AdminServer:
         return held
 
 
+class AutomaticServer(AdminServer):
+    """The server of `Node.run` and `Node.lifespan`. The node keeps running if a part fails."""
+
+    @contextlib.contextmanager
+    def _attempt(self, what: str) -> Iterator[None]:
+        try:
+            yield
+        except (PlumtreeError, OSError) as error:
+            logger.warning(
+                "cannot serve %s, continuing without it: %s",
+                what,
+                error,
+                extra={"event": "admin.unavailable"},
+            )
+
+
 def _control_server(node: Node, settings: Settings) -> ControlServer | None:
     own = settings.node
     with settings.naming("socket_group"):
@@ -126,18 +167,14 @@ def _control_server(node: Node, settings: Settings) -> ControlServer | None:
     return None
 
 
-def _http_servers(node: Node, settings: Settings) -> "list[HttpServer]":
-    own = settings.node
-    if own.http is None and own.http_probes is None:
+def _http_servers(node: Node, settings: Settings, key: str) -> "list[HttpServer]":
+    """Return the server of the setting `key`, if that is set."""
+    listen = getattr(settings.node, key)
+    if listen is None:
         return []
     # It is an extra that not every installation has.
     from plumtree_quic.admin.http import HttpServer
 
-    names = (own.http_names or "").split(",")
-    servers = []
-    for key, listen in (("http", own.http), ("http_probes", own.http_probes)):
-        if listen is not None:
-            with settings.naming(key):
-                probes_only = key == "http_probes"
-                servers.append(HttpServer(node, listen, probes_only=probes_only, names=names))
-    return servers
+    names = (settings.node.http_names or "").split(",")
+    with settings.naming(key):
+        return [HttpServer(node, listen, probes_only=key == "http_probes", names=names)]

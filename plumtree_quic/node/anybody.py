@@ -3,6 +3,7 @@
 import asyncio
 import contextlib
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterable, Sequence
+from math import inf
 from random import Random
 
 import attrs
@@ -27,6 +28,9 @@ from plumtree_quic.node.views import Member
 # When no member has a free place, wait this long before the next round; then longer, up to a limit.
 FIRST_PAUSE_S = 0.02
 PAUSE_S_MAX = 1.0
+# A new handler is known everywhere within a second. Look for one this long, and this often.
+NO_HANDLER_WAIT_S = 1.5
+NO_HANDLER_POLL_S = 0.05
 # Another member can be asked instead of one that cannot be dialled.
 LINK_WITHIN_S = 2.0
 # To look through a thousand members takes about a millisecond, so not each request does it.
@@ -75,6 +79,7 @@ class Anybody:
         end_by, pause_s = loop.time() + question.timeout_s, FIRST_PAUSE_S
         refused: dict[NodeId, LinkError | MessageTooLarge | NotAllowed] = {}
         await self._wait_for_members(question, among, end_by, own=own)
+        give_up_at = inf
         while True:
             members = self._having(question.handler, among, own=own)
             others = [each for each in members if each not in refused] if refused else members
@@ -87,6 +92,11 @@ class Anybody:
                     refused[target] = error
                     continue
             if all(isinstance(each, NoHandler) for each in refused.values()):
+                give_up_at = min(give_up_at, end_by, loop.time() + NO_HANDLER_WAIT_S)
+                if among != () and loop.time() + NO_HANDLER_POLL_S < give_up_at:
+                    await asyncio.sleep(NO_HANDLER_POLL_S)
+                    refused.clear()
+                    continue
                 where = "no living member" if among is None else "none of these members"
                 note = self._authorization.note_on(question.handler)
                 raise NoHandler(f"{where} has a handler {question.handler!r}{note}")

@@ -9,6 +9,7 @@ import difflib
 import inspect
 import logging
 import time
+from contextvars import Context
 from types import CodeType, FunctionType
 
 from plumtree_quic.config.checks import check_bytes
@@ -32,6 +33,7 @@ class Callbacks:
     """One node's delegate, or none.
 
     Attributes:
+        context: each call gets a copy of it.
         errors: calls that raised an exception or returned a wrong type.
         hears, answers, judges: whether the application overrides on_deliver, on_request, validate.
 
@@ -43,6 +45,7 @@ class Callbacks:
         if delegate is not None:
             _check(delegate)
         self._delegate = delegate
+        self.context = Context()
         self.errors = 0
         self.hears = _overrides(delegate, "on_deliver")
         self.answers = _overrides(delegate, "on_request")
@@ -53,15 +56,14 @@ class Callbacks:
         if self._delegate is None:
             return
         try:
-            _check_result(getattr(self._delegate, name)(*args))
+            self._run(name, *args)
         except _FAILURES:
             self._note_error(name, args)
 
     def accepts(self, message: Message) -> bool:
         """Whether `validate` says True."""
         try:
-            verdict = self._delegate.validate(message)  # type: ignore[union-attr]
-            _check_result(verdict)
+            verdict = self._run("validate", message)
             if verdict is not True and verdict is not False:
                 raise TypeError(
                     f"it returned {type(verdict).__name__} and not True or False, so the message "
@@ -83,13 +85,18 @@ class Callbacks:
     def answer(self, sender: NodeId, payload: bytes, bytes_max: int) -> tuple[DirectKind, bytes]:
         """Call `on_request`. Return its reply, or a FAILURE that says what went wrong."""
         try:
-            reply = self._delegate.on_request(sender, payload)  # type: ignore[union-attr]
-            _check_result(reply)
-            reply = check_reply(reply, bytes_max)
+            reply = check_reply(self._run("on_request", sender, payload), bytes_max)
         except _FAILURES as error:
             self._note_error("on_request", ())
             return DirectKind.FAILURE, failure_of(error)
         return DirectKind.REPLY, reply
+
+    def _run(self, name: str, *args: object) -> object:
+        result = self.context.copy().run(getattr(self._delegate, name), *args)
+        if result is not None and asyncio.iscoroutine(result):
+            result.close()
+            raise TypeError("it returned a coroutine, and a node awaits nothing of its delegate")
+        return result
 
     def _note_error(self, name: str, args: tuple[object, ...]) -> None:
         self.errors += 1
@@ -117,12 +124,6 @@ def _overrides(delegate: Delegate | None, name: str) -> bool:
     if delegate is None:
         return False
     return getattr(getattr(delegate, name), "__func__", None) is not getattr(Delegate, name)
-
-
-def _check_result(result: object) -> None:
-    if result is not None and asyncio.iscoroutine(result):
-        result.close()
-        raise TypeError("it returned a coroutine, and a node awaits nothing of its delegate")
 
 
 # --- at the start -------------------------------------------------------------------------------

@@ -170,6 +170,12 @@ class Events:
         self._callbacks.call("on_security_event", kind, fields)
         self._publish("on_security_event", None, dict(fields, kind=kind))
 
+    def begin(self) -> None:
+        """The node starts again."""
+        self._has_ended, self._error, self._queues, self._waiters = False, None, [], Waiters()
+        self._counts.clear()
+        self._callbacks.errors = 0
+
     def end(self, error: PlumtreeError | None) -> None:
         """End all iterations over `Node.events`, with `error` if there is one."""
         self._has_ended, self._error = True, error

@@ -93,21 +93,26 @@ class Farewell:
 
         Messages that the node relays from now on don't count: a busy node always relays some.
         """
-        self._publisher.flush()
-        self._ask_for_turn()
         deadline = self._loop.time() + timeout_s
-        if not await self._until(lambda: not self._publisher.is_sending_large, deadline):
-            return False
-        ticket = self._ledger.last_waiting
         if not (
-            await self._is_acknowledged(deadline)
-            and await self._until(lambda: self._ledger.is_safe(ticket), deadline)
+            await self.wait_until_stored(timeout_s)
+            and await self._is_acknowledged(deadline)
             and await self._has_somebody_all(deadline)
         ):
             return False
         await self._has_everybody_all(min(deadline, self._loop.time() + EVERYBODY_S))
         # The questions have to leave, too.
         return await self._is_acknowledged(deadline)
+
+    async def wait_until_stored(self, timeout_s: float) -> bool:
+        """Wait until the store and the subscriptions have everything that was accepted so far."""
+        self._publisher.flush()
+        self._ask_for_turn()
+        deadline = self._loop.time() + timeout_s
+        if not await self._until(lambda: not self._publisher.is_sending_large, deadline):
+            return False
+        ticket = self._ledger.last_waiting
+        return await self._until(lambda: self._ledger.is_safe(ticket), deadline)
 
     async def _is_acknowledged(self, deadline: float) -> bool:
         """Wait until the peers have acknowledged everything that was written up to now."""

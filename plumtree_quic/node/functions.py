@@ -1,38 +1,64 @@
 """Checks and calls the functions that an application registers: handlers and subscribers.
 
-An `async def` runs on the node's loop, a `def` in a thread.
+An `async def` runs on the node's loop, any other function in a thread. If that returns an
+awaitable, as a decorated `async def` does, the loop awaits it.
 """
 
 import inspect
 from collections.abc import Callable
-from contextvars import ContextVar
-from typing import Any
+from contextvars import Context, ContextVar
 
 from plumtree_quic.errors import ConfigError, quote
 
 Outcome = tuple[object, BaseException | None]
 """What a function has returned, or the exception that it has raised."""
 
-is_called: ContextVar[bool] = ContextVar("is_called", default=False)
-"""Whether a node has called the function that runs now, or what that has begun."""
+
+class Call:
+    """Identifies one call of a user function.
+
+    Attributes:
+        is_executing: whether its code is on a stack now, and not suspended or finished.
+    """
+
+    is_executing = False
 
 
-def call(function: Callable[..., object], *arguments: object) -> Outcome:
-    """Call a `def`. A future cannot hold every exception, so this returns it."""
-    is_called.set(True)
+current_call: ContextVar[Call | None] = ContextVar("current_call", default=None)
+"""The call that runs this code, or that has started the task which does."""
+
+
+def isolate(context: Context) -> Context:
+    """Return a copy of `context` for one call."""
+    context = context.copy()
+    context.run(current_call.set, Call())
+    return context
+
+
+def call(context: Context, function: Callable[..., object], *arguments: object) -> Outcome:
+    """Call `function` in a context from `isolate`. A future cannot hold every exception, so this
+    returns it.
+    """
+    this = context[current_call]
+    assert this is not None
+    this.is_executing = True
     try:
-        return function(*arguments), None
+        return context.run(function, *arguments), None
     except BaseException as error:
         return None, error
+    finally:
+        this.is_executing = False
 
 
-async def call_async(function: Callable[..., Any], *arguments: object) -> Outcome:
-    """Call an `async def`, and return its exception, too."""
-    is_called.set(True)
-    try:
-        return await function(*arguments), None
-    except BaseException as error:
-        return None, error
+def is_awaitable(result: object) -> bool:
+    """As `inspect.isawaitable`, and quick for the usual results."""
+    return result is not None and type(result) is not bytes and inspect.isawaitable(result)
+
+
+def discard(result: object) -> None:
+    """Close a coroutine that will never be awaited, so that Python does not warn of it."""
+    if inspect.iscoroutine(result):
+        result.close()
 
 
 def check_function(said: str, function: object, *arguments: str) -> bool:

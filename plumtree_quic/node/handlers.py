@@ -1,9 +1,8 @@
 """Answers requests with the functions that the application has registered by name.
 
-An `async def` runs on the node's loop, a `def` in a thread. A request whose function has run ends
-with exactly one answer. It ends without one when its asker stops waiting, and then the function of
-an `async def` is cancelled. Nobody can cancel a thread, so a `def` keeps its place until it
-returns.
+A request whose function has run ends with exactly one answer. It ends without one when its asker
+stops waiting, and then an async function is cancelled. A thread cannot be cancelled, so a `def`
+keeps its place until it returns.
 """
 
 import asyncio
@@ -12,8 +11,10 @@ import logging
 import math
 import time
 from collections import deque
-from collections.abc import Awaitable, Callable, Mapping
-from typing import TYPE_CHECKING
+from collections.abc import Awaitable, Callable, Collection, Iterator, Mapping
+from contextvars import Context
+from functools import partial
+from typing import TYPE_CHECKING, Any
 
 import attrs
 
@@ -23,9 +24,19 @@ from plumtree_quic.errors import ConfigError, MessageTooLarge, PlumtreeError
 from plumtree_quic.ids import NodeId
 from plumtree_quic.messages import Direct, DirectKind, Feature, Refusal
 from plumtree_quic.node.callbacks import check_reply, failure_of
-from plumtree_quic.node.functions import Outcome, call, call_async, check_function, name_of
+from plumtree_quic.node.functions import (
+    Call,
+    Outcome,
+    call,
+    check_function,
+    current_call,
+    discard,
+    is_awaitable,
+    isolate,
+    name_of,
+)
 from plumtree_quic.node.observe.work import CROWDED_S, Trouble, Work
-from plumtree_quic.node.steps import Steps
+from plumtree_quic.node.steps import call_async
 from plumtree_quic.node.workers import Workers
 
 if TYPE_CHECKING:
@@ -140,15 +151,16 @@ class _Handler:
             trouble = attrs.evolve(trouble, places=self.concurrency, waiting=waiting)
         return trouble
 
-    def call(self, request: Request) -> asyncio.Future[Outcome]:
-        """Begin to answer."""
-        loop = asyncio.get_running_loop()
+    def call(self, context: Context, request: Request) -> asyncio.Future[Outcome]:
+        """Begin to answer. Raises RuntimeError if no thread can be started."""
         if self.threads is None:
-            return loop.create_task(call_async(self._in_steps, request))
-        return loop.run_in_executor(self.threads, call, self.function, request)
+            return self.call_async(context, partial(self.function, request))
+        loop = asyncio.get_running_loop()
+        return loop.run_in_executor(self.threads, call, context, self.function, request)
 
-    def _in_steps(self, request: Request) -> Steps:
-        return Steps(self.function(request), self._note_blocked)  # type: ignore[arg-type]
+    def call_async(self, context: Context, begin: Callable[[], Any]) -> asyncio.Task[Outcome]:
+        """Await the result of `begin` in a task."""
+        return asyncio.create_task(call_async(context, self._note_blocked, begin))
 
     def _note_blocked(self, took_s: float) -> None:
         self.lately.note_blocked(took_s, time.monotonic())
@@ -168,6 +180,7 @@ class _Job:
     Attributes:
         timer: ends the request at its deadline. Later it reports a function that goes on.
         work: the function; then the answer, while its link has no room. None: it has no place yet.
+        call: the call of the function, once it has begun.
         collecting: the room that a large request takes until its function runs.
     """
 
@@ -177,6 +190,7 @@ class _Job:
     asker: _Asker
     timer: asyncio.TimerHandle
     work: asyncio.Future[Outcome] | asyncio.Task[None] | None = None
+    call: Call | None = None
     collecting: "Collecting | None" = None
 
 
@@ -202,19 +216,20 @@ class Handlers:
 
     Attributes:
         names: the names of all handlers.
-        is_leaving: whether the node takes no more requests.
+        context: each call gets a copy of it.
     """
 
     _bytes_max: int
     _post: "Post"
     _authorization: "Authorization"
     _tell: Callable[[tuple[str, ...]], None]
-    is_leaving: bool = False
+    context: Context = attrs.field(factory=Context)
+    _is_leaving: bool = False
+    _is_closed: bool = False
     _handlers: dict[str, _Handler] = attrs.field(factory=dict)
     # Requests whose askers wait, by the member that asks and the request's number.
     _jobs: dict[tuple[NodeId, int], _Job] = attrs.field(factory=dict)
     _counters: _Counters = attrs.field(factory=_Counters)
-    _idle: asyncio.Event = attrs.field(factory=asyncio.Event)
 
     @property
     def names(self) -> tuple[str, ...]:
@@ -234,7 +249,8 @@ class Handlers:
                 f"{wire.HANDLERS_BYTES_MAX} bytes; use shorter names, or one handler that looks at "
                 "request.headers"
             )
-        self._tell((*self._handlers, name))
+        if not self._is_leaving:
+            self._tell((*self._handlers, name))
         threads = None if is_async else Workers(concurrency, f"handler {name}")
         said = f"{name!r} ({name_of(function)})"
         self._handlers[name] = _Handler(
@@ -275,7 +291,7 @@ class Handlers:
         handler = self._handlers.get(call.name)
         if (reason := self._authorization.refusal(peer, call.name)) is not None:
             self._refuse(peer, message.seq, reason)
-        elif self.is_leaving:
+        elif self._is_leaving and not self._is_part_of_running_work(peer):
             self._refuse(peer, message.seq, Refusal.LEAVING)
         elif handler is None:
             self._refuse(peer, message.seq, Refusal.NO_HANDLER)
@@ -285,6 +301,10 @@ class Handlers:
             self._refuse(peer, message.seq, Refusal.BUSY)
         else:
             self._take(handler, peer, message.seq, call, size)
+
+    def _is_part_of_running_work(self, peer: NodeId) -> bool:
+        """Whether a handler or a subscriber of this node has sent the current request."""
+        return not self._is_closed and peer == self._post.me and current_call.get() is not None
 
     def link_down(self, peer: NodeId) -> None:
         """End the requests of a member that has gone: no answer can reach it."""
@@ -329,8 +349,7 @@ class Handlers:
             return
         job.handler.arriving.remove(job)
         if payload is None:
-            self._forget(job)
-            self._refuse(job.request.origin, job.seq, Refusal.BUSY)
+            self._reject(job, Refusal.BUSY)
             return
         job.request = attrs.evolve(job.request, payload=payload)
         self._place(job)
@@ -344,14 +363,34 @@ class Handlers:
     def _begin(self, job: _Job) -> None:
         if job.collecting is not None:
             self._release(job)
+        context = isolate(self.context)
+        try:
+            work = job.handler.call(context, job.request)
+        except RuntimeError as error:
+            # The function has not run, so the asker can retry or fail over.
+            self._note_error(job, error)
+            self._reject(job, Refusal.BUSY)
+            return
         job.handler.running.add(job)
-        work = job.handler.call(job.request)
-        job.work = work
-        work.add_done_callback(lambda _: self._on_outcome(job, work))
+        job.work, job.call = work, context[current_call]
+        work.add_done_callback(partial(self._on_outcome, job, context))
 
-    def _on_outcome(self, job: _Job, work: asyncio.Future[Outcome]) -> None:
+    def _reject(self, job: _Job, reason: Refusal) -> None:
+        """End a request whose function has not begun."""
+        self._forget(job)
+        job.asker.is_gone = True
+        self._release(job)
+        self._refuse(job.request.origin, job.seq, reason)
+
+    def _on_outcome(self, job: _Job, context: Context, work: asyncio.Future[Outcome]) -> None:
         """The function has returned or raised."""
-        result, error = (None, None) if work.cancelled() else work.result()
+        result, error = (None, asyncio.CancelledError()) if work.cancelled() else work.result()
+        if is_awaitable(result) and not (job.asker.is_gone or isinstance(work, asyncio.Task)):
+            job.work = task = job.handler.call_async(context, lambda: result)
+            task.add_done_callback(partial(self._on_outcome, job, context))
+            task.add_done_callback(lambda _: discard(result))  # if cancelled before its first step
+            return
+        discard(result)
         if job.asker.is_gone:
             if error is not None and not isinstance(error, asyncio.CancelledError):
                 self._note_error(job, error)
@@ -368,8 +407,6 @@ class Handlers:
             # SystemExit, too: an asker must not end a node.
             self._note_error(job, failure)
             kind, payload = DirectKind.FAILURE, failure_of(failure)
-        if asyncio.iscoroutine(result):
-            result.close()
         answer = Direct(kind, job.seq, payload)
         if not is_large and self._post.has_room(job.request.origin):
             self._answer(job, answer)
@@ -423,7 +460,7 @@ class Handlers:
         job.timer.cancel()
         job.handler.running.remove(job)
         job.handler.overdue.discard(job)
-        if job.handler.waiting:
+        while job.handler.waiting and not job.handler.is_full:
             self._begin(job.handler.waiting.popleft())
 
     # --- requests without an asker --------------------------------------------------------------
@@ -438,8 +475,8 @@ class Handlers:
             )
         self._abandon(job)
 
-    def _abandon(self, job: _Job) -> None:
-        """The asker waits no more: cancel what can be cancelled."""
+    def _abandon(self, job: _Job, *, cancel: bool = True) -> None:
+        """The asker has stopped waiting: cancel what can be cancelled."""
         self._forget(job)
         self._counters.requests_abandoned += 1
         job.asker.is_gone = True
@@ -452,15 +489,13 @@ class Handlers:
             return
         loop = asyncio.get_running_loop()
         job.timer = loop.call_later(OVERDUE_S, self._report_overdue, job)
-        if isinstance(job.work, asyncio.Task):
+        if cancel and isinstance(job.work, asyncio.Task):
             job.work.cancel()
 
     def _forget(self, job: _Job) -> None:
         """Nobody waits for an answer to this request any more."""
         job.timer.cancel()
         del self._jobs[job.request.origin, job.seq]
-        if not self._jobs:
-            self._idle.set()
 
     def _report_overdue(self, job: _Job) -> None:
         handler = job.handler
@@ -475,48 +510,58 @@ class Handlers:
             extra={"event": "handler.overdue"},
         )
 
-    # --- the end --------------------------------------------------------------------------------
+    # --- shutdown (the order is in shutdown.py) -------------------------------------------------
 
-    async def finish(self, timeout_s: float) -> None:
-        """Take no more requests, and wait until those that were taken are answered."""
-        self.is_leaving = True
-        self._idle.clear()
-        if self._jobs:
-            try:
-                await asyncio.wait_for(self._idle.wait(), timeout_s)
-            except TimeoutError:
-                late = sorted({each.handler.said for each in self._jobs.values()})
-                logger.warning(
-                    "%d requests are not answered after %.3g s, by handler %s",
-                    len(self._jobs),
-                    timeout_s,
-                    ", ".join(late),
-                    extra={"event": "handler.unanswered"},
-                )
+    def withdraw(self) -> None:
+        """Reject new requests, and stop advertising the handlers."""
+        self._is_leaving = True
+        if self._handlers:
+            self._tell(())
 
-    def close(self) -> None:
-        """End all requests: the node has ended."""
-        self.is_leaving = True
+    def calls(self) -> Iterator[Call | None]:
+        """Yield the calls that have not ended, and None for each request that is still arriving.
+
+        Requests wait for a place only while calls run.
+        """
+        for handler in self._handlers.values():
+            yield from (job.call for job in (*handler.running, *handler.arriving))
+
+    def reject_waiting(self) -> None:
+        """Start no more calls. The askers of queued requests can fail over."""
+        self._is_leaving = self._is_closed = True
+        for handler in self._handlers.values():
+            jobs = (*handler.waiting, *handler.arriving)
+            handler.waiting.clear()
+            handler.arriving.clear()
+            for job in jobs:
+                self._reject(job, Refusal.LEAVING)
+
+    def close(self, spared: Collection[Call] = ()) -> None:
+        """End all requests, and cancel their calls except for `spared`."""
+        self.reject_waiting()
         for job in tuple(self._jobs.values()):
-            self._abandon(job)
+            self._abandon(job, cancel=job.call not in spared)
         for handler in self._handlers.values():
             if handler.threads is not None:
                 handler.threads.shutdown()
 
-    async def end(self, timeout_s: float) -> None:
-        """After `close`: wait for the threads, and name the functions that do not return."""
-        running = {
-            job.work: each.said
-            for each in self._handlers.values()
-            for job in each.running
-            if each.threads is not None and job.work is not None
-        }
-        if running:
-            _, late = await asyncio.wait(running, timeout=timeout_s)
-            for said in sorted({running[each] for each in late}):
+    def log_unanswered(self, counts: Callable[[Call | None], bool]) -> None:
+        """Name the handlers whose askers still wait."""
+        if late := [job.handler.said for job in self._jobs.values() if counts(job.call)]:
+            logger.warning(
+                "the node is stopping, and %d requests are not answered yet by handler %s",
+                len(late),
+                ", ".join(sorted(set(late))),
+                extra={"event": "handler.unanswered"},
+            )
+
+    def log_unfinished(self, counts: Callable[[Call | None], bool]) -> None:
+        """Name the handlers that outlive the node."""
+        for handler in self._handlers.values():
+            if any(counts(job.call) for job in handler.running):
                 logger.warning(
-                    "handler %s had not returned when the node had ended; the process may end "
+                    "handler %s had not returned when the node closed; the process may exit "
                     "without it",
-                    said,
+                    handler.said,
                     extra={"event": "handler.unfinished"},
                 )

@@ -1,6 +1,6 @@
-"""Life: starts the parts of a node, tells them what the driver reports, and ends them.
+"""Life: one run of a node. It starts the parts, and passes on what the driver reports.
 
-`Node` checks what an application asks for, and passes it on to these parts.
+`Node` checks what an application asks for, and calls these parts. shutdown.py stops them.
 """
 
 import asyncio
@@ -9,6 +9,7 @@ import logging
 import socket
 import time
 from collections.abc import Awaitable, Callable, Iterable, Sequence
+from contextvars import Context, copy_context
 from functools import partial
 from typing import TYPE_CHECKING
 
@@ -23,6 +24,7 @@ from plumtree_quic.ids import NodeId, instance_of, member_key
 from plumtree_quic.messages import Bundle, Direct, DirectKind, MemberState, Record
 from plumtree_quic.net.endpoint import Endpoint
 from plumtree_quic.net.engine.selftest import self_test
+from plumtree_quic.node import goaway, handlers
 from plumtree_quic.node.anybody import Anybody
 from plumtree_quic.node.authorization import Authorization
 from plumtree_quic.node.away import AWAY_S, Away
@@ -34,7 +36,8 @@ from plumtree_quic.node.driver import Driver, Machine, Sink
 from plumtree_quic.node.drivers import make_driver
 from plumtree_quic.node.early import Early
 from plumtree_quic.node.events import Events
-from plumtree_quic.node.handlers import KINDS, Handlers
+from plumtree_quic.node.functions import current_call
+from plumtree_quic.node.handlers import Handlers
 from plumtree_quic.node.joining import Joining
 from plumtree_quic.node.keys import CertifiedKeys
 from plumtree_quic.node.loop_thread import running_loop
@@ -47,17 +50,20 @@ from plumtree_quic.node.readers.subscription import Reader
 from plumtree_quic.node.readers.wanted import OnGap, Wanted, check_store
 from plumtree_quic.node.renewal import Renewal, SecurityNote
 from plumtree_quic.node.requests import Requests
+from plumtree_quic.node.shutdown import Shutdown
 from plumtree_quic.node.state_dir import StateDir
 from plumtree_quic.node.status import Status
 from plumtree_quic.node.stores import accepted_age_s, close_store, make_store, open_store
 from plumtree_quic.node.subscribers import Function, Subscribers
-from plumtree_quic.node.threads import in_thread, outlast
+from plumtree_quic.node.supervisor import Supervised
+from plumtree_quic.node.threads import in_thread
 from plumtree_quic.node.waiters import Waiters
 from plumtree_quic.proto.effects import (
     Effect,
     Greeted,
     MemberFailed,
     MemberJoined,
+    MemberLeft,
     OriginForgotten,
     Superseded,
 )
@@ -77,10 +83,9 @@ _CURES = {
     AUTO: "Both advertise this address: give each process its own as `advertise`, like a pod's IP",
 }
 _CURE_OF_A_NAME = "Give each process of an identity another instance name, or instance='auto'"
+_LOOP_LOST = "the event loop of the node has ended without a shutdown"
 # How often a node checks its files, its losses and its subscriptions.
 LOOK_EVERY_S = 1.0
-# `shutdown` waits at most this long for the file of known peers.
-PEERS_LAST_WRITE_S = 1.0
 
 
 @attrs.frozen
@@ -91,6 +96,7 @@ class Parts:
     delivery: Delivery
     status: Status
     joining: Joining
+    shutdown: Shutdown
 
 
 # Without slots, because a forked child changes the class of this object (forks.py).
@@ -120,6 +126,10 @@ class Life:
         loop: the event loop on which the node runs, from its start to its end; else None.
         conflict: why the node stopped, if another process took over its identity.
         closed: set when the node has ended.
+        accepts_broadcasts: False from step 3 of the shutdown on.
+        context: the context variables of `start`. Each call of a user function gets a copy.
+        tasks: run until the node closes.
+        keeper: writes the known peers, for the last time after the node has closed.
         place: the node's address and its own directory.
         peers: woken when a link comes up or a member joins.
         node_id: the node's name. With instance="auto" it is complete once the node has started.
@@ -136,7 +146,7 @@ class Life:
     _listen: Address
     _advertise: str | None
     _callbacks: Callbacks
-    _events: Events
+    events: Events
     _renewal: Renewal
     _state_dir: StateDir | None
     _spans: "Spans | None"
@@ -152,17 +162,17 @@ class Life:
     meet: Callable[[], Awaitable[None]] | None = None
     place: Place = attrs.field(init=False)
     peers: Waiters = attrs.field(factory=Waiters)
-    _watcher: asyncio.Task[None] | None = None
-    _joiner: asyncio.Task[None] | None = None
-    _keeper: asyncio.Task[None] | None = None
-    _stopping: asyncio.Task[None] | None = None
+    accepts_broadcasts: bool = True
+    context: Context = attrs.field(factory=Context)
+    tasks: list[Supervised] = attrs.field(factory=list)
+    keeper: Supervised | None = None
     _reading_crls: asyncio.Future[None] | None = None
-    # When `shutdown` must have ended after a `leave` (monotonic seconds).
-    _end_by: float = 0.0
+    # What the application had set up at the start, for `successor`.
+    _setup: list[Callable[["Life"], None]] = attrs.field(factory=list)
 
     def __attrs_post_init__(self) -> None:
         me, bytes_max = self._quic.node_id, self._config.max_message_size
-        self.node_id = me
+        self.node_id, self._given_store = me, self.store
         self.place = Place(self._advertise, self._state_dir)
         self.broadcaster = Broadcaster(me, bytes_max, self._spans, self._accepting, self.driver)
         frame_bytes_max = min(bytes_max, wire.PAYLOAD_BYTES_MAX)
@@ -179,7 +189,8 @@ class Life:
             self._miss,
             Away(min(AWAY_S, self._config.message_cache_ttl / 2)),
         )
-        self.requests = Requests(bytes_max, self._post, rights)
+        self.goaway = goaway.GoAway(self.driver)
+        self.requests = Requests(bytes_max, self._post, rights, self.goaway)
         self.anybody = Anybody(
             self.requests,
             self._post,
@@ -196,6 +207,37 @@ class Life:
         if instance is not None and instance != AUTO:
             self.node_id = self.node_id.with_instance(instance)
 
+    def successor(self) -> "Life":
+        """Return a new life for a closed node, with what was set up before this one started."""
+        self.events.begin()
+        life = Life(
+            self._quic,
+            self._config,
+            self._listen,
+            self._advertise,
+            self._callbacks,
+            self.events,
+            self._renewal,
+            self._state_dir,
+            self._spans,
+            self._given_store,
+            seeds=self.seeds,
+            joins_itself=self.joins_itself,
+        )
+        life.name(self.instance)
+        for step in self._setup:
+            life.set_up(step)
+        return life
+
+    def set_up(self, step: Callable[["Life"], None]) -> None:
+        """Register a handler, a subscriber or member data. Raises if the node has ended."""
+        self.check_loop()
+        if self.state == "closed" or self.conflict is not None:
+            self.running()
+        step(self)
+        if self.state == "new":
+            self._setup.append(step)
+
     def _members(self) -> list[tuple[Record, MemberState]]:
         return self.driver().core.table.members()
 
@@ -207,10 +249,13 @@ class Life:
     async def start(self) -> None:
         """See `Node.start`."""
         if self.state != "new":
-            raise LocalProtocolError(f"this node is {self.state}; make a new Node to start again")
+            raise LocalProtocolError(
+                f"this node is {self.state}; to start again, make a new Node or use node.lifespan"
+            )
         self_test()
-        self.state, given_store = "starting", self.store
-        self.loop = asyncio.get_running_loop()
+        self.state, self.loop = "starting", asyncio.get_running_loop()
+        self.context = self._callbacks.context = self.handlers.context = copy_context()
+        self.context.run(current_call.set, None)
         try:
             if self.instance is not None:
                 self.place = Place.find(self._listen, self._advertise, self._state_dir)
@@ -226,7 +271,7 @@ class Life:
         except BaseException:
             self.place.free()
             # The next start may find another place, and so another file.
-            self.store = given_store
+            self.store = self._given_store
             raise
         finally:
             if self.state == "starting":
@@ -282,7 +327,7 @@ class Life:
             self._config,
             driver,
             delivery,
-            self._events,
+            self.events,
             self._renewal,
             self.store,
             self._troubles,
@@ -290,19 +335,19 @@ class Life:
         joining = Joining(self.driver, status, self.peers, self.seeds, self.joins_itself)
         self.anybody.rng.seed(driver.rng.getrandbits(64))
         driver.start()
-        self.parts = Parts(driver, delivery, status, joining)
+        shutdown = Shutdown(self, driver, delivery, joining, self._config.shutdown_timeout)
+        self.parts = Parts(driver, delivery, status, joining, shutdown)
         self.state = "running"
-        loop = asyncio.get_running_loop()
         state_dir = self.place.state_dir
         if state_dir is not None:
             driver.dialler.remember(state_dir.read_peers())
-            keeping = state_dir.keep_peers(status.members, me, self.closed)
-            self._keeper = loop.create_task(keeping)
-        self._watcher = loop.create_task(self._look_after(self.parts))
+            keep = partial(state_dir.keep_peers, status.members, me, self.closed)
+            self.keeper = Supervised("the known-peer file", keep)
+        self.tasks.append(Supervised("the periodic checks", partial(self._look_after, self.parts)))
         if joining.begin():
             early = Early(me, self._config.message_cache_max_size, self.driver)
             self.broadcaster.early = early
-            self._joiner = loop.create_task(self._join(joining, early))
+            self.tasks.append(Supervised("the join", partial(self._join, joining, early)))
         self._tell_security(self._renewal.begin(driver))
         self._note_certificate()
         self.subscribers.begin()
@@ -393,11 +438,12 @@ class Life:
         """
         if self.loop is not None and asyncio.get_running_loop() is not self.loop:
             self.check_loop()
-        if self.state == "draining":
+        if not self.accepts_broadcasts and self.state == "draining":
             raise NodeClosed("the node is draining and takes no more broadcasts")
         return self.running().driver
 
-    def _is_live(self) -> bool:
+    def is_live(self) -> bool:
+        """Whether the node runs, or is stopping and has not closed."""
         return self.state in ("running", "draining") and self.conflict is None
 
     async def _join(self, joining: Joining, early: Early) -> None:
@@ -457,6 +503,8 @@ class Life:
             return Health(HealthStatus.UNHEALTHY, (str(self.conflict),))
         if self.state in ("closed", "new", "starting"):
             return Health(HealthStatus.UNHEALTHY, (f"the node is {self.state}",))
+        if self._has_lost_loop():
+            return Health(HealthStatus.UNHEALTHY, (_LOOP_LOST,))
         return self.running().status.health(is_draining=self.state == "draining")
 
     def readiness(self) -> tuple[str, ...]:
@@ -465,14 +513,20 @@ class Life:
             return (str(self.conflict),)
         if self.state != "running":
             return (f"the node is {'not started' if self.state == 'new' else self.state}",)
-        return self.running().status.readiness()
+        return (_LOOP_LOST,) if self._has_lost_loop() else self.running().status.readiness()
+
+    def _has_lost_loop(self) -> bool:
+        loop = self.loop
+        return loop is not None and loop.is_closed()
 
     def subscribe(self, wanted: Wanted) -> Reader:
         """See `Node.subscribe`."""
         return self.running().delivery.subscribe(wanted)
 
     def _troubles(self, now: float) -> tuple[Trouble, ...]:
-        return (*self.handlers.troubles(now), *self.subscribers.troubles(now))
+        tasks = filter(None, (*self.tasks, self.keeper))
+        crashes = filter(None, (each.trouble(now) for each in tasks))
+        return (*self.handlers.troubles(now), *self.subscribers.troubles(now), *crashes)
 
     def _miss(self) -> None:
         """Messages may be missing in all subscriptions."""
@@ -481,9 +535,6 @@ class Life:
 
     def add_subscriber(self, wanted: Wanted, function: Function, on_gap: OnGap | None) -> None:
         """See `Node.subscriber`."""
-        self.check_loop()
-        if self.state == "closed" or self.conflict is not None:
-            self.running()
         check_store(wanted, has_store=self.store is not None or self._config.storage.enabled)
         self.subscribers.add(wanted, function, on_gap)
 
@@ -502,10 +553,17 @@ class Life:
             return
         delivery, spans = self.parts.delivery, self._spans
         if spans is not None and spans.wants(kept):
-            with spans.deliver(kept):
-                delivery.deliver(kept)
+            self.context.copy().run(self._deliver_in_span, delivery, spans, kept)
         else:
             delivery.deliver(kept)
+
+    def _deliver_in_span(self, delivery: Delivery, spans: "Spans", kept: Kept) -> None:
+        with spans.deliver(kept):
+            self._callbacks.context = copy_context()  # The delegate runs within the span.
+            try:
+                delivery.deliver(kept)
+            finally:
+                self._callbacks.context = self.context
 
     def _on_fact(self, effect: Effect) -> None:
         if self.parts is None:
@@ -519,19 +577,21 @@ class Life:
         if isinstance(effect, Greeted):
             return
         self.parts.status.note_effect(effect)
-        self._events.tell_effect(effect, self.parts.driver.core.node_id_of)
-        if isinstance(effect, MemberJoined):
+        self.events.tell_effect(effect, self.parts.driver.core.node_id_of)
+        if isinstance(effect, MemberJoined | MemberLeft | MemberFailed):
             self.peers.wake()
-        elif isinstance(effect, MemberFailed):
+        if isinstance(effect, MemberFailed):
             self.requests.member_gone(effect.node_id)
             self.direct.member_gone(effect.node_id)
 
     def _on_direct(self, peer: NodeId, message: Direct) -> None:
-        if not self._is_live():
+        if not self.is_live():
             return
         kind = message.kind
-        if kind in KINDS:
+        if kind in handlers.KINDS:
             self.handlers.receive(peer, message)
+        elif kind in goaway.KINDS:
+            self.goaway.receive(peer, message)
         elif kind in (DirectKind.MESSAGE, DirectKind.REQUEST) or not self.requests.take(
             peer, message
         ):
@@ -542,11 +602,12 @@ class Life:
         self.requests.member_gone(peer)
         self.direct.member_gone(peer)
         self.anybody.forget(peer)
+        self.goaway.link_down(peer)
 
     def _on_security_event(self, kind: str, fields: dict[str, object]) -> None:
         if self.parts is not None:
             self.parts.status.note_security(kind, fields)
-        self._events.tell_security(kind, fields)
+        self.events.tell_security(kind, fields)
 
     def _tell_security(self, events: Iterable[SecurityNote]) -> None:
         for kind, fields in events:
@@ -582,133 +643,42 @@ class Life:
         logger.error("%s", self.conflict, extra={"event": "identity.conflict", "address": address})
         fields = {"node_id": me, "address": address, "epoch": epoch}
         self._on_security_event("identity.conflict", fields)
-        self._stopping = asyncio.get_running_loop().create_task(self.shutdown())
+        self.abort()
 
     # --- the end --------------------------------------------------------------------------------
 
     async def drain(self) -> bool:
         """See `Node.drain`."""
-        if not self._is_live():
-            return True
-        self.state = "draining"
-        self.handlers.is_leaving = True
-        timeout_s = self._config.shutdown_timeout / 2
-        end_by, early = time.monotonic() + timeout_s, self.broadcaster.early
-        if early is not None and early.waiting:
-            with contextlib.suppress(TimeoutError):
-                await asyncio.wait_for(early.is_over.wait(), timeout_s)
-            if not self._is_live():
-                return False
-        # Half of what is left, so that there is time to send their answers.
-        await self.handlers.finish(max(0.0, end_by - time.monotonic()) / 2)
-        if not self._is_live():
-            return False
-        is_flushed = await self._flushed(max(0.0, end_by - time.monotonic()))
-        return is_flushed and self._is_live() and not self._unheard()
-
-    async def _flushed(self, timeout_s: float) -> bool:
-        driver = self.driver()
-        if await driver.farewell.wait(timeout_s):
-            return True
-        late = driver.farewell.unacknowledged()
-        if late and not driver.closed:
-            logger.warning(
-                "after %.3g s not all that was sent is acknowledged by %s",
-                timeout_s,
-                ", ".join(late[:5]) + (f" and {len(late) - 5} more" if len(late) > 5 else ""),
-                extra={"event": "node.unacknowledged", "peers": len(late)},
-            )
-        elif driver.core.published.unsure() is not None and not driver.closed:
-            logger.warning(
-                "after %.3g s no other member is known to have our last messages",
-                timeout_s,
-                extra={"event": "node.unacknowledged", "peers": 0},
-            )
-        return False
+        return await self.running().shutdown.drain() if self.is_live() else True
 
     async def leave(self) -> None:
         """See `Node.leave`."""
-        if not self._is_live():
-            return
-        self._end_by = time.monotonic() + self._config.shutdown_timeout
-        await self.drain()
-        if not self._is_live():
-            return  # `shutdown` was called meanwhile.
-        parts = self.running()
-        if self.joins_itself and not parts.driver.counters.links_up:
-            parts.joining.tell_silent()
-        parts.driver.leave()
-        await self._flushed(self._config.shutdown_timeout / 4)
-
-    def _unheard(self) -> int:
-        """Return how many broadcasts no other member has, because the node has not joined."""
-        assert self.parts is not None
-        early = self.broadcaster.early
-        count = 0 if early is None else early.waiting
-        if self.conflict is None and self.parts.joining.is_in_vain:
-            count += self.parts.driver.counters.messages_accepted
-        return count
+        if self.is_live():
+            await self.running().shutdown.leave()
 
     async def shutdown(self) -> None:
         """See `Node.shutdown`."""
-        if self.state in ("new", "starting"):
+        if self.parts is None:
             if self.state == "new":
                 self.closed.set()
             self.state = "closed"
-        if self.state == "closed":
             await self.closed.wait()
-            return
-        assert self.parts is not None
-        unheard = self._unheard()
-        driver, self.state = self.parts.driver, "closed"
-        self.handlers.close()
-        for task in (self._watcher, self._joiner):
-            if task is not None:
-                task.cancel()
-        unsent = driver.farewell.unsent()
-        if unsent:
-            logger.warning("shut down with %d bytes unsent", unsent, extra={"event": "node.unsent"})
-        if unheard:
-            logger.warning(
-                "%d messages of this node have reached no other member: it ended before it joined",
-                unheard,
-                extra={"event": "node.unsent", "messages": unheard},
-            )
-        now, timeout_s = time.monotonic(), self._config.shutdown_timeout
-        quarter_s = timeout_s / 4
-        end_by = max(self._end_by, now + quarter_s) if self._end_by else now + timeout_s
-        try:
-            await driver.close(min(1.0, quarter_s / 2))
-        finally:
-            try:
-                if self.store is not None:
-                    await close_store(self.store, max(0.0, end_by - time.monotonic()))
-            finally:
-                driver.ledger.give_up()
-                self._end_readers(self.parts.delivery)
-                self.place.free()
-                try:
-                    await self.subscribers.end(max(0.0, end_by - time.monotonic()))
-                    await self.handlers.end(max(0.0, end_by - time.monotonic()))
-                finally:
-                    self.loop = None
-                    self.closed.set()
-                if self._keeper is not None:
-                    left_s = max(0.0, end_by - time.monotonic())
-                    await outlast(self._keeper, min(PEERS_LAST_WRITE_S, left_s))
+        elif not self.closed.is_set():
+            await self.parts.shutdown.close()
 
-    def _end_readers(self, delivery: Delivery) -> None:
-        """End all subscriptions and all calls that wait."""
-        delivery.end(self.conflict)
-        self.peers.wake()
-        self._events.end(self.conflict)
-        error = self.conflict or NodeClosed("the node was shut down")
-        self.direct.fail(error)
-        self.requests.fail(error)
+    def abort(self) -> None:
+        """Begin to close at once, as in a crash."""
+        if self.parts is not None and self.state != "closed":
+            self.parts.shutdown.abort()
+
+    @property
+    def is_open(self) -> bool:
+        """Whether the node may hold sockets and files."""
+        return self.state != "new" and not self.closed.is_set()
 
     def _after_fork(self) -> Iterable[Held] | None:
         """Called in a forked child: disown the parts, and return their open files."""
-        if self.state == "new" or self.closed.is_set():
+        if not self.is_open:
             return None
         held = self.place.held()
         if self.store is not None:

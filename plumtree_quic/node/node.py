@@ -70,7 +70,7 @@ from plumtree_quic.node.readers.wanted import (
 )
 from plumtree_quic.node.receipt import Receipt
 from plumtree_quic.node.reply import Reply
-from plumtree_quic.node.serving import run
+from plumtree_quic.node.serving import Main, Service, lifespan, run
 from plumtree_quic.node.views import Branch, Member, Peer, check_among
 from plumtree_quic.store.contract import MessageStore
 
@@ -98,8 +98,8 @@ READY_LOOK_S = 0.5
 class Node(NotPicklable):
     """One member of the cluster.
 
-    `async with` starts the node, and lets it leave at the end. It then drains, says goodbye to its
-    peers and closes, all within about `shutdown_timeout`. An unhandled SIGTERM skips that; `run`
+    `async with` starts the node, and lets it leave at the end. It then finishes running work,
+    leaves and closes, all within `shutdown_timeout`. An unhandled SIGTERM skips that; `run`
     handles it. An example without `run`::
 
         async with Node(quic, listen="127.0.0.1:0", seeds=[node.address]) as shop:
@@ -196,7 +196,7 @@ class Node(NotPicklable):
             policy = check_path("policy", policy)
         renewal = Renewal(quic, policy)
         path = None if security_log is None else Path(check_path("security_log", security_log))
-        events = self._events = Events(callbacks, path)
+        events = Events(callbacks, path)
         kept: StateDir | None = None
         if state_dir is not None:
             own = quic.credentials
@@ -216,6 +216,7 @@ class Node(NotPicklable):
         )
         self._life.name(instance)
         self._life.seeds, self._life.joins_itself = seeds, True
+        self._service = Service()
         watch(self, self._after_fork)
 
     @classmethod
@@ -278,6 +279,7 @@ class Node(NotPicklable):
             node._life.seeds, node._life.joins_itself = own.seeds, join
         if node._life.instance is None:
             node._life.name(own.instance)
+        node._service.settings = settings
         return node
 
     # --- life -----------------------------------------------------------------------------------
@@ -302,8 +304,16 @@ class Node(NotPicklable):
         if self._life.conflict is not None and exc is None:
             raise self._life.conflict.with_traceback(None)
 
-    def run(self) -> None:
-        """Run the node until SIGTERM or Ctrl-C, and leave the cluster then.
+    def run(self, main: Main | None = None) -> None:
+        """Run the node until SIGTERM, Ctrl-C or `plumtree-quic leave`, and then stop it gracefully.
+
+        A node from `from_env` or `from_settings` also serves the probes, metrics, live page and
+        control socket that its settings ask for. A server that cannot start is logged and left out.
+        An `AdminServer` of the application replaces them.
+
+        main: the application's own work, an `async def` without arguments or a coroutine. It begins
+        when the node has started. When it ends, the node stops, and `run` raises what it raised.
+        When the node stops first, `main` is cancelled, and its cleanup can still use the node.
 
         Raises:
             LocalProtocolError: as `start`, or this is not the main thread, or an event loop runs
@@ -312,14 +322,19 @@ class Node(NotPicklable):
                 another process.
             ConfigError, LinkError, StoreError: as `start`.
         """
-        run(self)
+        run(self, self._life, self._service, main)
 
     @contextlib.asynccontextmanager
     async def lifespan(self, app: object) -> AsyncIterator[None]:  # noqa: ARG002
         """Run the node as long as a web application: ``FastAPI(lifespan=node.lifespan)``, or
-        Starlette's.
+        Starlette's. It serves probes, metrics and commands as `run` does.
+
+        After its end it can be entered again, also on another event loop, as test clients do. The
+        node then has the handlers, subscribers and member data that it had before its first start.
         """
-        async with self:
+        if self._life.closed.is_set():
+            self._life = self._life.successor()
+        async with lifespan(self, self._service):
             yield
 
     async def start(self) -> None:
@@ -412,8 +427,8 @@ class Node(NotPicklable):
             )
 
     async def drain(self) -> bool:
-        """Take no more broadcasts, and no new requests to handlers. Wait until the peers and the
-        store have the accepted messages.
+        """Reject new requests to handlers, let running ones finish, and then reject all broadcasts.
+        Wait until the peers and the store have the accepted messages.
 
         The node is still a member: it relays and delivers. Returns False if half of
         `shutdown_timeout` was not enough, or if its broadcasts reached nobody because none of its
@@ -424,23 +439,23 @@ class Node(NotPicklable):
         return await self._life.drain()
 
     async def leave(self) -> None:
-        """Drain, and tell the cluster that this node leaves. Members that hear this see it as left,
-        not failed.
+        """Stop taking new work, let handlers and subscribers finish, flush, and leave the cluster.
+        Members that hear this see the node as left, not failed.
 
-        Gives up after about three quarters of `shutdown_timeout`; `shutdown` has the rest.
+        This takes at most nine tenths of `shutdown_timeout`; `shutdown` has the rest. A cancelled
+        call raises CancelledError only at the end. A handler or a subscriber can call it, too.
         """
         self._life.check_loop()
         await self._life.leave()
 
     async def shutdown(self) -> None:
-        """Close the node. Call `leave` first, or its last messages may be lost.
+        """Close the node. Call `leave` first: without it, handlers are cancelled and the last
+        broadcasts may be lost, and only subscribers finish their work.
 
-        This takes up to a second, and longer while functions of the application or the disk still
-        work; together with `leave` it gives up after about `shutdown_timeout`. Subscriptions and
-        `events` end when the application has read what they hold. A `broadcast` or `request` that
-        waits raises NodeClosed.
-
-        Once begun, a call closes the node even if it is cancelled.
+        This waits for a `leave` that is in progress. Together they take at most `shutdown_timeout`.
+        No handler or subscriber is called afterwards. Subscriptions and `events` end when the
+        application has read what they hold. A `broadcast` or `request` that waits raises
+        NodeClosed. Cancellation and calls from user functions are as for `leave`.
         """
         self._life.check_loop()
         await self._life.shutdown()
@@ -696,8 +711,10 @@ class Node(NotPicklable):
             await other.broadcast(b"coffee", "prices.new")
 
         For a method, write `node.subscriber("prices.*", self.forget)`. The function gets one
-        message at a time. An `async def` runs on the node's loop, a `def` in a thread. What it
-        raises is logged and counted (`delegate_errors`), and the next message follows.
+        message at a time. An `async def` runs on the node's loop, a `def` in a thread; an awaitable
+        that it returns is awaited on the loop. Each call gets a copy of the context variables of
+        `start`. What it raises is logged and counted (`delegate_errors`), and the next message
+        follows.
 
         on_gap: called when the node notices that messages may be missing, as for `subscribe`, and
         with order="fifo" in place of a `Gap`. A `def` runs where the function does: on the loop, or
@@ -714,7 +731,7 @@ class Node(NotPicklable):
         wanted = Wanted.read(topic=topic, own=own, order=order, since=since, ack=ack, name=name)
 
         def add(function: _S) -> _S:
-            self._life.add_subscriber(wanted, function, on_gap)
+            self._life.set_up(lambda life: life.add_subscriber(wanted, function, on_gap))
             return function
 
         return add if function is None else add(function)
@@ -740,7 +757,8 @@ class Node(NotPicklable):
         waits while the link has no room.
 
         Raises:
-            LinkError: nothing was sent: the member is unknown, has failed, or could not be reached.
+            LinkError: nothing was sent: the member is unknown, has failed or left, or could not be
+                reached.
             ConfigError: an argument is wrong.
             LocalProtocolError: `node_id` is this node.
             MessageTooLarge: the payload is above `max_message_size` or 65,536 bytes.
@@ -830,7 +848,8 @@ class Node(NotPicklable):
         `among` leaves it out.
 
         Raises:
-            NoHandler: the node knows no living member with this handler that it may ask.
+            NoHandler: for 1.5 s, or until `timeout`, the node knew no live member with this handler
+                that it may ask.
             ConfigError, LinkError, MessageTooLarge, NodeClosed, NotAllowed, RemoteError, TimedOut:
                 as `request`.
         """
@@ -913,7 +932,8 @@ class Node(NotPicklable):
         For a method, write `node.handler("price", self.price)`. The function gets a `Request` and
         returns the reply, as bytes. An `async def` runs on the node's loop. It is cancelled at the
         deadline, when the asker cancels its call, or when the link to the asker ends. A `def` runs
-        in a thread, which nobody can cancel: let it look at `Request.time_left`.
+        in a thread, which nobody can cancel: let it look at `Request.time_left`. Awaitable results
+        and context variables are treated as for `subscriber`.
 
         name: 1 to 63 ASCII letters, digits, dots, underscores and hyphens. All names of a node,
         with a space between them, have at most 512 bytes.
@@ -931,10 +951,7 @@ class Node(NotPicklable):
         return self._handle(name, concurrency, function)
 
     def _handle(self, name: str, concurrency: int, function: _F) -> _F:
-        self._life.check_loop()
-        if self._life.state not in ("new", "starting"):
-            self._life.driver()  # raises if the node has ended
-        self._life.handlers.add(name, function, concurrency)
+        self._life.set_up(lambda life: life.handlers.add(name, function, concurrency))
         return function
 
     @property
@@ -951,8 +968,8 @@ class Node(NotPicklable):
         """Tell all other members these values about this node. They find them in `Member.data`.
 
         Values that you do not name stay, and None removes one. All together take at most 512 bytes
-        of JSON, or less beside very large certificates. The others usually hear of them within half
-        a minute. Frequent changes may wait for 10 s, and then leave together. You can call this
+        of JSON, or less beside very large certificates. The others usually know them within a
+        second. Frequent changes may wait for 10 s, and then leave together. You can call this
         before the start, too; if the certificates then leave no room, the node starts without the
         values, and logs a warning.
 
@@ -960,10 +977,7 @@ class Node(NotPicklable):
             ConfigError: a value has no JSON, or all together are too large.
             NodeClosed: the node has ended.
         """
-        self._life.check_loop()
-        if self._life.state not in ("new", "starting"):
-            self._life.driver()  # raises if the node has ended
-        self._life.profile.describe(data)
+        self._life.set_up(lambda life: life.profile.describe(data))
 
     # --- queries --------------------------------------------------------------------------------
 
@@ -1067,18 +1081,28 @@ class Node(NotPicklable):
             NodeClosed: the node does not run.
         """
         self._life.driver()
-        async with contextlib.aclosing(self._events.read()) as events:
+        async with contextlib.aclosing(self._life.events.read()) as events:
             async for event in events:
                 yield event
 
     def _after_fork(self) -> Iterable[Held] | None:
-        """Called in a forked child, after that of `Life`. None: the child may use this node."""
-        return () if is_disowned(self._life) else None
+        """Called in a forked child. None: the child may use this node."""
+        return () if is_disowned(self._life) or self._life.is_open else None
 
 
 def driver_of(node: Node) -> "Driver | None":
     """Return the driver of `node`, or None before its start. For this package's own commands."""
     return node._life.parts.driver if node._life.parts is not None else None
+
+
+def service_of(node: Node) -> Service:
+    """Return who serves the operator of `node`. For this package's own servers."""
+    return node._service
+
+
+def abort(node: Node) -> None:
+    """Let `node` close without finishing its work. For plumtree_quic.testing."""
+    node._life.abort()
 
 
 def loop_of(node: Node) -> asyncio.AbstractEventLoop | None:

@@ -26,6 +26,7 @@ LINK_WITHIN_S = 10.0
 OWN_RTT_S = 0.000_1
 # A member without a link needs a handshake first. A guess.
 UNLINKED_RTT_S = 0.1
+_GONE = {MemberState.DEAD: "failed", MemberState.LEFT: "left"}
 
 
 @attrs.define(eq=False)
@@ -35,7 +36,7 @@ class Post:
     Args:
         me: the node.
         running: returns the driver, or raises when the node does not run.
-        links: woken when a link comes up.
+        links: woken when a link comes up, and when a member fails or leaves.
         meet: waits, while the node joins, until a condition holds.
         receive: takes messages of the node to itself.
     """
@@ -56,7 +57,7 @@ class Post:
         if target == self.me:
             return True
         driver = self._running()
-        if driver.core.table.state_of(member_key(target)) is MemberState.DEAD:
+        if driver.core.table.state_of(member_key(target)) in _GONE:
             return False
         link = driver.endpoint.link(target)
         return link is not None and link.room(Lane.DIRECT) > 0
@@ -65,15 +66,19 @@ class Post:
         """Wait until there is a link to `target` with room for a message.
 
         Raises:
-            LinkError: `target` is not a known member, or has failed, or no link came up in time.
+            LinkError: `target` is unknown, has failed or left, or no link came up in time.
             NodeClosed: the node does not run.
         """
         driver = self._running()
-        if driver.core.table.state_of(member_key(target)) is MemberState.DEAD:
-            raise LinkError(f"{target} has failed, so it was not asked")
+        self._check_present(target)
         if target != self.me and driver.endpoint.link(target) is None:
             await self._link_to(driver, target)
         await self.wait_for_room(target)
+
+    def _check_present(self, target: NodeId) -> None:
+        state = self._running().core.table.state_of(member_key(target))
+        if state in _GONE and target != self.me:
+            raise LinkError(f"{target} has {_GONE[state]}, so nothing was sent")
 
     async def wait_for_room(self, target: NodeId) -> None:
         """Wait while the link to `target` is full. Returns at once without a link."""
@@ -88,7 +93,7 @@ class Post:
             async with asyncio.timeout(LINK_WITHIN_S):
                 while driver.endpoint.link(target) is None:
                     await self._links.wait()
-                    self._running()
+                    self._check_present(target)
         except TimeoutError:
             raise LinkError(f"no link to {target} came up within {LINK_WITHIN_S:.0f} s")
 

@@ -20,7 +20,10 @@ from plumtree_quic.errors import (
 from plumtree_quic.ids import NodeId
 from plumtree_quic.messages import Direct, DirectKind, Feature, Refusal
 from plumtree_quic.node.authorization import Authorization
+from plumtree_quic.node.goaway import GoAway
 from plumtree_quic.node.post import Post
+
+_LEAVING = wire.pack_refusal(Refusal.LEAVING)
 
 
 @attrs.frozen
@@ -44,11 +47,13 @@ class Requests:
         payload_bytes_max: longer payloads and replies are refused.
         post: sends the requests.
         authorization: decides who may receive a request.
+        goaway: knows the peers that are stopping.
     """
 
     _payload_bytes_max: int
     _post: Post
     _authorization: Authorization
+    _goaway: GoAway
     # Requests without an answer, by the member that was asked and the request's number.
     _waiting: dict[tuple[NodeId, int], asyncio.Future[Direct]] = attrs.field(factory=dict)
 
@@ -107,6 +112,8 @@ class Requests:
             if not self._post.has_link(target):
                 raise LinkError(f"{what} was not asked: the link to it has ended")
             raise NoHandler(f"{target} runs an older version, which has no handlers")
+        if self._goaway.is_draining(target):
+            raise _refused(Refusal.LEAVING, what, 0)
         left_s = end_by - loop.time()
         if left_s <= 0:
             raise LinkError(f"{what} was not asked: the time is over")
@@ -175,6 +182,8 @@ class Requests:
         waiting = self._waiting.get((peer, answer.seq))
         if waiting is None:
             return False
+        if answer.kind is DirectKind.REFUSAL and answer.payload == _LEAVING:
+            self._goaway.note_draining(peer)  # Older releases send no GOAWAY.
         if waiting.done():
             return True
         if answer.kind is DirectKind.LARGE_REPLY:

@@ -1,14 +1,17 @@
-"""Finds out which `async def` blocks the event loop.
+"""Awaits a call of a user function in its own context, and detects when it blocks the event loop.
 
-Between two `await`s that wait, a function has the loop for itself. While it computes or calls
-something that blocks, the node answers nobody, and other members take it for failed.
+A task for each call would do the former, but costs two iterations of the loop per message.
 """
 
 import time
 from collections.abc import Awaitable, Callable, Generator
-from typing import Any
+from contextvars import Context
+from types import CoroutineType
+from typing import Any, cast
 
 import attrs
+
+from plumtree_quic.node.functions import Outcome, call, current_call
 
 BLOCKED_S = 0.5
 """A shorter step may be that of a machine with too little CPU."""
@@ -16,21 +19,30 @@ BLOCKED_S = 0.5
 
 @attrs.frozen
 class Steps:
-    """Awaits `work`, and calls `blocked` with the seconds of each step that took too long."""
+    """Awaits `work` in `context`, which is from `isolate`. The result is the outcome of `work`.
+
+    blocked: gets the duration of each step, from one `await` to the next, that took too long.
+    """
 
     _work: Awaitable[object]
+    _context: Context
     _blocked: Callable[[float], None]
 
-    def __await__(self) -> Generator[Any, Any, object]:
-        steps = self._work.__await__()
+    def __await__(self) -> Generator[Any, Any, Outcome]:
+        steps = self._work if isinstance(self._work, CoroutineType) else _await(self._work)
+        run, this = self._context.run, self._context[current_call]
+        assert this is not None
         error: BaseException | None = None
         while True:
-            began_at = time.monotonic()
+            began_at, this.is_executing = time.monotonic(), True
             try:
-                waits_for = next(steps) if error is None else steps.throw(error)
+                waits_for = run(steps.send, None) if error is None else run(steps.throw, error)
             except StopIteration as end:
-                return end.value
+                return end.value, None
+            except BaseException as raised:
+                return None, raised
             finally:
+                this.is_executing = False
                 took_s = time.monotonic() - began_at
                 if took_s > BLOCKED_S:
                     self._blocked(took_s)
@@ -38,7 +50,21 @@ class Steps:
             try:
                 yield waits_for
             except GeneratorExit:
-                steps.close()
+                run(steps.close)
                 raise
             except BaseException as thrown:
                 error = thrown
+
+
+async def call_async(
+    context: Context, blocked: Callable[[float], None], function: Callable[..., Any], *args: object
+) -> Outcome:
+    """Call `function` on the loop, and await its result with `Steps`."""
+    work, error = call(context, function, *args)
+    if error is not None:
+        return None, error
+    return await Steps(cast(Awaitable[object], work), context, blocked)
+
+
+async def _await(work: Awaitable[object]) -> object:
+    return await work

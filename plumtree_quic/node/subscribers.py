@@ -5,26 +5,39 @@ missing, its `on_gap` is called, never at the same time as the function itself.
 """
 
 import asyncio
+import contextlib
 import logging
 import time
 from collections import deque
-from collections.abc import Awaitable, Callable, Collection
+from collections.abc import Awaitable, Callable, Collection, Iterator
+from contextvars import Context
 from functools import partial
+from typing import cast
 
 import attrs
 
 from plumtree_quic.errors import IdentityConflict, NodeClosed, PlumtreeError
 from plumtree_quic.node.away import Away
 from plumtree_quic.node.callbacks import Callbacks
-from plumtree_quic.node.functions import Outcome, call, call_async, check_function, name_of
+from plumtree_quic.node.functions import (
+    Call,
+    Outcome,
+    call,
+    check_function,
+    current_call,
+    is_awaitable,
+    isolate,
+    name_of,
+)
 from plumtree_quic.node.loop_thread import running_loop
 from plumtree_quic.node.losses import Loss
 from plumtree_quic.node.observe.work import Trouble, Work
 from plumtree_quic.node.readers.message import AlreadyDone, Gap, Message
 from plumtree_quic.node.readers.readers import told_topics
-from plumtree_quic.node.readers.subscription import Reader
+from plumtree_quic.node.readers.subscription import Reader, suspend
 from plumtree_quic.node.readers.wanted import OnGap, Wanted
 from plumtree_quic.node.steps import Steps
+from plumtree_quic.node.supervisor import Supervised
 from plumtree_quic.node.workers import Workers
 from plumtree_quic.proto.effects import Effect
 
@@ -64,6 +77,10 @@ class _Subscriber:
         missed: set while `on_gap` has to be called.
         lately: how the function has worked.
         reader: its subscription, from the start of the node on.
+        batch: what was taken from the subscription, and not yet passed to the function.
+        context: that of the call which runs now.
+        tasks: read the messages, and wait for gaps.
+        is_stopped: whether no more calls may begin. The thread reads it, too.
     """
 
     said: str
@@ -75,13 +92,29 @@ class _Subscriber:
     turn: asyncio.Lock = attrs.field(factory=asyncio.Lock)
     missed: asyncio.Event = attrs.field(factory=asyncio.Event)
     reader: Reader | None = None
+    batch: deque[Message | Gap] = attrs.field(factory=deque)
+    context: Context | None = None
+    tasks: list[Supervised] = attrs.field(factory=list)
+    is_stopped: bool = False
+
+    @property
+    def backlog(self) -> int:
+        """How many messages wait for the function."""
+        return len(self.batch) + (0 if self.reader is None else self.reader.pending)
+
+    @property
+    def call(self) -> Call | None:
+        """The call that runs now."""
+        context = self.context
+        return None if context is None else context[current_call]
 
     @property
     def is_busy(self) -> bool:
         """Whether the function runs, or has to be called."""
-        is_behind = self.reader is not None and self.reader.pending > 0
+        if self.turn.locked() or self.context is not None:
+            return True
         is_owed_gap = self.on_gap is not None and self.missed.is_set()
-        return self.turn.locked() or is_behind or is_owed_gap
+        return not self.is_stopped and (self.backlog > 0 or is_owed_gap)
 
 
 @attrs.define(eq=False)
@@ -90,7 +123,7 @@ class Subscribers:
 
     Args:
         subscribe: opens a subscription. Raises when the node does not run.
-        callbacks: counts the errors of the application's functions.
+        callbacks: counts the errors of the application's functions, and has their context.
         miss_others: tells the application's own subscriptions that messages may be missing.
         away: notices long absences of the node.
     """
@@ -100,10 +133,10 @@ class Subscribers:
     _miss_others: Callable[[], None] = lambda: None
     _away: Away = attrs.field(factory=Away)
     _all: list[_Subscriber] = attrs.field(factory=list)
-    _has_begun: bool = False
-    # Those that read messages, and those that wait for gaps.
-    _reading: dict[asyncio.Task[None], _Subscriber] = attrs.field(factory=dict)
-    _watching: list[asyncio.Task[None]] = attrs.field(factory=list)
+    _is_open: bool = False
+
+    def __len__(self) -> int:
+        return len(self._all)
 
     def add(self, wanted: Wanted, function: Function, on_gap: OnGap | None) -> None:
         """Register a function. Raises ConfigError as `Node.subscriber`."""
@@ -114,7 +147,7 @@ class Subscribers:
         said = f"{name} ({told_topics(wanted.topic)})"
         thread = None if is_async else Workers(1, f"subscriber {name}")
         each = _Subscriber(said, wanted, function, on_gap, thread, Work(f"subscriber {said}"))
-        if self._has_begun:
+        if self._is_open:
             self._begin(each)
         self._all.append(each)
 
@@ -126,141 +159,162 @@ class Subscribers:
         """Return what is wrong with each function, for `Node.health`. Any thread may ask."""
         found = []
         for each in list(self._all):
-            others_wait = each.reader is not None and each.reader.pending > 0
-            trouble = each.lately.look(now, others_wait=others_wait)
-            if trouble is not None:
-                found.append(trouble)
-        return found
+            found.append(each.lately.look(now, others_wait=each.backlog > 0))
+            found += [task.trouble(now) for task in each.tasks]
+        return [trouble for trouble in found if trouble is not None]
 
     def begin(self) -> None:
         """The node runs: open all subscriptions."""
-        self._has_begun = True
+        self._is_open = True
         for each in self._all:
             self._begin(each)
 
     def _begin(self, each: _Subscriber) -> None:
-        reader, loop = self._subscribe(each.wanted), asyncio.get_running_loop()
-        self._reading[loop.create_task(self._read(each, reader))] = each
+        each.reader = self._subscribe(each.wanted)
+        name, context = f"subscriber {each.said}", self._callbacks.context
+        each.tasks.append(Supervised(name, partial(self._read, each), context))
         if each.on_gap is not None:
-            self._watching.append(loop.create_task(self._watch(each)))
+            each.tasks.append(Supervised(name, partial(self._watch, each), context))
 
-    async def end(self, timeout_s: float) -> None:
-        """The node has ended: let the functions finish what their subscriptions hold."""
-        # A function may itself shut the node down.
-        caller = asyncio.current_task()
-        reading = [each for each in self._reading if each is not caller]
-        try:
-            if reading:
-                await asyncio.wait(reading, timeout=timeout_s)
-        finally:
-            self._stop(reading, timeout_s)
-            for task in (*reading, *self._watching):
-                if task is not caller:
-                    task.cancel()
+    # --- shutdown (the order is in shutdown.py) -------------------------------------------------
 
-    def _stop(self, reading: Collection[asyncio.Task[None]], timeout_s: float) -> None:
-        """Name the functions that are still at work, and give their threads nothing more."""
-        for task in reading:
-            if not task.done():
+    def close(self) -> None:
+        """Queue no more messages."""
+        self._is_open = False
+        for each in self._all:
+            if each.reader is not None:
+                suspend(each.reader) if each.wanted.name else each.reader.close()
+
+    def calls(self) -> Iterator[Call | None]:
+        """Yield the call of each busy subscriber; None for one that is between two calls."""
+        return (each.call for each in self._all if each.is_busy)
+
+    def stop(self) -> None:
+        """Start no more calls."""
+        self.close()
+        for each in self._all:
+            if each.backlog and not each.is_stopped:
                 logger.warning(
-                    "subscriber %s had not finished %.3g s after the node's end; the process may "
-                    "end without it",
-                    self._reading[task].said,
-                    timeout_s,
+                    "the node is stopping, and subscriber %s has not processed %d queued "
+                    "messages; %s",
+                    each.said,
+                    each.backlog,
+                    "they stay in the store" if each.wanted.name else "they are dropped",
                     extra={"event": "subscriber.unfinished"},
                 )
+            each.is_stopped = True
+
+    def cancel(self, spared: Collection[Call] = ()) -> None:
+        """Cancel the running calls except for `spared`, and end the tasks and threads."""
+        self.stop()
         for each in self._all:
+            each.missed.set()  # ends the task that waits for gaps
             if each.thread is not None:
                 each.thread.shutdown()
+            if (call := each.call) in spared:
+                continue
+            for task in each.tasks:
+                task.cancel()
+            if call is not None:
+                logger.warning(
+                    "subscriber %s had not finished when the node closed",
+                    each.said,
+                    extra={"event": "subscriber.unfinished"},
+                )
 
     # --- messages -------------------------------------------------------------------------------
 
-    async def _read(self, each: _Subscriber, reader: Reader) -> None:
-        """Call the function with each message until the node ends."""
-        while True:
-            try:
-                await self._read_one(each, reader)
-                return
-            except IdentityConflict:
-                return
-            except PlumtreeError as error:
-                logger.warning(
-                    "subscriber %s has missed messages and goes on: %s",
-                    each.said,
-                    error,
-                    extra={"event": "subscriber.behind"},
-                )
-            # What `since` asked for has been read or is lost.
-            each.wanted = attrs.evolve(each.wanted, since_ms=None)
-            try:
-                reader = await self._reopen(each.wanted)
-            except (NodeClosed, IdentityConflict):
-                return
-            each.missed.set()
+    async def _read(self, each: _Subscriber) -> None:
+        """Call the function with each message until the node stops."""
+        with contextlib.suppress(NodeClosed, IdentityConflict):
+            while True:
+                try:
+                    await self._read_one(each)
+                    return
+                except IdentityConflict:
+                    raise
+                except PlumtreeError as error:
+                    logger.warning(
+                        "subscriber %s has missed messages and goes on: %s",
+                        each.said,
+                        error,
+                        extra={"event": "subscriber.behind"},
+                    )
+                # What `since` asked for has been read or is lost.
+                each.wanted = attrs.evolve(each.wanted, since_ms=None)
+                each.reader = await self._reopen(each.wanted)
+                each.missed.set()
 
     async def _reopen(self, wanted: Wanted) -> Reader:
-        while True:
+        while self._is_open:
             try:
                 return self._subscribe(wanted)
             except (NodeClosed, IdentityConflict):
                 raise
             except PlumtreeError:
                 await asyncio.sleep(AGAIN_S)
+        raise NodeClosed("the node is stopping")
 
-    async def _read_one(self, each: _Subscriber, reader: Reader) -> None:
+    async def _read_one(self, each: _Subscriber) -> None:
         """Read a subscription to its end."""
-        each.reader = reader
+        reader, batch = each.reader, each.batch
+        assert reader is not None
         turn_ends_at = time.monotonic() + TURN_S
-        batch: deque[Message | Gap] = deque()
-        try:
-            async for item in reader:
-                batch.append(item)
+        while not each.is_stopped:
+            if not batch:
+                try:
+                    batch.append(await anext(reader))
+                except StopAsyncIteration:
+                    return
                 while each.thread is not None and reader.pending and len(batch) < BATCH_MAX:
                     batch.append(await anext(reader))
-                while batch:
-                    await self._take(each, batch)
-                if time.monotonic() >= turn_ends_at:
-                    await asyncio.sleep(0)
-                    turn_ends_at = time.monotonic() + TURN_S
-        finally:
-            batch.clear()  # A thread may still work on it.
+            await self._take(each)
+            if time.monotonic() >= turn_ends_at:
+                await asyncio.sleep(0)
+                turn_ends_at = time.monotonic() + TURN_S
 
-    async def _take(self, each: _Subscriber, batch: deque[Message | Gap]) -> None:
+    async def _take(self, each: _Subscriber) -> None:
         """Call the function with the next message, or a thread with the next ones."""
-        first = batch[0]
+        first = each.batch[0]
         if isinstance(first, Gap):
-            batch.popleft()
+            each.batch.popleft()
             each.missed.set()
         if isinstance(first, Gap) or each.missed.is_set():
             await self._tell_gap(each)
-        elif each.thread is None:
-            async with each.turn:
-                batch.popleft()
+            return
+        async with each.turn:
+            if each.is_stopped:
+                return
+            if each.thread is None:
+                each.batch.popleft()
                 each.lately.began_at = time.monotonic()
-                await self._note(each, call(each.function, first), first)
-        else:
-            loop = asyncio.get_running_loop()
-            async with each.turn:
-                outcome, last = await loop.run_in_executor(each.thread, _work, each, batch, loop)
-                await self._note(each, outcome, last)
+                outcome, last = _call(each, self._callbacks.context, each.function, first), first
+            else:
+                loop, context = asyncio.get_running_loop(), self._callbacks.context
+                outcome, last = await loop.run_in_executor(
+                    each.thread, _work, each, context, first, loop
+                )
+            await self._note(each, outcome, last)
 
     async def _note(self, each: _Subscriber, outcome: Outcome, at: Message | None) -> None:
-        """Wait for what a function has begun, and log its error.
+        """Await the result of a call if it is awaitable, and log its error.
 
         at: the message with which it was called; None for `on_gap`.
         """
         result, error = outcome
-        if asyncio.iscoroutine(result):
-            steps = Steps(result, partial(self._note_blocked, each))
-            _, error = await call_async(lambda: steps)
-        each.lately.began_at = None
+        if each.context is not None and is_awaitable(result):
+            blocked = partial(self._note_blocked, each)
+            _, error = await Steps(cast(Awaitable[object], result), each.context, blocked)
+        each.context = each.lately.began_at = None
+        task = asyncio.current_task()
+        if task is not None and task.cancelling():
+            if isinstance(error, asyncio.CancelledError):
+                raise error
+            await _uncancel(task)
         if error is None:
             if at is not None:
                 each.lately.note_success()
             return
-        task = asyncio.current_task()
-        if isinstance(error, asyncio.CancelledError) and task is not None and task.cancelling():
-            raise error
         self._callbacks.errors += 1
         each.lately.note_error(error, time.monotonic())
         logger.error(
@@ -285,22 +339,27 @@ class Subscribers:
 
     async def _watch(self, each: _Subscriber) -> None:
         """Call `on_gap` also while no message comes."""
-        while True:
+        while not each.is_stopped:
             await each.missed.wait()
             await self._tell_gap(each)
 
     async def _tell_gap(self, each: _Subscriber) -> None:
         async with each.turn:
-            if each.missed.is_set():
+            if each.is_stopped or not each.missed.is_set():
+                return
+            if each.on_gap is None:
                 each.missed.clear()
-                if each.on_gap is None:
-                    return
-                if each.thread is None:
-                    outcome = call(each.on_gap)
-                else:
-                    loop = asyncio.get_running_loop()
-                    outcome = await loop.run_in_executor(each.thread, call, each.on_gap)
-                await self._note(each, outcome, None)
+                return
+            call_on_gap = partial(_call, each, self._callbacks.context, each.on_gap)
+            if each.thread is None:
+                each.missed.clear()
+                outcome = call_on_gap()
+            else:
+                # This raises if no thread can be started, and the gap is still owed then.
+                calling = asyncio.get_running_loop().run_in_executor(each.thread, call_on_gap)
+                each.missed.clear()
+                outcome = await calling
+            await self._note(each, outcome, None)
 
     def _miss(self) -> None:
         """Messages may be missing in all subscriptions."""
@@ -327,24 +386,44 @@ class Subscribers:
             self._miss()
 
 
+def _call(
+    each: _Subscriber, context: Context, function: Callable[..., object], *arguments: object
+) -> Outcome:
+    """Call a function of `each`. If it returns an awaitable, `each.context` stays set for that."""
+    each.context = isolate(context)
+    outcome = call(each.context, function, *arguments)
+    if not is_awaitable(outcome[0]):
+        each.context = None
+    return outcome
+
+
 def _work(
-    each: _Subscriber, batch: deque[Message | Gap], loop: asyncio.AbstractEventLoop
-) -> tuple[Outcome, Message | None]:
-    """Call the function in its thread with one message after the other.
+    each: _Subscriber, context: Context, message: Message, loop: asyncio.AbstractEventLoop
+) -> tuple[Outcome, Message]:
+    """Call the function in its thread with one message after the other. Return the last outcome,
+    and its message.
 
     Returns early at a gap, and for an outcome that the loop has to look at.
     """
     outcome: Outcome = (None, None)
-    last = None
-    while batch and isinstance(message := batch[0], Message) and not each.missed.is_set():
-        batch.popleft()
-        last = message
+    batch = each.batch
+    while batch and isinstance(batch[0], Message) and not (each.missed.is_set() or each.is_stopped):
+        message = cast(Message, batch.popleft())
         each.lately.began_at = time.monotonic()
-        outcome = call(each.function, _for_thread(message, loop) if each.wanted.name else message)
-        if outcome[1] is not None or asyncio.iscoroutine(outcome[0]):
+        given = _for_thread(message, loop) if each.wanted.name else message
+        outcome = _call(each, context, each.function, given)
+        if outcome[1] is not None or each.context is not None:
             break
         each.lately.note_success()
-    return outcome, last
+    return outcome, message
+
+
+async def _uncancel(task: asyncio.Task[object]) -> None:
+    """Withdraw cancellations that a call has left on the task, as TaskGroup does in Python 3.11."""
+    with contextlib.suppress(asyncio.CancelledError):
+        await asyncio.sleep(0)
+    while task.uncancel():
+        pass
 
 
 def _for_thread(message: Message, loop: asyncio.AbstractEventLoop) -> Message:

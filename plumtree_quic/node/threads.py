@@ -6,9 +6,10 @@ busy, a node could neither open its store nor close it.
 
 import asyncio
 import threading
+import time
 from collections.abc import Callable
 from concurrent.futures import Executor, Future
-from time import monotonic
+from math import inf
 from typing import Any, TypeVar
 
 _T = TypeVar("_T")
@@ -62,10 +63,10 @@ async def outlast(work: asyncio.Future[_T], timeout_s: float) -> bool:
     Cancelling this call does not shorten it. It then raises CancelledError in the end.
     """
     cancelled: asyncio.CancelledError | None = None
-    end_by = monotonic() + timeout_s
-    while not work.done() and (left_s := end_by - monotonic()) > 0:
+    end_by = time.monotonic() + timeout_s
+    while not work.done() and (left_s := end_by - time.monotonic()) > 0:
         try:
-            await asyncio.wait([work], timeout=left_s)
+            await asyncio.wait([work], timeout=None if left_s == inf else left_s)
         except asyncio.CancelledError as error:
             cancelled = error
     if cancelled is not None:

@@ -25,27 +25,31 @@ class Workers(Executor):
         self._work: SimpleQueue[tuple[Future[Any], Callable[[], Any]] | None] = SimpleQueue()
         self._lock = threading.Lock()
         self._threads = 0
-        # Threads that wait for work, and that no work in the queue is for.
-        self._spare = 0
+        # Calls that wait or run.
+        self._calls = 0
         self._is_closed = False
 
     def submit(
         self, function: Callable[_P, _T], /, *args: _P.args, **options: _P.kwargs
     ) -> Future[_T]:
-        """Call `function` in a thread."""
+        """Call `function` in a thread.
+
+        Raises:
+            RuntimeError: there is no thread, and none can be started. A later call may succeed.
+        """
         future: Future[_T] = Future()
-        is_short = False
         with self._lock:
             if self._is_closed:
                 raise RuntimeError(f"the threads of {self._name} have ended")
+            if self._threads <= self._calls and self._threads < self._threads_max:
+                try:
+                    threading.Thread(target=self._run, name=self._name, daemon=True).start()
+                    self._threads += 1
+                except RuntimeError:
+                    if not self._threads:
+                        raise
+            self._calls += 1
             self._work.put((future, partial(function, *args, **options)))
-            if self._spare:
-                self._spare -= 1
-            elif self._threads < self._threads_max:
-                self._threads += 1
-                is_short = True
-        if is_short:
-            threading.Thread(target=self._run, name=self._name, daemon=True).start()
         return future
 
     def _run(self) -> None:
@@ -59,8 +63,8 @@ class Workers(Executor):
                 except BaseException as raised:
                     error = raised
             with self._lock:
-                # Whoever waits for the result may have more work for this thread.
-                self._spare += 1
+                # Before the result is set: its receiver may have more work for this thread.
+                self._calls -= 1
             if is_wanted:
                 future.set_exception(error) if error is not None else future.set_result(result)
             # While the thread waits, it holds no argument and no result.

@@ -16,7 +16,7 @@ from plumtree_quic.ids import NodeId
 from plumtree_quic.node.blocking import BlockingNode
 from plumtree_quic.node.delegate import Delegate
 from plumtree_quic.node.loop_thread import LoopThread, running_loop, wait_for
-from plumtree_quic.node.node import Node, loop_of
+from plumtree_quic.node.node import Node, abort, loop_of
 from plumtree_quic.security.certs import DevCa
 from plumtree_quic.security.credentials import QuicConfig
 from plumtree_quic.store.contract import MessageStore
@@ -137,6 +137,7 @@ class _Lab:
         self.relay.cut_off(name)
         node = self.nodes.pop(name, None)
         if node is not None:
+            abort(node)
             end = self.loop.create_task(node.shutdown())
             self._ends.add(end)
 

@@ -10,7 +10,7 @@ from plumtree_quic.config import PlumtreeConfig
 from plumtree_quic.config.checks import check_count, refuse
 from plumtree_quic.errors import LocalProtocolError, TimedOut
 from plumtree_quic.node.drivers import make_driver
-from plumtree_quic.node.functions import is_called
+from plumtree_quic.node.functions import current_call
 from plumtree_quic.node.loop_thread import running_loop
 from plumtree_quic.node.node import Node, driver_of, hold_calls, loop_of
 from plumtree_quic.security.certs import DevCa
@@ -96,7 +96,7 @@ async def _wait_for_records(nodes: Sequence[Node]) -> None:
 
 async def _wait_for_subscribers(nodes: Sequence[Node]) -> None:
     """Wait until all nodes have the same messages, and their subscribers have returned."""
-    if not is_called.get():  # else the subscriber that broadcasts would wait for itself
+    if current_call.get() is None:  # else the subscriber that broadcasts would wait for itself
         await _wait_while(lambda: in_messages(_running(nodes)), "the message was sent, but")
 
 

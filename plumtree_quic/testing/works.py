@@ -67,9 +67,9 @@ class Works:
 
     def begin(self, work: Work, submit: Callable[[], "asyncio.Future[_T]"]) -> "asyncio.Future[_T]":
         """Let `submit` give the work to a thread, which calls `run`."""
-        self._works[work] = None
         with self._beginning:
             future = submit()
+            self._works[work] = None
         # Nobody waits for a function whose caller was cancelled.
         future.add_done_callback(lambda _: self._works.pop(work, None))
         return future

@@ -85,8 +85,7 @@ async def test_another_member_is_asked_only_if_the_first_has_not_started(pki):
             await a.request_any(b"", handler="price")
         assert seen == ["failed"]
 
-        leaving = inside.handlers(b)
-        leaving.is_leaving = True
+        inside.handlers(b).reject_waiting()
         for _ in range(10):
             with pytest.raises(RemoteError) as error:
                 await a.request_any(b"", handler="price")

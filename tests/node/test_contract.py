@@ -1,7 +1,6 @@
 """What `Node` promises to the program that embeds it, one promise a test."""
 
 import asyncio
-import logging
 import socket
 
 import pytest
@@ -96,13 +95,3 @@ async def test_drain_returns_when_what_was_accepted_is_with_our_peers(pki):
             while a.stats()["messages_delivered"] < 1 or c.stats()["messages_delivered"] < 301:
                 await asyncio.sleep(0.01)
         assert b.peer_count() == c.peer_count() == 2
-
-
-async def test_shutdown_says_how_much_was_not_sent(pki, caplog):
-    async with cluster(pki, "ab") as (a, _):
-        await a.broadcast(bytes(60_000))
-        # Accepted in this turn of the loop, and nothing leaves before its end.
-        with caplog.at_level(logging.WARNING, logger="plumtree_quic"):
-            await a.shutdown()
-    (told,) = [each for each in caplog.records if getattr(each, "event", "") == "node.unsent"]
-    assert "bytes unsent" in told.getMessage()

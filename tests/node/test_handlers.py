@@ -22,6 +22,8 @@ OPEN = SimpleNamespace(refusal=lambda _peer, _name: None)
 class Post:
     """Keeps the answers. A full link takes none until `room` is set."""
 
+    me = None
+
     def __init__(self):
         self.answers, self.arriving, self.released = [], {}, []
         self.room = asyncio.Event()
@@ -265,31 +267,21 @@ def test_an_answer_that_waits_for_room_is_dropped_at_the_deadline(handlers, post
     run(main())
 
 
-def test_a_node_that_leaves_answers_what_it_has_begun_and_takes_no_more(handlers, post):
+def test_a_stopping_node_answers_running_requests_and_rejects_the_others(handlers, post):
     async def main():
         gate = Gate()
         handlers.add("price", gate, 1)
-        ask(handlers, b"a")
-        finishing = asyncio.create_task(handlers.finish(60))
-        await asyncio.sleep(1)
-        assert not finishing.done()
-        handlers.receive(ASKER, call(2))
+        ask(handlers, b"running", b"queued")
+        handlers.receive(ASKER, large_call(3))
+        handlers.withdraw()
+        handlers.receive(ASKER, call(4))
+        handlers.reject_waiting()
+        post.arriving[3].set_result(None)
         gate.open.set()
-        await finishing
-        assert post.told() == [refusal(2, Refusal.LEAVING), (1, DirectKind.REPLY, b"A")]
-
-    run(main())
-
-
-def test_a_node_that_leaves_waits_no_longer_than_it_may(handlers, caplog):
-    async def main():
-        handlers.add("price", Gate(), 1)
-        ask(handlers, b"a", left_s=60)
-        before = asyncio.get_running_loop().time()
-        await handlers.finish(5)
-        assert asyncio.get_running_loop().time() == pytest.approx(before + 5)
-        assert "Gate" in caplog.text
-        handlers.close()
+        await asyncio.sleep(1)
+        rejected = [refusal(seq, Refusal.LEAVING) for seq in (4, 2, 3)]
+        assert post.told() == [*rejected, (1, DirectKind.REPLY, b"RUNNING")]
+        assert not list(handlers.calls())
 
     run(main())
 

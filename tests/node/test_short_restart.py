@@ -20,7 +20,7 @@ def kill(victim):
     driver.closed = True
     driver._socket.close()
     driver._alarm.close()
-    victim._life._watcher.cancel()
+    victim._life.tasks[0].cancel()
 
 
 async def leave(member):

@@ -73,7 +73,8 @@ def wanted(**changes):
 
 async def finish(source, subscribers):
     source.end()
-    await subscribers.end(WAIT_S)
+    await until(lambda: not subscribers.busy())
+    subscribers.cancel()
 
 
 # --- messages -----------------------------------------------------------------------------------
@@ -388,54 +389,6 @@ async def test_functions_finish_what_came_before_the_end(pki):
         assert len(got) == 50
         with pytest.raises(NodeClosed):
             b.subscriber(None, take)
-
-
-async def test_a_function_that_never_returns_is_named_and_does_not_hold_up_the_end(
-    source, subscribers, caplog
-):
-    stop = threading.Event()
-
-    def hangs(_message):
-        stop.wait()
-
-    async def hangs_too(_message):
-        await asyncio.Event().wait()
-
-    for function in (hangs, hangs_too):
-        subscribers.add(wanted(), function, None)
-    subscribers.begin()
-    for each in source.readers:
-        each.put(message(1))
-    source.end()
-    await subscribers.end(0.05)
-    stop.set()
-    for name in ("hangs", "hangs_too"):
-        assert f"{name} (all topics) had not finished" in caplog.text
-
-
-async def test_a_shutdown_that_is_cancelled_while_a_function_works_still_ends_the_node(pki):
-    begun, cancelled = asyncio.Event(), asyncio.Event()
-
-    async def work(_message):
-        begun.set()
-        try:
-            await asyncio.Event().wait()
-        finally:
-            cancelled.set()
-
-    a = node(pki, "a")
-    a.subscriber(None, work, own=True)
-    await a.start()
-    await a.broadcast(b"")
-    await begun.wait()
-    ending = asyncio.create_task(a.shutdown())
-    # The subscriptions are closed when only the function is left to wait for.
-    await until(lambda: not [*inside.readers(a)])
-    ending.cancel()
-    with pytest.raises(asyncio.CancelledError):
-        await ending
-    assert await asyncio.wait_for(a.wait_closed(), 1) is None
-    await asyncio.wait_for(cancelled.wait(), 1)
 
 
 async def test_on_gap_may_shut_its_node_down(pki):

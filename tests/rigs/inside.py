@@ -59,7 +59,7 @@ def reading(node):
 
 def events(node):
     """Tells the application what happens in the cluster."""
-    return node._events
+    return node._life.events
 
 
 def peer_waiters(node):

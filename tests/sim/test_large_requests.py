@@ -8,6 +8,7 @@ import pytest
 
 from plumtree_quic import LinkError, PlumtreeConfig, PlumtreeError, Policy, TimedOut
 from plumtree_quic.node.authorization import Authorization
+from plumtree_quic.node.goaway import GoAway
 from plumtree_quic.node.handlers import KINDS, Handlers
 from plumtree_quic.node.post import Post
 from plumtree_quic.node.requests import Requests
@@ -51,7 +52,7 @@ class Service:
         size = host.config.max_message_size
         rights = Authorization(SimpleNamespace(policy=Policy()), self.post, print)
         self.handlers = Handlers(size, self.post, rights, lambda _names: None)
-        self.requests = Requests(size, self.post, rights)
+        self.requests = Requests(size, self.post, rights, GoAway(lambda: host.driver))
         host.direct = self.receive_soon
 
     def receive_soon(self, peer, message):

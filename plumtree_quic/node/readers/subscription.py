@@ -120,6 +120,9 @@ class _Reader(NotPicklable, Generic[_T]):
 
     def close(self) -> None:
         """Receive nothing more. The application can still read what is queued."""
+        self._stop()
+
+    def _stop(self) -> None:
         self._closed = True
         self._end(self)
         self._waiters.wake()
@@ -504,3 +507,8 @@ class OrderedSubscription(_Reader[Message | Gap]):
 
 
 Reader = Subscription | OrderedSubscription
+
+
+def suspend(reader: Reader) -> None:
+    """Close a durable subscription. What it holds back for the order stays in the store."""
+    reader._stop()

@@ -1,0 +1,314 @@
+"""The shutdown order: running work completes, within shutdown_timeout, whoever starts it."""
+
+import asyncio
+import contextlib
+import os
+import time
+
+import anyio
+import pytest
+
+from plumtree_quic import (
+    MemberState,
+    MemoryStore,
+    NodeClosed,
+    ReplyLost,
+    SqliteStore,
+    TimedOut,
+)
+from plumtree_quic.testing import cluster
+from tests.rigs.lifecycle import TIMEOUT_S, events, in_virtual_time, pair, start, state_of
+
+
+@pytest.mark.parametrize("kind", ["async", "def"])
+@pytest.mark.parametrize("order", ["unordered", "fifo"])
+@in_virtual_time
+async def test_a_backlog_can_publish_request_and_acknowledge(kind, order):
+    billed, receipts, store = [], [], MemoryStore()
+
+    async def bill(message):
+        await asyncio.sleep(0.1)
+        price = await shop.request(office.id, message.payload, handler="price")
+        await shop.broadcast(price, "receipts")
+        billed.append(message.payload)
+        await message.ack()
+
+    def bill_in_thread(message):
+        time.sleep(0.1)
+        price = shop.blocking.request(office.id, message.payload, handler="price")
+        shop.blocking.broadcast(price, "receipts")
+        billed.append(message.payload)
+        message.ack()
+
+    orders = [b"%d" % number for number in range(20)]
+    async with cluster(1) as net:
+        (office,) = net
+        office.handler("price", lambda request: request.payload)
+        office.subscriber("receipts", lambda message: receipts.append(message.payload))
+        for run in range(2):
+            shop = net.node("shop", store=store)
+            function = bill if kind == "async" else bill_in_thread
+            shop.subscriber("orders", function, ack="manual", order=order)
+            async with shop:
+                await shop.ready()
+                await net.converged()
+                if run == 0:
+                    await office.broadcast_many(orders, "orders")
+                await asyncio.sleep(3 if run else 0.15)
+            assert billed == receipts == orders
+
+
+@in_virtual_time
+async def test_a_backlog_longer_than_the_timeout_is_cut_between_two_calls(caplog):
+    billed, store = [], MemoryStore()
+
+    async def bill(message):
+        billed.append(message.payload)
+        await asyncio.sleep(0.7)
+        await shop.broadcast(b"", "receipts")
+        await message.ack()
+
+    orders = [b"%d" % number for number in range(15)]
+    async with cluster(1) as net:
+        for run in range(2):
+            shop = net.node("shop", store=store)
+            shop.subscriber("orders", bill, ack="manual")
+            async with shop:
+                if run == 0:
+                    await net.converged()
+                    await net[0].broadcast_many(orders, "orders")
+                await asyncio.sleep(0.5)
+            assert (len(billed) < len(orders)) == (run == 0)
+    assert billed == orders
+    assert "they stay in the store" in events(caplog, "subscriber.unfinished")[0]
+
+
+@in_virtual_time
+async def test_a_steady_stream_does_not_prolong_the_shutdown():
+    async def publish():
+        while True:
+            await office.broadcast(b"", "orders")
+            await asyncio.sleep(0.01)
+
+    async with pair() as (_, office, shop):
+        shop.subscriber("orders", lambda _: asyncio.sleep(0.02))
+        publishing = asyncio.create_task(publish())
+        await asyncio.sleep(1)
+        began_at = time.monotonic()
+        await shop.leave()
+        assert time.monotonic() - began_at < 2
+        assert shop.stats()["delegate_errors"] == 0
+        publishing.cancel()
+
+
+async def test_a_subscriber_gets_what_its_own_node_published_last(tmp_path):
+    got = []
+    async with cluster(0) as net:
+        shop = net.node("shop", store=SqliteStore(tmp_path / "store.db"))
+        shop.subscriber("last", got.append, own=True)
+        async with shop:
+            sending = asyncio.create_task(shop.broadcast(b"", "last"))
+            await asyncio.sleep(0)
+        await sending
+    assert len(got) == 1
+
+
+@pytest.mark.parametrize("call", ["drain", "leave"])
+@in_virtual_time
+async def test_a_running_handler_can_publish_and_call_its_own_node(call):
+    async with pair() as (_, office, shop):
+        saved = office.subscribe("saved")
+        shop.handler("tax", lambda _: b"20 %")
+
+        @shop.handler("order")
+        async def order(request):
+            await asyncio.sleep(1)
+            await shop.broadcast(request.payload, "saved")
+            return await shop.request(shop.id, b"", handler="tax")
+
+        asking = asyncio.create_task(office.request(shop.id, b"tea", handler="order"))
+        await asyncio.sleep(0.1)
+        await getattr(shop, call)()
+        assert (await asking, saved.pending) == (b"20 %", 1)
+        with pytest.raises(NodeClosed, match="draining"):
+            await shop.broadcast(b"")
+
+
+@in_virtual_time
+async def test_after_drain_subscribers_still_get_messages():
+    async with pair() as (_, office, shop):
+        got = []
+        shop.subscriber("orders", got.append)
+        assert await shop.drain()
+        await office.broadcast(b"", "orders")
+        await asyncio.sleep(1)
+        assert len(got) == 1
+
+
+@in_virtual_time
+async def test_stuck_work_and_a_silent_peer_fit_in_the_timeout(caplog):
+    cancelled = []
+
+    async def hang(_):
+        try:
+            await asyncio.Event().wait()
+        finally:
+            cancelled.append(shop.health().reasons)
+
+    async with pair() as (net, office, shop):
+        shop.handler("hang", hang)
+        shop.subscriber("hang", hang)
+        asking = asyncio.create_task(office.request(shop.id, b"", 60, handler="hang"))
+        await office.broadcast(b"", "hang")
+        await asyncio.sleep(1)
+        net.partition(shop)
+        await shop.broadcast(b"")
+        began_at = time.monotonic()
+        await shop.__aexit__(None, None, None)
+        assert time.monotonic() - began_at <= TIMEOUT_S
+        assert len(cancelled) == 2
+        with pytest.raises(ReplyLost):
+            await asking
+    assert "hang" in events(caplog, "handler.unanswered")[0]
+    assert "hang" in events(caplog, "subscriber.unfinished")[0]
+
+
+async def test_shutdown_without_leave_logs_how_much_was_not_sent(caplog):
+    async with pair() as (net, _, shop):
+        await shop.broadcast(b"")
+        await net.converged()
+        net.partition(shop)
+        with contextlib.suppress(TimedOut):
+            await shop.broadcast_many([os.urandom(60_000)] * 100, timeout=0.1)
+        await shop.shutdown()
+    assert "bytes unsent" in events(caplog, "node.unsent")[0]
+
+
+async def test_anyio_cannot_cancel_the_shutdown():
+    got, sent = [], asyncio.Event()
+
+    async def serve():
+        async with shop:
+            await net.converged()
+            await shop.broadcast_many([bytes(1_000)] * 500, "orders")
+            sent.set()
+            await anyio.sleep_forever()
+
+    async with cluster(1) as net:
+        shop = net.node("shop")
+        net[0].subscriber("orders", got.append)
+        async with anyio.create_task_group() as group:
+            group.start_soon(serve)
+            await sent.wait()
+            group.cancel_scope.cancel()
+        await net.converged()
+        assert (len(got), state_of(shop, net[0])) == (500, MemberState.LEFT)
+
+
+@in_virtual_time
+async def test_an_application_that_cancels_all_tasks_still_stops_gracefully():
+    got = []
+
+    async def take(message):
+        got.append(message)
+        await asyncio.sleep(0.1)
+
+    async def serve():
+        async with shop:
+            await shop.broadcast_many([b""] * 10, "orders")
+            await asyncio.Event().wait()
+
+    async with cluster(0) as net:
+        shop = net.node("shop")
+        shop.subscriber("orders", take, own=True)
+        serving = asyncio.create_task(serve())
+        await asyncio.sleep(0.35)
+        for task in asyncio.all_tasks() - {asyncio.current_task()}:
+            task.cancel()
+        await asyncio.wait([serving])
+    assert len(got) == 10
+
+
+async def directly(shop):
+    await shop.leave()
+    await shop.shutdown()
+
+
+async def through_a_task(shop):
+    await asyncio.gather(directly(shop))
+
+
+def in_a_thread(shop):
+    shop.blocking.leave()
+    shop.blocking.shutdown()
+
+
+@pytest.mark.parametrize("stop", [directly, through_a_task, in_a_thread])
+@pytest.mark.parametrize("place", ["subscriber", "handler"])
+@in_virtual_time
+async def test_a_user_function_can_stop_its_node(stop, place, caplog):
+    async with pair() as (_, office, shop):
+        others, returned = [], []
+
+        async def work(message):
+            await asyncio.sleep(0.1)
+            others.append(message)
+
+        async def on_loop(_):
+            await stop(shop)
+            returned.append(len(others))
+            return b""
+
+        def in_thread(_):
+            stop(shop)
+            returned.append(len(others))
+            return b""
+
+        shop.subscriber("work", work)
+        getattr(shop, place)("stop", in_thread if stop is in_a_thread else on_loop)
+        await office.broadcast_many([b""] * 5, "work")
+        began_at = time.monotonic()
+        if place == "subscriber":
+            await office.broadcast_many([b""] * 2, "stop")
+        else:
+            with contextlib.suppress(ReplyLost):
+                await office.request(shop.id, b"", handler="stop")
+        await shop.wait_closed()
+        assert time.monotonic() - began_at < TIMEOUT_S / 3
+        await asyncio.sleep(1)
+        assert (returned, state_of(shop, office)) == ([5], MemberState.LEFT)
+    assert not [each for each in caplog.records if each.levelname == "ERROR"]
+
+
+@in_virtual_time
+async def test_a_handler_that_only_starts_the_shutdown_is_waited_for():
+    async with pair() as (_, office, shop):
+        stopping = []
+
+        @shop.handler("stop")
+        async def stop(_):
+            stopping.append(asyncio.create_task(directly(shop)))
+            await asyncio.sleep(0.3)
+            await shop.broadcast(b"")
+            return b"stopping"
+
+        assert await office.request(shop.id, b"", handler="stop") == b"stopping"
+        await stopping[0]
+
+
+@in_virtual_time
+async def test_a_crashed_node_calls_no_more_subscribers():
+    got = []
+
+    async def take(message):
+        got.append(message)
+        await asyncio.sleep(1)
+
+    async with cluster(1) as net:
+        shop = await start(net, "shop")
+        shop.subscriber("orders", take)
+        await net[0].broadcast_many([b""] * 5, "orders")
+        await asyncio.sleep(0.5)
+        net.crash(shop)
+        await asyncio.sleep(10)
+    assert len(got) == 1

@@ -1,0 +1,45 @@
+"""Small clusters in virtual time, for the tests of starting and stopping."""
+
+import contextlib
+import functools
+
+from plumtree_quic import PlumtreeConfig
+from plumtree_quic.testing import cluster, run_in_virtual_time
+
+TIMEOUT_S = PlumtreeConfig.lan().shutdown_timeout
+
+
+def in_virtual_time(test):
+    """Run an `async def` test in virtual time."""
+
+    @functools.wraps(test)
+    def run(*args, **options):
+        run_in_virtual_time(test(*args, **options), seed=1)
+
+    return run
+
+
+async def start(net, name, **handlers):
+    """Add a running member with these handlers."""
+    node = net.node(name)
+    for each, function in handlers.items():
+        node.handler(each, function)
+    await node.start()
+    await net.converged()
+    return node
+
+
+@contextlib.asynccontextmanager
+async def pair():
+    """Yield the network, a node that stays, and one to stop."""
+    async with cluster(1) as net:
+        yield net, net[0], await start(net, "shop")
+
+
+def state_of(node, observer):
+    return next(each.state for each in observer.members() if each.node_id == node.id)
+
+
+def events(caplog, name):
+    """Return the messages of the log records with this event."""
+    return [each.getMessage() for each in caplog.records if getattr(each, "event", "") == name]
