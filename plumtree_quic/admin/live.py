@@ -74,7 +74,7 @@ class Recorder:
 
     def start(self) -> None:
         """Begin to record. It ends with the node."""
-        self._tasks = [Supervised("the live page", each) for each in (self._count, self._listen)]
+        self._tasks = [Supervised("live page", each) for each in (self._count, self._listen)]
 
     async def close(self) -> None:
         """Stop recording."""

@@ -33,7 +33,7 @@ class AdminServer:
     """Serves the operator and the clients of one node, over HTTP and Unix sockets, as the settings
     say.
 
-    `Node.run` and `Node.lifespan` do this automatically. Make your own for a node that you start
+    `Node.run` and `Node.lifespan` do this automatically. Create your own for a node that you start
     with `async with`, or to get an error instead of a warning when a server cannot start. It
     replaces the automatic one.
 
@@ -100,7 +100,7 @@ class AdminServer:
         if service.automatic is not self:
             await service.close_automatic()
         self._is_open = True
-        self._following = Supervised("the admin server", self._follow_node)
+        self._following = Supervised("admin server", self._follow_node)
         for server in self.http:
             with self._attempt("http_probes" if server.probes_only else "http"):
                 await server.start()

@@ -456,6 +456,10 @@ class BlockingNode(NotPicklable):
             self._wait(work)  # raises, and the node goes on
         try:
             self._wait(work)
+        except NodeClosed:
+            # Another thread may end the loop as soon as the node has closed.
+            if loop_of(self._node) is not None:
+                raise
         finally:
             self._end_thread()
 

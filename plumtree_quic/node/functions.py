@@ -18,14 +18,16 @@ class Call:
     """Identifies one call of a user function.
 
     Attributes:
-        is_executing: whether its code is on a stack now, and not suspended or finished.
+        task_id: the id() of the task that awaits it. A reference would make a cycle.
     """
 
-    is_executing = False
+    task_id = 0
 
 
 current_call: ContextVar[Call | None] = ContextVar("current_call", default=None)
 """The call that runs this code, or that has started the task which does."""
+blocked_call: ContextVar[Call | None] = ContextVar("blocked_call", default=None)
+"""The call whose thread waits for this task."""
 
 
 def isolate(context: Context) -> Context:
@@ -39,15 +41,10 @@ def call(context: Context, function: Callable[..., object], *arguments: object) 
     """Call `function` in a context from `isolate`. A future cannot hold every exception, so this
     returns it.
     """
-    this = context[current_call]
-    assert this is not None
-    this.is_executing = True
     try:
         return context.run(function, *arguments), None
     except BaseException as error:
         return None, error
-    finally:
-        this.is_executing = False
 
 
 def is_awaitable(result: object) -> bool:

@@ -31,23 +31,23 @@ class GoAway:
     _confirmed: dict[NodeId, LinkFace] = attrs.field(factory=dict)
     _draining: dict[NodeId, LinkFace] = attrs.field(factory=dict)
 
-    def announce(self) -> bool:
-        """Send GOAWAY on the links that have not had it.
-
-        Returns whether the node can close: no call and no answer is in flight to a live peer.
-        """
-        driver, is_quiet = self._running(), True
+    def announce(self) -> None:
+        """Send GOAWAY on the links that have not had it."""
+        driver = self._running()
         for link in driver.endpoint.links():
-            peer = link.peer
-            if driver.core.table.state_of(member_key(peer)) is MemberState.DEAD:
-                continue
-            if link.features & Feature.GOAWAY:
-                if self._sent.get(peer) is not link:
-                    self._sent[peer] = link
-                    driver.direct.send(peer, Direct(DirectKind.GOAWAY, 0, b""))
-                is_quiet &= self._confirmed.get(peer) is link
-            is_quiet &= link.acknowledged(Lane.DIRECT) >= link.written(Lane.DIRECT)
-        return is_quiet
+            if link.features & Feature.GOAWAY and self._sent.get(link.peer) is not link:
+                self._sent[link.peer] = link
+                driver.direct.send(link.peer, Direct(DirectKind.GOAWAY, 0, b""))
+
+    def has_in_flight(self) -> bool:
+        """Whether a call or an answer may be in flight between this node and a live peer."""
+        driver = self._running()
+        return any(
+            self._confirmed.get(link.peer) is not self._sent.get(link.peer)
+            or link.acknowledged(Lane.DIRECT) < link.written(Lane.DIRECT)
+            for link in driver.endpoint.links()
+            if driver.core.table.state_of(member_key(link.peer)) is not MemberState.DEAD
+        )
 
     def receive(self, peer: NodeId, message: Direct) -> None:
         """Handle a GOAWAY or a GOAWAY_ACK."""

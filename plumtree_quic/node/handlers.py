@@ -367,7 +367,7 @@ class Handlers:
         try:
             work = job.handler.call(context, job.request)
         except RuntimeError as error:
-            # The function has not run, so the asker can retry or fail over.
+            # The function has not run, so the caller can retry or fail over.
             self._note_error(job, error)
             self._reject(job, Refusal.BUSY)
             return
@@ -521,13 +521,13 @@ class Handlers:
     def calls(self) -> Iterator[Call | None]:
         """Yield the calls that have not ended, and None for each request that is still arriving.
 
-        Requests wait for a place only while calls run.
+        Requests are queued only while calls run.
         """
         for handler in self._handlers.values():
             yield from (job.call for job in (*handler.running, *handler.arriving))
 
     def reject_waiting(self) -> None:
-        """Start no more calls. The askers of queued requests can fail over."""
+        """Start no more calls. The callers of queued requests can fail over."""
         self._is_leaving = self._is_closed = True
         for handler in self._handlers.values():
             jobs = (*handler.waiting, *handler.arriving)
@@ -546,10 +546,10 @@ class Handlers:
                 handler.threads.shutdown()
 
     def log_unanswered(self, counts: Callable[[Call | None], bool]) -> None:
-        """Name the handlers whose askers still wait."""
+        """Name the handlers whose callers still wait."""
         if late := [job.handler.said for job in self._jobs.values() if counts(job.call)]:
             logger.warning(
-                "the node is stopping, and %d requests are not answered yet by handler %s",
+                "the node is stopping, and %d requests are still pending in handler %s",
                 len(late),
                 ", ".join(sorted(set(late))),
                 extra={"event": "handler.unanswered"},

@@ -76,6 +76,8 @@ if TYPE_CHECKING:
 
 logger = logging.getLogger("plumtree_quic")
 
+Registration = tuple[object, Callable[["Life"], None]]
+
 AUTO = "auto"
 # What to do when two processes have one name, by the setting `instance`.
 _CURES = {
@@ -125,11 +127,12 @@ class Life:
         parts: None before the first start.
         loop: the event loop on which the node runs, from its start to its end; else None.
         conflict: why the node stopped, if another process took over its identity.
-        closed: set when the node has ended.
+        links_closed, closed: set in step 5 of the shutdown, and at its end.
+        can_restart: whether a `lifespan` has run the node, and may do so again.
         accepts_broadcasts: False from step 3 of the shutdown on.
         context: the context variables of `start`. Each call of a user function gets a copy.
         tasks: run until the node closes.
-        keeper: writes the known peers, for the last time after the node has closed.
+        keeper: writes the known peers, for the last time after `links_closed`.
         place: the node's address and its own directory.
         peers: woken when a link comes up or a member joins.
         node_id: the node's name. With instance="auto" it is complete once the node has started.
@@ -162,13 +165,16 @@ class Life:
     meet: Callable[[], Awaitable[None]] | None = None
     place: Place = attrs.field(init=False)
     peers: Waiters = attrs.field(factory=Waiters)
+    links_closed: asyncio.Event = attrs.field(factory=asyncio.Event)
+    can_restart: bool = False
     accepts_broadcasts: bool = True
     context: Context = attrs.field(factory=Context)
     tasks: list[Supervised] = attrs.field(factory=list)
     keeper: Supervised | None = None
     _reading_crls: asyncio.Future[None] | None = None
-    # What the application had set up at the start, for `successor`.
-    _setup: list[Callable[["Life"], None]] = attrs.field(factory=list)
+    # For `successor`: what the application registered before the start, and after the end.
+    _registered: list[Registration] = attrs.field(factory=list)
+    _registered_next: list[Registration] = attrs.field(factory=list)
 
     def __attrs_post_init__(self) -> None:
         me, bytes_max = self._quic.node_id, self._config.max_message_size
@@ -208,7 +214,7 @@ class Life:
             self.node_id = self.node_id.with_instance(instance)
 
     def successor(self) -> "Life":
-        """Return a new life for a closed node, with what was set up before this one started."""
+        """Return a new life for a closed node, with what was registered while it did not run."""
         self.events.begin()
         life = Life(
             self._quic,
@@ -225,18 +231,27 @@ class Life:
             joins_itself=self.joins_itself,
         )
         life.name(self.instance)
-        for step in self._setup:
-            life.set_up(step)
+        # A lifespan of the application may register its functions again before each start.
+        replaced = [key for key, _ in self._registered_next]
+        kept = [each for each in self._registered if each[0] not in replaced]
+        for key, add in (*kept, *self._registered_next):
+            life.register(key, add)
         return life
 
-    def set_up(self, step: Callable[["Life"], None]) -> None:
-        """Register a handler, a subscriber or member data. Raises if the node has ended."""
+    def register(self, key: object, add: Callable[["Life"], None]) -> None:
+        """Add a handler, a subscriber or member data. key: identifies it from one run to the next.
+
+        Raises if the node has ended for good.
+        """
         self.check_loop()
+        if self.can_restart and self.closed.is_set():
+            self._registered_next.append((key, add))
+            return
         if self.state == "closed" or self.conflict is not None:
             self.running()
-        step(self)
+        add(self)
         if self.state == "new":
-            self._setup.append(step)
+            self._registered.append((key, add))
 
     def _members(self) -> list[tuple[Record, MemberState]]:
         return self.driver().core.table.members()
@@ -341,13 +356,13 @@ class Life:
         state_dir = self.place.state_dir
         if state_dir is not None:
             driver.dialler.remember(state_dir.read_peers())
-            keep = partial(state_dir.keep_peers, status.members, me, self.closed)
-            self.keeper = Supervised("the known-peer file", keep)
-        self.tasks.append(Supervised("the periodic checks", partial(self._look_after, self.parts)))
+            keep = partial(state_dir.keep_peers, status.members, me, self.links_closed)
+            self.keeper = Supervised("known peers", keep)
+        self.tasks.append(Supervised("periodic checks", partial(self._look_after, self.parts)))
         if joining.begin():
             early = Early(me, self._config.message_cache_max_size, self.driver)
             self.broadcaster.early = early
-            self.tasks.append(Supervised("the join", partial(self._join, joining, early)))
+            self.tasks.append(Supervised("join", partial(self._join, joining, early)))
         self._tell_security(self._renewal.begin(driver))
         self._note_certificate()
         self.subscribers.begin()
@@ -665,6 +680,10 @@ class Life:
             await self.closed.wait()
         elif not self.closed.is_set():
             await self.parts.shutdown.close()
+
+    async def wait_closed(self) -> None:
+        """See `Node.wait_closed`."""
+        await (self.closed.wait() if self.parts is None else self.parts.shutdown.wait_closed())
 
     def abort(self) -> None:
         """Begin to close at once, as in a crash."""

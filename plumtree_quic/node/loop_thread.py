@@ -7,6 +7,7 @@ from concurrent.futures import CancelledError, Future
 from typing import Any, TypeVar
 
 from plumtree_quic.errors import LocalProtocolError, NodeClosed
+from plumtree_quic.node.functions import blocked_call, current_call
 
 _T = TypeVar("_T")
 
@@ -52,11 +53,14 @@ def wait_for(loop: asyncio.AbstractEventLoop, work: Coroutine[Any, Any, _T]) -> 
             "this call would block the event loop on which the node runs: `await` the same method "
             "of the Node here, or make this call in another thread (asyncio.to_thread)"
         )
+    token = blocked_call.set(current_call.get())
     try:
         future = asyncio.run_coroutine_threadsafe(work, loop)
     except RuntimeError:
         work.close()
         raise NodeClosed("the event loop of the node has ended")
+    finally:
+        blocked_call.reset(token)
     try:
         return future.result()
     except CancelledError:

@@ -56,7 +56,7 @@ from plumtree_quic.forks import Held, NotPicklable, is_disowned, watch
 from plumtree_quic.ids import NodeId, check_instance_name
 from plumtree_quic.messages import DirectKind
 from plumtree_quic.node.delegate import ClusterEvent, Delegate
-from plumtree_quic.node.functions import check_decorated, check_handler_decorated
+from plumtree_quic.node.functions import check_decorated, check_handler_decorated, name_of
 from plumtree_quic.node.handlers import CONCURRENCY, Function
 from plumtree_quic.node.observe.health import Health
 from plumtree_quic.node.readers.subscription import OrderedSubscription, Subscription
@@ -308,8 +308,8 @@ class Node(NotPicklable):
         """Run the node until SIGTERM, Ctrl-C or `plumtree-quic leave`, and then stop it gracefully.
 
         A node from `from_env` or `from_settings` also serves the probes, metrics, live page and
-        control socket that its settings ask for. A server that cannot start is logged and left out.
-        An `AdminServer` of the application replaces them.
+        control socket that its settings ask for. A server that cannot start is skipped with a
+        warning. An `AdminServer` of the application replaces them.
 
         main: the application's own work, an `async def` without arguments or a coroutine. It begins
         when the node has started. When it ends, the node stops, and `run` raises what it raised.
@@ -330,10 +330,11 @@ class Node(NotPicklable):
         Starlette's. It serves probes, metrics and commands as `run` does.
 
         After its end it can be entered again, also on another event loop, as test clients do. The
-        node then has the handlers, subscribers and member data that it had before its first start.
+        node keeps the handlers, subscribers and member data that were added while it did not run.
         """
         if self._life.closed.is_set():
             self._life = self._life.successor()
+        self._life.can_restart = True
         async with lifespan(self, self._service):
             yield
 
@@ -442,8 +443,8 @@ class Node(NotPicklable):
         """Stop taking new work, let handlers and subscribers finish, flush, and leave the cluster.
         Members that hear this see the node as left, not failed.
 
-        This takes at most nine tenths of `shutdown_timeout`; `shutdown` has the rest. A cancelled
-        call raises CancelledError only at the end. A handler or a subscriber can call it, too.
+        This takes at most 90 % of `shutdown_timeout`. Cancellation is deferred until the call
+        completes. A handler or a subscriber can call it, too.
         """
         self._life.check_loop()
         await self._life.leave()
@@ -455,7 +456,8 @@ class Node(NotPicklable):
         This waits for a `leave` that is in progress. Together they take at most `shutdown_timeout`.
         No handler or subscriber is called afterwards. Subscriptions and `events` end when the
         application has read what they hold. A `broadcast` or `request` that waits raises
-        NodeClosed. Cancellation and calls from user functions are as for `leave`.
+        NodeClosed. Cancellation is deferred until the call completes. A handler or a subscriber can
+        call it, too.
         """
         self._life.check_loop()
         await self._life.shutdown()
@@ -465,8 +467,9 @@ class Node(NotPicklable):
         the node (`IdentityConflict`). Other calls then raise that error instead of NodeClosed.
         """
         self._life.check_loop()
-        await self._life.closed.wait()
-        return self._life.conflict
+        life = self._life
+        await life.wait_closed()
+        return life.conflict
 
     # --- messages -------------------------------------------------------------------------------
 
@@ -731,7 +734,8 @@ class Node(NotPicklable):
         wanted = Wanted.read(topic=topic, own=own, order=order, since=since, ack=ack, name=name)
 
         def add(function: _S) -> _S:
-            self._life.set_up(lambda life: life.add_subscriber(wanted, function, on_gap))
+            key = (name_of(function), wanted.topic)
+            self._life.register(key, lambda life: life.add_subscriber(wanted, function, on_gap))
             return function
 
         return add if function is None else add(function)
@@ -951,7 +955,7 @@ class Node(NotPicklable):
         return self._handle(name, concurrency, function)
 
     def _handle(self, name: str, concurrency: int, function: _F) -> _F:
-        self._life.set_up(lambda life: life.handlers.add(name, function, concurrency))
+        self._life.register(name, lambda life: life.handlers.add(name, function, concurrency))
         return function
 
     @property
@@ -977,7 +981,7 @@ class Node(NotPicklable):
             ConfigError: a value has no JSON, or all together are too large.
             NodeClosed: the node has ended.
         """
-        self._life.set_up(lambda life: life.profile.describe(data))
+        self._life.register(set(data), lambda life: life.profile.describe(data))
 
     # --- queries --------------------------------------------------------------------------------
 

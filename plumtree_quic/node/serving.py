@@ -37,7 +37,7 @@ Main = Coroutine[Any, Any, object] | Callable[[], Awaitable[object]]
 
 @attrs.define(eq=False)
 class Service:
-    """Who serves the probes, metrics and commands of one node.
+    """The admin servers of one node.
 
     Attributes:
         settings: those that the node was made from, or None.
@@ -98,7 +98,7 @@ async def lifespan(node: "Node", service: Service) -> AsyncIterator[None]:
 
     async with _serving(node, service):
         service.on_leave = asked.set
-        leaving = Supervised("the command leave", leave_when_asked)
+        leaving = Supervised("leave command", leave_when_asked)
         try:
             yield
         finally:
@@ -148,22 +148,25 @@ async def _run(
         # 50 to 150 ms.
         gc.freeze()
         context, shutdown = isolate(life.context), life.running().shutdown
-        stopped = loop.create_task(stop.wait())
-        task = loop.create_task(call_async(context, lambda _: None, _await_main, main))
-        closed = loop.create_task(node.wait_closed())
-        await asyncio.wait([stopped, task, closed], return_when=asyncio.FIRST_COMPLETED)
-        if shutdown.closed_by is context[current_call]:
-            await asyncio.wait([stopped, task], return_when=asyncio.FIRST_COMPLETED)
-        for each in (stopped, task, closed):
-            each.cancel()
-        shutdown.main = (task, context[current_call])
-    _, error = task.result() if task.done() and not task.cancelled() else (None, None)
+        stopped, closed = loop.create_task(stop.wait()), loop.create_task(node.wait_closed())
+        ends: list[asyncio.Task[Any]] = [stopped]
+        if main is not None:
+            task = loop.create_task(call_async(context, lambda _: None, _await_main, main))
+            shutdown.main = (task, context[current_call])
+            ends.append(task)
+        await asyncio.wait([*ends, closed], return_when=asyncio.FIRST_COMPLETED)
+        if main is not None and not shutdown.has_cancelled_main:
+            # `main` itself may have closed the node.
+            await asyncio.wait(ends, return_when=asyncio.FIRST_COMPLETED)
+        stopped.cancel()
+        closed.cancel()
+    if main is None or not task.done() or task.cancelled():
+        return None
+    _, error = task.result()
     return None if isinstance(error, asyncio.CancelledError) else error
 
 
-async def _await_main(main: Main | None) -> None:
-    if main is None:
-        main = asyncio.Event().wait
+async def _await_main(main: Main) -> None:
     work = main() if callable(main) else main
     if not is_awaitable(work):
         raise refuse("main", main, "an `async def`, or its coroutine")

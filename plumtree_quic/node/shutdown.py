@@ -1,7 +1,7 @@
 """The shutdown order of a node. docs/embedding.md lists the same steps.
 
 1. Stop taking new work, and tell the peers.
-2. Let handlers finish, and subscribers work off their queues.
+2. Let handlers finish, and subscribers process their backlog.
 3. Reject broadcasts, and flush those that were accepted.
 4. Leave the cluster.
 5. Close.
@@ -9,7 +9,8 @@
 `leave` runs steps 1 to 4, and `shutdown` step 5. Without `leave`, `shutdown` cancels the handlers
 and skips steps 3 and 4. `drain` runs steps 1 to 3 and does not touch the subscribers.
 
-The steps run in tasks of their own, so cancelling a caller does not interrupt them.
+The steps run in tasks of their own, so cancelling a caller does not interrupt them. Cancelling
+these tasks, as a second Ctrl-C does, closes the node at once.
 """
 
 import asyncio
@@ -25,7 +26,7 @@ import attrs
 from plumtree_quic.errors import NodeClosed
 from plumtree_quic.node.delivery import Delivery
 from plumtree_quic.node.driver import Driver
-from plumtree_quic.node.functions import Call, Outcome, current_call
+from plumtree_quic.node.functions import Call, Outcome, blocked_call, current_call
 from plumtree_quic.node.joining import Joining
 from plumtree_quic.node.stores import close_store
 from plumtree_quic.node.threads import outlast
@@ -39,21 +40,20 @@ logger = logging.getLogger("plumtree_quic")
 LAST_CALL_BY = 0.6
 WORK_BY = 0.7
 FLUSH_BY = 0.85
-CLOSE_AT = 0.9
+CLOSE_BY = 0.9
 END_BY = 0.97
 # The longest that single waits take, as shares too.
-DRAIN_HANDLERS = 0.25
-FLUSH = 0.5
-LEAVE = 0.25
-GOAWAY = 0.1
-GRACE = 0.1
-LATE_CLOSE = 0.25
+DRAIN_HANDLERS_MAX = 0.25
+FLUSH_MAX = 0.5
+LEAVE_MAX = 0.25
+GOAWAY_MAX = 0.1
+GRACE_MAX = 0.1
 
 POLL_S = 0.005
-# How long a message may wait in its publisher and in relays, on top of a round trip. A guess.
-IN_FLIGHT_S = 0.05
 # `shutdown` waits at most this long for the file of known peers.
 PEERS_LAST_WRITE_S = 1.0
+# How long a message may wait in its publisher and in relays, on top of a round trip. A guess.
+IN_FLIGHT_S = 0.05
 
 
 @attrs.define(eq=False)
@@ -61,8 +61,9 @@ class Shutdown:
     """Stops one started node.
 
     Attributes:
-        main: the application's main task under `Node.run`, once cancelled. Step 2 waits for it.
-        closed_by: the call of a user function that asked for step 5, if any.
+        main: the application's main task under `Node.run`. Step 1 cancels it, unless it is the
+            caller, and step 2 waits for its cleanup.
+        has_cancelled_main: whether that has happened.
     """
 
     _life: "Life"
@@ -71,12 +72,14 @@ class Shutdown:
     _joining: Joining
     _timeout_s: float
     main: tuple[asyncio.Task[Outcome], Call | None] | None = None
-    closed_by: Call | None = None
+    has_cancelled_main: bool = False
     _began_at: float = inf
+    _left_at: float | None = None
     _leaving: asyncio.Task[None] | None = None
     _closing: asyncio.Task[None] | None = None
     _is_flushed: bool = False
     _is_aborted: bool = False
+    _is_interrupted: bool = False
     # Calls of user functions that wait for the shutdown, and when it stops waiting for them.
     _callers: list[tuple[Call, float]] = attrs.field(factory=list)
 
@@ -91,34 +94,42 @@ class Shutdown:
             began_at = time.monotonic()
             self._stop_taking_work()
             try:
-                await self._wait(self._busy_handlers, began_at + DRAIN_HANDLERS * self._timeout_s)
+                await self._wait(
+                    self._busy_handlers, began_at + DRAIN_HANDLERS_MAX * self._timeout_s
+                )
                 self._life.handlers.log_unanswered(self._is_waited_for)
             finally:
                 self._life.accepts_broadcasts = False
-            return await self._flush(began_at + FLUSH * self._timeout_s)
+            return await self._flush(began_at + FLUSH_MAX * self._timeout_s)
 
     async def leave(self) -> None:
         """See `Node.leave`."""
+        self._cancel_main(current_call.get())
         with self._as_caller():
             if self._leaving is None and self._closing is None:
                 self._stop_taking_work()
                 self._began_at = time.monotonic()
                 self._leaving = asyncio.create_task(self._leave(), name="leave")
+                self._leaving.add_done_callback(self._on_left)
             await _complete(self._leaving or self._closing)
 
     async def close(self) -> None:
         """See `Node.shutdown`."""
+        self._cancel_main(current_call.get())
         with self._as_caller():
             if self._closing is None:
                 self._stop_taking_work()
                 self._began_at = min(self._began_at, time.monotonic())
-                self.closed_by = current_call.get()
+                if self._left_at is not None:
+                    # The time between `leave` and this call does not count.
+                    self._began_at += time.monotonic() - self._left_at
                 self._closing = asyncio.create_task(self._close(), name="shutdown")
             try:
                 await _complete(self._closing)
             finally:
                 # An event loop that ends may have cancelled the task before its first step.
                 if self._closing.done() and self._life.state != "closed":
+                    self._is_interrupted = True
                     await self._release()
 
     def abort(self) -> None:
@@ -126,37 +137,60 @@ class Shutdown:
         self._is_aborted = True
         self._began_at = min(self._began_at, time.monotonic())
         self._life.subscribers.stop()
+        self._cancel_main(None)
         if self._leaving is not None:
             self._leaving.cancel()
         if self._closing is None:
             self._closing = asyncio.create_task(self._close(), name="shutdown")
 
+    async def wait_closed(self) -> None:
+        """See `Node.wait_closed`."""
+        with self._as_caller():
+            await self._life.closed.wait()
+
     # --- the steps ------------------------------------------------------------------------------
 
     async def _leave(self) -> None:
+        await asyncio.sleep(0)  # An eager task would run in the middle of its caller.
         await self._finish_handlers()
         await self._finish_subscribers()
-        self._is_flushed = await self._flush(min(self._in(FLUSH), self._at(FLUSH_BY)))
+        self._is_flushed = await self._flush(
+            min(self._from_now(FLUSH_MAX), self._deadline(FLUSH_BY))
+        )
         driver = self._driver
         if self._life.joins_itself and not driver.counters.links_up:
             self._joining.tell_silent()
         driver.leave()
-        await self._wait_for_peers(min(self._in(LEAVE), self._at(CLOSE_AT)))
+        await self._wait_for_peers(min(self._from_now(LEAVE_MAX), self._deadline(CLOSE_BY)))
+
+    def _on_left(self, task: asyncio.Task[None]) -> None:
+        self._left_at = time.monotonic()
+        if task.cancelled() and not self._is_aborted:
+            self._is_aborted = self._is_interrupted = True
+            self._life.subscribers.stop()
 
     async def _close(self) -> None:
         life = self._life
+
+        def has_calls_in_flight() -> bool:
+            life.goaway.announce()  # on links that have come up since step 1
+            return life.goaway.has_in_flight()
+
         try:
+            await asyncio.sleep(0)  # as in `_leave`
             if self._leaving is None:
                 life.handlers.close([call for call, _ in self._callers])
                 await self._finish_subscribers()
             else:
-                # The application may call `shutdown` long after `leave`.
-                self._began_at = max(self._began_at, self._in(LATE_CLOSE - 1))
                 await asyncio.wait([self._leaving])
-            await self._wait(self._busy, self._at(CLOSE_AT))
+            await self._wait(self._busy, self._deadline(CLOSE_BY))
             if life.handlers.names:
-                deadline = min(self._in(GOAWAY), self._at(CLOSE_AT))
-                await self._wait(lambda: not life.goaway.announce(), deadline)
+                await self._wait(
+                    has_calls_in_flight, min(self._from_now(GOAWAY_MAX), self._deadline(CLOSE_BY))
+                )
+        except asyncio.CancelledError:
+            self._is_interrupted = True
+            raise
         finally:
             await self._release()
 
@@ -166,37 +200,47 @@ class Shutdown:
         if life.state == "running":
             life.state = "draining"
             life.handlers.withdraw()
+            life.subscribers.hurry()
             if life.handlers.names:
                 life.goaway.announce()
 
+    def _cancel_main(self, caller: Call | None) -> None:
+        if self.main and not self.has_cancelled_main and self.main[1] is not caller:
+            self.has_cancelled_main = True
+            self.main[0].cancel()
+
     async def _finish_handlers(self) -> None:
         """Step 2 begins. Subscribers still get new messages: a handler may wait for one."""
-        deadline = self._at(LAST_CALL_BY)
+        deadline = self._deadline(LAST_CALL_BY)
         await self._wait(lambda: self._busy_handlers() or self._busy_main(), deadline)
         if self._life.subscribers:
             # They also get what is in flight, and what the node has accepted and not delivered.
             rtt_s = max((link.path().rtt_s for link in self._driver.endpoint.links()), default=0.0)
             await self._wait(lambda: rtt_s, min(self._began_at + rtt_s + IN_FLIGHT_S, deadline))
-            await self._wait(self._early, deadline)
+            await self._wait(self._queued_before_join, deadline)
             await self._driver.farewell.wait_until_stored(deadline - time.monotonic())
 
     async def _finish_subscribers(self) -> None:
         """The rest of step 2."""
         life = self._life
         life.subscribers.close()
-        await self._wait(self._busy, self._at(LAST_CALL_BY))
+        await self._wait(self._busy, self._deadline(LAST_CALL_BY))
         life.subscribers.stop()
         life.handlers.reject_waiting()
-        await self._wait(self._busy, self._at(WORK_BY))
+        await self._wait(self._busy, self._deadline(WORK_BY))
         life.handlers.log_unanswered(self._is_waited_for)
         life.accepts_broadcasts = False
 
     async def _flush(self, deadline: float) -> bool:
         """Step 3. Return whether the accepted broadcasts are safe."""
-        await self._wait(self._early, deadline)
+        await self._wait(self._queued_before_join, deadline)
         if not self._life.is_live():
             return False
-        return await self._wait_for_peers(deadline) and self._life.is_live() and not self._unheard()
+        return (
+            await self._wait_for_peers(deadline)
+            and self._life.is_live()
+            and not self._unreplicated()
+        )
 
     async def _release(self) -> None:
         """Step 5. It completes even if its task is cancelled."""
@@ -210,7 +254,7 @@ class Shutdown:
         life.subscribers.cancel(callers)
         for task in life.tasks:
             task.cancel()
-        end_by = max(self._at(END_BY), self._in(END_BY - CLOSE_AT))
+        end_by = max(self._deadline(END_BY), self._from_now(END_BY - CLOSE_BY))
         try:
             await driver.close(min(1.0, (end_by - time.monotonic()) / 2))
         finally:
@@ -219,18 +263,19 @@ class Shutdown:
                     await close_store(life.store, max(0.0, end_by - time.monotonic()))
             finally:
                 self._end_waiting_calls()
-                life.place.free()
+                life.links_closed.set()
                 try:
                     # Cancelled functions clean up. A thread cannot be cancelled.
-                    while self._busy() and time.monotonic() < end_by:  # noqa: ASYNC110
-                        await asyncio.sleep(POLL_S)
-                    life.handlers.log_unfinished(self._is_waited_for)
+                    if not self._is_interrupted:
+                        await _poll(self._busy, end_by)
+                    self._log_unfinished()
+                    if life.keeper is not None:
+                        left_s = min(PEERS_LAST_WRITE_S, end_by - time.monotonic())
+                        await outlast(life.keeper.task, left_s)
                 finally:
+                    life.place.free()
                     life.loop = None
                     life.closed.set()
-                if life.keeper is not None:
-                    left_s = min(PEERS_LAST_WRITE_S, end_by - time.monotonic())
-                    await outlast(life.keeper.task, left_s)
 
     def _end_waiting_calls(self) -> None:
         """End all subscriptions, and fail all calls that still wait."""
@@ -252,8 +297,9 @@ class Shutdown:
         if call is None:
             yield
             return
-        # A function that has only started a task for this may not await it, and may return soon.
-        caller = (call, -inf if call.is_executing else self._in(GRACE))
+        is_blocked = call.task_id == id(asyncio.current_task()) or blocked_call.get() is call
+        # Otherwise the function has started a task for this, and may or may not await that.
+        caller = (call, -inf if is_blocked else self._from_now(GRACE_MAX))
         self._callers.append(caller)
         try:
             yield
@@ -269,23 +315,37 @@ class Shutdown:
 
     def _busy_main(self) -> bool:
         main = self.main
-        return main is not None and not main[0].done() and self._is_waited_for(main[1])
+        if main is None or not self.has_cancelled_main:
+            return False
+        return not main[0].done() and self._is_waited_for(main[1])
 
     def _busy(self) -> bool:
         subscribers = self._life.subscribers.calls()
-        return self._busy_handlers() or any(map(self._is_waited_for, subscribers))
+        return (
+            self._busy_handlers() or self._busy_main() or any(map(self._is_waited_for, subscribers))
+        )
+
+    def _log_unfinished(self) -> None:
+        self._life.handlers.log_unfinished(self._is_waited_for)
+        if self._busy_main():
+            logger.warning(
+                "main had not finished its cleanup when the node closed; raise shutdown_timeout",
+                extra={"event": "main.unfinished"},
+            )
 
     # --- accepted broadcasts --------------------------------------------------------------------
 
-    def _early(self) -> int:
+    def _queued_before_join(self) -> int:
         """Return how many broadcasts wait until the node has joined."""
         early = self._life.broadcaster.early
         return 0 if early is None else early.waiting
 
-    def _unheard(self) -> int:
+    def _unreplicated(self) -> int:
         """Return how many broadcasts no other member has, because the node has not joined."""
         is_alone = self._life.conflict is None and self._joining.is_in_vain
-        return self._early() + (self._driver.counters.messages_accepted if is_alone else 0)
+        return self._queued_before_join() + (
+            self._driver.counters.messages_accepted if is_alone else 0
+        )
 
     async def _wait_for_peers(self, deadline: float) -> bool:
         driver, timeout_s = self._driver, max(0.0, deadline - time.monotonic())
@@ -310,27 +370,31 @@ class Shutdown:
     def _log_unsent(self) -> None:
         if unsent := self._driver.farewell.unsent():
             logger.warning("shut down with %d bytes unsent", unsent, extra={"event": "node.unsent"})
-        if unheard := self._unheard():
+        if unreplicated := self._unreplicated():
             logger.warning(
                 "%d messages of this node have reached no other member: it ended before it joined",
-                unheard,
-                extra={"event": "node.unsent", "messages": unheard},
+                unreplicated,
+                extra={"event": "node.unsent", "messages": unreplicated},
             )
 
     # --- time -----------------------------------------------------------------------------------
 
-    def _at(self, share: float) -> float:
+    def _deadline(self, share: float) -> float:
         return self._began_at + share * self._timeout_s
 
-    def _in(self, share: float) -> float:
+    def _from_now(self, share: float) -> float:
         return time.monotonic() + share * self._timeout_s
 
     async def _wait(self, is_busy: Callable[[], object], deadline: float) -> None:
-        """Poll, which costs the paths of messages and requests nothing."""
-        while not self._is_aborted and self._life.state != "closed" and is_busy():
-            if (left_s := deadline - time.monotonic()) <= 0:
-                return
-            await asyncio.sleep(min(POLL_S, left_s))
+        await _poll(lambda: not self._is_aborted and self._life.is_live() and is_busy(), deadline)
+
+
+async def _poll(is_busy: Callable[[], object], deadline: float) -> None:
+    """Wait while `is_busy`. Polling keeps the shutdown off the hot path."""
+    while is_busy():
+        if (left_s := deadline - time.monotonic()) <= 0:
+            return
+        await asyncio.sleep(min(POLL_S, left_s))
 
 
 async def _complete(task: asyncio.Task[None] | None) -> None:

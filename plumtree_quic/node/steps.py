@@ -3,6 +3,7 @@
 A task for each call would do the former, but costs two iterations of the loop per message.
 """
 
+import asyncio
 import time
 from collections.abc import Awaitable, Callable, Generator
 from contextvars import Context
@@ -32,9 +33,10 @@ class Steps:
         steps = self._work if isinstance(self._work, CoroutineType) else _await(self._work)
         run, this = self._context.run, self._context[current_call]
         assert this is not None
+        this.task_id = id(asyncio.current_task())
         error: BaseException | None = None
         while True:
-            began_at, this.is_executing = time.monotonic(), True
+            began_at = time.monotonic()
             try:
                 waits_for = run(steps.send, None) if error is None else run(steps.throw, error)
             except StopIteration as end:
@@ -42,7 +44,6 @@ class Steps:
             except BaseException as raised:
                 return None, raised
             finally:
-                this.is_executing = False
                 took_s = time.monotonic() - began_at
                 if took_s > BLOCKED_S:
                     self._blocked(took_s)
@@ -63,7 +64,7 @@ async def call_async(
     work, error = call(context, function, *args)
     if error is not None:
         return None, error
-    return await Steps(cast(Awaitable[object], work), context, blocked)
+    return await Steps(cast("Awaitable[object]", work), context, blocked)
 
 
 async def _await(work: Awaitable[object]) -> object:

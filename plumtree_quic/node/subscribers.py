@@ -34,7 +34,7 @@ from plumtree_quic.node.losses import Loss
 from plumtree_quic.node.observe.work import Trouble, Work
 from plumtree_quic.node.readers.message import AlreadyDone, Gap, Message
 from plumtree_quic.node.readers.readers import told_topics
-from plumtree_quic.node.readers.subscription import Reader, suspend
+from plumtree_quic.node.readers.subscription import Reader, close_durable
 from plumtree_quic.node.readers.wanted import OnGap, Wanted
 from plumtree_quic.node.steps import Steps
 from plumtree_quic.node.supervisor import Supervised
@@ -178,12 +178,18 @@ class Subscribers:
 
     # --- shutdown (the order is in shutdown.py) -------------------------------------------------
 
+    def hurry(self) -> None:
+        """A shutdown begins. The end of the event loop may have cancelled the tasks."""
+        for each in self._all:
+            for task in each.tasks:
+                task.hurry()
+
     def close(self) -> None:
         """Queue no more messages."""
         self._is_open = False
         for each in self._all:
             if each.reader is not None:
-                suspend(each.reader) if each.wanted.name else each.reader.close()
+                close_durable(each.reader) if each.wanted.name else each.reader.close()
 
     def calls(self) -> Iterator[Call | None]:
         """Yield the call of each busy subscriber; None for one that is between two calls."""
@@ -304,11 +310,17 @@ class Subscribers:
         result, error = outcome
         if each.context is not None and is_awaitable(result):
             blocked = partial(self._note_blocked, each)
-            _, error = await Steps(cast(Awaitable[object], result), each.context, blocked)
+            _, error = await Steps(cast("Awaitable[object]", result), each.context, blocked)
         each.context = each.lately.began_at = None
         task = asyncio.current_task()
         if task is not None and task.cancelling():
             if isinstance(error, asyncio.CancelledError):
+                if not each.is_stopped:
+                    logger.warning(
+                        "a call of subscriber %s was cancelled by code outside the node",
+                        each.said,
+                        extra={"event": "subscriber.unfinished"},
+                    )
                 raise error
             await _uncancel(task)
         if error is None:

@@ -12,7 +12,7 @@ from plumtree_quic.node.observe.work import Trouble, Work
 logger = logging.getLogger("plumtree_quic")
 
 RESTART_S = 1.0
-"""The delay of a restart. An event loop that cancels all tasks at its end is closed by then."""
+"""The delay of a restart. It lets an event loop close that cancels all tasks at its end."""
 
 
 class Supervised:
@@ -36,9 +36,9 @@ class Supervised:
         self._name = name
         self._work = work
         self._context = copy_context() if context is None else context
-        self._crashes = Work(f"the task of {name}")
+        self._crashes = Work(f"background task {name!r}")
         self._restart: asyncio.TimerHandle | None = None
-        self._is_cancelled = False
+        self._is_cancelled = self._is_urgent = False
         self._start()
 
     def cancel(self) -> None:
@@ -47,37 +47,37 @@ class Supervised:
         self.task.cancel()
         if self._restart is not None:
             self._restart.cancel()
+            self._restart = None
+
+    def hurry(self) -> None:
+        """From now on, restart a cancelled task at once: a shutdown waits for it."""
+        self._is_urgent = True
+        if self._restart is not None:
+            self._restart.cancel()
+            self._start()
 
     def trouble(self, now: float) -> Trouble | None:
         """Report repeated crashes, for `Node.health`."""
         return self._crashes.look(now)
 
     def _start(self) -> None:
-        loop = asyncio.get_running_loop()
+        loop, self._restart = asyncio.get_running_loop(), None
         self.task = loop.create_task(self._work(), name=self._name, context=self._context.copy())
         self.task.add_done_callback(self._on_done)
 
     def _on_done(self, task: asyncio.Task[None]) -> None:
-        if task.cancelled():
-            restart = self._start_after_cancel
-        elif (error := task.exception()) is not None:
-            self._report(error)
-            restart = self._start
-        else:
+        error = asyncio.CancelledError() if task.cancelled() else task.exception()
+        if error is None or (self._is_cancelled and task.cancelled()):
             return
-        if not self._is_cancelled:
-            self._restart = task.get_loop().call_later(RESTART_S, restart)
-
-    def _start_after_cancel(self) -> None:
-        # Reported only now, because the end of the event loop is no error.
-        self._report(asyncio.CancelledError("code outside the node cancelled this task"))
-        self._start()
-
-    def _report(self, error: BaseException) -> None:
         self._crashes.note_error(error, time.monotonic())
-        logger.error(
-            "the task of %s ended unexpectedly; restarting it",
-            self._name,
-            exc_info=error,
-            extra={"event": "node.error"},
-        )
+        extra = {"event": "node.error"}
+        if task.cancelled():
+            # No error: asyncio.run does this at its end.
+            logger.info("background task %r was cancelled; restarting", self._name, extra=extra)
+        else:
+            logger.error(
+                "background task %r crashed; restarting", self._name, exc_info=error, extra=extra
+            )
+        if not self._is_cancelled:
+            delay_s = 0.0 if self._is_urgent and task.cancelled() else RESTART_S
+            self._restart = task.get_loop().call_later(delay_s, self._start)

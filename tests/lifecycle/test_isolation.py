@@ -251,6 +251,7 @@ def test_a_pool_that_cannot_grow_uses_the_threads_that_it_has():
 
 @in_virtual_time
 async def test_the_tasks_of_a_node_return_after_they_were_all_cancelled(caplog):
+    caplog.set_level("INFO")
     async with pair() as (_, _, shop):
         shop.subscriber("orders", print, on_gap=print)
         await asyncio.sleep(5)

@@ -131,6 +131,15 @@ def test_the_node_stops_gracefully_when_main_ends(environ, last_line, printed, c
         assert outcome(process) == (f"heard once\n{printed}", "", code)
 
 
+def test_main_can_clean_up_when_a_subscriber_stops_the_node(environ):
+    before = "node.subscriber('stop', lambda _: node.leave(), own=True)"
+    with program(
+        environ, f"await node.broadcast(b'stop', 'stop'){FOREVER}", before=before
+    ) as process:
+        printed, *rest = outcome(process)
+    assert (printed.splitlines()[-2:], rest) == (["heard goodbye", "returned"], ["", 0])
+
+
 def test_a_signal_during_the_start_ends_run(environ):
     before = textwrap.dedent("""
         import os, signal
@@ -242,6 +251,21 @@ def test_a_test_client_can_run_the_lifespan_again_and_again(environ, pki, tmp_pa
             assert web.post(f"/orders/{item}").json() == ["4.20", {"role": "shop"}]
             assert control(environ).exists() == (store == "settings")
     assert heard == [b"tea", b"coffee", b"milk"]
+
+
+def test_a_lifespan_of_the_application_can_register_functions_before_each_start(pki):
+    shop, heard = node(pki), []
+
+    async def lifespan(number):
+        shop.handler("number", lambda _: number)
+        shop.subscriber("orders", lambda _: heard.append(number), own=True)
+        async with shop.lifespan(None):
+            await shop.broadcast(b"", "orders")
+            assert await shop.request(shop.id, b"", handler="number") == number
+
+    for number in (b"1", b"2", b"3"):
+        asyncio.run(lifespan(number))
+    assert heard == [b"1", b"2", b"3"]
 
 
 async def test_a_lifespan_cannot_run_twice_at_once(environ):

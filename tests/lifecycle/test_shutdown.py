@@ -2,6 +2,7 @@
 
 import asyncio
 import contextlib
+import logging
 import os
 import time
 
@@ -145,15 +146,17 @@ async def test_after_drain_subscribers_still_get_messages():
         assert len(got) == 1
 
 
+@pytest.mark.parametrize("cleanup_s", [0, 60])
 @in_virtual_time
-async def test_stuck_work_and_a_silent_peer_fit_in_the_timeout(caplog):
+async def test_stuck_work_and_a_silent_peer_fit_in_the_timeout(caplog, cleanup_s):
     cancelled = []
 
     async def hang(_):
         try:
             await asyncio.Event().wait()
         finally:
-            cancelled.append(shop.health().reasons)
+            cancelled.append(None)
+            await asyncio.sleep(cleanup_s)
 
     async with pair() as (net, office, shop):
         shop.handler("hang", hang)
@@ -206,7 +209,7 @@ async def test_anyio_cannot_cancel_the_shutdown():
 
 
 @in_virtual_time
-async def test_an_application_that_cancels_all_tasks_still_stops_gracefully():
+async def test_an_application_that_cancels_all_tasks_still_stops_gracefully(caplog):
     got = []
 
     async def take(message):
@@ -225,8 +228,26 @@ async def test_an_application_that_cancels_all_tasks_still_stops_gracefully():
         await asyncio.sleep(0.35)
         for task in asyncio.all_tasks() - {asyncio.current_task()}:
             task.cancel()
-        await asyncio.wait([serving])
-    assert len(got) == 10
+        await asyncio.wait([serving], timeout=0.9)
+        assert (serving.done(), len(got)) == (True, 10)
+    assert [each.event for each in caplog.records if each.levelno > logging.INFO] == [
+        "subscriber.unfinished"
+    ]
+
+
+@pytest.mark.parametrize("call", ["__aexit__", "shutdown"])
+@in_virtual_time
+async def test_cancelling_all_tasks_during_the_shutdown_closes_at_once(call):
+    async with pair() as (_, office, shop):
+        shop.subscriber("orders", lambda _: asyncio.sleep(1))
+        await office.broadcast_many([b""] * 10, "orders")
+        await asyncio.sleep(0.5)
+        stopping = asyncio.create_task(getattr(shop, call)(*[None] * 3 * (call == "__aexit__")))
+        await asyncio.sleep(1)
+        for task in asyncio.all_tasks() - {asyncio.current_task()}:
+            task.cancel()
+        await asyncio.wait([stopping], timeout=0.5)
+        assert shop.readiness() == ("the node is closed",)
 
 
 async def directly(shop):
@@ -294,6 +315,32 @@ async def test_a_handler_that_only_starts_the_shutdown_is_waited_for():
 
         assert await office.request(shop.id, b"", handler="stop") == b"stopping"
         await stopping[0]
+
+
+@in_virtual_time
+async def test_a_thread_that_only_starts_the_shutdown_is_waited_for():
+    loop, published = asyncio.get_running_loop(), []
+
+    def stop(_):
+        asyncio.run_coroutine_threadsafe(directly(shop), loop)
+        time.sleep(0.3)
+        published.append(shop.blocking.broadcast(b""))
+
+    async with pair() as (_, office, shop):
+        shop.subscriber("stop", stop)
+        await office.broadcast(b"", "stop")
+        await shop.wait_closed()
+    assert published
+
+
+@in_virtual_time
+async def test_a_subscriber_that_waits_for_the_close_does_not_delay_it():
+    async with pair() as (_, office, shop):
+        shop.subscriber("stop", lambda _: shop.wait_closed())
+        await office.broadcast(b"", "stop")
+        await asyncio.sleep(1)
+        await asyncio.wait([asyncio.create_task(directly(shop))], timeout=TIMEOUT_S / 3)
+        assert shop.readiness() == ("the node is closed",)
 
 
 @in_virtual_time

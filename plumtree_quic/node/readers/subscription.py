@@ -509,6 +509,6 @@ class OrderedSubscription(_Reader[Message | Gap]):
 Reader = Subscription | OrderedSubscription
 
 
-def suspend(reader: Reader) -> None:
+def close_durable(reader: Reader) -> None:
     """Close a durable subscription. What it holds back for the order stays in the store."""
     reader._stop()
