@@ -39,8 +39,9 @@ _FILES_MAX = 1_024
 
 _Stop = Callable[[], Iterable[Held] | None]
 
-# By id() of the object, because a subclass in an application may not be hashable.
-_watched: "dict[int, weakref.WeakMethod[_Stop]]" = {}
+# By id() of the object, because a subclass in an application may not be hashable. The object and
+# its method's function are kept apart: a WeakMethod's callback can raise when Python 3.14 exits.
+_watched: dict[int, tuple[weakref.ref[object], Callable[[Any], Iterable[Held] | None]]] = {}
 # Device and inode of the files that the parent had open when it forked this process.
 _inherited: set[tuple[int, int]] = set()
 
@@ -51,8 +52,9 @@ def watch(owner: object, after_fork: _Stop) -> None:
     after_fork: a method of `owner` that the child calls. It returns the open files and sockets of
       `owner`. If it returns None, the child may use `owner`.
     """
-    number = id(owner)
-    _watched[number] = weakref.WeakMethod(after_fork, lambda _: _watched.pop(number, None))
+    number, forget = id(owner), _watched.pop
+    function = after_fork.__func__  # type: ignore[attr-defined]
+    _watched[number] = (weakref.ref(owner, lambda _: forget(number, None)), function)
 
 
 def was_open(path: Path) -> bool:
@@ -96,18 +98,18 @@ def _refusing(kind: type, parent: int) -> type:
 
 def _after_fork() -> None:
     held: list[Held] = []
-    for number, reference in list(_watched.items()):
-        after_fork = reference()
-        if after_fork is None:
+    for number, (reference, after_fork) in list(_watched.items()):
+        owner = reference()
+        if owner is None:
             continue
         found: Iterable[Held] | None = ()
         # The fork may have happened during a start or a shutdown.
         with contextlib.suppress(Exception):
-            found = after_fork()
+            found = after_fork(owner)
         if found is not None:
             held += found
             del _watched[number]
-            disown(after_fork.__self__)  # type: ignore[attr-defined]
+            disown(owner)
     if held:
         _let_go(held)
 
@@ -148,5 +150,4 @@ def _is_among(number: int, names: set[object]) -> bool:
         found.detach()
 
 
-if hasattr(os, "register_at_fork"):
-    os.register_at_fork(after_in_child=_after_fork)
+os.register_at_fork(after_in_child=_after_fork)
