@@ -215,4 +215,23 @@ class _Moved:
         )
 
 
+class _UnsupportedPlatform(PlumtreeError, ImportError):
+    """The library cannot run on this operating system."""
+
+
+class _NotOnWindows:
+    """A finder that explains the failure, before a module fails to find a Unix function."""
+
+    def find_spec(self, name: str, _path: Any = None, _target: Any = None) -> None:
+        package, _, module = name.partition(".")
+        # The command line reports the error itself, and pytest loads the plugin in every run.
+        if package == __name__ and module not in ("__main__", "testing", "testing.plugin"):
+            raise _UnsupportedPlatform(
+                "plumtree-quic needs Linux or macOS; on Windows, run it in WSL 2 (`wsl --install`) "
+                "or in a Linux container"
+            )
+
+
 sys.meta_path.append(_Moved())
+if sys.platform == "win32":
+    sys.meta_path.insert(0, _NotOnWindows())

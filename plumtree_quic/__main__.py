@@ -4,9 +4,25 @@ import importlib.util
 import os
 import sys
 
+from plumtree_quic.errors import PlumtreeError
+
 
 def main() -> int:
     """Run the command line and return its exit code, like `plumtree_quic.cli.main.run`."""
+    try:
+        from plumtree_quic.cli.signals import exit_on_signals
+
+        # First, because the imports of a command take up to a second.
+        exit_on_signals(is_service=sys.argv[1:2] == ["node"])
+        return _run()
+    except PlumtreeError as error:  # on Windows
+        print(f"error: {error}", file=sys.stderr)
+        return 1
+    except KeyboardInterrupt:
+        return 130
+
+
+def _run() -> int:
     _open_what_the_caller_closed()
     missing = [name for name in ("click", "rich") if importlib.util.find_spec(name) is None]
     if missing:

@@ -3,6 +3,7 @@
 import contextlib
 import json
 import select
+import signal
 import sys
 import termios
 import time
@@ -58,6 +59,8 @@ def top(state_dir: str, as_json: bool) -> None:
         else:
             output().print(frame(before, now, len(now["peers"])))
         return
+    # Unwind, so that the terminal is restored.
+    signal.signal(signal.SIGTERM, lambda number, _: sys.exit(128 + number))
     with contextlib.suppress(KeyboardInterrupt):
         _watch(path)
 

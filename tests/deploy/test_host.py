@@ -33,7 +33,7 @@ def test_the_image_copies_only_what_is_there_and_runs_a_command_of_ours():
             *sources, _ = shlex.split(value)
             assert all((ROOT / source).exists() for source in sources)
     project = tomllib.loads((ROOT / "pyproject.toml").read_text())["project"]
-    assert values("ENTRYPOINT") == ['["plumtree-quic"]']
+    assert values("ENTRYPOINT") == ['["env", "--block-signal=TERM", "plumtree-quic"]']
     assert "plumtree-quic" in project["scripts"]
     assert values("CMD") == ['["node"]']
     assert "node" in COMMANDS
