@@ -7,6 +7,8 @@ Hypothesis has no clock: an example that a busy machine interrupts for 200 ms is
 
 import os
 import signal
+import sys
+import tempfile
 
 import pytest
 from hypothesis import HealthCheck, settings
@@ -15,6 +17,10 @@ from tests.rigs.pki import Pki
 
 if signal.getsignal(signal.SIGINT) is signal.SIG_IGN:
     signal.signal(signal.SIGINT, signal.default_int_handler)
+
+if sys.platform == "darwin":
+    # Its default is so long that the paths of Unix sockets in `tmp_path` would exceed 103 bytes.
+    os.environ["TMPDIR"] = tempfile.tempdir = "/tmp"
 
 settings.register_profile(
     "any machine", deadline=None, suppress_health_check=[HealthCheck.too_slow]
@@ -36,6 +42,11 @@ def files(tmp_path):
     for name in "abc":
         pki.node(name).write(tmp_path, name)
     return tmp_path
+
+
+def pytest_runtest_setup(item):
+    if item.get_closest_marker("linux") and sys.platform != "linux":
+        pytest.skip("needs Linux")
 
 
 def _fail_if_skipped(report, what):

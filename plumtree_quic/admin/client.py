@@ -11,6 +11,7 @@ from collections.abc import Iterator, Sequence
 from pathlib import Path
 from typing import Any
 
+from plumtree_quic import system
 from plumtree_quic.admin.peercred import pid_of
 from plumtree_quic.client.closed import why_closed
 from plumtree_quic.errors import ConfigError, LinkError, NotAllowed, PlumtreeError
@@ -18,8 +19,6 @@ from plumtree_quic.errors import ConfigError, LinkError, NotAllowed, PlumtreeErr
 SOCKET_NAME = "admin.sock"
 CONDITIONS = ("healthy", "ready", "converged", "peers=N")
 """The conditions of `plumtree-quic wait`."""
-# The path of a Unix socket has at most 107 bytes on Linux (unix(7)).
-_PATH_BYTES_MAX = 107
 # A working node answers at once. After this time a command reports that the node does not answer:
 # within 5 s of the command's start, also on a busy machine.
 SIGN_S = 3.0
@@ -44,10 +43,10 @@ class NodeFrozen(LinkError):
 def socket_path(state_dir: str | Path) -> Path:
     """Return the path of the socket in `state_dir`. Raises ConfigError if it is too long."""
     path = Path(state_dir) / SOCKET_NAME
-    if len(os.fsencode(path)) > _PATH_BYTES_MAX:
+    if len(os.fsencode(path)) > system.SOCKET_PATH_BYTES_MAX:
         raise ConfigError(
-            f"{str(path)!r} is longer than {_PATH_BYTES_MAX} bytes, the limit for a Unix socket; "
-            "choose a shorter state directory"
+            f"{str(path)!r} is longer than {system.SOCKET_PATH_BYTES_MAX} bytes, the limit for a "
+            "Unix socket; choose a shorter state directory"
         )
     return path
 
@@ -168,26 +167,17 @@ def _frozen(connection: socket.socket, path: Path) -> NodeFrozen:
     text = f"{who} has not answered for {connection.gettimeout():.3g} s: "
     if not pid:
         return NodeFrozen(f"{text}it is stopped, its event loop is blocked, or it gets no CPU")
-    match _state_of(pid):
+    match system.process_state(pid):
         case "T" | "t":
             cure = f"it is stopped, by a signal or a debugger; `kill -CONT {pid}` lets it go on"
             return NodeFrozen(text + cure, is_stopped=True)
         case "D":
             return NodeFrozen(f"{text}it waits for a disk; see `dmesg`, and its volumes")
+    top = system.SHOW_CPU.format(pid=pid)
     return NodeFrozen(
-        f"{text}something in it blocks the event loop, or the machine gives it no CPU; `top -p "
-        f"{pid}` shows its CPU, and `py-spy dump --pid {pid}` (pip install py-spy) where it is"
+        f"{text}something in it blocks the event loop, or the machine gives it no CPU; `{top}` "
+        f"shows its CPU, and `py-spy dump --pid {pid}` (pip install py-spy) where it is"
     )
-
-
-def _state_of(pid: int) -> str:
-    """Return the state of a process as ps shows it, or "" if the system does not tell."""
-    try:
-        status = Path(f"/proc/{pid}/stat").read_text()
-    except OSError:
-        return ""
-    # The name before it may contain any character.
-    return status.rpartition(")")[2].split()[0]
 
 
 def _open(path: Path, sign_s: float) -> socket.socket:

@@ -19,6 +19,7 @@ from pathlib import Path
 
 import attrs
 
+from plumtree_quic import system
 from plumtree_quic.admin.peercred import NO_ID, Peer, peer_of, why_untrusted
 from plumtree_quic.config.groups import RIGHTS, read_groups
 from plumtree_quic.errors import ConfigError, NotAllowed
@@ -185,11 +186,12 @@ class Access:
             return Rights(held, peer.uid, f"socket_group gives {names} only {listed}")
         user = _user(peer.uid)
         names = ", ".join(each.name for each in self._groups)
+        add = system.ADD_TO_GROUP.format(group="GROUP", user=user)
         return Rights(
             frozenset(),
             peer.uid,
-            f"user {user} is in no group of socket_group ({names}); add it with `usermod -aG GROUP "
-            f"{user}`, and start the program again in a new session",
+            f"user {user} is in no group of socket_group ({names}); add it with `{add}`, and "
+            "start the program again in a new session",
         )
 
     # --- files ----------------------------------------------------------------------------------
@@ -247,10 +249,10 @@ class Access:
             yield
         except OSError as error:
             name, user = self._groups[0].name, _user(os.geteuid())
+            add = system.ADD_TO_GROUP.format(group=name, user=user)
             raise ConfigError(
                 f"socket_group: user {user} may not give {path} to the group {name} "
-                f"({error.strerror}); add it with `usermod -aG {name} {user}`, and start the node "
-                "in a new session"
+                f"({error.strerror}); add it with `{add}`, and start the node in a new session"
             )
 
     def _check_parents(self, directory: Path) -> None:
@@ -295,8 +297,9 @@ def _gid_of(name: str) -> int:
     except KeyError:
         if name.isascii() and name.isdigit() and int(name) < NO_ID:
             return int(name)
+        create = system.CREATE_GROUP.format(group=name)
         raise ConfigError(
-            f"this host has no group {name!r}; make it with `groupadd {name}`, or correct the name"
+            f"this host has no group {name!r}; make it with `{create}`, or correct the name"
         )
 
 

@@ -2,13 +2,11 @@
 
 import asyncio
 import contextlib
-import ctypes
 import datetime
 import os
 import resource
 import shutil
 import socket
-import sys
 import tempfile
 from collections.abc import Generator, Iterator
 from concurrent.futures import ThreadPoolExecutor
@@ -19,6 +17,7 @@ from pathlib import Path
 
 import attrs
 
+from plumtree_quic import system
 from plumtree_quic.admin.client import ask, socket_path
 from plumtree_quic.admin.rights import Access
 from plumtree_quic.cli.connect import Attempt, Silence, dial, resolve, why_silent
@@ -57,8 +56,6 @@ OPEN_FILES = 1_024
 # The epoch, the known peers, and a journal beside the store.
 STATE_BYTES = 16 << 20
 SEEDS_AT_ONCE = 8
-
-_STA_UNSYNC = 0x0040  # adjtimex(2)
 
 
 class Verdict(Enum):
@@ -107,7 +104,7 @@ def walk(settings: Settings, timeout_s: float = 5.0) -> Iterator[Finding]:
     if slowest_s is not None:
         yield from _timeouts(settings.config, slowest_s)
     yield _open_files()
-    yield clock(_is_synchronised())
+    yield clock(system.is_clock_synchronized())
 
 
 def _passed(check: str, said: str) -> Finding:
@@ -477,15 +474,13 @@ async def _http(settings: Settings, *, runs: bool) -> list[Finding]:
 def socket_buffers(wanted_bytes: int = BUFFER_BYTES) -> Iterator[Finding]:
     """Compare the buffers that the kernel grants with those that a node requests."""
     with socket.socket(socket.AF_INET, socket.SOCK_DGRAM) as probe:
-        for option, name, limit in (
-            (socket.SO_RCVBUF, "receive buffer", "net.core.rmem_max"),
-            (socket.SO_SNDBUF, "send buffer", "net.core.wmem_max"),
+        for option, name, which in (
+            (socket.SO_RCVBUF, "receive buffer", "r"),
+            (socket.SO_SNDBUF, "send buffer", "w"),
         ):
             with contextlib.suppress(OSError):
                 probe.setsockopt(socket.SOL_SOCKET, option, wanted_bytes)
-            granted = probe.getsockopt(socket.SOL_SOCKET, option)
-            if sys.platform == "linux":
-                granted //= 2  # it says twice what it grants: socket(7)
+            granted = system.buffer_bytes(probe, option)
             if granted >= wanted_bytes:
                 yield _passed(name, f"{granted:,} bytes")
                 continue
@@ -493,7 +488,7 @@ def socket_buffers(wanted_bytes: int = BUFFER_BYTES) -> Iterator[Finding]:
                 name,
                 Verdict.WARNING,
                 f"{granted:,} bytes of {wanted_bytes:,}: bursts are lost, and sent again",
-                f"sysctl -w {limit}={wanted_bytes} (and that line in /etc/sysctl.d/, to stay)",
+                system.RAISE_BUFFER.format(which=which, size=wanted_bytes, twice=2 * wanted_bytes),
             )
 
 
@@ -509,31 +504,6 @@ def _open_files() -> Finding:
     )
 
 
-class _Timex(ctypes.Structure):
-    """The beginning of struct timex, adjtimex(2), and more space than the rest needs."""
-
-    _fields_ = (
-        ("modes", ctypes.c_uint),
-        ("offset", ctypes.c_long),
-        ("freq", ctypes.c_long),
-        ("maxerror", ctypes.c_long),
-        ("esterror", ctypes.c_long),
-        ("status", ctypes.c_int),
-        ("rest", ctypes.c_char * 256),
-    )
-
-
-def _is_synchronised() -> bool | None:
-    """Whether a service keeps the clock right, by what the kernel knows; None if it is unknown."""
-    state = _Timex()
-    try:
-        if ctypes.CDLL(None).adjtimex(ctypes.byref(state)) < 0:
-            return None
-    except (AttributeError, OSError):
-        return None
-    return not state.status & _STA_UNSYNC
-
-
 def clock(is_synchronised: bool | None) -> Finding:
     """Judge the kernel's view of the clock: certificates, records and stores depend on dates."""
     now = f"{datetime.datetime.now(datetime.UTC):%Y-%m-%d %H:%M:%S} UTC"
@@ -544,7 +514,7 @@ def clock(is_synchronised: bool | None) -> Finding:
         "clock",
         Verdict.WARNING,
         f"{now}; {said} it is kept right",
-        "run a time service (chrony, systemd-timesyncd) on the host",
+        system.SYNCHRONIZE_CLOCK,
     )
 
 

@@ -8,7 +8,6 @@ import concurrent.futures
 import importlib.util
 import json
 import math
-import resource
 import time
 from collections import deque
 from collections.abc import Callable, Iterable, Iterator
@@ -19,6 +18,7 @@ import click
 from rich.console import Console
 from rich.table import Table
 
+from plumtree_quic import system
 from plumtree_quic.cli.flags import file_path
 from plumtree_quic.config import PRESETS
 from plumtree_quic.errors import ConfigError
@@ -126,7 +126,7 @@ def sim(
             run.on_cluster = _follow(lines)
             outcome = play(chosen, run)
     elapsed_s = time.monotonic() - began
-    rss_mb = resource.getrusage(resource.RUSAGE_SELF).ru_maxrss / 1024
+    rss_mb = system.peak_rss_mb()
     if run.cluster is None and (pictures is not None or trace is not None):
         say(f"{scenario} makes its clusters by itself: no trace, and no picture of one")
     if pictures is not None:

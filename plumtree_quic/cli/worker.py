@@ -10,7 +10,6 @@ import gc
 import json
 import math
 import re
-import resource
 import sys
 import time
 from collections import Counter
@@ -19,6 +18,7 @@ from typing import Any
 
 import attrs
 
+from plumtree_quic import system
 from plumtree_quic.config import PlumtreeConfig, StorageConfig
 from plumtree_quic.errors import PlumtreeError
 from plumtree_quic.ids import NodeId
@@ -139,7 +139,7 @@ class Tally:
             "latency_max_s": self.latency_max_s,
             "cpu_s": time.process_time() - self.cpu_at_start,
             "cpu_startup_s": self.cpu_at_start,
-            "rss_mb": resource.getrusage(resource.RUSAGE_SELF).ru_maxrss / 1024,
+            "rss_mb": system.peak_rss_mb(),
         }
 
 

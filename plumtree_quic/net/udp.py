@@ -16,6 +16,7 @@ from typing import Any
 
 import attrs
 
+from plumtree_quic import system
 from plumtree_quic.config.addresses import Address, join_address
 from plumtree_quic.errors import LinkError
 from plumtree_quic.net.engine import HANDSHAKE_PACKET_BYTES
@@ -29,13 +30,9 @@ UNSENT_MAX = 1_024
 MAPPED = "::ffff:"
 _DATAGRAM_BYTES = 65_535
 _ANCILLARY_BYTES = 64
-# Linux socket options that the socket module does not name (linux/udp.h), and their limits.
-UDP_SEGMENT, UDP_GRO = 103, 104
+# Linux's limits for UDP_SEGMENT.
 SEGMENTS_MAX = 64
 SEGMENTED_BYTES_MAX = 65_000
-# Also of Linux (linux/in.h, linux/in6.h): packets leave whole, or not at all.
-IP_MTU_DISCOVER, IPV6_MTU_DISCOVER, PMTUDISC_PROBE = 10, 23, 3
-IP_MTU, IPV6_MTU = 14, 24
 # Errors of a kernel that cannot cut a run for this path: the device makes no checksums, or the
 # path takes smaller packets.
 _NO_SEGMENTS = (errno.EINVAL, errno.EIO, errno.EMSGSIZE)
@@ -80,10 +77,7 @@ class UdpSocket:
         self.joins = False
         # Linux sends and reads many datagrams with one system call (udp(7)). On other systems, and
         # on paths that refuse it, each datagram needs its own.
-        self._segments = _cuts_segments(bound)
-        if self._segments:
-            with contextlib.suppress(OSError):
-                bound.setsockopt(socket.IPPROTO_UDP, UDP_GRO, 1)
+        self._segments = system.enable_segmentation(bound)
         self._loop.add_reader(bound.fileno(), self._on_readable)
 
     @classmethod
@@ -162,7 +156,7 @@ class UdpSocket:
         size = struct.pack("=H", len(data))
         self._socket.sendmsg(
             [each for each, _ in datagrams[number : number + run]],
-            [(socket.IPPROTO_UDP, UDP_SEGMENT, size)],
+            [(socket.IPPROTO_UDP, system.UDP_SEGMENT, size)],
             0,
             address,
         )
@@ -239,7 +233,7 @@ def open_socket(host: str, port: int) -> socket.socket:
             # So that "::" takes IPv4, too, whatever the system's default is.
             with contextlib.suppress(OSError):
                 bound.setsockopt(socket.IPPROTO_IPV6, socket.IPV6_V6ONLY, 0)
-        _forbid_fragments(bound)
+        system.forbid_fragments(bound)
         bound.bind((host, port))
     except OSError as error:
         bound.close()
@@ -271,33 +265,6 @@ def leads_to(address: Address, bound: Address) -> bool:
             return str(out.getsockname()[0]) == host.partition("%")[0]
     except OSError:
         return False
-
-
-def _forbid_fragments(bound: socket.socket) -> None:
-    """Have packets that are too large for their path dropped (RFC 9000, section 14).
-
-    Otherwise probes of larger sizes arrive in fragments, and so does every full packet after them.
-    Only Linux is told so; other systems keep their default.
-    """
-    if sys.platform != "linux":
-        return
-    # An IPv6 socket that also takes IPv4 needs both options.
-    with contextlib.suppress(OSError):
-        bound.setsockopt(socket.IPPROTO_IP, IP_MTU_DISCOVER, PMTUDISC_PROBE)
-    if bound.family is socket.AF_INET6:
-        with contextlib.suppress(OSError):
-            bound.setsockopt(socket.IPPROTO_IPV6, IPV6_MTU_DISCOVER, PMTUDISC_PROBE)
-
-
-def _cuts_segments(bound: socket.socket) -> bool:
-    """Whether the kernel knows UDP_SEGMENT (Linux since 4.18)."""
-    if sys.platform != "linux":
-        return False
-    try:
-        bound.getsockopt(socket.IPPROTO_UDP, UDP_SEGMENT)
-    except OSError:
-        return False
-    return True
 
 
 def _canonical(name: tuple[str, int, int, int] | tuple[str, int]) -> Address:
@@ -333,14 +300,6 @@ def loopback_bytes(address: Address) -> int:
     """Return the largest UDP payload to send from this loopback address. Some machines give their
     loopback interface the MTU of an Ethernet.
     """
-    family, option, header_bytes = (
-        (socket.AF_INET6, (socket.IPPROTO_IPV6, IPV6_MTU), IPV6_HEADER_BYTES)
-        if ":" in address[0]
-        else (socket.AF_INET, (socket.IPPROTO_IP, IP_MTU), IPV4_HEADER_BYTES)
-    )
-    if sys.platform == "linux":
-        with contextlib.suppress(OSError), socket.socket(family, socket.SOCK_DGRAM) as probe:
-            probe.connect(address)  # sends nothing
-            fits = probe.getsockopt(*option) - header_bytes - UDP_HEADER_BYTES
-            return max(HANDSHAKE_PACKET_BYTES, min(fits, LOOPBACK_BYTES))
-    return LOOPBACK_BYTES
+    header_bytes = IPV6_HEADER_BYTES if ":" in address[0] else IPV4_HEADER_BYTES
+    fits = system.loopback_payload_max(address, header_bytes + UDP_HEADER_BYTES)
+    return max(HANDSHAKE_PACKET_BYTES, min(fits or LOOPBACK_BYTES, LOOPBACK_BYTES))

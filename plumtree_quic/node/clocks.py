@@ -1,7 +1,7 @@
 """Compares the clocks of a machine. Only a jump between them shows that it was asleep.
 
 Timers use the monotonic clock. On Linux and macOS it stands still while the machine is suspended,
-so no timer is late afterwards. Linux has a second clock, CLOCK_BOOTTIME, that goes on. The wall
+so no timer is late afterwards. Both have a second clock that keeps running. The wall
 clock may be set at any time, but only this clock shows that a virtual machine was paused or moved.
 None of them proves anything about other nodes.
 """
@@ -12,6 +12,8 @@ from collections.abc import Callable
 from typing import Any, Protocol
 
 import attrs
+
+from plumtree_quic import system
 
 # The clocks are read one after the other. On a busy machine time passes between the readings, so a
 # jump counts only if they are this close together, or are the closest of several.
@@ -81,7 +83,7 @@ class _Reading:
 
 
 def _boottime() -> Callable[[], float] | None:
-    clock = getattr(time, "CLOCK_BOOTTIME", None)
+    clock = system.SLEEP_CLOCK
     return None if clock is None else lambda: time.clock_gettime(clock)
 
 

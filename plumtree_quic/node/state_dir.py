@@ -22,6 +22,7 @@ from functools import partial
 from pathlib import Path
 from typing import NamedTuple
 
+from plumtree_quic import system
 from plumtree_quic.config.addresses import parse_address
 from plumtree_quic.errors import ConfigError
 from plumtree_quic.ids import NodeId
@@ -301,12 +302,12 @@ def _replace(path: Path, content: bytes) -> None:
     with open(os.open(partial_path, flags, 0o600), "wb") as file:
         file.write(content)
         file.flush()
-        os.fsync(file.fileno())
+        system.sync(file.fileno())
     partial_path.replace(path)
     # The new name is on the disk only when the directory is flushed, too.
     directory = os.open(path.parent, os.O_RDONLY | os.O_DIRECTORY | os.O_CLOEXEC)
     try:
-        os.fsync(directory)
+        system.sync(directory)
     finally:
         os.close(directory)
 

@@ -12,6 +12,7 @@ from cryptography.hazmat.primitives import hashes, serialization
 from cryptography.hazmat.primitives.asymmetric import ec, ed25519, rsa
 from cryptography.x509.oid import ExtendedKeyUsageOID, NameOID
 
+from plumtree_quic import system
 from plumtree_quic.errors import ConfigError, CredentialsError
 from plumtree_quic.ids import NodeId
 from plumtree_quic.security.credentials import QuicConfig, load_certificates, read_file
@@ -449,7 +450,7 @@ def _write(path: Path, content: bytes, *, mode: int, replace: bool) -> None:
             with os.fdopen(descriptor, "wb") as file:
                 file.write(content)
                 file.flush()
-                os.fsync(file.fileno())
+                system.sync(file.fileno())
             if replace:
                 os.replace(fresh, path)
             else:

@@ -7,8 +7,8 @@ holds a dozen nodes. Python's own allocator asks for such pages only where the w
 
 import ctypes
 import mmap
-import sys
-from pathlib import Path
+
+from plumtree_quic import system
 
 PAGE_BYTES = 2 << 20
 # From Linux 6.1 on; Python's mmap module has no name for it yet.
@@ -20,12 +20,10 @@ def use_large_pages() -> int:
 
     0 where it does not know how: nothing is lost but speed. Call it once what stays is there.
     """
-    if sys.platform != "linux":
-        return 0
     madvise = ctypes.CDLL(None, use_errno=True).madvise
     madvise.argtypes = (ctypes.c_void_p, ctypes.c_size_t, ctypes.c_int)
     moved = 0
-    for start, end in regions(Path("/proc/self/maps").read_text()):
+    for start, end in regions(system.memory_map()):
         size = end - start
         if not madvise(start, size, mmap.MADV_HUGEPAGE) and not madvise(start, size, MADV_COLLAPSE):
             moved += size

@@ -20,6 +20,7 @@ from pathlib import Path
 
 import attrs
 
+from plumtree_quic import system
 from plumtree_quic.errors import StoreError
 from plumtree_quic.messages import Range
 
@@ -230,7 +231,7 @@ def _restrict(path: Path) -> None:
 def _sync_directory(directory: Path) -> None:
     descriptor = os.open(directory, os.O_RDONLY | os.O_DIRECTORY | os.O_CLOEXEC)
     try:
-        os.fsync(descriptor)
+        system.sync(descriptor)
     finally:
         os.close(descriptor)
 
@@ -250,6 +251,7 @@ def connect_writer(path: Path, synchronous: str, connect: Connect) -> sqlite3.Co
                 "put it on a local file system",
             )
         db.execute(f"PRAGMA synchronous = {synchronous}")
+        db.execute("PRAGMA fullfsync = ON")  # SQLite's equivalent of `system.sync`
         db.execute(f"PRAGMA journal_size_limit = {WAL_BYTES_MAX}")
         db.execute("PRAGMA cell_size_check = ON")
         db.execute("PRAGMA trusted_schema = OFF")

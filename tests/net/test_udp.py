@@ -10,6 +10,7 @@ from pathlib import Path
 
 import pytest
 
+from plumtree_quic import system
 from plumtree_quic.config.addresses import numeric_address, parse_address
 from plumtree_quic.errors import ConfigError, LinkError
 from plumtree_quic.net import udp
@@ -185,7 +186,7 @@ asyncio.run(main())
 """
 
 
-@pytest.mark.skipif(sys.platform != "linux", reason="the option is Linux's")
+@pytest.mark.linux
 async def test_a_packet_that_is_too_large_for_its_path_is_lost_and_never_cut_into_fragments():
     """One by one and in runs, IPv4 and IPv6, where 1,400 bytes pass."""
     namespace = ["unshare", "--net", "--map-root-user"]
@@ -199,19 +200,19 @@ async def test_a_packet_that_is_too_large_for_its_path_is_lost_and_never_cut_int
     assert done.stdout.strip() == f"{[1_300] * 12} 0"
 
 
-@pytest.mark.skipif(sys.platform != "linux", reason="the option is Linux's")
+@pytest.mark.linux
 @pytest.mark.parametrize("host", ["127.0.0.1", "::1", ""])
 async def test_the_kernel_may_not_cut_packets_for_either_family(make, host):
     bound = make(host)[0]._socket
-    levels = [(socket.IPPROTO_IP, udp.IP_MTU_DISCOVER)]
+    levels = [(socket.IPPROTO_IP, 10)]  # IP_MTU_DISCOVER
     if bound.family is socket.AF_INET6:
-        levels.append((socket.IPPROTO_IPV6, udp.IPV6_MTU_DISCOVER))
-    assert [bound.getsockopt(*each) for each in levels] == [udp.PMTUDISC_PROBE] * len(levels)
+        levels.append((socket.IPPROTO_IPV6, 23))
+    assert [bound.getsockopt(*each) for each in levels] == [3] * len(levels)  # PMTUDISC_PROBE
 
 
 async def test_a_system_without_that_option_binds_all_the_same(make, monkeypatch):
-    monkeypatch.setattr(udp, "IP_MTU_DISCOVER", 9_999)
-    monkeypatch.setattr(udp, "IPV6_MTU_DISCOVER", 9_999)
+    monkeypatch.setattr(system, "_IP_DONT_FRAGMENT", (9_999, 1))
+    monkeypatch.setattr(system, "_IPV6_DONT_FRAGMENT", (9_999, 1))
     (a, _), (b, inbox) = make("::1"), make("::1")
     a.send([(b"x", b.address)])
     assert await inbox.wait(1)

@@ -5,12 +5,14 @@ take most of it, so nothing here is shorter.
 """
 
 import asyncio
+import sys
 
 WAIT_S = 60.0
 
 # For a port that is free again and is to be bound, or dialled in vain, a moment later: everything
-# else here is at 127.0.0.1, where the kernel may give that port to somebody else meanwhile.
-ASIDE = "127.0.0.2"
+# else here is at 127.0.0.1, where the kernel may give that port to somebody else meanwhile. Only
+# Linux has further loopback addresses by default.
+ASIDE = "127.0.0.2" if sys.platform == "linux" else "127.0.0.1"
 
 
 async def until(condition):

@@ -1,0 +1,284 @@
+"""Everything that differs between Linux and macOS. No other module asks which one it runs on.
+
+Other Unix systems get portable defaults. Numbers that Python does not name come from the headers
+cited beside them: Linux's are under include/uapi, and those of macOS in XNU.
+"""
+
+import contextlib
+import errno
+import fcntl
+import os
+import resource
+import socket
+import struct
+import sys
+import time
+from functools import cache
+from pathlib import Path
+from typing import NamedTuple
+
+_IS_LINUX = sys.platform == "linux"
+_IS_MACOS = sys.platform == "darwin"
+
+# --- Unix sockets ---------------------------------------------------------------------------------
+
+SOCKET_PATH_BYTES_MAX = 107 if _IS_LINUX else 103
+"""The size of sun_path, without the final NUL."""
+NO_ID = 2**32 - 1
+"""(uid_t) -1, which is neither a user nor a group."""
+CREDENTIALS_OPTION = "LOCAL_PEERCRED" if _IS_MACOS else "SO_PEERCRED"
+
+_UCRED = struct.Struct("iII")  # pid, uid, gid: unix(7)
+_SO_PEERGROUPS = 59  # asm-generic/socket.h
+_GROUPS_BYTES_MAX = 1_024  # the most that Python's getsockopt returns
+_DEFAULT_OVERFLOW_ID = 65_534  # user_namespaces(7)
+_SOL_LOCAL, _LOCAL_PEERCRED, _LOCAL_PEERPID = 0, 1, 2  # bsd/sys/un.h
+_XUCRED = struct.Struct("IIh16I")  # version, uid, number of groups, groups: bsd/sys/ucred.h
+_INT = struct.Struct("i")
+
+
+class PeerCredentials(NamedTuple):
+    """What the kernel reports about the other end of a Unix socket.
+
+    uid: NO_ID without a peer. gids: the effective group first. has_all_groups: False if the kernel
+    may have left out supplementary groups.
+    """
+
+    uid: int
+    gids: tuple[int, ...]
+    has_all_groups: bool
+
+
+def peer_credentials(connection: socket.socket) -> PeerCredentials:
+    """Return the credentials that the peer had when it connected. Raises OSError."""
+    if _IS_MACOS:
+        try:
+            version, uid, count, *gids = _option(connection, _SOL_LOCAL, _LOCAL_PEERCRED, _XUCRED)
+        except OSError as error:
+            if error.errno != errno.ENOTCONN:
+                raise
+            return PeerCredentials(NO_ID, (NO_ID,), True)
+        if version != 0 or not 1 <= count <= len(gids):
+            raise OSError("unknown format")
+        return PeerCredentials(uid, tuple(gids[:count]), count < len(gids))
+    _, uid, gid = _ucred(connection)
+    try:
+        more = connection.getsockopt(socket.SOL_SOCKET, _SO_PEERGROUPS, _GROUPS_BYTES_MAX)
+    except OSError:  # more than 256 groups, or a kernel before 4.13
+        return PeerCredentials(uid, (gid,), False)
+    return PeerCredentials(uid, (gid, *struct.unpack(f"{len(more) // 4}I", more)), True)
+
+
+def peer_pid(connection: socket.socket) -> int:
+    """Return the process at the other end of a Unix socket. Raises OSError."""
+    if _IS_MACOS:
+        return _option(connection, _SOL_LOCAL, _LOCAL_PEERPID, _INT)[0]
+    return _ucred(connection)[0]
+
+
+def _ucred(connection: socket.socket) -> tuple[int, ...]:
+    if not _IS_LINUX or not hasattr(socket, "SO_PEERCRED"):
+        raise OSError("not available on this platform")
+    return _option(connection, socket.SOL_SOCKET, socket.SO_PEERCRED, _UCRED)
+
+
+def _option(sock: socket.socket, level: int, option: int, form: struct.Struct) -> tuple[int, ...]:
+    packed = sock.getsockopt(level, option, form.size)
+    if len(packed) != form.size:
+        raise OSError("truncated result")
+    return form.unpack(packed)
+
+
+@cache
+def overflow_id(kind: str) -> int:
+    """Return the "uid" or "gid" that stands for all those that are not mapped into this user
+    namespace, or NO_ID if all are mapped.
+    """
+    if not _IS_LINUX:
+        return NO_ID
+    try:
+        counts = Path(f"/proc/self/{kind}_map").read_text().split()[2::3]
+        if sum(map(int, counts)) == NO_ID:
+            return NO_ID
+        return int(Path(f"/proc/sys/kernel/overflow{kind}").read_text())
+    except OSError:
+        return _DEFAULT_OVERFLOW_ID
+
+
+# --- UDP ------------------------------------------------------------------------------------------
+
+Ancillary = tuple[int, int, bytes]
+"""A control message of sendmsg and recvmsg: level, type and data."""
+
+UDP_SEGMENT, UDP_GRO = 103, 104  # linux/udp.h
+_IP_MTU, _IPV6_MTU = 14, 24  # linux/in.h, linux/in6.h
+_MACOS_DATAGRAM_BYTES_MAX = 9_216  # the default of net.inet.udp.maxdgram
+_IPV4_MAPPED = bytes(10) + b"\xff\xff"
+
+if _IS_MACOS:  # bsd/netinet/in.h, bsd/netinet6/in6.h
+    _IP_PKTINFO, _IPV6_RECVPKTINFO, _IPV6_PKTINFO = 26, 61, 46
+    _IP_DONT_FRAGMENT, _IPV6_DONT_FRAGMENT = (28, 1), (62, 1)  # IP_DONTFRAG, IPV6_DONTFRAG
+else:  # linux/in.h, linux/in6.h
+    _IP_PKTINFO, _IPV6_RECVPKTINFO, _IPV6_PKTINFO = 8, 49, 50
+    _IP_DONT_FRAGMENT, _IPV6_DONT_FRAGMENT = (10, 3), (23, 3)  # MTU_DISCOVER = PMTUDISC_PROBE
+
+
+def _try_option(sock: socket.socket, level: int, option: int, value: int) -> None:
+    if _IS_LINUX or _IS_MACOS:  # elsewhere the numbers mean something else
+        with contextlib.suppress(OSError):
+            sock.setsockopt(level, option, value)
+
+
+def forbid_fragments(sock: socket.socket) -> None:
+    """Have packets that are too large for their path dropped (RFC 9000, section 14).
+
+    Otherwise probes of larger sizes arrive in fragments, and so does every full packet after them.
+    """
+    # An IPv6 socket that also takes IPv4 needs both options.
+    _try_option(sock, socket.IPPROTO_IP, *_IP_DONT_FRAGMENT)
+    if sock.family is socket.AF_INET6:
+        _try_option(sock, socket.IPPROTO_IPV6, *_IPV6_DONT_FRAGMENT)
+
+
+def enable_segmentation(sock: socket.socket) -> bool:
+    """Turn on UDP_GRO, and return whether the kernel has UDP_SEGMENT (Linux since 4.18)."""
+    if not _IS_LINUX:
+        return False
+    try:
+        sock.getsockopt(socket.IPPROTO_UDP, UDP_SEGMENT)
+    except OSError:
+        return False
+    _try_option(sock, socket.IPPROTO_UDP, UDP_GRO, 1)
+    return True
+
+
+def report_destinations(sock: socket.socket) -> None:
+    """Have each datagram come with the local address that it was sent to; see `reply_from`."""
+    if sock.family is socket.AF_INET6:  # also covers IPv4, as mapped addresses
+        _try_option(sock, socket.IPPROTO_IPV6, _IPV6_RECVPKTINFO, 1)
+    else:
+        _try_option(sock, socket.IPPROTO_IP, _IP_PKTINFO, 1)
+
+
+def reply_from(received: Ancillary) -> tuple[Ancillary, ...]:
+    """Return the control messages that send a reply from the address that `received` reports.
+
+    They leave the interface to the routing table, because the way back may be another one.
+    """
+    level, kind, data = received
+    if (level, kind) == (socket.IPPROTO_IP, _IP_PKTINFO):
+        address = data[8:12]  # in_pktinfo: interface, source of a reply, destination
+    elif (level, kind) == (socket.IPPROTO_IPV6, _IPV6_PKTINFO):
+        address = data[:16]  # in6_pktinfo: address, interface
+        if not address.startswith(_IPV4_MAPPED):
+            is_link_local = address[0] == 0xFE and address[1] & 0xC0 == 0x80
+            return ((level, kind, data if is_link_local else address + bytes(4)),)
+        # macOS ignores IPV6_PKTINFO for a packet that leaves as IPv4.
+        address = address[12:]
+    else:
+        return ()
+    return ((socket.IPPROTO_IP, _IP_PKTINFO, bytes(4) + address + bytes(4)),)
+
+
+def loopback_payload_max(address: tuple[str, int], header_bytes: int) -> int | None:
+    """Return the largest UDP payload that reaches this loopback address, or None if unknown."""
+    if not _IS_LINUX:
+        return _MACOS_DATAGRAM_BYTES_MAX
+    family, level, option = (
+        (socket.AF_INET6, socket.IPPROTO_IPV6, _IPV6_MTU)
+        if ":" in address[0]
+        else (socket.AF_INET, socket.IPPROTO_IP, _IP_MTU)
+    )
+    with contextlib.suppress(OSError), socket.socket(family, socket.SOCK_DGRAM) as probe:
+        probe.connect(address)  # sends nothing
+        return probe.getsockopt(level, option) - header_bytes
+    return None
+
+
+def buffer_bytes(sock: socket.socket, option: int) -> int:
+    """Return the size that the kernel has granted for SO_RCVBUF or SO_SNDBUF."""
+    reported = sock.getsockopt(socket.SOL_SOCKET, option)
+    return reported // 2 if _IS_LINUX else reported  # Linux doubles it: socket(7)
+
+
+# --- files, clocks and processes ------------------------------------------------------------------
+
+SLEEP_CLOCK: int | None = getattr(
+    time, "CLOCK_MONOTONIC_RAW" if _IS_MACOS else "CLOCK_BOOTTIME", None
+)
+"""A clock like that of `time.monotonic` that also runs while the machine is suspended."""
+
+_F_FULLFSYNC = 51  # bsd/sys/fcntl.h
+_TIMEX = struct.Struct("Illlli")  # struct timex up to its status, the same on both systems
+_STA_UNSYNC = 0x0040
+
+
+def sync(descriptor: int) -> None:
+    """Write a file or directory to permanent storage. Raises OSError."""
+    if _IS_MACOS:
+        # Its fsync leaves the data in the drive's cache.
+        try:
+            fcntl.fcntl(descriptor, _F_FULLFSYNC)
+            return
+        except OSError as error:
+            # Some file systems do not have it.
+            if error.errno not in (errno.ENOTSUP, errno.ENOTTY, errno.EINVAL):
+                raise
+    os.fsync(descriptor)
+
+
+def is_clock_synchronized() -> bool | None:
+    """Whether the kernel says that a time service sets the clock; None if it is unknown."""
+    import ctypes
+
+    timex = ctypes.create_string_buffer(512)  # zeros ask without changing anything
+    try:
+        if getattr(ctypes.CDLL(None), "ntp_adjtime" if _IS_MACOS else "adjtimex")(timex) < 0:
+            return None
+    except (AttributeError, OSError):
+        return None
+    return not _TIMEX.unpack_from(timex)[-1] & _STA_UNSYNC
+
+
+def peak_rss_mb() -> float:
+    """Return the most memory that this process has had resident, in MiB."""
+    return resource.getrusage(resource.RUSAGE_SELF).ru_maxrss / (2**20 if _IS_MACOS else 2**10)
+
+
+def memory_map() -> str:
+    """Return this process's mappings in the format of proc_pid_maps(5), or "" without them."""
+    return Path("/proc/self/maps").read_text() if _IS_LINUX else ""
+
+
+def process_state(pid: int) -> str:
+    """Return the state of a process as Linux's ps shows it, such as "T" or "D"; "" if unknown."""
+    import subprocess
+
+    try:
+        if _IS_LINUX:
+            # The name before the state may contain any character.
+            return Path(f"/proc/{pid}/stat").read_text().rpartition(")")[2].split()[0]
+        command = ["/bin/ps", "-o", "state=", "-p", str(pid)]
+        state = subprocess.check_output(command, text=True, timeout=1)  # noqa: S603
+    except (OSError, subprocess.SubprocessError):
+        return ""
+    return state.strip()[:1].replace("U", "D")
+
+
+# --- commands that error messages suggest ---------------------------------------------------------
+
+SHOW_CPU = "top -pid {pid}" if _IS_MACOS else "top -p {pid}"
+CREATE_GROUP = "dseditgroup -o create {group}" if _IS_MACOS else "groupadd {group}"
+ADD_TO_GROUP = (
+    "dseditgroup -o edit -a {user} -t user {group}" if _IS_MACOS else "usermod -aG {group} {user}"
+)
+RAISE_BUFFER = (
+    "sysctl -w kern.ipc.maxsockbuf={twice}"
+    if _IS_MACOS
+    else "sysctl -w net.core.{which}mem_max={size} (and that line in /etc/sysctl.d/, to stay)"
+)
+SYNCHRONIZE_CLOCK = (
+    "systemsetup -setusingnetworktime on"
+    if _IS_MACOS
+    else "run a time service (chrony, systemd-timesyncd) on the host"
+)
