@@ -159,6 +159,8 @@ class Endpoint:
             is_small: whether large packets are known to get lost on the way there.
         """
         self._look_at_clock(now)
+        # The address may be a ReturnAddress of an older link, whose local address may be gone.
+        address = (address[0], address[1])
         link = self._connector.dial(address, peer, now, is_small=is_small)
         self.counters.dialled += 1
         self._adopt(link)

@@ -12,6 +12,8 @@ import socket
 import struct
 import sys
 from collections import deque
+from functools import lru_cache
+from itertools import groupby
 from typing import Any
 
 import attrs
@@ -23,13 +25,15 @@ from plumtree_quic.net.engine import HANDSHAKE_PACKET_BYTES
 from plumtree_quic.net.faces import OnDatagrams
 from plumtree_quic.net.packet_size import IPV4_HEADER_BYTES, IPV6_HEADER_BYTES, UDP_HEADER_BYTES
 from plumtree_quic.net.settings import LOOPBACK_BYTES
+from plumtree_quic.system import Ancillary
 
 DATAGRAMS_PER_WAKE_UP = 64
 BUFFER_BYTES = 4 << 20
 UNSENT_MAX = 1_024
 MAPPED = "::ffff:"
 _DATAGRAM_BYTES = 65_535
-_ANCILLARY_BYTES = 64
+_ANCILLARY_BYTES = 128
+_RETURN_ADDRESSES_CACHED = 1_024
 # Linux's limits for UDP_SEGMENT.
 SEGMENTS_MAX = 64
 SEGMENTED_BYTES_MAX = 65_000
@@ -56,6 +60,18 @@ class Run:
         return [data[at : at + size] for at in range(0, len(data), size)]
 
 
+class ReturnAddress(tuple[str, int]):
+    """A sender's address that also knows which of our addresses the sender used.
+
+    Datagrams for it leave from that address, because a dialer drops replies from any other (RFC
+    9000, section 9). It equals the plain address, so links keep it and return it without knowing.
+
+    source: the control messages that set the source address.
+    """
+
+    source: tuple[Ancillary, ...]
+
+
 class UdpSocket:
     """A bound UDP socket of the running loop.
 
@@ -68,7 +84,7 @@ class UdpSocket:
         self._socket = bound
         self._on_datagrams = on_datagrams
         self._loop = asyncio.get_running_loop()
-        self._unsent: deque[tuple[bytes, Address]] = deque()
+        self._unsent: deque[tuple[bytes, Address, tuple[Ancillary, ...]]] = deque()
         self._is_ipv6 = bound.family is socket.AF_INET6
         # All datagrams are read into this buffer and copied out of it. A buffer for each, cut to
         # its length, would leave holes in the heap: a tenth of what a full cache takes.
@@ -78,6 +94,9 @@ class UdpSocket:
         # Linux sends and reads many datagrams with one system call (udp(7)). On other systems, and
         # on paths that refuse it, each datagram needs its own.
         self._segments = system.enable_segmentation(bound)
+        self._is_wildcard = ipaddress.ip_address(self.address[0]).is_unspecified
+        if self._is_wildcard:
+            system.report_destinations(bound)
         self._loop.add_reader(bound.fileno(), self._on_readable)
 
     @classmethod
@@ -108,21 +127,31 @@ class UdpSocket:
 
     def send(self, datagrams: list[tuple[bytes, Address]]) -> None:
         """Send `datagrams`. Up to 1,024 wait while the kernel is busy; more are dropped."""
+        if not self._is_wildcard:
+            self._send(datagrams, ())
+            return
+        for source, some in groupby(datagrams, lambda each: getattr(each[1], "source", ())):
+            self._send(list(some), source)
+
+    def _send(self, datagrams: list[tuple[bytes, Address]], source: tuple[Ancillary, ...]) -> None:
         if self._is_ipv6:
             datagrams = [(data, _as_ipv6(address)) for data, address in datagrams]
         if self._unsent:
-            self._keep(datagrams)
+            self._keep(datagrams, source)
             return
         number, count, singly_to = 0, len(datagrams), 0
         while number < count:
             run = self._run_from(datagrams, number) if number >= singly_to else 1
             try:
                 if run > 1:
-                    self._send_run(datagrams, number, run)
+                    self._send_run(datagrams[number : number + run], source)
+                elif source:
+                    data, address = datagrams[number]
+                    self._socket.sendmsg((data,), source, 0, address)
                 else:
                     self._socket.sendto(*datagrams[number])
             except (BlockingIOError, InterruptedError):
-                self._keep(datagrams[number:])
+                self._keep(datagrams[number:], source)
                 self._loop.add_writer(self._socket.fileno(), self._on_writable)
                 return
             except _UNSENDABLE as error:
@@ -151,15 +180,10 @@ class UdpSocket:
             run += 1
         return run
 
-    def _send_run(self, datagrams: list[tuple[bytes, Address]], number: int, run: int) -> None:
-        data, address = datagrams[number]
-        size = struct.pack("=H", len(data))
-        self._socket.sendmsg(
-            [each for each, _ in datagrams[number : number + run]],
-            [(socket.IPPROTO_UDP, system.UDP_SEGMENT, size)],
-            0,
-            address,
-        )
+    def _send_run(self, run: list[tuple[bytes, Address]], source: tuple[Ancillary, ...]) -> None:
+        data, address = run[0]
+        segment = (socket.IPPROTO_UDP, system.UDP_SEGMENT, struct.pack("=H", len(data)))
+        self._socket.sendmsg([each for each, _ in run], (segment, *source), 0, address)
 
     def close(self) -> None:
         """Free the address."""
@@ -168,16 +192,16 @@ class UdpSocket:
             self._loop.remove_writer(self._socket.fileno())
             self._socket.close()
 
-    def _keep(self, datagrams: list[tuple[bytes, Address]]) -> None:
+    def _keep(self, datagrams: list[tuple[bytes, Address]], source: tuple[Ancillary, ...]) -> None:
         room = UNSENT_MAX - len(self._unsent)
-        self._unsent.extend(datagrams[:room])
+        self._unsent.extend((data, address, source) for data, address in datagrams[:room])
         self.dropped += max(0, len(datagrams) - room)
 
     def _on_writable(self) -> None:
         while self._unsent:
-            data, address = self._unsent[0]
+            data, address, source = self._unsent[0]
             try:
-                self._socket.sendto(data, address)
+                self._socket.sendmsg((data,), source, 0, address)
             except (BlockingIOError, InterruptedError):
                 return
             except _UNSENDABLE:
@@ -198,12 +222,17 @@ class UdpSocket:
             except OSError:
                 # An ICMP error for an earlier send, which anybody can forge.
                 continue
-            if len(address) != 2:
+            size, destination = total, None
+            for message in ancillary:
+                if message[0] == socket.IPPROTO_UDP:
+                    # The kernel has joined datagrams of one sender, and says the size of each.
+                    size = int.from_bytes(message[2], sys.byteorder) or size
+                else:
+                    destination = message
+            if destination is not None:
+                address = _return_address(address, destination)
+            elif len(address) != 2:
                 address = _canonical(address)
-            size = total
-            if ancillary:
-                # The kernel has joined datagrams of one sender, and says the size of each.
-                size = int.from_bytes(ancillary[0][2], sys.byteorder) or size
             if size >= total:
                 received.append((bytes(room[:total]), address))
                 continue
@@ -275,6 +304,13 @@ def _canonical(name: tuple[str, int, int, int] | tuple[str, int]) -> Address:
     if len(name) == 4 and name[3] and "%" not in host:
         return (f"{host}%{name[3]}", port)
     return (host, port)
+
+
+@lru_cache(_RETURN_ADDRESSES_CACHED)
+def _return_address(sender: Any, destination: Ancillary) -> ReturnAddress:
+    address = ReturnAddress(_canonical(sender))
+    address.source = system.reply_from(destination)
+    return address
 
 
 def _as_ipv6(address: Address) -> Address:

@@ -14,6 +14,7 @@ from plumtree_quic.net.events import LinkDown, LinkUp
 from plumtree_quic.net.link import CloseCode, Link, LinkState
 from plumtree_quic.net.refusals import LINES_PER_MINUTE
 from plumtree_quic.net.settings import NetSettings
+from plumtree_quic.net.udp import ReturnAddress
 from tests.net.test_floods import EvilNode
 from tests.rigs import inside
 from tests.rigs.pki import Pki, utc
@@ -635,6 +636,20 @@ def test_a_peer_that_moves_keeps_its_link_and_the_log_is_told():
     net.run(120.0)
     assert len(b.security("link.address_changed")) == 1
     assert (a.downs, b.downs) == ([], [])
+
+
+def test_a_link_replies_to_the_return_address_after_a_move_but_a_new_dial_does_not():
+    net = Net()
+    a, b = net.linked()
+    del net.nodes[a.address]
+    a.address = ReturnAddress(("198.51.100.77", 5_555))
+    net.nodes[a.address] = a
+    a.send(b, direct(1))
+    a.pump()
+    net.run(1.0)
+    b.send(a, direct(2))
+    assert {type(to) for _, to in b.endpoint.transmit(net.now)} == {ReturnAddress}
+    assert type(b.endpoint.dial(b.link(a).address, None, net.now).address) is tuple
 
 
 # --- the end ---

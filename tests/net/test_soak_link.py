@@ -72,6 +72,7 @@ def test_both_directions_full_every_lane_in_order_and_memory_flat():
     assert min(*(a.got[lane] for lane in LANES), *(b.got[lane] for lane in LANES)) > 0
 
 
+@pytest.mark.linux
 def test_the_benchmark_gives_its_figures_for_ours_and_for_plain_aioquic():
     # In a process of its own: aioquic's stream writers are never closed, and warn of it.
     done = subprocess.run(

@@ -359,6 +359,7 @@ async def test_a_path_that_takes_no_segments_gets_datagrams_one_by_one(make, mon
 
 
 @pytest.mark.parametrize(("host", "fits"), [("127.0.0.1", 1_472), ("::1", 1_452)])
+@pytest.mark.linux
 async def test_packets_on_loopback_are_no_larger_than_its_mtu(make, monkeypatch, host, fits):
     bound, _ = make(host)
     mtu = int(Path("/sys/class/net/lo/mtu").read_text())

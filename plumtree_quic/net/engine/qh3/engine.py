@@ -83,7 +83,8 @@ class CoreEngine:
         self._is_client = handover.is_client
         self._initial_rtt_s = handover.settings.initial_rtt_s
         self._peer_ack_delay_s = handover.peer_limits.ack_delay_s
-        self._peer = handover.address
+        # _newcomer: the last other address that a packet came from.
+        self._peer = self._newcomer = handover.address
         self._cids = [handover.connection_id]
         self._core = make_core(handover, carriage, now)
         self._outbox = Outbox(self._core, is_client=self._is_client)
@@ -137,6 +138,7 @@ class CoreEngine:
                 # loss.
                 self._is_due = True
             if addr != self._peer:
+                self._newcomer = addr
                 self._drain()
         except BaseException as error:
             raise failed("receiving", error)
@@ -210,7 +212,7 @@ class CoreEngine:
             case "peer_migration":
                 self._on_moved()
             case "path_validated":
-                self._peer = _address(self._core.active_path[2])
+                self._peer = self._address(self._core.active_path[2])
             case "crypto_data":
                 # We take no TLS messages after the handshake: no tickets, no new certificates.
                 unexpected = QuicErrorCode.CRYPTO_ERROR + tls.AlertDescription.unexpected_message
@@ -325,7 +327,12 @@ class CoreEngine:
             if sent is None:
                 return
             to = sent[1]
-            out.append((sent[0], peer if to == peer else _address(to)))
+            out.append((sent[0], peer if to == peer else self._address(to)))
+
+    def _address(self, of: Any) -> Address:
+        """Return an address of the core as the socket gave it to us; it may be a ReturnAddress."""
+        address = (of[0], of[1])
+        return self._newcomer if address == self._newcomer else address
 
     def _after_transmit(self, core: Any, now: float, sent: int) -> None:
         self._is_due = False
@@ -573,7 +580,3 @@ class CoreEngine:
             _events=deque(),
             terminated=True,
         )
-
-
-def _address(of: Any) -> Address:
-    return (of[0], of[1])
