@@ -23,6 +23,7 @@ from plumtree_quic.admin.client import (
 from plumtree_quic.admin.client import leave as end
 from plumtree_quic.cli.flags import file_path
 from plumtree_quic.config import parse_duration
+from plumtree_quic.config.pattern_lint import lint_subscription
 from plumtree_quic.errors import LinkError, MessageTooLarge, PlumtreeError, quote_name
 from plumtree_quic.wire import MESSAGE_BYTES_MAX, pack_headers
 
@@ -149,6 +150,8 @@ def subscribe(
     since = None
     if ago is not None:
         since = 0.0 if ago == "all" else max(0.0, time.time() - parse_duration(ago))
+    for warning in lint_subscription(topics):
+        click.echo(f"warning: {warning}", err=True)
     # Nodes of an older release take no list.
     wanted = topics if len(topics) > 1 else next(iter(topics), None)
     for message in stream(socket_path(state_dir), wanted, order, since, own):

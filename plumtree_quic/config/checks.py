@@ -9,7 +9,7 @@ import contextlib
 import math
 import operator
 import os
-from collections.abc import Iterable, Sequence
+from collections.abc import Iterable, Mapping, Sequence
 from itertools import islice
 from typing import Any, TypeVar
 
@@ -46,16 +46,21 @@ def check_bytes(name: str, value: object) -> bytes:
     except ValueError as error:
         raise ConfigError(f"{name} cannot be read: {error}")
     except TypeError:
+        from plumtree_quic.config.encoding_advice import suggest_encoding
+
+        example = suggest_encoding(name, value)
+        fix = f", like {example}" if example else "; serialize it first"
         # Errors are logged and payloads may be secret, so name only the type.
-        cure = f"{name}.encode()" if isinstance(value, str) else f"json.dumps({name}).encode()"
-        raise ConfigError(f"{name} is of type {type(value).__name__}: must be bytes, like {cure}")
+        raise ConfigError(f"{name} is of type {type(value).__name__}: must be bytes{fix}")
 
 
 def check_payloads(payloads: object) -> list[bytes]:
     """Take a list of what `check_bytes` takes, or anything else that gives them one by one."""
     if isinstance(payloads, str | bytes | bytearray | memoryview):
         raise ConfigError("payloads is one payload: give a list, [payload], or call broadcast")
-    if not isinstance(payloads, Iterable):
+    # Iterating over a dict or a pydantic model gives its fields, and then a misleading error.
+    is_record = isinstance(payloads, Mapping) or hasattr(payloads, "model_dump")
+    if is_record or not isinstance(payloads, Iterable):
         raise ConfigError(f"payloads is of type {type(payloads).__name__}: must be a list of bytes")
     found = [
         each if type(each) is bytes else check_bytes(f"payloads[{at}]", each)

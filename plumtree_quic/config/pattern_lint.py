@@ -4,12 +4,29 @@ Our only wildcards are ``*`` and ``**``, so such a pattern silently matches noth
 """
 
 import re
+from collections.abc import Iterable
+from itertools import islice
 
+from plumtree_quic.config.patterns import Topic
+
+# One subscription can have 65,536 patterns. Ordinary ones skip the slower `lint_pattern`.
+_SEGMENT = r"(?:\*\*|(?:[\w/:-]|\*(?!\*))+)"
+_ORDINARY = re.compile(rf"{_SEGMENT}(?:\.{_SEGMENT})*")
+_WARNINGS_MAX = 3
 _REGEX = re.compile(r"^\^|\$$|[\\|()]|^\.[*+]|\.\.[*+]")
 _LIST_SEPARATOR = re.compile(r"\s*[,;|]\s*|\s+(?=\S*[.*])|(?<=\*)\s+")
 # NATS has >, MQTT # and +, AMQP #, and SQL %.
 _FOREIGN_WILDCARD = re.compile(r"(?<![^./])[>#%+](?![^./])|[>#%]+$")
 _UNSUPPORTED = re.compile(r"[?\[\]{}<]|^!|^/.*\*.*/$|^(?:re|regex|glob):")
+
+
+def lint_subscription(topics: Iterable[str]) -> list[str]:
+    """Return a warning for each of the first few suspicious patterns. A `Topic` is never one."""
+    suspects = (
+        each for each in topics if not isinstance(each, Topic) and not _ORDINARY.fullmatch(each)
+    )
+    found = (f"topic {each!r} {problem}" for each in suspects if (problem := lint_pattern(each)))
+    return list(islice(found, _WARNINGS_MAX))
 
 
 def lint_pattern(pattern: str) -> str:

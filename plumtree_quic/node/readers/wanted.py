@@ -1,6 +1,7 @@
 """Checks the arguments of `Node.subscribe`."""
 
 import datetime
+import logging
 import time
 from collections.abc import Callable, Collection
 from typing import Literal, cast, get_args
@@ -16,9 +17,12 @@ from plumtree_quic.config.checks import (
     check_topic,
     refuse,
 )
+from plumtree_quic.config.pattern_lint import lint_subscription
 from plumtree_quic.config.patterns import SUBSCRIPTION_PATTERNS_MAX, Topic
 from plumtree_quic.errors import ConfigError
 from plumtree_quic.node.functions import check_function
+
+logger = logging.getLogger("plumtree_quic")
 
 # How far a subscription may be behind by default. Guesses.
 SUBSCRIPTION_MESSAGES_MAX = 262_144
@@ -135,7 +139,9 @@ def _topics(given: object) -> str | tuple[str, ...] | None:
     if given is None:
         return None
     if isinstance(given, str | bytes | bytearray) or not isinstance(given, Collection):
-        return _topic(given)
+        topic = _topic(given)
+        _warn_of_foreign_syntax([topic])
+        return topic
     if not given:
         raise ConfigError(f"topic={given!r} matches no topic; None stands for all of them")
     if len(given) > SUBSCRIPTION_PATTERNS_MAX:
@@ -145,7 +151,18 @@ def _topics(given: object) -> str | tuple[str, ...] | None:
         )
     # A pattern replaces the literal topic of the same text, because it matches that, too.
     found = sorted(map(_topic, given), key=lambda each: isinstance(each, Topic))
-    return tuple(dict.fromkeys(found))
+    topics = tuple(dict.fromkeys(found))
+    _warn_of_foreign_syntax(topics)
+    return topics
+
+
+def _warn_of_foreign_syntax(topics: Collection[str]) -> None:
+    for warning in lint_subscription(topics):
+        logger.warning(
+            "%s. If it is meant literally, wrap it in Topic()",
+            warning,
+            extra={"event": "subscription.pattern"},
+        )
 
 
 def _topic(given: object) -> str:

@@ -1,0 +1,59 @@
+"""Suggests an expression that turns a given value into bytes, for the error about a payload."""
+
+import contextlib
+import dataclasses
+import json
+from collections.abc import Callable, Mapping
+from typing import Any
+
+import attrs
+
+# Objects that serialize themselves, by an attribute that identifies them.
+_SERIALIZERS = {
+    "model_dump_json": "{}.model_dump_json().encode()",  # pydantic 2
+    "__fields_set__": "{}.json().encode()",  # pydantic 1
+    "SerializeToString": "{}.SerializeToString()",  # Protocol Buffers
+    "__struct_fields__": "msgspec.json.encode({})",
+}
+# The `default` of json.dumps for what a value contains, from the most faithful to the least.
+_DEFAULTS: dict[str, Callable[[Any], object] | None] = {
+    "": None,
+    ", default=dataclasses.asdict": dataclasses.asdict,
+    ", default=attrs.asdict": attrs.asdict,
+    ', default=lambda model: model.model_dump(mode="json")': lambda x: x.model_dump(mode="json"),
+    ", default=str": str,
+}
+
+
+def suggest_encoding(name: str, value: object) -> str:
+    """Return an expression that encodes `value`, which is called `name`; or "" if none is known."""
+    if value is None:
+        return 'b""'
+    if isinstance(value, str):
+        return f"{name}.encode()"
+    for attribute, expression in _SERIALIZERS.items():
+        if hasattr(type(value), attribute):
+            return expression.format(name)
+    # Trying is the only way to know, and it runs the application's code, which may raise anything.
+    with contextlib.suppress(Exception):
+        expression, plain = _as_plain(name, value)
+        for option, default in _DEFAULTS.items():
+            with contextlib.suppress(Exception):
+                json.dumps(plain, default=default)
+                return f"json.dumps({expression}{option}).encode()"
+    return ""
+
+
+def _as_plain(name: str, value: Any) -> tuple[str, object]:
+    """Return an expression that makes `value` a type of JSON, and its result. Raises TypeError."""
+    if dataclasses.is_dataclass(type(value)):
+        return f"dataclasses.asdict({name})", dataclasses.asdict(value)
+    if attrs.has(type(value)):
+        return f"attrs.asdict({name})", attrs.asdict(value)
+    if isinstance(value, dict | list | tuple | int | float):
+        return name, value
+    if isinstance(value, Mapping):
+        return f"dict({name})", dict(value)
+    if isinstance(value, set | frozenset):
+        return f"list({name})", list(value)
+    raise TypeError
