@@ -96,7 +96,7 @@ class Broadcaster:
         trace = trace or self._spans.current()
         if not (trace and trace[-1] & wire.TRACE_SAMPLED):
             return await self._send(payloads, topic, trace, headers, timeout_s, numbered)
-        with self._spans.publish(trace, topic, sum(map(len, payloads))) as published:
+        with self._spans.publish(trace, topic, payloads) as published:
             sending = self._send(payloads, topic, published.context, headers, timeout_s, numbered)
             receipt = await sending
             published.note(receipt.id)

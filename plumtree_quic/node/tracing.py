@@ -13,14 +13,24 @@ import contextlib
 import logging
 import threading
 import time
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from importlib.metadata import EntryPoint, entry_points
 from typing import TYPE_CHECKING
 
 import attrs
 from opentelemetry import trace
 from opentelemetry.context import Context
-from opentelemetry.trace import NonRecordingSpan, Span, SpanContext, SpanKind, TraceFlags, Tracer
+from opentelemetry.trace import (
+    Link,
+    NonRecordingSpan,
+    Span,
+    SpanContext,
+    SpanKind,
+    Status,
+    StatusCode,
+    TraceFlags,
+    Tracer,
+)
 
 from plumtree_quic import wire
 from plumtree_quic.errors import ConfigError, WireError
@@ -85,21 +95,27 @@ class Spans:
         return self._current_packed
 
     @contextlib.contextmanager
-    def publish(self, context: bytes, topic: str, size: int) -> Iterator[Published]:
+    def publish(self, context: bytes, topic: str, payloads: Sequence[bytes]) -> Iterator[Published]:
         """Make a span that lasts until the broadcast is accepted."""
-        attributes = {
-            **self._common("publish", "send", topic),
-            "messaging.message.body.size": size,
-        }
+        attributes = self._common("publish", "send", topic)
+        attributes["messaging.message.body.size"] = sum(map(len, payloads))
+        if len(payloads) > 1:
+            attributes["messaging.batch.message_count"] = len(payloads)
+        # The packed form lacks the TraceState, and samplers treat remote parents differently.
+        is_local = context == self.current()
         with self._tracer.start_as_current_span(
             f"publish {topic}".rstrip(),
-            _remote(context),
+            None if is_local else _child_of(_remote(context)),
             SpanKind.PRODUCER,
             attributes,
-            # The text of an exception may quote the payload. The span's status has its type.
             record_exception=False,
+            set_status_on_exception=False,
         ) as span:
-            yield Published(_packed(span.get_span_context()) or context, span)
+            try:
+                yield Published(_packed(span.get_span_context()) or context, span)
+            except BaseException as error:
+                _set_error(span, error)
+                raise
 
     def wants(self, kept: Kept) -> bool:
         """Whether a message of this bundle belongs to a sampled trace and has just come from
@@ -126,6 +142,10 @@ class Spans:
             )
         try:
             yield
+        except Exception as error:
+            for span in begun:
+                _set_error(span, error)
+            raise
         finally:
             for span in begun:
                 span.end()
@@ -150,16 +170,18 @@ class Spans:
             if self._left_out:
                 attributes["plumtree.spans_left_out"] = self._left_out
                 self._left_out = 0
-            name = f"deliver {topic}".rstrip()
-            begun.append(
-                self._tracer.start_span(name, _remote(context), SpanKind.CONSUMER, attributes)
+            name, parent = f"deliver {topic}".rstrip(), _remote(context)
+            span = self._tracer.start_span(
+                name, _child_of(parent), SpanKind.CONSUMER, attributes, [Link(parent)]
             )
+            begun.append(span)
 
     def _common(self, name: str, kind: str, topic: str) -> dict[str, str | int]:
         attributes: dict[str, str | int] = {
             "messaging.system": "plumtree",
             "messaging.operation.name": name,
             "messaging.operation.type": kind,
+            "messaging.client.id": self.me,
             "plumtree.node": self.me,
         }
         if topic:
@@ -186,15 +208,25 @@ def _packed(context: SpanContext) -> bytes:
     )
 
 
-def _remote(context: bytes) -> Context:
-    """Return the parent context for a child of this packed one."""
-    parent = SpanContext(
+def _remote(context: bytes) -> SpanContext:
+    """Unpack the context of a span in another process."""
+    return SpanContext(
         int.from_bytes(context[:16], "big"),
         int.from_bytes(context[16:24], "big"),
         is_remote=True,
         trace_flags=TraceFlags(context[24]),
     )
+
+
+def _child_of(parent: SpanContext) -> Context:
     return trace.set_span_in_context(NonRecordingSpan(parent), Context())
+
+
+def _set_error(span: Span, error: BaseException) -> None:
+    """Record only the type of `error`, because its text may quote a payload."""
+    kind = type(error).__qualname__
+    span.set_attribute("error.type", kind)
+    span.set_status(Status(StatusCode.ERROR, kind))
 
 
 def _topics(bundle: Bundle) -> Mapping[int, str]:

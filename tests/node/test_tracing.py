@@ -8,10 +8,10 @@ from opentelemetry import trace
 from opentelemetry.sdk.trace import TracerProvider
 from opentelemetry.sdk.trace.export import SimpleSpanProcessor
 from opentelemetry.sdk.trace.export.in_memory_span_exporter import InMemorySpanExporter
-from opentelemetry.sdk.trace.sampling import ALWAYS_OFF, Sampler
+from opentelemetry.sdk.trace.sampling import ALWAYS_OFF, ALWAYS_ON, ParentBased, Sampler
 from opentelemetry.trace import SpanKind, StatusCode
 
-from plumtree_quic import Delegate, MemoryStore, MessageTooLarge, PlumtreeConfig, wire
+from plumtree_quic import Delegate, MemoryStore, MessageTooLarge, PlumtreeConfig, WireError, wire
 from plumtree_quic.node import tracing
 from plumtree_quic.store.contract import Kept
 from tests.rigs.nodes import cluster, collect, joined, node
@@ -173,7 +173,49 @@ async def test_a_broadcast_that_fails_is_told_without_a_payload(pki, traced):
             await a.broadcast(b"mark" * 10, trace=SAMPLED)
     (published,) = traced.spans("publish")
     assert published.status.status_code is StatusCode.ERROR
+    assert published.attributes["error.type"] == "MessageTooLarge"
     assert "mark" not in published.to_json()
+
+
+async def test_a_local_parent_stays_local_and_passes_on_its_trace_state(pki):
+    traced = Traced(sampler=ParentBased(ALWAYS_ON, remote_parent_sampled=ALWAYS_OFF))
+    state = trace.TraceState([("vendor", "7")])
+    parent = trace.SpanContext(1, 2, False, trace.TraceFlags(1), state)
+    async with node(pki, "a", tracer=traced.tracer) as a:
+        with trace.use_span(trace.NonRecordingSpan(parent)):
+            await a.broadcast(b"x", "implicit")
+            await a.broadcast(b"x", "explicit", trace=f"00-{1:032x}-{2:016x}-01")
+            await a.broadcast(b"x", "remote", trace=SAMPLED)
+    assert [each.name for each in traced.spans()] == ["publish implicit", "publish explicit"]
+    assert all(each.context.trace_state == state for each in traced.spans())
+
+
+async def test_spans_have_the_conventional_attributes(pki, traced):
+    async with cluster(pki, "ab", tracer=traced.tracer) as (a, b):
+        await a.broadcast(b"x", "one", trace=SAMPLED)
+        await a.broadcast_many([b"x"] * 3, "many", trace=SAMPLED)
+        await until(lambda: traced.spans("deliver many"))
+    one, many = traced.spans("publish")
+    assert not {"messaging.batch.message_count", "error.type"} & set(one.attributes)
+    assert many.attributes["messaging.batch.message_count"] == 3
+    [delivered] = traced.spans("deliver one")
+    assert [each.attributes["messaging.client.id"] for each in (one, delivered)] == [a.id, b.id]
+    assert delivered.parent.is_remote
+    assert [each.context.span_id for each in delivered.links] == [one.context.span_id]
+
+
+def test_a_failed_delivery_records_only_the_type_of_its_error(traced):
+    traces = [(0, wire.pack_trace(SAMPLED))]
+    bundle = wire.build_bundle(origin=KEY_B, epoch=1, first=1, messages=[("t", b"")], traces=traces)
+    spans = tracing.Spans(traced.tracer, ALPHA)
+    with pytest.raises(WireError), spans.deliver(Kept(0, bundle, 1, BETA)):
+        raise WireError("mark")
+    [span] = traced.spans()
+    assert (span.status.status_code, span.attributes["error.type"]) == (
+        StatusCode.ERROR,
+        "WireError",
+    )
+    assert "mark" not in span.to_json()
 
 
 async def test_no_message_is_lost_for_a_sampler_that_fails(pki, caplog):
