@@ -18,6 +18,9 @@ from tests.rigs.pki import Pki
 if signal.getsignal(signal.SIGINT) is signal.SIG_IGN:
     signal.signal(signal.SIGINT, signal.default_int_handler)
 
+# Since Python 3.12. Programs under test fork with threads on purpose, as real hosts do.
+os.environ.setdefault("PYTHONWARNINGS", "ignore:This process:DeprecationWarning")
+
 if sys.platform == "darwin":
     # Its default is so long that the paths of Unix sockets in `tmp_path` would exceed 103 bytes.
     os.environ["TMPDIR"] = tempfile.tempdir = "/tmp"

@@ -60,9 +60,12 @@ def top(state_dir: str, as_json: bool) -> None:
             output().print(frame(before, now, len(now["peers"])))
         return
     # Unwind, so that the terminal is restored.
-    signal.signal(signal.SIGTERM, lambda number, _: sys.exit(128 + number))
-    with contextlib.suppress(KeyboardInterrupt):
-        _watch(path)
+    handler = signal.signal(signal.SIGTERM, lambda number, _: sys.exit(128 + number))
+    try:
+        with contextlib.suppress(KeyboardInterrupt):
+            _watch(path)
+    finally:
+        signal.signal(signal.SIGTERM, handler)
 
 
 def _watch(path: Path) -> None:

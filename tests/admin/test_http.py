@@ -181,6 +181,7 @@ async def test_our_own_names_are_answered(node, serve, host):
     assert (await ask(at, "/view", hosts=[host])).status == 200
 
 
+@pytest.mark.linux
 async def test_the_advertised_host_and_the_address_that_was_reached_are_answered(pki, serve):
     async with nodes.node(pki, "a", advertise="pod-0.cluster.example") as node:
         # Every address of this machine: 127.0.0.2 is one, and nobody has named it.

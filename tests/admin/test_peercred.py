@@ -76,6 +76,7 @@ def run(*command):
 
 
 @pytest.mark.skipif(not (IS_ROOT and shutil.which("runsc")), reason="needs root and runsc")
+@pytest.mark.linux
 def test_under_gvisor_sockets_are_private_and_socket_group_is_rejected(files, tmp_path):
     runsc = ["runsc", "--root", tmp_path / "runsc", "--ignore-cgroups", "--network=none"]
     done = run("unshare", "-n", *runsc, "do", "-quiet", sys.executable, "-c", NODE, files)
@@ -107,6 +108,7 @@ print(peer_of(first).uid)
     assert run(sys.executable, "-c", code).stdout == f"{uid}\n"
 
 
+@pytest.mark.linux
 def test_unmapped_ids_in_a_user_namespace_identify_nobody():
     done = run(sys.executable, "-c", UNMAPPED)
     if done.returncode == 77:
@@ -142,6 +144,7 @@ def break_credentials(monkeypatch, fault):
 
 
 @pytest.mark.parametrize("fault", FAULTS)
+@pytest.mark.linux
 async def test_without_credentials_only_the_owner_is_served(pki, tmp_path, monkeypatch, fault):
     break_credentials(monkeypatch, fault)
     async with nodes.node(pki) as node:
@@ -156,6 +159,7 @@ async def test_without_credentials_only_the_owner_is_served(pki, tmp_path, monke
         await control.close()
 
 
+@pytest.mark.linux
 async def test_connection_is_refused_if_its_credentials_cannot_be_read(pki, tmp_path, monkeypatch):
     async with nodes.node(pki) as node:
         control = ControlServer(node, tmp_path)

@@ -100,6 +100,7 @@ async def test_publish_subscribe_and_request_are_the_rights_of_a_group_by_defaul
     assert [call for call, said in found.items() if said.startswith("NotAllowed")] == ["describe"]
 
 
+@pytest.mark.linux
 async def test_who_is_in_no_group_is_told_how_to_get_in(serve, state_dir, monkeypatch):
     await serve(GROUP, f"{OTHER}=operate")
     found = await outsiders.run(monkeypatch, TRY_ALL, state_dir)
@@ -139,6 +140,7 @@ async def test_a_group_finds_each_of_several_nodes_that_share_the_directory(
     assert await outsiders.run(monkeypatch, code, state_dir, group=GROUP) == "done"
 
 
+@pytest.mark.linux
 async def test_a_closed_socket_names_the_group_that_can_use_it(serve, state_dir, monkeypatch):
     await serve(GROUP)
     if not IS_ROOT:
@@ -264,6 +266,7 @@ async def test_a_file_that_only_the_directory_protects_keeps_it_closed(serve, st
     assert stat.S_IMODE(state_dir.stat().st_mode) == 0o700
 
 
+@pytest.mark.linux
 async def test_a_group_that_this_process_cannot_give_files_to_is_named(
     serve, state_dir, monkeypatch
 ):
@@ -275,6 +278,7 @@ async def test_a_group_that_this_process_cannot_give_files_to_is_named(
         await serve(OTHER)
 
 
+@pytest.mark.linux
 def test_an_unknown_group_is_refused_before_the_node_starts(pki, state_dir):
     with pytest.raises(ConfigError, match="no group 'no-such-group'; make it with `groupadd"):
         ControlServer(nodes.node(pki), state_dir, ["no-such-group"])

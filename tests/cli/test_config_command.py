@@ -294,6 +294,7 @@ def test_an_address_for_http_that_is_taken_or_none_fails(capsys):
             assert checked(capsys, flag, ":0")[key][0][0] == "pass"
 
 
+@pytest.mark.linux
 def test_a_directory_that_cannot_be_written_fails(capsys):
     # Not by its mode, which means nothing to root.
     Path("file").touch()
@@ -320,6 +321,7 @@ def test_a_path_too_long_for_a_socket_fails_and_no_directory_warns(capsys):
         assert checked(capsys, "--state-dir", directory)["state_dir"][0][0] == verdict
 
 
+@pytest.mark.linux
 def test_a_group_that_cannot_use_the_sockets_fails(capsys):
     group = str(os.getegid())
     for flags, verdict, said in (
@@ -332,6 +334,7 @@ def test_a_group_that_cannot_use_the_sockets_fails(capsys):
         assert said in found[1]
 
 
+@pytest.mark.linux
 def test_socket_group_fails_without_peer_credentials(capsys, monkeypatch):
     monkeypatch.delattr(socket, "SO_PEERCRED")
     [(verdict, text)] = checked(capsys, "--socket-group", str(os.getegid()))["socket_group"]
@@ -349,6 +352,7 @@ def test_writable_state_directory_warns_and_oversized_epoch_file_fails(capsys):
     assert "limit of 4,096 bytes" in failure[1]
 
 
+@pytest.mark.linux
 def test_a_store_that_may_outgrow_the_disk_warns(capsys):
     # In memory: no machine has a TiB of it free there.
     with tempfile.TemporaryDirectory(dir="/dev/shm") as small:
@@ -436,6 +440,7 @@ async def test_what_a_sibling_has_taken_is_no_failure_for_a_worker(capsys):
         assert listen not in said
 
 
+@pytest.mark.linux
 def test_buffers_smaller_than_asked_for_warn_with_the_line_that_mends_it():
     large = (1 << 31) - 1
     findings = list(socket_buffers(large))
@@ -456,6 +461,7 @@ def test_few_open_files_warn(capsys):
     assert "LimitNOFILE=1024" in text
 
 
+@pytest.mark.linux
 def test_a_clock_that_nothing_keeps_right_warns():
     assert clock(True).verdict is Verdict.PASSED
     for untold in (False, None):
@@ -523,6 +529,7 @@ class Slow:
             self._socket.sendto(data, target)
 
 
+@pytest.mark.linux
 def test_a_seed_that_does_not_resolve_fails_and_one_that_is_not_up_yet_warns(capsys):
     with socket.socket(socket.AF_INET, socket.SOCK_DGRAM) as probe:
         probe.bind(("127.0.0.2", 0))

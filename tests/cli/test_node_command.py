@@ -530,6 +530,7 @@ def test_a_standard_input_that_cannot_be_read_is_told_and_the_node_stays_up(file
     assert "Traceback" not in text
 
 
+@pytest.mark.linux
 def test_a_standard_output_that_is_full_is_told_and_ends_the_node(files):
     state = ("--state-dir", str(files / "s"))
     with open("/dev/full", "w") as full:

@@ -6,6 +6,7 @@ import os
 import pty
 import select
 import subprocess
+import termios
 import time
 
 import pytest
@@ -196,7 +197,8 @@ async def test_reload_fails_while_a_revocation_list_is_no_good(tmp_path, monkeyp
         await control.close()
 
 
-def test_top_is_live_in_a_terminal_and_ends_with_q(pair):
+@pytest.mark.parametrize("status", [0, 143], ids=["q", "SIGTERM"])
+def test_top_is_live_in_a_terminal_and_restores_it(pair, status):
     _, b = pair
     ours, its = pty.openpty()
     process = subprocess.Popen([*PROGRAM, "top", "--state-dir", b], stdin=its, stdout=its)
@@ -205,7 +207,10 @@ def test_top_is_live_in_a_terminal_and_ends_with_q(pair):
     while text.count(b"members: 2 alive") < 2:
         assert select.select([ours], [], [], max(0.0, deadline - time.monotonic()))[0], text
         text += os.read(ours, 65_536)
-    os.write(ours, b"q")
+    if status:
+        process.terminate()
+    else:
+        os.write(ours, b"q")
     while process.poll() is None:
         # Whoever leaves the alternate screen has something to write.
         if select.select([ours], [], [], 0.05)[0]:
@@ -213,7 +218,8 @@ def test_top_is_live_in_a_terminal_and_ends_with_q(pair):
                 os.read(ours, 65_536)
             except OSError:
                 break
-    assert process.wait(WAIT_S) == 0
+    assert process.wait(WAIT_S) == status
+    assert termios.tcgetattr(ours)[3] & termios.ECHO
     os.close(ours)
 
 

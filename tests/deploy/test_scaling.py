@@ -105,6 +105,7 @@ class Deployment:
 
 
 @pytest.mark.slow
+@pytest.mark.linux
 async def test_scaling_up_and_down_loses_no_message():
     with Cluster("autoscaling") as cluster:
         (scaler,) = [each for each in cluster.objects if each["kind"] == "HorizontalPodAutoscaler"]

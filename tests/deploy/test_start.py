@@ -14,6 +14,7 @@ def cluster():
         yield made
 
 
+@pytest.mark.linux
 async def test_the_first_pod_starts_alone_becomes_ready_and_ends_when_told(cluster):
     # The names of the other seeds do not exist, as long as their pods do not.
     cluster.names({"plumtree-0.plumtree": [f"{NETWORK}.40"]})
@@ -24,6 +25,7 @@ async def test_the_first_pod_starts_alone_becomes_ready_and_ends_when_told(clust
 
 
 @pytest.mark.slow
+@pytest.mark.linux
 async def test_five_pods_start_at_once_and_converge_when_their_names_appear(cluster):
     addresses = {f"plumtree-{number}": f"{NETWORK}.{41 + number}" for number in range(5)}
     pods = [cluster.start(*each) for each in addresses.items()]
@@ -44,6 +46,7 @@ async def test_five_pods_start_at_once_and_converge_when_their_names_appear(clus
 
 
 @pytest.mark.slow
+@pytest.mark.linux
 async def test_pods_that_all_come_back_with_other_addresses_find_one_another(cluster):
     for begin in (50, 60):
         addresses = {f"plumtree-{number}": f"{NETWORK}.{begin + number}" for number in range(3)}

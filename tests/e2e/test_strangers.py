@@ -6,6 +6,8 @@ import random
 import socket
 from pathlib import Path
 
+import pytest
+
 from plumtree_quic.cli.cluster import Run, measure, swarm
 from tests.rigs.evil_quic import Initials, crypto_frame, header_of
 
@@ -74,6 +76,7 @@ def garbage(address, size):
     return sent
 
 
+@pytest.mark.linux
 async def test_half_open_handshakes_and_garbage_leave_memory_flat_and_delivery_complete():
     async with swarm() as made:
         await made.start(4)

@@ -8,6 +8,7 @@ import pytest
 from tests.rigs.stuck import Plan, Record, broken_rules, run
 
 
+@pytest.mark.linux
 def test_who_stops_reading_costs_the_others_nothing():
     record = asyncio.run(run(Plan(minutes=0.2, buffer=1_000)))
     assert broken_rules(record) == []

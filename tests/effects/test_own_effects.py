@@ -67,6 +67,7 @@ def test_an_encrypted_key_needs_its_password(tmp_path):
 
 
 @shows_effect_of("node.listen", "node.advertise")
+@pytest.mark.linux
 async def test_a_node_binds_where_it_listens_and_tells_what_it_advertises(tmp_path):
     async with made(tmp_path, listen="127.0.0.3:0") as node:
         assert node.address.startswith("127.0.0.3:")

@@ -16,6 +16,8 @@ from tests.rigs.waiting import ASIDE
 
 STORED = PlumtreeConfig.lan(storage=StorageConfig(enabled=True))
 
+pytestmark = pytest.mark.linux
+
 
 def held(folder):
     """What this process has open in `folder`, its tasks and its threads."""

@@ -87,6 +87,7 @@ def test_parent_may_be_writable_by_the_private_group_of_the_user(
 @pytest.mark.parametrize(
     ("in_pod", "name", "count"), [(True, "plumtree", 0), (True, ".", 1), (False, "plumtree", 1)]
 )
+@pytest.mark.linux
 def test_root_of_a_kubernetes_volume_may_be_a_parent(tmp_path, in_pod, name, count):
     code = (
         "import pathlib, sys; from plumtree_quic.node.permissions import writable_by_others; "
