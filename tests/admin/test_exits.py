@@ -64,7 +64,7 @@ def test_a_state_directory_on_a_full_disk_is_tried_again(tmp_path, monkeypatch):
     def full(*_):
         raise OSError(errno.ENOSPC, "No space left on device")
 
-    monkeypatch.setattr(os, "fsync", full)
+    monkeypatch.setattr("plumtree_quic.system.sync", full)
     with pytest.raises(ConfigError, match="No space left") as said:
         StateDir(tmp_path, "test", "default").begin_epoch(1)
     assert exit_status(said.value) == FAILED

@@ -75,6 +75,7 @@ async def test_one_wake_up_hands_over_many_datagrams_together_and_a_bounded_numb
     assert max(map(len, inbox.batches)) <= 2 * udp.DATAGRAMS_PER_WAKE_UP
 
 
+@pytest.mark.linux
 async def test_datagrams_of_any_size_keep_their_borders(make):
     (a, _), (b, inbox) = make(), make()
     sizes = [1, 1200, 1200, 1200, 300, 16_000, 16_000, 5, 1452, 1452, 1453, 60_000, 1452]

@@ -10,7 +10,7 @@ import threading
 
 import pytest
 
-from plumtree_quic import JoinError
+from plumtree_quic import JoinError, system
 from plumtree_quic.ids import NodeId
 from plumtree_quic.node.state_dir import (
     ADDRESSES_MAX,
@@ -61,7 +61,7 @@ def test_without_a_file_nothing_is_known_and_nothing_is_said(state, caplog):
 
 def test_a_file_is_written_flushed_renamed_and_its_directory_flushed(state, tmp_path, monkeypatch):
     done = []
-    fsync, replace = os.fsync, os.replace
+    fsync, replace = system.sync, os.replace
 
     def note_fsync(fd):
         done.append("directory" if stat.S_ISDIR(os.fstat(fd).st_mode) else "file")
@@ -75,14 +75,14 @@ def test_a_file_is_written_flushed_renamed_and_its_directory_flushed(state, tmp_
         done.append("rename")
         replace(*args)
 
-    monkeypatch.setattr(os, "fsync", note_fsync)
+    monkeypatch.setattr(system, "sync", note_fsync)
     monkeypatch.setattr(os, "replace", note_replace)
     monkeypatch.setattr(os, "rename", note_replace)
     state.write_peers(PEERS)
     assert done == ["file", "rename", "directory"]
 
 
-@pytest.mark.parametrize("call", ["fsync", "replace"])
+@pytest.mark.parametrize("call", ["plumtree_quic.system.sync", "os.replace"])
 def test_a_write_that_fails_leaves_the_old_file_as_it_was(state, monkeypatch, call):
     state.write_peers(PEERS)
 
@@ -90,7 +90,7 @@ def test_a_write_that_fails_leaves_the_old_file_as_it_was(state, monkeypatch, ca
         raise OSError(errno.ENOSPC, "No space left on device")
 
     with monkeypatch.context() as patched:
-        patched.setattr(os, call, fail)
+        patched.setattr(call, fail)
         with pytest.raises(OSError, match="No space"):
             state.write_peers(PEERS[:1])
     assert state.read_peers() == PEERS
