@@ -59,8 +59,8 @@ def check_payloads(payloads: object) -> list[bytes]:
     if isinstance(payloads, str | bytes | bytearray | memoryview):
         raise ConfigError("payloads is one payload: give a list, [payload], or call broadcast")
     # Iterating over a dict or a pydantic model gives its fields, and then a misleading error.
-    is_record = isinstance(payloads, Mapping) or hasattr(payloads, "model_dump")
-    if is_record or not isinstance(payloads, Iterable):
+    is_dict = isinstance(payloads, Mapping) and any(isinstance(key, str) for key in payloads)
+    if is_dict or hasattr(payloads, "model_dump") or not isinstance(payloads, Iterable):
         raise ConfigError(f"payloads is of type {type(payloads).__name__}: must be a list of bytes")
     found = [
         each if type(each) is bytes else check_bytes(f"payloads[{at}]", each)

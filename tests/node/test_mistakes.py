@@ -141,6 +141,7 @@ def test_no_expression_is_suggested_if_none_works(payload):
 def test_a_record_is_not_taken_for_a_list_of_payloads(payloads):
     with pytest.raises(ConfigError, match="must be a list of bytes"):
         check_payloads(payloads)
+    assert check_payloads(dict.fromkeys([b"x", b"x"])) == [b"x"]
 
 
 async def test_broadcasts_requests_and_clients_give_that_advice(pki, tmp_path):
