@@ -54,6 +54,7 @@ class Forwarder:
         self._window = window
         self._unread = 0
         self._has_read = asyncio.Event()
+        self._is_stopped = False
         self._places = 0
         self._acks: OrderedDict[int, Callable[[], Awaitable[None]]] = OrderedDict()
 
@@ -68,6 +69,15 @@ class Forwarder:
         """The program has read so many bytes."""
         self._unread -= size
         self._has_read.set()
+
+    @property
+    def unacknowledged(self) -> int:
+        """How many messages the program has yet to acknowledge."""
+        return len(self._acks)
+
+    def stop(self) -> None:
+        """Send no more messages that need an ack. They stay in the store for the next node."""
+        self._is_stopped = True
 
     async def acknowledge(self, place: object) -> None:
         """Acknowledge a message, and wait until that is safe."""
@@ -109,6 +119,8 @@ class Forwarder:
 
     @property
     def _may_send(self) -> bool:
+        if self._is_stopped and self._places:
+            return False
         return self._window is None or self._unread < self._window
 
     async def _next_frames(self) -> tuple[list[bytes], bool]:

@@ -17,11 +17,12 @@ from functools import partial
 from itertools import accumulate
 from typing import Any
 
-from plumtree_quic.admin.budget import LARGE_BYTES, Budget, Unread, seconds_for
+from plumtree_quic.admin.budget import Budget, Unread, seconds_for
 from plumtree_quic.admin.forwarding import Forwarder, read_window
 from plumtree_quic.admin.peercred import NO_ID
 from plumtree_quic.admin.rights import Access, Rights
 from plumtree_quic.client.frames import (
+    LARGE_BYTES,
     READ_BYTES,
     VERSION,
     Frame,
@@ -50,16 +51,19 @@ logger = logging.getLogger("plumtree_quic")
 
 PROGRAMS_MAX = 256
 """How many programs of the node's owner may be connected. Other users have a limit of their own."""
-CALLS_MAX = 64
+CALLS_MAX = 512
 CALL_BYTES_MAX = 4 << 20
-"""A program's calls, and their bytes, above which its next call waits in the socket."""
+"""A program's calls, and their bytes, above which its next call waits in the socket. Large calls
+count against the `Budget` instead. The hello announces both, so that clients can stay below.
+"""
 SUBSCRIPTIONS_MAX = 32
 MESSAGES_MAX = 16_384
 MESSAGE_BYTES_MAX = 8 << 20
 """What may wait in this node for each subscription of a program, beside what is in the socket."""
 RECEIPTS_MAX = 1_024
 """For how many of its last broadcasts a program can ask which members have them."""
-
+ACK_WAIT_S = 2.0
+"""A node that stops waits for further acks until none has come for this long."""
 
 # These calls are about earlier ones on the same connection, so no other node can take them.
 _BOUND = ("ack", "covered")
@@ -93,12 +97,29 @@ class ProgramServer:
         self._owner_sessions: set[asyncio.Task[None]] = set()
         self._server: asyncio.Server | None = None
         self._sessions: set[asyncio.Task[None]] = set()
+        self._programs: set[_Session] = set()
+        self._unacknowledged, self._acked_at = 0, 0.0
 
     async def start(self, listening: socket.socket) -> None:
         """Begin to serve this socket."""
         self._server = await asyncio.start_unix_server(
             self._serve, sock=listening, limit=READ_BYTES
         )
+
+    def finish(self) -> bool:
+        """Send no more messages that need an ack. Return whether acks are still to be expected.
+
+        A node that stops gracefully polls this before it rejects broadcasts and closes its store.
+        """
+        forwarders = [each for program in self._programs for each in program.forwarders.values()]
+        for each in forwarders:
+            each.stop()
+        count = sum(each.unacknowledged for each in forwarders)
+        now = asyncio.get_running_loop().time()
+        if count != self._unacknowledged:
+            self._unacknowledged, self._acked_at = count, now
+        is_writing = any(each.acks_running for each in self._programs)
+        return is_writing or (count > 0 and now < self._acked_at + ACK_WAIT_S)
 
     async def close(self) -> None:
         """End all connections."""
@@ -126,7 +147,12 @@ class ProgramServer:
                     )
                     return
                 budget = self._budgets[is_owner, bool(rights.held & {"publish", "request"})]
-                await _Session(self._node, reader, writer, self._leaves, rights, budget).run()
+                program = _Session(self._node, reader, writer, self._leaves, rights, budget)
+                self._programs.add(program)
+                try:
+                    await program.run()
+                finally:
+                    self._programs.discard(program)
         except (ConnectionError, EOFError, asyncio.CancelledError):
             pass  # the program went away, or we close
         except ValueError as error:
@@ -135,6 +161,8 @@ class ProgramServer:
                 error,
                 extra={"event": "program.broken"},
             )
+        except Exception:
+            _log_failure("the connection")
         finally:
             self._sessions.discard(task)
             self._owner_sessions.discard(task)
@@ -162,9 +190,9 @@ class _Session:
         self._leaves = leaves
         # Calls and subscriptions by their numbers.
         self._calls: dict[int, asyncio.Task[None]] = {}
-        self._call_bytes = 0
+        self._call_bytes = self.acks_running = 0
         self._call_ended = asyncio.Event()
-        self._forwarders: dict[int, Forwarder] = {}
+        self.forwarders: dict[int, Forwarder] = {}
         self._forwarding: dict[int, asyncio.Task[None]] = {}
         self._receipts: OrderedDict[int, Receipt] = OrderedDict()
         # Topic, first and last number of the latest broadcasts, for subscriptions that begin
@@ -195,6 +223,7 @@ class _Session:
         try:
             hello, _ = await self._frames.next()
             about = {"version": VERSION, "node": self._node.id, "payload_bytes_max": size_max}
+            about |= {"calls_max": CALLS_MAX, "call_bytes_max": CALL_BYTES_MAX}
             await self._writer.send(pack(about))
             if hello.get("version") != VERSION:
                 raise ValueError(f"it speaks version {hello.get('version')!r:.20}, not {VERSION}")
@@ -214,8 +243,12 @@ class _Session:
         finally:
             tasks = [*self._calls.values(), *self._forwarding.values()]
             for task in tasks:
-                task.cancel()
+                # After its first step, so that an ack that has arrived still counts.
+                task.get_loop().call_soon(task.cancel)
             await asyncio.gather(*tasks, return_exceptions=True)
+            # A subscription may have begun in that step.
+            for task in self._forwarding.values():
+                task.cancel()
             self._writer.close()
 
     # --- calls ----------------------------------------------------------------------------------
@@ -245,12 +278,12 @@ class _Session:
             task = self._calls.get(number) or self._forwarding.get(number)
             if task is not None:
                 task.cancel()
-            if (ended := self._forwarders.get(number)) is not None:
+            if (ended := self.forwarders.get(number)) is not None:
                 # At once, so that the program can use its name again.
                 ended.close()
             return None
         if op == "read":
-            size, forwarder = fields.get("bytes"), self._forwarders.get(number)
+            size, forwarder = fields.get("bytes"), self.forwarders.get(number)
             if type(size) is not int or size < 0:
                 raise ValueError("read needs a number of bytes")
             if forwarder is not None:
@@ -260,8 +293,9 @@ class _Session:
             raise ValueError(f"number {number} is in use")
         task = asyncio.create_task(self._carry_out(number, fields, payload))
         self._calls[number] = task
-        self._call_bytes += len(payload)
-        task.add_done_callback(partial(self._end_call, number, len(payload)))
+        size = self._frames.last_size if self._frames.last_size <= LARGE_BYTES else 0
+        self._call_bytes += size
+        task.add_done_callback(partial(self._end_call, number, size))
         return task
 
     def _end_call(self, number: int, size: int, _: object) -> None:
@@ -272,7 +306,7 @@ class _Session:
     async def _carry_out(self, number: int, fields: dict[str, Any], payload: bytes) -> None:
         try:
             try:
-                if self._leaves.is_set() and fields.get("op") not in _BOUND:
+                if self._leaves.is_set() and not self._is_bound(fields.get("op")):
                     await self._writer.send(pack({"number": number, "later": True}))
                     return
                 does = self._does.get(str(fields.get("op")))
@@ -283,8 +317,13 @@ class _Session:
             except _NothingSent:
                 await self._writer.send(pack({"number": number, "later": True}))
                 return
-            except (PlumtreeError, ValueError, TypeError, KeyError) as error:
-                if isinstance(error, NodeClosed) and self._leaves.is_set():
+            except Exception as error:
+                if not isinstance(error, PlumtreeError | ValueError | TypeError | KeyError):
+                    if self._writer.is_closed:
+                        return
+                    _log_failure("a call")
+                    error = ReplyLost(f"the call failed in the node with {type(error).__name__}")
+                elif isinstance(error, NodeClosed) and self._leaves.is_set():
                     # As if the connection had ended first.
                     error = ReplyLost(
                         "the node ended during this call, and may have carried it out"
@@ -292,13 +331,19 @@ class _Session:
                 await self._writer.send(pack({"number": number, "error": pack_error(error)}))
                 return
             await self._send_reply({"number": number, "answer": answer}, rest)
-            if number in self._forwarders:
+            if number in self.forwarders:
                 self._forward(number)
         except ConnectionError:
             pass  # `run` notices it, too
         finally:
-            if number in self._forwarders and number not in self._forwarding:
-                self._forwarders.pop(number).close()
+            if number in self.forwarders and number not in self._forwarding:
+                self.forwarders.pop(number).close()
+
+    def _is_bound(self, op: object) -> bool:
+        """Whether this node has to serve the call even though it is leaving."""
+        # A subscriber that waited for the next node to publish would miss the time for its ack.
+        owes_acks = any(each.unacknowledged for each in self.forwarders.values())
+        return op in _BOUND or (op == "publish" and owes_acks)
 
     async def _send_reply(self, fields: dict[str, Any], payload: bytes) -> None:
         """Send a frame as soon as the program has read enough. Raises ConnectionError."""
@@ -331,7 +376,7 @@ class _Session:
             nonlocal is_numbered
             is_numbered = True
             self._sent.append((topic, first, last))
-            for each in self._forwarders.values():
+            for each in self.forwarders.values():
                 each.note_sent(topic, first, last)
 
         try:
@@ -441,7 +486,7 @@ class _Session:
     # --- subscriptions --------------------------------------------------------------------------
 
     async def _subscribe(self, number: int, fields: dict[str, Any], _payload: bytes) -> Frame:
-        if len(self._forwarders) >= SUBSCRIPTIONS_MAX:
+        if len(self.forwarders) >= SUBSCRIPTIONS_MAX:
             raise LocalProtocolError(
                 f"a program has at most {SUBSCRIPTIONS_MAX} subscriptions: give one of them "
                 "several topics, or a pattern"
@@ -478,7 +523,7 @@ class _Session:
                 extra={"event": "program.subscribed", "uid": wanted.uid},
             )
         own = bool(fields.get("own"))
-        forwarder = self._forwarders[number] = Forwarder(
+        forwarder = self.forwarders[number] = Forwarder(
             self._node, self._writer, number, messages, own=own, window=window
         )
         driver = driver_of(self._node)
@@ -489,19 +534,23 @@ class _Session:
         return {}, b""
 
     async def _ack(self, _number: int, fields: dict[str, Any], _payload: bytes) -> Frame:
-        forwarder = self._forwarders.get(fields["subscription"])
+        forwarder = self.forwarders.get(fields["subscription"])
         if forwarder is None:
             raise LocalProtocolError("this subscription has ended; the message comes again")
-        await forwarder.acknowledge(fields.get("place"))
+        self.acks_running += 1
+        try:
+            await forwarder.acknowledge(fields.get("place"))
+        finally:
+            self.acks_running -= 1
         return {}, b""
 
     def _forward(self, number: int) -> None:
         """Begin to send the messages of a subscription."""
-        task = asyncio.create_task(self._send_messages(self._forwarders[number]))
+        task = asyncio.create_task(self._send_messages(self.forwarders[number]))
         self._forwarding[number] = task
 
         def end(_: object) -> None:
-            self._forwarders.pop(number).close()
+            self.forwarders.pop(number).close()
             del self._forwarding[number]
 
         task.add_done_callback(end)
@@ -513,8 +562,13 @@ class _Session:
             return
         except PlumtreeError as error:
             self._end_slow(error)
-        else:
-            self._writer.abort()
+        except Exception:
+            _log_failure("a subscription")
+        self._writer.abort()
+
+
+def _log_failure(what: str) -> None:
+    logger.exception("%s of a program failed in the node", what, extra={"event": "program.error"})
 
 
 def _split(payload: bytes, sizes: object) -> list[bytes]:

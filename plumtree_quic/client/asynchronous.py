@@ -1,51 +1,40 @@
 """AsyncClient: a program's way to the node of its host, for one event loop."""
 
 import asyncio
-import base64
 import contextlib
+import contextvars
 import datetime
-import json
+import logging
 import os
-from collections.abc import (
-    AsyncIterator,
-    Callable,
-    Collection,
-    Iterable,
-    Mapping,
-)
-from functools import partial
+from collections.abc import AsyncIterator, Callable, Collection, Iterable, Mapping
 from types import TracebackType
-from typing import TYPE_CHECKING, Any, Literal, Self, TypeVar, overload
+from typing import TYPE_CHECKING, Literal, Self, TypeVar, overload
 
-from plumtree_quic.client import BUFFER, BUFFER_BYTES, directory_of
-from plumtree_quic.client.checks import (
-    Payload,
-    check_on_gap,
-    headers_of,
-    ids_of,
-    payload_of,
-    seconds,
-    topic_of,
-)
+from plumtree_quic.client import BUFFER, BUFFER_BYTES, calls, directory_of, hosts
+from plumtree_quic.client.async_subscribers import SubscriberTask
+from plumtree_quic.client.asyncio_driver import AsyncioDriver
+from plumtree_quic.client.checks import Payload, check_on_gap, seconds
 from plumtree_quic.client.connection import Connection
 from plumtree_quic.client.feed import Feed, OnGap
-from plumtree_quic.client.frames import Frame, read_error
-from plumtree_quic.client.link import Link
-from plumtree_quic.client.many import after_some, parts_of
+from plumtree_quic.client.frames import socket_of
 from plumtree_quic.client.receipts import ClientReceipt
+from plumtree_quic.client.subscribers import Subscriber
 from plumtree_quic.client.subscriptions import AsyncSubscription
-from plumtree_quic.errors import PlumtreeError
-from plumtree_quic.ids import MessageId, NodeId
+from plumtree_quic.node.functions import check_decorated
+from plumtree_quic.node.loop_thread import running_loop
+from plumtree_quic.node.readers.wanted import Wanted
 
 if TYPE_CHECKING:
-    from plumtree_quic.client.subscribers import Subscribers
+    from plumtree_quic.ids import NodeId
     from plumtree_quic.node.observe.health import Health
     from plumtree_quic.node.readers.message import Message
     from plumtree_quic.node.readers.wanted import WhenFull
-    from plumtree_quic.node.receipt import Coverage
     from plumtree_quic.node.reply import Reply
     from plumtree_quic.node.views import Member
 
+logger = logging.getLogger("plumtree_quic")
+
+_T = TypeVar("_T")
 _S = TypeVar("_S", bound="Callable[[Message], object]")
 
 
@@ -53,7 +42,7 @@ class AsyncClient:
     """A `Client` for asyncio, with the same arguments and errors. Use it in one loop at a time.
 
     It can be made at import. It calls functions of `subscriber` from its first use until `close`,
-    which cancels an `async def`, and does not wait for a `def`. A subscription begins with its
+    which gives a running call 5 s and then cancels an `async def`. A subscription begins with its
     `async with`, or with the first read.
 
     Example::
@@ -67,12 +56,19 @@ class AsyncClient:
         self, state_dir: str | os.PathLike[str] | None = None, *, timeout: float = 10.0
     ) -> None:
         self._timeout_s = seconds(timeout)
-        self.connection = Connection(directory_of(state_dir), self._timeout_s, self._begin)
-        self._subscribers: Subscribers | None = None
+        self._directory = directory_of(state_dir)
+        socket_of(self._directory)  # raises ConfigError
+        self._loop: asyncio.AbstractEventLoop | None = None
+        self._connection: Connection | None = None
+        self._keeping: asyncio.Task[None] | None = None
+        self._subscribers: list[Subscriber] = []
+        self._tasks: dict[Subscriber, SubscriberTask] = {}
 
     async def __aenter__(self) -> Self:
-        self.connection.use()
-        self._begin()
+        for each in self._subscribers:
+            each.context = contextvars.copy_context()
+        self._use()
+        self._start_subscribers()
         return self
 
     async def __aexit__(
@@ -85,9 +81,29 @@ class AsyncClient:
 
     async def close(self) -> None:
         """End all subscriptions and the connection. The next call makes a new one."""
-        if self._subscribers is not None:
-            await self._subscribers.end()
-        await self.connection.close()
+        connection, keeping, tasks, self._tasks = self._connection, self._keeping, self._tasks, {}
+        if connection is None or keeping is None:
+            return
+        if not self._is_here():
+            # Its event loop has ended, or runs in another thread.
+            self._connection = None
+            is_running = keeping.get_loop().is_running() or connection.driver.is_inherited
+            connection.driver.call_soon(connection.abort) if is_running else connection.abort()
+            return
+        for each in tasks.values():
+            each.stop()
+        others = {each.task: key for key, each in tasks.items() if not each.is_caller}
+        try:
+            if others:
+                for task in (await asyncio.wait(others, timeout=hosts.WORK_S))[1]:
+                    text = "%s still works on a message; the client closes"
+                    logger.info(text, others[task].name, extra={"event": "subscriber.unfinished"})
+            await connection.close()
+        finally:
+            connection.abort()
+            for task in others:
+                task.cancel()
+        await asyncio.wait([keeping, *others])
 
     @contextlib.asynccontextmanager
     async def lifespan(self, app: object) -> AsyncIterator[None]:  # noqa: ARG002
@@ -97,14 +113,36 @@ class AsyncClient:
         async with self:
             yield
 
-    async def _call(
-        self,
-        fields: dict[str, Any],
-        payload: Payload = b"",
-        timeout: float | None = None,  # noqa: ASYNC109
-    ) -> tuple[Link, int, Frame]:
-        timeout_s = self._timeout_s if timeout is None else seconds(timeout)
-        return await self.connection.call(fields, payload_of(payload), timeout_s)
+    def _is_here(self) -> bool:
+        """Whether the latest connection belongs to this process and event loop."""
+        connection = self._connection
+        is_ours = connection is not None and not connection.driver.is_inherited
+        return is_ours and self._loop is running_loop()
+
+    def _use(self) -> Connection:
+        """Return the connection for the running event loop."""
+        connection, is_here = self._connection, self._is_here()
+        if connection is not None and is_here and connection.is_open:
+            return connection
+        driver = AsyncioDriver()
+        connection = Connection(self._directory, self._timeout_s, driver, connection)
+        self._connection, self._loop = connection, driver.loop
+        self._keeping = driver.loop.create_task(_keep(connection), context=contextvars.Context())
+        # `asyncio.run` cancels the task when it ends.
+        self._keeping.add_done_callback(lambda _: connection.disconnect())
+        if not is_here:
+            self._tasks = {}
+        if not is_here or self._tasks:
+            self._start_subscribers()
+        return connection
+
+    def _start_subscribers(self) -> None:
+        for each in self._subscribers:
+            if each not in self._tasks or self._tasks[each].task.done():
+                self._tasks[each] = SubscriberTask(each, self._use)
+
+    async def _do(self, work: calls.Work[_T], timeout: float | None = None) -> _T:  # noqa: ASYNC109
+        return await work(self._use(), self._timeout_s if timeout is None else seconds(timeout))
 
     # --- messages -------------------------------------------------------------------------------
 
@@ -122,14 +160,8 @@ class AsyncClient:
         For the node that the client uses it is an own message: `Node.subscribe` returns it there
         only with own=True. The node does not see the current span of this program, so pass `trace`.
         """
-        fields: dict[str, Any] = {"op": "publish", "topic": topic_of(topic)}
-        if headers is not None:
-            fields["headers"] = headers_of(headers)
-        if trace is not None:
-            fields["trace"] = trace
-        link, number, (answer, _) = await self._call(fields, payload, timeout)
-        name = MessageId(NodeId(answer["origin"]), answer["epoch"], answer["seq"])
-        return ClientReceipt(name, [partial(_ask_who_has, link, [number])])
+        sent = await self._do(calls.broadcast(payload, topic, headers, trace), timeout)
+        return ClientReceipt(*sent)
 
     async def broadcast_many(
         self,
@@ -149,31 +181,8 @@ class AsyncClient:
         took more than 1,024 calls to the node; a call has up to 64 KiB or 1,024 messages, or one
         larger message.
         """
-        from plumtree_quic.config.checks import check_payloads
-
-        all_payloads = check_payloads(payloads)
-        timeout_s = self._timeout_s if timeout is None else seconds(timeout)
-        end_by = self.connection.use().time() + timeout_s
-        (await self.connection.reach(end_by)).check_size(max(map(len, all_payloads)))
-        fields: dict[str, Any] = {"op": "publish", "topic": topic_of(topic), "trace": trace}
-        fields["headers"] = headers_of(headers)
-        name, sent = None, 0
-        numbers: dict[Link, list[int]] = {}
-        for some in parts_of(all_payloads):
-            left_s = max(0.0, end_by - self.connection.use().time())
-            fields["sizes"] = [len(each) for each in some]
-            try:
-                call = self.connection.call(fields, b"".join(some), left_s)
-                link, number, (answer, _) = await call
-            except PlumtreeError as error:
-                if not sent:
-                    raise
-                raise after_some(error, sent, len(all_payloads))
-            sent += len(some)
-            numbers.setdefault(link, []).append(number)
-            name = name or MessageId(NodeId(answer["origin"]), answer["epoch"], answer["seq"])
-        assert name is not None
-        return ClientReceipt(name, [partial(_ask_who_has, *each) for each in numbers.items()])
+        sent = await self._do(calls.broadcast_many(payloads, topic, headers, trace), timeout)
+        return ClientReceipt(*sent)
 
     def subscribe(
         self,
@@ -212,8 +221,6 @@ class AsyncClient:
         on_gap: also called when a new connection follows a lost one. Without it, a lost connection
         is only logged.
         """
-        from plumtree_quic.node.readers.wanted import Wanted
-
         check_on_gap(on_gap, in_thread=False)
         wanted = Wanted.read(
             topic=topic,
@@ -226,7 +233,7 @@ class AsyncClient:
             ack=ack,
             name=name,
         )
-        return AsyncSubscription(self.connection, Feed(wanted, goes_on=on_gap is not None), on_gap)
+        return AsyncSubscription(self._use, Feed(wanted, goes_on=on_gap is not None), on_gap)
 
     @overload
     def subscriber(
@@ -279,7 +286,8 @@ class AsyncClient:
 
         It is called from the first use of the client on, or from the begin of its `async with` or
         `lifespan`, until `close`. An `async def` runs on the event loop, a `def` in a thread. What
-        it raises is logged, and the next message follows.
+        it raises is logged, and the next message follows. Each call gets its own copy of the
+        context variables at `async with`, or at the registration if that comes later.
 
         own, order, since, ack, name: as for `subscribe`.
 
@@ -287,26 +295,16 @@ class AsyncClient:
 
         If the node refuses the subscription, the log says why, and the client tries again.
         """
-        from plumtree_quic.client.subscribers import Subscriber, Subscribers
-        from plumtree_quic.node.functions import check_decorated
-
         check_decorated("client", topic)
         options = {"own": own, "order": order, "since": since, "ack": ack, "name": name}
 
         def add(function: _S) -> _S:
-            if self._subscribers is None:
-                self._subscribers = Subscribers()
-            self._subscribers.add(Subscriber.read(topic, function, on_gap, **options))
-            if self.connection.is_used:
-                self._begin()
+            self._subscribers.append(Subscriber(topic, function, on_gap, **options))
+            if self._is_here():
+                self._start_subscribers()
             return function
 
         return add if function is None else add(function)
-
-    def _begin(self) -> None:
-        """Begin to call the subscribers, on the running event loop."""
-        if self._subscribers is not None:
-            self._subscribers.begin(self.connection)
 
     # --- requests and queries -------------------------------------------------------------------
 
@@ -320,14 +318,7 @@ class AsyncClient:
         headers: Mapping[str, str] | None = None,
     ) -> bytes:
         """Ask one member, and return its reply. See `Node.request`."""
-        fields = {
-            "op": "request",
-            "node_id": getattr(node_id, "node_id", node_id),
-            "handler": handler,
-            "headers": headers_of(headers),
-        }
-        _, _, (_, reply) = await self._call(fields, payload, timeout)
-        return reply
+        return await self._do(calls.request(node_id, payload, handler, headers), timeout)
 
     async def request_any(
         self,
@@ -342,9 +333,7 @@ class AsyncClient:
 
         The node of this host may answer, too.
         """
-        fields = _to_handler("request_any", handler, among, headers)
-        _, _, (_, reply) = await self._call(fields, payload, timeout)
-        return reply
+        return await self._do(calls.request_any(payload, handler, among, headers), timeout)
 
     async def request_any_reply(
         self,
@@ -356,11 +345,7 @@ class AsyncClient:
         headers: Mapping[str, str] | None = None,
     ) -> "Reply":
         """Like `request_any`, but return a `Reply`, whose `origin` is the member that answered."""
-        from plumtree_quic.node.reply import Reply
-
-        fields = _to_handler("request_any_reply", handler, among, headers)
-        _, _, (about, reply) = await self._call(fields, payload, timeout)
-        return Reply(NodeId(about["origin"]), None, reply)
+        return await self._do(calls.request_any_reply(payload, handler, among, headers), timeout)
 
     def request_all(
         self,
@@ -381,79 +366,30 @@ class AsyncClient:
         The node of this host may answer, too.
         """
         timeout_s = self._timeout_s if timeout is None else seconds(timeout)
-        fields = _to_handler("request_all", handler, among, headers)
-        return self._replies(fields, payload_of(payload), timeout_s)
+        return self._replies(calls.Replies(payload, handler, among, headers), timeout_s)
 
-    async def _replies(
-        self, fields: dict[str, Any], payload: bytes, timeout_s: float
-    ) -> "AsyncIterator[Reply]":
-        replies: asyncio.Queue[list[Frame] | None] = asyncio.Queue()
-        call = self.connection.call(fields, payload, timeout_s, replies.put_nowait)
-        asking = asyncio.create_task(call)
-        asking.add_done_callback(lambda _: replies.put_nowait(None))
+    async def _replies(self, replies: calls.Replies, timeout_s: float) -> "AsyncIterator[Reply]":
+        connection = self._use()
         try:
-            while (some := await replies.get()) is not None:
-                for frame in some:
-                    yield read_reply(*frame)
-            await asking  # raises its error
+            while (reply := await replies.next(connection, timeout_s)) is not None:
+                yield reply
         finally:
-            asking.cancel()
+            replies.cancel()
 
     async def members(self, *, identity: "NodeId | str | None" = None) -> "list[Member]":
         """Return all members that the node knows. See `Node.members`."""
-        from plumtree_quic.messages import MemberState
-        from plumtree_quic.node.views import Member
-
-        _, _, (_, found) = await self._call({"op": "members", "identity": identity})
-        return [
-            Member(
-                node_id=NodeId(each["node_id"]),
-                state=MemberState[each["state"].upper()],
-                addresses=tuple(each["addresses"]),
-                epoch=each["epoch"],
-                incarnation=each["incarnation"],
-                zone=each["zone"],
-                meta=base64.b64decode(each["meta"]),
-                handlers=tuple(each["handlers"]),
-                policy_digest=each.get("policy_digest", ""),
-            )
-            for each in json.loads(found)
-        ]
+        return await self._do(calls.members(identity))
 
     async def health(self) -> "Health":
         """Return how the node judges itself. See `Node.health`."""
-        from plumtree_quic.node.observe.health import Health, HealthStatus
-
-        _, _, (answer, reasons) = await self._call({"op": "health"})
-        return Health(HealthStatus(answer["status"]), tuple(json.loads(reasons)))
+        return await self._do(calls.health())
 
 
-def _to_handler(
-    op: str,
-    handler: str,
-    among: "Iterable[NodeId | str | Member] | None",
-    headers: Mapping[str, str] | None,
-) -> dict[str, Any]:
-    """Return the fields of a request whose target the node chooses."""
-    return {"op": op, "handler": handler, "among": ids_of(among), "headers": headers_of(headers)}
-
-
-def read_reply(fields: dict[str, Any], payload: bytes) -> "Reply":
-    """Return one member's reply."""
-    from plumtree_quic.node.reply import Reply
-
-    about = fields["reply"]
-    error = None if about["error"] is None else read_error(about["error"])
-    return Reply(NodeId(about["origin"]), error, payload)
-
-
-async def _ask_who_has(
-    link: Link, numbers: list[int], wanted: dict[str, Any], timeout_s: float
-) -> "Coverage":
-    """Ask the node which members have what the calls with these numbers have sent."""
-    from plumtree_quic.node.receipt import Coverage
-
-    calls = {"publish": numbers[0], "through": numbers[-1]}
-    fields = {"op": "covered", "timeout": timeout_s, **calls, **wanted}
-    _, (answer, missing) = await link.ask(fields, b"", link.now() + timeout_s)
-    return Coverage(answer["count"], tuple(map(NodeId, json.loads(missing))))
+async def _keep(connection: Connection) -> None:
+    """Run `Connection.keep`, and restart it if it fails."""
+    while connection.is_open:
+        try:
+            await connection.keep()
+        except Exception:
+            logger.exception("reconnecting failed; retrying", extra={"event": "client.error"})
+            await asyncio.sleep(hosts.RETRY_S)

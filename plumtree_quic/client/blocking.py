@@ -1,33 +1,25 @@
 """Client: a program's way to the node of its host, for every thread and without asyncio.
 
-To import it costs next to nothing. What it needs is loaded when it is first used.
+To import it costs next to nothing. What it needs is loaded when the first one is created.
 """
 
 import os
-import weakref
-from collections.abc import (
-    AsyncIterator,
-    Callable,
-    Collection,
-    Coroutine,
-    Iterable,
-    Iterator,
-    Mapping,
-)
+import sys
+from collections.abc import Callable, Collection, Iterable, Iterator, Mapping
 from types import TracebackType
-from typing import TYPE_CHECKING, Any, Literal, Self, TypeVar, overload
+from typing import TYPE_CHECKING, Literal, Self, TypeVar, overload
 
-from plumtree_quic.client import BUFFER, BUFFER_BYTES, directory_of
+from plumtree_quic.client import BUFFER, BUFFER_BYTES, directory_of, hosts
+from plumtree_quic.client.checks import Payload, check_on_gap, seconds
 
 if TYPE_CHECKING:
     import datetime
 
-    from plumtree_quic.client.asynchronous import AsyncClient
-    from plumtree_quic.client.checks import Payload
+    from plumtree_quic.client.calls import Replies, Work
     from plumtree_quic.client.receipts import BlockingClientReceipt
-    from plumtree_quic.client.subscribers import SubscriberThread
+    from plumtree_quic.client.subscribers import Subscriber
     from plumtree_quic.client.subscriptions import ClientSubscription
-    from plumtree_quic.client.thread import ClientThread
+    from plumtree_quic.client.thread_connection import ThreadConnection
     from plumtree_quic.ids import NodeId
     from plumtree_quic.node.observe.health import Health
     from plumtree_quic.node.readers.message import Message
@@ -71,32 +63,49 @@ class Client:
     def __init__(
         self, state_dir: str | os.PathLike[str] | None = None, *, timeout: float = 10.0
     ) -> None:
+        from plumtree_quic.client import calls, receipts, thread_connection
+
+        self._calls, self._receipt = calls, receipts.BlockingClientReceipt
+        self._new_connection = thread_connection.ThreadConnection
+        # By process id. `setdefault` needs no lock, which a fork or a signal could strand.
+        self._connections: dict[int, ThreadConnection] = {}
+        self._previous: ThreadConnection | None = None
         self._directory = directory_of(state_dir)
         self._timeout_s = timeout
-        self._process = 0
-        self._parts: tuple[ClientThread, AsyncClient] | None = None
-        self._functions: list[SubscriberThread] = []
+        self._subscribers: list[Subscriber] = []
+        self._spare: Client | None = None
         # How often `close` was called: subscriptions that a child has inherited end by it.
         self.closes = 0
 
-    def parts(self) -> "tuple[ClientThread, AsyncClient]":
-        """Return the thread and the client that do the work in this process."""
-        if self._parts is not None and self._process == os.getpid():
-            return self._parts
-        from plumtree_quic.client.asynchronous import AsyncClient
-        from plumtree_quic.client.thread import ClientThread, making
+    def __del__(self) -> None:
+        for each in getattr(self, "_connections", {}).values():
+            each.driver.disown() if sys.is_finalizing() else each.driver.call_soon(each.abort)
 
-        with making:
-            if self._parts is None or self._process != os.getpid():
-                client = AsyncClient(self._directory, timeout=self._timeout_s)
-                thread = ClientThread()
-                self._parts, self._process = (thread, client), os.getpid()
-                weakref.finalize(self, thread.stop).atexit = False
-            return self._parts
+    def _use(self) -> "ThreadConnection":
+        """Return the connection of this process."""
+        connection = self._connections.get(os.getpid()) or self._connect()
+        if hosts.unstarted:
+            hosts.retry_unstarted()
+        if not connection.driver.is_in_step:
+            return connection
+        # A signal handler or finalizer has interrupted this thread while it used the connection.
+        self._spare = self._spare or Client(self._directory, timeout=self._timeout_s)
+        return self._spare._use()
 
-    def _do(self, work: "Callable[[AsyncClient], Coroutine[Any, Any, _T]]") -> _T:
-        thread, client = self.parts()
-        return thread.wait(work(client))
+    def _connect(self) -> "ThreadConnection":
+        process = os.getpid()
+        for other in [each for each in list(self._connections) if each != process]:
+            if (inherited := self._connections.pop(other, None)) is not None:
+                inherited.driver.disown()
+        made = self._new_connection(self._directory, seconds(self._timeout_s), self._previous)
+        connection = self._previous = self._connections.setdefault(process, made)
+        hosts.check_process()
+        return connection
+
+    def _do(self, work: "Work[_T]", timeout: float | None = None) -> _T:
+        connection = self._use()
+        timeout_s = connection.timeout_s if timeout is None else seconds(timeout)
+        return connection.driver.run(work(connection, timeout_s))
 
     def __enter__(self) -> Self:
         return self
@@ -112,22 +121,31 @@ class Client:
     def close(self) -> None:
         """End all subscriptions and the connection. The next call makes a new one.
 
-        Functions of `subscriber` have 5 s to finish the message at which they are, and get no
-        other.
+        A running call of a subscriber gets 5 s to finish, and can still publish and acknowledge.
+        No further call starts. A subscriber or a signal handler can call this, too.
         """
-        from plumtree_quic.client.thread import close_workers
-
-        functions, self._functions = self._functions, []
-        close_workers(functions)
+        hosts.in_children.discard(self._start_subscribers)
+        self._subscribers = []
+        if (connection := self._connections.get(os.getpid())) is not None:
+            workers, connection.subscribers = tuple(connection.subscribers.values()), {}
+            for each in workers:
+                each.stop()
+            try:
+                if not connection.driver.is_in_step:
+                    hosts.join(workers)
+                    connection.driver.run(connection.close())
+            finally:
+                self._connections.pop(os.getpid(), None)
+                connection.driver.call_soon(connection.abort)
         self.closes += 1
-        if self._process == os.getpid() and self._parts is not None:
-            self._do(lambda client: client.close())
+        if self._spare is not None:
+            self._spare.close()
 
     # --- messages -------------------------------------------------------------------------------
 
     def broadcast(
         self,
-        payload: "Payload",
+        payload: Payload,
         topic: str = "",
         *,
         headers: Mapping[str, str] | None = None,
@@ -139,15 +157,12 @@ class Client:
         For the node that the client uses it is an own message: `Node.subscribe` returns it there
         only with own=True. The node does not see the current span of this program, so pass `trace`.
         """
-        from plumtree_quic.client.receipts import BlockingClientReceipt
-
-        thread, client = self.parts()
-        sent = client.broadcast(payload, topic, headers=headers, timeout=timeout, trace=trace)
-        return BlockingClientReceipt(self, thread.wait(sent), thread)
+        work = self._calls.broadcast(payload, topic, headers, trace)
+        return self._receipt(self, self._do(work, timeout))
 
     def broadcast_many(
         self,
-        payloads: "Iterable[Payload]",
+        payloads: Iterable[Payload],
         topic: str = "",
         *,
         headers: Mapping[str, str] | None = None,
@@ -163,13 +178,8 @@ class Client:
         took more than 1,024 calls to the node; a call has up to 64 KiB or 1,024 messages, or one
         larger message.
         """
-        from plumtree_quic.client.receipts import BlockingClientReceipt
-
-        thread, client = self.parts()
-        if isinstance(payloads, Iterator):
-            payloads = list(payloads)  # a generator may need the caller's thread
-        sent = client.broadcast_many(payloads, topic, headers=headers, timeout=timeout, trace=trace)
-        return BlockingClientReceipt(self, thread.wait(sent), thread)
+        work = self._calls.broadcast_many(payloads, topic, headers, trace)
+        return self._receipt(self, self._do(work, timeout))
 
     def subscribe(
         self,
@@ -208,7 +218,6 @@ class Client:
         on_gap: also called when a new connection follows a lost one, and in a forked child. Without
         it, a lost connection is only logged.
         """
-        from plumtree_quic.client.checks import check_on_gap
         from plumtree_quic.client.subscriptions import ClientSubscription
         from plumtree_quic.node.readers.wanted import Wanted
 
@@ -277,9 +286,10 @@ class Client:
         For a method, write `client.subscriber("prices.*", self.forget)`.
 
         It runs in a thread of its own and gets one message at a time. What it raises is logged, and
-        the next message follows. If the process forks, parent and child both call it; with
-        ack="manual", a node gives its messages to one of them at a time. A fork waits up to 5 s for
-        the function.
+        the next message follows. Each call gets its own copy of the context variables at the
+        registration. If the process forks, parent and child both call it (under uWSGI, only the
+        workers); with ack="manual", a node gives its messages to one of them at a time. A fork
+        waits up to 5 s for the function.
 
         own, order, since, ack, name: as for `subscribe`.
 
@@ -287,40 +297,50 @@ class Client:
 
         If the node refuses the subscription, the log says why, and the client tries again.
         """
-        from plumtree_quic.client.subscribers import Subscriber, SubscriberThread
+        from plumtree_quic.client.subscribers import Subscriber
         from plumtree_quic.node.functions import check_decorated
 
         check_decorated("client", topic)
         options = {"own": own, "order": order, "since": since, "ack": ack, "name": name}
 
         def add(function: _S) -> _S:
-            subscriber = Subscriber.read(topic, function, on_gap, **options)
-            self._functions.append(SubscriberThread(self, subscriber))
+            subscriber = Subscriber(topic, function, on_gap, **options)
+            hosts.check_threads()
+            self._start(subscriber, can_raise=True)
+            self._subscribers.append(subscriber)
+            hosts.in_children.add(self._start_subscribers)
             return function
 
         return add if function is None else add(function)
+
+    def _start_subscribers(self) -> None:
+        for each in tuple(self._subscribers):
+            self._start(each, can_raise=False)
+
+    def _start(self, subscriber: "Subscriber", *, can_raise: bool) -> None:
+        from plumtree_quic.client.thread_subscribers import SubscriberThread
+
+        connection = self._use()
+        if not hosts.is_uwsgi_loading() and subscriber not in connection.subscribers:
+            SubscriberThread(connection, subscriber).start(can_raise=can_raise)
 
     # --- requests and queries -------------------------------------------------------------------
 
     def request(
         self,
         node_id: "NodeId | str",
-        payload: "Payload",
+        payload: Payload,
         timeout: float | None = None,
         *,
         handler: str = "",
         headers: Mapping[str, str] | None = None,
     ) -> bytes:
         """Ask one member, and return its reply. See `Node.request`."""
-        return self._do(
-            lambda client: client.request(
-                node_id, payload, timeout, handler=handler, headers=headers
-            )
-        )
+        return self._do(self._calls.request(node_id, payload, handler, headers), timeout)
 
     def request_any(
         self,
-        payload: "Payload",
+        payload: Payload,
         *,
         handler: str,
         among: "Iterable[NodeId | str | Member] | None" = None,
@@ -331,15 +351,11 @@ class Client:
 
         The node of this host may answer, too.
         """
-        return self._do(
-            lambda client: client.request_any(
-                payload, handler=handler, among=among, timeout=timeout, headers=headers
-            )
-        )
+        return self._do(self._calls.request_any(payload, handler, among, headers), timeout)
 
     def request_any_reply(
         self,
-        payload: "Payload",
+        payload: Payload,
         *,
         handler: str,
         among: "Iterable[NodeId | str | Member] | None" = None,
@@ -347,15 +363,11 @@ class Client:
         headers: Mapping[str, str] | None = None,
     ) -> "Reply":
         """Like `request_any`, but return a `Reply`, whose `origin` is the member that answered."""
-        return self._do(
-            lambda client: client.request_any_reply(
-                payload, handler=handler, among=among, timeout=timeout, headers=headers
-            )
-        )
+        return self._do(self._calls.request_any_reply(payload, handler, among, headers), timeout)
 
     def request_all(
         self,
-        payload: "Payload",
+        payload: Payload,
         *,
         handler: str,
         among: "Iterable[NodeId | str | Member] | None" = None,
@@ -371,33 +383,21 @@ class Client:
 
         The node of this host may answer, too.
         """
-        thread, client = self.parts()
-        replies = client.request_all(
-            payload, handler=handler, among=among, timeout=timeout, headers=headers
-        )
-        return self._replies(replies, thread)
+        timeout_s = seconds(self._timeout_s if timeout is None else timeout)
+        return self._replies(self._calls.Replies(payload, handler, among, headers), timeout_s)
 
-    def _replies(
-        self, replies: "AsyncIterator[Reply]", thread: "ClientThread"
-    ) -> "Iterator[Reply]":
+    def _replies(self, replies: "Replies", timeout_s: float) -> "Iterator[Reply]":
+        connection = self._use()
         try:
-            while (reply := thread.wait(_next(replies))) is not None:
+            while (reply := connection.driver.run(replies.next(connection, timeout_s))) is not None:
                 yield reply
         finally:
-            thread.wait(_close(replies))
+            connection.driver.call_soon(replies.cancel)
 
     def members(self, *, identity: "NodeId | str | None" = None) -> "list[Member]":
         """Return all members that the node knows. See `Node.members`."""
-        return self._do(lambda client: client.members(identity=identity))
+        return self._do(self._calls.members(identity))
 
     def health(self) -> "Health":
         """Return how the node judges itself. See `Node.health`."""
-        return self._do(lambda client: client.health())
-
-
-async def _next(replies: "AsyncIterator[Reply]") -> "Reply | None":
-    return await anext(replies, None)
-
-
-async def _close(replies: Any) -> None:
-    await replies.aclose()
+        return self._do(self._calls.health())

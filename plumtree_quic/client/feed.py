@@ -1,18 +1,20 @@
 """The messages of one subscription that wait in a program until it reads them."""
 
-import asyncio
-import threading
-import time
 from collections import deque
 from collections.abc import Awaitable, Callable, Sequence
+from functools import partial
 from typing import TYPE_CHECKING, Any
 
 import attrs
 
-from plumtree_quic.errors import LocalProtocolError, PlumtreeError, TimedOut
+from plumtree_quic.client.frames import Frame
+from plumtree_quic.client.link import Waiters, wake
+from plumtree_quic.client.messages import read_message
+from plumtree_quic.config.patterns import Topic
+from plumtree_quic.errors import LocalProtocolError, PlumtreeError
+from plumtree_quic.node.readers.drops import DropLog
 
 if TYPE_CHECKING:
-    from plumtree_quic.node.readers.drops import DropLog
     from plumtree_quic.node.readers.message import Message
     from plumtree_quic.node.readers.wanted import Wanted
 
@@ -37,12 +39,17 @@ class Feed:
         dropped: how many messages had no room.
         unsubscribe: lets the node end the subscription.
         confirm: lets the node send so many bytes more.
+        log: calls a function that logs.
+        has_begun: whether a node has ever accepted the subscription.
     """
 
     def __init__(self, wanted: "Wanted", *, goes_on: bool, begins_with_gap: bool = False) -> None:
         self.dropped = 0
         self.unsubscribe: Callable[[], None] = _do_nothing
         self.confirm: Callable[[int], None] = _do_nothing
+        self.log: Callable[[Callable[[], object]], object] = lambda write: write()
+        self.has_begun = False
+        self.waiters: Waiters = set()
         self._wanted = wanted
         self._since_ms = wanted.since_ms
         self._goes_on = goes_on
@@ -53,13 +60,10 @@ class Feed:
         self._error: PlumtreeError | None = None
         self._is_closed = False
         self._is_interrupted = begins_with_gap
-        self._waiting: set[asyncio.Future[None]] = set()
-        self._drops: DropLog | None = None
+        self._drops = DropLog(wanted.topic)
 
     def fields(self) -> dict[str, Any]:
         """Return the fields of the call that makes the subscription."""
-        from plumtree_quic.config.patterns import Topic
-
         wanted = self._wanted
         fields: dict[str, Any] = {"own": wanted.own, "topics": None}
         if wanted.topic is not None:
@@ -95,6 +99,16 @@ class Feed:
         """Whether more messages may come."""
         return not self._is_closed
 
+    def take_frames(self, frames: deque[Frame], ack_of: Callable[[int], Any]) -> None:
+        """Remove `frames`, and add their messages and gaps. ack_of: makes the `ack` of a place."""
+        messages = []
+        while frames:
+            fields, payload = frames.popleft()
+            about = fields.get("message")
+            ack = ack_of(about["place"]) if about and "place" in about else None
+            messages.append(read_message(about, payload, ack) if about else None)
+        self.take(messages)
+
     def take(self, messages: "Sequence[Message | None]") -> None:
         """Add messages, and None for a gap."""
         if self._is_closed:
@@ -110,7 +124,7 @@ class Feed:
                 self._bytes += size
             elif not self._overflow(message):
                 break
-        self._wake()
+        wake(self.waiters)
 
     def _has_room(self, size: int) -> bool:
         wanted = self._wanted
@@ -153,11 +167,7 @@ class Feed:
         return self.is_open
 
     def _tell_dropped(self) -> None:
-        if self._drops is None:
-            from plumtree_quic.node.readers.drops import DropLog  # most subscriptions drop nothing
-
-            self._drops = DropLog(self._wanted.topic)
-        self._drops.tell(self.pending, self.dropped)
+        self.log(partial(self._drops.tell, self.pending, self.dropped))
 
     def _drop_first(self) -> None:
         first = self._queue.popleft()
@@ -177,11 +187,11 @@ class Feed:
         Not earlier: what the program reads anew at a gap must not be older than the subscription.
         """
         # What `since` asked for has been read, or is lost.
-        self._since_ms = None
+        self._since_ms, self.has_begun = None, True
         if self._is_interrupted:
             self._is_interrupted = False
             self._add_gap()
-            self._wake()
+        wake(self.waiters)
 
     def _add_gap(self) -> None:
         if self._goes_on and not (self._queue and self._queue[-1] is None):
@@ -192,28 +202,16 @@ class Feed:
         if not self._is_closed:
             self._is_closed, self._error = True, error
             self.unsubscribe()
-            self._wake()
+            wake(self.waiters)
 
-    async def next(self) -> "Message | None":
-        """Return the next message, or None for a gap. Raises StopAsyncIteration at the end."""
-        while not self._queue:
-            if self._is_over():
-                raise StopAsyncIteration
-            future = asyncio.get_running_loop().create_future()
-            self._waiting.add(future)
-            try:
-                await future
-            finally:
-                self._waiting.discard(future)
-        return self._pop()
-
-    def _is_over(self) -> bool:
+    def is_over(self) -> bool:
         """Whether nothing more will come. Raises the error that ended the subscription."""
         if self._error is not None:
             raise self._error.with_traceback(None)
         return self._is_closed
 
-    def _pop(self) -> "Message | None":
+    def pop(self) -> "Message | None":
+        """Remove the next message, or None for a gap."""
         message = self._queue.popleft()
         if message is None:
             return None
@@ -225,76 +223,6 @@ class Feed:
                 self.confirm(self._unconfirmed)
                 self._unconfirmed = 0
         return message
-
-    def _wake(self) -> None:
-        for future in self._waiting:
-            if not future.done():
-                future.set_result(None)
-
-
-class Paused(Exception):
-    """A thread shall stop to wait for messages, because the process forks."""
-
-
-class ThreadFeed(Feed):
-    """A feed that threads read, while the connection is served by another one."""
-
-    def __init__(self, wanted: "Wanted", *, goes_on: bool, begins_with_gap: bool = False) -> None:
-        super().__init__(wanted, goes_on=goes_on, begins_with_gap=begins_with_gap)
-        self._changed = threading.Condition()
-        self._is_paused = False
-
-    def take(self, messages: "Sequence[Message | None]") -> None:
-        """Add messages, and None for a gap."""
-        with self._changed:
-            super().take(messages)
-
-    def interrupt(self) -> None:
-        """Note that the connection has ended."""
-        with self._changed:
-            super().interrupt()
-
-    def resume(self) -> None:
-        """Note that the node has the subscription, and that messages may be missing before this."""
-        with self._changed:
-            super().resume()
-
-    def end(self, error: PlumtreeError | None = None) -> None:
-        """Take no more messages. The program can still read those that are here."""
-        with self._changed:
-            super().end(error)
-
-    def _wake(self) -> None:
-        self._changed.notify_all()
-
-    def pause(self, *, is_paused: bool) -> None:
-        """Let `get` raise Paused, or wait again."""
-        with self._changed:
-            self._is_paused = is_paused
-            self._wake()
-
-    def get(self, timeout_s: float | None = None, end_by: float | None = None) -> "Message | None":
-        """Return the next message, or None for a gap.
-
-        timeout_s, end_by: how long the program wants to wait, and until when (monotonic) that is.
-
-        Raises:
-            TimedOut: none came in time.
-            StopIteration: none will come.
-            Paused: `pause` was called.
-        """
-        with self._changed:
-            while True:
-                if self._is_paused:
-                    raise Paused
-                if self._queue:
-                    return self._pop()
-                if self._is_over():
-                    raise StopIteration
-                left_s = None if end_by is None else end_by - time.monotonic()
-                if left_s is not None and left_s <= 0:
-                    raise TimedOut(f"no message came within {timeout_s:g} s")
-                self._changed.wait(left_s)
 
 
 def _do_nothing(_: int = 0) -> None:

@@ -3,16 +3,19 @@
 A frame is the number of its bytes (4 bytes, big-endian), one line of JSON, and any bytes after it.
 """
 
-import asyncio
 import contextlib
 import json
 import os
 from collections.abc import Mapping
 from pathlib import Path
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 from plumtree_quic import errors
 from plumtree_quic.errors import ConfigError, PlumtreeError
+
+if TYPE_CHECKING:
+    # The blocking client must not load it: it imports ssl, which gevent wants to patch first.
+    import asyncio
 
 VERSION = 1
 SOCKET_NAME = "node.sock"
@@ -22,6 +25,8 @@ READ_BYTES = 256 << 10
 """So much is read at once."""
 WAITING_BYTES_MAX = 64 << 10
 """A frame waits while more bytes than this wait in the writer."""
+LARGE_BYTES = 1 << 20
+"""Longer frames count against a budget that the programs of a node share."""
 _SIZE_BYTES = 4
 # The path of a Unix socket has at most 107 bytes on Linux (unix(7)).
 _PATH_BYTES_MAX = 107
@@ -64,26 +69,76 @@ def pack(fields: Mapping[str, Any], rest: bytes = b"") -> bytes:
     return b"%b%b\n%b" % ((len(line) + 1 + len(rest)).to_bytes(4, "big"), line, rest)
 
 
-class FrameReader:
-    """Reads frames, and takes from the system all that is there at once.
+class FrameParser:
+    """Splits a stream of bytes into frames.
 
     Args:
-        reader: the connection.
         rest_bytes_max, line_bytes_max: how long the two parts of a frame may be.
+
+    Attributes:
+        last_size: the size of the latest frame.
     """
 
-    def __init__(
-        self,
-        reader: asyncio.StreamReader,
-        rest_bytes_max: int,
-        line_bytes_max: int = LINE_BYTES_MAX,
-    ) -> None:
-        self._reader = reader
+    last_size = 0
+
+    def __init__(self, rest_bytes_max: int, line_bytes_max: int = LINE_BYTES_MAX) -> None:
         self.rest_bytes_max = rest_bytes_max
         self._line_bytes_max = line_bytes_max
         self._buffer = bytearray()
         # Where the next frame begins.
         self._at = 0
+
+    def feed(self, data: bytes) -> None:
+        """Add received bytes."""
+        del self._buffer[: self._at]
+        self._at = 0
+        self._buffer += data
+
+    def _size_here(self) -> int:
+        size = int.from_bytes(self._buffer[self._at : self._at + _SIZE_BYTES], "big")
+        if size > self._line_bytes_max + self.rest_bytes_max:
+            raise ValueError(f"a frame of {size} bytes is too long")
+        return size
+
+    def next_here(self) -> Frame | None:
+        """Return the next frame if all of it is here. Raises ValueError for a malformed one."""
+        buffer, at = self._buffer, self._at + _SIZE_BYTES
+        if len(buffer) < at:
+            return None
+        size = self._size_here()
+        if len(buffer) < at + size:
+            return None
+        end = buffer.find(b"\n", at, at + min(size, self._line_bytes_max))
+        if end < 0:
+            raise ValueError("a frame begins with one line of JSON")
+        if at + size - end - 1 > self.rest_bytes_max:
+            raise ValueError("the bytes after the line of a frame are too many")
+        self._at, self.last_size = at + size, size
+        try:
+            fields = _from_json(buffer[at:end].decode())
+        except RecursionError:
+            raise ValueError("the JSON of a frame is nested too deeply")
+        if not isinstance(fields, dict):
+            raise ValueError("the JSON of a frame is an object")
+        rest = bytes(memoryview(buffer)[end + 1 : self._at])
+        if self._at == len(buffer):
+            # A large frame would stay in memory until the next one comes.
+            buffer.clear()
+            self._at = 0
+        return fields, rest
+
+
+class FrameReader(FrameParser):
+    """Reads frames from a stream, and takes from the system all that is there at once."""
+
+    def __init__(
+        self,
+        reader: "asyncio.StreamReader",
+        rest_bytes_max: int,
+        line_bytes_max: int = LINE_BYTES_MAX,
+    ) -> None:
+        super().__init__(rest_bytes_max, line_bytes_max)
+        self._reader = reader
 
     async def next(self) -> Frame:
         """Return the next frame.
@@ -103,54 +158,28 @@ class FrameReader:
         return self._size_here()
 
     async def _read(self) -> None:
-        del self._buffer[: self._at]
-        self._at = 0
         read = await self._reader.read(READ_BYTES)
         if not read:
             raise EOFError("the other side has closed the connection")
-        self._buffer += read
-
-    def _size_here(self) -> int:
-        size = int.from_bytes(self._buffer[self._at : self._at + _SIZE_BYTES], "big")
-        if size > self._line_bytes_max + self.rest_bytes_max:
-            raise ValueError(f"a frame of {size} bytes is too long")
-        return size
-
-    def next_here(self) -> Frame | None:
-        """Return the next frame if all of it is here. Raises ValueError as `next`."""
-        buffer, at = self._buffer, self._at + _SIZE_BYTES
-        size = self._size_here()
-        if len(buffer) < at + size:
-            return None
-        end = buffer.find(b"\n", at, at + min(size, self._line_bytes_max))
-        if end < 0:
-            raise ValueError("a frame begins with one line of JSON")
-        if at + size - end - 1 > self.rest_bytes_max:
-            raise ValueError("the bytes after the line of a frame are too many")
-        self._at = at + size
-        try:
-            fields = _from_json(buffer[at:end].decode())
-        except RecursionError:
-            raise ValueError("the JSON of a frame is nested too deeply")
-        if not isinstance(fields, dict):
-            raise ValueError("the JSON of a frame is an object")
-        rest = bytes(memoryview(buffer)[end + 1 : self._at])
-        if self._at == len(buffer):
-            # A large frame would stay in memory until the next one comes.
-            buffer.clear()
-            self._at = 0
-        return fields, rest
+        self.feed(read)
 
 
 class FrameWriter:
     """Writes frames, and gives the system those of one turn of the event loop at once."""
 
-    def __init__(self, writer: asyncio.StreamWriter) -> None:
+    def __init__(self, writer: "asyncio.StreamWriter") -> None:
+        import asyncio
+
         self._writer = writer
         self._transport = writer.transport
         self._loop = asyncio.get_running_loop()
         self._frames: list[bytes] = []
         self._bytes = 0
+
+    @property
+    def is_closed(self) -> bool:
+        """Whether the connection has ended."""
+        return self._transport.is_closing()
 
     @property
     def has_room(self) -> bool:

@@ -1,145 +1,133 @@
-"""One connection to the node of this host, on one event loop."""
+"""The client's side of the socket protocol, for one connection. It is sans-I/O."""
 
-import asyncio
-import os
-from collections.abc import Awaitable, Callable
-from functools import cache, partial
+from collections import defaultdict, deque
+from collections.abc import Callable
 from pathlib import Path
 from typing import Any
 
 from plumtree_quic.client.frames import (
+    LARGE_BYTES,
     LINE_BYTES_MAX,
-    READ_BYTES,
     VERSION,
+    WAITING_BYTES_MAX,
     Frame,
-    FrameReader,
-    FrameWriter,
+    FrameParser,
     pack,
     read_error,
 )
-from plumtree_quic.errors import (
-    ConfigError,
-    LinkError,
-    MessageTooLarge,
-    ReplyLost,
-    TimedOut,
-)
-from plumtree_quic.forks import Held, watch
+from plumtree_quic.errors import ConfigError, LinkError, MessageTooLarge, PlumtreeError, ReplyLost
 
-# A node ends each call in time, and its error says more than ours. So wait this much longer for it.
-_GRACE_S = 0.5
-# A store may take this long to write an acknowledgement.
-_ACK_S = 30.0
-# A client that closes waits this long for acknowledgements that are on their way.
-_LAST_ACKS_S = 5.0
-# No frame of a node is longer.
+# No frame of a node is longer. Lists of members may be longer than any message.
 _REST_BYTES_MAX = 256 << 20
+# The limits of nodes before 0.3.0, which do not announce them.
+_CALLS_MAX, _CALL_BYTES_MAX = 64, 4 << 20
+# At its limits a node stops reading, even `ack` and `cancel`. So each kind of call that can take
+# long gets a share of these limits, and further calls of that kind wait here.
+_SHARES = {"request": 0.75, "publish": 0.2}
+_KINDS = {"publish": "publish", "covered": "request"} | dict.fromkeys(
+    ("request", "request_any", "request_any_reply", "request_all"), "request"
+)
+# The node limits large calls separately: so many of each kind, of so many bytes together.
+_LARGE_MAX = 12, 24 << 20
 
-Take = Callable[[Any], None]
-"""Gets a list of what has come: of messages for a subscription, with None for a gap, and of frames
-for a call with several replies.
-"""
+Waiters = set[Callable[[], object]]
+"""The functions that wake the tasks or threads that wait for something."""
+
+
+def wake(waiters: Waiters) -> None:
+    """Wake all waiters."""
+    while waiters:
+        waiters.pop()()
 
 
 class Later(LinkError):
-    """Nothing was sent, or the node is leaving: make the call again on a new connection."""
+    """Nothing was sent, or the node is leaving: retry the call on a new connection."""
+
+
+class Call:
+    """One call to the node.
+
+    Attributes:
+        answer, error: the outcome, once `is_done`.
+        items: the frames with messages, gaps or replies that have not been handled.
+        on_change: called when the call is done, and when there are new `items`.
+    """
+
+    answer: Frame
+    error: PlumtreeError | None = None
+    is_done = False
+    on_change: Callable[["Call"], None] | None = None
+    # Where its frame ends in the stream to the node; 0 while the call waits for a slot.
+    sent_through = 0
+
+    def __init__(self, link: "Link", number: int, fields: dict[str, Any], frame: bytes) -> None:
+        self.link = link
+        self.number = number
+        self.op: str = fields["op"]
+        self.group = _KINDS.get(self.op, ""), len(frame) > LARGE_BYTES, str(fields.get("handler"))
+        self.frame = frame
+        self.size = len(frame)
+        self.items: deque[Frame] = deque()
+        self.waiters: Waiters = set()
+
+    def notify(self) -> None:
+        """Report a change."""
+        if self.on_change is not None:
+            self.on_change(self)
+        wake(self.waiters)
+
+
+class _Group:
+    """Calls of one kind, size class and handler: how many are at the node, and those that wait."""
+
+    def __init__(self) -> None:
+        self.calls = self.bytes = 0
+        self.waiting: deque[Call] = deque()
 
 
 class Link:
-    """Calls a node, and hands on the messages that it sends.
+    """Turns calls into `outgoing` bytes, and received bytes into the outcomes of calls.
+
+    Args:
+        path: the node's socket.
+        on_output: called when `outgoing` is no longer empty.
+        on_change: called when the node has sent its hello, and when the link has closed.
 
     Attributes:
-        path: the node's socket.
-        is_open: whether the node is there.
-        lost: called when the connection has ended.
+        is_leaving: the node rejects new calls, but still serves subscriptions and acks.
+        reason: why the link has closed.
     """
 
-    def __init__(self, path: Path, frames: FrameReader, writer: asyncio.StreamWriter) -> None:
+    def __init__(
+        self, path: Path, on_output: Callable[["Link"], None], on_change: Callable[["Link"], None]
+    ) -> None:
         self.path = path
-        self._frames = frames
-        self._socket = writer.get_extra_info("socket")
-        self._writer = FrameWriter(writer)
-        self._loop = asyncio.get_running_loop()
-        self._payload_bytes_max = 0
-        self._number = 0
-        self._answers: dict[int, asyncio.Future[Frame]] = {}
-        self._acks: set[asyncio.Task[Any]] = set()
-        self._takes: dict[int, Take] = {}
-        self.is_open = True
-        self.lost: Callable[[], None] = lambda: None
-        self._reading: asyncio.Task[None] | None = None
-        watch(self, self._after_fork)
-
-    @classmethod
-    async def open(cls, path: Path) -> "Link":
-        """Connect with the node. Raises OSError, EOFError or ValueError."""
-        reader, writer = await asyncio.open_unix_connection(str(path), limit=READ_BYTES)
-        frames = FrameReader(reader, 0)
-        link = cls(path, frames, writer)
-        try:
-            writer.write(pack({"version": VERSION}))
-            about, _ = await frames.next()
-            if about.get("version") != VERSION:
-                raise ValueError(f"it speaks version {about.get('version')}, and not {VERSION}")
-            link._payload_bytes_max = about["payload_bytes_max"]
-        except BaseException:
-            writer.close()
-            raise
-        # Lists of members and reasons may be longer than any message.
-        frames.rest_bytes_max = _REST_BYTES_MAX
-        link._reading = asyncio.create_task(link._read())
-        return link
-
-    def now(self) -> float:
-        """Return the time of the event loop."""
-        return self._loop.time()
+        self.is_open, self.has_hello, self.is_leaving = True, False, False
+        self.reason = ""
+        self.outgoing = bytearray(pack({"version": VERSION}))
+        self.calls: dict[int, Call] = {}
+        self._on_output = on_output
+        self._on_change = on_change
+        self._frames = FrameParser(_REST_BYTES_MAX)
+        self._number = self._sent = self._payload_bytes_max = 0
+        self._limits: dict[str, tuple[float, float]] = {}
+        self._groups: defaultdict[tuple[str, bool, str], _Group] = defaultdict(_Group)
 
     def check_size(self, size: int) -> None:
-        """Raise MessageTooLarge for a payload that the node does not take."""
+        """Raise MessageTooLarge for a payload that the node does not accept."""
         if size > self._payload_bytes_max:
             raise MessageTooLarge(
                 f"payload of {size} bytes is above max_message_size of the node "
                 f"({self._payload_bytes_max}): split it or raise the limit"
             )
 
-    async def ask(
-        self,
-        fields: dict[str, Any],
-        payload: bytes,
-        end_by: float,
-        take: Take | None = None,
-    ) -> tuple[int, Frame]:
-        """Make a call. Return its number and the answer.
-
-        end_by: when the node has to answer, in the loop's time.
-        take: gets the messages, if the call is a subscription, or the replies of several members.
-          `cancel` ends a subscription.
-
-        Raises:
-            Later, LinkError: the node has not begun the call.
-            ReplyLost: the connection ended during the call.
-            TimedOut, and others: the call failed at the node.
-        """
+    def start(self, fields: dict[str, Any], payload: bytes = b"") -> Call:
+        """Start a call. Raises ConfigError or MessageTooLarge."""
         if "sizes" not in fields:
             self.check_size(len(payload))
-        if not self._has_room():
-            await self._wait_for_room(end_by)
-        number, answer = self._begin(fields, payload, take)
+        self._number += 1
         try:
-            return number, await self._end(number, answer, end_by)
-        finally:
-            is_answered = answer.done() and not answer.cancelled() and not answer.exception()
-            if take is not None and not (is_answered and fields["op"] == "subscribe"):
-                self._takes.pop(number, None)
-
-    def _begin(
-        self, fields: dict[str, Any], payload: bytes, take: Take | None
-    ) -> tuple[int, asyncio.Future[Frame]]:
-        """Send a call at once. Return its number and the answer to come. Raises as `ask`."""
-        if not self.is_open:
-            raise Later(f"the node at {self.path} has ended; nothing was sent")
-        try:
-            frame = pack({"number": self._number + 1, **fields}, payload)
+            frame = pack({"number": self._number, **fields}, payload)
         except TypeError as error:
             raise ConfigError(f"an argument has a wrong type: {error}")
         if len(frame) - len(payload) > LINE_BYTES_MAX:
@@ -147,140 +135,137 @@ class Link:
                 f"the topics and other arguments are too long: nothing was sent; the limit is "
                 f"{LINE_BYTES_MAX:,} bytes per call"
             )
-        self._number = number = self._number + 1
-        answer = self._answers[number] = self._loop.create_future()
-        if take is not None:
-            self._takes[number] = take
-        self._writer.write(frame)
-        return number, answer
+        call = Call(self, self._number, fields, frame)
+        if not self.is_open:
+            call.is_done, call.error = True, self._unsent()
+            return call
+        self.calls[call.number] = call
+        self._groups[call.group].waiting.append(call)
+        self._admit()
+        return call
 
-    async def _end(self, number: int, answer: asyncio.Future[Frame], end_by: float) -> Frame:
-        """Wait for an answer. If that is cancelled, cancel the call."""
-        timer = self._loop.call_at(end_by + _GRACE_S, self._expire, number, answer)
-        try:
-            return await answer
-        finally:
-            timer.cancel()
-            self._answers.pop(number, None)
-            if answer.cancelled():
-                self.cancel(number)
+    def _admit(self) -> None:
+        """Send the waiting calls, as far as the node has slots for them."""
+        for group in self._groups.values():
+            while group.waiting and self._has_slot(group, call := group.waiting[0]):
+                group.calls += 1
+                group.bytes += call.size
+                self._write(group.waiting.popleft().frame)
+                call.frame, call.sent_through = b"", self._sent + len(self.outgoing)
 
-    def _has_room(self) -> bool:
-        try:
-            return self._writer.has_room
-        except ConnectionError:
-            return False
+    def _has_slot(self, own: _Group, call: Call) -> bool:
+        kind, is_large, _ = call.group
+        if not kind:
+            return True
+        calls_max, bytes_max = _LARGE_MAX if is_large else self._limits[kind]
+        # Its own calls count half as much again. So a slow handler leaves slots for the others.
+        calls, size = own.calls / 2, own.bytes / 2
+        for key, group in self._groups.items():
+            if key[:2] == (kind, is_large):
+                calls, size = calls + group.calls, size + group.bytes
+        fits = not calls or (calls + 1 <= calls_max and size + call.size <= bytes_max)
+        return fits and len(self.outgoing) <= WAITING_BYTES_MAX
 
-    async def _wait_for_room(self, end_by: float) -> None:
-        try:
-            async with asyncio.timeout_at(end_by + _GRACE_S):
-                await self._writer.room()
-        except ConnectionError:
-            raise Later(f"the node at {self.path} has ended; nothing was sent")
-        except TimeoutError:
-            raise LinkError(f"the node at {self.path} takes no more calls; nothing was sent")
+    def cancel(self, call: Call, error: PlumtreeError | None = None) -> None:
+        """Cancel a call or a subscription, unless it has ended."""
+        if self.calls.pop(call.number, None) is None:
+            return
+        call.on_change = None
+        if call.sent_through:
+            self._write(pack({"op": "cancel", "number": call.number}))
+        self._finish(call, error or ReplyLost("the call was cancelled; it may have run"))
 
-    def _expire(self, number: int, answer: asyncio.Future[Frame]) -> None:
-        if not answer.done():
-            text = f"the node at {self.path} has not answered in time; it may do so later"
-            answer.set_exception(TimedOut(text))
-            self.cancel(number)
+    def confirm(self, call: Call, size: int) -> None:
+        """Let the node send `size` more bytes of a subscription."""
+        self._write(pack({"op": "read", "number": call.number, "bytes": size}))
 
-    def cancel(self, number: int) -> None:
-        """End a call or a subscription."""
-        self._takes.pop(number, None)
+    def _write(self, frame: bytes) -> None:
         if self.is_open:
-            self._writer.write(pack({"op": "cancel", "number": number}))
+            if not self.outgoing:
+                self._on_output(self)
+            self.outgoing += frame
 
-    async def wait_for_acks(self) -> None:
-        """Give the node time for acknowledgements that the program has not awaited."""
-        if self._acks:
-            await asyncio.wait(self._acks, timeout=_LAST_ACKS_S)
+    def note_sent(self, size: int) -> None:
+        """The socket has accepted the first `size` bytes of `outgoing`."""
+        del self.outgoing[:size]
+        self._sent += size
+        self._admit()
 
-    async def close(self) -> None:
-        """End the connection."""
-        if self._reading is not None:
-            self._reading.cancel()
-            await asyncio.wait([self._reading])
-
-    def _acknowledge(self, number: int, place: int) -> Awaitable[None]:
-        """Tell the node now that the program is done with a message."""
-        fields = {"op": "ack", "subscription": number, "place": place}
-        end_by = self._loop.time() + _ACK_S
-        if self.is_open and self._has_room():
-            # At once, so that it leaves before the end of the subscription.
-            task: asyncio.Task[Any] = asyncio.create_task(
-                self._end(*self._begin(fields, b"", None), end_by)
-            )
-        else:
-            task = asyncio.create_task(self.ask(fields, b"", end_by))
-        # A program need not wait for it.
-        task.add_done_callback(lambda task: task.cancelled() or task.exception())
-        self._acks.add(task)
-        task.add_done_callback(self._acks.discard)
-        return task
-
-    def confirm(self, number: int, size: int) -> None:
-        """Let the node send `size` bytes more of a subscription. Any thread may call this."""
-        frame = pack({"op": "read", "number": number, "bytes": size})
-        self._loop.call_soon_threadsafe(self._writer.write, frame)
-
-    async def _read(self) -> None:
-        is_lost = False  # and not closed here
-        frames = self._frames
+    def receive(self, data: bytes) -> None:
+        """Handle bytes from the node."""
+        streams: set[Call] = set()
+        self._frames.feed(data)
         try:
-            while True:
-                # Everything that is here wakes each reader once.
-                taken: dict[int, list[Any]] = {}
-                frame: Frame | None = await frames.next()
-                while frame is not None:
-                    self._take(*frame, taken)
-                    frame = frames.next_here()
-                for number, items in taken.items():
-                    if (take := self._takes.get(number)) is not None:
-                        take(items)
-        except (OSError, EOFError, ValueError, KeyError, TypeError):  # it ended, or speaks nonsense
-            is_lost = True
-        finally:
-            self.is_open = False
-            self._writer.abort()  # a node that reads nothing must not hold it open
-            text = f"the node at {self.path} ended during this call, and may have carried it out"
-            for answer in self._answers.values():
-                if not answer.done():
-                    answer.set_exception(ReplyLost(text))
-            if is_lost:
-                self.lost()
+            while self.is_open and (frame := self._frames.next_here()) is not None:
+                fields = frame[0]
+                if not self.has_hello:
+                    self._take_hello(fields)
+                elif (call := self.calls.get(fields["number"])) is None:
+                    continue  # it was cancelled
+                elif "message" in fields or "gap" in fields or "reply" in fields:
+                    call.items.append(frame)
+                    streams.add(call)
+                else:
+                    self._take_outcome(call, *frame)
+            for call in streams:
+                call.notify()
+        except (ValueError, KeyError, TypeError) as error:
+            self.close(str(error))
 
-    def _take(self, fields: dict[str, Any], rest: bytes, taken: dict[int, list[Any]]) -> None:
-        number = fields["number"]
-        if "message" in fields:
-            # This takes time to load, and many programs only send.
-            from plumtree_quic.client.messages import read_message
+    def _take_hello(self, fields: dict[str, Any]) -> None:
+        if fields.get("version") != VERSION:
+            raise ValueError(f"it speaks version {fields.get('version')}, and not {VERSION}")
+        self._payload_bytes_max = fields["payload_bytes_max"]
+        calls_max = fields.get("calls_max", _CALLS_MAX)
+        bytes_max = fields.get("call_bytes_max", _CALL_BYTES_MAX)
+        self._limits = {kind: (calls_max * x, bytes_max * x) for kind, x in _SHARES.items()}
+        self.has_hello = True
+        self._on_change(self)
 
-            about = fields["message"]
-            place = about.get("place")
-            # As at a node, a second ack() does nothing more.
-            ack = None if place is None else cache(partial(self._acknowledge, number, place))
-            taken.setdefault(number, []).append(read_message(about, rest, ack))
-            return
-        if "gap" in fields or "reply" in fields:
-            taken.setdefault(number, []).append((fields, rest) if "reply" in fields else None)
-            return
-        answer = self._answers.get(number)
-        if answer is None or answer.done():
-            return
+    def _take_outcome(self, call: Call, fields: dict[str, Any], rest: bytes) -> None:
+        error: PlumtreeError | None = None
         if fields.get("later"):
-            answer.set_exception(Later(f"the node at {self.path} is leaving; nothing was sent"))
+            self.is_leaving = True
+            error = Later(f"the node at {self.path} is leaving; nothing was sent")
         elif "error" in fields:
-            answer.set_exception(read_error(fields["error"]))
+            error = read_error(fields["error"])
         else:
-            answer.set_result((fields["answer"], rest))
+            call.answer = fields["answer"], rest
+        if error is not None or call.op != "subscribe":
+            del self.calls[call.number]
+        self._finish(call, error)
 
-    def _after_fork(self) -> list[Held] | None:
-        """Let go of the connection in a forked child, so that it stays the parent's alone."""
+    def _finish(self, call: Call, error: PlumtreeError | None) -> None:
+        if call.is_done:
+            return
+        call.error, call.is_done = error, True
         if self.is_open:
-            self.is_open, self.lost = False, lambda: None
-            nothing = os.open(os.devnull, os.O_RDWR)
-            os.dup2(nothing, self._socket.fileno(), inheritable=False)
-            os.close(nothing)
-        return None
+            group = self._groups[call.group]
+            if call.sent_through:
+                group.calls -= 1
+                group.bytes -= call.size
+            else:
+                group.waiting.remove(call)
+            if not group.calls and not group.waiting:
+                del self._groups[call.group]
+            self._admit()
+        call.notify()
+
+    def close(self, reason: str, *, is_exact: bool = True) -> None:
+        """Close the link, and fail its calls.
+
+        is_exact: whether `note_sent` has seen all bytes that were sent.
+        """
+        self.is_open, self.reason = False, reason
+        lost = f"the node at {self.path} ended during this call, and may have carried it out"
+        for call in tuple(self.calls.values()):
+            # A node ignores an incomplete frame.
+            may_have_run = 0 < call.sent_through <= self._sent or not is_exact
+            self._finish(call, ReplyLost(lost) if may_have_run else self._unsent())
+        self.calls.clear()
+        self._groups.clear()
+        self.outgoing = bytearray()
+        self._on_change(self)
+
+    def _unsent(self) -> Later:
+        return Later(f"the node at {self.path} has ended; nothing was sent")

@@ -1,16 +1,17 @@
 """What a client's broadcast returns: the message's id, and a way to wait until members have it."""
 
-import asyncio
-from collections.abc import Awaitable, Callable, Sequence
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING
 
 import attrs
 
-from plumtree_quic.errors import LinkError, ReplyLost
+from plumtree_quic.client import calls
+from plumtree_quic.client.checks import seconds
+from plumtree_quic.client.thread_driver import ThreadDriver
 from plumtree_quic.ids import MessageId
 
 if TYPE_CHECKING:
-    from plumtree_quic.client.thread import ClientThread
+    from plumtree_quic.client.connection import Connection
+    from plumtree_quic.client.link import Link
     from plumtree_quic.node.receipt import Coverage
 
 
@@ -22,10 +23,8 @@ class ClientReceipt:
     """
 
     id: MessageId
-    # Asks the node who has the messages: one function for each connection that sent some.
-    _asks: "Sequence[Callable[[dict[str, Any], float], Awaitable[Coverage]]]" = attrs.field(
-        eq=False, repr=False
-    )
+    _connection: "Connection" = attrs.field(eq=False, repr=False)
+    _numbers: "dict[Link, list[int]]" = attrs.field(eq=False, repr=False)
 
     async def covered(
         self,
@@ -40,18 +39,7 @@ class ClientReceipt:
             LocalProtocolError: this client has made 1,024 later calls that broadcast.
                 A large `broadcast_many` makes several.
         """
-        from plumtree_quic.client.checks import seconds
-        from plumtree_quic.node.receipt import Coverage
-
-        wanted = {"count" if isinstance(enough, int) else "part": enough}
-        within_s = seconds(timeout)
-        try:
-            found = await asyncio.gather(*(ask(wanted, within_s) for ask in self._asks))
-        except (LinkError, ReplyLost):
-            # Their texts would speak of this call, and not of the message.
-            raise ReplyLost("the node that took the message has ended, and no other one can tell")
-        missing = tuple(dict.fromkeys(each for part in found for each in part.missing))
-        return Coverage(min(part.count for part in found), missing)
+        return await calls.covered(self._numbers, enough)(self._connection, seconds(timeout))
 
 
 class BlockingClientReceipt:
@@ -60,11 +48,9 @@ class BlockingClientReceipt:
     id: the id of the message; for `broadcast_many` that of the first one.
     """
 
-    def __init__(self, client: object, receipt: ClientReceipt, thread: "ClientThread") -> None:
-        self.id: MessageId = receipt.id
-        self._client = client  # its thread ends when nobody holds it
-        self._receipt = receipt
-        self._thread = thread
+    def __init__(self, client: object, sent: calls.Sent) -> None:
+        self.id, self._connection, self._numbers = sent
+        self._client = client  # a client that is garbage collected disconnects
 
     def covered(self, enough: int | float = 1.0, timeout: float = 10.0) -> "Coverage":
         """Wait until enough members have the message, as `Receipt.covered` does.
@@ -75,4 +61,6 @@ class BlockingClientReceipt:
             LocalProtocolError: this client has made 1,024 later calls that broadcast.
                 A large `broadcast_many` makes several.
         """
-        return self._thread.wait(self._receipt.covered(enough, timeout))
+        work, driver = calls.covered(self._numbers, enough), self._connection.driver
+        assert isinstance(driver, ThreadDriver)
+        return driver.run(work(self._connection, seconds(timeout)))

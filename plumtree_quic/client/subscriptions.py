@@ -1,20 +1,21 @@
 """What a program reads: the messages that reach the node of its host."""
 
 import inspect
+import math
 import os
 import time
 from collections.abc import Callable
 from types import TracebackType
-from typing import TYPE_CHECKING, Self
+from typing import TYPE_CHECKING, Protocol, Self
 
 from plumtree_quic.client.checks import seconds
 from plumtree_quic.client.connection import Connection
-from plumtree_quic.client.feed import Feed, OnGap, ThreadFeed
-from plumtree_quic.errors import NodeClosed
+from plumtree_quic.client.feed import Feed, OnGap
+from plumtree_quic.client.thread_connection import ThreadConnection
+from plumtree_quic.errors import NodeClosed, TimedOut
 from plumtree_quic.node.readers.wanted import Wanted
 
 if TYPE_CHECKING:
-    from plumtree_quic.client.blocking import Client
     from plumtree_quic.node.readers.message import Message
 
 
@@ -25,14 +26,21 @@ class AsyncSubscription:
     is missed. The subscription goes on when the node has restarted.
     """
 
-    def __init__(self, connection: Connection, feed: Feed, on_gap: OnGap | None) -> None:
-        self._connection = connection
+    def __init__(self, connect: Callable[[], Connection], feed: Feed, on_gap: OnGap | None) -> None:
+        self._connect = connect
+        self._connection: Connection | None = None
         self._feed = feed
         self._on_gap = on_gap
 
     async def __aenter__(self) -> Self:
-        await self._connection.begin(self._feed)
+        await self._begin()
         return self
+
+    async def _begin(self) -> Connection:
+        """Subscribe, and again if the client has moved to another event loop."""
+        connection = self._connection = self._connect()
+        await connection.begin(self._feed)
+        return connection
 
     async def __aexit__(
         self,
@@ -43,20 +51,24 @@ class AsyncSubscription:
         self.close()
 
     def __del__(self) -> None:
-        self._connection.end_soon(self._feed)
+        if self._connection is not None:
+            self._connection.end_soon(self._feed)
 
     def __aiter__(self) -> Self:
         return self
 
     async def __anext__(self) -> "Message":
-        if not self._feed.pending:
-            await self._connection.begin(self._feed)
-        while (message := await self._feed.next()) is None:
+        feed = self._feed
+        while True:
+            while not feed.pending:
+                if feed.is_over():
+                    raise StopAsyncIteration
+                await (await self._begin()).wait_for(feed, math.inf)
+            if (message := feed.pop()) is not None:
+                return message
             assert self._on_gap is not None
-            done = self._on_gap()
-            if inspect.isawaitable(done):
+            if inspect.isawaitable(done := self._on_gap()):
                 await done
-        return message
 
     @property
     def dropped(self) -> int:
@@ -70,7 +82,15 @@ class AsyncSubscription:
 
     def close(self) -> None:
         """Receive nothing more. The program can still read what is queued."""
-        self._connection.end(self._feed)
+        if self._connection is not None:
+            self._connection.end(self._feed)
+        self._feed.end()
+
+
+class _Client(Protocol):
+    closes: int
+
+    def _use(self) -> ThreadConnection: ...
 
 
 class ClientSubscription:
@@ -81,36 +101,28 @@ class ClientSubscription:
     program no longer holds it.
     """
 
-    _feed: ThreadFeed
+    _process = 0
 
     def __init__(
-        self, client: "Client", wanted: Wanted, on_gap: Callable[[], object] | None
+        self, client: _Client, wanted: Wanted, on_gap: Callable[[], object] | None
     ) -> None:
         self._client = client
-        self._wanted = wanted
         self._on_gap = on_gap
-        self._process = 0
         # Differs from `client.closes` once this subscription or its client was closed.
         self._closes: int | None = client.closes
-        self._begin()
+        self._begin(Feed(wanted, goes_on=on_gap is not None))
 
-    def _begin(self) -> None:
-        """Subscribe, and once more in a forked child."""
-        if self._process == os.getpid():
-            return
-        is_forked = self._process != 0
-        # The parent reads older messages.
-        wanted = self._feed.wanted if is_forked else self._wanted
-        if is_forked and self._closes != self._client.closes:
-            self._feed, self._process = ThreadFeed(wanted, goes_on=False), os.getpid()
-            self._feed.end()
-            return
-        feed = ThreadFeed(wanted, goes_on=self._on_gap is not None, begins_with_gap=is_forked)
-        thread, client = self._client.parts()
-        reader = AsyncSubscription(client.connection, feed, None)
-        thread.wait(reader.__aenter__())
-        self._thread, self._reader, self._feed = thread, reader, feed
-        self._process = os.getpid()
+    def _begin(self, feed: Feed) -> None:
+        connection = self._client._use()
+        if self._closes == self._client.closes:
+            connection.driver.run(connection.begin(feed))
+            connection.keep_reading()
+        else:
+            feed.end()
+        self._connection, self._feed, self._process = connection, feed, os.getpid()
+
+    def __del__(self) -> None:
+        self.close()
 
     @property
     def dropped(self) -> int:
@@ -130,16 +142,16 @@ class ClientSubscription:
             NodeClosed: the subscription has ended, and all its messages are read.
             LocalProtocolError: it was ended because the program read too slowly.
         """
-        message = self._next(None if timeout is None else seconds(timeout))
+        message = self._next(math.inf if timeout is None else seconds(timeout))
         if message is None:
             raise NodeClosed("this subscription has ended, and all its messages are read")
         return message
 
     def close(self) -> None:
         """Receive nothing more. The program can still read what is queued."""
-        is_open, self._closes = self._closes == self._client.closes, None
-        if is_open and self._process == os.getpid():
-            self._thread.wait(_closed(self._reader))
+        self._closes = None
+        if self._process == os.getpid():
+            self._connection.end_soon(self._feed)
 
     def __enter__(self) -> Self:
         return self
@@ -156,29 +168,25 @@ class ClientSubscription:
         return self
 
     def __next__(self) -> "Message":
-        message = self._next(None)
+        message = self._next(math.inf)
         if message is None:
             raise StopIteration
         return message
 
-    def _next(self, timeout_s: float | None) -> "Message | None":
+    def _next(self, timeout_s: float) -> "Message | None":
         """Return the next message, or None at the end. `on_gap` runs in the thread that reads."""
-        self._begin()
-        end_by = None if timeout_s is None else time.monotonic() + timeout_s
+        if self._process != os.getpid():
+            # The parent reads the older messages.
+            goes_on = self._on_gap is not None
+            self._begin(Feed(self._feed.wanted, goes_on=goes_on, begins_with_gap=True))
+        end_by = time.monotonic() + timeout_s
         while True:
-            try:
-                message = self._feed.get(timeout_s, end_by)
-            except StopIteration:
-                return None
-            if message is not None:
-                if not self._wanted.name:
-                    return message
-                from plumtree_quic.node.readers.message import with_blocking_ack
-
-                return with_blocking_ack(message, self._thread.wait)
+            has_item, message = self._connection.driver.run(
+                self._connection.next(self._feed, end_by)
+            )
+            if not has_item and self._feed.is_open:
+                raise TimedOut(f"no message came within {timeout_s:g} s")
+            if not has_item or message is not None:
+                return message
             assert self._on_gap is not None
             self._on_gap()
-
-
-async def _closed(reader: AsyncSubscription) -> None:
-    reader.close()

@@ -24,8 +24,10 @@ from plumtree_quic import (
     RemoteError,
     ReplyLost,
 )
+from plumtree_quic.admin import programs
 from plumtree_quic.admin.control import ControlServer
-from plumtree_quic.client.link import Link
+from plumtree_quic.client.connection import Connection
+from plumtree_quic.client.driver import Driver
 from plumtree_quic.config.patterns import Topic
 from tests.rigs import inside, nodes
 from tests.rigs.clients import read, run, serving
@@ -146,10 +148,11 @@ async def test_a_subscription_ends_when_the_program_drops_it(node, tmp_path):
         await until(lambda: not list(inside.readers(node)))
 
 
-async def test_all_threads_share_one_connection(node, tmp_path):
+async def test_all_threads_share_one_connection(node, tmp_path, monkeypatch):
+    monkeypatch.setattr(programs, "PROGRAMS_MAX", 1)
     with Client(tmp_path) as client:
-        parts = await asyncio.gather(*(asyncio.to_thread(client.parts) for _ in range(50)))
-        assert len(set(parts)) == 1
+        calls = [asyncio.to_thread(client.broadcast, b"") for _ in range(50)]
+        assert len({each.id for each in await asyncio.gather(*calls)}) == 50
 
 
 async def test_a_message_comes_as_it_was_sent(node, tmp_path):
@@ -429,10 +432,9 @@ async def test_many_messages_may_be_more_together_than_the_largest_one(pki, tmp_
         assert [len((await read(messages)).payload) for _ in range(2_000)] == [100] * 2_000
 
 
-async def test_many_messages_whose_node_ends_say_how_many_were_sent(pki, tmp_path):
+async def test_many_messages_whose_node_ends_say_how_many_were_sent(pki, tmp_path, monkeypatch):
     async with serving(pki, tmp_path), AsyncClient(tmp_path) as client:
-        connection = client.connection
-        call, calls = connection.call, []
+        call, calls = Connection.call, []
 
         async def counted(*arguments):
             if calls:
@@ -440,7 +442,7 @@ async def test_many_messages_whose_node_ends_say_how_many_were_sent(pki, tmp_pat
             calls.append(arguments)
             return await call(*arguments)
 
-        connection.call = counted
+        monkeypatch.setattr(Connection, "call", counted)
         with pytest.raises(ReplyLost, match=r"1024 of 2000 messages were sent before this"):
             await client.broadcast_many([b"x"] * 2_000)
 
@@ -657,18 +659,18 @@ async def test_a_subscription_that_a_child_has_inherited_stays_closed(node, tmp_
 async def test_a_client_that_was_let_in_waits_while_the_next_node_has_a_closed_directory(
     pki, tmp_path, monkeypatch
 ):
-    tries, open_link = [], Link.open
+    tries, connect = [], Driver.connect
 
-    async def open_late(path):
-        tries.append(path)
+    def connect_late(driver, link):
+        tries.append(link)
         if len(tries) < 7:  # for a second
             raise PermissionError(errno.EACCES, "Permission denied")
-        return await open_link(path)
+        connect(driver, link)
 
     async with AsyncClient(tmp_path, timeout=WAIT_S) as client:
         async with serving(pki, tmp_path):
             await client.members()
-        await until(lambda: not client.connection._link or not client.connection._link.is_open)
-        monkeypatch.setattr(Link, "open", open_late)
+        monkeypatch.setattr(Driver, "connect", connect_late)
         async with serving(pki, tmp_path):
             assert await client.members()
+    assert len(tries) == 7

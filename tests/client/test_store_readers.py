@@ -7,7 +7,7 @@ import pytest
 
 from plumtree_quic import AsyncClient, Client, ConfigError, LocalProtocolError, MemoryStore
 from plumtree_quic.admin.control import ControlServer
-from plumtree_quic.client import feed, subscribers
+from plumtree_quic.client import feed, hosts
 from tests.rigs import inside, nodes
 from tests.rigs.clients import read, serving
 from tests.rigs.waiting import until
@@ -29,7 +29,7 @@ async def test_a_client_gets_earlier_messages(node, tmp_path):
 async def test_a_function_gets_earlier_messages_once_though_it_was_too_slow(
     node, tmp_path, caplog, monkeypatch
 ):
-    monkeypatch.setattr(subscribers, "_AGAIN_S", 0.01)
+    monkeypatch.setattr(hosts, "RETRY_S", 0.01)
     seen = []
     await node.broadcast(b"old")
     with Client(tmp_path) as client:

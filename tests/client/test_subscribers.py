@@ -6,6 +6,7 @@ import threading
 import pytest
 
 from plumtree_quic import AsyncClient, Client, ConfigError, MemoryStore
+from plumtree_quic.client import hosts
 from tests.rigs.clients import run, serving
 from tests.rigs.waiting import WAIT_S, until
 
@@ -41,7 +42,9 @@ client.close()
 NEVER_RETURNS = """
 import asyncio, sys, threading
 from plumtree_quic import AsyncClient
+from plumtree_quic.client import hosts
 
+hosts.WORK_S = 0.1
 has_begun, is_called = threading.Event(), threading.Event()
 
 async def main():
@@ -179,7 +182,10 @@ async def test_functions_of_an_async_client_run_while_its_application_does(node,
     assert sum(thread is threading.current_thread() for _, thread in seen) == 2
 
 
-async def test_a_function_is_called_no_more_after_the_end_of_its_client(node, tmp_path):
+async def test_a_function_is_called_no_more_after_the_end_of_its_client(
+    node, tmp_path, monkeypatch
+):
+    monkeypatch.setattr(hosts, "WORK_S", 0.1)
     seen, is_closed = [], threading.Event()
     async with AsyncClient(tmp_path) as client:
 

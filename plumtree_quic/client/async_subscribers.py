@@ -1,0 +1,129 @@
+"""Calls the subscribers of an `AsyncClient`: an `async def` in a task, a `def` in a thread."""
+
+import asyncio
+import contextvars
+import logging
+import math
+from collections import deque
+from collections.abc import Callable, Coroutine
+from typing import Any
+
+from plumtree_quic.client import hosts
+from plumtree_quic.client.connection import Connection
+from plumtree_quic.client.subscribers import Subscriber, error_of
+from plumtree_quic.errors import PlumtreeError
+from plumtree_quic.node.loop_thread import running_loop
+from plumtree_quic.node.readers.message import Message, with_blocking_ack
+from plumtree_quic.node.workers import Workers
+
+logger = logging.getLogger("plumtree_quic")
+
+# A thread gets so many messages at once, because a switch to it takes as long as many short calls.
+_BATCH = 256
+
+_caller: contextvars.ContextVar["SubscriberTask | None"] = contextvars.ContextVar(
+    "subscriber", default=None
+)
+
+
+class SubscriberTask:
+    """Calls one function with each message, on the running event loop, until `stop`.
+
+    connect: returns the client's connection.
+    """
+
+    def __init__(self, subscriber: Subscriber, connect: Callable[[], Connection]) -> None:
+        self._subscriber = subscriber
+        self._connect = connect
+        self._loop = asyncio.get_running_loop()
+        self._context = subscriber.context.copy()
+        self._context.run(_caller.set, self)
+        self._batch: deque[Message | None] = deque()
+        self._is_stopped = self._is_calling = False
+        self._feed = subscriber.new_feed()
+        self._connection = connect()
+        self._connection.follow(self._feed)
+        self.task = self._loop.create_task(self._supervise(), context=self._context.copy())
+
+    def stop(self) -> None:
+        """Start no further call. A running one continues, and `task` ends after it."""
+        self._is_stopped = True
+        if not self._is_calling:
+            self.task.cancel()
+
+    @property
+    def is_caller(self) -> bool:
+        """Whether the current code runs on behalf of this subscriber."""
+        return _caller.get() is self
+
+    async def _supervise(self) -> None:
+        name = self._subscriber.name
+        thread = None if self._subscriber.is_async else Workers(1, name)
+        try:
+            while not self._is_stopped:
+                try:
+                    await self._step(thread)
+                    continue
+                except PlumtreeError as error:
+                    self._subscriber.report_end(error)
+                    self._feed = self._subscriber.new_feed()
+                except Exception:
+                    logger.exception(
+                        "%s failed; restarting it", name, extra={"event": "client.error"}
+                    )
+                    if thread is not None:
+                        # It could not start. `_batch` keeps the messages for the next one.
+                        thread.shutdown()
+                        thread = Workers(1, name)
+                await asyncio.sleep(hosts.RETRY_S)
+        finally:
+            self._is_stopped = True
+            self._connection.end(self._feed)
+            if thread is not None:
+                thread.shutdown()
+
+    async def _step(self, thread: Workers | None) -> None:
+        feed, batch = self._feed, self._batch
+        while not batch and not feed.pending:
+            if feed.is_over():
+                self._is_stopped = True
+                return
+            self._connection = self._connect()
+            self._connection.follow(feed)
+            await self._connection.wait_for(feed, math.inf)
+        self._is_calling = True
+        try:
+            if thread is None:
+                await self._call_async(feed.pop())
+            else:
+                while feed.pending and len(batch) < _BATCH:
+                    batch.append(feed.pop())
+                await self._loop.run_in_executor(thread, self._call_batch)
+        finally:
+            self._is_calling = False
+
+    async def _call_async(self, message: Message | None) -> None:
+        async def call() -> BaseException | None:
+            return await error_of(self._subscriber.call(message))
+
+        # A task for each call isolates its context, and its cancellations.
+        task = self._loop.create_task(call(), context=self._context.copy())
+        try:
+            await asyncio.wait([task])
+        finally:
+            task.cancel()
+        error = asyncio.CancelledError() if task.cancelled() else task.result()
+        self._subscriber.report(message, error)
+
+    def _call_batch(self) -> None:
+        while self._batch and not self._is_stopped:
+            self._context.copy().run(self._call_in_thread, self._batch.popleft())
+
+    def _call_in_thread(self, message: Message | None) -> None:
+        if message is not None and message._acknowledge is not None:
+            message = with_blocking_ack(message, self._wait, lambda: running_loop() is self._loop)
+        if (work := self._subscriber.call(message)) is not None:
+            self._subscriber.report(message, self._wait(error_of(work)))
+
+    def _wait(self, work: Coroutine[Any, Any, Any]) -> Any:
+        return asyncio.run_coroutine_threadsafe(work, self._loop).result()

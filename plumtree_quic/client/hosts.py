@@ -1,0 +1,235 @@
+"""Adapts the threads of blocking clients to their host process: forks, exit, gevent and uWSGI."""
+
+import _thread
+import atexit
+import contextlib
+import logging
+import os
+import sys
+import threading
+import time
+from collections.abc import Callable, Collection
+from types import BuiltinFunctionType, ModuleType
+from typing import Any
+
+from plumtree_quic.errors import ConfigError
+
+logger = logging.getLogger("plumtree_quic")
+
+WORK_S = 5.0
+"""How long a running subscriber may delay a fork, `close`, or the exit of the process."""
+RETRY_S = 1.0
+"""The pause before a failed subscription or thread is retried."""
+
+in_children: set[Callable[[], object]] = set()
+"""The functions that start a client's subscribers in a forked child."""
+unstarted: set["Worker"] = set()
+"""Workers whose thread could not start. Each call of a client retries them."""
+
+_workers: set["Worker"] = set()
+# The threads that are forking or exiting. No worker runs while there is one.
+_pausing: set[int] = set()
+_process = os.getpid()
+_is_uwsgi_worker = False
+
+
+class _Thread(threading.Thread):
+    def _delete(self) -> None:
+        # If gevent has patched the process since the start, this thread has another ident now.
+        with contextlib.suppress(KeyError):
+            super()._delete()  # type: ignore[misc]
+
+
+class Worker:
+    """Repeats `step` in a daemon thread, until `stop`.
+
+    The thread ends before a fork, and a new one starts after it. So the child inherits no lock that
+    a subscriber was holding, and Python does not warn about forking with threads.
+
+    Args:
+        step: gets this worker, and must return soon after it `is_interrupted`.
+        wake: makes a waiting `step` check that.
+    """
+
+    def __init__(
+        self, name: str, step: Callable[["Worker"], None], wake: Callable[[], None]
+    ) -> None:
+        self.name = name
+        self._step = step
+        self._wake = wake
+        self._thread: threading.Thread | None = None
+        self._ident: int | None = None
+        # Holds an item while no thread runs. A fork or a signal could strand a lock.
+        self._idle = [True]
+        _workers.add(self)
+
+    def is_interrupted(self) -> bool:
+        """Whether the thread has to end."""
+        return bool(_pausing) or self not in _workers
+
+    def start(self) -> None:
+        """Start the thread unless it runs. Raises RuntimeError at the system's thread limit."""
+        if self.is_interrupted() or is_uwsgi_loading():
+            return
+        try:
+            self._idle.pop()
+        except IndexError:
+            return
+        try:
+            self._thread = _Thread(target=self._run, name=self.name, daemon=True)
+            self._thread.start()
+        except RuntimeError:
+            self._idle.append(True)
+            raise
+
+    def start_or_retry(self) -> None:
+        """Start the thread, or log why not and add this worker to `unstarted`."""
+        try:
+            self.start()
+        except RuntimeError as error:
+            if self not in unstarted:
+                unstarted.add(self)
+                text = "cannot start the thread of %s: %s; retrying at each call of the client"
+                logger.error(text, self.name, error, extra={"event": "client.error"})
+        else:
+            unstarted.discard(self)
+
+    def stop(self) -> None:
+        """End the thread after its current step."""
+        _workers.discard(self)
+        self._wake()
+
+    def _run(self) -> None:
+        try:
+            while not self.is_interrupted():
+                self._ident = _thread.get_ident()
+                try:
+                    self._step(self)
+                except Exception:
+                    if not self.is_interrupted():
+                        text = "%s failed; restarting it"
+                        logger.exception(text, self.name, extra={"event": "client.error"})
+                        time.sleep(RETRY_S)
+        finally:
+            self._ident = None
+            self._idle.append(True)
+        self.start_or_retry()  # a fork may have finished since the last check
+
+
+def retry_unstarted() -> None:
+    """Try again to start the threads of `unstarted`."""
+    for each in tuple(unstarted):
+        each.start_or_retry()
+
+
+def join(workers: Collection[Worker]) -> None:
+    """Give interrupted workers WORK_S to end. Skip those that are waiting here themselves."""
+    end_by, caller = time.monotonic() + WORK_S, _thread.get_ident()
+    for each in workers:
+        each._wake()
+    for each in workers:
+        # `Thread.join` cannot wait for a native thread once gevent has patched the process.
+        while not each._idle and each._ident != caller and each._ident not in _pausing:
+            if time.monotonic() >= end_by:
+                text = "%s still works on a message; the process forks, or the client closes"
+                logger.warning(text, each.name, extra={"event": "subscriber.unfinished"})
+                break
+            time.sleep(0.001)
+        if each._idle and each._thread is not None and not has_greenlets():
+            with contextlib.suppress(RuntimeError):  # it could not start
+                each._thread.join(max(0.0, end_by - time.monotonic()))
+
+
+def has_greenlets() -> bool:
+    """Whether gevent or eventlet has replaced threads with greenlets."""
+    return not isinstance(_thread.start_new_thread, BuiltinFunctionType)
+
+
+# --- fork and exit ------------------------------------------------------------------------------
+
+
+def _pause() -> None:
+    _pausing.add(_thread.get_ident())
+    join(tuple(_workers))
+
+
+def _after_fork(function: Callable[[], object]) -> None:
+    if has_greenlets():
+        # Starting a thread switches greenlets, which must wait until gevent has finished its fork.
+        _thread.start_new_thread(function, ())
+    else:
+        function()
+
+
+def _resume_parent() -> None:
+    _pausing.discard(_thread.get_ident())
+    for each in tuple(_workers):
+        _after_fork(each.start_or_retry)
+
+
+def check_process() -> None:
+    """If this is a newly forked child, forget the parent's threads and start the subscribers."""
+    global _process
+    if _process != os.getpid():
+        _process = os.getpid()
+        _workers.clear()
+        _pausing.clear()
+        unstarted.clear()
+        _start_subscribers()
+
+
+def _start_subscribers() -> None:
+    for each in tuple(in_children):
+        _after_fork(each)
+
+
+# --- uWSGI, which forks without running Python's hooks ------------------------------------------
+
+
+def _uwsgi() -> Any:
+    """Return the module that uWSGI provides to its applications, or None."""
+    module = sys.modules.get("uwsgi")
+    return module if hasattr(module, "worker_id") else None
+
+
+def is_uwsgi_loading() -> bool:
+    """Whether uWSGI has yet to fork its workers. They would hang if a thread ran at that time."""
+    uwsgi = _uwsgi()
+    if uwsgi is None or _is_uwsgi_worker:
+        return False
+    return not (uwsgi.worker_id() or uwsgi.mule_id() or uwsgi.i_am_the_spooler())
+
+
+def check_threads() -> None:
+    """Raise ConfigError if the host would never run a subscriber's thread."""
+    uwsgi = _uwsgi()
+    if uwsgi is not None and not getattr(uwsgi, "has_threads", False) and not has_greenlets():
+        raise ConfigError(
+            "a subscriber needs a thread, but this uWSGI does not run threads: start it with "
+            "--enable-threads (enable-threads = true)"
+        )
+
+
+class _UwsgiModule(ModuleType):
+    """Keeps our hook in `uwsgi.post_fork_hook` when the application sets its own."""
+
+    def __setattr__(self, name: str, value: Any) -> None:
+        def hook() -> None:
+            global _is_uwsgi_worker
+            _is_uwsgi_worker = True
+            try:
+                if value is not None:
+                    value()
+            finally:
+                # Without --master, the process that loaded the application becomes a worker.
+                check_process()
+                _start_subscribers()
+
+        super().__setattr__(name, hook if name == "post_fork_hook" else value)
+
+
+if is_uwsgi_loading():
+    _uwsgi().__class__ = _UwsgiModule
+    _uwsgi().post_fork_hook = getattr(_uwsgi(), "post_fork_hook", None)
+os.register_at_fork(before=_pause, after_in_parent=_resume_parent, after_in_child=check_process)
+atexit.register(_pause)

@@ -1,0 +1,51 @@
+"""The connection of a blocking `Client` in one process, and its background reader."""
+
+import contextlib
+from typing import TYPE_CHECKING
+
+from plumtree_quic.client.connection import Connection
+from plumtree_quic.client.hosts import Worker
+from plumtree_quic.client.thread_driver import Interrupted, ThreadDriver
+
+if TYPE_CHECKING:
+    from plumtree_quic.client.feed import Feed
+    from plumtree_quic.node.readers.message import Message
+
+
+class ThreadConnection(Connection):
+    """A connection that any thread can use.
+
+    Attributes:
+        subscribers: the worker of each subscriber.
+    """
+
+    driver: ThreadDriver
+
+    def __init__(self, directory: str, timeout_s: float, previous: Connection | None) -> None:
+        super().__init__(directory, timeout_s, ThreadDriver(), previous)
+        self.subscribers: dict[object, Worker] = {}
+        self._reader: Worker | None = None
+
+    def keep_reading(self) -> None:
+        """Start the thread that fills the feeds while the program does something else."""
+        self.driver.call_soon(self._make_reader)
+        if self._reader is not None:
+            self._reader.start_or_retry()
+
+    def _make_reader(self) -> None:
+        if self._reader is None and self.is_open:
+            self._reader = Worker("plumtree-quic client", self._read, self.driver.wake_all)
+
+    def _read(self, worker: Worker) -> None:
+        with contextlib.suppress(Interrupted):
+            self.driver.run(self.keep(), worker.is_interrupted)
+            worker.stop()
+
+    async def next(self, feed: "Feed", end_by: float) -> "tuple[bool, Message | None]":
+        """Return whether `feed` had an item by `end_by`, and the item. Raises its error."""
+        if not feed.pending:
+            await self.wait_for(feed, end_by)
+        if feed.pending:
+            return True, feed.pop()
+        feed.is_over()
+        return False, None
