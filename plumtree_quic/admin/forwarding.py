@@ -129,7 +129,8 @@ class Forwarder:
         frames: list[bytes] = []
         while size < _SOME_BYTES and self._may_send and (messages.pending or not frames):
             try:
-                frame = self._frame(await anext(messages))
+                item = await anext(messages)
+                frame = self._frame(item) if self._may_send else b""  # `stop` may have come
             except StopAsyncIteration:
                 return frames, True
             except AtGap:

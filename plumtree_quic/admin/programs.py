@@ -331,6 +331,9 @@ class _Session:
                 await self._writer.send(pack({"number": number, "error": pack_error(error)}))
                 return
             await self._send_reply({"number": number, "answer": answer}, rest)
+            if len(self._calls) == 1:
+                # The program can prepare its next call while the node signs and sends this one.
+                self._writer.flush()
             if number in self.forwarders:
                 self._forward(number)
         except ConnectionError:

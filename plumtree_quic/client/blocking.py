@@ -4,7 +4,7 @@ To import it costs next to nothing. What it needs is loaded when the first one i
 """
 
 import os
-import sys
+import weakref
 from collections.abc import Callable, Collection, Iterable, Iterator, Mapping
 from types import TracebackType
 from typing import TYPE_CHECKING, Literal, Self, TypeVar, overload
@@ -76,10 +76,7 @@ class Client:
         self._spare: Client | None = None
         # How often `close` was called: subscriptions that a child has inherited end by it.
         self.closes = 0
-
-    def __del__(self) -> None:
-        for each in getattr(self, "_connections", {}).values():
-            each.driver.disown() if sys.is_finalizing() else each.driver.call_soon(each.abort)
+        weakref.finalize(self, _abort, self._connections).atexit = False
 
     def _use(self) -> "ThreadConnection":
         """Return the connection of this process."""
@@ -401,3 +398,9 @@ class Client:
     def health(self) -> "Health":
         """Return how the node judges itself. See `Node.health`."""
         return self._do(self._calls.health())
+
+
+def _abort(connections: "dict[int, ThreadConnection]") -> None:
+    """Disconnect a client that was garbage collected."""
+    for each in connections.values():
+        each.driver.call_soon(each.abort)

@@ -6,7 +6,6 @@ the same code serves both clients.
 
 # Not `socket`, which gevent replaces with a class that belongs to one thread.
 import _socket
-import contextlib
 import os
 from abc import ABC, abstractmethod
 from collections.abc import Awaitable, Callable, Coroutine
@@ -106,9 +105,17 @@ class Driver(ABC):
                 pass  # the node's last answers
             link.close(str(error.strerror))
 
+    def _all_sockets(self) -> list[_socket.socket]:
+        return list(self.sockets.values())
+
     def disown(self) -> None:
         """Close a forked child's copies of the sockets. The parent's stay open."""
         self.is_inherited = True
-        while self.sockets:
-            with contextlib.suppress(OSError):  # the host may have closed all files
-                self.sockets.popitem()[1].close()
+        for each in self._all_sockets():
+            try:  # noqa: SIM105 - module globals are gone when the interpreter exits
+                each.close()
+            except OSError:
+                pass  # the host may have closed all files
+        self.sockets.clear()
+
+    __del__ = disown

@@ -191,7 +191,7 @@ class FrameWriter:
     async def room(self) -> None:
         """Wait until there is room. Raises as `has_room`."""
         while not self.has_room:
-            self._flush()
+            self.flush()
             await self._writer.drain()
 
     async def send(self, frame: bytes) -> None:
@@ -203,18 +203,19 @@ class FrameWriter:
     def write(self, frame: bytes) -> None:
         """Write a frame now."""
         if not self._frames:
-            self._loop.call_soon(self._flush)
+            self._loop.call_soon(self.flush)
         self._frames.append(frame)
         self._bytes += len(frame)
 
-    def _flush(self) -> None:
+    def flush(self) -> None:
+        """Give the system the frames now, instead of at the next turn of the event loop."""
         frames, self._frames, self._bytes = self._frames, [], 0
         if frames and not self._transport.is_closing():
             self._writer.write(frames[0] if len(frames) == 1 else b"".join(frames))
 
     def close(self) -> None:
         """Write what is left, and close the connection."""
-        self._flush()
+        self.flush()
         self._writer.close()
 
     def abort(self) -> None:

@@ -4,6 +4,7 @@ import inspect
 import math
 import os
 import time
+import weakref
 from collections.abc import Callable
 from types import TracebackType
 from typing import TYPE_CHECKING, Protocol, Self
@@ -38,7 +39,9 @@ class AsyncSubscription:
 
     async def _begin(self) -> Connection:
         """Subscribe, and again if the client has moved to another event loop."""
-        connection = self._connection = self._connect()
+        if (connection := self._connect()) is not self._connection:
+            self._connection = connection
+            weakref.finalize(self, connection.end_soon, self._feed).atexit = False
         await connection.begin(self._feed)
         return connection
 
@@ -49,10 +52,6 @@ class AsyncSubscription:
         traceback: TracebackType | None,
     ) -> None:
         self.close()
-
-    def __del__(self) -> None:
-        if self._connection is not None:
-            self._connection.end_soon(self._feed)
 
     def __aiter__(self) -> Self:
         return self
@@ -101,8 +100,6 @@ class ClientSubscription:
     program no longer holds it.
     """
 
-    _process = 0
-
     def __init__(
         self, client: _Client, wanted: Wanted, on_gap: Callable[[], object] | None
     ) -> None:
@@ -116,13 +113,11 @@ class ClientSubscription:
         connection = self._client._use()
         if self._closes == self._client.closes:
             connection.driver.run(connection.begin(feed))
+            weakref.finalize(self, connection.end_soon, feed).atexit = False
             connection.keep_reading()
         else:
             feed.end()
         self._connection, self._feed, self._process = connection, feed, os.getpid()
-
-    def __del__(self) -> None:
-        self.close()
 
     @property
     def dropped(self) -> int:

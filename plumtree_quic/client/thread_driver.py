@@ -9,7 +9,6 @@ import _thread
 import contextlib
 import math
 import select
-import sys
 import time
 import types
 from collections import deque
@@ -251,8 +250,7 @@ class ThreadDriver(Driver):
 
     def call_soon(self, function: Callable[[], object]) -> None:
         """See `Driver`. The function runs at once, unless the caller has interrupted a step."""
-        # During finalization, a frozen daemon thread may hold the lock.
-        if self.is_inherited or sys.is_finalizing():
+        if self.is_inherited:
             return
         self._soon.append(function)
         if not self.is_in_step:
@@ -278,12 +276,8 @@ class ThreadDriver(Driver):
             self.sockets[link].shutdown(_socket.SHUT_RDWR)
         self._closing.append(self.sockets.pop(link))
 
-    def disown(self) -> None:
-        """See `Driver`."""
-        super().disown()
-        for each in (*self._alarm, *self._closing):
-            with contextlib.suppress(OSError):
-                each.close()
+    def _all_sockets(self) -> list[_socket.socket]:
+        return [*self.sockets.values(), *self._alarm, *self._closing]
 
 
 def _do_nothing() -> None:

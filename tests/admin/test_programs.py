@@ -7,7 +7,7 @@ import os
 
 import pytest
 
-from plumtree_quic import AsyncClient, PlumtreeConfig
+from plumtree_quic import AsyncClient, MemoryStore, Node, PlumtreeConfig, ReplyLost
 from plumtree_quic.admin import budget, forwarding, programs, rights
 from plumtree_quic.admin.control import ControlServer
 from plumtree_quic.client.frames import LINE_BYTES_MAX, FrameReader, pack, socket_of
@@ -228,3 +228,72 @@ async def test_only_so_many_programs_are_served(node, tmp_path, monkeypatch, cap
         assert await reader.read() == b""
         writer.close()
     assert "another one was refused" in caplog.text
+
+
+async def test_slow_requests_block_no_other_call_and_cancelling_frees_them(node, tmp_path):
+    running = set()
+
+    async def slow(request):
+        running.add(request)
+        try:
+            await asyncio.Event().wait()
+        finally:
+            running.discard(request)
+
+    node.handler("slow", slow, concurrency=1_000)
+    node.handler("quick", lambda _request: b"quick")
+    async with AsyncClient(tmp_path, timeout=WAIT_S) as client:
+        count = 2 * programs.CALLS_MAX
+        calls = [asyncio.create_task(client.request_any(b"", handler="slow")) for _ in range(count)]
+        await until(lambda: len(running) > 200)
+        await client.broadcast(b"")
+        assert await client.request_any(b"", handler="quick") == b"quick"
+        for each in calls:
+            each.cancel()
+        await asyncio.wait(calls)
+        await until(lambda: not running)
+
+
+async def test_an_unexpected_error_is_logged_and_answered(node, tmp_path, monkeypatch, caplog):
+    monkeypatch.setattr(Node, "members", lambda *_, **__: 1 / 0)
+    async with AsyncClient(tmp_path, timeout=WAIT_S) as client:
+        with pytest.raises(ReplyLost, match="ZeroDivisionError"):
+            await client.members()
+    assert [each.event for each in caplog.records if each.exc_info] == ["program.error"]
+
+
+async def test_an_ack_counts_if_its_program_disconnects_at_once(pki, tmp_path):
+    store = MemoryStore()
+    async with serving(pki, tmp_path, store=store) as node, program(tmp_path) as (frames, writer):
+        writer.write(pack({"number": 1, "op": "subscribe", "ack": "manual", "name": "till"}))
+        await frames.next()
+        await node.broadcast(b"")
+        await frames.next()
+        ack = pack({"number": 2, "op": "ack", "subscription": 1, "place": 1})
+        writer.write(ack + pack({"number": "ends the connection"}))
+        await is_ended(frames)
+    assert store.reader("till").acked
+
+
+async def test_a_stopping_node_waits_for_acks_as_long_as_they_come(pki, tmp_path, monkeypatch):
+    monkeypatch.setattr(programs, "ACK_WAIT_S", WAIT_S)
+    async with nodes.node(pki, store=MemoryStore()) as node, AsyncClient(tmp_path) as client:
+        control = ControlServer(node, tmp_path)
+        await control.start()
+        finish = control._programs.finish
+        async with client.subscribe("a", ack="manual") as messages:
+            await node.broadcast_many([b"1", b"2"], "a")
+            first, second = await anext(messages), await anext(messages)
+            control.leave_asked.set()
+            assert finish()
+            await client.broadcast(b"the result of the first", "b")
+            await first.ack()
+            assert finish()
+            with monkeypatch.context() as patch:
+                patch.setattr(programs, "ACK_WAIT_S", 0)
+                assert not finish()
+            await node.broadcast(b"for the next node", "a")
+            await second.ack()
+            assert not finish()
+            assert not messages.pending
+        await control.close()

@@ -32,3 +32,17 @@ async def run(script, *arguments):
     return await asyncio.create_subprocess_exec(
         sys.executable, "-c", script, *map(str, arguments), stdin=pipe, stdout=pipe, stderr=pipe
     )
+
+
+async def output_of(script, *arguments):
+    """Run a program that has to succeed without a word on stderr. Return what it prints."""
+    program = await run(script, *arguments)
+    try:
+        async with asyncio.timeout(WAIT_S):
+            out, errors = await program.communicate()
+    finally:
+        if program.returncode is None:
+            program.kill()
+            await program.wait()
+    assert (program.returncode, errors.decode()) == (0, ""), errors.decode()
+    return out.decode().strip()

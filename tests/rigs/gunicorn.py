@@ -1,4 +1,4 @@
-"""A service under gunicorn, reached over a Unix socket."""
+"""A service under gunicorn or another server, reached over the Unix socket http.sock."""
 
 import http.client
 import os
@@ -34,7 +34,7 @@ class _Connection(http.client.HTTPConnection):
 class Gunicorn:
     """A gunicorn server that runs in `directory`.
 
-    command: as at a terminal, without an address.
+    command: as at a terminal. For gunicorn, it needs no address.
     """
 
     def __init__(self, directory, command, **environment):
