@@ -63,6 +63,11 @@ def cases(
         for _ in range(few):
             client.broadcast(payload, "in")
 
+    def beside_a_subscription() -> None:
+        with Client(client._directory) as other, other.subscribe("idle"):
+            for _ in range(few):
+                other.broadcast(payload, "in")
+
     async def at_once() -> None:
         async with AsyncClient(client._directory) as other:
 
@@ -85,6 +90,7 @@ def cases(
                 await anext(messages)
 
     yield "broadcast, one thread", few, one_by_one
+    yield "broadcast, while subscribed", few, beside_a_subscription
     yield f"broadcast, {AT_ONCE} at once", few // AT_ONCE * AT_ONCE, lambda: asyncio.run(at_once())
     if hasattr(client, "broadcast_many"):
         yield "broadcast_many", count, lambda: client.broadcast_many([payload] * count, "in")

@@ -24,6 +24,7 @@ from plumtree_quic.admin.rights import Access, Rights
 from plumtree_quic.client.frames import (
     LARGE_BYTES,
     READ_BYTES,
+    RECV_BYTES,
     VERSION,
     Frame,
     FrameReader,
@@ -134,6 +135,8 @@ class ProgramServer:
         task = asyncio.current_task()
         assert task is not None
         self._sessions.add(task)
+        if hasattr(writer.transport, "max_size"):  # asyncio's own transports
+            writer.transport.max_size = RECV_BYTES
         try:
             async with self._access.admit(writer) as rights:
                 is_owner = rights.uid is None

@@ -34,6 +34,9 @@ if TYPE_CHECKING:
 
 logger = logging.getLogger("plumtree_quic")
 
+# An event loop refers to its tasks weakly.
+_keepers: set[asyncio.Task[None]] = set()
+
 _T = TypeVar("_T")
 _S = TypeVar("_S", bound="Callable[[Message], object]")
 
@@ -128,6 +131,8 @@ class AsyncClient:
         connection = Connection(self._directory, self._timeout_s, driver, connection)
         self._connection, self._loop = connection, driver.loop
         self._keeping = driver.loop.create_task(_keep(connection), context=contextvars.Context())
+        _keepers.add(self._keeping)
+        self._keeping.add_done_callback(_keepers.discard)
         # `asyncio.run` cancels the task when it ends.
         self._keeping.add_done_callback(lambda _: connection.disconnect())
         if not is_here:
@@ -301,6 +306,7 @@ class AsyncClient:
         def add(function: _S) -> _S:
             self._subscribers.append(Subscriber(topic, function, on_gap, **options))
             if self._is_here():
+                self._use()
                 self._start_subscribers()
             return function
 

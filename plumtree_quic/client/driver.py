@@ -11,11 +11,10 @@ from abc import ABC, abstractmethod
 from collections.abc import Awaitable, Callable, Coroutine
 from typing import Any
 
+from plumtree_quic.client.frames import RECV_BYTES
 from plumtree_quic.client.link import Link, Waiters
 from plumtree_quic.forks import watch
 
-# Larger buffers come from mmap, which costs more than a small read.
-_READ_BYTES = 64 << 10
 # A host may have restored the default action of SIGPIPE.
 _SEND_FLAGS = getattr(_socket, "MSG_NOSIGNAL", 0)
 
@@ -80,7 +79,7 @@ class Driver(ABC):
     def read(self, link: Link) -> bool:
         """Pass available bytes to `link`. Return whether there were any."""
         try:
-            data = self.sockets[link].recv(_READ_BYTES) if link.is_open else b""
+            data = self.sockets[link].recv(RECV_BYTES) if link.is_open else b""
         except BlockingIOError:
             return False
         except ConnectionError:
@@ -112,7 +111,7 @@ class Driver(ABC):
         """Close a forked child's copies of the sockets. The parent's stay open."""
         self.is_inherited = True
         for each in self._all_sockets():
-            try:  # noqa: SIM105 - module globals are gone when the interpreter exits
+            try:  # not `suppress`: module globals are gone when the interpreter exits
                 each.close()
             except OSError:
                 pass  # the host may have closed all files

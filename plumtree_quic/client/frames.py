@@ -23,6 +23,8 @@ LINE_BYTES_MAX = 65_536
 """Bytes of a line that a node reads: enough for the ids of a thousand members."""
 READ_BYTES = 256 << 10
 """So much is read at once."""
+RECV_BYTES = 64 << 10
+"""The size of one `recv`. A larger buffer comes from mmap, which costs more than a small call."""
 WAITING_BYTES_MAX = 64 << 10
 """A frame waits while more bytes than this wait in the writer."""
 LARGE_BYTES = 1 << 20

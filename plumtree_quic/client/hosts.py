@@ -9,6 +9,7 @@ import sys
 import threading
 import time
 from collections.abc import Callable, Collection
+from contextvars import ContextVar
 from types import BuiltinFunctionType, ModuleType
 from typing import Any
 
@@ -26,9 +27,12 @@ in_children: set[Callable[[], object]] = set()
 unstarted: set["Worker"] = set()
 """Workers whose thread could not start. Each call of a client retries them."""
 
+current_worker: ContextVar["Worker | None"] = ContextVar("current_worker", default=None)
+"""The worker on whose behalf the current code runs."""
+
 _workers: set["Worker"] = set()
-# The threads that are forking or exiting. No worker runs while there is one.
-_pausing: set[int] = set()
+# The workers and other threads that are forking or exiting. No worker runs while there is one.
+_pausing: set[object] = set()
 _process = os.getpid()
 _is_uwsgi_worker = False
 
@@ -58,7 +62,6 @@ class Worker:
         self._step = step
         self._wake = wake
         self._thread: threading.Thread | None = None
-        self._ident: int | None = None
         # Holds an item while no thread runs. A fork or a signal could strand a lock.
         self._idle = [True]
         _workers.add(self)
@@ -100,18 +103,17 @@ class Worker:
         self._wake()
 
     def _run(self) -> None:
+        current_worker.set(self)
         try:
             while not self.is_interrupted():
-                self._ident = _thread.get_ident()
                 try:
                     self._step(self)
-                except Exception:
+                except BaseException:
                     if not self.is_interrupted():
                         text = "%s failed; restarting it"
                         logger.exception(text, self.name, extra={"event": "client.error"})
                         time.sleep(RETRY_S)
         finally:
-            self._ident = None
             self._idle.append(True)
         self.start_or_retry()  # a fork may have finished since the last check
 
@@ -124,12 +126,12 @@ def retry_unstarted() -> None:
 
 def join(workers: Collection[Worker]) -> None:
     """Give interrupted workers WORK_S to end. Skip those that are waiting here themselves."""
-    end_by, caller = time.monotonic() + WORK_S, _thread.get_ident()
+    end_by = time.monotonic() + WORK_S
     for each in workers:
         each._wake()
     for each in workers:
         # `Thread.join` cannot wait for a native thread once gevent has patched the process.
-        while not each._idle and each._ident != caller and each._ident not in _pausing:
+        while not each._idle and each is not current_worker.get() and each not in _pausing:
             if time.monotonic() >= end_by:
                 text = "%s still works on a message; the process forks, or the client closes"
                 logger.warning(text, each.name, extra={"event": "subscriber.unfinished"})
@@ -149,7 +151,7 @@ def has_greenlets() -> bool:
 
 
 def _pause() -> None:
-    _pausing.add(_thread.get_ident())
+    _pausing.add(current_worker.get() or _thread.get_ident())
     join(tuple(_workers))
 
 
@@ -161,8 +163,8 @@ def _after_fork(function: Callable[[], object]) -> None:
         function()
 
 
-def _resume_parent() -> None:
-    _pausing.discard(_thread.get_ident())
+def _resume() -> None:
+    _pausing.discard(current_worker.get() or _thread.get_ident())
     for each in tuple(_workers):
         _after_fork(each.start_or_retry)
 
@@ -223,6 +225,7 @@ class _UwsgiModule(ModuleType):
             finally:
                 # Without --master, the process that loaded the application becomes a worker.
                 check_process()
+                _resume()
                 _start_subscribers()
 
         super().__setattr__(name, hook if name == "post_fork_hook" else value)
@@ -231,5 +234,5 @@ class _UwsgiModule(ModuleType):
 if is_uwsgi_loading():
     _uwsgi().__class__ = _UwsgiModule
     _uwsgi().post_fork_hook = getattr(_uwsgi(), "post_fork_hook", None)
-os.register_at_fork(before=_pause, after_in_parent=_resume_parent, after_in_child=check_process)
+os.register_at_fork(before=_pause, after_in_parent=_resume, after_in_child=check_process)
 atexit.register(_pause)

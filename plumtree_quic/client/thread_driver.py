@@ -41,6 +41,13 @@ class _Sleeper:
     def __init__(self, waiters: Waiters) -> None:
         self.waiters = waiters
         self.thread = _thread.get_ident()
+        self.ready: dict[int, int] = {}
+
+    def sleep(self, timeout_s: float) -> None:
+        if self.lock is not None:
+            self.lock.acquire(True, timeout_s)
+        elif self.poll is not None:
+            self.ready = dict(self.poll.poll(timeout_s * 1000))
 
     def __call__(self) -> None:
         """Wake it."""
@@ -86,18 +93,19 @@ class ThreadDriver(Driver):
         if self.is_inherited or self._lock._is_owned():
             work.close()
             raise self._unusable()
-        sleeper, ready = None, False
+        sleeper = None
         try:
             while True:
                 if self._logs and sleeper is not None:
                     with self._lock:
-                        self._resume(sleeper, False)
+                        self._resume(sleeper)
                         self._settle()
                     self._write_logs()
                 with self._lock:
                     try:
                         if sleeper is not None:
-                            self._resume(sleeper, ready)
+                            self._resume(sleeper)
+                            self._read_all(sleeper)
                         waiters, end_by = work.send(None)
                     except StopIteration as done:
                         self._settle()
@@ -111,14 +119,14 @@ class ThreadDriver(Driver):
                     timeout_s = self._suspend(sleeper, end_by)
                 if is_interrupted is not None and is_interrupted():
                     raise Interrupted
-                ready = self._sleep(sleeper, timeout_s)
+                sleeper.sleep(timeout_s)
                 if self.is_inherited:  # greenlets survive a fork
                     raise self._unusable()
         except BaseException:
             if not self.is_inherited:
                 with self._lock:
                     if sleeper is not None:
-                        self._resume(sleeper, False)
+                        self._resume(sleeper)
                     work.close()
                     self._settle()
             raise
@@ -159,26 +167,22 @@ class ThreadDriver(Driver):
         elif leader is not None and leader.thread == sleeper.thread:
             longest_s = _HANDLER_S
         elif end_by < math.inf:
-            longest_s = _FOLLOWER_S
+            longest_s = min(_IDLE_S, _FOLLOWER_S * len(self._followers))
         # Logs are written between two waits, because their handlers may need the leader.
         return 0.0 if self._logs else max(0.0, min(longest_s, end_by - time.monotonic()))
 
-    def _sleep(self, sleeper: _Sleeper, timeout_s: float) -> bool:
-        """Wait without the lock. Return whether to read the sockets."""
-        if sleeper.poll is not None:
-            return bool(sleeper.poll.poll(timeout_s * 1000))
-        assert sleeper.lock is not None
-        return not sleeper.lock.acquire(True, timeout_s)
-
-    def _resume(self, sleeper: _Sleeper, ready: bool) -> None:
+    def _resume(self, sleeper: _Sleeper) -> None:
         sleeper.waiters.discard(sleeper)
         self._followers.pop(sleeper, None)
         if self._leader is sleeper:
             self._leader = None
-            if sleeper.is_woken:
-                with contextlib.suppress(BlockingIOError):
-                    self._alarm[0].recv(4096)
-        if ready:
+
+    def _read_all(self, sleeper: _Sleeper) -> None:
+        # Only the next leader may take a wakeup that is meant for it.
+        if self._leader is None and self._alarm and self._alarm[0].fileno() in sleeper.ready:
+            with contextlib.suppress(BlockingIOError):
+                self._alarm[0].recv(4096)
+        if sleeper.ready or not sleeper.is_woken:
             for link in tuple(self.sockets):
                 self.read(link)
 

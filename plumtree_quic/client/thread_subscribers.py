@@ -25,6 +25,8 @@ class SubscriberThread:
         self._retry_at = -math.inf
         self._feed = subscriber.new_feed()
         self._worker = Worker(subscriber.name, self._step, connection.driver.wake_all)
+        self._context = subscriber.context.copy()
+        self._context.run(hosts.current_worker.set, self._worker)
 
     def start(self, *, can_raise: bool) -> None:
         """Start the thread, unless another one serves this subscriber.
@@ -57,7 +59,7 @@ class SubscriberThread:
                 self._retry_at = time.monotonic() + hosts.RETRY_S
             return
         if has_item:
-            self._subscriber.context.copy().run(self._call, message)
+            self._context.copy().run(self._call, message)
         else:
             worker.stop()
 

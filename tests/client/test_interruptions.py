@@ -1,4 +1,4 @@
-"""A blocking `Client` meets signals, logging handlers, forks, gevent and the exit of its process."""
+"""A blocking `Client` with signals, logging handlers, forks, gevent and process exit."""
 
 import asyncio
 import logging
