@@ -3,8 +3,11 @@
 import asyncio
 from collections import deque
 
+from plumtree_quic.client import frames
 from plumtree_quic.errors import LocalProtocolError
 
+LARGE_BYTES = frames.LARGE_BYTES
+"""Longer frames wait until the budget has room for them."""
 # There is room for so many of the largest frames, or for as many of this size.
 _FRAMES, _FRAME_BYTES_MIN = 8, 8 << 20
 # A program has to send a large frame at least at this rate, after a pause.

@@ -17,12 +17,11 @@ from functools import partial
 from itertools import accumulate
 from typing import Any
 
-from plumtree_quic.admin.budget import Budget, Unread, seconds_for
+from plumtree_quic.admin.budget import LARGE_BYTES, Budget, Unread, seconds_for
 from plumtree_quic.admin.forwarding import Forwarder, read_window
 from plumtree_quic.admin.peercred import NO_ID
 from plumtree_quic.admin.rights import Access, Rights
 from plumtree_quic.client.frames import (
-    LARGE_BYTES,
     READ_BYTES,
     RECV_BYTES,
     VERSION,
@@ -89,7 +88,8 @@ class ProgramServer:
     ) -> None:
         self._node = node
         self._access = access
-        self._leaves = leaves
+        self._is_finishing = False
+        self._is_leaving = lambda: leaves.is_set() or self._is_finishing
         # One for the owner, one for guests who may send payloads, and one for other guests. So a
         # stalled upload cannot hold up a more privileged user's connection, and its acks.
         self._budgets: defaultdict[tuple[bool, bool], Budget] = defaultdict(
@@ -112,6 +112,7 @@ class ProgramServer:
 
         A node that stops gracefully polls this before it rejects broadcasts and closes its store.
         """
+        self._is_finishing = True
         forwarders = [each for program in self._programs for each in program.forwarders.values()]
         for each in forwarders:
             each.stop()
@@ -150,7 +151,7 @@ class ProgramServer:
                     )
                     return
                 budget = self._budgets[is_owner, bool(rights.held & {"publish", "request"})]
-                program = _Session(self._node, reader, writer, self._leaves, rights, budget)
+                program = _Session(self._node, reader, writer, self._is_leaving, rights, budget)
                 self._programs.add(program)
                 try:
                     await program.run()
@@ -180,7 +181,7 @@ class _Session:
         node: Node,
         reader: asyncio.StreamReader,
         writer: asyncio.StreamWriter,
-        leaves: asyncio.Event,
+        is_leaving: Callable[[], bool],
         rights: Rights,
         budget: Budget,
     ) -> None:
@@ -190,7 +191,7 @@ class _Session:
         self._rights = rights
         self._frames = FrameReader(reader, 0)
         self._writer = FrameWriter(writer)
-        self._leaves = leaves
+        self._is_leaving = is_leaving
         # Calls and subscriptions by their numbers.
         self._calls: dict[int, asyncio.Task[None]] = {}
         self._call_bytes = self.acks_running = 0
@@ -309,7 +310,7 @@ class _Session:
     async def _carry_out(self, number: int, fields: dict[str, Any], payload: bytes) -> None:
         try:
             try:
-                if self._leaves.is_set() and not self._is_bound(fields.get("op")):
+                if self._is_leaving() and not self._is_bound(fields.get("op")):
                     await self._writer.send(pack({"number": number, "later": True}))
                     return
                 does = self._does.get(str(fields.get("op")))
@@ -326,7 +327,7 @@ class _Session:
                         return
                     _log_failure("a call")
                     error = ReplyLost(f"the call failed in the node with {type(error).__name__}")
-                elif isinstance(error, NodeClosed) and self._leaves.is_set():
+                elif isinstance(error, NodeClosed) and self._is_leaving():
                     # As if the connection had ended first.
                     error = ReplyLost(
                         "the node ended during this call, and may have carried it out"
@@ -347,9 +348,9 @@ class _Session:
 
     def _is_bound(self, op: object) -> bool:
         """Whether this node has to serve the call even though it is leaving."""
-        # A subscriber that waited for the next node to publish would miss the time for its ack.
+        # A subscriber that waited for the next node would miss the time for its ack.
         owes_acks = any(each.unacknowledged for each in self.forwarders.values())
-        return op in _BOUND or (op == "publish" and owes_acks)
+        return op in _BOUND or (owes_acks and op != "subscribe")
 
     async def _send_reply(self, fields: dict[str, Any], payload: bytes) -> None:
         """Send a frame as soon as the program has read enough. Raises ConnectionError."""
@@ -396,7 +397,7 @@ class _Session:
                 numbered=note,
             )
         except NodeClosed as error:
-            if is_numbered or not self._leaves.is_set():
+            if is_numbered or not self._is_leaving():
                 raise
             raise _NothingSent from error
         self._receipts[number] = receipt
