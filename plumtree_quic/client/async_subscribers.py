@@ -6,6 +6,7 @@ import logging
 import math
 from collections import deque
 from collections.abc import Callable, Coroutine
+from concurrent.futures import CancelledError
 from typing import Any
 
 from plumtree_quic.client import hosts
@@ -123,7 +124,10 @@ class SubscriberTask:
         if message is not None and message._acknowledge is not None:
             message = with_blocking_ack(message, self._wait, lambda: running_loop() is self._loop)
         if (work := self._subscriber.call(message)) is not None:
-            self._subscriber.report(message, self._wait(error_of(work)))
+            try:
+                self._subscriber.report(message, self._wait(error_of(work)))
+            except CancelledError as error:  # it has cancelled its own task
+                self._subscriber.report(message, error)
 
     def _wait(self, work: Coroutine[Any, Any, Any]) -> Any:
         return asyncio.run_coroutine_threadsafe(work, self._loop).result()

@@ -132,7 +132,8 @@ class Client:
                     hosts.join(workers)
                     connection.driver.run(connection.close())
             finally:
-                self._connections.pop(os.getpid(), None)
+                if self._connections.get(os.getpid()) is connection:
+                    self._connections.pop(os.getpid(), None)
                 connection.driver.call_soon(connection.abort)
         self.closes += 1
         if self._spare is not None:

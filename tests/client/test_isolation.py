@@ -73,7 +73,8 @@ async def test_each_call_gets_a_copy_of_the_registration_context(node, tmp_path,
 
 
 @both_clients
-async def test_whatever_a_subscriber_raises_the_next_message_comes(node, tmp_path, kind, caplog):
+@pytest.mark.parametrize("is_lambda", [False, True])
+async def test_whatever_a_call_raises_the_next_one_follows(node, tmp_path, kind, is_lambda, caplog):
     async def fail(error):
         raise error
 
@@ -85,17 +86,21 @@ async def test_whatever_a_subscriber_raises_the_next_message_comes(node, tmp_pat
         asyncio.current_task().cancel()
         await asyncio.sleep(0)
 
+    async def cancel_itself_last():
+        asyncio.current_task().cancel()
+
     errors = (SystemExit, KeyboardInterrupt, asyncio.CancelledError, GeneratorExit)
-    failures = [task_group, cancel_itself, *(functools.partial(fail, each()) for each in errors)]
+    failures = [task_group, cancel_itself, cancel_itself_last]
+    failures += [functools.partial(fail, each()) for each in errors]
     count = len(failures)
     async with closing(kind(tmp_path)) as client:
 
-        @client.subscriber("a", own=True)
         async def take(_message):
             await failures.pop(0)()
 
+        client.subscriber("a", (lambda each: take(each)) if is_lambda else take, own=True)
         await call(client, "broadcast_many", [b""] * count, "a")
-        await until(lambda: caplog.text.count("take failed at a message") == count)
+        await until(lambda: caplog.text.count("failed at a message") == count)
 
 
 @pytest.mark.parametrize("shape", ["Client", "AsyncClient def", "AsyncClient async def"])
