@@ -17,8 +17,12 @@ from plumtree_quic.node.driver import Driver
 from plumtree_quic.rates import TokenBucket
 
 SPREAD_EVERY_S = 10.0
-SPREAD_BURST = 5
-"""New records in the long run, and at once: a service registers its handlers when it starts."""
+SPREAD_BURST = 20
+"""The sustained rate of new records, and their burst. Member data and handlers have a budget each,
+so frequent data updates never delay a handler. Together with refutations, a day's records must stay
+below INCARNATION_STEP_MAX."""
+# Changes within this time share a record, so that a quick series does not use up the burst.
+SPREAD_GAP_S = 0.25
 
 
 @attrs.define(eq=False)
@@ -34,9 +38,14 @@ class Profile:
 
     _running: Callable[[], Driver]
     said: Said = attrs.field(factory=Said)
-    _spreads: TokenBucket = attrs.field(
-        factory=lambda: TokenBucket(1 / SPREAD_EVERY_S, SPREAD_BURST)
+    _budgets: dict[str, TokenBucket] = attrs.field(
+        factory=lambda: {
+            name: TokenBucket(1 / SPREAD_EVERY_S, SPREAD_BURST) for name in attrs.fields_dict(Said)
+        }
     )
+    # The fields that have changed since the last record.
+    _changed: set[str] = attrs.field(factory=set)
+    _spread_at: float = float("-inf")
     _planned: asyncio.TimerHandle | None = None
 
     def describe(self, data: Mapping[str, object]) -> None:
@@ -53,6 +62,8 @@ class Profile:
     def change(self, **changes: Any) -> None:
         """Say something else: the fields of `Said`. A running node spreads it soon.
 
+        Withdrawing all handlers is exempt from the rate limit.
+
         Raises:
             ConfigError: the record would be too large. Nothing has changed.
         """
@@ -63,18 +74,43 @@ class Profile:
             self.said = said  # The node's first record will have it.
             return
         author.record_with(said)
+        withdraws = bool(self.said.handlers) and not said.handlers
+        self._changed.update(name for name in changes if changes[name] != getattr(self.said, name))
         author.said = self.said = said
-        if self._planned is None:
+        if withdraws:
+            # The node is leaving, and callers must stop choosing it now.
+            self._spread()
+        else:
+            self._plan()
+
+    def _plan(self) -> None:
+        """Schedule the next record for when the budget of one of its changes allows it."""
+        if self._planned is not None:
+            self._planned.cancel()
+            self._planned = None
+        if self._changed:
             loop = asyncio.get_running_loop()
-            self._spreads.refill(loop.time())
-            wait_s = max(0.0, 1.0 - self._spreads.level) / self._spreads.rate
-            self._planned = loop.call_later(wait_s, self._spread)
+            now = loop.time()
+            budget = self._budget(now)
+            wait_s = max((1.0 - budget.level) / budget.rate, self._spread_at + SPREAD_GAP_S - now)
+            self._planned = loop.call_later(max(0.0, wait_s), self._spread)
+
+    def _budget(self, now: float) -> TokenBucket:
+        """Return the fullest budget of the fields that have changed."""
+        budgets = [self._budgets[name] for name in sorted(self._changed)]
+        for each in budgets:
+            each.refill(now)
+        return max(budgets, key=lambda each: each.level)
 
     def _spread(self) -> None:
-        self._planned = None
-        self._spreads.spend(1, asyncio.get_running_loop().time())
         try:
             driver = self._running()
         except PlumtreeError:
             return
-        driver.renew_record()
+        now = self._spread_at = asyncio.get_running_loop().time()
+        self._budget(now).spend(1, now)
+        try:
+            driver.renew_record()
+            self._changed.clear()
+        finally:
+            self._plan()  # Retries after an error.

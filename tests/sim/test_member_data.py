@@ -5,6 +5,8 @@ import asyncio
 import pytest
 
 from plumtree_quic import ConfigError, NodeClosed, PlumtreeConfig
+from plumtree_quic.ids import member_key
+from plumtree_quic.messages import Records
 from plumtree_quic.node.profile import SPREAD_BURST, SPREAD_EVERY_S, Profile
 from plumtree_quic.proto.effects import MemberUpdated
 from plumtree_quic.sim.cluster import Cluster
@@ -32,13 +34,88 @@ def seen(cluster, host):
     ]
 
 
-@pytest.mark.parametrize(("nodes", "config"), [(5, PlumtreeConfig.lan()), (60, PlumtreeConfig())])
-def test_all_members_know_within_seconds_what_a_node_says_about_itself(profile_of, nodes, config):
+def handlers_seen(cluster, host):
+    records = [each.core.table.record_of(member_key(host.id)) for each in cluster.hosts.values()]
+    return {record and record.handlers for record in records}
+
+
+def count_records(cluster):
+    """Return a list that collects the records that any node sends from now on."""
+    sent = []
+    for host in cluster.hosts.values():
+
+        def send(end, message, real=host.send):
+            sent.extend(message.records if isinstance(message, Records) else ())
+            real(end, message)
+
+        host.send = send
+    return sent
+
+
+@pytest.mark.parametrize(
+    ("nodes", "config"),
+    [(3, PlumtreeConfig()), (30, PlumtreeConfig.lan()), (100, PlumtreeConfig())],
+)
+def test_occasional_changes_reach_all_members_within_a_second(profile_of, nodes, config):
     cluster = Cluster(config=config, seed=1)
-    hosts = cluster.grow(nodes)
-    assert cluster.run(60.0, cluster.agreed)
-    profile_of(hosts[3]).describe({"role": "primary"})
-    assert cluster.run(30.0, lambda: seen(cluster, hosts[3]) == [{"role": "primary"}] * nodes)
+    host = cluster.converged(nodes)[1]
+    profile, sent = profile_of(host), count_records(cluster)
+    for number in range(3):
+        profile.describe({"number": number})
+        cluster.run(0.1)
+        profile.change(handlers=(f"h{number}",))
+        cluster.run(0.9)
+        assert seen(cluster, host) == [{"number": number}] * nodes
+        assert handlers_seen(cluster, host) == {(f"h{number}",)}
+    assert len(sent) <= 6 * 1.2 * nodes, "each member fetches a change about once"
+
+
+@pytest.mark.parametrize("after_s", [0.0, 0.005, 0.01, 0.02, 0.05, 0.2])
+def test_a_handler_added_while_the_node_joins_reaches_all_members(profile_of, after_s):
+    cluster = Cluster(seed=4)
+    cluster.converged(40)
+    host = cluster.start("late", "n000")
+    cluster.run(after_s)
+    profile_of(host).change(handlers=("pay",))
+    assert cluster.run(1.0, lambda: handlers_seen(cluster, host) == {("pay",)})
+
+
+def test_changes_get_around_members_that_neither_make_nor_take_offers(profile_of):
+    """Releases before 0.3.0 fetch such records only when they next compare tables."""
+    cluster = Cluster(seed=5)
+    hosts = cluster.converged(60)
+    for old in hosts[1::4]:
+        old.core.swim._news.offer = lambda *_: None
+    profile_of(hosts[0]).change(handlers=("pay",))
+    assert cluster.run(1.0, lambda: handlers_seen(cluster, hosts[0]) == {("pay",)})
+
+
+def test_frequent_member_data_delays_no_handler_and_nothing_delays_a_withdrawal(profile_of):
+    cluster = Cluster(seed=3)
+    host = cluster.converged(3)[0]
+    profile = profile_of(host)
+    for load in range(100):
+        profile.describe({"load": load})
+        cluster.run(0.1)
+    profile.change(handlers=("pay",))
+    assert cluster.run(0.5, lambda: handlers_seen(cluster, host) == {("pay",)})
+    for number in range(70):
+        profile.change(handlers=(f"h{number}",))
+        cluster.run(0.1)
+    assert handlers_seen(cluster, host) != {("h69",)}
+    profile.change(handlers=())
+    assert cluster.run(0.1, lambda: handlers_seen(cluster, host) == {()})
+
+
+def test_a_change_is_retried_if_its_record_cannot_be_made(profile_of, monkeypatch):
+    cluster = Cluster(seed=3)
+    host = cluster.converged(3)[0]
+    with monkeypatch.context() as patch:
+        patch.setattr(host.driver, "renew_record", lambda: 1 / 0)
+        profile_of(host).change(handlers=("pay",))
+        with pytest.raises(ZeroDivisionError):
+            cluster.run(0.1)
+    assert cluster.run(1.0, lambda: handlers_seen(cluster, host) == {("pay",)})
 
 
 def test_a_member_that_joins_later_knows_what_a_node_has_said(profile_of):

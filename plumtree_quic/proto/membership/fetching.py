@@ -6,6 +6,7 @@ others, each for a part, so that a seed does not send its whole table to every n
 """
 
 from collections.abc import Callable, Sequence
+from math import inf
 
 import attrs
 
@@ -31,18 +32,23 @@ JOINED_S = 10.0
 OLD_RECORDS_MAX = 32
 OLD_MAX = 10_000
 
+# A queued question is dropped once the record here has its rank: (epoch, incarnation).
+_Rank = tuple[float, float]
+_ANY_RECORD: _Rank = (0, 0)
+_ALWAYS_ASK: _Rank = (inf, inf)
+
 
 @attrs.define(eq=False)
 class _Source:
     """What one neighbour is asked for.
 
-    is_join_link: neither end wants the link for its overlay. queue: keys to ask for, and whether
-    the member was a stranger then. asked: keys, and until when the answer has time.
+    is_join_link: neither end wants the link for its overlay. queue: keys to ask for, and the rank
+    that is wanted. asked: keys, and until when the answer has time.
     """
 
     peer: NodeId
     is_join_link: bool
-    queue: dict[MemberKey, bool] = attrs.field(factory=dict)
+    queue: dict[MemberKey, _Rank] = attrs.field(factory=dict)
     asked: dict[MemberKey, float] = attrs.field(factory=dict)
 
 
@@ -65,8 +71,8 @@ class Fetching:
         self._sources: dict[NodeId, _Source] = {}
         # Until when somebody has time to answer for a key.
         self._asking: dict[MemberKey, float] = {}
-        # Other peers to ask for it should that one not answer; see _Source.queue for the flag.
-        self._elsewhere: dict[MemberKey, dict[NodeId, bool]] = {}
+        # Other peers to ask for it should that one not answer; see _Source.queue for the rank.
+        self._elsewhere: dict[MemberKey, dict[NodeId, _Rank]] = {}
         # Members that have said something newer than their record here.
         self._old: dict[MemberKey, None] = {}
         self.is_joining = False
@@ -156,8 +162,10 @@ class Fetching:
 
     # --- questions --------------------------------------------------------------------------------
 
-    def want(self, peer: NodeId, key: MemberKey, now: float) -> bool:
+    def want(self, peer: NodeId, key: MemberKey, now: float, rank: _Rank = _ALWAYS_ASK) -> bool:
         """Ask `peer` for a record and its facts, at the end of this turn.
+
+        rank: do not ask if a record of this rank arrives first.
 
         Returns whether that is possible. The link to a peer that brought a fact may be gone.
         """
@@ -167,7 +175,7 @@ class Fetching:
         if key not in source.asked:
             if len(source.queue) >= ASK_QUEUE_MAX:
                 return False
-            source.queue[key] = self._table.get(key) is None
+            source.queue[key] = _ANY_RECORD if self._table.get(key) is None else rank
             self._timer.set(now)
         return True
 
@@ -255,14 +263,15 @@ class Fetching:
     def _ask_source(self, source: _Source, now: float) -> list[Effect]:
         keys: list[MemberKey] = []
         while source.queue and len(source.asked) < ASKED_MAX:
-            key, stranger = next(iter(source.queue.items()))
+            key, rank = next(iter(source.queue.items()))
             del source.queue[key]
-            if stranger and self._table.get(key) is not None:
+            record = self._table.record_of(key)
+            if record is not None and record.rank >= rank:
                 # Another neighbour was faster.
                 continue
             if self._asking.get(key, now) > now:
                 # Another neighbour is being asked. It may not answer.
-                self._elsewhere.setdefault(key, {})[source.peer] = stranger
+                self._elsewhere.setdefault(key, {})[source.peer] = rank
                 continue
             source.asked[key] = self._asking[key] = now + ASK_TIMEOUT_S
             keys.append(key)
@@ -279,13 +288,13 @@ class Fetching:
         self._asking.pop(key, None)
         self._guesses.pop(key, None)
         others = [
-            (self._sources[peer], stranger)
-            for peer, stranger in self._elsewhere.pop(key, {}).items()
+            (self._sources[peer], rank)
+            for peer, rank in self._elsewhere.pop(key, {}).items()
             if peer in self._sources
         ]
         neighbours = [each for each in others if not each[0].is_join_link]
-        for source, stranger in neighbours or others:
-            source.queue[key] = stranger
+        for source, rank in neighbours or others:
+            source.queue[key] = rank
             self._timer.set(now)
 
     def _spread_strangers(self, now: float) -> list[Effect]:
@@ -300,7 +309,7 @@ class Fetching:
                     deadline = self._timer.set(now + STRANGER_TIMEOUT_S)
                     source.asked[key] = self._asking[key] = deadline
                     self._guesses[key] = None
-                    self._elsewhere.setdefault(key, {})[namer] = True
+                    self._elsewhere.setdefault(key, {})[namer] = _ANY_RECORD
                     keys.append(key)
             if keys:
                 effects.append(Send(source.peer, RecordsWanted(tuple(keys))))

@@ -37,6 +37,7 @@ class Member:
     told: the state that the application has heard last; None if it never heard of this member.
     spoken: the member's own newest fact (alive or left).
     relayed: rank of the newest `spoken` that was passed on.
+    is_changed: the record has new contents, and was not yet offered to the neighbors.
     accusations: accusations at this rank, by signer, in order of arrival.
     """
 
@@ -48,6 +49,7 @@ class Member:
     told: MemberState | None = None
     spoken: Fact | None = None
     relayed: tuple[int, int] = (0, -1)
+    is_changed: bool = False
     accusations: dict[MemberKey, Fact] = attrs.field(factory=dict)
 
     @property

@@ -2,6 +2,9 @@
 
 The control lanes carry every fact. Facts that also ride on probes get round a lane that is slow;
 SWIM, section 4.1, lets each ride a bounded number of times, the least-sent first.
+
+A fact travels ahead of the record that it belongs to. A node that has fetched a changed record
+therefore offers it to its neighbors, in a Records frame that has only the fact.
 """
 
 import math
@@ -10,7 +13,7 @@ from collections.abc import Callable, Iterable
 import attrs
 
 from plumtree_quic.ids import MemberKey, NodeId
-from plumtree_quic.messages import Fact, Facts, MemberState
+from plumtree_quic.messages import Fact, Facts, MemberState, Records
 from plumtree_quic.proto.effects import Effect, Send
 from plumtree_quic.proto.membership.shared import Shared
 
@@ -43,6 +46,7 @@ class News:
         self._timer = shared.timer
         # Facts that have not left yet, and the links that brought them.
         self._waiting: dict[_FactId, tuple[Fact, dict[NodeId, None]]] = {}
+        self._offers: dict[MemberKey, Fact] = {}
         self._is_urgent = False
         self._next_at = float("-inf")
         self._riding = Piggyback()
@@ -68,19 +72,27 @@ class News:
         self._riding.add(fact)
         self._timer.set(now if urgent else max(now, self._next_at))
 
+    def offer(self, fact: Fact, now: float) -> None:
+        """Tell the neighbors that this node has a changed record of the subject of `fact`."""
+        self._offers[fact.subject] = fact
+        self._timer.set(max(now, self._next_at))
+
     def send(self, peers: Callable[[], Iterable[NodeId]], now: float) -> list[Effect]:
         """Send the facts that are due to these peers, in as few frames as they fit."""
-        if not self._waiting or not (self._is_urgent or self._next_at <= now):
+        if not (self._waiting or self._offers) or not (self._is_urgent or self._next_at <= now):
             return []
         self._is_urgent = False
         self._next_at = now + NEWS_EVERY_S
         news = list(self._waiting.values())
         self._waiting.clear()
+        offers = _pages(self._offers.values())
+        self._offers.clear()
         effects: list[Effect] = []
         for peer in peers():
             facts = [fact for fact, bringers in news if peer not in bringers]
             self._counters.facts_relayed += len(facts)
             effects += fact_frames(peer, facts)
+            effects += [Send(peer, Records((), page)) for page in offers]
         return effects
 
     def ride(self, receiver: MemberKey) -> tuple[Fact, ...]:
@@ -89,7 +101,7 @@ class News:
 
     def deadlines(self) -> list[float]:
         """When `send` has something to do."""
-        return [self._next_at] if self._waiting else []
+        return [self._next_at] if self._waiting or self._offers else []
 
 
 def _fact_id(fact: Fact) -> _FactId:
@@ -98,6 +110,10 @@ def _fact_id(fact: Fact) -> _FactId:
 
 def fact_frames(peer: NodeId, facts: Iterable[Fact]) -> list[Effect]:
     """Send these facts to `peer`, in as few frames as they fit."""
+    return [Send(peer, Facts(page)) for page in _pages(facts)]
+
+
+def _pages(facts: Iterable[Fact]) -> list[tuple[Fact, ...]]:
     pages: list[list[Fact]] = []
     room = 0
     for fact in facts:
@@ -107,7 +123,7 @@ def fact_frames(peer: NodeId, facts: Iterable[Fact]) -> list[Effect]:
             room = FACTS_BYTES_MAX
         pages[-1].append(fact)
         room -= size
-    return [Send(peer, Facts(tuple(page))) for page in pages]
+    return [tuple(page) for page in pages]
 
 
 # --- on probes ------------------------------------------------------------------------------------

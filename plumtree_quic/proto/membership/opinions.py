@@ -132,7 +132,7 @@ class Opinions:
             return self._on_early_fact(peer, row, fact, now)
         if row.state is _LEFT and fact.state is _LEFT:
             return []
-        is_old = (fact.epoch, fact.incarnation) < row.rank and fact.state is not _LEFT
+        is_old = _rank(fact) < row.rank and fact.state is not _LEFT
         if fact.epoch < row.epoch or row.state is _LEFT or is_old:
             if row.spoken is not None and row.spoken.epoch == row.epoch:
                 newer[row.key] = row.spoken
@@ -190,7 +190,7 @@ class Opinions:
             return
         row.spoken = fact
         self._news.add(fact, peer, now, urgent=True)
-        if (fact.epoch, fact.incarnation) > row.rank:
+        if _rank(fact) > row.rank:
             self._table.rise(row, fact.epoch, fact.incarnation)
         self._become(row, _LEFT)
 
@@ -198,11 +198,11 @@ class Opinions:
         self, peer: NodeId, row: Member, fact: Fact, now: float, *, pulled: bool = False
     ) -> None:
         """The subject says that it lives. pulled: this node has asked, so others know it."""
-        rank = (fact.epoch, fact.incarnation)
+        rank = _rank(fact)
         if fact.incarnation - row.incarnation > INCARNATION_STEP_MAX:
             self._counters.facts_refused += 1
             return
-        if row.spoken is None or rank > (row.spoken.epoch, row.spoken.incarnation):
+        if row.spoken is None or rank > _rank(row.spoken):
             row.spoken = fact
         is_newer = rank > row.rank
         refutes = is_newer and row.state is not _ALIVE
@@ -217,6 +217,14 @@ class Opinions:
         if row.relayed < rank and (is_newer or not pulled):
             row.relayed = rank
             self._news.add(fact, peer, now, urgent=refutes)
+        self._offer(row, now)
+
+    def _offer(self, row: Member, now: float) -> None:
+        """Offer a changed record to the neighbors, once both it and its fact are here."""
+        fact = row.spoken
+        if row.is_changed and fact is not None and _rank(fact) >= row.record.rank:
+            row.is_changed = False
+            self._news.offer(fact, now)
 
     # --- records --------------------------------------------------------------------------------
 
@@ -243,6 +251,10 @@ class Opinions:
             if row is not None:
                 effects += self._take_pulled(peer, row, about, now)
                 effects += self.tell(row)
+                # A fact without its record is an offer: see news.py.
+                offered = max(map(_rank, about))
+                if row.lives and offered > row.record.rank:
+                    self._fetching.want(peer, key, now, offered)
         return effects
 
     def take_record(
@@ -267,8 +279,12 @@ class Opinions:
         renewed = False
         if row is None:
             row = self._table.enter(record)
+            # A member that has just joined may have shown others an earlier record.
+            is_news = peer == record.node_id or key in self._early
+            row.is_changed = is_news and record.incarnation > 0 and any(_contents(record))
         elif record.rank > row.record.rank:
             renewed = _says_more(record, row.record)
+            row.is_changed |= _contents(record) != _contents(row.record)
             self._renew(row, record, now)
         if row.record.rank == row.rank:
             self._fetching.has_newest(key)
@@ -278,6 +294,7 @@ class Opinions:
             fact, bringer = early
             if fact.incarnation >= row.incarnation:
                 self._on_alive(bringer, row, fact, now)
+        self._offer(row, now)
         return effects + self.tell(row, renewed=renewed)
 
     def _renew(self, row: Member, record: Record, now: float) -> None:
@@ -523,6 +540,15 @@ def may_state(fact: Fact) -> bool:
     if fact.state is _SUSPECT:
         return fact.signer != fact.subject
     return fact.signer == fact.subject and fact.state is not _DEAD
+
+
+def _rank(fact: Fact) -> tuple[int, int]:
+    return fact.epoch, fact.incarnation
+
+
+def _contents(record: Record) -> tuple[object, ...]:
+    """The fields that the application can change. Refutations and renewals leave them alone."""
+    return record.meta, record.handlers
 
 
 def _says_more(new: Record, old: Record) -> bool:
