@@ -131,6 +131,10 @@ class Dialler:
         self._perform(core.dial_seeds(self.seeds, now), now)
         self._perform(core.remember(self._remembered, now), now)
 
+    def is_dialling(self, seed: str) -> bool:
+        """Whether a handshake with this seed is in progress."""
+        return seed in self._dials_to
+
     def not_found(self) -> list[NodeId]:
         """Return the remembered members that the node looks for. There are none once it has met a
         member: from then on the member table tells who is missing.
@@ -366,6 +370,8 @@ class Dialler:
             seed = self._end_dial(dial)
             self.own_seeds.discard(seed)
             self._note_seed_error(seed, error)
+            if event.turned_down:
+                self._core.seeds.rejected(seed)
             if seed not in self._dials_to:
                 floor_s = REFUSED_FLOOR_S if event.refused else 0.0
                 self._core.seeds.failed(seed, now, floor_s)

@@ -17,6 +17,8 @@ logger = logging.getLogger("plumtree_quic")
 
 # After the first seed has answered, wait this long for the others.
 OTHER_SEEDS_S = 0.05
+# `join` waits this long for a new handshake with a member whose last one was rejected.
+RETRY_S = 1.0
 # A node counts as the first of its cluster when no seed has answered for this long. Nodes that are
 # started together are up by then (a guess). The packets of a dial leave at 0, 0.2, 0.6, 1.4 and
 # 3 s, so the last one has half a second for its answer.
@@ -80,7 +82,17 @@ class Joining:
         finally:
             self._status.has_joined = True
         await asyncio.sleep(OTHER_SEEDS_S)
+        until = time.monotonic() + RETRY_S
+        while self._is_retrying(others) and time.monotonic() < until:
+            await self._changed.wait(OTHER_SEEDS_S)
         return self._driver().core.seeds.greeted(others)
+
+    def _is_retrying(self, others: Sequence[str]) -> bool:
+        """Whether a live member that was rejected, or rejected this node, is being dialed again."""
+        driver = self._driver()
+        seeds = driver.core.seeds
+        dialled = [each for each in others if driver.dialler.is_dialling(each)]
+        return seeds.reached(dialled) > seeds.greeted(dialled)
 
     def _dial(self, seeds: Collection[str]) -> list[str]:
         """Dial these seeds until they answer. Return them without the node's own address."""

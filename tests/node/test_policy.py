@@ -64,6 +64,9 @@ async def test_a_seed_that_refuses_is_not_counted_though_another_member_lets_us_
         await until(lambda: b.peer_count() == 2)
         assert await b.join([c.address]) == 0
         assert await b.join([a.address]) == 1
+        own.write_text(ALL)
+        await until(lambda: site.watches["c"].of("policy.changed"))
+        assert await b.join([c.address]) == 1
 
 
 async def test_a_policy_that_changes_counts_within_a_second_and_links_go_with_it(tmp_path):

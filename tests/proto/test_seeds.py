@@ -87,21 +87,19 @@ def test_a_seed_at_a_living_members_address_is_reached_without_a_dial():
     assert machine.add(["a:1", "b:1"], 0.0) == [DialSeed("b:1")]
 
 
-def test_a_living_member_counts_as_greeted_only_once_a_link_is_up():
-    machine = seeds()
-    machine.member_alive(node_id("known"), ("known:1",))
-    machine.add(["a:1", "b:1", "known:1"], 0.0)
-    machine.failed("a:1", 0.1)
-    machine.answered("b:1", 0.1)
-    machine.member_alive(node_id("a"), ("a:1",))
-    machine.member_alive(node_id("b"), ("b:1",))
-    # Adding it again does not dial it, because a living member is there.
-    for _ in range(2):
-        assert machine.reached(["a:1", "b:1", "known:1"]) == 3
-        assert machine.greeted(["a:1", "b:1", "known:1", "own:1"]) == 2
-        machine.add(["a:1"], 0.3)
-    machine.linked(node_id("a"))
-    assert machine.greeted(["a:1", "b:1", "known:1"]) == 3
+def test_a_live_member_counts_as_greeted_unless_its_last_handshake_was_rejected():
+    machine, addresses = seeds(), ["silent:1", "pending:1", "rejects:1"]
+    machine.add(addresses, 0.0)
+    machine.failed("silent:1", 0.1)
+    machine.rejected("rejects:1")
+    for address in addresses:
+        machine.member_alive(node_id(address[:-2]), (address,))
+    assert machine.reached(addresses) == 3
+    assert machine.greeted([*addresses, "own:1"]) == 2
+    assert [each.address for each in machine.add(addresses, 0.3)] == ["rejects:1"]
+    assert machine.greeted(addresses) == 2
+    machine.linked(node_id("rejects"))
+    assert machine.greeted(addresses) == 3
 
 
 def test_a_seed_is_tried_again_when_the_member_at_its_address_is_gone():

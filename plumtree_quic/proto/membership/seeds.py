@@ -52,14 +52,14 @@ REMEMBERED_AT_ONCE = 3
 class _Seed:
     """due: when to dial next; None while it rests. served: a member was at this address once.
 
-    vain: it was dialled, and has not greeted this node since.
+    rejected: a node answered there, and one end rejected the other. A later link clears this.
     """
 
     due: float | None
     attempts: int = 0
     answered: bool = False
     served: bool = False
-    vain: bool = False
+    rejected: bool = False
 
 
 @attrs.define
@@ -176,6 +176,9 @@ class Seeds:
             seed.answered = seed.answered and address in self._served
             seed.served = seed.served or address in self._served
             effects += self._dial(address, seed, now)
+            if seed.rejected and address in self._served:
+                # The cause may have been fixed.
+                effects.append(DialSeed(address))
         return effects
 
     def remove(self, address: str) -> None:
@@ -188,7 +191,7 @@ class Seeds:
         if seed is None:
             return
         seed.answered = True
-        seed.vain = False
+        seed.rejected = False
         seed.attempts = 0
         seed.due = None
         if address not in self._served:
@@ -206,6 +209,11 @@ class Seeds:
         wait_s = self._rng.uniform(SEED_BACKOFF_MIN_S, top)
         # Many nodes may have met the same refusal, so a floor needs jitter of its own.
         seed.due = self._timer.set(now + (wait_s if wait_s > floor_s else floor_s + wait_s))
+
+    def rejected(self, address: str) -> None:
+        """A node answered at a seed's address, and one end rejected the other."""
+        if address in self._seeds:
+            self._seeds[address].rejected = True
 
     def turned_away(self, address: str, others: Sequence[str], now: float) -> None:
         """The node at `address` has no room for this one: try it again, and these `others`."""
@@ -258,7 +266,7 @@ class Seeds:
         """A link to this member is up, so a seed at its address has greeted this node."""
         for address in self._alive.get(node_id, ()):
             if address in self._seeds:
-                self._seeds[address].vain = False
+                self._seeds[address].rejected = False
 
     def member_dead(self, node_id: NodeId, now: float) -> None:
         """A member died: try its addresses now and then, for it may come back there."""
@@ -287,10 +295,11 @@ class Seeds:
         )
 
     def greeted(self, addresses: Iterable[str]) -> int:
-        """As `reached`, without living members that were dialled as seeds and have not answered."""
+        """As `reached`, without live members whose last handshake with this node was rejected."""
         found = [(each, self._seeds[each]) for each in addresses if each in self._seeds]
         return sum(
-            seed.answered or (address in self._served and not seed.vain) for address, seed in found
+            seed.answered or (address in self._served and not seed.rejected)
+            for address, seed in found
         )
 
     def is_served(self, address: str) -> bool:
@@ -341,7 +350,6 @@ class Seeds:
             seed.due = None
             return []
         seed.attempts += 1
-        seed.vain = True
         seed.due = self._timer.set(now + DIAL_LOST_S)
         return [DialSeed(address)]
 
