@@ -80,6 +80,7 @@ from plumtree_quic.node.keys import Keys
 from plumtree_quic.node.ledger import LEDGER_EFFECTS, Ledger
 from plumtree_quic.node.link_meter import ACKNOWLEDGED_WITHIN_S, LinkMeter
 from plumtree_quic.node.lookup import Lookup
+from plumtree_quic.node.member_sync import MemberSync
 from plumtree_quic.node.observe.measures import Measures
 from plumtree_quic.node.offences import Offences
 from plumtree_quic.node.piece_collector import Collecting, PieceCollector
@@ -128,7 +129,7 @@ class Sink:
     fact: something happened in the cluster or in a tree.
     paused: for so many seconds the process or its machine stood still, or no link brought anything.
     direct: a message for this node alone.
-    link_up: a link is up, or a seed has turned out to be this node.
+    link_up: a link is up, the member list is complete, or a seed has turned out to be this node.
     link_down: the link to this member went down.
     security_event: an event for the security log.
     epoch_raised: the node goes on with a later start epoch than the one that it was given.
@@ -234,6 +235,7 @@ class Driver:
             lambda peer, lane, until: self._pressure.pause(peer, lane, until),  # noqa: PLW0108
         )
         self.measures = Measures()
+        self.member_sync = MemberSync()
         self.closed = True
         self._closing = False
         # Whether a link has been up.
@@ -583,6 +585,8 @@ class Driver:
         deadline = core.next_deadline()
         if deadline is not None and deadline <= now:
             self._perform(core.advance(now), now)
+        if self.member_sync.is_pending:
+            self._sync_members(now)
         if self._pressure.due <= now:
             for peer, lane in self._pressure.judge(now):
                 core.broadcasts.links.mark_full(peer, lane)
@@ -594,6 +598,11 @@ class Driver:
         if self.ledger.is_full != self._pressure.is_disk_full:
             self._pressure.hold_all(self.ledger.is_full)
         self.ledger.advance(now)
+
+    def _sync_members(self, now: float) -> None:
+        self.member_sync.advance(self.core, now, is_dialling=bool(self.dialler.dials))
+        if not self.member_sync.is_pending:
+            self._sink.link_up()
 
     def _transmit(self, now: float) -> None:
         datagrams = self.endpoint.transmit(now)
@@ -613,6 +622,8 @@ class Driver:
         )
         if self.piece_sender.busy:
             deadline = min(deadline, self.piece_sender.next_deadline(now))
+        if self.member_sync.is_pending:
+            deadline = min(deadline, self.member_sync.next_deadline())
         for when in (
             self.endpoint.next_deadline(),
             self.core.next_deadline(),
@@ -742,6 +753,8 @@ class Driver:
         logger.info(
             "link up: %s", peer, extra={"event": "link.up", "peer": peer, "address": address}
         )
+        if self.core.is_joining and not self.core.peers():
+            self.member_sync.begin(now)
         self._perform(self.core.link_up(peer, hello, now, self.dialler.link_up(link)), now)
         if event.dialled_address is None:
             self.reach.accepted(peer, address, hello.record, now)

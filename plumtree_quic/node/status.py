@@ -295,6 +295,7 @@ class Status:
             seed_refusal=str(driver.dialler.seed_refusal() or ""),
             is_joining=self.is_joining and not self.has_joined,
             has_joined=self.has_joined,
+            is_syncing=driver.member_sync.is_pending,
             alone_s=self._company.look(links, now),
             was_linked=self._company.was_linked,
             met=table.known_count() - 1 + len(driver.dialler.not_found()),

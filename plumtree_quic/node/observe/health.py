@@ -71,7 +71,7 @@ class Facts:
     - Seeds: how many (`seeds`) the node was given, without itself. is_seed: whether it is one of
       them, so that the cluster may begin with it. seed_refusal: why a seed that answered refused
       this node, or was refused by it. is_joining: the first call of `join` has not ended.
-      has_joined: a call has ended.
+      has_joined: a call has ended. is_syncing: the node is still fetching its first member list.
     - alone_s: for how long the node has had no link. was_linked: whether it had one since its
       start. met: how many members it has met, also before its restart, that have not left.
     - In the last minute: `bundles` were delivered; `repaired` of them were asked for and not
@@ -108,6 +108,7 @@ class Facts:
     seed_refusal: str = ""
     is_joining: bool = False
     has_joined: bool = True
+    is_syncing: bool = False
     alone_s: float = 0.0
     was_linked: bool = False
     met: int = 0

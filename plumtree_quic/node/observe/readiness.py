@@ -43,6 +43,8 @@ def _store(facts: Facts) -> Iterator[str]:
 
 def _company(facts: Facts) -> Iterator[str]:
     if facts.links:
+        if facts.is_syncing:
+            yield "the member list is still being fetched"
         return
     if facts.is_joining:
         yield "no seed has answered yet, and there is time left to"

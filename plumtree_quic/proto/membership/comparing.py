@@ -8,7 +8,16 @@ signed records and facts that are newer at the other end.
 import attrs
 
 from plumtree_quic.ids import MemberKey, NodeId, member_key
-from plumtree_quic.messages import BucketHashes, Fact, MemberState, Record, Records, Row, Rows
+from plumtree_quic.messages import (
+    HASH_BYTES,
+    BucketHashes,
+    Fact,
+    MemberState,
+    Record,
+    Records,
+    Row,
+    Rows,
+)
 from plumtree_quic.proto.effects import Effect, Send
 from plumtree_quic.proto.membership.fetching import Fetching
 from plumtree_quic.proto.membership.members import Member
@@ -98,12 +107,13 @@ class Comparing:
         """
         self._links[peer] = link = _Compared()
         is_joining = self._fetching.is_joining
+        needs_answer = is_joining or bool(begin)
         if begin is None:
             is_recent = now < self._began_at + COMPARE_GAP_S
             begin = not is_recent if is_joining else not (is_known and is_recent)
             begin = begin and (is_joining or self._table.own.node_id < peer)
         if begin and not self._own.has_left:
-            return [self._begin(peer, link, now)]
+            return [self._begin(peer, link, now, needs_answer=needs_answer)]
         if is_joining or not is_known:
             self._begin_later(link, now)
         return []
@@ -131,10 +141,16 @@ class Comparing:
     def _begin_later(self, link: _Compared, now: float) -> None:
         link.begin_at = self._timer.set(now + COMPARE_PATIENCE_S)
 
-    def _begin(self, peer: NodeId, link: _Compared, now: float) -> Effect:
+    def _begin(
+        self, peer: NodeId, link: _Compared, now: float, *, needs_answer: bool = False
+    ) -> Effect:
         link.begin_at = None
         self._began_at = now
-        return Send(peer, BucketHashes(self._table.bucket_hashes()))
+        hashes = self._table.bucket_hashes()
+        if needs_answer:
+            # Equal hashes get no answer, and a joiner must know when its table is complete.
+            hashes = bytes(HASH_BYTES) + hashes[HASH_BYTES:]
+        return Send(peer, BucketHashes(hashes))
 
     # --- deadlines ------------------------------------------------------------------------------
 

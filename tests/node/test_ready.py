@@ -1,0 +1,87 @@
+"""`ready()` returns when the member list is complete, and never waits for it forever."""
+
+import asyncio
+import time
+
+import pytest
+
+from plumtree_quic import PlumtreeConfig, testing
+from plumtree_quic.messages import BucketHashes, Rows
+from plumtree_quic.node.member_sync import STALLED_S
+from plumtree_quic.testing import run_in_virtual_time
+from tests.rigs import inside
+from tests.rigs.nodes import node
+
+
+async def seconds_until_ready(joiner):
+    began = time.monotonic()
+    await joiner.ready()
+    return time.monotonic() - began
+
+
+@pytest.mark.parametrize("count", [1, 3, 20])
+def test_members_and_their_handlers_are_known_when_ready_returns(count):
+    async def join():
+        async with testing.cluster(count, config=PlumtreeConfig()) as net:
+            net[-1].handler("pay", bytes)
+            await net.converged()
+            joiner = net.node("joiner")
+            net.delay(0.02, joiner)
+            await joiner.start()
+            assert await seconds_until_ready(joiner) < 1.0
+            assert len(joiner.members()) == count + 1
+            assert [each.handlers for each in joiner.members()].count(("pay",)) == 1
+
+    run_in_virtual_time(join())
+
+
+def test_ready_waits_for_a_slower_seed_if_the_first_one_knows_nobody(pki):
+    async def join():
+        async with testing.cluster(3) as net, node(pki, "empty") as empty:
+            seed = inside.driver(net[0]).endpoint
+            world = asyncio.get_running_loop().world
+            greet = world._greet
+            world._greet = lambda *args: (
+                world.clock.after(0.1, greet, *args) if args[1].endpoint is seed else greet(*args)
+            )
+            async with node(pki, "joiner", seeds=[empty.address, net[0].address]) as joiner:
+                await joiner.ready()
+                assert len(joiner.members()) == 5
+
+    run_in_virtual_time(join())
+
+
+@pytest.mark.parametrize("fault", ["crash", "leave", "no member list"])
+def test_ready_returns_if_the_seed_fails_during_the_sync(fault):
+    async def join():
+        async with testing.cluster(1) as net:
+            if fault == "no member list":
+                seed = inside.driver(net[0])
+                seed._send = lambda effect, send=seed._send: (
+                    isinstance(effect.message, BucketHashes | Rows) or send(effect)
+                )
+            joiner = net.node("joiner")
+            net.delay(0.05, joiner)
+            await joiner.start()
+            await joiner.wait_for_peers(1)
+            assert joiner.readiness() == ("the member list is still being fetched",)
+            if fault == "crash":
+                net.crash(net[0])
+            elif fault == "leave":
+                await net[0].shutdown()
+            assert await seconds_until_ready(joiner) <= STALLED_S + 0.1
+
+    run_in_virtual_time(join())
+
+
+def test_members_stay_ready_while_others_join():
+    async def join():
+        async with testing.cluster(2) as net:
+            members, joiners = list(net), [net.node(name) for name in "xyz"]
+            await asyncio.gather(*(each.ready() for each in members))
+            await asyncio.gather(*(each.start() for each in joiners))
+            for _ in range(200):
+                assert [each.readiness() for each in members] == [(), ()]
+                await asyncio.sleep(0.0005)
+
+    run_in_virtual_time(join())
