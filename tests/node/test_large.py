@@ -20,7 +20,8 @@ from plumtree_quic import (
     testing,
     wire,
 )
-from plumtree_quic.messages import Lane
+from plumtree_quic.messages import Lane, Repair
+from plumtree_quic.node.losses import LOSSES
 from plumtree_quic.node.publisher import CHUNK_BYTES
 from tests.rigs import inside, nodes
 from tests.rigs.byzantine import build_spoiled
@@ -487,3 +488,51 @@ def test_idle_time_does_not_make_the_next_large_message_wait(is_request):
             return took_s
 
     assert max(testing.run_in_virtual_time(send_twice())[1:]) < 0.05
+
+
+def withhold_pieces(server, is_withheld):
+    """Let `server` ignore requests for the pieces whose index `is_withheld`."""
+    driver = inside.driver(server)
+    driver._send = lambda effect, send=driver._send: (
+        (isinstance(effect.message, Repair) and is_withheld(effect.message.bundle.chunk_index))
+        or send(effect)
+    )
+    return lambda: vars(driver).pop("_send")
+
+
+@pytest.mark.parametrize("seed_is_old", [False, True])
+def test_replay_through_a_seed_that_has_half_of_an_old_message_reports_no_loss(seed_is_old):
+    """The seed is itself still replaying. Release 0.2.0 then calls only its own pieces old."""
+
+    async def replay():
+        async with testing.cluster(1, config=LARGE) as net:
+            origin, payload = net[0], data(8 * CHUNK_BYTES)
+            await origin.broadcast(payload)
+            await asyncio.sleep(3)
+            serve_all = withhold_pieces(origin, lambda index: index >= 4)
+            seed, joiner = (net.node(name, store=MemoryStore()) for name in ("seed", "joiner"))
+            await seed.start()
+            replays = [seed.subscribe(since=0)]
+            await asyncio.sleep(1.5)
+            assert seed.stats()["store_bundles"] == 4
+            if seed_is_old:
+                for stream in inside.core(seed).broadcasts.streams.by_key.values():
+                    stream.past.remove(1, 8)
+            with net.partition(origin):
+                await joiner.start()
+                replays.append(joiner.subscribe(since=0))
+                ordered = joiner.subscribe(order="fifo")
+                named = joiner.subscribe(ack="manual", name="log")
+                await joiner.join([seed.address])
+                await asyncio.sleep(0.3)
+            serve_all()
+            await asyncio.sleep(25)
+            await origin.broadcast(b"news")
+            await asyncio.sleep(3)
+            for reader in (replays[1], ordered, named):
+                got = [getattr(x, "payload", x) for x in await collect(reader, reader.pending)]
+                is_whole = reader is replays[1] or seed_is_old
+                assert got == [payload] * is_whole + [b"news"]
+            assert [each for each in LOSSES if joiner.stats().get(each)] == []
+
+    testing.run_in_virtual_time(replay())

@@ -365,9 +365,7 @@ class Plumtree:
 
     def _delivery(self, stream: Stream, message: Gossip | Chunk | Repair, link: Link) -> Deliver:
         bundle = message.bundle
-        history = bool(stream.past) and stream.past.overlaps(bundle.first, bundle.last)
-        if history:
-            stream.past.remove(bundle.first, bundle.last)
+        history = bool(stream.past) and stream.take_past(bundle)
         return Deliver(bundle, message.hop, link.peer, history)
 
     def _is_new(

@@ -107,6 +107,21 @@ class Stream:
         others = self.claimed.missing(first, last)
         return others != [(first, last)] and not any(self.seen.overlaps(*run) for run in others)
 
+    def take_past(self, bundle: Bundle) -> bool:
+        """Return whether a new bundle is history, and update `past`.
+
+        All pieces of a large message get the same answer: it is history only if all of it is.
+        Live subscriptions never get history, so they could not reassemble a mixed message.
+        """
+        if not bundle.is_chunk:
+            is_history = self.past.overlaps(bundle.first, bundle.last)
+            self.past.remove(bundle.first, bundle.last)
+            return is_history
+        is_history = self.past.covers(*bundle.run)
+        if not is_history or self.seen.missing(*bundle.run) == [(bundle.first, bundle.last)]:
+            self.past.remove(*bundle.run)
+        return is_history
+
     def held_runs(self) -> list[Range]:
         """The messages that this node can serve, ascending."""
         runs = self.shelf.held.ranges()

@@ -61,6 +61,10 @@ class Stream(Protocol):
     def seen(self) -> Intervals:
         """Messages that the node does not ask for."""
 
+    @property
+    def past(self) -> Intervals:
+        """Messages from before the node joined that it is still fetching."""
+
     def held_runs(self) -> list[Range]:
         """Messages that it can serve, ascending."""
 
@@ -340,7 +344,8 @@ class Sync:
         row = DigestRow(key[0], key[1], tuple(shown)) if shown else None
         if not link.past:
             return row, None
-        gone = _without(stream.seen.ranges(), held)
+        # History that this node is still fetching is older than the joiner, too.
+        gone = _without(Intervals.of(stream.seen.ranges() + stream.past.ranges()).ranges(), held)
         if shown and gone and gone[0] == (1, shown[0][0] - 1):
             del gone[0]
         gone = gone[-DIGEST_RANGES_PER_ROW_MAX:]
