@@ -14,6 +14,7 @@ from plumtree_quic.node.author import Author
 from plumtree_quic.node.clocks import Loop
 from plumtree_quic.node.counters import Counters
 from plumtree_quic.node.observe.measures import Measures
+from plumtree_quic.node.observe.stall import Bottleneck, Stall
 from plumtree_quic.node.outbox import Outbox, check_message
 from plumtree_quic.node.pace import Pace
 from plumtree_quic.node.pressure import BLOCKED_S, Pressure
@@ -64,6 +65,9 @@ class Publisher:
         publish: sends a bundle, and calls the function beside it once the store has the bundle.
         ask_for_turn: makes the driver call `advance` soon.
         counters, measures: count what is published.
+
+    Attributes:
+        stall: how long broadcasts have waited without success.
     """
 
     _config: PlumtreeConfig
@@ -76,6 +80,7 @@ class Publisher:
     _ask_for_turn: Callable[[], None]
     _counters: Counters
     _measures: Measures
+    stall: Stall = attrs.field(factory=Stall)
     _outbox: Outbox = attrs.field(init=False)
     _next_seq: int = 1
     # Whether the first bundle has left, and until when the next one waits for its answers.
@@ -357,6 +362,12 @@ class Publisher:
     def is_pressed(self) -> bool:
         """Whether something waits for links to have room."""
         return self._large is not None or bool(self._room_waiters.futures)
+
+    def bottleneck(self) -> Bottleneck:
+        """Return why messages cannot be sent faster."""
+        if self._pressure.is_disk_full:
+            return "store"
+        return "members" if self._must_wait or not self.flow.has_room(Lane.BULK) else "links"
 
     def unsent(self) -> int:
         """Return how many bytes were accepted and are in no bundle yet."""

@@ -281,6 +281,7 @@ class Status:
         leaf = self._quic.credentials.leaf
         links = self._living_links()
         ahead, behind = timestamps.ahead(now), timestamps.behind(now)
+        stall, flow = driver.publisher.stall, driver.publisher.flow
         return Facts(
             links=links,
             dial_error=str(driver.dialler.dial_error() or ""),
@@ -289,6 +290,9 @@ class Status:
             lost=lost.sentence(wall) if lost is not None else "",
             left_behind=self._members_behind(),
             left_us=self._left_us.nodes(now),
+            stalled_s=stall.seconds(now),
+            bottleneck=stall.cause,
+            slowest=tuple(flow.audience.names(flow.slowest)),
             deaf=tuple(driver.core.hearing.deaf.values()),
             seeds=len(set(driver.dialler.seeds) - driver.dialler.own_seeds),
             is_seed=bool(driver.dialler.own_seeds),
@@ -312,7 +316,8 @@ class Status:
             has_store=self._store is not None,
             unread=self._delivery.readers.unread(now - UNREAD_S),
             store_failing=self._store.failing if self._store is not None else "",
-            store_errors=grown["store_errors"],
+            store_write_errors=grown["store_write_errors"],
+            store_read_errors=grown["store_read_errors"],
             store_corrupt=grown["store_corrupt"],
             store_full=grown["store_full"],
             disbelieved=grown["disbelieved"],
@@ -346,7 +351,8 @@ class Status:
             "repaired": tree["tree_repaired"],
             "grafts_failed": tree["grafts_failed"],
             "disbelieved": tree["rows_disbelieved"],
-            "store_errors": store.get("store_commit_errors", 0) + store.get("store_read_errors", 0),
+            "store_write_errors": store.get("store_commit_errors", 0),
+            "store_read_errors": store.get("store_read_errors", 0),
             "store_corrupt": store.get("store_corrupt", 0),
             "store_full": driver.counters.store_full,
         }

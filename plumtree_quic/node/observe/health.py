@@ -14,6 +14,7 @@ import attrs
 from plumtree_quic.config import HealthConfig
 from plumtree_quic.ids import NodeId
 from plumtree_quic.node.observe.lost import named
+from plumtree_quic.node.observe.stall import Bottleneck
 from plumtree_quic.node.observe.work import Trouble
 from plumtree_quic.proto.membership.health import SCORE_MAX
 
@@ -32,6 +33,8 @@ LIFE_UNHEALTHY = 20
 # reason. Guesses.
 UNREAD_DEGRADED = 0.05
 UNREAD_S = 2.0
+# Broadcasts may wait this long without any success. Shorter waits are ordinary backpressure.
+STALLED_S = 3.0
 
 
 class HealthStatus(Enum):
@@ -68,6 +71,8 @@ class Facts:
     - Other members: `alive` and `dead`. lost: which have failed, if they were half of the cluster.
       left_behind: those for which `broadcast` no longer waits. left_us: the publishers that no
       longer wait for this node. deaf: those that cannot hear it.
+    - stalled_s: how long broadcasts have waited without any success. bottleneck: for what.
+      slowest: the members that confirm messages last.
     - Seeds: how many (`seeds`) the node was given, without itself. is_seed: whether it is one of
       them, so that the cluster may begin with it. seed_refusal: why a seed that answered refused
       this node, or was refused by it. is_joining: the first call of `join` has not ended.
@@ -80,8 +85,9 @@ class Facts:
     - The cache has `cached` of `cache_max` messages, and `cached_bytes_share` of the bytes that it
       may have. At the present rate messages stay for `cached_s` seconds, and they should stay for
       `cache_ttl_s`.
-    - store_failing: why the store cannot be written now. In the last minute: store_errors, damaged
-      bundles (store_corrupt), and how often the store held links back (store_full).
+    - store_failing: why the store cannot be written now. In the last minute: store_write_errors,
+      store_read_errors, damaged bundles (store_corrupt), and how often the store held links back
+      (store_full).
     - files_error: why a file that is on the disk now cannot be used.
     - unread: each subscription whose oldest message has waited for UNREAD_S: what it reads, and how
       full its buffer is, 0 to 1.
@@ -103,6 +109,9 @@ class Facts:
     left_behind: tuple[NodeId, ...] = ()
     left_us: tuple[NodeId, ...] = ()
     deaf: tuple[NodeId, ...] = ()
+    stalled_s: float = 0.0
+    bottleneck: Bottleneck = "links"
+    slowest: tuple[NodeId, ...] = ()
     seeds: int = 0
     is_seed: bool = False
     seed_refusal: str = ""
@@ -124,7 +133,8 @@ class Facts:
     cache_ttl_s: float = 0.0
     has_store: bool = False
     store_failing: str = ""
-    store_errors: int = 0
+    store_write_errors: int = 0
+    store_read_errors: int = 0
     store_corrupt: int = 0
     store_full: int = 0
     disbelieved: int = 0
@@ -145,7 +155,7 @@ class Facts:
     is_draining: bool = False
 
 
-_SEE_DIALS = ": `dial.failed` in its log says why, where the node runs with --verbose"
+_SEE_DIALS = ": run `plumtree-quic connect` with the address of a member that has no link"
 
 _Found = tuple[HealthStatus, str]
 _BAD, _POOR = HealthStatus.UNHEALTHY, HealthStatus.DEGRADED
@@ -241,11 +251,16 @@ def _files(facts: Facts, _limits: HealthConfig) -> Iterator[_Found]:
 def _store(facts: Facts, _limits: HealthConfig) -> Iterator[_Found]:
     if facts.store_failing:
         yield _BAD, facts.store_failing
-    elif facts.store_errors:
+    elif errors := facts.store_write_errors + facts.store_read_errors:
+        counts = {
+            "`store.failing`": facts.store_write_errors,
+            "`store.unreadable`": facts.store_read_errors,
+        }
+        events = " and ".join(event for event, count in counts.items() if count)
         yield (
             _POOR,
-            f"the store's disk failed {facts.store_errors} times in the last minute, and works "
-            "again: see `store.failing` and `store.unreadable` in the log",
+            f"the store's disk failed {errors} times in the last minute, and works again: see "
+            f"{events} in the log",
         )
     if facts.store_corrupt:
         yield (
@@ -262,6 +277,18 @@ def _store(facts: Facts, _limits: HealthConfig) -> Iterator[_Found]:
 
 
 def _flow(facts: Facts, _limits: HealthConfig) -> Iterator[_Found]:
+    if facts.stalled_s >= STALLED_S:
+        members = named(facts.slowest) or "other members"
+        cause = {
+            "seeds": "no seed has answered yet; check the seeds' names and DNS",
+            "store": "the store's disk is too slow, or does not respond",
+            "members": f"backpressure from {members}; check the CPU, disk and network there",
+            "links": "the links are congested; check bandwidth and packet loss",
+        }[facts.bottleneck]
+        yield (
+            _POOR,
+            f"every broadcast() has blocked or timed out for {facts.stalled_s:.0f} s: {cause}",
+        )
     if facts.left_behind:
         yield (
             _POOR,

@@ -122,6 +122,11 @@ class Audience:
             if (each := self._listeners.get(key[:KEY_BYTES])) is not None and each.is_awaited
         }
 
+    def names(self, begins: Iterable[bytes]) -> list[NodeId]:
+        """The names of those of these members that were alive at the last look."""
+        listeners = self._listeners
+        return sorted(listeners[each].living.node_id for each in begins if each in listeners)
+
     # --- left behind ----------------------------------------------------------------------------
 
     def leave_behind(self, begins: Iterable[bytes]) -> list[NodeId]:

@@ -93,6 +93,7 @@ class Flow:
     Attributes:
         is_quick: whether all neighbours answer as many questions as version 1.2 allows.
         lacked: members that were left behind last lack some message up to this number.
+        slowest: the members that did not answer the last question, or the one that answered last.
         questions, left_behind: how many questions were asked, and members left behind, so far.
     """
 
@@ -116,6 +117,7 @@ class Flow:
         self._look_at = inf
         self._looking = False
         self.is_quick = True
+        self.slowest: set[bytes] = set()
         self.questions = 0
         self.left_behind = 0
 
@@ -203,6 +205,8 @@ class Flow:
         asking.question = None
         window = asking.window
         missing = question.required - question.took_s.keys()
+        took_s = question.took_s
+        self.slowest = set(missing or sorted(took_s, key=took_s.__getitem__)[-1:])
         # Whether the publisher had to wait for the answer.
         was_held = window.was_full
         left = self._too_slow(question, missing, now) if was_held else set()
