@@ -90,8 +90,10 @@ class Alarm:
         return self._next(now) <= now
 
     def pause(self, now: float) -> None:
-        """Handle nothing for a moment: an error has ended a turn."""
-        self._resume_at = now + PAUSE_S
+        """Handle nothing for a moment, then ring: an error has ended a turn."""
+        self.close()
+        self.at = self._resume_at = now + PAUSE_S
+        self._timer = self._loop.call_at(self.at, self._ring)
 
     def close(self) -> None:
         """Ring no more."""

@@ -288,6 +288,7 @@ class Delivery:
 
     def pull(self) -> None:
         """Read from the store again: its disk may have failed before, and work now."""
+        self._settle_soon()  # Restarts the timer if `settle` has raised.
         for catching in self.readers.catching:
             catching.pull()
 

@@ -34,6 +34,8 @@ FAILURES_MAX = 256
 # DIAL_PAUSE_S, so that a long list does not block the event loop.
 DIAL_BURST = 16
 DIAL_PAUSE_S = 0.02
+# Retry a member's name after this time if its lookup failed.
+LOOKUP_RETRY_S = 5.0
 
 
 @attrs.define(eq=False)
@@ -91,6 +93,8 @@ class Dialler:
     _was_this: bool = False
     # How the last dial to each address failed, the newest at the end; none once a link is up.
     _failures: dict[str, DialFailed] = attrs.field(factory=dict)
+    # Members whose names will be looked up again.
+    _retries: dict[NodeId, Timer] = attrs.field(factory=dict)
 
     def __attrs_post_init__(self) -> None:
         self._lookup = self._make_lookup(self._on_slow_name)
@@ -171,6 +175,15 @@ class Dialler:
     def _note_unknown(self, address: str, peer: NodeId, error: LinkError) -> None:
         """The name that a member advertises has no address."""
         self._keep_failure(address, DialFailed((address, 0), peer, error))
+        if peer not in self._retries:
+            at = self._loop.time() + LOOKUP_RETRY_S
+            self._retries[peer] = self._loop.call_at(at, self._retry_lookup, peer)
+
+    def _retry_lookup(self, peer: NodeId) -> None:
+        del self._retries[peer]
+        record = self._core.yours(peer)
+        if record is not None and self._core.overlay.wants(peer):
+            self.want(peer, record.addresses, self._loop.time())
 
     def dial_member(self, peer: NodeId) -> bool:
         """Dial a member once, whether the core wants the link or not; False when it is unknown."""
@@ -415,4 +428,6 @@ class Dialler:
         """Look up no more names, and dial no more seeds."""
         if self._queue_timer is not None:
             self._queue_timer.cancel()
+        for timer in self._retries.values():
+            timer.cancel()
         self._lookup.close()

@@ -493,6 +493,8 @@ class Driver:
             self.ledger.committed(commit)
         except Exception:
             self._note_error("what is safe could not be handed over; going on")
+            if self.ledger.has_due:
+                self._loop.call_soon(self._on_commit, commit)
         self._schedule_turn()
 
     # --- a turn ---------------------------------------------------------------------------------
@@ -515,7 +517,9 @@ class Driver:
             self.core.broadcasts.wants.rests.worked(self._loop.time() - now)
 
     def _on_timer(self) -> None:
-        now = self._loop.time()
+        self._try(self._ring, self._loop.time())
+
+    def _ring(self, now: float) -> None:
         if not self._closing:
             self._alarm.look_at_clocks(now)
         if self._alarm.rang(now) or self.publisher.is_pressed or self.piece_sender.busy:
@@ -540,9 +544,12 @@ class Driver:
                 return
         else:
             self._try(self._transmit, now)
-            self._alarm.set()
+            self._try(self._set_alarm, now)
         if scheduled is not None:
             scheduled.cancel()
+
+    def _set_alarm(self, _now: float) -> None:
+        self._alarm.set()
 
     def _wait_for_answers(self) -> None:
         """The handlers have run. The loop notes their results before it calls the next turn."""
@@ -553,8 +560,8 @@ class Driver:
             step(now)
         except Exception:
             # Nothing that a peer sends may end the node. An exception here is a bug.
-            self._note_error("a turn of the driver failed; going on")
             self._alarm.pause(now)
+            self._note_error("a turn of the driver failed; going on")
 
     def _note_error(self, text: str) -> None:
         self.counters.errors += 1

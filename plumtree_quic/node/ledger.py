@@ -232,11 +232,16 @@ class Ledger:
     def committed(self, commit: Committed) -> None:
         """Note what the store has written and deleted."""
         self._through = max(self._through, commit.through)
-        while self._after and self._after[0][0] <= self._through:
+        while self.has_due:
             self._after.popleft()[1]()
         broadcasts = self._broadcasts()
         for key, (first, last) in commit.evicted:
             broadcasts.streams.evicted(key, first, last)
+
+    @property
+    def has_due(self) -> bool:
+        """Whether functions of `after` are due. Some remain if `committed` has raised."""
+        return bool(self._after) and self._after[0][0] <= self._through
 
     @property
     def is_full(self) -> bool:
