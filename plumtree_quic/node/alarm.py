@@ -40,6 +40,7 @@ class Alarm:
         due: returns when something is due if nothing happens until then.
         ring: called when the timer fires; must call `rang`.
         paused: called with the seconds for which the process, or its machine, stood still.
+        stepped: called with the seconds by which the wall clock was set; negative if backwards.
 
     Attributes:
         at: when the timer fires.
@@ -54,6 +55,7 @@ class Alarm:
     _due: Callable[[float], float]
     _ring: Callable[[], None]
     _paused: Callable[[float], None]
+    _stepped: Callable[[float], None]
     at: float = inf
     _timer: Timer | None = None
     # When the timer fires if nothing is due, and the same after the turn before the last.
@@ -131,6 +133,7 @@ class Alarm:
         )
         self._core().swim.slept(slept_s, now)
         self._paused(jump.slept_s)
+        self._stepped(jump.stepped_s)
         if jump.slept_s >= self._idle_s:
             # The peers have given up these links, while this node's idle timers stood still.
             for link in self._endpoint.links():

@@ -9,7 +9,7 @@ from plumtree_quic import wire
 from plumtree_quic.config import PlumtreeConfig
 from plumtree_quic.errors import ConfigError
 from plumtree_quic.ids import MemberKey
-from plumtree_quic.messages import WHOLE, Bundle, Fact, MemberState, Record
+from plumtree_quic.messages import WHOLE, Bundle, Fact, MemberState, Range, Record
 from plumtree_quic.node.keys import Keys, SignerFace
 from plumtree_quic.security.signatures import Kind, fact_kind
 from plumtree_quic.store.contract import Recovered
@@ -154,6 +154,11 @@ class Author:
             **self.sign(fact_kind(state)),
         )
 
+    def _previous(self) -> Range | None:
+        """Return the last (epoch, number) before this epoch. A wrong clock leaves later ones."""
+        earlier = tuple(each for each in self._recovered.streams if each.key[1] < self.epoch)
+        return Recovered(earlier).last_of(self._keys.key)
+
     def bundle(
         self,
         first: int,
@@ -171,7 +176,7 @@ class Author:
             messages=messages,
             zstd_level=self._zstd_level,
             zstd_bytes_min=self._zstd_bytes_min,
-            previous=self._recovered.last_of(self._keys.key) if first == 1 else None,
+            previous=self._previous() if first == 1 else None,
             chunk=chunk,
             traces=traces,
             headers=headers,

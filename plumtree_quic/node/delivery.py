@@ -71,7 +71,7 @@ class Delivery:
         self._driver = driver
         self._store = store
         self._check = check
-        self._started_ms = time.time_ns() // 1_000_000
+        self._started_at = time.monotonic()
         # Arrival numbers of the store: the first one since the start, and the next to be delivered.
         self._head = self._next_at = store.head if store is not None else 1
         self.readers = Readers(asyncio.get_running_loop())
@@ -135,8 +135,10 @@ class Delivery:
         if not count:
             return
         late_s = time.time() - kept.bundle.signed_at / 1000
-        self.timestamps.arrive(kept.origin, late_s, time.monotonic())
-        if kept.bundle.signed_at >= self._started_ms:
+        now = time.monotonic()
+        self.timestamps.arrive(kept.origin, late_s, now)
+        # Signatures have whole milliseconds.
+        if late_s <= now - self._started_at + 0.001:
             measures = self._driver.measures
             measures.delivery_latency.observe(late_s if late_s > 0.0 else 0.0, count)
             measures.message_hops.observe(kept.hop, count)

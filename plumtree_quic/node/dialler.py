@@ -130,7 +130,7 @@ class Dialler:
         self._ask_for_turn()
 
     def begin_again(self, core: Core, now: float) -> None:
-        """Look for the same seeds and members for a new core."""
+        """Dial the seeds again without backoff, and look for former members. core: may be new."""
         self._core = core
         self._perform(core.dial_seeds(self.seeds, now), now)
         self._perform(core.remember(self._remembered, now), now)

@@ -40,6 +40,7 @@ from plumtree_quic.messages import (
     Gossip,
     Graft,
     GraftRefused,
+    Hello,
     IHave,
     Lane,
     Message,
@@ -74,6 +75,7 @@ from plumtree_quic.node.clocks import Clocks, Loop, Timer, wall_ms
 from plumtree_quic.node.counters import Counters
 from plumtree_quic.node.dialler import Dialler
 from plumtree_quic.node.direct_lane import DirectLane
+from plumtree_quic.node.epochs import STEP_S, Epochs
 from plumtree_quic.node.farewell import Farewell
 from plumtree_quic.node.kept_links import KeptLinks
 from plumtree_quic.node.keys import Keys
@@ -132,7 +134,7 @@ class Sink:
     link_up: a link is up, the member list is complete, or a seed has turned out to be this node.
     link_down: the link to this member went down.
     security_event: an event for the security log.
-    epoch_raised: the node goes on with a later start epoch than the one that it was given.
+    epoch_raised: the node has replaced its start epoch. The new one can be lower.
     superseded: another process speaks under this node's name, so stop.
     """
 
@@ -218,6 +220,7 @@ class Driver:
         self._sink = sink
         self._recovered = recovered or Recovered()
         self.author = Author(keys, config, epoch, self._recovered, self._machine.wall_ms)
+        self._epochs = Epochs(self._machine.wall_ms)
         self._store = store
         # When any link has brought something.
         self._heard_at = inf
@@ -238,7 +241,7 @@ class Driver:
         self.member_sync = MemberSync()
         self.closed = True
         self._closing = False
-        # Whether a link has been up.
+        # Whether a link has been up under this epoch.
         self._was_up = False
         self._scheduled: Timer | None = None
         # The peer that sent the bundle which the core handles now.
@@ -329,6 +332,7 @@ class Driver:
             due=self._next_deadline,
             ring=self._on_timer,
             paused=self._sink.paused,
+            stepped=self._on_clock_step,
         )
 
     def _ask_for_pieces(self, wanted: Collecting) -> None:
@@ -745,11 +749,7 @@ class Driver:
         if peer == self.keys.node_id:
             self._on_own_identity(link, hello.record, event.dialled_address is not None, now)
             return
-        yours = hello.yours
-        if yours is not None and not self._was_up and self.author.is_past(yours):
-            # This node's clock went back, or its state is lost. Start again above its earlier
-            # epoch.
-            self._restart_at(yours, link, now)
+        if not self._check_epoch(hello, now):
             return
         self._was_up = True
         self.counters.links_up += 1
@@ -791,20 +791,69 @@ class Driver:
             "identity.conflict", {"address": address, "epoch": record.epoch, "stops": "that one"}
         )
 
-    def _restart_at(self, past: Record, link: LinkFace, now: float) -> None:
-        """Go on with an epoch above `past`, which looks later than this start."""
+    # --- the start epoch ------------------------------------------------------------------------
+
+    def _on_clock_step(self, stepped_s: float) -> None:
+        """Peers may have rejected this node for its clock, so dial them again now."""
+        self._epochs.stepped_s += stepped_s
+        if abs(stepped_s) <= STEP_S:
+            return
+        self.renew_record()
+        now = self._loop.time()
+        if self.core.table.alive_count() == 1:
+            # Without signatures a link comes up although both ends reject each other's records.
+            self._close_links("clock stepped", now)
+        self.dialler.begin_again(self.core, now)
+
+    def _check_epoch(self, hello: Hello, now: float) -> bool:
+        """Return whether a new link can be used. If not, the node restarts its core, or stops."""
+        members = (row.epoch for row in self.core.table if row.key != self.core.key)
+        epoch = self._epochs.correct(self.author.epoch, hello, members)
+        if epoch is not None:
+            logger.warning(
+                "the node started with a wrong clock and rejoins under a new epoch; the %d "
+                "messages that it has broadcast so far may not reach other members",
+                self.publisher.last_seq,
+                extra={"event": "clock.corrected", "epoch": epoch},
+            )
+            self._restart(epoch, now)
+            return False
+        if self._was_up:
+            return True
+        latest, past = self._epochs.latest(hello), hello.yours
+        if past is None or past.epoch > latest or not self.author.is_past(past):
+            # Messages of others are deleted only if this node has seen its clock being corrected.
+            streams, own_only = self.core.broadcasts.streams, self._epochs.abandoned is None
+            self._perform(streams.forget_after(latest, own_only=own_only), now)
+            return True
         if self.publisher.has_begun:
             # This epoch already has messages, so only the newer start may go on.
             self._sink.superseded(Superseded(past.epoch, next(iter(past.addresses), "")))
-            return
-        self.author.epoch = past.epoch + 1
-        self._sink.epoch_raised(self.author.epoch)
+        else:
+            # This node's clock went back, or its state is lost.
+            self._restart(past.epoch + 1, now)
+        return False
+
+    def _restart(self, epoch: int, now: float) -> None:
+        """Replace the core with one for this epoch, and join again."""
+        self.publisher.flush()
+        self._close_links("newer epoch", now)
+        for row in self.core.table:
+            if self.core.overlay.wants(row.node_id):
+                self.endpoint.unwant(row.node_id, now)
+        former, self.author.epoch, self._was_up = self.core.broadcasts, epoch, False
+        self._sink.epoch_raised(epoch)
         self.core = self._make_core()
-        self.publisher.flow = self.core.published.flow
-        self.ledger.recover(self._recovered)
-        link.close(CloseCode.GOING_AWAY, "newer epoch", now)
+        self.publisher.restart(self.core.published.flow)
+        self._perform(self.core.broadcasts.streams.take_over(former.streams), now)
+        if self._recovered.joined:
+            self.core.broadcasts.arrival.returned()
         self._perform(self.core.start(now), now)
         self.dialler.begin_again(self.core, now)
+
+    def _close_links(self, reason: str, now: float) -> None:
+        for link in tuple(self.endpoint.links()):
+            link.close(CloseCode.GOING_AWAY, reason, now)
 
     # --- effects of the core --------------------------------------------------------------------
 

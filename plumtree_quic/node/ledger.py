@@ -71,8 +71,7 @@ class Ledger:
     Args:
         store: the open store, or None.
         keys: the node's identity, and the certificates that the store keeps beside bundles.
-        broadcasts: returns the broadcast half of the core, which may be replaced before the first
-            link is up.
+        broadcasts: returns the broadcast half of the core, which a new epoch replaces.
         endpoint: has the links on which other nodes ask for messages.
         loop: the event loop.
         wall_ms: the wall clock in milliseconds since 1970.

@@ -3,6 +3,7 @@
 import asyncio
 from collections import Counter, deque
 from collections.abc import Callable, Collection, Sequence
+from functools import partial
 
 import attrs
 
@@ -29,6 +30,9 @@ CHUNK_BYTES = 32_768
 # are guesses, measured on 16 busy processes.
 FORMING_S = (0.05, BLOCKED_S)
 FORMING_ROUND_TRIPS = 4
+
+# A message of this process: (restarts with a new epoch, sequence number).
+_Place = tuple[int, int]
 
 
 @attrs.define(eq=False)
@@ -93,9 +97,10 @@ class Publisher:
     _pace: Pace = attrs.field(factory=lambda: Pace(BLOCKED_S))
     # How much of each link's bulk lane must be acknowledged until the last burst has arrived.
     _underway: dict[LinkFace, int] = attrs.field(factory=dict)
-    # The store has the messages up to this number; calls that wait for a later one.
-    _safe_seq: int = 0
-    _safe_waiters: deque[tuple[int, asyncio.Future[None]]] = attrs.field(factory=deque)
+    # The store has the messages up to this place; calls that wait for a later one.
+    _restarts: int = 0
+    _safe: _Place = (0, 0)
+    _safe_waiters: deque[tuple[_Place, asyncio.Future[None]]] = attrs.field(factory=deque)
     _room_waiters: Waiters = attrs.field(factory=Waiters)
     _large_waiters: Waiters = attrs.field(factory=Waiters)
     _closed: bool = False
@@ -106,6 +111,16 @@ class Publisher:
     def skip_forming(self) -> None:
         """Never wait for answers to the first bundle. Only for links that take no time."""
         self._formed = True
+
+    def restart(self, flow: Flow) -> None:
+        """Number messages from 1 again, for a new epoch. Call `flush` under the old one first."""
+        self.flow, self._next_seq = flow, 1
+        self._restarts += 1
+        if (large := self._large) is not None:
+            # The pieces of the old epoch are of no use, so send all of them again.
+            large.unsafe += large.at
+            large.first, large.at = 1, 0
+            self._next_seq += large.count
 
     # --- small messages -------------------------------------------------------------------------
 
@@ -186,7 +201,7 @@ class Publisher:
         bundle = self._author.bundle(self._next_seq, messages, traces, headers)
         self._outbox.clear()
         self._next_seq += len(messages)
-        self._send(bundle, lambda: self._on_safe(bundle.last))
+        self._send(bundle, partial(self._on_safe, (self._restarts, bundle.last)))
 
     def _send(self, bundle: Bundle, is_safe: Callable[[], None]) -> None:
         counters, now = self._counters, self._loop.time()
@@ -281,9 +296,9 @@ class Publisher:
 
     # --- the store ------------------------------------------------------------------------------
 
-    def _on_safe(self, seq: int) -> None:
-        self._safe_seq = seq
-        while self._safe_waiters and self._safe_waiters[0][0] <= seq:
+    def _on_safe(self, place: _Place) -> None:
+        self._safe = place
+        while self._safe_waiters and self._safe_waiters[0][0] <= place:
             waiter = self._safe_waiters.popleft()[1]
             if not waiter.done():
                 waiter.set_result(None)
@@ -304,15 +319,17 @@ class Publisher:
         """
         if any(each.first <= last < each.first + each.count for each in self._unsafe_large):
             return False
-        return last <= self._safe_seq
+        return (self._restarts, last) <= self._safe
 
     async def wait_until_safe(self, seq: int) -> bool:
         """Wait until the store has this message; return False when the node ends before."""
-        if seq > self._safe_seq and not self._closed:
+        # A number above `last_seq` was given out just before a restart.
+        place = (self._restarts - (seq > self.last_seq), seq)
+        if place > self._safe and not self._closed:
             waiter = self._loop.create_future()
-            self._safe_waiters.append((seq, waiter))
+            self._safe_waiters.append((place, waiter))
             await waiter
-        return seq <= self._safe_seq
+        return place <= self._safe
 
     # --- time -----------------------------------------------------------------------------------
 

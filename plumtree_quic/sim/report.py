@@ -289,7 +289,7 @@ class Journal:
 
     def check_incarnation(self, life: Life, epoch: int, incarnation: int) -> None:
         """Check that the incarnation of a node only grows within an epoch."""
-        if (epoch, incarnation) < life.incarnation:
+        if epoch == life.incarnation[0] and incarnation < life.incarnation[1]:
             raise Violation(f"the incarnation of {life.name} fell to {incarnation}")
         life.incarnation = epoch, incarnation
 

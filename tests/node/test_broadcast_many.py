@@ -109,7 +109,7 @@ async def test_all_of_many_messages_are_covered_or_none_counts(pki):
 async def test_with_a_store_on_a_disk_all_of_many_are_there_when_the_call_returns(pki, tmp_path):
     async with node(pki, "a", store=SqliteStore(tmp_path / "a.db")) as a:
         receipt = await a.broadcast_many(numbered(2_500))
-        assert inside.publisher(a)._safe_seq == receipt._last == 2_500
+        assert inside.publisher(a)._safe[1] == receipt._last == 2_500
 
 
 async def test_a_topic_is_judged_again_by_a_new_policy(pki):

@@ -4,8 +4,10 @@ import pytest
 
 from plumtree_quic import PlumtreeConfig
 from plumtree_quic.config import SyncConfig
+from plumtree_quic.node.publisher import CHUNK_BYTES
 from plumtree_quic.proto.effects import MemberFailed
 from plumtree_quic.sim.cluster import Cluster
+from plumtree_quic.sim.host import sim_id
 
 OTHERS = 5
 
@@ -94,3 +96,87 @@ def test_a_slow_node_takes_its_time_and_loses_nothing():
     assert cluster.settled()
     assert cluster.agreed()
     assert len(cluster.journal.story_of(bundle).latencies) == OTHERS
+
+
+# --- clocks that are days off ---------------------------------------------------------------------
+
+DAYS_S = 3 * 86_400
+
+
+def start_with_clock(cluster, name, ahead_s, *seeds):
+    """Start a node on a machine whose clock is wrong from the beginning."""
+
+    def set_clock(host):
+        host.set_clock(ahead_s)
+        host._clocks.look()
+        host.driver.author.epoch = host.wall_ms()
+
+    # Nodes reject each other's signatures meanwhile.
+    cluster.liars.update(sim_id(each) for each in (*cluster.hosts, name))
+    cluster.on_start = set_clock
+    return cluster.start(name, *seeds)
+
+
+def check_joined(cluster, hosts):
+    assert cluster.run(5.0, cluster.agreed)
+    cluster.run(2.0)
+    for host in hosts:
+        assert host.superseded is None
+        assert abs(host.epoch - cluster.wall_ms()) < 3_600_000
+        got = []
+        cluster.hosts["n000"].consumer = got.append
+        bundle = host.publish(b"with the right clock")
+        cluster.run(1.0)
+        assert [each.bundle.raw for each in got] == [bundle.raw]
+
+
+@pytest.mark.parametrize("ahead_s", [DAYS_S, -DAYS_S])
+def test_a_member_that_restarted_with_a_wrong_clock_rejoins_after_the_correction(ahead_s):
+    cluster, _ = ready()
+    cluster.crash("n003")
+    host = start_with_clock(cluster, "n003", ahead_s, "n000")
+    host.publish(b"with the wrong clock")
+    cluster.run(120.0)
+    assert host.view() == {"n003"}
+    host.set_clock(0.0)
+    check_joined(cluster, [host])
+
+
+def test_two_nodes_that_have_met_under_one_wrong_clock_both_join():
+    cluster, _ = ready()
+    hosts = [start_with_clock(cluster, name, DAYS_S, "n000", "x") for name in "xy"]
+    cluster.run(20.0)
+    hosts[0].publish(b"with the wrong clock")
+    cluster.run(20.0)
+    assert hosts[0].view() == {"x", "y"}
+    for host in hosts:
+        host.set_clock(0.0)
+    check_joined(cluster, hosts)
+
+
+@pytest.mark.parametrize("ahead_s", [DAYS_S, -DAYS_S])
+def test_a_member_whose_clock_goes_wrong_for_a_while_keeps_its_epoch(ahead_s):
+    cluster, hosts = ready()
+    cluster.liars.update(host.id for host in hosts)
+    epoch = hosts[3].epoch
+    hosts[3].set_clock(ahead_s)
+    cluster.run(60.0)
+    hosts[3].set_clock(0.0)
+    cluster.start("late", "n003")
+    cluster.run(10.0)
+    check_joined(cluster, [hosts[3]])
+    assert hosts[3].epoch == epoch
+
+
+def test_a_large_message_in_progress_is_sent_again_under_the_new_epoch():
+    cluster, hosts = ready()
+    host = start_with_clock(cluster, "x", DAYS_S, "n000")
+    publisher, got = host.driver.publisher, []
+    publisher._may_send_piece = lambda _now: publisher._large.at < 2 or cluster.agreed()
+    done = publisher.accept_large("", bytes(4 * CHUNK_BYTES))[2]
+    cluster.run(5.0)
+    hosts[0].consumer = got.append
+    host.set_clock(0.0)
+    cluster.run(10.0)
+    assert sorted(each.bundle.first for each in got) == [1, 2, 3, 4]
+    assert done.result()

@@ -18,7 +18,7 @@ from plumtree_quic.proto.broadcast.hashes import SeenHashes
 from plumtree_quic.proto.broadcast.links import Link, Links
 from plumtree_quic.proto.broadcast.missing import Missing, StreamKey
 from plumtree_quic.proto.broadcast.owed import Owed
-from plumtree_quic.proto.effects import Effect, FloorMoved, Forgotten
+from plumtree_quic.proto.effects import Effect, FloorMoved, Forgotten, OriginForgotten
 
 EPOCHS_MAX = 8
 # Limit for an origin whose older epochs are in the store. Otherwise an origin that restarts often
@@ -226,6 +226,18 @@ class Streams:
             self._close(stream, effects)
         del self.origins[origin.key]
 
+    def forget_after(self, latest: int, *, own_only: bool) -> list[Effect]:
+        """Close the streams with an epoch above `latest`, which a wrong clock has produced.
+
+        Call before the first link is up: peers would reject their messages again and again.
+        """
+        effects: list[Effect] = []
+        for origin in [self.own.origin] if own_only else self.origins.values():
+            for epoch in [each for each in origin.epochs if each > latest]:
+                self._close(origin.epochs.pop(epoch), effects)
+                effects.append(OriginForgotten(origin.key))
+        return effects
+
     def is_below_floor(self, bundle: Bundle) -> bool:
         """Whether `bundle` may be a copy of a message that this node has forgotten."""
         origin = self.origins.get(bundle.origin)
@@ -284,6 +296,19 @@ class Streams:
         for run in held:
             stream.kept.add(*run)
         self._hashes.touch(key)
+        return effects
+
+    def take_over(self, former: "Streams") -> list[Effect]:
+        """Like `recover`, from the core that this one replaces."""
+        self.floor_ms, self.floors_ms = former.floor_ms, former.floors_ms
+        self.newest_ms = former.newest_ms
+        effects: list[Effect] = []
+        for key in sorted(former.by_key, key=lambda each: each[1]):
+            old = former.by_key[key]
+            if old.seen:
+                effects += self.recover(
+                    key, old.seen.ranges(), old.claimed.ranges(), old.kept.ranges()
+                )
         return effects
 
     def _recover_times(self, key: StreamKey, ms: int) -> None:
