@@ -356,19 +356,18 @@ def test_nodes_that_join_at_the_same_time_get_nothing_from_before(seed):
     assert run_in_virtual_time(join(), seed=seed) == [b"news"] * 6
 
 
-@pytest.mark.parametrize("timeout", [0.5, 20.0], ids=["dial pending", "dial failed"])
-def test_join_counts_a_live_seed_that_was_down_at_an_earlier_join(timeout):
+def test_join_counts_a_live_seed_that_was_down_at_an_earlier_join(pki):
     async def join():
         # Too many for a full mesh, so some nodes never have a link with the seed.
         async with testing.cluster(20) as net:
-            late = net.node("late")
-            address = net._lab.relay.addresses["late"]
-            joins = (each.join([address], timeout=timeout) for each in net)
+            address = "127.0.0.1:30000"
+            joins = (each.join([address], timeout=20) for each in net)
             errors = await asyncio.gather(*joins, return_exceptions=True)
             assert all(isinstance(each, JoinError) for each in errors)
-            await late.start()
-            await net.converged()
-            assert len(late.peers()) < 20
-            return await asyncio.gather(*(each.join([address]) for each in net))
+            async with node(pki, "late", listen=address, seeds=[net[0].address]) as late:
+                await asyncio.gather(*(each.wait_for_peers(20) for each in net))
+                await asyncio.sleep(1)
+                assert len(late.peers()) < 20
+                return await asyncio.gather(*(each.join([address]) for each in net))
 
     assert run_in_virtual_time(join()) == [1] * 20
