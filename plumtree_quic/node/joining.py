@@ -4,6 +4,7 @@ import asyncio
 import logging
 import time
 from collections.abc import Callable, Collection, Sequence
+from math import inf
 
 import attrs
 
@@ -61,7 +62,8 @@ class Joining:
         if not others:
             return 0
         self._status.is_joining = True
-        alone_at = time.monotonic() + FIRST_S
+        began_at = time.monotonic()
+        alone_at = began_at + FIRST_S
         try:
             async with asyncio.timeout(timeout_s):
                 while not self._has_answer(others):
@@ -82,8 +84,13 @@ class Joining:
         finally:
             self._status.has_joined = True
         await asyncio.sleep(OTHER_SEEDS_S)
-        until = time.monotonic() + RETRY_S
-        while self._is_retrying(others) and time.monotonic() < until:
+        retry_until = time.monotonic() + RETRY_S
+        end_by = inf if timeout_s is None else began_at + timeout_s
+        # The node is ready when this returns, so wait for the member list, too.
+        while (now := time.monotonic()) < end_by and (
+            self._driver().member_sync.is_pending
+            or (now < retry_until and self._is_retrying(others))
+        ):
             await self._changed.wait(OTHER_SEEDS_S)
         return self._driver().core.seeds.greeted(others)
 

@@ -85,3 +85,12 @@ def test_members_stay_ready_while_others_join():
                 await asyncio.sleep(0.0005)
 
     run_in_virtual_time(join())
+
+
+def test_a_node_is_ready_when_join_returns(pki):
+    async def join():
+        async with testing.cluster(3) as net, node(pki, "joiner") as joiner:
+            assert await joiner.join([net[0].address, "127.0.0.1:30000"]) == 1
+            assert (joiner.readiness(), len(joiner.members())) == ((), 4)
+
+    run_in_virtual_time(join())
