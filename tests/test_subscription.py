@@ -11,7 +11,8 @@ import pytest
 from plumtree_quic import Message, NodeId, wire
 from plumtree_quic.ids import member_key
 from plumtree_quic.node.readers.message import open_messages, with_ack
-from plumtree_quic.node.readers.subscription import Subscription
+from plumtree_quic.node.readers.subscription import OrderedSubscription, Subscription, close_durable
+from plumtree_quic.store.contract import Kept
 
 ORIGIN = NodeId.parse("spiffe://test/node/a")
 
@@ -38,6 +39,14 @@ def test_a_delivered_message_is_like_one_that_a_program_makes():
     assert weakref.ref(given)() is given
     with pytest.raises(attrs.exceptions.FrozenInstanceError):
         given.topic = "other"
+
+
+def test_closing_a_durable_subscription_does_not_skip_a_missing_message():
+    reader = OrderedSubscription(lambda _: None, None, False, 9, gap_timeout_s=30, quiet_s=1)
+    reader.begin(member_key(ORIGIN), 5, 6, 0.0)
+    reader.take(Kept(1, bundle(("a", b"1")), 1, ORIGIN), opened(("a", b"1")), 0.0)
+    close_durable(reader)
+    assert (reader.is_open, reader.held, reader.pending) == (False, 1, 0)
 
 
 def test_messages_of_a_bundle_are_numbered_in_its_order():

@@ -36,6 +36,7 @@ from plumtree_quic.node.node import (
     read_crls_of,
     service_of,
     state_dir_of,
+    wait_for_clients,
 )
 from plumtree_quic.node.permissions import warn_if_writable
 from plumtree_quic.node.reply import Reply
@@ -101,6 +102,7 @@ class ControlServer:
         # Whoever has the first socket may replace the second one.
         self.programs_path.unlink(missing_ok=True)
         await self._programs.start(self._bind(self.programs_path))
+        wait_for_clients(self._node, self._programs.finish)
 
     @property
     def programs_path(self) -> Path:

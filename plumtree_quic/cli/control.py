@@ -232,8 +232,8 @@ def drain(state_dir: str, as_json: bool) -> None:
         click.echo("drained")
     if not done:
         raise LinkError(
-            "it takes no more broadcasts, but not all members have what it sent; its log says who "
-            "has not acknowledged it, or that nobody has let the node in"
+            "it takes no more broadcasts, but not all members have what it sent; "
+            "`plumtree-quic status` shows whether it has joined, and which members are slow"
         )
 
 

@@ -6,6 +6,8 @@ import pwd
 import stat
 from pathlib import Path
 
+from plumtree_quic.system import ADD_TO_GROUP
+
 
 def why_closed(path: Path) -> str:
     """Explain a PermissionError for `path`, a socket in a state directory."""
@@ -19,8 +21,9 @@ def why_closed(path: Path) -> str:
         return f"no node answers at {path} ({error.strerror})"
     if info.st_mode & (needed << 3):
         group = _name_of_group(info.st_gid)
+        add = ADD_TO_GROUP.format(group=group, user=user)
         return (
-            f"this node is for the group {group}: add this user with `usermod -aG {group} {user}`, "
+            f"this node is for the group {group}: add this user with `{add}`, "
             "and try again in a new session"
         )
     return (

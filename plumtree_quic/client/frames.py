@@ -16,6 +16,7 @@ from plumtree_quic.errors import ConfigError, PlumtreeError
 if TYPE_CHECKING:
     # The blocking client must not load it: it imports ssl, which gevent wants to patch first.
     import asyncio
+from plumtree_quic.system import SOCKET_PATH_BYTES_MAX
 
 VERSION = 1
 SOCKET_NAME = "node.sock"
@@ -30,8 +31,6 @@ WAITING_BYTES_MAX = 64 << 10
 LARGE_BYTES = 1 << 20
 """Longer frames count against a budget that the programs of a node share."""
 _SIZE_BYTES = 4
-# The path of a Unix socket has at most 107 bytes on Linux (unix(7)).
-_PATH_BYTES_MAX = 107
 
 # `json.dumps` makes an encoder for each call, and `json.loads` guesses the encoding.
 _to_json = json.JSONEncoder(separators=(",", ":")).encode
@@ -46,8 +45,8 @@ def socket_of(state_dir: str | os.PathLike[str]) -> Path:
     path = Path(state_dir) / SOCKET_NAME
     if not _fits(path):
         raise ConfigError(
-            f"{str(path)!r} is longer than {_PATH_BYTES_MAX} bytes, the limit for a Unix socket; "
-            "choose a shorter state directory"
+            f"{str(path)!r} is longer than {SOCKET_PATH_BYTES_MAX} bytes, the limit for a Unix "
+            "socket; choose a shorter state directory"
         )
     return path
 
@@ -62,7 +61,7 @@ def sockets_in(state_dir: str | os.PathLike[str]) -> list[Path]:
 
 
 def _fits(path: Path) -> bool:
-    return len(os.fsencode(path)) <= _PATH_BYTES_MAX
+    return len(os.fsencode(path)) <= SOCKET_PATH_BYTES_MAX
 
 
 def pack(fields: Mapping[str, Any], rest: bytes = b"") -> bytes:

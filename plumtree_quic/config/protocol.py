@@ -325,7 +325,7 @@ class PlumtreeConfig:
     (guess: 20 MB/s at 10 ms)."""
 
     shutdown_timeout: float = seconds_field(10.0, 0.1, 300)
-    """Seconds that leaving `async with` may take to hand over messages and to close. 10 s (guess;
+    """Seconds that a graceful shutdown may take to finish work, flush and close. 10 s (guess;
     below the 30 s that Kubernetes waits)."""
 
     def __attrs_post_init__(self) -> None:

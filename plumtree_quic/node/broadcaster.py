@@ -2,6 +2,7 @@
 
 import asyncio
 import contextlib
+import math
 import time
 from collections.abc import Awaitable, Callable, Sequence
 from typing import TYPE_CHECKING, NoReturn, TypeVar
@@ -14,6 +15,7 @@ from plumtree_quic.errors import MessageTooLarge, NodeClosed, NotAllowed, StoreE
 from plumtree_quic.ids import NodeId
 from plumtree_quic.node.driver import Driver
 from plumtree_quic.node.early import Early
+from plumtree_quic.node.observe.stall import Bottleneck
 from plumtree_quic.node.receipt import Receipt, receipt_of
 from plumtree_quic.security.policy import Policy
 from plumtree_quic.store.contract import MessageStore
@@ -122,7 +124,7 @@ class Broadcaster:
                     numbered(kept.id.seq, kept.id.seq + len(payloads) - 1)
                 return kept
             said = "no seed has answered yet; nothing was sent"
-            await _in_time(self.early.is_over.wait(), deadline, said)
+            await _in_time(driver, self.early.is_over.wait(), deadline, said, "seeds")
             self._accepting()
         at = first = last = accepted = 0
         while at < len(payloads):
@@ -137,7 +139,7 @@ class Broadcaster:
                 continue
             if not driver.publisher.has_room:
                 said = "there was no room" + (_others(at, len(payloads)) or "; nothing was sent")
-                await _in_time(driver.publisher.wait_for_room(), deadline, said)
+                await _in_time(driver, driver.publisher.wait_for_room(), deadline, said)
                 self._accepting()
             some = payloads[at : at + wire.BUNDLE_MESSAGES_MAX]
             last, taken, full = driver.publisher.accept(topic, some, trace, headers)
@@ -153,8 +155,10 @@ class Broadcaster:
             said = f"message {last} is on its way, and not yet in the store"
             if first != last:
                 said = f"messages {first} to {last} are on their way, and not all in the store"
-            if not await _in_time(driver.publisher.wait_until_safe(accepted), deadline, said):
+            safe = driver.publisher.wait_until_safe(accepted)
+            if not await _in_time(driver, safe, deadline, said, "store"):
                 self._raise_ended("the node was shut down before the broadcast was in its store")
+        driver.publisher.stall.since = math.inf
         if self.settle is not None:
             await self.settle()
         return receipt_of(self.me, driver.author.epoch, first, last, self._running)
@@ -172,7 +176,7 @@ class Broadcaster:
         """Send a message that takes several bundles; return its first and its last number."""
         driver = self._accepting()
         said = f"another large message is being sent; nothing was sent of this one{others}"
-        await _in_time(driver.publisher.wait_for_large(), deadline, said)
+        await _in_time(driver, driver.publisher.wait_for_large(), deadline, said)
         driver = self._accepting()
         driver.measures.message_size.observe(len(payload))
         seq, last, done = driver.publisher.accept_large(topic, payload, trace, headers)
@@ -180,7 +184,7 @@ class Broadcaster:
             numbered(seq, last)
         said = f"message {seq} is on its way, and not all of it has left{others}"
         # The message has numbers now, so it is sent even if this call is cancelled.
-        if not await _in_time(asyncio.shield(done), deadline, said):
+        if not await _in_time(driver, asyncio.shield(done), deadline, said):
             self._raise_ended("the node was shut down before all of the broadcast was sent")
         return seq, last
 
@@ -220,14 +224,24 @@ class Broadcaster:
         raise NodeClosed(text)
 
 
-async def _in_time(waiting: Awaitable[_T], deadline: float | None, said: str) -> _T:
+async def _in_time(
+    driver: Driver,
+    waiting: Awaitable[_T],
+    deadline: float | None,
+    said: str,
+    cause: Bottleneck | None = None,
+) -> _T:
     """Await `waiting` until `deadline` (monotonic), then raise TimedOut with the text `said`."""
-    left_s = None if deadline is None else deadline - time.monotonic()
+    publisher, now = driver.publisher, time.monotonic()
+    left_s = None if deadline is None else deadline - now
+    publisher.stall.begin_wait(cause or publisher.bottleneck(), now)
     try:
         async with asyncio.timeout(left_s):
             return await waiting
     except TimeoutError:
         raise TimedOut(said)
+    finally:
+        publisher.stall.end_wait(time.monotonic())
 
 
 def _others(at: int, count: int) -> str:

@@ -8,6 +8,8 @@ import asyncio
 import time
 from collections.abc import Callable
 
+import attrs
+
 from plumtree_quic.config import PlumtreeConfig
 from plumtree_quic.errors import (
     ConfigError,
@@ -23,6 +25,7 @@ from plumtree_quic.node.callbacks import Callbacks
 from plumtree_quic.node.driver import Driver
 from plumtree_quic.node.observe.timestamps import Timestamps
 from plumtree_quic.node.observe.windows import WINDOW_S
+from plumtree_quic.node.readers.bookmark import take_bookmark
 from plumtree_quic.node.readers.catchup import CatchUp, Place
 from plumtree_quic.node.readers.message import Message, open_messages
 from plumtree_quic.node.readers.readers import Readers
@@ -83,6 +86,7 @@ class Delivery:
         if store is not None:
             former = frozenset(each.key for each in recovered.streams)
             self._large.recover(store, former, self._head)
+        self._bookmark = take_bookmark(store) if store is not None and store.head > 1 else None
         self._signers = StoredSigners(driver.keys.check_stored, driver.offences)
         self.delivered = self._oversized = 0
         self.timestamps = Timestamps(WINDOW_S)
@@ -161,8 +165,20 @@ class Delivery:
 
     # --- subscriptions --------------------------------------------------------------------------
 
-    def subscribe(self, wanted: Wanted) -> Reader:
-        """Open a subscription.
+    def resume(self, wanted: Wanted) -> Reader:
+        """Open the subscription of a subscriber at the start, from where the shutdown cut it."""
+        if self._bookmark is None or wanted.is_stored:
+            return self.subscribe(wanted)
+        stored = attrs.evolve(wanted, is_stored=True, when_full="wait")
+        return self.subscribe(stored, self._bookmark)
+
+    def position(self, reader: Reader) -> int:
+        """Return the arrival number of the first message that `reader` has not got."""
+        feeding = self.readers.feeding(reader)
+        return self._next_at if feeding is None else feeding.next_at
+
+    def subscribe(self, wanted: Wanted, start_at: int | None = None) -> Reader:
+        """Open a subscription. start_at: an earlier arrival number, for one that reads the store.
 
         Raises:
             ConfigError, LocalProtocolError, StoreError: as `Node.subscribe`.
@@ -186,7 +202,7 @@ class Delivery:
             reader.on_gap = wanted.on_gap
         self.readers.add(reader, wanted.uid)
         if self._store is not None and wanted.is_stored:
-            self._catch_up(self._store, reader, wanted, key)
+            self._catch_up(self._store, reader, wanted, key, start_at or self._next_at)
         return reader
 
     def _new_ordered(self, wanted: Wanted) -> OrderedSubscription:
@@ -211,10 +227,12 @@ class Delivery:
                 ordered.begin(key, epoch, self._large.chunks.begin(key, epoch, next_seq), now)
         return ordered
 
-    def _catch_up(self, store: MessageStore, reader: Reader, wanted: Wanted, name: str) -> None:
+    def _catch_up(
+        self, store: MessageStore, reader: Reader, wanted: Wanted, name: str, start_at: int
+    ) -> None:
         """Let this subscription read from the store whenever it is behind. name: its key there."""
         since_ms = wanted.since_ms
-        place = Place(self._next_at if since_ms is None else 1, since_ms, self._next_at)
+        place = Place(start_at if since_ms is None else 1, since_ms, self._next_at)
         if name:
             try:
                 state = store.reader(name, None if since_ms is None else 1)

@@ -307,6 +307,7 @@ class Driver:
             wanted=lambda peer: self.core.overlay.wants(peer),  # noqa: PLW0108
             features=Feature.PIECES
             | Feature.AUTHORIZATION
+            | Feature.GOAWAY
             | (0 if self.keys.signer is not None else Feature.UNSIGNED),
             judge_hello=self.admission.judge_hello,
             admit=lambda peer, key: self.admission.may_link(peer, key, self._loop.time()),

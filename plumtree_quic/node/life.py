@@ -132,6 +132,7 @@ class Life:
         accepts_broadcasts: False from step 3 of the shutdown on.
         context: the context variables of `start`. Each call of a user function gets a copy.
         tasks: run until the node closes.
+        finish_clients: polled in step 2 of the shutdown; whether clients are still sending acks.
         keeper: writes the known peers, for the last time after `links_closed`.
         place: the node's address and its own directory.
         peers: woken when a link comes up or a member joins.
@@ -170,6 +171,7 @@ class Life:
     accepts_broadcasts: bool = True
     context: Context = attrs.field(factory=Context)
     tasks: list[Supervised] = attrs.field(factory=list)
+    finish_clients: Callable[[], bool] = lambda: False
     keeper: Supervised | None = None
     _reading_crls: asyncio.Future[None] | None = None
     # For `successor`: what the application registered before the start, and after the end.
@@ -365,7 +367,7 @@ class Life:
             self.tasks.append(Supervised("join", partial(self._join, joining, early)))
         self._tell_security(self._renewal.begin(driver))
         self._note_certificate()
-        self.subscribers.begin()
+        self.subscribers.begin(delivery.resume)
         logger.info(
             "node %s listens on %s", me, driver.author.address, extra={"event": "node.started"}
         )

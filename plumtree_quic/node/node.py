@@ -372,9 +372,9 @@ class Node(NotPicklable):
 
         The node does not dial a seed at which it knows a living member already.
 
-        Returns soon after the first answer. The result can be 0 when another member has let the
-        node in. It is 0, too, when one of the seeds is this node, and no other has answered within
-        5 s: this node may be the first of its cluster.
+        Returns once a seed has answered and the member list is complete. The result can be 0 when
+        another member has let the node in. It is 0, too, when one of the seeds is this node, and no
+        other has answered within 5 s: this node may be the first of its cluster.
 
         Raises:
             JoinError: no seed has let the node in within `timeout` seconds. The node goes on trying
@@ -972,10 +972,10 @@ class Node(NotPicklable):
         """Tell all other members these values about this node. They find them in `Member.data`.
 
         Values that you do not name stay, and None removes one. All together take at most 512 bytes
-        of JSON, or less beside very large certificates. The others usually know them within a
-        second. Frequent changes may wait for 10 s, and then leave together. You can call this
-        before the start, too; if the certificates then leave no room, the node starts without the
-        values, and logs a warning.
+        of JSON, or less beside very large certificates. Other members know them within a second.
+        After a burst of 20 updates, the node sends one every 10 s, with the latest values. You can
+        call this before the start, too; if the certificates then leave no room, the node starts
+        without the values, and logs a warning.
 
         Raises:
             ConfigError: a value has no JSON, or all together are too large.
@@ -1056,10 +1056,10 @@ class Node(NotPicklable):
     def readiness(self) -> tuple[str, ...]:
         """Say why others should not rely on the node yet. The result is empty when it is ready.
 
-        A node is ready when it has started, its certificate is valid, it takes broadcasts, and it
-        reaches another member. A node that reaches none becomes ready, too, when its `join` has
-        ended and it has waited up to a minute, unless a link to a seed is refused: it may be the
-        first node of its cluster, or the last.
+        A node is ready when it has started, its certificate is valid, it takes broadcasts, it
+        reaches another member, and it has fetched the member list. A node that reaches none becomes
+        ready, too, when its `join` has ended and it has waited up to a minute, unless a link to a
+        seed is refused: it may be the first node of its cluster, or the last.
         """
         return self._life.readiness()
 
@@ -1102,6 +1102,11 @@ def driver_of(node: Node) -> "Driver | None":
 def service_of(node: Node) -> Service:
     """Return who serves the operator of `node`. For this package's own servers."""
     return node._service
+
+
+def wait_for_clients(node: Node, finish: Callable[[], bool]) -> None:
+    """Let a graceful stop of `node` wait while `finish` returns True. For `ControlServer`."""
+    node._life.finish_clients = finish
 
 
 def abort(node: Node) -> None:

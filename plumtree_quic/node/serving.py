@@ -142,6 +142,8 @@ async def _run(
         # A shell lets programs in the background ignore SIGINT.
         if signal.getsignal(number) is not signal.SIG_IGN:
             loop.add_signal_handler(number, on_signal)
+    # A container may start with SIGTERM blocked, so that PID 1 does not lose an early one.
+    signal.pthread_sigmask(signal.SIG_UNBLOCK, [signal.SIGTERM])
     service.on_leave = stop.set
     async with _serving(node, service):
         # What was imported stays anyway. Otherwise each full garbage collection stops the loop for

@@ -28,6 +28,7 @@ from plumtree_quic.node.delivery import Delivery
 from plumtree_quic.node.driver import Driver
 from plumtree_quic.node.functions import Call, Outcome, blocked_call, current_call
 from plumtree_quic.node.joining import Joining
+from plumtree_quic.node.readers.bookmark import set_bookmark
 from plumtree_quic.node.stores import close_store
 from plumtree_quic.node.threads import outlast
 
@@ -77,6 +78,8 @@ class Shutdown:
     _left_at: float | None = None
     _leaving: asyncio.Task[None] | None = None
     _closing: asyncio.Task[None] | None = None
+    # The first arrival number that subscribers have not got.
+    _cut_at: int | None = None
     _is_flushed: bool = False
     _is_aborted: bool = False
     _is_interrupted: bool = False
@@ -223,8 +226,10 @@ class Shutdown:
     async def _finish_subscribers(self) -> None:
         """The rest of step 2."""
         life = self._life
+        self._cut_at = max(map(self._delivery.position, life.subscribers.transient()), default=None)
         life.subscribers.close()
-        await self._wait(self._busy, self._deadline(LAST_CALL_BY))
+        deadline = self._deadline(LAST_CALL_BY)
+        await self._wait(lambda: life.finish_clients() or self._busy(), deadline)
         life.subscribers.stop()
         life.handlers.reject_waiting()
         await self._wait(self._busy, self._deadline(WORK_BY))
@@ -260,6 +265,8 @@ class Shutdown:
         finally:
             try:
                 if life.store is not None:
+                    if self._cut_at is not None:
+                        set_bookmark(life.store, self._cut_at)
                     await close_store(life.store, max(0.0, end_by - time.monotonic()))
             finally:
                 self._end_waiting_calls()

@@ -148,7 +148,7 @@ class Subscribers:
         thread = None if is_async else Workers(1, f"subscriber {name}")
         each = _Subscriber(said, wanted, function, on_gap, thread, Work(f"subscriber {said}"))
         if self._is_open:
-            self._begin(each)
+            self._begin(each, self._subscribe)
         self._all.append(each)
 
     def busy(self) -> list[str]:
@@ -163,14 +163,14 @@ class Subscribers:
             found += [task.trouble(now) for task in each.tasks]
         return [trouble for trouble in found if trouble is not None]
 
-    def begin(self) -> None:
-        """The node runs: open all subscriptions."""
+    def begin(self, resume: Callable[[Wanted], Reader] | None = None) -> None:
+        """The node runs: open all subscriptions, with `resume` if that is given."""
         self._is_open = True
         for each in self._all:
-            self._begin(each)
+            self._begin(each, resume or self._subscribe)
 
-    def _begin(self, each: _Subscriber) -> None:
-        each.reader = self._subscribe(each.wanted)
+    def _begin(self, each: _Subscriber, subscribe: Callable[[Wanted], Reader]) -> None:
+        each.reader = subscribe(each.wanted)
         name, context = f"subscriber {each.said}", self._callbacks.context
         each.tasks.append(Supervised(name, partial(self._read, each), context))
         if each.on_gap is not None:
@@ -183,6 +183,10 @@ class Subscribers:
         for each in self._all:
             for task in each.tasks:
                 task.hurry()
+
+    def transient(self) -> list[Reader]:
+        """Return the subscriptions that keep no position in the store."""
+        return [each.reader for each in self._all if each.reader and not each.wanted.name]
 
     def close(self) -> None:
         """Queue no more messages."""

@@ -231,10 +231,13 @@ class SqliteStore:
         self._unowned = book.unowned()
         self._count(outcome)
         self._writer = threading.Thread(
-            target=self._write, args=(book, db), name="store-writer", daemon=True
+            target=self._supervise, args=(self._write, book, db), name="store-writer", daemon=True
         )
         self._reader = threading.Thread(
-            target=self._serve, args=(opened[1], decode), name="store-reader", daemon=True
+            target=self._supervise,
+            args=(self._serve, opened[1], decode),
+            name="store-reader",
+            daemon=True,
         )
         try:
             self._reader.start()
@@ -426,6 +429,18 @@ class SqliteStore:
         except Exception:
             # An error in the caller's function is no reason to stop writing or reading.
             logger.exception("store %s: post failed", self._path, extra={"event": "store.error"})
+
+    def _supervise(self, work: Callable[..., None], *args: object) -> None:
+        """Run a thread's loop. If it crashes, the store fails, which health reports."""
+        try:
+            work(*args)
+        except BaseException as error:
+            self.failing = self._damage = (
+                f"store {self._path} cannot be written: its thread "
+                f"{threading.current_thread().name} crashed with {type(error).__name__}; "
+                "restart the node"
+            )
+            logger.exception("%s", self.failing, extra={"event": "store.failing"})
 
     # --- the thread that writes -----------------------------------------------------------------
 

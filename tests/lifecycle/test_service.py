@@ -153,6 +153,16 @@ def test_a_signal_during_the_start_ends_run(environ):
         assert outcome(process) == ("returned\n", "", 0)
 
 
+def test_run_handles_a_sigterm_that_was_blocked_and_is_pending(environ):
+    before = textwrap.dedent("""
+        import os, signal
+        signal.pthread_sigmask(signal.SIG_BLOCK, [signal.SIGTERM])
+        os.kill(os.getpid(), signal.SIGTERM)
+    """)
+    with program(environ, "pass", "", before) as process:
+        assert outcome(process) == ("returned\n", "", 0)
+
+
 def test_a_missing_extra_costs_only_http(environ):
     before = "sys.modules['aiohttp'] = None"
     with program(environ, FOREVER, before=before) as process:

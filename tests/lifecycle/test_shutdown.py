@@ -102,6 +102,35 @@ async def test_a_steady_stream_does_not_prolong_the_shutdown():
         publishing.cancel()
 
 
+@pytest.mark.parametrize("order", ["unordered", "fifo"])
+@in_virtual_time
+async def test_a_subscriber_without_acknowledgements_resumes_from_the_store(order):
+    got, store, sent = [], MemoryStore(), 0
+
+    async def take(message):
+        await asyncio.sleep(0.05)
+        got.append(int(message.payload))
+
+    async def publish():
+        nonlocal sent
+        for _ in range(200):
+            await net[0].broadcast(b"%d" % sent, "orders")
+            sent += 1
+            await asyncio.sleep(0.04)
+
+    async with cluster(1) as net:
+        publishing = None
+        for run_s in (1, 1, 1, 20):
+            shop = net.node("shop", store=store)
+            shop.subscriber("orders", take, order=order)
+            async with shop:
+                if publishing is None:
+                    await net.converged()
+                    publishing = asyncio.create_task(publish())
+                await asyncio.sleep(run_s)
+    assert (got if order == "fifo" else sorted(got)) == list(range(200))
+
+
 async def test_a_subscriber_gets_what_its_own_node_published_last(tmp_path):
     got = []
     async with cluster(0) as net:

@@ -14,8 +14,10 @@ from plumtree_quic import (
     NoHandler,
     RemoteError,
     TimedOut,
+    testing,
 )
 from tests.rigs import inside
+from tests.rigs.lifecycle import in_virtual_time, start
 from tests.rigs.nodes import cluster, node, running
 from tests.rigs.waiting import until
 
@@ -65,12 +67,15 @@ async def test_a_node_can_ask_its_own_handler_as_soon_as_it_is_registered(pki):
         assert [each.origin async for each in replies] == [a.id]
 
 
-async def test_requests_are_spread_over_the_members(pki):
+@in_virtual_time
+async def test_requests_are_spread_over_the_members():
     seen = []
-    async with shops(pki, "abc", {"b": says("b", seen), "c": says("c", seen)}) as (a, *_):
-        await asyncio.gather(*(a.request_any(b"", handler="price") for _ in range(200)))
-        assert len(seen) == 200
-        assert min(seen.count("b"), seen.count("c")) > 20
+    async with testing.cluster(1) as net:
+        for name in "bc":
+            await start(net, name, price=says(name, seen))
+        await asyncio.gather(*(net[0].request_any(b"", handler="price") for _ in range(200)))
+    assert len(seen) == 200
+    assert min(seen.count("b"), seen.count("c")) > 20
 
 
 async def test_another_member_is_asked_only_if_the_first_has_not_started(pki):

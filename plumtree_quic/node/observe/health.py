@@ -446,7 +446,7 @@ def _are_all(nodes: tuple[NodeId, ...], facts: Facts) -> bool:
 
 def _ending(facts: Facts, _limits: HealthConfig) -> Iterator[_Found]:
     if facts.is_draining:
-        yield _POOR, "draining: this node takes no more broadcasts until it is started anew"
+        yield _POOR, "draining: this node takes no new work until it is restarted"
 
 
 RULES: dict[str, Callable[[Facts, HealthConfig], Iterator[_Found]]] = {

@@ -1,0 +1,139 @@
+"""Graceful restarts of real processes lose no request, and repeat no work."""
+
+import asyncio
+import collections
+import contextlib
+import itertools
+import sys
+
+import pytest
+
+from plumtree_quic import MemberState, Node, PlumtreeConfig, QuicConfig
+from tests.rigs.waiting import WAIT_S, until
+
+pytestmark = pytest.mark.slow
+
+RESTARTS = 20
+REQUESTS = 100_000
+BACKLOG, WORK_S = 50, 0.02
+
+SERVICE = """
+import asyncio, os, sys
+from plumtree_quic import Node
+
+node = Node.from_env(join=True)
+journal = open(sys.argv[1], "ab", buffering=0)
+
+@node.handler("work")
+async def work(request):
+    journal.write(request.payload + b"\\n")
+    await asyncio.sleep(0.002)
+    return request.payload
+
+if "PLUMTREE_STORAGE__ENABLED" in os.environ:
+    @node.subscriber("orders", ack="manual")
+    async def bill(message):
+        await asyncio.sleep({work_s})
+        journal.write(message.payload + b"\\n")
+        await message.ack()
+
+node.run()
+"""
+
+
+class Services:
+    """Processes around one node of this process. They write what they process to one journal."""
+
+    def __init__(self, files, node):
+        self.files, self.node, self.running = files, node, {}
+        self.journal = files / "journal"
+
+    async def start(self, name, **settings):
+        own = {"CERT": f"{name}.crt", "KEY": f"{name}.key", "CA": "ca.crt", "STATE_DIR": name}
+        own |= {"LISTEN": "127.0.0.1:0", "SEEDS": self.node.address, "PRESET": "lan", **settings}
+        self.running[name] = await asyncio.create_subprocess_exec(
+            *(sys.executable, "-c", SERVICE.format(work_s=WORK_S), self.journal),
+            cwd=self.files,
+            env={f"PLUMTREE_{key}": value for key, value in own.items()},
+            stderr=asyncio.subprocess.PIPE,
+        )
+        await until(lambda: self.state_of(name) is MemberState.ALIVE)
+
+    def state_of(self, name):
+        return next((each.state for each in self.node.members() if each.node_id.name == name), None)
+
+    async def stop(self, name):
+        process = self.running[name]
+        process.terminate()
+        _, logged = await asyncio.wait_for(process.communicate(), WAIT_S)
+        assert process.returncode == 0, logged
+        assert self.state_of(name) is MemberState.LEFT
+
+    def processed(self):
+        return collections.Counter(map(int, self.journal.read_bytes().split()))
+
+
+@pytest.fixture
+async def services(files):
+    quic = QuicConfig(files / "a.crt", files / "a.key", files / "ca.crt")
+    async with Node(quic, PlumtreeConfig.lan(), listen="127.0.0.1:0") as node:
+        made = Services(files, node)
+        try:
+            yield made
+        finally:
+            for process in made.running.values():
+                with contextlib.suppress(ProcessLookupError):
+                    process.kill()
+                await process.communicate()
+
+
+async def test_no_request_fails_and_no_handler_runs_twice_in_rolling_restarts(services):
+    numbers, restarts, answered = itertools.count(), 0, 0
+
+    async def ask():
+        nonlocal answered
+        while restarts < RESTARTS or answered < REQUESTS:
+            payload = b"%d" % next(numbers)
+            assert await services.node.request_any(payload, handler="work") == payload
+            answered += 1
+
+    for name in "bc":
+        await services.start(name)
+    async with asyncio.TaskGroup() as group:
+        for _ in range(32):
+            group.create_task(ask())
+        for name in "bc" * (RESTARTS // 2):
+            # The restarts are spread over all requests.
+            due = (restarts + 0.5) * REQUESTS / RESTARTS
+            await until(lambda due=due: answered >= due)
+            await services.stop(name)
+            await services.start(name)
+            restarts += 1
+    print(f"{answered} requests across {restarts} restarts")
+    assert services.processed() == dict.fromkeys(range(answered), 1)
+
+
+async def test_a_subscriber_with_a_backlog_processes_each_message_once(services):
+    sent = 0
+
+    async def publish(count):
+        nonlocal sent
+        await services.node.broadcast_many([b"%d" % (sent + n) for n in range(count)], "orders")
+        sent += count
+
+    await services.start("b", STORAGE__ENABLED="true")
+    for _ in range(RESTARTS):
+        before = sent
+        await publish(BACKLOG)
+        await until(lambda before=before: before in services.processed())
+        stopping = asyncio.create_task(services.stop("b"))
+        # These arrive during the shutdown, or after it.
+        while not stopping.done():
+            await publish(1)
+            await asyncio.sleep(0.25)
+        await stopping
+        await services.start("b", STORAGE__ENABLED="true")
+    await until(lambda: len(services.processed()) == sent)
+    await services.stop("b")
+    print(f"{sent} messages across {RESTARTS} restarts")
+    assert services.processed() == dict.fromkeys(range(sent), 1)
