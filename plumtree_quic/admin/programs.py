@@ -62,8 +62,6 @@ MESSAGE_BYTES_MAX = 8 << 20
 """What may wait in this node for each subscription of a program, beside what is in the socket."""
 RECEIPTS_MAX = 1_024
 """For how many of its last broadcasts a program can ask which members have them."""
-ACK_WAIT_S = 2.0
-"""A node that stops waits for further acks until none has come for this long."""
 
 # These calls are about earlier ones on the same connection, so no other node can take them.
 _BOUND = ("ack", "covered")
@@ -99,7 +97,6 @@ class ProgramServer:
         self._server: asyncio.Server | None = None
         self._sessions: set[asyncio.Task[None]] = set()
         self._programs: set[_Session] = set()
-        self._unacknowledged, self._acked_at = 0, 0.0
 
     async def start(self, listening: socket.socket) -> None:
         """Begin to serve this socket."""
@@ -116,12 +113,8 @@ class ProgramServer:
         forwarders = [each for program in self._programs for each in program.forwarders.values()]
         for each in forwarders:
             each.stop()
-        count = sum(each.unacknowledged for each in forwarders)
-        now = asyncio.get_running_loop().time()
-        if count != self._unacknowledged:
-            self._unacknowledged, self._acked_at = count, now
         is_writing = any(each.acks_running for each in self._programs)
-        return is_writing or (count > 0 and now < self._acked_at + ACK_WAIT_S)
+        return is_writing or any(each.unacknowledged for each in forwarders)
 
     async def close(self) -> None:
         """End all connections."""

@@ -97,7 +97,9 @@ class SubscriberTask:
             if thread is None:
                 await self._call_async(feed.pop())
             else:
-                while feed.pending and len(batch) < _BATCH:
+                # Durable messages stay in the feed, which discards them with their link.
+                size = 1 if feed.wanted.name else _BATCH
+                while feed.pending and len(batch) < size:
                     batch.append(feed.pop())
                 await self._loop.run_in_executor(thread, self._call_batch)
         finally:

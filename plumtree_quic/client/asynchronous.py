@@ -35,7 +35,7 @@ if TYPE_CHECKING:
 logger = logging.getLogger("plumtree_quic")
 
 # An event loop refers to its tasks weakly.
-_keepers: set[asyncio.Task[None]] = set()
+_keepers: dict[asyncio.Task[None], Connection] = {}
 
 _T = TypeVar("_T")
 _S = TypeVar("_S", bound="Callable[[Message], object]")
@@ -99,7 +99,7 @@ class AsyncClient:
         try:
             if others:
                 for task in (await asyncio.wait(others, timeout=hosts.WORK_S))[1]:
-                    text = "%s still works on a message; the client closes"
+                    text = "%s did not finish in time; cancelling it"
                     logger.info(text, others[task].name, extra={"event": "subscriber.unfinished"})
             await connection.close()
         finally:
@@ -127,12 +127,18 @@ class AsyncClient:
         connection, is_here = self._connection, self._is_here()
         if connection is not None and is_here and connection.is_open:
             return connection
+        # Only `asyncio.run` cancels the tasks of a loop that ends.
+        for task, other in tuple(_keepers.items()):
+            loop = task.get_loop()
+            is_left = loop.is_closed() or (other is connection and not loop.is_running())
+            if is_left and _keepers.pop(task, None) and not other.driver.is_inherited:
+                other.disconnect()
         driver = AsyncioDriver()
         connection = Connection(self._directory, self._timeout_s, driver, connection)
         self._connection, self._loop = connection, driver.loop
         self._keeping = driver.loop.create_task(_keep(connection), context=contextvars.Context())
-        _keepers.add(self._keeping)
-        self._keeping.add_done_callback(_keepers.discard)
+        _keepers[self._keeping] = connection
+        self._keeping.add_done_callback(lambda task: _keepers.pop(task, None))
         # `asyncio.run` cancels the task when it ends.
         self._keeping.add_done_callback(lambda _: connection.disconnect())
         if not is_here:

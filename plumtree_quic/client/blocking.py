@@ -304,7 +304,9 @@ class Client:
         def add(function: _S) -> _S:
             subscriber = Subscriber(topic, function, on_gap, **options)
             hosts.check_threads()
-            self._start(subscriber, can_raise=True)
+            # The master would keep the name from its workers. Under gevent it processes nothing.
+            if ack != "manual" or not hosts.is_gunicorn_preloading():
+                self._start(subscriber, can_raise=True)
             self._subscribers.append(subscriber)
             hosts.in_children.add(self._start_subscribers)
             return function

@@ -17,6 +17,7 @@ from plumtree_quic.errors import LinkError, PlumtreeError, TimedOut
 
 if TYPE_CHECKING:
     from plumtree_quic.client.feed import Feed
+    from plumtree_quic.node.readers.message import Message
 
 logger = logging.getLogger("plumtree_quic")
 
@@ -179,6 +180,8 @@ class Connection:
             lost = [feed for feed, call in self._feeds.items() if call and call.link is link]
             for feed in lost:
                 self._feeds[feed] = None
+            for feed in self._feeds:
+                feed.discard(lambda each: _link_of(each) is link)
             if lost and self.is_open:
                 text = "lost the connection to %s; %d subscriptions may miss messages until a node "
                 self._warn("client.lost", text + "is back", link.path, len(lost))
@@ -321,6 +324,12 @@ class Connection:
         """End a subscription from any thread, or from a finalizer."""
         if feed.is_open:
             self.driver.call_soon(partial(self.end, feed))
+
+
+def _link_of(message: "Message") -> Link | None:
+    """Return the only link on which `message` can be acknowledged, if it needs an ack."""
+    ack = message._acknowledge
+    return ack._subscription.link if isinstance(ack, _Ack) else None
 
 
 class _Ack:

@@ -175,6 +175,11 @@ class Feed:
             self._bytes -= len(first.payload)
             self.dropped += 1
 
+    def discard(self, is_stale: "Callable[[Message], bool]") -> None:
+        """Remove queued messages that the node will redeliver."""
+        self._queue = deque(each for each in self._queue if each is None or not is_stale(each))
+        self._bytes = sum(len(each.payload) for each in self._queue if each is not None)
+
     def interrupt(self) -> None:
         """Note that the connection has ended."""
         self.unsubscribe = self.confirm = _do_nothing

@@ -2,12 +2,16 @@
 
 import _thread
 import atexit
+
+# Fork hooks run in reverse order. Ours must run before this one locks all thread pools.
+import concurrent.futures.thread  # noqa: F401
 import contextlib
 import logging
 import os
 import sys
 import threading
 import time
+import traceback
 from collections.abc import Callable, Collection
 from contextvars import ContextVar
 from types import BuiltinFunctionType, ModuleType
@@ -133,7 +137,7 @@ def join(workers: Collection[Worker]) -> None:
         # `Thread.join` cannot wait for a native thread once gevent has patched the process.
         while not each._idle and each is not current_worker.get() and each not in _pausing:
             if time.monotonic() >= end_by:
-                text = "%s still works on a message; the process forks, or the client closes"
+                text = "%s did not finish in time; continuing without it"
                 logger.warning(text, each.name, extra={"event": "subscriber.unfinished"})
                 break
             time.sleep(0.001)
@@ -183,6 +187,14 @@ def check_process() -> None:
 def _start_subscribers() -> None:
     for each in tuple(in_children):
         _after_fork(each)
+
+
+def is_gunicorn_preloading() -> bool:
+    """Whether gunicorn's master is importing the application (`--preload`)."""
+    return any(
+        frame.f_code.co_name == "setup" and frame.f_globals.get("__name__") == "gunicorn.arbiter"
+        for frame, _ in traceback.walk_stack(sys._getframe())
+    )
 
 
 # --- uWSGI, which forks without running Python's hooks ------------------------------------------

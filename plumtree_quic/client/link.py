@@ -268,4 +268,4 @@ class Link:
         self._on_change(self)
 
     def _unsent(self) -> Later:
-        return Later(f"the node at {self.path} has ended; nothing was sent")
+        return Later(f"the connection to {self.path} has ended ({self.reason}); nothing was sent")

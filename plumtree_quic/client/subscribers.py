@@ -62,7 +62,7 @@ class Subscriber:
         """Log what the function has raised, if anything."""
         if error is not None:
             logger.error(
-                "%s failed at %s and goes on",
+                "%s raised on %s; continuing",
                 self.name,
                 "a gap" if message is None else f"a message of topic {message.topic!r}",
                 exc_info=error,
@@ -75,7 +75,7 @@ class Subscriber:
         if now - self._logged_at >= _LOG_EVERY_S:
             self._logged_at = now
             logger.warning(
-                "%s gets no messages at the moment, and tries again: %s",
+                "%s cannot subscribe: %s. Retrying.",
                 self.name,
                 error,
                 extra={"event": "subscriber.behind"},

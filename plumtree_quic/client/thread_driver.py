@@ -137,7 +137,7 @@ class ThreadDriver(Driver):
 
     def _unusable(self) -> LocalProtocolError:
         if self.is_inherited:
-            return LocalProtocolError("this belongs to the process that forked this one")
+            return LocalProtocolError("cannot use the parent's connection after fork()")
         return LocalProtocolError(
             "a signal handler cannot wait here: it has interrupted the client"
         )

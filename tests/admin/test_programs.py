@@ -275,8 +275,7 @@ async def test_an_ack_counts_if_its_program_disconnects_at_once(pki, tmp_path):
     assert store.reader("till").acked
 
 
-async def test_a_stopping_node_waits_for_acks_as_long_as_they_come(pki, tmp_path, monkeypatch):
-    monkeypatch.setattr(programs, "ACK_WAIT_S", WAIT_S)
+async def test_a_stopping_node_waits_for_all_acks(pki, tmp_path):
     async with nodes.node(pki, store=MemoryStore()) as node, AsyncClient(tmp_path) as client:
         control = ControlServer(node, tmp_path)
         await control.start()
@@ -289,9 +288,6 @@ async def test_a_stopping_node_waits_for_acks_as_long_as_they_come(pki, tmp_path
             await client.broadcast(b"the result of the first", "b")
             await first.ack()
             assert finish()
-            with monkeypatch.context() as patch:
-                patch.setattr(programs, "ACK_WAIT_S", 0)
-                assert not finish()
             await node.broadcast(b"for the next node", "a")
             await second.ack()
             assert not finish()

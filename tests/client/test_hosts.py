@@ -67,11 +67,11 @@ UWSGI = (
 
 
 @contextlib.contextmanager
-def hosted(files, command, source):
+def hosted(files, command, source, *node_options):
     (files / "app.py").write_text(source)
     server = Gunicorn(files, shlex.split(command), HOST=command)
     try:
-        with started(files, "a", "--state-dir", str(files / "state")) as node:
+        with started(files, "a", "--state-dir", str(files / "state"), *node_options) as node:
             address_of(node)
             yield server
             assert server.end() in (0, 30)  # 30: uWSGI without --master
@@ -111,6 +111,16 @@ def test_gunicorn_preloads_an_application_that_applies_gevent_itself(files):
     )
     with hosted(files, "gunicorn -w 2 -k gevent --preload app:app", source) as server:
         check_web_server(files, server, 2)
+
+
+@pytest.mark.parametrize("patch", ["", "from gevent import monkey; monkey.patch_all()"])
+def test_the_master_of_gunicorn_leaves_a_durable_name_to_its_workers(files, patch):
+    source = patch + SERVICE.replace("own=True", 'own=True, ack="manual"')
+    source += "\nopen('master', 'w').write(str(os.getpid())); import time; time.sleep(1)"
+    command = "gunicorn -w 1 -k gevent --preload app:app"
+    with hosted(files, command, source, "--set", "storage.enabled=true") as server:
+        check_web_server(files, server, 1)
+        assert not (files / f"seen.{(files / 'master').read_text()}").exists()
 
 
 @pytest.mark.parametrize("options", ["--master", "--master --lazy-apps", ""])

@@ -222,7 +222,7 @@ async def test_no_function_gets_a_message_while_close_waits_for_another(node, tm
     may_end.set()
     await closing
     assert b"late" not in [each.payload for each in quick + slow]
-    assert "still works" not in caplog.text
+    assert "did not finish" not in caplog.text
 
 
 async def test_a_function_that_closes_its_client_is_called_no_more(node, tmp_path):
