@@ -131,7 +131,7 @@ class AsyncClient:
         for task, other in tuple(_keepers.items()):
             loop = task.get_loop()
             is_left = loop.is_closed() or (other is connection and not loop.is_running())
-            if is_left and _keepers.pop(task, None) and not other.driver.is_inherited:
+            if is_left and _keepers.pop(task, None) is not None and not other.driver.is_inherited:
                 other.disconnect()
         driver = AsyncioDriver()
         connection = Connection(self._directory, self._timeout_s, driver, connection)

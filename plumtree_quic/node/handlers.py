@@ -154,13 +154,16 @@ class _Handler:
     def call(self, context: Context, request: Request) -> asyncio.Future[Outcome]:
         """Begin to answer. Raises RuntimeError if no thread can be started."""
         if self.threads is None:
-            return self.call_async(context, partial(self.function, request))
+            return self.call_async(context, self.function, request)
         loop = asyncio.get_running_loop()
         return loop.run_in_executor(self.threads, call, context, self.function, request)
 
-    def call_async(self, context: Context, begin: Callable[[], Any]) -> asyncio.Task[Outcome]:
-        """Await the result of `begin` in a task."""
-        return asyncio.create_task(call_async(context, self._note_blocked, begin))
+    def call_async(
+        self, context: Context, function: Callable[..., Any], *args: object
+    ) -> asyncio.Task[Outcome]:
+        """Await the result of `function` in a task."""
+        work = call_async(context, self._note_blocked, function, *args)
+        return asyncio.get_running_loop().create_task(work)
 
     def _note_blocked(self, took_s: float) -> None:
         self.lately.note_blocked(took_s, time.monotonic())
@@ -385,12 +388,13 @@ class Handlers:
     def _on_outcome(self, job: _Job, context: Context, work: asyncio.Future[Outcome]) -> None:
         """The function has returned or raised."""
         result, error = (None, asyncio.CancelledError()) if work.cancelled() else work.result()
-        if is_awaitable(result) and not (job.asker.is_gone or isinstance(work, asyncio.Task)):
-            job.work = task = job.handler.call_async(context, lambda: result)
-            task.add_done_callback(partial(self._on_outcome, job, context))
-            task.add_done_callback(lambda _: discard(result))  # if cancelled before its first step
-            return
-        discard(result)
+        if is_awaitable(result):
+            if not (job.asker.is_gone or isinstance(work, asyncio.Task)):
+                job.work = task = job.handler.call_async(context, lambda: result)
+                task.add_done_callback(partial(self._on_outcome, job, context))
+                task.add_done_callback(lambda _: discard(result))  # if it is cancelled at once
+                return
+            discard(result)
         if job.asker.is_gone:
             if error is not None and not isinstance(error, asyncio.CancelledError):
                 self._note_error(job, error)

@@ -8,6 +8,7 @@ import pytest
 
 from plumtree_quic import LinkError, MessageTooLarge, PlumtreeConfig, RemoteError
 from plumtree_quic.messages import Feature
+from plumtree_quic.node.node import abort
 from plumtree_quic.node.piece_sender import PieceSender
 from tests.rigs import inside
 from tests.rigs.nodes import cluster, node, running
@@ -117,7 +118,7 @@ async def test_a_member_that_goes_away_before_it_has_all_has_not_started(pki, mo
 
         async def end():
             await until(lambda: b.stats()["pieces_held_bytes"])
-            await b.shutdown()
+            abort(b)
 
         task = asyncio.create_task(end())
         with pytest.raises(LinkError, match="has not started: only 0 of 1048576 bytes"):

@@ -132,7 +132,7 @@ def test_the_first_node_is_alone_and_healthy():
         ),
         ({"clocks_behind": ("b",)}, DEGRADED, "messages of b are more than a minute old"),
         ({"clocks_behind": tuple("bcdef")}, UNHEALTHY, "this machine's clock is ahead"),
-        ({"is_draining": True}, DEGRADED, "draining: this node takes no more broadcasts until"),
+        ({"is_draining": True}, DEGRADED, "draining: this node takes no new work until"),
     ],
 )
 def test_each_rule_finds_its_own_and_nothing_else(facts, status, said):
