@@ -974,8 +974,8 @@ class Node(NotPicklable):
         Values that you do not name stay, and None removes one. All together take at most 512 bytes
         of JSON, or less beside very large certificates. Other members know them within a second.
         After a burst of 20 updates, the node sends one every 10 s, with the latest values. You can
-        call this before the start, too; if the certificates then leave no room, the node starts
-        without the values, and logs a warning.
+        call this before the start, too; if they do not fit beside the certificates, the node starts
+        without them, and logs a warning.
 
         Raises:
             ConfigError: a value has no JSON, or all together are too large.

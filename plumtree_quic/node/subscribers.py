@@ -245,7 +245,7 @@ class Subscribers:
                     raise
                 except PlumtreeError as error:
                     logger.warning(
-                        "subscriber %s has missed messages and goes on: %s",
+                        "subscriber %s has missed messages; continuing: %s",
                         each.said,
                         error,
                         extra={"event": "subscriber.behind"},
@@ -334,7 +334,7 @@ class Subscribers:
         self._callbacks.errors += 1
         each.lately.note_error(error, time.monotonic())
         logger.error(
-            "subscriber %s failed at %s and goes on",
+            "subscriber %s raised on %s; continuing",
             each.said,
             f"a message of topic {at.topic!r}" if at is not None else "a gap",
             exc_info=error,

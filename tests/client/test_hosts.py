@@ -124,18 +124,21 @@ def test_the_master_of_gunicorn_leaves_a_durable_name_to_its_workers(files, patc
 
 
 @pytest.mark.parametrize("options", ["--master", "--master --lazy-apps", ""])
+@pytest.mark.linux
 def test_uwsgi(files, options):
     with hosted(files, f"{UWSGI} --processes 2 --die-on-term {options}", SERVICE) as server:
         check_web_server(files, server, 2)
 
 
 @pytest.mark.parametrize("source", [OWN_HOOK + SERVICE, SERVICE + OWN_HOOK], ids=["early", "late"])
+@pytest.mark.linux
 def test_uwsgi_also_runs_the_post_fork_hook_of_the_application(files, source):
     with hosted(files, f"{UWSGI} --processes 2 --die-on-term --master", source) as server:
         check_web_server(files, server, 2)
         assert len(list(files.glob("hook.*"))) == 2
 
 
+@pytest.mark.linux
 def test_uwsgi_without_threads_fails_to_load_and_names_the_option(tmp_path):
     # Current versions always enable threads. Old ones lack this attribute unless they do.
     (tmp_path / "app.py").write_text("import uwsgi; del uwsgi.has_threads" + SERVICE)

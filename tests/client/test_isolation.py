@@ -100,7 +100,7 @@ async def test_whatever_a_call_raises_the_next_one_follows(node, tmp_path, kind,
 
         client.subscriber("a", (lambda each: take(each)) if is_lambda else take, own=True)
         await call(client, "broadcast_many", [b""] * count, "a")
-        await until(lambda: caplog.text.count("failed at a message") == count)
+        await until(lambda: caplog.text.count("raised on a message") == count)
 
 
 @pytest.mark.parametrize("shape", ["Client", "AsyncClient def", "AsyncClient async def"])

@@ -93,7 +93,7 @@ async def test_a_function_gets_each_message_in_a_thread_of_its_own(node, tmp_pat
         assert gaps[0] is not threading.current_thread()
         # One that raises is named, and has not ended.
         (record,) = [each for each in caplog.records if each.event == "subscriber.error"]
-        assert "note failed at a message of topic 'b.c'" in record.getMessage()
+        assert "note raised on a message of topic 'b.c'" in record.getMessage()
         assert record.exc_info[0] is KeyError
 
 
