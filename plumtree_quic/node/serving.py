@@ -146,6 +146,8 @@ async def _run(
     signal.pthread_sigmask(signal.SIG_UNBLOCK, [signal.SIGTERM])
     service.on_leave = stop.set
     async with _serving(node, service):
+        if not life.is_live():
+            return None  # A subscriber has closed it while the servers started.
         # What was imported stays anyway. Otherwise each full garbage collection stops the loop for
         # 50 to 150 ms.
         gc.freeze()

@@ -153,6 +153,19 @@ def test_a_signal_during_the_start_ends_run(environ):
         assert outcome(process) == ("returned\n", "", 0)
 
 
+def test_run_returns_if_the_node_closes_while_its_servers_start(environ):
+    before = textwrap.dedent("""
+        from plumtree_quic.admin.server import AdminServer
+        start = AdminServer.start
+        async def start_and_close(server):
+            await start(server)
+            await node.shutdown()
+        AdminServer.start = start_and_close
+    """)
+    with program(environ, "await asyncio.Event().wait()", "main()", before) as process:
+        assert outcome(process) == ("returned\n", "", 0)
+
+
 def test_run_handles_a_sigterm_that_was_blocked_and_is_pending(environ):
     before = textwrap.dedent("""
         import os, signal
