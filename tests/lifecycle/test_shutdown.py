@@ -15,10 +15,12 @@ from plumtree_quic import (
     NodeClosed,
     ReplyLost,
     SqliteStore,
-    TimedOut,
 )
+from plumtree_quic.messages import Lane
 from plumtree_quic.testing import cluster
+from tests.rigs import inside
 from tests.rigs.lifecycle import TIMEOUT_S, events, in_virtual_time, pair, start, state_of
+from tests.rigs.waiting import until
 
 
 @pytest.mark.parametrize("kind", ["async", "def"])
@@ -210,9 +212,11 @@ async def test_shutdown_without_leave_logs_how_much_was_not_sent(caplog):
         await shop.broadcast(b"")
         await net.converged()
         net.partition(shop)
-        with contextlib.suppress(TimedOut):
-            await shop.broadcast_many([os.urandom(60_000)] * 100, timeout=0.1)
+        sending = asyncio.create_task(shop.broadcast_many([os.urandom(60_000)] * 100))
+        await until(lambda: any(link.room(Lane.GOSSIP) <= 0 for link in inside.links(shop)))
         await shop.shutdown()
+        with pytest.raises(NodeClosed):
+            await sending
     assert "bytes unsent" in events(caplog, "node.unsent")[0]
 
 
