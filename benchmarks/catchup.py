@@ -25,7 +25,7 @@ from collections import Counter
 from rich.console import Console
 from rich.table import Table
 
-from plumtree_quic.cli.cluster import percentile_ms, swarm
+from plumtree_quic.cli.bench.cluster import percentile_ms, swarm
 
 PATIENCE_S = 180.0
 PERCENTILES = (0.5, 0.99)

@@ -19,7 +19,7 @@ from multiprocessing.connection import Connection
 from pathlib import Path
 
 from plumtree_quic import AsyncClient, Client, Node, PlumtreeConfig, QuicConfig
-from plumtree_quic.admin.control import ControlServer
+from plumtree_quic.admin.control_server import ControlServer
 from plumtree_quic.security.certs import DevCa
 
 AT_ONCE = 64

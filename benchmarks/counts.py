@@ -202,7 +202,7 @@ def count(engine: str, cases: Sequence[Case]) -> dict[str, Counts]:
     os.urandom = Random(1).randbytes
     gc.disable()
     Tally.watch()
-    from plumtree_quic.node import place
+    from plumtree_quic.node import instance as place
 
     place.UdpSocket = Socket
     loop = asyncio.SelectorEventLoop(clock)

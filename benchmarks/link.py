@@ -31,7 +31,7 @@ from aioquic.quic.configuration import QuicConfiguration
 from plumtree_quic.ids import member_key
 from plumtree_quic.messages import Direct, DirectKind, Gossip, Lane, Repair
 from plumtree_quic.net.endpoint import Endpoint
-from plumtree_quic.net.events import LinkUp, Received
+from plumtree_quic.net.interface import LinkUp, Received
 from plumtree_quic.net.settings import NetSettings
 from plumtree_quic.net.udp import UdpSocket
 from plumtree_quic.security.certs import DevCa

@@ -13,9 +13,9 @@ from pathlib import Path
 
 from benchmarks.signatures import best_us
 from plumtree_quic import MemberState, Node, PlumtreeConfig, QuicConfig
+from plumtree_quic.admin.dashboard import Recorder, view
 from plumtree_quic.admin.http import HttpServer
-from plumtree_quic.admin.live import Recorder, view
-from plumtree_quic.admin.views import status
+from plumtree_quic.admin.reports import status
 from plumtree_quic.ids import NodeId
 from plumtree_quic.node import Branch, Member, Peer
 from plumtree_quic.security.certs import DevCa

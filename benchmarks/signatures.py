@@ -17,9 +17,9 @@ from pathlib import Path
 import attrs
 
 from plumtree_quic.ids import member_key
+from plumtree_quic.security.cert_cache import KeyRing, Verdict
 from plumtree_quic.security.certs import DevCa
 from plumtree_quic.security.credentials import QuicConfig
-from plumtree_quic.security.keyring import KeyRing, Verdict
 from plumtree_quic.security.signatures import Kind, Signer, context, verify
 from plumtree_quic.wire import build_bundle, parse_bundle
 

@@ -156,7 +156,7 @@ def measure(load: Load) -> Taken:
     meter = Meter(clock)
     from plumtree_quic.net import engine
     from plumtree_quic.net.udp import UdpSocket
-    from plumtree_quic.node import place
+    from plumtree_quic.node import instance as place
 
     class Socket(UdpSocket):
         """Packets take a moment between machines, and wait while the node is busy."""

@@ -18,7 +18,7 @@ import json
 from rich.console import Console
 from rich.table import Table
 
-from plumtree_quic.cli.cluster import swarm
+from plumtree_quic.cli.bench.cluster import swarm
 
 # The guide's figures (memberlist-plumtree), held against ours.
 GOSSIP_FORMULA = "payload x tree edges x 1.15"

@@ -22,11 +22,11 @@ from aioquic.tls import Epoch
 
 from benchmarks.compare.member import NUMBER_BYTES
 from plumtree_quic import Node, PlumtreeConfig, QuicConfig
+from plumtree_quic.driver.driver import Driver
 from plumtree_quic.net.engine.aioquic import AioquicEngine
 from plumtree_quic.net.lanes import SendingLanes
 from plumtree_quic.net.settings import NetSettings
-from plumtree_quic.node import place
-from plumtree_quic.node.driver import Driver
+from plumtree_quic.node import instance as place
 from plumtree_quic.security.certs import DevCa
 
 # What a datagram takes from one process to the next, with their turns: about that of one machine.

@@ -25,6 +25,7 @@ from types import FunctionType, ModuleType
 import attrs
 
 from plumtree_quic.config import PlumtreeConfig
+from plumtree_quic.driver.auth.signing import INSTANCE_VALID_MS
 from plumtree_quic.ids import MemberKey, NodeId, instance_of, member_key
 from plumtree_quic.messages import (
     Ack,
@@ -38,7 +39,6 @@ from plumtree_quic.messages import (
     Record,
     Records,
 )
-from plumtree_quic.node.author import INSTANCE_VALID_MS
 from plumtree_quic.proto.core import Core
 from plumtree_quic.proto.effects import Deliver, Effect, SendDatagram
 from plumtree_quic.wire import build_bundle, build_fact, build_record, parse_bundle

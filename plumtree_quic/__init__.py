@@ -33,6 +33,10 @@ from plumtree_quic.errors import (
 )
 
 if TYPE_CHECKING:
+    from plumtree_quic.api.delegate import ClusterEvent, Delegate
+    from plumtree_quic.api.members import Branch, Member, Peer
+    from plumtree_quic.api.message import Gap, Message
+    from plumtree_quic.api.results import Coverage, Reply
     from plumtree_quic.client.asynchronous import AsyncClient
     from plumtree_quic.client.blocking import Client
     from plumtree_quic.config import (
@@ -46,16 +50,12 @@ if TYPE_CHECKING:
     from plumtree_quic.ids import MessageId, NodeId
     from plumtree_quic.messages import MemberState
     from plumtree_quic.node.blocking import BlockingNode, BlockingReceipt, BlockingSubscription
-    from plumtree_quic.node.delegate import ClusterEvent, Delegate
-    from plumtree_quic.node.handlers import Request
-    from plumtree_quic.node.losses import Loss
     from plumtree_quic.node.node import Node
-    from plumtree_quic.node.observe.health import Health, HealthStatus
-    from plumtree_quic.node.readers.message import Gap, Message
-    from plumtree_quic.node.readers.subscription import OrderedSubscription, Subscription
-    from plumtree_quic.node.receipt import Coverage, Receipt
-    from plumtree_quic.node.reply import Reply
-    from plumtree_quic.node.views import Branch, Member, Peer
+    from plumtree_quic.node.pubsub.receipt import Receipt
+    from plumtree_quic.node.pubsub.subscription import OrderedSubscription, Subscription
+    from plumtree_quic.node.rpc.handlers import Request
+    from plumtree_quic.observe.health import Health, HealthStatus
+    from plumtree_quic.observe.losses import Loss
     from plumtree_quic.security.credentials import QuicConfig
     from plumtree_quic.security.policy import Policy
     from plumtree_quic.store.contract import MessageStore
@@ -130,50 +130,49 @@ _HOME = {
     "BlockingNode": "plumtree_quic.node.blocking",
     "BlockingReceipt": "plumtree_quic.node.blocking",
     "BlockingSubscription": "plumtree_quic.node.blocking",
-    "Branch": "plumtree_quic.node.views",
+    "Branch": "plumtree_quic.api.members",
     "Client": "plumtree_quic.client.blocking",
-    "ClusterEvent": "plumtree_quic.node.delegate",
+    "ClusterEvent": "plumtree_quic.api.delegate",
     "CompressionConfig": "plumtree_quic.config",
-    "Coverage": "plumtree_quic.node.receipt",
-    "Delegate": "plumtree_quic.node.delegate",
-    "Gap": "plumtree_quic.node.readers.message",
-    "Health": "plumtree_quic.node.observe.health",
+    "Coverage": "plumtree_quic.api.results",
+    "Delegate": "plumtree_quic.api.delegate",
+    "Gap": "plumtree_quic.api.message",
+    "Health": "plumtree_quic.observe.health",
     "HealthConfig": "plumtree_quic.config",
-    "HealthStatus": "plumtree_quic.node.observe.health",
-    "Loss": "plumtree_quic.node.losses",
-    "Member": "plumtree_quic.node.views",
+    "HealthStatus": "plumtree_quic.observe.health",
+    "Loss": "plumtree_quic.observe.losses",
+    "Member": "plumtree_quic.api.members",
     "MemberState": "plumtree_quic.messages",
     "MemoryStore": "plumtree_quic.store.memory",
-    "Message": "plumtree_quic.node.readers.message",
+    "Message": "plumtree_quic.api.message",
     "MessageId": "plumtree_quic.ids",
     "MessageStore": "plumtree_quic.store.contract",
     "Node": "plumtree_quic.node.node",
     "NodeId": "plumtree_quic.ids",
-    "OrderedSubscription": "plumtree_quic.node.readers.subscription",
-    "Peer": "plumtree_quic.node.views",
+    "OrderedSubscription": "plumtree_quic.node.pubsub.subscription",
+    "Peer": "plumtree_quic.api.members",
     "PlumtreeConfig": "plumtree_quic.config",
     "Policy": "plumtree_quic.security.policy",
     "QuicConfig": "plumtree_quic.security.credentials",
-    "Receipt": "plumtree_quic.node.receipt",
-    "Reply": "plumtree_quic.node.reply",
-    "Request": "plumtree_quic.node.handlers",
+    "Receipt": "plumtree_quic.node.pubsub.receipt",
+    "Reply": "plumtree_quic.api.results",
+    "Request": "plumtree_quic.node.rpc.handlers",
     "SqliteStore": "plumtree_quic.store.sqlite",
     "StorageConfig": "plumtree_quic.config",
-    "Subscription": "plumtree_quic.node.readers.subscription",
+    "Subscription": "plumtree_quic.node.pubsub.subscription",
     "SyncConfig": "plumtree_quic.config",
     "Topic": "plumtree_quic.config.patterns",
 }
 
 # Where the names of a released module are now; the first is its successor.
 _MOVED = {
-    "delegate": ("node.delegate",),
-    "driver": ("node.driver", "config.addresses"),
-    "losses": ("node.losses",),
-    "receipt": ("node.receipt",),
-    "renewal": ("node.renewal",),
-    "subscription": ("node.readers.subscription", "node.readers.message"),
+    "delegate": ("api.delegate",),
+    "losses": ("observe.losses",),
+    "receipt": ("node.pubsub.receipt",),
+    "renewal": ("node.reload",),
+    "subscription": ("node.pubsub.subscription", "api.message"),
     "tracing": ("node.tracing",),
-    "views": ("node.views",),
+    "views": ("api.members",),
 }
 
 

@@ -2,7 +2,7 @@
 
 import errno
 
-from plumtree_quic.admin.control import StateDirInUse
+from plumtree_quic.admin.control_server import StateDirInUse
 from plumtree_quic.errors import (
     ConfigError,
     CredentialsError,
@@ -64,6 +64,6 @@ def exit_status(error: BaseException) -> int:
 
 
 def _is_damage(error: StoreError) -> bool:
-    from plumtree_quic.store.database import StoreDamaged  # few errors are worth SQLite
+    from plumtree_quic.store.sqlite_schema import StoreDamaged  # few errors are worth SQLite
 
     return isinstance(error, StoreDamaged)

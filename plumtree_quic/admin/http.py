@@ -19,12 +19,12 @@ from importlib.resources import files
 
 import attrs
 
-from plumtree_quic.admin.live import Recorder, view
-from plumtree_quic.admin.views import status
+from plumtree_quic.admin.dashboard import Recorder, view
+from plumtree_quic.admin.reports import status
 from plumtree_quic.config.addresses import Address, parse_address
 from plumtree_quic.errors import ConfigError, LinkError, PlumtreeError
 from plumtree_quic.node import HealthStatus, Node
-from plumtree_quic.node.place import is_taken, next_ports
+from plumtree_quic.node.instance import is_taken, next_ports
 
 try:
     from aiohttp import web

@@ -21,14 +21,14 @@ from prometheus_client.core import (
 from prometheus_client.exposition import choose_encoder
 from prometheus_client.registry import Collector
 
+from plumtree_quic.driver.counters import END_REASONS
 from plumtree_quic.errors import PlumtreeError
 from plumtree_quic.messages import Lane, MemberState
-from plumtree_quic.net.refusals import REFUSAL_REASONS
+from plumtree_quic.net.rejections import REFUSAL_REASONS
 from plumtree_quic.node import HealthStatus, Node
-from plumtree_quic.node.counters import END_REASONS
-from plumtree_quic.node.losses import DELAYS, LOSSES
-from plumtree_quic.node.observe.histogram import Histogram
-from plumtree_quic.node.observe.measures import Measures
+from plumtree_quic.observe.histogram import Histogram
+from plumtree_quic.observe.losses import DELAYS, LOSSES
+from plumtree_quic.observe.measures import Measures
 
 __all__ = ["NodeMetrics", "render"]
 

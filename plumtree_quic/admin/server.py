@@ -11,12 +11,12 @@ from collections.abc import Iterable, Iterator
 from types import TracebackType
 from typing import TYPE_CHECKING, Self
 
-from plumtree_quic.admin.control import ControlServer
+from plumtree_quic.admin.control_server import ControlServer
+from plumtree_quic.concurrency.fork import Held, is_disowned, watch
 from plumtree_quic.config import Settings
 from plumtree_quic.config.addresses import parse_address
-from plumtree_quic.config.checks import check_instance
+from plumtree_quic.config.arguments import check_instance
 from plumtree_quic.errors import ConfigError, PlumtreeError
-from plumtree_quic.forks import Held, is_disowned, watch
 from plumtree_quic.node import Node
 from plumtree_quic.node.node import service_of
 from plumtree_quic.node.supervisor import Supervised

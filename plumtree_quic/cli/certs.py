@@ -25,7 +25,7 @@ from plumtree_quic.security.credentials import (
     why_too_large,
 )
 from plumtree_quic.security.crl import read_crls
-from plumtree_quic.security.explain import (
+from plumtree_quic.security.diagnostics import (
     NEW_CERT,
     describe_key,
     explain,

@@ -18,7 +18,7 @@ from plumtree_quic.cli.flags import read_settings, seconds, settings_flags
 from plumtree_quic.config import Setting
 
 if TYPE_CHECKING:
-    from plumtree_quic.cli.checklist import Finding
+    from plumtree_quic.cli.preflight import Finding
 
 _WORDS = {"pass": ("pass", "green"), "warning": ("warn", "yellow"), "failure": ("FAIL", "red")}
 # The column of a check's text, after its verdict and its name.
@@ -127,7 +127,7 @@ def check(as_json: bool, timeout: float, **flags: Any) -> int:
     command changes nothing, and joins no cluster.
     """
     # It loads a QUIC stack, which `show` does not need.
-    from plumtree_quic.cli.checklist import walk
+    from plumtree_quic.cli.preflight import walk
 
     settings = read_settings(flags)
     counts = dict.fromkeys(_WORDS, 0)

@@ -19,17 +19,17 @@ import click
 
 from plumtree_quic.cli.flags import file_path, seconds
 from plumtree_quic.config.addresses import parse_address
-from plumtree_quic.config.spelling import tidy
+from plumtree_quic.config.normalize import tidy
 from plumtree_quic.errors import ConfigError
 from plumtree_quic.ids import NodeId
 from plumtree_quic.messages import Feature, Record
 from plumtree_quic.net.endpoint import Endpoint
 from plumtree_quic.net.engine.selftest import self_test
-from plumtree_quic.net.events import DialFailed, LinkUp
+from plumtree_quic.net.interface import DialFailed, LinkUp
 from plumtree_quic.net.link import CloseCode, Link
 from plumtree_quic.net.settings import NetSettings
 from plumtree_quic.security.credentials import Credentials, QuicConfig
-from plumtree_quic.security.explain import explain
+from plumtree_quic.security.diagnostics import explain
 from plumtree_quic.security.identity import CHECKS, OWN_IDENTITY, Check, CheckFailed
 from plumtree_quic.wire import build_record
 

@@ -1,7 +1,7 @@
 """`publish`, `subscribe`, `describe`, `reload`, `drain`, `leave`, `wait`: commands that make a
 running node act.
 
-cli/views.py and cli/top.py only look at one.
+cli/status.py and cli/top.py only look at one.
 """
 
 import base64
@@ -11,7 +11,7 @@ import time
 
 import click
 
-from plumtree_quic.admin.client import (
+from plumtree_quic.admin.control_client import (
     ANSWER_S,
     CONDITIONS,
     NodeFrozen,
@@ -20,7 +20,7 @@ from plumtree_quic.admin.client import (
     socket_path,
     stream,
 )
-from plumtree_quic.admin.client import leave as end
+from plumtree_quic.admin.control_client import leave as end
 from plumtree_quic.cli.flags import file_path
 from plumtree_quic.config import parse_duration
 from plumtree_quic.config.pattern_lint import lint_subscription

@@ -16,7 +16,7 @@ from plumtree_quic.config import (
     parse_duration,
     unknown,
 )
-from plumtree_quic.config.spelling import expand_path
+from plumtree_quic.config.normalize import expand_path
 from plumtree_quic.errors import ConfigError, quote
 
 _Command = TypeVar("_Command", bound=Callable[..., Any])

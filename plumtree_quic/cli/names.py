@@ -2,7 +2,7 @@
 
 from pathlib import Path
 
-from plumtree_quic.admin.client import ask
+from plumtree_quic.admin.control_client import ask
 from plumtree_quic.errors import ConfigError
 from plumtree_quic.ids import NodeId
 

@@ -15,8 +15,8 @@ import plumtree_quic
 from plumtree_quic.admin.exits import WRONG, exit_status
 from plumtree_quic.admin.server import AdminServer
 from plumtree_quic.cli.control import escaped
-from plumtree_quic.cli.ending import Ending
 from plumtree_quic.cli.flags import read_settings, settings_flags
+from plumtree_quic.cli.shutdown import Ending
 from plumtree_quic.config import Settings
 from plumtree_quic.errors import (
     ConfigError,

@@ -5,7 +5,7 @@ import sys
 
 import click
 
-from plumtree_quic.admin.client import ANSWER_S, ask, socket_path
+from plumtree_quic.admin.control_client import ANSWER_S, ask, socket_path
 from plumtree_quic.cli.control import escaped, read_message, with_headers, with_state_dir
 from plumtree_quic.cli.flags import seconds
 from plumtree_quic.cli.names import find_member

@@ -1,7 +1,7 @@
 """The commands of the simulator.
 
-`plumtree-quic sim` runs a scenario of sim/scenarios.py, and prints its figures and pictures.
-`python -m plumtree_quic.sim` runs a storm (sim/storms.py) or chaos (sim/chaos.py) for each seed.
+`plumtree-quic sim` runs a scenario from the catalog and prints its figures and plots.
+`python -m plumtree_quic.sim` runs a randomized or chaos scenario for each seed.
 """
 
 import concurrent.futures
@@ -22,10 +22,10 @@ from plumtree_quic import system
 from plumtree_quic.cli.flags import file_path
 from plumtree_quic.config import PRESETS
 from plumtree_quic.errors import ConfigError
-from plumtree_quic.sim import storms
-from plumtree_quic.sim.chaos import weather_chaos
 from plumtree_quic.sim.cluster import Cluster
-from plumtree_quic.sim.scenarios import SCENARIOS, Figure, Outcome, Run, origin_of, play
+from plumtree_quic.sim.scenarios import randomized as storms
+from plumtree_quic.sim.scenarios.catalog import SCENARIOS, Figure, Outcome, Run, origin_of, play
+from plumtree_quic.sim.scenarios.chaos import weather_chaos
 
 
 def _about() -> str:
@@ -130,7 +130,7 @@ def sim(
     if run.cluster is None and (pictures is not None or trace is not None):
         say(f"{scenario} makes its clusters by itself: no trace, and no picture of one")
     if pictures is not None:
-        from plumtree_quic.sim.pictures import draw
+        from plumtree_quic.sim.scenarios.plots import draw
 
         for path in draw(Path(pictures), run.cluster, origin_of(run), outcome):
             say(f"wrote {path}")

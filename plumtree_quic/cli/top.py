@@ -20,10 +20,10 @@ from rich.markup import escape
 from rich.table import Table
 from rich.text import Text
 
-from plumtree_quic.admin.client import ask, socket_path
+from plumtree_quic.admin.control_client import ask, socket_path
 from plumtree_quic.cli.control import as_json, with_state_dir
-from plumtree_quic.cli.views import head, link_table, output, short_names
-from plumtree_quic.node.observe.histogram import bound_of
+from plumtree_quic.cli.status import head, link_table, output, short_names
+from plumtree_quic.observe.histogram import bound_of
 
 EVERY_S = 1.0
 # Rates and latencies cover this many seconds.

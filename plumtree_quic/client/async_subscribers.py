@@ -9,13 +9,13 @@ from collections.abc import Callable, Coroutine
 from concurrent.futures import CancelledError
 from typing import Any
 
+from plumtree_quic.api.message import Message, with_blocking_ack
 from plumtree_quic.client import hosts
 from plumtree_quic.client.connection import Connection
 from plumtree_quic.client.subscribers import Subscriber, error_of
+from plumtree_quic.concurrency.loop_thread import running_loop
+from plumtree_quic.concurrency.threads import Workers
 from plumtree_quic.errors import PlumtreeError
-from plumtree_quic.node.loop_thread import running_loop
-from plumtree_quic.node.readers.message import Message, with_blocking_ack
-from plumtree_quic.node.workers import Workers
 
 logger = logging.getLogger("plumtree_quic")
 

@@ -10,27 +10,27 @@ from collections.abc import AsyncIterator, Callable, Collection, Iterable, Mappi
 from types import TracebackType
 from typing import TYPE_CHECKING, Literal, Self, TypeVar, overload
 
+from plumtree_quic.api.subscribe import Wanted
 from plumtree_quic.client import BUFFER, BUFFER_BYTES, calls, directory_of, hosts
+from plumtree_quic.client.arguments import Payload, check_on_gap, seconds
 from plumtree_quic.client.async_subscribers import SubscriberTask
 from plumtree_quic.client.asyncio_driver import AsyncioDriver
-from plumtree_quic.client.checks import Payload, check_on_gap, seconds
 from plumtree_quic.client.connection import Connection
 from plumtree_quic.client.feed import Feed, OnGap
 from plumtree_quic.client.frames import socket_of
 from plumtree_quic.client.receipts import ClientReceipt
 from plumtree_quic.client.subscribers import Subscriber
 from plumtree_quic.client.subscriptions import AsyncSubscription
-from plumtree_quic.node.functions import check_decorated
-from plumtree_quic.node.loop_thread import running_loop
-from plumtree_quic.node.readers.wanted import Wanted
+from plumtree_quic.concurrency.loop_thread import running_loop
+from plumtree_quic.concurrency.user_code import check_decorated
 
 if TYPE_CHECKING:
+    from plumtree_quic.api.members import Member
+    from plumtree_quic.api.message import Message
+    from plumtree_quic.api.results import Reply
+    from plumtree_quic.api.subscribe import WhenFull
     from plumtree_quic.ids import NodeId
-    from plumtree_quic.node.observe.health import Health
-    from plumtree_quic.node.readers.message import Message
-    from plumtree_quic.node.readers.wanted import WhenFull
-    from plumtree_quic.node.reply import Reply
-    from plumtree_quic.node.views import Member
+    from plumtree_quic.observe.health import Health
 
 logger = logging.getLogger("plumtree_quic")
 

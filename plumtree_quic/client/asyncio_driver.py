@@ -7,7 +7,7 @@ from collections.abc import Awaitable, Callable, Coroutine
 from typing import Any
 
 from plumtree_quic.client.driver import Driver
-from plumtree_quic.client.link import Link, Waiters
+from plumtree_quic.client.session import Link, Waiters
 
 
 class AsyncioDriver(Driver):

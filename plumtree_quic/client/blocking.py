@@ -10,22 +10,22 @@ from types import TracebackType
 from typing import TYPE_CHECKING, Literal, Self, TypeVar, overload
 
 from plumtree_quic.client import BUFFER, BUFFER_BYTES, directory_of, hosts
-from plumtree_quic.client.checks import Payload, check_on_gap, seconds
+from plumtree_quic.client.arguments import Payload, check_on_gap, seconds
 
 if TYPE_CHECKING:
     import datetime
 
+    from plumtree_quic.api.members import Member
+    from plumtree_quic.api.message import Message
+    from plumtree_quic.api.results import Reply
+    from plumtree_quic.api.subscribe import WhenFull
     from plumtree_quic.client.calls import Replies, Work
     from plumtree_quic.client.receipts import BlockingClientReceipt
     from plumtree_quic.client.subscribers import Subscriber
     from plumtree_quic.client.subscriptions import ClientSubscription
     from plumtree_quic.client.thread_connection import ThreadConnection
     from plumtree_quic.ids import NodeId
-    from plumtree_quic.node.observe.health import Health
-    from plumtree_quic.node.readers.message import Message
-    from plumtree_quic.node.readers.wanted import WhenFull
-    from plumtree_quic.node.reply import Reply
-    from plumtree_quic.node.views import Member
+    from plumtree_quic.observe.health import Health
 
 _T = TypeVar("_T")
 _S = TypeVar("_S", bound="Callable[[Message], object]")
@@ -216,8 +216,8 @@ class Client:
         on_gap: also called when a new connection follows a lost one, and in a forked child. Without
         it, a lost connection is only logged.
         """
+        from plumtree_quic.api.subscribe import Wanted
         from plumtree_quic.client.subscriptions import ClientSubscription
-        from plumtree_quic.node.readers.wanted import Wanted
 
         check_on_gap(on_gap, in_thread=True)
         wanted = Wanted.read(
@@ -296,7 +296,7 @@ class Client:
         If the node refuses the subscription, the log says why, and the client tries again.
         """
         from plumtree_quic.client.subscribers import Subscriber
-        from plumtree_quic.node.functions import check_decorated
+        from plumtree_quic.concurrency.user_code import check_decorated
 
         check_decorated("client", topic)
         options = {"own": own, "order": order, "since": since, "ack": ack, "name": name}

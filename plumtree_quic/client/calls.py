@@ -9,19 +9,18 @@ import json
 from collections.abc import Callable, Coroutine, Iterable, Mapping, Sequence
 from typing import TYPE_CHECKING, Any, TypeVar
 
-from plumtree_quic.client.checks import headers_of, ids_of, payload_of, topic_of
+from plumtree_quic.api.results import Reply
+from plumtree_quic.client.arguments import headers_of, ids_of, payload_of, topic_of
 from plumtree_quic.client.connection import Connection
-from plumtree_quic.client.frames import read_error
-from plumtree_quic.client.link import Call, Link
-from plumtree_quic.client.many import after_some, parts_of
+from plumtree_quic.client.frames import after_some, parts_of, read_error
+from plumtree_quic.client.session import Call, Link
 from plumtree_quic.errors import LinkError, PlumtreeError, ReplyLost
 from plumtree_quic.ids import MessageId, NodeId
-from plumtree_quic.node.reply import Reply
 
 if TYPE_CHECKING:
-    from plumtree_quic.node.observe.health import Health
-    from plumtree_quic.node.receipt import Coverage
-    from plumtree_quic.node.views import Member
+    from plumtree_quic.api.members import Member
+    from plumtree_quic.api.results import Coverage
+    from plumtree_quic.observe.health import Health
 
 _T = TypeVar("_T")
 _Headers = Mapping[str, str] | None
@@ -70,7 +69,7 @@ def broadcast_many(
     payloads: Iterable[Any], topic: str, headers: _Headers, trace: str | None
 ) -> Work[Sent]:
     """See `Client.broadcast_many`."""
-    from plumtree_quic.config.checks import check_payloads
+    from plumtree_quic.config.arguments import check_payloads
 
     checked: Sequence[bytes] = check_payloads(payloads)
     fields = _publish(topic, headers, trace)
@@ -100,7 +99,7 @@ def broadcast_many(
 
 def covered(numbers: dict[Link, list[int]], enough: float) -> "Work[Coverage]":
     """See `ClientReceipt.covered`. Only the link that sent a message can ask about it."""
-    from plumtree_quic.node.receipt import Coverage
+    from plumtree_quic.api.results import Coverage
 
     wanted = {"op": "covered", "count" if isinstance(enough, int) else "part": enough}
 
@@ -182,8 +181,8 @@ class Replies:
 
 def members(identity: str | None) -> "Work[list[Member]]":
     """See `Client.members`."""
+    from plumtree_quic.api.members import Member
     from plumtree_quic.messages import MemberState
-    from plumtree_quic.node.views import Member
 
     def read(_answer: object, found: bytes) -> list[Member]:
         return [
@@ -206,7 +205,7 @@ def members(identity: str | None) -> "Work[list[Member]]":
 
 def health() -> "Work[Health]":
     """See `Client.health`."""
-    from plumtree_quic.node.observe.health import Health, HealthStatus
+    from plumtree_quic.observe.health import Health, HealthStatus
 
     def read(answer: dict[str, Any], reasons: bytes) -> Health:
         return Health(HealthStatus(answer["status"]), tuple(json.loads(reasons)))

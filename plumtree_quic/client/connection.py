@@ -9,15 +9,15 @@ from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
-from plumtree_quic.client.closed import why_closed
+from plumtree_quic.client.access_errors import why_closed
 from plumtree_quic.client.driver import Driver
 from plumtree_quic.client.frames import socket_of, sockets_in
-from plumtree_quic.client.link import Call, Later, Link, Waiters, wake
+from plumtree_quic.client.session import Call, Later, Link, Waiters, wake
 from plumtree_quic.errors import LinkError, PlumtreeError, TimedOut
 
 if TYPE_CHECKING:
+    from plumtree_quic.api.message import Message
     from plumtree_quic.client.feed import Feed
-    from plumtree_quic.node.readers.message import Message
 
 logger = logging.getLogger("plumtree_quic")
 

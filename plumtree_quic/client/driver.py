@@ -12,8 +12,8 @@ from collections.abc import Awaitable, Callable, Coroutine
 from typing import Any
 
 from plumtree_quic.client.frames import RECV_BYTES
-from plumtree_quic.client.link import Link, Waiters
-from plumtree_quic.forks import watch
+from plumtree_quic.client.session import Link, Waiters
+from plumtree_quic.concurrency.fork import watch
 
 # A host may have restored the default action of SIGPIPE.
 _SEND_FLAGS = getattr(_socket, "MSG_NOSIGNAL", 0)

@@ -7,16 +7,16 @@ from typing import TYPE_CHECKING, Any
 
 import attrs
 
+from plumtree_quic.api.subscribe import DropLog
+from plumtree_quic.client.decoding import read_message
 from plumtree_quic.client.frames import Frame
-from plumtree_quic.client.link import Waiters, wake
-from plumtree_quic.client.messages import read_message
+from plumtree_quic.client.session import Waiters, wake
 from plumtree_quic.config.patterns import Topic
 from plumtree_quic.errors import LocalProtocolError, PlumtreeError
-from plumtree_quic.node.readers.drops import DropLog
 
 if TYPE_CHECKING:
-    from plumtree_quic.node.readers.message import Message
-    from plumtree_quic.node.readers.wanted import Wanted
+    from plumtree_quic.api.message import Message
+    from plumtree_quic.api.subscribe import Wanted
 
 OnGap = Callable[[], Awaitable[object]] | Callable[[], object]
 """Called where messages may be missing."""

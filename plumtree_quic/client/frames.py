@@ -1,6 +1,8 @@
 """The frames between a node and the programs on its host; docs/clients.md describes them.
 
 A frame is the number of its bytes (4 bytes, big-endian), one line of JSON, and any bytes after it.
+
+Divides the messages of `broadcast_many` among calls.
 """
 
 import contextlib
@@ -16,6 +18,9 @@ from plumtree_quic.errors import ConfigError, PlumtreeError
 if TYPE_CHECKING:
     # The blocking client must not load it: it imports ssl, which gevent wants to patch first.
     import asyncio
+from collections.abc import Iterator, Sequence
+
+from plumtree_quic.errors import LinkError, ReplyLost
 from plumtree_quic.system import SOCKET_PATH_BYTES_MAX
 
 VERSION = 1
@@ -243,3 +248,26 @@ def read_error(packed: list[Any]) -> PlumtreeError:
         except TypeError:  # a later version gives it other arguments
             pass
     return PlumtreeError(" ".join(map(str, arguments)))
+
+
+CALL_BYTES = 64 << 10
+"""The payloads of one call. The node sends so much in one bundle: more would only cost memory."""
+_COUNT = 1_024
+
+
+def parts_of(payloads: Sequence[bytes]) -> Iterator[Sequence[bytes]]:
+    """Return the payloads of one call after the other."""
+    first = size = 0
+    for at, payload in enumerate(payloads):
+        size += len(payload)
+        if at > first and (size > CALL_BYTES or at - first == _COUNT):
+            yield payloads[first:at]
+            first, size = at, len(payload)
+    yield payloads[first:]
+
+
+def after_some(error: PlumtreeError, sent: int, count: int) -> PlumtreeError:
+    """Return the error of a later call, which says that others were sent before."""
+    text = f"{sent} of {count} messages were sent before this: {error}"
+    # A LinkError would say that nothing was sent.
+    return ReplyLost(text) if isinstance(error, LinkError) else type(error)(text)

@@ -5,14 +5,14 @@ from typing import TYPE_CHECKING
 import attrs
 
 from plumtree_quic.client import calls
-from plumtree_quic.client.checks import seconds
+from plumtree_quic.client.arguments import seconds
 from plumtree_quic.client.thread_driver import ThreadDriver
 from plumtree_quic.ids import MessageId
 
 if TYPE_CHECKING:
+    from plumtree_quic.api.results import Coverage
     from plumtree_quic.client.connection import Connection
-    from plumtree_quic.client.link import Link
-    from plumtree_quic.node.receipt import Coverage
+    from plumtree_quic.client.session import Link
 
 
 @attrs.frozen

@@ -8,11 +8,11 @@ import time
 from collections.abc import Awaitable, Callable
 from typing import Any
 
+from plumtree_quic.api.message import Message
+from plumtree_quic.api.subscribe import Wanted
 from plumtree_quic.client.feed import Feed, OnGap
+from plumtree_quic.concurrency.user_code import check_function, name_of
 from plumtree_quic.errors import PlumtreeError
-from plumtree_quic.node.functions import check_function, name_of
-from plumtree_quic.node.readers.message import Message
-from plumtree_quic.node.readers.wanted import Wanted
 
 logger = logging.getLogger("plumtree_quic")
 

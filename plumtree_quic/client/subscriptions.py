@@ -9,15 +9,15 @@ from collections.abc import Callable
 from types import TracebackType
 from typing import TYPE_CHECKING, Protocol, Self
 
-from plumtree_quic.client.checks import seconds
+from plumtree_quic.api.subscribe import Wanted
+from plumtree_quic.client.arguments import seconds
 from plumtree_quic.client.connection import Connection
 from plumtree_quic.client.feed import Feed, OnGap
 from plumtree_quic.client.thread_connection import ThreadConnection
 from plumtree_quic.errors import NodeClosed, TimedOut
-from plumtree_quic.node.readers.wanted import Wanted
 
 if TYPE_CHECKING:
-    from plumtree_quic.node.readers.message import Message
+    from plumtree_quic.api.message import Message
 
 
 class AsyncSubscription:

@@ -8,8 +8,8 @@ from plumtree_quic.client.hosts import Worker
 from plumtree_quic.client.thread_driver import Interrupted, ThreadDriver
 
 if TYPE_CHECKING:
+    from plumtree_quic.api.message import Message
     from plumtree_quic.client.feed import Feed
-    from plumtree_quic.node.readers.message import Message
 
 
 class ThreadConnection(Connection):

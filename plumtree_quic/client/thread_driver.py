@@ -16,7 +16,7 @@ from collections.abc import Awaitable, Callable, Coroutine, Generator
 from typing import Any, TypeVar
 
 from plumtree_quic.client.driver import Driver
-from plumtree_quic.client.link import Link, Waiters
+from plumtree_quic.client.session import Link, Waiters
 from plumtree_quic.errors import LocalProtocolError, PlumtreeError
 
 _T = TypeVar("_T")
@@ -244,7 +244,7 @@ class ThreadDriver(Driver):
 
     def execute(self, start: Callable[[], Coroutine[Any, Any, None]]) -> Awaitable[None]:
         """See `Driver`. It blocks until the coroutine is done."""
-        from plumtree_quic.node.readers.message import AlreadyDone
+        from plumtree_quic.api.message import AlreadyDone
 
         async def work() -> None:
             await start()

@@ -7,13 +7,13 @@ import time
 from collections.abc import Awaitable
 from functools import partial
 
+from plumtree_quic.api.message import Message
 from plumtree_quic.client import hosts
 from plumtree_quic.client.hosts import Worker
 from plumtree_quic.client.subscribers import Subscriber, error_of
 from plumtree_quic.client.thread_connection import ThreadConnection
 from plumtree_quic.client.thread_driver import Interrupted
 from plumtree_quic.errors import PlumtreeError
-from plumtree_quic.node.readers.message import Message
 
 
 class SubscriberThread:

@@ -36,9 +36,9 @@ from plumtree_quic.config.protocol import (
     StorageConfig,
     SyncConfig,
 )
-from plumtree_quic.config.reading import NODE_ENVIRONMENT, PRESETS
+from plumtree_quic.config.raw import Written, parse_duration, unknown
 from plumtree_quic.config.settings import Setting, Settings
-from plumtree_quic.config.written import Written, parse_duration, unknown
+from plumtree_quic.config.sources import NODE_ENVIRONMENT, PRESETS
 
 __all__ = [
     "NODE_ENVIRONMENT",

@@ -4,9 +4,9 @@ import ipaddress
 import re
 
 from plumtree_quic.config import Settings
-from plumtree_quic.config.checks import check_texts
+from plumtree_quic.config.arguments import check_texts
 from plumtree_quic.config.node import SEEDS_MAX, check_seed_count
-from plumtree_quic.config.spelling import holds_pem, unfilled
+from plumtree_quic.config.normalize import holds_pem, unfilled
 from plumtree_quic.errors import ConfigError, is_document, quote, redact
 
 Address = tuple[str, int]

@@ -6,7 +6,7 @@ from typing import Any, TypeVar
 
 import attrs
 
-from plumtree_quic.config.written import unknown
+from plumtree_quic.config.raw import unknown
 from plumtree_quic.errors import ConfigError, quote
 from plumtree_quic.ids import check_text
 

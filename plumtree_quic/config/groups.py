@@ -4,7 +4,7 @@ import json
 import re
 from collections.abc import Iterable
 
-from plumtree_quic.config.written import unknown
+from plumtree_quic.config.raw import unknown
 from plumtree_quic.errors import ConfigError
 
 RIGHTS = ("publish", "subscribe", "request", "operate")

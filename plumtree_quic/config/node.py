@@ -7,7 +7,7 @@ import attrs
 
 from plumtree_quic.config.fields import among
 from plumtree_quic.config.groups import read_groups
-from plumtree_quic.config.written import PREFIX
+from plumtree_quic.config.raw import PREFIX
 from plumtree_quic.errors import ConfigError, redact
 from plumtree_quic.ids import check_instance_name
 

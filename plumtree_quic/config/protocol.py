@@ -7,7 +7,7 @@ from typing import Any, Self
 
 import attrs
 
-from plumtree_quic.config.checks import check_path
+from plumtree_quic.config.arguments import check_path
 from plumtree_quic.config.fields import (
     choice_field,
     count_field,
@@ -19,7 +19,7 @@ from plumtree_quic.config.fields import (
     seconds_field,
     text_field,
 )
-from plumtree_quic.config.reading import apply, paths_of, read_all, read_table, tidy_all
+from plumtree_quic.config.sources import apply, paths_of, read_all, read_table, tidy_all
 from plumtree_quic.config.textfiles import parse_toml, read_text
 from plumtree_quic.errors import ConfigError
 from plumtree_quic.ids import ZONE_BYTES_MAX

@@ -10,10 +10,10 @@ import attrs
 from plumtree_quic.config.fields import refusal
 from plumtree_quic.config.groups import split_groups
 from plumtree_quic.config.node import NodeSettings
+from plumtree_quic.config.normalize import host_names, split_list, unfilled
 from plumtree_quic.config.protocol import PROTOCOL_PATHS, PlumtreeConfig
-from plumtree_quic.config.reading import Paths, apply, make_preset, naming_places, read_all
-from plumtree_quic.config.spelling import host_names, split_list, unfilled
-from plumtree_quic.config.written import Written
+from plumtree_quic.config.raw import Written
+from plumtree_quic.config.sources import Paths, apply, make_preset, naming_places, read_all
 from plumtree_quic.errors import ConfigError, quote, redact
 
 

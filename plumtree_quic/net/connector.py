@@ -9,7 +9,7 @@ from plumtree_quic.ids import NodeId
 from plumtree_quic.messages import Record
 from plumtree_quic.net.engine import Carriage, Choose, EngineSettings, HandshakePolicy
 from plumtree_quic.net.engine import aioquic as engines
-from plumtree_quic.net.engine.choice import Carriers
+from plumtree_quic.net.engine.selection import Carriers
 from plumtree_quic.net.link import Link
 from plumtree_quic.net.settings import NetSettings
 

@@ -17,21 +17,21 @@ import attrs
 from plumtree_quic.config.addresses import Address, join_address
 from plumtree_quic.ids import NodeId
 from plumtree_quic.messages import Hello, Lane, Message, Record
+from plumtree_quic.net.accept.acceptor import Strangers
+from plumtree_quic.net.accept.filter import Shape, Verdict, look
+from plumtree_quic.net.black_hole import Relief
 from plumtree_quic.net.connector import Connector
 from plumtree_quic.net.engine import IsRevoked, utc_now
-from plumtree_quic.net.events import Counters, DatagramReceived, Event, Received, SecurityEvent
-from plumtree_quic.net.filter import Shape, Verdict, look
 from plumtree_quic.net.hello import Greeter
+from plumtree_quic.net.interface import Counters, DatagramReceived, Event, Received, SecurityEvent
 from plumtree_quic.net.link import CloseCode, Link, LinkState
-from plumtree_quic.net.pairs import Pair, Pairs
-from plumtree_quic.net.refusals import Refusals
-from plumtree_quic.net.relief import Relief
+from plumtree_quic.net.peer_links import Pair, Pairs
+from plumtree_quic.net.reconnect import Wishes
+from plumtree_quic.net.rejections import Refusals
+from plumtree_quic.net.revalidation import Trust
 from plumtree_quic.net.settings import NetSettings
-from plumtree_quic.net.strangers import Strangers
 from plumtree_quic.net.timers import Timers
-from plumtree_quic.net.trust import Trust
 from plumtree_quic.net.udp import Run
-from plumtree_quic.net.wishes import Wishes
 from plumtree_quic.security.credentials import Credentials
 
 logger = logging.getLogger("plumtree_quic")

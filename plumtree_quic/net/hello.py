@@ -8,7 +8,7 @@ import attrs
 from plumtree_quic.ids import NodeId
 from plumtree_quic.messages import Feature, Hello, Record
 from plumtree_quic.net.link import CloseCode, Link
-from plumtree_quic.net.refusals import SIGN_DIFFERS
+from plumtree_quic.net.rejections import SIGN_DIFFERS
 from plumtree_quic.net.settings import NetSettings
 from plumtree_quic.security.credentials import Credentials
 

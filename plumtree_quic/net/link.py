@@ -38,9 +38,9 @@ from plumtree_quic.net.engine import (
     StreamDataReceived,
     StreamReset,
 )
-from plumtree_quic.net.events import DatagramReceived, Event, Fresh, Received, Writable
+from plumtree_quic.net.interface import DatagramReceived, Event, Fresh, Received, Writable
 from plumtree_quic.net.lanes import ReceivingLanes, SendingLanes
-from plumtree_quic.net.packet_size import PacketSize
+from plumtree_quic.net.pmtud import PacketSize
 from plumtree_quic.net.settings import NetSettings
 from plumtree_quic.security.signatures import key_id_of
 

@@ -22,8 +22,8 @@ from plumtree_quic import system
 from plumtree_quic.config.addresses import Address, join_address
 from plumtree_quic.errors import LinkError
 from plumtree_quic.net.engine import HANDSHAKE_PACKET_BYTES
-from plumtree_quic.net.faces import OnDatagrams
-from plumtree_quic.net.packet_size import IPV4_HEADER_BYTES, IPV6_HEADER_BYTES, UDP_HEADER_BYTES
+from plumtree_quic.net.interface import OnDatagrams
+from plumtree_quic.net.pmtud import IPV4_HEADER_BYTES, IPV6_HEADER_BYTES, UDP_HEADER_BYTES
 from plumtree_quic.net.settings import LOOPBACK_BYTES
 from plumtree_quic.system import Ancillary
 

@@ -10,14 +10,15 @@ from typing import TYPE_CHECKING, Any
 from plumtree_quic.config.addresses import check_addresses
 
 if TYPE_CHECKING:
-    from plumtree_quic.node.delegate import ClusterEvent, Delegate
-    from plumtree_quic.node.losses import Loss
+    from plumtree_quic.api.delegate import ClusterEvent, Delegate
+    from plumtree_quic.api.members import Branch, Member, Peer
+    from plumtree_quic.api.message import Gap, Message
+    from plumtree_quic.api.results import Coverage
     from plumtree_quic.node.node import Node
-    from plumtree_quic.node.observe.health import Health, HealthStatus
-    from plumtree_quic.node.readers.message import Gap, Message
-    from plumtree_quic.node.readers.subscription import OrderedSubscription, Subscription
-    from plumtree_quic.node.receipt import Coverage, Receipt
-    from plumtree_quic.node.views import Branch, Member, Peer
+    from plumtree_quic.node.pubsub.receipt import Receipt
+    from plumtree_quic.node.pubsub.subscription import OrderedSubscription, Subscription
+    from plumtree_quic.observe.health import Health, HealthStatus
+    from plumtree_quic.observe.losses import Loss
 
 __all__ = [
     "Branch",

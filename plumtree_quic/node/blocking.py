@@ -29,23 +29,24 @@ from typing import (
 
 import attrs
 
+from plumtree_quic.api.delegate import Delegate
+from plumtree_quic.api.message import Message, with_blocking_ack
+from plumtree_quic.api.results import Coverage
+from plumtree_quic.concurrency.fork import NotPicklable, is_disowned
+from plumtree_quic.concurrency.loop_thread import LoopThread, running_loop, wait_for
+from plumtree_quic.concurrency.user_code import check_function
 from plumtree_quic.config import PlumtreeConfig, Settings
-from plumtree_quic.config.checks import check_timeout
+from plumtree_quic.config.arguments import check_timeout
 from plumtree_quic.errors import ConfigError, LocalProtocolError, NodeClosed, TimedOut
-from plumtree_quic.forks import NotPicklable, is_disowned
 from plumtree_quic.ids import MessageId, NodeId
-from plumtree_quic.node.delegate import Delegate
-from plumtree_quic.node.functions import check_function
-from plumtree_quic.node.loop_thread import LoopThread, running_loop, wait_for
 from plumtree_quic.node.node import Node, loop_of
-from plumtree_quic.node.readers.message import Message, with_blocking_ack
-from plumtree_quic.node.readers.subscription import AtGap, raise_at_gap
-from plumtree_quic.node.receipt import Coverage, Receipt
+from plumtree_quic.node.pubsub.receipt import Receipt
+from plumtree_quic.node.pubsub.subscription import AtGap, raise_at_gap
 
 if TYPE_CHECKING:
     from opentelemetry.trace import Tracer
 
-    from plumtree_quic.net.engine.choice import Choice
+    from plumtree_quic.net.engine.selection import Choice
 
 _P = ParamSpec("_P")
 _T = TypeVar("_T")

@@ -12,12 +12,12 @@ import time
 from contextvars import Context
 from types import CodeType, FunctionType
 
-from plumtree_quic.config.checks import check_bytes
+from plumtree_quic.api.delegate import Delegate
+from plumtree_quic.api.message import Message, open_messages
+from plumtree_quic.config.arguments import check_bytes
 from plumtree_quic.errors import ConfigError, MessageTooLarge, WireError, quote
 from plumtree_quic.ids import NodeId
 from plumtree_quic.messages import Bundle, DirectKind
-from plumtree_quic.node.delegate import Delegate
-from plumtree_quic.node.readers.message import Message, open_messages
 from plumtree_quic.wire import pack_failure
 
 logger = logging.getLogger("plumtree_quic")

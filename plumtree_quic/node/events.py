@@ -9,13 +9,13 @@ from pathlib import Path
 import attrs
 
 from plumtree_quic import wire
+from plumtree_quic.api.delegate import ClusterEvent
+from plumtree_quic.concurrency.waiters import Waiters
 from plumtree_quic.errors import ConfigError, PlumtreeError
 from plumtree_quic.ids import MemberKey, NodeId
 from plumtree_quic.messages import Record
 from plumtree_quic.node.callbacks import Callbacks
-from plumtree_quic.node.delegate import ClusterEvent
-from plumtree_quic.node.losses import Loss
-from plumtree_quic.node.waiters import Waiters
+from plumtree_quic.observe.losses import Loss
 from plumtree_quic.proto.effects import (
     CaughtUp,
     Effect,

@@ -25,6 +25,19 @@ from pathlib import Path
 from types import TracebackType
 from typing import TYPE_CHECKING, Any, Literal, Self, TypeVar, overload
 
+from plumtree_quic.api.delegate import ClusterEvent, Delegate
+from plumtree_quic.api.members import Branch, Member, Peer, check_among
+from plumtree_quic.api.results import Reply
+from plumtree_quic.api.subscribe import (
+    SUBSCRIPTION_BYTES_MAX,
+    SUBSCRIPTION_MESSAGES_MAX,
+    OnGap,
+    Topics,
+    Wanted,
+    WhenFull,
+)
+from plumtree_quic.concurrency.fork import Held, NotPicklable, is_disowned, watch
+from plumtree_quic.concurrency.user_code import check_decorated, check_handler_decorated, name_of
 from plumtree_quic.config import PlumtreeConfig, Settings
 from plumtree_quic.config.addresses import (
     advertised_address,
@@ -32,7 +45,7 @@ from plumtree_quic.config.addresses import (
     check_seeds,
     parse_address,
 )
-from plumtree_quic.config.checks import (
+from plumtree_quic.config.arguments import (
     Payload,
     check_bytes,
     check_count,
@@ -52,37 +65,24 @@ from plumtree_quic.errors import (
     ReplyLost,
     TimedOut,
 )
-from plumtree_quic.forks import Held, NotPicklable, is_disowned, watch
 from plumtree_quic.ids import NodeId, check_instance_name
 from plumtree_quic.messages import DirectKind
-from plumtree_quic.node.delegate import ClusterEvent, Delegate
-from plumtree_quic.node.functions import check_decorated, check_handler_decorated, name_of
-from plumtree_quic.node.handlers import CONCURRENCY, Function
-from plumtree_quic.node.observe.health import Health
-from plumtree_quic.node.readers.subscription import OrderedSubscription, Subscription
-from plumtree_quic.node.readers.wanted import (
-    SUBSCRIPTION_BYTES_MAX,
-    SUBSCRIPTION_MESSAGES_MAX,
-    OnGap,
-    Topics,
-    Wanted,
-    WhenFull,
-)
-from plumtree_quic.node.receipt import Receipt
-from plumtree_quic.node.reply import Reply
-from plumtree_quic.node.serving import Main, Service, lifespan, run
-from plumtree_quic.node.views import Branch, Member, Peer, check_among
+from plumtree_quic.node.pubsub.receipt import Receipt
+from plumtree_quic.node.pubsub.subscription import OrderedSubscription, Subscription
+from plumtree_quic.node.rpc.handlers import CONCURRENCY, Function
+from plumtree_quic.node.run import Main, Service, lifespan, run
+from plumtree_quic.observe.health import Health
 from plumtree_quic.store.contract import MessageStore
 
 if TYPE_CHECKING:
     from opentelemetry.trace import Tracer
 
-    from plumtree_quic.net.engine.choice import Choice
+    from plumtree_quic.driver.driver import Driver
+    from plumtree_quic.net.engine.selection import Choice
     from plumtree_quic.node.blocking import BlockingNode
-    from plumtree_quic.node.broadcaster import Numbered
-    from plumtree_quic.node.driver import Driver
-    from plumtree_quic.node.observe.measures import Measures
-    from plumtree_quic.node.subscribers import Function as Listener
+    from plumtree_quic.node.pubsub.broadcaster import Numbered
+    from plumtree_quic.node.pubsub.subscribers import Function as Listener
+    from plumtree_quic.observe.measures import Measures
     from plumtree_quic.security.credentials import Credentials, QuicConfig
     from plumtree_quic.security.policy import Policy
 
@@ -161,8 +161,8 @@ class Node(NotPicklable):
         # A program that only names this class needs no protocol, no QUIC and no certificates.
         from plumtree_quic.node.callbacks import Callbacks
         from plumtree_quic.node.events import Events
-        from plumtree_quic.node.life import Life
-        from plumtree_quic.node.renewal import Renewal
+        from plumtree_quic.node.lifecycle import Life
+        from plumtree_quic.node.reload import Renewal
         from plumtree_quic.node.state_dir import StateDir
         from plumtree_quic.security.credentials import QuicConfig
         from plumtree_quic.security.policy import Policy

@@ -23,17 +23,17 @@ from typing import TYPE_CHECKING
 
 import attrs
 
+from plumtree_quic.concurrency.threads import outlast
+from plumtree_quic.concurrency.user_code import Call, Outcome, blocked_call, current_call
+from plumtree_quic.driver.driver import Driver
 from plumtree_quic.errors import NodeClosed
-from plumtree_quic.node.delivery import Delivery
-from plumtree_quic.node.driver import Driver
-from plumtree_quic.node.functions import Call, Outcome, blocked_call, current_call
-from plumtree_quic.node.joining import Joining
-from plumtree_quic.node.readers.bookmark import set_bookmark
-from plumtree_quic.node.stores import close_store
-from plumtree_quic.node.threads import outlast
+from plumtree_quic.node.join import Joining
+from plumtree_quic.node.pubsub.bookmark import set_bookmark
+from plumtree_quic.node.pubsub.delivery import Delivery
+from plumtree_quic.store.factory import close_store
 
 if TYPE_CHECKING:
-    from plumtree_quic.node.life import Life
+    from plumtree_quic.node.lifecycle import Life
 
 logger = logging.getLogger("plumtree_quic")
 

@@ -23,13 +23,13 @@ from pathlib import Path
 from typing import NamedTuple
 
 from plumtree_quic import system
+from plumtree_quic.api.members import Member
+from plumtree_quic.concurrency.threads import in_thread
 from plumtree_quic.config.addresses import parse_address
 from plumtree_quic.errors import ConfigError
 from plumtree_quic.ids import NodeId
 from plumtree_quic.messages import MemberState
-from plumtree_quic.node.permissions import warn_if_writable
-from plumtree_quic.node.threads import in_thread
-from plumtree_quic.node.views import Member
+from plumtree_quic.node.state_dir_permissions import warn_if_writable
 from plumtree_quic.proto.membership.members import EPOCH_AHEAD_MS
 
 logger = logging.getLogger("plumtree_quic")

@@ -7,28 +7,28 @@ from collections.abc import Callable, Collection
 
 import attrs
 
+from plumtree_quic.api.members import Branch, Member, Peer
 from plumtree_quic.config import PlumtreeConfig
 from plumtree_quic.config.addresses import join_address
+from plumtree_quic.driver.driver import Driver
+from plumtree_quic.driver.link_stats import mean_crossing_s
 from plumtree_quic.errors import PlumtreeError
 from plumtree_quic.ids import NodeId, member_key
 from plumtree_quic.messages import MemberState
-from plumtree_quic.node.delivery import Delivery
-from plumtree_quic.node.driver import Driver
 from plumtree_quic.node.events import Events
-from plumtree_quic.node.link_meter import mean_crossing_s
-from plumtree_quic.node.losses import Loss, LossWatch
-from plumtree_quic.node.observe.health import UNREAD_S, Facts, Health, judge
-from plumtree_quic.node.observe.lost import Lost, LostMembers
-from plumtree_quic.node.observe.readiness import Company
-from plumtree_quic.node.observe.readiness import judge as judge_readiness
-from plumtree_quic.node.observe.windows import WINDOW_S, Noted, Recent
-from plumtree_quic.node.observe.work import Trouble
-from plumtree_quic.node.renewal import Renewal
-from plumtree_quic.node.views import Branch, Member, Peer
+from plumtree_quic.node.pubsub.delivery import Delivery
+from plumtree_quic.node.reload import Renewal
+from plumtree_quic.observe.callback_health import Trouble
+from plumtree_quic.observe.health import UNREAD_S, Facts, Health, judge
+from plumtree_quic.observe.losses import Loss, LossWatch
+from plumtree_quic.observe.partition import Lost, LostMembers
+from plumtree_quic.observe.readiness import Company
+from plumtree_quic.observe.readiness import judge as judge_readiness
+from plumtree_quic.observe.windows import WINDOW_S, Noted, Recent
 from plumtree_quic.proto.broadcast.plumtree import REPAIR_S
 from plumtree_quic.proto.effects import Effect, FellBehind, MemberFailed, MemberJoined
+from plumtree_quic.security.cert_cache import Verdict
 from plumtree_quic.security.credentials import QuicConfig
-from plumtree_quic.security.keyring import Verdict
 from plumtree_quic.store.contract import MessageStore
 
 logger = logging.getLogger("plumtree_quic")

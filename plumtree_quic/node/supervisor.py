@@ -7,7 +7,7 @@ from collections.abc import Callable, Coroutine
 from contextvars import Context, copy_context
 from typing import Any
 
-from plumtree_quic.node.observe.work import Trouble, Work
+from plumtree_quic.observe.callback_health import Trouble, Work
 
 logger = logging.getLogger("plumtree_quic")
 

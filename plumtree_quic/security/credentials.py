@@ -19,12 +19,12 @@ from cryptography.hazmat.primitives import serialization
 from cryptography.hazmat.primitives.asymmetric import ec, ed25519, rsa
 
 from plumtree_quic.config import Settings
-from plumtree_quic.config.checks import check_instance, check_path, check_text_type, refuse
+from plumtree_quic.config.arguments import check_instance, check_path, check_text_type, refuse
 from plumtree_quic.config.textfiles import STREAM_SECONDS_MAX, read_bytes
 from plumtree_quic.errors import ConfigError, CredentialsError, quote
 from plumtree_quic.ids import INSTANCE_BYTES_MAX, ZONE_BYTES_MAX, NodeId
 from plumtree_quic.security.crl import CRL_FILE_BYTES_MAX, CrlFile, read_crls
-from plumtree_quic.security.explain import NEW_CERT, explain, is_ca, public_key_of
+from plumtree_quic.security.diagnostics import NEW_CERT, explain, is_ca, public_key_of
 from plumtree_quic.security.formats import is_pkcs12, private_key_in, read_certificates
 from plumtree_quic.security.identity import (
     CHAIN_CERTIFICATES_MAX,

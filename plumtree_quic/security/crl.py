@@ -15,7 +15,7 @@ from cryptography.hazmat.primitives import hashes
 
 from plumtree_quic.config.textfiles import STREAM_SECONDS_MAX, read_bytes
 from plumtree_quic.errors import CredentialsError
-from plumtree_quic.security.explain import extension_of, is_ca
+from plumtree_quic.security.diagnostics import extension_of, is_ca
 from plumtree_quic.security.formats import lists_in
 from plumtree_quic.security.identity import NOT_BEFORE_GRACE
 from plumtree_quic.security.issuers import Signature, normalized

@@ -20,7 +20,7 @@ from cryptography.x509.oid import ExtendedKeyUsageOID
 
 from plumtree_quic.errors import ConfigError
 from plumtree_quic.ids import NodeId
-from plumtree_quic.security.paths import NoPath, find_paths
+from plumtree_quic.security.cert_path import NoPath, find_paths
 
 CHAIN_CERTIFICATES_MAX = 4
 """A node's own certificate and three intermediates."""

@@ -14,7 +14,7 @@ from cryptography.hazmat.primitives import hashes
 from cryptography.hazmat.primitives.asymmetric import ec, ed25519, padding, rsa
 from cryptography.hazmat.primitives.asymmetric.utils import Prehashed
 
-from plumtree_quic.security.printed import attributes_of
+from plumtree_quic.security.cert_fields import attributes_of
 
 # A signature remembers its result for this many CAs.
 RESULTS_MAX = 1_024

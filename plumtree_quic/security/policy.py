@@ -55,8 +55,8 @@ from cryptography.hazmat.primitives.serialization import Encoding, PublicFormat
 from plumtree_quic.config.patterns import PatternTree
 from plumtree_quic.errors import ConfigError
 from plumtree_quic.ids import NodeId
+from plumtree_quic.security.cert_fields import attributes_of, parse_issuer
 from plumtree_quic.security.policy_file import parse_policy
-from plumtree_quic.security.printed import attributes_of, parse_issuer
 from plumtree_quic.security.rules import ACTIONS, RPC_ACTIONS, Rule, compile_patterns
 
 __all__ = ["ACTIONS", "Policy", "Rule"]

@@ -8,13 +8,13 @@ import re
 from collections.abc import Sequence
 from typing import Any
 
-from plumtree_quic.config.checks import TOPIC_BYTES_MAX, check_text_type
+from plumtree_quic.config.arguments import TOPIC_BYTES_MAX, check_text_type
+from plumtree_quic.config.normalize import tidy
 from plumtree_quic.config.pattern_lint import lint_pattern
-from plumtree_quic.config.spelling import tidy
 from plumtree_quic.config.textfiles import parse_toml
 from plumtree_quic.errors import ConfigError, quote, quote_name
 from plumtree_quic.ids import NodeId, check_text
-from plumtree_quic.security.printed import parse_digest, parse_issuer, parse_serial
+from plumtree_quic.security.cert_fields import parse_digest, parse_issuer, parse_serial
 from plumtree_quic.security.rules import ALL_ACTIONS, RPC_ACTIONS, Rule, compile_patterns
 
 POLICY_BYTES_MAX = 1 << 20

@@ -7,20 +7,20 @@ import attrs
 
 from plumtree_quic.config import PlumtreeConfig
 from plumtree_quic.config.addresses import Address, join_address
+from plumtree_quic.driver.persistence import WAITING_BYTES_MAX
 from plumtree_quic.errors import LinkError
 from plumtree_quic.messages import Bundle, Record
 from plumtree_quic.net.settings import NetSettings
-from plumtree_quic.node.ledger import WAITING_BYTES_MAX
-from plumtree_quic.proto.broadcast.announcing import announced_within_s
+from plumtree_quic.proto.broadcast.lazy_push import announced_within_s
 from plumtree_quic.proto.membership.directory import Directory
 from plumtree_quic.security.policy import Policy
 from plumtree_quic.sim.disks import Disk
 from plumtree_quic.sim.endpoint import Link
 from plumtree_quic.sim.faults import CALM, Blow, Storm, Weather
 from plumtree_quic.sim.host import Host, sim_id
+from plumtree_quic.sim.journal import Journal, Report, Violation
 from plumtree_quic.sim.keys import Authority
 from plumtree_quic.sim.network import Network, Time
-from plumtree_quic.sim.report import Journal, Report, Violation
 from plumtree_quic.store.memory import MemoryStore
 
 WALL_MS = 1_700_000_000_000

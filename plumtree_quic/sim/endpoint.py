@@ -13,10 +13,11 @@ import attrs
 
 from plumtree_quic import wire
 from plumtree_quic.errors import IdentityError, PlumtreeError
+from plumtree_quic.frozen import Draft
 from plumtree_quic.ids import NodeId
 from plumtree_quic.messages import Ack, Chunk, Hello, Lane, Message, Piece, Ping, Record, Wanted
 from plumtree_quic.net.engine import PathStats
-from plumtree_quic.net.events import (
+from plumtree_quic.net.interface import (
     DatagramReceived,
     DialFailed,
     Event,
@@ -28,9 +29,8 @@ from plumtree_quic.net.events import (
     Writable,
 )
 from plumtree_quic.net.link import FRESH_EVERY_S, CloseCode
+from plumtree_quic.net.reconnect import Wishes
 from plumtree_quic.net.settings import NetSettings
-from plumtree_quic.net.wishes import Wishes
-from plumtree_quic.node.drafts import Draft
 from plumtree_quic.security.identity import Alert
 from plumtree_quic.sim.keys import SimKey
 from plumtree_quic.sim.network import ACK_DELAY_S, End, Network
@@ -100,7 +100,7 @@ class _Policy:
 
 
 class Link:
-    """One end of a simulated link. `LinkFace` (net/faces.py) explains most members.
+    """One end of a simulated link. `LinkFace` (net/interface.py) explains most members.
 
     policy: which peer the dial accepts. alert: why the peer has rejected this node's certificate.
     sends_pieces: whether pieces of large messages are on their way. key_id: names the peer's key.

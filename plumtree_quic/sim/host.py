@@ -16,6 +16,11 @@ import attrs
 from plumtree_quic import wire
 from plumtree_quic.config import PlumtreeConfig
 from plumtree_quic.config.addresses import Address, join_address
+from plumtree_quic.driver.auth.keys import Keys
+from plumtree_quic.driver.auth.quota import LIMITS, SIGNATURES_PER_S
+from plumtree_quic.driver.clocks import Clocks, Jump
+from plumtree_quic.driver.driver import Driver, Machine, Sink
+from plumtree_quic.driver.resolver import Found, Lookup
 from plumtree_quic.errors import LinkError
 from plumtree_quic.ids import NodeId, member_key
 from plumtree_quic.messages import (
@@ -29,24 +34,19 @@ from plumtree_quic.messages import (
     Undialable,
     Wanted,
 )
-from plumtree_quic.node.clocks import Clocks, Jump
-from plumtree_quic.node.driver import Driver, Machine, Sink
-from plumtree_quic.node.keys import Keys
-from plumtree_quic.node.lookup import Found, Lookup
-from plumtree_quic.node.quota import LIMITS, SIGNATURES_PER_S
-from plumtree_quic.node.stores import accepted_age_s
 from plumtree_quic.proto.core import Core
 from plumtree_quic.proto.effects import Deliver, Effect, Equivocated, Strike, Superseded
 from plumtree_quic.proto.membership.directory import Directory
-from plumtree_quic.security.gate import Refusal
-from plumtree_quic.security.keyring import Verdict
+from plumtree_quic.security.cert_cache import Verdict
+from plumtree_quic.security.verifier import Refusal
 from plumtree_quic.sim.disks import Disk
 from plumtree_quic.sim.endpoint import Endpoint, Link
+from plumtree_quic.sim.journal import Life, Violation
 from plumtree_quic.sim.keys import SimKey, SimRing
 from plumtree_quic.sim.loop import Loop
 from plumtree_quic.sim.network import End
-from plumtree_quic.sim.report import Life, Violation
 from plumtree_quic.store.contract import Kept
+from plumtree_quic.store.factory import accepted_age_s
 
 if TYPE_CHECKING:
     from plumtree_quic.sim.cluster import Cluster

@@ -12,7 +12,7 @@ import attrs
 
 from plumtree_quic.ids import NodeId, member_key
 from plumtree_quic.messages import Bundle, Fact, Record, SignatureAlgorithm
-from plumtree_quic.security.keyring import Verdict
+from plumtree_quic.security.cert_cache import Verdict
 from plumtree_quic.security.signatures import Kind, fact_kind, key_id_of
 
 # The size of a P-256 leaf certificate, so that records have their real size.

@@ -7,8 +7,8 @@ from collections.abc import Callable, Coroutine
 from contextvars import Context, copy_context
 from typing import TYPE_CHECKING, Any, cast
 
+from plumtree_quic.sim.journal import Violation
 from plumtree_quic.sim.network import Time
-from plumtree_quic.sim.report import Violation
 
 if TYPE_CHECKING:
     from plumtree_quic.sim.host import Host

@@ -15,7 +15,7 @@ from typing import Protocol
 
 import attrs
 
-from plumtree_quic.config.checks import check_number
+from plumtree_quic.config.arguments import check_number
 from plumtree_quic.errors import StoreError
 from plumtree_quic.ids import MemberKey, NodeId
 from plumtree_quic.messages import Bundle, Decode, Range

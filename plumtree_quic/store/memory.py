@@ -8,7 +8,7 @@ from bisect import bisect_right
 from collections import Counter, deque
 from collections.abc import Callable, Iterable, Sequence
 
-from plumtree_quic.config.checks import check_count
+from plumtree_quic.config.arguments import check_count
 from plumtree_quic.ids import NodeId
 from plumtree_quic.intervals import Intervals, Shelf
 from plumtree_quic.messages import Bundle, Range

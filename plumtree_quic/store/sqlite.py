@@ -19,13 +19,12 @@ from typing import Literal
 
 import attrs
 
-from plumtree_quic.config.checks import check_choice, check_count, check_path
+from plumtree_quic.concurrency.fork import was_open
+from plumtree_quic.config.arguments import check_choice, check_count, check_path
 from plumtree_quic.errors import StoreError, WireError
-from plumtree_quic.forks import was_open
 from plumtree_quic.ids import MemberKey, NodeId
 from plumtree_quic.intervals import Intervals
 from plumtree_quic.messages import Bundle, Range
-from plumtree_quic.store.book import Book, Limits, Operation, Outcome, Sizes, origin_of
 from plumtree_quic.store.contract import (
     Committed,
     Decode,
@@ -36,7 +35,8 @@ from plumtree_quic.store.contract import (
     StreamKey,
     check_retention,
 )
-from plumtree_quic.store.database import (
+from plumtree_quic.store.names import check_new_key, split_key
+from plumtree_quic.store.sqlite_schema import (
     MOVE_AWAY,
     Connect,
     Row,
@@ -49,7 +49,7 @@ from plumtree_quic.store.database import (
     reserve,
     unusable,
 )
-from plumtree_quic.store.names import check_new_key, split_key
+from plumtree_quic.store.sqlite_writer import Book, Limits, Operation, Outcome, Sizes, origin_of
 
 __all__ = ["SqliteStore"]
 

@@ -9,13 +9,13 @@ from tempfile import TemporaryDirectory
 from types import TracebackType
 from typing import Generic, TypeVar, overload
 
+from plumtree_quic.api.delegate import Delegate
+from plumtree_quic.concurrency.loop_thread import LoopThread, running_loop, wait_for
 from plumtree_quic.config import PlumtreeConfig
-from plumtree_quic.config.checks import check_count, check_number, check_timeout, refuse
+from plumtree_quic.config.arguments import check_count, check_number, check_timeout, refuse
 from plumtree_quic.errors import ConfigError, TimedOut
 from plumtree_quic.ids import NodeId
 from plumtree_quic.node.blocking import BlockingNode
-from plumtree_quic.node.delegate import Delegate
-from plumtree_quic.node.loop_thread import LoopThread, running_loop, wait_for
 from plumtree_quic.node.node import Node, abort, loop_of
 from plumtree_quic.security.certs import DevCa
 from plumtree_quic.security.credentials import QuicConfig
@@ -23,7 +23,7 @@ from plumtree_quic.store.contract import MessageStore
 from plumtree_quic.testing.convergence import in_members, in_messages, in_records, skip_greeting
 from plumtree_quic.testing.faults import Fault, Faults
 from plumtree_quic.testing.relay import Place, Relay
-from plumtree_quic.testing.simulated import SimulatedPlace, SimulatedRelay
+from plumtree_quic.testing.sim_transport import SimulatedPlace, SimulatedRelay
 from plumtree_quic.testing.virtual_time import VirtualLoop
 
 _N = TypeVar("_N", bound=Node | BlockingNode)

@@ -6,18 +6,18 @@ from collections.abc import Callable, Sequence
 from functools import cache
 from pathlib import Path
 
+from plumtree_quic.concurrency.loop_thread import running_loop
+from plumtree_quic.concurrency.user_code import current_call
 from plumtree_quic.config import PlumtreeConfig
-from plumtree_quic.config.checks import check_count, refuse
+from plumtree_quic.config.arguments import check_count, refuse
+from plumtree_quic.driver.driver import make_driver
 from plumtree_quic.errors import LocalProtocolError, TimedOut
-from plumtree_quic.node.drivers import make_driver
-from plumtree_quic.node.functions import current_call
-from plumtree_quic.node.loop_thread import running_loop
 from plumtree_quic.node.node import Node, driver_of, hold_calls, loop_of
 from plumtree_quic.security.certs import DevCa
 from plumtree_quic.security.credentials import QuicConfig
 from plumtree_quic.sim.faults import Weather
 from plumtree_quic.testing.convergence import in_messages, in_records, skip_greeting
-from plumtree_quic.testing.simulated import World
+from plumtree_quic.testing.sim_transport import World
 
 NODES_MAX = 26
 SETTLED_WITHIN_S = 10.0

@@ -14,14 +14,14 @@ from functools import partial
 from math import inf
 from typing import Any, NoReturn, TypeVar
 
-from plumtree_quic.config.checks import check_timeout, refuse
+from plumtree_quic.concurrency.loop_thread import running_loop
+from plumtree_quic.concurrency.user_code import name_of
+from plumtree_quic.config.arguments import check_timeout, refuse
+from plumtree_quic.driver.driver import make_driver
 from plumtree_quic.errors import LocalProtocolError, TimedOut
-from plumtree_quic.node.drivers import make_driver
-from plumtree_quic.node.functions import name_of
-from plumtree_quic.node.loop_thread import running_loop
 from plumtree_quic.sim.faults import Weather
-from plumtree_quic.testing.simulated import World
-from plumtree_quic.testing.works import THREAD_S, Work, Works, here
+from plumtree_quic.testing.sim_transport import World
+from plumtree_quic.testing.threads import THREAD_S, Work, Works, here
 
 _T = TypeVar("_T")
 

@@ -16,7 +16,7 @@ A bundle's body holds ``varint topic index | varint length | payload`` for each 
 header says so, the body is one zstd frame. Varints are those of QUIC (RFC 9000, section 16).
 """
 
-from plumtree_quic.config.checks import TOPIC_BYTES_MAX
+from plumtree_quic.config.arguments import TOPIC_BYTES_MAX
 from plumtree_quic.ids import check_text
 from plumtree_quic.wire.bundles import (
     TOPICS_MAX,

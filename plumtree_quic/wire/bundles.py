@@ -6,7 +6,7 @@ from typing import Any
 
 import zstandard
 
-from plumtree_quic.config.checks import TOPIC_BYTES_MAX
+from plumtree_quic.config.arguments import TOPIC_BYTES_MAX
 from plumtree_quic.errors import WireError
 from plumtree_quic.ids import MemberKey
 from plumtree_quic.messages import (

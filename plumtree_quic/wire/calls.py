@@ -14,7 +14,7 @@ import re
 
 import attrs
 
-from plumtree_quic.config.checks import check_text_type
+from plumtree_quic.config.arguments import check_text_type
 from plumtree_quic.errors import ConfigError, WireError, quote
 from plumtree_quic.messages import DirectKind, Refusal
 from plumtree_quic.wire.headers import HEADERS_BYTES_MAX

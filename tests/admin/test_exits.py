@@ -5,7 +5,7 @@ import os
 
 import pytest
 
-from plumtree_quic.admin.control import StateDirInUse
+from plumtree_quic.admin.control_server import StateDirInUse
 from plumtree_quic.admin.exits import CONFLICT, FAILED, WRONG, exit_status
 from plumtree_quic.errors import (
     ConfigError,
@@ -15,7 +15,7 @@ from plumtree_quic.errors import (
     StoreError,
 )
 from plumtree_quic.node.state_dir import StateDir
-from plumtree_quic.store.database import StoreDamaged
+from plumtree_quic.store.sqlite_schema import StoreDamaged
 from tests.deploy.test_host import unit
 
 

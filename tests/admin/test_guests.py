@@ -21,9 +21,11 @@ from plumtree_quic import (
     SqliteStore,
     StoreError,
 )
-from plumtree_quic.admin import budget, programs, rights
-from plumtree_quic.admin.client import socket_path
-from plumtree_quic.admin.control import ControlServer
+from plumtree_quic.admin import client_quota as budget
+from plumtree_quic.admin import client_sessions as programs
+from plumtree_quic.admin import permissions as rights
+from plumtree_quic.admin.control_client import socket_path
+from plumtree_quic.admin.control_server import ControlServer
 from plumtree_quic.admin.peercred import NO_ID, Peer
 from plumtree_quic.client.frames import FrameReader, pack, socket_of
 from plumtree_quic.store.contract import READERS_MAX

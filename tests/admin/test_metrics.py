@@ -10,7 +10,7 @@ from prometheus_client.parser import text_string_to_metric_families
 from plumtree_quic import JoinError, Node, PlumtreeConfig, QuicConfig, SqliteStore
 from plumtree_quic.admin.metrics import NodeMetrics, render
 from plumtree_quic.config import SyncConfig
-from plumtree_quic.net.refusals import _REFUSED_AT, REFUSAL_REASONS
+from plumtree_quic.net.rejections import _REFUSED_AT, REFUSAL_REASONS
 from plumtree_quic.security.identity import CHECKS
 from tests.rigs import inside
 from tests.rigs.nodes import cluster, joined, node

@@ -13,7 +13,7 @@ import pytest
 
 from plumtree_quic import AsyncClient, ConfigError
 from plumtree_quic.admin import peercred
-from plumtree_quic.admin.control import ControlServer
+from plumtree_quic.admin.control_server import ControlServer
 from tests.rigs import nodes
 from tests.rigs.outsiders import IS_ROOT, UID
 from tests.rigs.waiting import WAIT_S
@@ -22,8 +22,8 @@ from tests.rigs.waiting import WAIT_S
 NODE = """
 import asyncio, json, os, subprocess, sys, tempfile
 from plumtree_quic import AsyncClient, ConfigError, Node, QuicConfig
-from plumtree_quic.admin.client import NodeFrozen, ask
-from plumtree_quic.admin.control import ControlServer
+from plumtree_quic.admin.control_client import NodeFrozen, ask
+from plumtree_quic.admin.control_server import ControlServer
 
 CONNECT = '''
 import os, socket, sys

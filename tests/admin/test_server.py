@@ -6,7 +6,7 @@ import contextlib
 import pytest
 
 from plumtree_quic import ConfigError, Node
-from plumtree_quic.admin import client
+from plumtree_quic.admin import control_client as client
 from plumtree_quic.admin.server import AdminServer
 from plumtree_quic.config import Settings
 from plumtree_quic.security.certs import DevCa

@@ -19,10 +19,10 @@ from cryptography import x509
 from cryptography.hazmat.primitives import hashes
 
 from plumtree_quic import Node, PlumtreeConfig, QuicConfig
-from plumtree_quic.admin.control import ControlServer
+from plumtree_quic.admin.control_server import ControlServer
 from plumtree_quic.admin.http import HttpServer
-from plumtree_quic.cli.checklist import Verdict, clock, socket_buffers
 from plumtree_quic.cli.main import run
+from plumtree_quic.cli.preflight import Verdict, clock, socket_buffers
 from plumtree_quic.config import StorageConfig
 from plumtree_quic.net.engine import qh3
 from plumtree_quic.security.certs import DevCa

@@ -5,7 +5,7 @@ import json
 
 import pytest
 
-from plumtree_quic.admin.control import ControlServer
+from plumtree_quic.admin.control_server import ControlServer
 from plumtree_quic.cli.main import run
 from tests.rigs import inside
 from tests.rigs.nodes import cluster

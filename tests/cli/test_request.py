@@ -5,7 +5,7 @@ import contextlib
 
 import pytest
 
-from plumtree_quic.admin.control import ControlServer
+from plumtree_quic.admin.control_server import ControlServer
 from plumtree_quic.cli import names
 from plumtree_quic.cli.main import run
 from plumtree_quic.errors import ConfigError

@@ -5,8 +5,8 @@ import json
 import pytest
 
 from plumtree_quic.cli.main import run
-from plumtree_quic.sim import scenarios
-from plumtree_quic.sim.scenarios import SCENARIOS, Figure, Outcome
+from plumtree_quic.sim.scenarios import catalog as scenarios
+from plumtree_quic.sim.scenarios.catalog import SCENARIOS, Figure, Outcome
 
 
 def test_json_is_one_object_on_the_last_line(capsys):

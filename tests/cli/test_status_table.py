@@ -5,9 +5,9 @@ import json
 import pytest
 from rich.console import Console
 
-from plumtree_quic.cli import views
+from plumtree_quic.cli import status as views
 from plumtree_quic.cli.main import run
-from plumtree_quic.cli.views import output, show_status
+from plumtree_quic.cli.status import output, show_status
 
 
 def shown(capsys, members, peers=(), reasons=(), console=None, **more):

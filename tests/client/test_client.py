@@ -24,8 +24,8 @@ from plumtree_quic import (
     RemoteError,
     ReplyLost,
 )
-from plumtree_quic.admin import programs
-from plumtree_quic.admin.control import ControlServer
+from plumtree_quic.admin import client_sessions as programs
+from plumtree_quic.admin.control_server import ControlServer
 from plumtree_quic.client.connection import Connection
 from plumtree_quic.client.driver import Driver
 from plumtree_quic.config.patterns import Topic

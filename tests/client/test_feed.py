@@ -2,8 +2,8 @@
 
 from types import SimpleNamespace
 
+from plumtree_quic.api.subscribe import Wanted
 from plumtree_quic.client.feed import Feed
-from plumtree_quic.node.readers.wanted import Wanted
 
 
 def messages(count):

@@ -7,7 +7,7 @@ import pytest
 
 from plumtree_quic import errors
 from plumtree_quic.client.frames import pack_error, read_error, socket_of, sockets_in
-from plumtree_quic.config.checks import TimeIsUp
+from plumtree_quic.config.arguments import TimeIsUp
 
 MADE = {
     "NotCovered": errors.NotCovered("1 of 2 had it", ("spiffe://test/node/b",)),

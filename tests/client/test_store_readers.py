@@ -6,7 +6,7 @@ import logging
 import pytest
 
 from plumtree_quic import AsyncClient, Client, ConfigError, LocalProtocolError, MemoryStore
-from plumtree_quic.admin.control import ControlServer
+from plumtree_quic.admin.control_server import ControlServer
 from plumtree_quic.client import feed, hosts
 from tests.rigs import inside, nodes
 from tests.rigs.clients import read, serving

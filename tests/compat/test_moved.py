@@ -9,7 +9,6 @@ import plumtree_quic
 
 NAMES = {
     "delegate": "ClusterEvent Delegate",
-    "driver": "Sink Counters Driver advertised_address",
     "losses": "Loss LossWatch",
     "receipt": "Coverage Receipt",
     "renewal": "Renewal",
@@ -27,6 +26,12 @@ def test_a_moved_module_has_its_released_names_and_says_where_it_is_now(module):
         found = importlib.import_module(name)
     assert all(hasattr(found, each) for each in NAMES[module].split())
     assert len(told) == 1
+
+
+def test_the_driver_package_has_the_names_of_the_released_module():
+    from plumtree_quic.driver import Counters, Driver, Sink, advertised_address
+
+    assert all(map(callable, (Counters, Driver, Sink, advertised_address)))
 
 
 def test_moved_names_are_the_public_ones():

@@ -6,7 +6,7 @@ import threading
 
 import pytest
 
-from plumtree_quic.admin.client import ask, socket_path, stream
+from plumtree_quic.admin.control_client import ask, socket_path, stream
 from plumtree_quic.errors import PlumtreeError
 from tests.rigs.pods import NETWORK, Cluster, met
 from tests.rigs.waiting import until

@@ -9,7 +9,7 @@ import sys
 
 import pytest
 
-from plumtree_quic.cli.cluster import Run, measure, swarm
+from plumtree_quic.cli.bench.cluster import Run, measure, swarm
 
 NO_PROGRESS = lambda delivered, expected, redundancy: None  # noqa: E731
 

@@ -6,7 +6,7 @@ An acceptor sees the relay's address as the dialler's, too: links are by identit
 import asyncio
 import contextlib
 
-from plumtree_quic.cli.cluster import Run, measure, swarm
+from plumtree_quic.cli.bench.cluster import Run, measure, swarm
 from tests.rigs.relay import Faults, Relay, RelayProcess, free_port
 from tests.rigs.waiting import ASIDE, WAIT_S
 

@@ -3,7 +3,7 @@
 import asyncio
 from types import SimpleNamespace
 
-from plumtree_quic.cli.cluster import Run, measure, swarm
+from plumtree_quic.cli.bench.cluster import Run, measure, swarm
 from plumtree_quic.security.certs import DevCa
 from tests.rigs.waiting import WAIT_S, until
 

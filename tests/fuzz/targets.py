@@ -24,7 +24,7 @@ from plumtree_quic.messages import (
 from plumtree_quic.net.engine import EngineFailed
 from plumtree_quic.net.framing import FRAME_BYTES_MAX_OF, FrameReader
 from plumtree_quic.proto.broadcast.plumtree import Plumtree
-from plumtree_quic.security.gate import Gate
+from plumtree_quic.security.cert_cache import KeyRing
 from plumtree_quic.security.identity import (
     CheckFailed,
     check_chain,
@@ -33,7 +33,7 @@ from plumtree_quic.security.identity import (
     parse_identity,
     public_key_of,
 )
-from plumtree_quic.security.keyring import KeyRing
+from plumtree_quic.security.verifier import Gate
 from tests.rigs import handshakes
 from tests.rigs.evil_quic import Initials, crypto_frame
 from tests.rigs.pki import utc

@@ -9,13 +9,13 @@ import pytest
 from plumtree_quic.errors import IdentityError, LinkError
 from plumtree_quic.ids import NodeId
 from plumtree_quic.messages import Facts
-from plumtree_quic.net import pairs
-from plumtree_quic.net.events import LinkDown, LinkUp
+from plumtree_quic.net import peer_links as pairs
+from plumtree_quic.net.interface import LinkDown, LinkUp
 from plumtree_quic.net.link import CloseCode, Link, LinkState
-from plumtree_quic.net.refusals import LINES_PER_MINUTE
+from plumtree_quic.net.rejections import LINES_PER_MINUTE
 from plumtree_quic.net.settings import NetSettings
 from plumtree_quic.net.udp import ReturnAddress
-from tests.net.test_floods import EvilNode
+from tests.net.accept.test_floods import EvilNode
 from tests.rigs import inside
 from tests.rigs.pki import Pki, utc
 from tests.rigs.virtual_net import PKI, START, Net, Node, credentials_of, direct

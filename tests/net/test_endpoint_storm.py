@@ -8,7 +8,7 @@ import itertools
 
 import pytest
 
-from plumtree_quic.net.events import LinkDown, LinkReplaced, LinkUp
+from plumtree_quic.net.interface import LinkDown, LinkReplaced, LinkUp
 from plumtree_quic.net.link import CloseCode
 from tests.rigs import inside
 from tests.rigs.virtual_net import EPOCH, Net, direct

@@ -20,15 +20,16 @@ from plumtree_quic.messages import (
     Rows,
     Wanted,
 )
-from plumtree_quic.net import lanes, packet_size
+from plumtree_quic.net import lanes
 from plumtree_quic.net import link as links
-from plumtree_quic.net.events import DatagramReceived, Received, Writable
+from plumtree_quic.net import pmtud as packet_size
 from plumtree_quic.net.framing import frame
+from plumtree_quic.net.interface import DatagramReceived, Received, Writable
 from plumtree_quic.net.link import CloseCode, Link, LinkState
 from plumtree_quic.net.settings import NetSettings
 from plumtree_quic.security.identity import CLOCK_FLOOR, CLOCK_IS_WRONG
 from plumtree_quic.wire import LinkEncoder, encode
-from tests.net.test_floods import EvilNode
+from tests.net.accept.test_floods import EvilNode
 from tests.rigs import inside
 from tests.rigs.evil_quic import Evil, datagram_frame, reset_frame, stop_frame
 from tests.rigs.fuzz import hostile_frames

@@ -2,6 +2,8 @@
 
 import pytest
 
+from plumtree_quic.driver.auth import quota
+from plumtree_quic.driver.auth.quota import LIMITS, Accounts, PeerQuota, Step
 from plumtree_quic.ids import NodeId
 from plumtree_quic.messages import (
     LANE_OF,
@@ -21,8 +23,6 @@ from plumtree_quic.messages import (
     Prune,
     Repair,
 )
-from plumtree_quic.node import quota
-from plumtree_quic.node.quota import LIMITS, Accounts, PeerQuota, Step
 from tests.rigs.wire_examples import BUNDLE, KEY_A, PIECE
 
 pytestmark = pytest.mark.aioquic

@@ -11,8 +11,8 @@ from aioquic.quic.rangeset import RangeSet
 from plumtree_quic.messages import Lane
 from plumtree_quic.net import endpoint
 from plumtree_quic.net.engine.aioquic import AioquicEngine
-from plumtree_quic.net.engine.choice import choose_engine
-from plumtree_quic.net.faces import LinkFace
+from plumtree_quic.net.engine.selection import choose_engine
+from plumtree_quic.net.interface import LinkFace
 from plumtree_quic.net.link import CloseCode
 from tests.rigs import inside
 from tests.rigs.virtual_net import Net, credentials, direct

@@ -20,7 +20,7 @@ from plumtree_quic.messages import (
     RecordsWanted,
     Wanted,
 )
-from plumtree_quic.net.events import LinkDown, LinkReplaced, LinkUp, Received, Writable
+from plumtree_quic.net.interface import LinkDown, LinkReplaced, LinkUp, Received, Writable
 from plumtree_quic.net.link import PROOF_OF_LIFE_S, CloseCode, LinkState
 from plumtree_quic.wire import build_bundle
 from tests.rigs import inside

@@ -8,7 +8,7 @@ import pytest
 from plumtree_quic.messages import Direct, DirectKind, Lane
 from plumtree_quic.net.link import LinkState
 from plumtree_quic.net.settings import NetSettings
-from tests.net.test_floods import EvilNode
+from tests.net.accept.test_floods import EvilNode
 from tests.rigs.evil_quic import ack_frame
 from tests.rigs.virtual_net import Net, direct
 

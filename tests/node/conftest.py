@@ -2,20 +2,20 @@
 
 import pytest
 
-from plumtree_quic.net.engine.choice import Choice
-from plumtree_quic.node import driver
+from plumtree_quic.driver import driver
+from plumtree_quic.net.engine.selection import Choice
 from tests.rigs import engines
 
 ON_BOTH_ENGINES = {
     "test_flow",
     "test_large",
     "test_leave",
-    "test_left_behind",
+    "test_lagging_member",
     "test_lossy_path",
     "test_node",
     "test_rotation",
     "test_short_restart",
-    "test_slow_reader",
+    "test_slow_subscriber",
 }
 """Other modules run on the one that `engine="auto"` takes here."""
 

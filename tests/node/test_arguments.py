@@ -18,7 +18,8 @@ from plumtree_quic import (
     QuicConfig,
     SqliteStore,
 )
-from plumtree_quic.config import Settings, checks
+from plumtree_quic.config import Settings
+from plumtree_quic.config import arguments as checks
 from tests.rigs import inside
 from tests.rigs.nodes import quic
 

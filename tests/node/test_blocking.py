@@ -21,7 +21,7 @@ from plumtree_quic import (
     PlumtreeConfig,
     TimedOut,
 )
-from plumtree_quic.node.loop_thread import running_loop
+from plumtree_quic.concurrency.loop_thread import running_loop
 from plumtree_quic.node.node import loop_of
 from tests.rigs.nodes import Watch, node, quic
 from tests.rigs.waiting import WAIT_S, until

@@ -6,7 +6,7 @@ import json
 import pytest
 
 from plumtree_quic import ConfigError, NodeClosed
-from plumtree_quic.admin.control import ControlServer
+from plumtree_quic.admin.control_server import ControlServer
 from plumtree_quic.cli.main import run
 from tests.rigs.nodes import cluster, node
 from tests.rigs.waiting import WAIT_S, until

@@ -7,9 +7,9 @@ import attrs
 import pytest
 
 from plumtree_quic import HealthStatus, PlumtreeConfig
-from plumtree_quic.node.clocks import Jump
+from plumtree_quic.driver.clocks import Jump
 from plumtree_quic.proto.effects import MemberFailed, MemberSuspected, Relink
-from plumtree_quic.proto.membership.health import SCORE_MAX
+from plumtree_quic.proto.membership.local_health import SCORE_MAX
 from tests.rigs import inside
 from tests.rigs.nodes import cluster
 from tests.rigs.waiting import until

@@ -11,8 +11,8 @@ from plumtree_quic import ConfigError, JoinError
 from plumtree_quic.config import Settings, Written
 from plumtree_quic.config.addresses import HOST_CHARACTERS_MAX, check_seeds
 from plumtree_quic.config.node import SEEDS_MAX
-from plumtree_quic.node.dialler import DIAL_BURST
-from plumtree_quic.node.lookup import ADDRESSES_PER_NAME_MAX, resolve
+from plumtree_quic.driver.dialer import DIAL_BURST
+from plumtree_quic.driver.resolver import ADDRESSES_PER_NAME_MAX, resolve
 from tests.rigs import inside
 from tests.rigs.nodes import node
 from tests.rigs.waiting import WAIT_S
@@ -57,7 +57,7 @@ async def test_no_queued_seed_is_dialed_after_shutdown(pki, silent):
 async def test_repeated_joins_evict_the_oldest_seeds_but_no_configured_one(
     pki, silent, monkeypatch
 ):
-    monkeypatch.setattr("plumtree_quic.node.joining.SEEDS_MAX", 2)
+    monkeypatch.setattr("plumtree_quic.node.join.SEEDS_MAX", 2)
     configured, first, second, third = silent[:4]
     async with node(pki, "a", seeds=[configured]) as a:
         for seed in (first, second, first, third):

@@ -284,7 +284,7 @@ async def test_events_tell_of_members(pki):
 
 async def test_join_counts_the_seeds_that_answered_this_time(pki, monkeypatch):
     # On a busy machine the second answer may come more than 50 ms after the first.
-    monkeypatch.setattr("plumtree_quic.node.joining.OTHER_SEEDS_S", 2.0)
+    monkeypatch.setattr("plumtree_quic.node.join.OTHER_SEEDS_S", 2.0)
     async with node(pki, "a") as a, node(pki, "b") as b, node(pki, "c") as c:
         assert await c.join([a.address, b.address]) == 2
         with pytest.raises(JoinError):

@@ -17,7 +17,7 @@ from tests.rigs.waiting import until
 @pytest.fixture(autouse=True)
 def impatient(monkeypatch):
     """Files are looked at five times a second."""
-    monkeypatch.setattr("plumtree_quic.node.life.LOOK_EVERY_S", 0.2)
+    monkeypatch.setattr("plumtree_quic.node.lifecycle.LOOK_EVERY_S", 0.2)
 
 
 # --- joining ------------------------------------------------------------------------------------

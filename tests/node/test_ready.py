@@ -6,8 +6,8 @@ import time
 import pytest
 
 from plumtree_quic import PlumtreeConfig, testing
+from plumtree_quic.driver.member_sync import STALLED_S
 from plumtree_quic.messages import BucketHashes, Rows
-from plumtree_quic.node.member_sync import STALLED_S
 from plumtree_quic.testing import run_in_virtual_time
 from tests.rigs import inside
 from tests.rigs.nodes import node

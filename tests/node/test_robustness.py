@@ -10,11 +10,11 @@ import pytest
 
 from plumtree_quic import ConfigError, Delegate, HealthStatus, LinkError, Node, NodeClosed, wire
 from plumtree_quic.messages import Lane, MemberState
-from plumtree_quic.net.events import LinkDown
+from plumtree_quic.net.interface import LinkDown
 from plumtree_quic.net.link import CloseCode
 from plumtree_quic.net.settings import NetSettings
-from plumtree_quic.node.observe.windows import WINDOW_S, Recent
 from plumtree_quic.node.status import Status
+from plumtree_quic.observe.windows import WINDOW_S, Recent
 from plumtree_quic.proto import core
 from plumtree_quic.proto.effects import Deliver, Link, Strike, TurnAway, Unlink
 from tests.rigs import inside
@@ -98,9 +98,9 @@ async def test_strikes_are_counted_across_a_replaced_link(pki):
 
 
 async def test_who_was_cut_gets_no_new_link_for_a_while_and_then_begins_anew(pki, monkeypatch):
-    monkeypatch.setattr("plumtree_quic.node.quota.CUT_FOR_S", 3600.0)
+    monkeypatch.setattr("plumtree_quic.driver.auth.quota.CUT_FOR_S", 3600.0)
     eager = functools.partial(NetSettings, refused_floor_s=0.0, redial_s=(0.1, 0.2))
-    monkeypatch.setattr("plumtree_quic.node.driver.NetSettings", eager)
+    monkeypatch.setattr("plumtree_quic.driver.driver.NetSettings", eager)
     watch = Watch()
     async with cluster(pki, "ab", delegates={"a": watch}) as (a, b):
         inside.perform(a, [Strike(b.id, "bad")] * 3)
@@ -117,7 +117,7 @@ async def test_who_was_cut_gets_no_new_link_for_a_while_and_then_begins_anew(pki
 
 
 async def test_frames_that_break_the_protocol_are_strikes_across_links(pki, monkeypatch):
-    monkeypatch.setattr("plumtree_quic.node.quota.CUT_FOR_S", 3600.0)
+    monkeypatch.setattr("plumtree_quic.driver.auth.quota.CUT_FOR_S", 3600.0)
     async with cluster(pki, "ab") as (a, b):
         bad = 0
         # Three are enough; one that leaves on a link which another one just replaces never arrives.
@@ -671,7 +671,7 @@ async def test_who_was_turned_away_tries_whom_it_was_told_of_and_gets_in_once_th
 
 
 async def test_what_fails_in_the_look_of_every_second_ends_no_later_look(pki, monkeypatch, caplog):
-    monkeypatch.setattr("plumtree_quic.node.life.LOOK_EVERY_S", 0.01)
+    monkeypatch.setattr("plumtree_quic.node.lifecycle.LOOK_EVERY_S", 0.01)
     a = node(pki, "a")
     looks = []
 

@@ -24,7 +24,7 @@ from tests.rigs.waiting import until
 @pytest.fixture(autouse=True)
 def impatient(monkeypatch):
     """Files are looked at five times a second."""
-    monkeypatch.setattr("plumtree_quic.node.life.LOOK_EVERY_S", 0.2)
+    monkeypatch.setattr("plumtree_quic.node.lifecycle.LOOK_EVERY_S", 0.2)
 
 
 class Site:
@@ -188,7 +188,7 @@ async def test_a_new_ca_takes_over_by_overlapping_bundles_without_losing_a_messa
 async def test_a_peer_whose_ca_is_trusted_no_more_is_cut_and_cannot_come_back(
     tmp_path, monkeypatch
 ):
-    monkeypatch.setattr("plumtree_quic.net.trust.CUT_AFTER_S", 1.0)
+    monkeypatch.setattr("plumtree_quic.net.revalidation.CUT_AFTER_S", 1.0)
     site = Site(tmp_path, "a", "b", "c")
     new = Pki("test")
     async with running(*site.nodes()) as nodes:

@@ -8,8 +8,8 @@ import sqlite3
 import pytest
 
 from plumtree_quic import HealthStatus, PlumtreeConfig, SqliteStore, TimedOut, testing
-from plumtree_quic.node.observe import health
-from plumtree_quic.store.book import Book
+from plumtree_quic.observe import health
+from plumtree_quic.store.sqlite_writer import Book
 from plumtree_quic.testing import run_in_virtual_time
 from tests.rigs.nodes import node
 from tests.rigs.waiting import until

@@ -282,7 +282,7 @@ async def test_who_is_looked_for_no_more_keeps_no_node_unsettled(pki, tmp_path, 
     StateDir(tmp_path, "test", "default").write_peers([peer("gone", f"{ASIDE}:9")])
     async with node(pki, "a", state_dir=tmp_path) as a:
         assert len(a.unsettled()) == 1
-        monkeypatch.setattr("plumtree_quic.node.dialler.DEAD_MEMORY_S", 0.0)
+        monkeypatch.setattr("plumtree_quic.driver.dialer.DEAD_MEMORY_S", 0.0)
         assert a.unsettled() == []
 
 

@@ -9,7 +9,7 @@ import pytest
 
 from plumtree_quic import ConfigError, PlumtreeConfig, StoreError
 from plumtree_quic.config import StorageConfig
-from plumtree_quic.store import database
+from plumtree_quic.store import sqlite_schema as database
 from tests.rigs import nodes
 from tests.rigs.store import opened, sqlite_store
 

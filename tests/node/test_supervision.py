@@ -6,6 +6,7 @@ import threading
 import pytest
 
 from plumtree_quic import Gap, HealthStatus, SqliteStore, StoreError, testing
+from plumtree_quic.node.pubsub import delivery
 from plumtree_quic.testing import run_in_virtual_time
 from tests.rigs import inside
 from tests.rigs.nodes import collect, node
@@ -50,7 +51,7 @@ def test_an_ordered_subscription_gets_its_gap_after_an_error_in_its_timer(monkey
             ordered = reader.subscribe(order="fifo", gap_timeout=0.5)
             await origin.broadcast(b"first")
             await anext(ordered)
-            failed = fail_once(monkeypatch, type(inside.driver(reader).ledger), "settle_order")
+            failed = fail_once(monkeypatch, delivery, "settle_order")
             inside.publisher(origin)._next_seq += 1
             await origin.broadcast(b"third")
             gap, _ = await collect(ordered, 2)
@@ -71,7 +72,7 @@ async def test_an_error_in_one_delivery_does_not_hold_up_the_rest_of_a_commit(
 
 
 async def test_a_members_name_is_looked_up_again_if_no_thread_could_start(pki, monkeypatch):
-    monkeypatch.setattr("plumtree_quic.node.dialler.LOOKUP_RETRY_S", 0.05)
+    monkeypatch.setattr("plumtree_quic.driver.dialer.LOOKUP_RETRY_S", 0.05)
     port = free_port("127.0.0.1")
     named = node(pki, "b", listen=f"127.0.0.1:{port}", advertise=f"localhost:{port}")
     async with node(pki, "a") as a, named as b, node(pki, "c") as c:

@@ -7,8 +7,8 @@ import pytest
 
 from plumtree_quic.config import HealthConfig
 from plumtree_quic.ids import NodeId
-from plumtree_quic.node.observe.health import Facts, HealthStatus, judge
-from plumtree_quic.node.observe.work import Trouble
+from plumtree_quic.observe.callback_health import Trouble
+from plumtree_quic.observe.health import Facts, HealthStatus, judge
 from tests.rigs.effects import shows_effect_of
 
 NOW = datetime.datetime(2026, 3, 1, 12, tzinfo=datetime.UTC)

@@ -7,8 +7,8 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from plumtree_quic.messages import Graft, GraftEntry
-from plumtree_quic.node.observe.histogram import Histogram, bound_of
-from plumtree_quic.node.observe.measures import ASKED_MAX, GraftTimes
+from plumtree_quic.observe.histogram import Histogram, bound_of
+from plumtree_quic.observe.measures import ASKED_MAX, GraftTimes
 
 
 def test_a_value_on_a_bound_is_below_it_as_prometheus_has_it():

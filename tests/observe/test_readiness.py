@@ -5,8 +5,8 @@ import datetime
 import attrs
 import pytest
 
-from plumtree_quic.node.observe.health import Facts
-from plumtree_quic.node.observe.readiness import (
+from plumtree_quic.observe.health import Facts
+from plumtree_quic.observe.readiness import (
     LOST_ALONE_S,
     START_ALONE_S,
     Company,

@@ -1,6 +1,6 @@
 """What a node remembers of the last minute, in virtual time."""
 
-from plumtree_quic.node.observe.windows import STEPS, Noted, Peak, Recent
+from plumtree_quic.observe.windows import STEPS, Noted, Peak, Recent
 
 
 def test_what_grew_is_told_since_the_beginning_until_a_window_is_over():

@@ -4,7 +4,7 @@ import asyncio
 import contextlib
 import sys
 
-from plumtree_quic.admin.control import ControlServer
+from plumtree_quic.admin.control_server import ControlServer
 from tests.rigs import nodes
 from tests.rigs.waiting import WAIT_S
 

@@ -14,8 +14,8 @@ import time
 import attrs
 
 from plumtree_quic.config import PlumtreeConfig
-from plumtree_quic.proto.membership.overlay import MESH_MEMBERS_MAX
-from plumtree_quic.proto.membership.rings import SPARE_DIALS_MAX
+from plumtree_quic.proto.overlay.neighbors import MESH_MEMBERS_MAX
+from plumtree_quic.proto.overlay.rings import SPARE_DIALS_MAX
 from tests.rigs import soak
 from tests.rigs.fleet import Fleet, run_fleet
 from tests.rigs.soak import option

@@ -36,25 +36,25 @@ SECONDS_MAX = 900
 TARGETS = {
     "plumtree_quic/security/identity.py": (
         "tests/security/test_identity.py",
-        "tests/security/test_paths.py",
-        "tests/net/test_handshake.py",
+        "tests/security/test_cert_path.py",
+        "tests/net/engine/test_handshake.py",
         "tests/security/test_credentials.py",
     ),
-    "plumtree_quic/security/paths.py": ("tests/security/test_paths.py",),
+    "plumtree_quic/security/cert_path.py": ("tests/security/test_cert_path.py",),
     "plumtree_quic/security/formats.py": ("tests/security/test_formats.py",),
     "plumtree_quic/net/engine/aioquic/tls.py": (
-        "tests/net/test_handshake.py",
-        "tests/net/test_key_exchange.py",
-        "tests/net/test_engine_guards.py",
+        "tests/net/engine/test_handshake.py",
+        "tests/net/engine/test_key_exchange.py",
+        "tests/net/engine/test_guards.py",
     ),
 }
 
 TARGETS |= {
     f"plumtree_quic/net/engine/aioquic/{name}.py": (
-        "tests/net/test_engine_guards.py",
-        "tests/net/test_transport_parameters.py",
-        "tests/net/test_engine.py",
-        "tests/net/test_handshake.py",
+        "tests/net/engine/test_guards.py",
+        "tests/net/engine/test_transport_parameters.py",
+        "tests/net/engine/test_engine.py",
+        "tests/net/engine/test_handshake.py",
     )
     for name in ("guarded", "engine")
 }
@@ -71,8 +71,8 @@ TARGETS |= {
 
 # Files of which only what ALSO lists is taken out: their checks are conditions, not refusals.
 WIRED = {
-    "plumtree_quic/security/gate.py": (
-        "tests/security/test_gate.py",
+    "plumtree_quic/security/verifier.py": (
+        "tests/security/test_verifier.py",
         "tests/node/test_policy.py",
     ),
     "plumtree_quic/security/policy.py": ("tests/security/test_policy.py",),
@@ -81,84 +81,87 @@ WIRED = {
         "tests/security/test_revocation_openssl.py",
     ),
     "plumtree_quic/security/crl.py": ("tests/security/test_revocation.py",),
-    "plumtree_quic/node/authorization.py": ("tests/node/test_authorization.py",),
+    "plumtree_quic/node/rpc/authorization.py": ("tests/node/rpc/test_authorization.py",),
     "plumtree_quic/security/audit.py": ("tests/security/test_audit.py",),
     "plumtree_quic/security/credentials.py": (
-        "tests/security/test_renewal.py",
-        "tests/node/test_lists.py",
+        "tests/node/test_reload.py",
+        "tests/node/test_crl_reload.py",
         "tests/node/test_rotation.py",
     ),
-    "plumtree_quic/node/quota.py": ("tests/net/test_quota.py",),
+    "plumtree_quic/driver/auth/quota.py": ("tests/net/test_quota.py",),
     "plumtree_quic/net/hello.py": (
-        "tests/node/test_signed.py",
-        "tests/effects/test_node_effects.py",
+        "tests/driver/auth/test_signing.py",
+        "tests/config/effects/test_node_effects.py",
     ),
-    "plumtree_quic/net/trust.py": (
+    "plumtree_quic/net/revalidation.py": (
         "tests/net/test_link.py",
-        "tests/net/test_begun_before.py",
+        "tests/net/test_pending_handshakes.py",
         "tests/node/test_policy.py",
         "tests/node/test_rotation.py",
     ),
     "plumtree_quic/net/engine/aioquic/keys.py": (
-        "tests/net/test_engine_guards.py",
-        "tests/net/test_keys.py",
+        "tests/net/engine/test_guards.py",
+        "tests/net/engine/test_keys.py",
     ),
     "plumtree_quic/net/link.py": ("tests/node/test_rotation.py",),
     "plumtree_quic/net/endpoint.py": (
         "tests/node/test_policy.py",
-        "tests/node/test_signed.py",
+        "tests/driver/auth/test_signing.py",
         "tests/node/test_rotation.py",
-        "tests/net/test_begun_before.py",
-        "tests/effects/test_node_effects.py",
+        "tests/net/test_pending_handshakes.py",
+        "tests/config/effects/test_node_effects.py",
         "tests/net/test_link.py",
     ),
     "plumtree_quic/proto/core.py": (
         "tests/proto/test_core.py",
-        "tests/proto/test_instances.py",
+        "tests/proto/membership/test_instances.py",
         "tests/sim/test_joining.py",
     ),
-    "plumtree_quic/node/readers/fifo.py": ("tests/proto/test_fifo.py",),
-    "plumtree_quic/proto/broadcast/wants.py": (
-        "tests/proto/test_sync.py",
+    "plumtree_quic/node/pubsub/fifo.py": ("tests/node/pubsub/test_fifo.py",),
+    "plumtree_quic/proto/broadcast/sync/pull.py": (
+        "tests/proto/broadcast/sync/test_anti_entropy.py",
         "tests/sim/test_byzantine.py",
     ),
-    "plumtree_quic/proto/broadcast/coverage.py": ("tests/proto/test_coverage.py",),
-    "plumtree_quic/node/readers/chunks.py": ("tests/proto/test_chunks.py",),
-    "plumtree_quic/node/broadcaster.py": ("tests/node/test_policy.py",),
-    "plumtree_quic/node/assembly.py": ("tests/node/test_large.py",),
-    "plumtree_quic/node/readers/subscription.py": ("tests/node/test_slow_reader.py",),
-    "plumtree_quic/node/ledger.py": ("tests/test_ledger.py", "tests/node/test_stores.py"),
-    "plumtree_quic/node/readers/catchup.py": ("tests/node/test_stores.py",),
-    "plumtree_quic/store/database.py": ("tests/store/test_sqlite.py",),
-    "plumtree_quic/proto/membership/health.py": (
-        "tests/proto/test_health.py",
-        "tests/proto/test_probing.py",
+    "plumtree_quic/proto/flow/coverage.py": ("tests/proto/flow/test_coverage.py",),
+    "plumtree_quic/node/pubsub/chunks.py": ("tests/node/pubsub/test_chunks.py",),
+    "plumtree_quic/node/pubsub/broadcaster.py": ("tests/node/test_policy.py",),
+    "plumtree_quic/node/pubsub/reassembly.py": ("tests/node/pubsub/test_large.py",),
+    "plumtree_quic/node/pubsub/subscription.py": ("tests/node/pubsub/test_slow_subscriber.py",),
+    "plumtree_quic/driver/persistence.py": (
+        "tests/driver/test_persistence.py",
+        "tests/node/pubsub/test_stores.py",
     ),
-    "plumtree_quic/proto/membership/seeds.py": ("tests/proto/test_seeds.py",),
-    "plumtree_quic/proto/membership/rings.py": ("tests/proto/test_overlay.py",),
-    "plumtree_quic/proto/broadcast/grafting.py": ("tests/proto/test_grafting.py",),
+    "plumtree_quic/node/pubsub/catchup.py": ("tests/node/pubsub/test_stores.py",),
+    "plumtree_quic/store/sqlite_schema.py": ("tests/store/test_sqlite.py",),
+    "plumtree_quic/proto/membership/local_health.py": (
+        "tests/proto/membership/test_local_health.py",
+        "tests/proto/membership/test_probing.py",
+    ),
+    "plumtree_quic/proto/membership/seeds.py": ("tests/proto/membership/test_seeds.py",),
+    "plumtree_quic/proto/overlay/rings.py": ("tests/proto/overlay/test_neighbors.py",),
+    "plumtree_quic/proto/broadcast/grafting.py": ("tests/proto/broadcast/test_grafting.py",),
     "plumtree_quic/proto/broadcast/plumtree.py": (
-        "tests/proto/test_streams.py",
-        "tests/proto/test_greeting.py",
-        "tests/proto/test_parents.py",
-        "tests/node/test_signed.py",
+        "tests/proto/broadcast/test_streams.py",
+        "tests/proto/broadcast/join/test_first_sync.py",
+        "tests/proto/broadcast/test_parents.py",
+        "tests/driver/auth/test_signing.py",
     ),
-    "plumtree_quic/node/driver.py": (
+    "plumtree_quic/driver/driver.py": (
         "tests/node/test_policy.py",
-        "tests/node/test_quota.py",
+        "tests/driver/auth/test_quota.py",
         "tests/node/test_robustness.py",
         "tests/node/test_rotation.py",
     ),
-    "plumtree_quic/node/admission.py": (
+    "plumtree_quic/driver/auth/admission.py": (
         "tests/node/test_policy.py",
-        "tests/node/test_quota.py",
+        "tests/driver/auth/test_quota.py",
         "tests/node/test_robustness.py",
     ),
-    "plumtree_quic/node/offences.py": ("tests/node/test_robustness.py",),
-    "plumtree_quic/node/keys.py": ("tests/node/test_policy.py",),
-    "plumtree_quic/node/renewal.py": (
-        "tests/security/test_renewal.py",
-        "tests/node/test_lists.py",
+    "plumtree_quic/driver/auth/penalties.py": ("tests/node/test_robustness.py",),
+    "plumtree_quic/driver/auth/keys.py": ("tests/node/test_policy.py",),
+    "plumtree_quic/node/reload.py": (
+        "tests/node/test_reload.py",
+        "tests/node/test_crl_reload.py",
         "tests/node/test_policy.py",
     ),
 }
@@ -166,38 +169,40 @@ WIRED = {
 WIRED |= {
     f"plumtree_quic/proto/membership/{name}.py": (
         f"tests/proto/test_{name}.py",
-        "tests/proto/test_own_word.py",
-        "tests/proto/test_news.py",
+        "tests/proto/membership/test_refutation.py",
+        "tests/proto/membership/test_dissemination.py",
         "tests/sim/test_joining.py",
     )
     for name in ("comparing", "fetching", "opinions", "probing")
 }
-WIRED["plumtree_quic/proto/membership/own_word.py"] = ("tests/proto/test_own_word.py",)
-WIRED["plumtree_quic/proto/membership/suspicion.py"] = ("tests/proto/test_opinions.py",)
-WIRED["plumtree_quic/proto/membership/outsiders.py"] = ("tests/proto/test_outsiders.py",)
-WIRED["plumtree_quic/proto/membership/members.py"] = ("tests/proto/test_instances.py",)
+WIRED["plumtree_quic/proto/membership/refutation.py"] = (
+    "tests/proto/membership/test_refutation.py",
+)
+WIRED["plumtree_quic/proto/membership/suspicion.py"] = ("tests/proto/membership/test_state.py",)
+WIRED["plumtree_quic/proto/overlay/anti_eclipse.py"] = ("tests/proto/overlay/test_anti_eclipse.py",)
+WIRED["plumtree_quic/proto/membership/members.py"] = ("tests/proto/membership/test_instances.py",)
 
-_FIFO = "plumtree_quic/node/readers/fifo.py"
-_WANTS = "plumtree_quic/proto/broadcast/wants.py"
-_COVERAGE = "plumtree_quic/proto/broadcast/coverage.py"
-_CHUNKS = "plumtree_quic/node/readers/chunks.py"
-_LEDGER = "plumtree_quic/node/ledger.py"
-_GATE = "plumtree_quic/security/gate.py"
+_FIFO = "plumtree_quic/node/pubsub/fifo.py"
+_WANTS = "plumtree_quic/proto/broadcast/sync/pull.py"
+_COVERAGE = "plumtree_quic/proto/flow/coverage.py"
+_CHUNKS = "plumtree_quic/node/pubsub/chunks.py"
+_LEDGER = "plumtree_quic/driver/persistence.py"
+_GATE = "plumtree_quic/security/verifier.py"
 _POLICY = "plumtree_quic/security/policy.py"
 _LISTS = "plumtree_quic/security/revocation.py"
 _CRL = "plumtree_quic/security/crl.py"
-_RIGHTS = "plumtree_quic/node/authorization.py"
-_QUOTA = "plumtree_quic/node/quota.py"
+_RIGHTS = "plumtree_quic/node/rpc/authorization.py"
+_QUOTA = "plumtree_quic/driver/auth/quota.py"
 _ENDPOINT = "plumtree_quic/net/endpoint.py"
 _HELLO = "plumtree_quic/net/hello.py"
-_TRUST = "plumtree_quic/net/trust.py"
+_TRUST = "plumtree_quic/net/revalidation.py"
 _CORE = "plumtree_quic/proto/core.py"
-_HEALTH = "plumtree_quic/proto/membership/health.py"
+_HEALTH = "plumtree_quic/proto/membership/local_health.py"
 _SEEDS = "plumtree_quic/proto/membership/seeds.py"
 _MEMBERSHIP = "plumtree_quic/proto/membership/"
 _OPINIONS = _MEMBERSHIP + "opinions.py"
-_DRIVER = "plumtree_quic/node/driver.py"
-_ADMISSION = "plumtree_quic/node/admission.py"
+_DRIVER = "plumtree_quic/driver/driver.py"
+_ADMISSION = "plumtree_quic/driver/auth/admission.py"
 
 # (file, text, what takes its place): the text must be there exactly once.
 ALSO = (
@@ -219,13 +224,13 @@ ALSO = (
     (_CHUNKS, "len(self._given_up) > GIVEN_UP_MAX", "False"),
     (_CHUNKS, "if self._contradicts(bundle.origin, bundle.epoch, first, last):", "if False:"),
     (
-        "plumtree_quic/node/assembly.py",
+        "plumtree_quic/node/pubsub/reassembly.py",
         "if bundle.chunk_bytes > self._message_bytes_max:",
         "if False:",
     ),
-    ("plumtree_quic/node/assembly.py", "if judges and not", "if False and not"),
+    ("plumtree_quic/node/pubsub/reassembly.py", "if judges and not", "if False and not"),
     (
-        "plumtree_quic/node/readers/subscription.py",
+        "plumtree_quic/node/pubsub/subscription.py",
         "and self._bytes + size <= self._buffer_bytes",
         "",
     ),
@@ -236,10 +241,10 @@ ALSO = (
         "for run in effect.ranges:\n            if False:",
     ),
     (_LEDGER, "self._store.waiting_bytes > WAITING_BYTES_MAX", "False"),
-    ("plumtree_quic/node/readers/catchup.py", "if place.acked.covers(at, at):", "if False:"),
-    ("plumtree_quic/store/database.py", "if whose != APPLICATION_ID:", "if False:"),
+    ("plumtree_quic/node/pubsub/catchup.py", "if place.acked.covers(at, at):", "if False:"),
+    ("plumtree_quic/store/sqlite_schema.py", "if whose != APPLICATION_ID:", "if False:"),
     (
-        "plumtree_quic/store/database.py",
+        "plumtree_quic/store/sqlite_schema.py",
         "flags = os.O_RDWR | os.O_CREAT | os.O_NOFOLLOW",
         "flags = os.O_RDWR | os.O_CREAT",
     ),
@@ -284,11 +289,11 @@ ALSO = (
     (_CRL, "if left < 0:", "if False:"),
     (_POLICY, "in self.denied_serials:", "in ():"),
     (
-        "plumtree_quic/node/renewal.py",
+        "plumtree_quic/node/reload.py",
         "self._stale = stale\n            driver.judge_again()",
         "self._stale = stale",
     ),
-    ("plumtree_quic/node/renewal.py", "elif self._seen == before:", "else:"),
+    ("plumtree_quic/node/reload.py", "elif self._seen == before:", "else:"),
     (
         "plumtree_quic/security/credentials.py",
         "if pems != before and other._is_worse_than(self):",
@@ -387,7 +392,7 @@ ALSO = (
         "step = Step.LOOK",
     ),
     (
-        "plumtree_quic/node/keys.py",
+        "plumtree_quic/driver/auth/keys.py",
         "if self._policy.denies(complete_path(path, own.anchors), node_id):",
         "if False:",
     ),
@@ -395,12 +400,12 @@ ALSO = (
     (_ADMISSION, "self._offences.accounts.may_link(peer, key_id, now)", "True"),
     (_ADMISSION, "if event.code == CloseCode.PROTOCOL_ERROR and not event.by_peer:", "if False:"),
     (
-        "plumtree_quic/node/offences.py",
+        "plumtree_quic/driver/auth/penalties.py",
         "if link is not None and self.accounts.strike(peer, now):",
         "if False:",
     ),
     (
-        "plumtree_quic/node/broadcaster.py",
+        "plumtree_quic/node/pubsub/broadcaster.py",
         "if not policy.may_publish(self.me, (topic,)):",
         "if False:",
     ),
@@ -421,9 +426,9 @@ ALSO = (
         "if all(map(may_issue_nodes, path[1:])) else",
         "if True else",
     ),
-    ("plumtree_quic/security/paths.py", " | X509StoreFlags.POLICY_CHECK", ""),
-    ("plumtree_quic/security/paths.py", "X509StoreFlags.PARTIAL_CHAIN | ", ""),
-    ("plumtree_quic/security/paths.py", "    store.set_time(when)\n", ""),
+    ("plumtree_quic/security/cert_path.py", " | X509StoreFlags.POLICY_CHECK", ""),
+    ("plumtree_quic/security/cert_path.py", "X509StoreFlags.PARTIAL_CHAIN | ", ""),
+    ("plumtree_quic/security/cert_path.py", "    store.set_time(when)\n", ""),
     (
         "plumtree_quic/net/engine/aioquic/tls.py",
         "_request_client_certificate = not context._is_client",
@@ -440,43 +445,51 @@ ALSO = (
         "except MemoryError as error:",
     ),
     (
-        "plumtree_quic/net/engine/aioquic/guarded.py",
+        "plumtree_quic/net/engine/aioquic/connection.py",
         "MutualTlsContext.install(self.tls, self._policy, self._settings.key_exchanges)",
         "pass",
     ),
-    ("plumtree_quic/net/engine/aioquic/guarded.py", "<= RETRY_TOKEN_BYTES_MAX", "<= 10_000"),
+    ("plumtree_quic/net/engine/aioquic/connection.py", "<= RETRY_TOKEN_BYTES_MAX", "<= 10_000"),
     (
-        "plumtree_quic/net/engine/aioquic/guarded.py",
+        "plumtree_quic/net/engine/aioquic/connection.py",
         "reason_phrase=plain(reason_phrase)",
         "reason_phrase=reason_phrase",
     ),
     (
-        "plumtree_quic/net/engine/aioquic/guarded.py",
+        "plumtree_quic/net/engine/aioquic/connection.py",
         "reason_phrase = plain(self._close_event.reason_phrase)",
         "reason_phrase = self._close_event.reason_phrase",
     ),
     (
-        "plumtree_quic/net/engine/aioquic/guarded.py",
+        "plumtree_quic/net/engine/aioquic/connection.py",
         "taken = stream.receiver._buffer_start",
         "taken = stream.receiver.highest_offset",
     ),
     (
-        "plumtree_quic/net/engine/aioquic/guarded.py",
+        "plumtree_quic/net/engine/aioquic/connection.py",
         "= self._local_max_data_consumed,",
         "= self._local_max_data.used,",
     ),
     (
-        "plumtree_quic/net/engine/aioquic/guarded.py",
+        "plumtree_quic/net/engine/aioquic/connection.py",
         "_local_max_streams_bidi.sent = 0",
         "_local_max_streams_bidi.sent = 9",
     ),
-    ("plumtree_quic/net/engine/aioquic/guarded.py", "= settings.streams_max", "= 9999"),
-    ("plumtree_quic/net/engine/aioquic/guarded.py", "silence(self)", "pass"),
-    ("plumtree_quic/net/retry.py", "bound_to = _bound_to(address, retry_cid)", "bound_to = b''"),
-    ("plumtree_quic/net/retry.py", "if now - self._turned_at >= KEY_LIFE_S:", "if False:"),
-    ("plumtree_quic/net/budget.py", "and self._socket.take(now)", ""),
-    ("plumtree_quic/net/budget.py", "return bucket.take(now) and", "return"),
-    ("plumtree_quic/net/budget.py", "if len(self._addresses) > ADDRESSES_MAX:", "if False:"),
+    ("plumtree_quic/net/engine/aioquic/connection.py", "= settings.streams_max", "= 9999"),
+    ("plumtree_quic/net/engine/aioquic/connection.py", "silence(self)", "pass"),
+    (
+        "plumtree_quic/net/accept/retry.py",
+        "bound_to = _bound_to(address, retry_cid)",
+        "bound_to = b''",
+    ),
+    ("plumtree_quic/net/accept/retry.py", "if now - self._turned_at >= KEY_LIFE_S:", "if False:"),
+    ("plumtree_quic/net/accept/acceptor.py", "and self._socket.take(now)", ""),
+    ("plumtree_quic/net/accept/acceptor.py", "return bucket.take(now) and", "return"),
+    (
+        "plumtree_quic/net/accept/acceptor.py",
+        "if len(self._addresses) > ADDRESSES_MAX:",
+        "if False:",
+    ),
     ("plumtree_quic/net/engine/aioquic/keys.py", ">= limits.KEY_UPDATE_S", ">= 1e9"),
     ("plumtree_quic/net/engine/aioquic/keys.py", ">= limits.KEY_UPDATE_PACKETS", ">= 1 << 60"),
     ("plumtree_quic/net/engine/aioquic/engine.py", "queue.sort(key=_STREAM_ID)", "pass"),
@@ -492,35 +505,39 @@ ALSO = (
     ("plumtree_quic/security/signatures.py", "bytes((len(name),)), name))", "))"),
     ("plumtree_quic/security/signatures.py", "salt_length=32", "salt_length=padding.PSS.AUTO"),
     (
-        "plumtree_quic/security/keyring.py",
+        "plumtree_quic/security/cert_cache.py",
         "parse_identity(leaf, self._credentials.trust_domain)",
         "parse_identity(leaf, None)",
     ),
-    ("plumtree_quic/security/keyring.py", "key.spans.clear()", "pass"),
-    ("plumtree_quic/security/keyring.py", "span.revoked = None", "pass"),
+    ("plumtree_quic/security/cert_cache.py", "key.spans.clear()", "pass"),
+    ("plumtree_quic/security/cert_cache.py", "span.revoked = None", "pass"),
     (
-        "plumtree_quic/security/keyring.py",
+        "plumtree_quic/security/cert_cache.py",
         "span.path or key.certificates[:1]",
         "key.certificates",
     ),
-    ("plumtree_quic/security/keyring.py", "and self._revoked(key, span)):", "and True):"),
+    ("plumtree_quic/security/cert_cache.py", "and self._revoked(key, span)):", "and True):"),
     (
-        "plumtree_quic/security/keyring.py",
+        "plumtree_quic/security/cert_cache.py",
         "and (each in path or any(is_issued_by(each, issuer) for issuer in vouching))",
         "",
     ),
-    ("plumtree_quic/security/keyring.py", "if not is_issued_by(each, each)", "if True"),
+    ("plumtree_quic/security/cert_cache.py", "if not is_issued_by(each, each)", "if True"),
     ("plumtree_quic/security/identity.py", "cert.verify_directly_issued_by(issuer)", "pass"),
-    ("plumtree_quic/security/keyring.py", "if len(others) >= KEYS_PER_IDENTITY_MAX:", "if False:"),
-    ("plumtree_quic/security/keyring.py", "if len(self._keys) > KEYS_MAX:", "if False:"),
-    ("plumtree_quic/security/keyring.py", "own.used_at = _UNTIL_NOW", "pass"),
     (
-        "plumtree_quic/security/keyring.py",
+        "plumtree_quic/security/cert_cache.py",
+        "if len(others) >= KEYS_PER_IDENTITY_MAX:",
+        "if False:",
+    ),
+    ("plumtree_quic/security/cert_cache.py", "if len(self._keys) > KEYS_MAX:", "if False:"),
+    ("plumtree_quic/security/cert_cache.py", "own.used_at = _UNTIL_NOW", "pass"),
+    (
+        "plumtree_quic/security/cert_cache.py",
         "self._touch(key, now)\n        return Verdict",
         "return Verdict",
     ),
-    ("plumtree_quic/security/keyring.py", " or key.key_id in self._kept", ""),
-    ("plumtree_quic/security/keyring.py", "key.key_id == self._own or ", ""),
+    ("plumtree_quic/security/cert_cache.py", " or key.key_id in self._kept", ""),
+    ("plumtree_quic/security/cert_cache.py", "key.key_id == self._own or ", ""),
 )
 
 # What may survive, and why. Matched against the text of the mutation.

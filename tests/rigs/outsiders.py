@@ -9,7 +9,7 @@ import json
 import os
 import sys
 
-from plumtree_quic.admin import rights
+from plumtree_quic.admin import permissions as rights
 from tests.rigs.waiting import WAIT_S
 
 IS_ROOT = os.geteuid() == 0
@@ -23,7 +23,7 @@ _PRELUDE = """
 import asyncio, json, os, sys
 import plumtree_quic.client.asynchronous, plumtree_quic.client.subscribers, plumtree_quic.node
 from plumtree_quic import Client
-from plumtree_quic.admin.client import ask, socket_path
+from plumtree_quic.admin.control_client import ask, socket_path
 state_dir, uid, *gids = json.loads(sys.argv[1])
 if uid:
     os.setgroups(gids[1:])

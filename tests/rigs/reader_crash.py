@@ -23,10 +23,10 @@ from pathlib import Path
 from types import SimpleNamespace
 
 from plumtree_quic import wire
+from plumtree_quic.api.message import Message
+from plumtree_quic.driver.persistence import Ledger
 from plumtree_quic.intervals import Intervals
-from plumtree_quic.node.ledger import Ledger
-from plumtree_quic.node.readers.catchup import CatchUp, Place
-from plumtree_quic.node.readers.message import Message
+from plumtree_quic.node.pubsub.catchup import CatchUp, Place
 from plumtree_quic.proto.effects import Deliver
 from tests.rigs.broadcast import bundle, key, node
 from tests.rigs.store import TRUSTING, sqlite_store

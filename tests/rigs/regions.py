@@ -14,7 +14,7 @@ import time
 
 import attrs
 
-from plumtree_quic.cli.cluster import swarm
+from plumtree_quic.cli.bench.cluster import swarm
 from tests.rigs import soak
 from tests.rigs.border import Border, BorderError, cut, limit, lose
 from tests.rigs.fleet import Fleet

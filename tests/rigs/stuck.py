@@ -24,7 +24,7 @@ import attrs
 from rich.console import Console
 from rich.table import Table
 
-from plumtree_quic.cli.cluster import percentile_ms, swarm
+from plumtree_quic.cli.bench.cluster import percentile_ms, swarm
 
 STUCK_READERS = ("wait", "disconnect", "drop_oldest", "drop_newest")
 # Part of the run at its begin and at its end in which nobody is stopped.

@@ -14,7 +14,7 @@ import attrs
 from plumtree_quic.ids import NodeId
 from plumtree_quic.messages import Direct, DirectKind
 from plumtree_quic.net.endpoint import Endpoint
-from plumtree_quic.net.events import (
+from plumtree_quic.net.interface import (
     DialFailed,
     LinkDown,
     LinkReplaced,

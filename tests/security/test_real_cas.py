@@ -68,7 +68,7 @@ class Ca:
 
 @pytest.fixture(autouse=True)
 def impatient(monkeypatch):
-    monkeypatch.setattr("plumtree_quic.node.life.LOOK_EVERY_S", 0.1)
+    monkeypatch.setattr("plumtree_quic.node.lifecycle.LOOK_EVERY_S", 0.1)
 
 
 async def check_cluster_and_revocation(ca):

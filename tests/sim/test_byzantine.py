@@ -22,7 +22,7 @@ from plumtree_quic.messages import (
 )
 from plumtree_quic.proto.effects import Equivocated
 from plumtree_quic.proto.membership.members import INCARNATION_STEP_MAX
-from plumtree_quic.security.keyring import Verdict
+from plumtree_quic.security.cert_cache import Verdict
 from plumtree_quic.sim.cluster import Cluster
 from tests.rigs.byzantine import (
     Liar,

@@ -6,13 +6,13 @@ from click.testing import CliRunner
 
 from plumtree_quic.cli.sim import seeds
 from plumtree_quic.config import PlumtreeConfig, StorageConfig
-from plumtree_quic.node.ledger import Ledger
-from plumtree_quic.node.readers import catchup
-from plumtree_quic.node.readers.fifo import HoldBack
-from plumtree_quic.sim.chaos import Logs, weather_chaos
+from plumtree_quic.driver.persistence import Ledger
+from plumtree_quic.node.pubsub import catchup
+from plumtree_quic.node.pubsub.fifo import HoldBack
 from plumtree_quic.sim.cluster import Cluster
 from plumtree_quic.sim.disks import Disk
 from plumtree_quic.sim.faults import Blow, Storm
+from plumtree_quic.sim.scenarios.chaos import Logs, weather_chaos
 from plumtree_quic.store.contract import Recovered
 
 

@@ -11,10 +11,10 @@ from plumtree_quic.cli.sim import seeds
 from plumtree_quic.messages import MemberState
 from plumtree_quic.proto.core import Core
 from plumtree_quic.proto.effects import Deliver, Strike
-from plumtree_quic.sim import storms
 from plumtree_quic.sim.cluster import Cluster
 from plumtree_quic.sim.faults import CALM, OfAll, OfNodes, Storm
-from plumtree_quic.sim.report import Violation
+from plumtree_quic.sim.journal import Violation
+from plumtree_quic.sim.scenarios import randomized as storms
 from plumtree_quic.wire import build_bundle
 
 

@@ -1,6 +1,6 @@
 """Failure detection while nodes stand still and packets get lost.
 
-`plumtree_quic.sim.detection` runs the same for hours, with more nodes.
+`plumtree_quic.sim.scenarios.detection` runs the same for hours, with more nodes.
 """
 
 import attrs
@@ -8,10 +8,10 @@ import pytest
 
 from plumtree_quic.config import PlumtreeConfig
 from plumtree_quic.proto.effects import MemberFailed
-from plumtree_quic.sim import detection
 from plumtree_quic.sim.cluster import Cluster
 from plumtree_quic.sim.faults import CALM
-from plumtree_quic.sim.report import quantile
+from plumtree_quic.sim.journal import quantile
+from plumtree_quic.sim.scenarios import detection
 from tests.rigs import inside
 
 # A busy machine takes its time over so many nodes.

@@ -7,11 +7,11 @@ import pytest
 
 from plumtree_quic import wire
 from plumtree_quic.config import PlumtreeConfig
+from plumtree_quic.driver.auth.quota import LIMITS
 from plumtree_quic.messages import Behind, CoverageWanted, Lane
-from plumtree_quic.node.quota import LIMITS
-from plumtree_quic.proto.broadcast.audience import PATIENCE, SLOW_S_MAX
-from plumtree_quic.proto.broadcast.flow import ASK_S
 from plumtree_quic.proto.effects import CaughtUp, FellBehind, LeftBehind
+from plumtree_quic.proto.flow.controller import ASK_S
+from plumtree_quic.proto.flow.receivers import PATIENCE, SLOW_S_MAX
 from plumtree_quic.sim.cluster import Cluster
 from plumtree_quic.sim.faults import CALM
 from plumtree_quic.sim.publisher import Publisher

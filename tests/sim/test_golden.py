@@ -13,7 +13,7 @@ import pytest
 from plumtree_quic import PlumtreeConfig
 from plumtree_quic.sim.cluster import Cluster
 from plumtree_quic.sim.faults import CALM
-from plumtree_quic.sim.storms import weather_a_storm
+from plumtree_quic.sim.scenarios.randomized import weather_a_storm
 
 GOLDEN = Path(__file__).with_name("golden.json")
 

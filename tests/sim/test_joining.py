@@ -11,17 +11,17 @@ from plumtree_quic.messages import (
     Row,
     Rows,
 )
-from plumtree_quic.net.events import LinkUp
+from plumtree_quic.net.interface import LinkUp
 from plumtree_quic.proto import core as core_module
 from plumtree_quic.proto.effects import MemberFailed, MemberSuspected
-from plumtree_quic.proto.membership.fetching import ASK_QUEUE_MAX
-from plumtree_quic.proto.membership.overlay import Overlay
-from plumtree_quic.sim.bootstrap import bootstrap
+from plumtree_quic.proto.membership.record_fetch import ASK_QUEUE_MAX
+from plumtree_quic.proto.overlay.neighbors import Overlay
 from plumtree_quic.sim.cluster import Cluster
 from plumtree_quic.sim.faults import CALM, WIDE
 from plumtree_quic.sim.network import End
-from plumtree_quic.sim.scenarios import SCENARIOS, Run, play
-from plumtree_quic.sim.zones import zones_by_number
+from plumtree_quic.sim.scenarios.bootstrap import bootstrap
+from plumtree_quic.sim.scenarios.catalog import SCENARIOS, Run, play
+from plumtree_quic.sim.scenarios.zones import zones_by_number
 from tests.rigs import inside
 from tests.rigs.byzantine import Liar, sim_id
 

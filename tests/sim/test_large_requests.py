@@ -7,12 +7,12 @@ import attrs
 import pytest
 
 from plumtree_quic import LinkError, PlumtreeConfig, PlumtreeError, Policy, TimedOut
-from plumtree_quic.node.authorization import Authorization
-from plumtree_quic.node.goaway import GoAway
-from plumtree_quic.node.handlers import KINDS, Handlers
-from plumtree_quic.node.post import Post
-from plumtree_quic.node.requests import Requests
-from plumtree_quic.node.waiters import Waiters
+from plumtree_quic.concurrency.waiters import Waiters
+from plumtree_quic.node.rpc.authorization import Authorization
+from plumtree_quic.node.rpc.goaway import GoAway
+from plumtree_quic.node.rpc.handlers import KINDS, Handlers
+from plumtree_quic.node.rpc.requests import Requests
+from plumtree_quic.node.rpc.transport import Post
 from plumtree_quic.sim.cluster import Cluster
 from plumtree_quic.sim.faults import CALM
 

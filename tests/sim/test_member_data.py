@@ -7,7 +7,7 @@ import pytest
 from plumtree_quic import ConfigError, NodeClosed, PlumtreeConfig
 from plumtree_quic.ids import member_key
 from plumtree_quic.messages import Records
-from plumtree_quic.node.profile import SPREAD_BURST, SPREAD_EVERY_S, Profile
+from plumtree_quic.node.metadata import SPREAD_BURST, SPREAD_EVERY_S, Profile
 from plumtree_quic.proto.effects import MemberUpdated
 from plumtree_quic.sim.cluster import Cluster
 from plumtree_quic.wire import read_data

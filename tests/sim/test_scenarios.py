@@ -6,8 +6,8 @@ import pytest
 
 from plumtree_quic.sim.cluster import Cluster
 from plumtree_quic.sim.graph import Graph
-from plumtree_quic.sim.report import Violation
-from plumtree_quic.sim.scenarios import SCENARIOS, Figure, Outcome, Run, play
+from plumtree_quic.sim.journal import Violation
+from plumtree_quic.sim.scenarios.catalog import SCENARIOS, Figure, Outcome, Run, play
 
 
 def figures(outcome):

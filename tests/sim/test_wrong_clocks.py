@@ -4,7 +4,7 @@ import pytest
 
 from plumtree_quic import PlumtreeConfig
 from plumtree_quic.config import SyncConfig
-from plumtree_quic.node.publisher import CHUNK_BYTES
+from plumtree_quic.driver.publish.publisher import CHUNK_BYTES
 from plumtree_quic.proto.effects import MemberFailed
 from plumtree_quic.sim.cluster import Cluster
 from plumtree_quic.sim.host import sim_id

@@ -1,6 +1,7 @@
 """One copy of a message crosses into each zone, and a zone that loses its bridges finds others.
 
-The full size, four zones of 250 nodes, takes minutes: `plumtree_quic.sim.zones.cross_borders()`.
+The full size, four zones of 250 nodes, takes minutes:
+`plumtree_quic.sim.scenarios.zones.cross_borders()`.
 """
 
 from random import Random
@@ -13,7 +14,7 @@ from plumtree_quic.config import PlumtreeConfig
 from plumtree_quic.messages import Lane
 from plumtree_quic.sim.cluster import Cluster
 from plumtree_quic.sim.faults import CALM
-from plumtree_quic.sim.zones import cross_borders, zones_by_number
+from plumtree_quic.sim.scenarios.zones import cross_borders, zones_by_number
 from tests.rigs import inside
 
 ZONES = 4

@@ -9,7 +9,8 @@ from hypothesis import strategies as st
 
 from plumtree_quic.errors import StoreError
 from plumtree_quic.intervals import Intervals
-from plumtree_quic.store import book, memory
+from plumtree_quic.store import memory
+from plumtree_quic.store import sqlite_writer as book
 from plumtree_quic.store.contract import READERS_MAX, ReaderState
 from plumtree_quic.store.memory import ENTRY_BYTES, MemoryStore
 from plumtree_quic.store.sqlite import SqliteStore

@@ -16,7 +16,9 @@ from pathlib import Path
 import pytest
 
 from plumtree_quic.errors import StoreError
-from plumtree_quic.store import book, database, sqlite
+from plumtree_quic.store import sqlite
+from plumtree_quic.store import sqlite_schema as database
+from plumtree_quic.store import sqlite_writer as book
 from plumtree_quic.store.contract import READERS_MAX, ReaderState
 from plumtree_quic.store.sqlite import SqliteStore
 from plumtree_quic.wire import parse_bundle

@@ -90,7 +90,7 @@ def test_cluster_and_sim_report_memory_in_megabytes():
 
 PATHS = """
 from plumtree_quic import Client, ConfigError
-from plumtree_quic.admin.client import socket_path
+from plumtree_quic.admin.control_client import socket_path
 socket_path("/" + "x" * 91)
 for call in (lambda: socket_path("/" + "x" * 92), lambda: Client("/" + "x" * 93).members()):
     try:

@@ -16,9 +16,10 @@ from plumtree_quic.messages import (
     Records,
 )
 from plumtree_quic.net import framing
-from plumtree_quic.proto.broadcast import sync as anti_entropy
-from plumtree_quic.proto.membership import comparing, news
-from plumtree_quic.security import gate
+from plumtree_quic.proto.broadcast.sync import anti_entropy
+from plumtree_quic.proto.membership import dissemination as news
+from plumtree_quic.proto.membership import push_pull as comparing
+from plumtree_quic.security import verifier as gate
 from tests.rigs.wire_examples import ALIVE, BUNDLE, EPOCH, KEY_A, KEY_B, RECORD, frames, read
 
 

@@ -25,7 +25,7 @@ from plumtree_quic.errors import ConfigError
 from plumtree_quic.ids import NodeId
 from plumtree_quic.net.engine import EngineSettings, HandshakePolicy
 from plumtree_quic.net.engine.aioquic import AioquicEngine, accept, dial
-from plumtree_quic.net.engine.aioquic.guarded import silence
+from plumtree_quic.net.engine.aioquic.connection import silence
 from plumtree_quic.net.engine.aioquic.tls import ALPN
 from plumtree_quic.security.certs import key_usage
 from plumtree_quic.security.credentials import Credentials

@@ -13,15 +13,15 @@ import attrs
 from plumtree_quic.config import PlumtreeConfig
 from plumtree_quic.ids import MemberKey, NodeId
 from plumtree_quic.messages import GraftRefused, RefusedReason
-from plumtree_quic.proto.broadcast.asking import GRAFT_RANGES_MAX, Asks
 from plumtree_quic.proto.broadcast.counters import Counters
-from plumtree_quic.proto.broadcast.greeting import GREETING_S
+from plumtree_quic.proto.broadcast.graft_batch import GRAFT_RANGES_MAX, Asks
+from plumtree_quic.proto.broadcast.join.first_sync import GREETING_S
 from plumtree_quic.proto.broadcast.links import Link, Links
 from plumtree_quic.proto.broadcast.missing import DIGEST, Gap, Missing, StreamKey
 from plumtree_quic.proto.broadcast.streams import Origin, Streams
-from plumtree_quic.proto.broadcast.sync import Sync
+from plumtree_quic.proto.broadcast.sync.anti_entropy import Sync
+from plumtree_quic.proto.broadcast.sync.pull import Wants
 from plumtree_quic.proto.broadcast.trees import FRESH_S, ORIGIN_IDLE_S, Trees
-from plumtree_quic.proto.broadcast.wants import Wants
 from plumtree_quic.proto.effects import Effect, GraftFailed
 
 # A parent that is late as usual is waited for, but never longer than so many graft_timeouts.

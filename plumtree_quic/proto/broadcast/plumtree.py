@@ -33,22 +33,22 @@ from plumtree_quic.messages import (
     Prune,
     Repair,
 )
-from plumtree_quic.proto.broadcast.absences import Absences
-from plumtree_quic.proto.broadcast.announcing import Announcer
-from plumtree_quic.proto.broadcast.arrival import Arrival
 from plumtree_quic.proto.broadcast.cache import CACHE_BYTES_MAX, Cache, Held
 from plumtree_quic.proto.broadcast.counters import Counters
 from plumtree_quic.proto.broadcast.grafting import Grafting
-from plumtree_quic.proto.broadcast.hashes import SeenHashes
-from plumtree_quic.proto.broadcast.holes import Holes
+from plumtree_quic.proto.broadcast.ihave_queue import Frames
+from plumtree_quic.proto.broadcast.join.baseline import Arrival
+from plumtree_quic.proto.broadcast.join.restart import Absences
+from plumtree_quic.proto.broadcast.lazy_push import Announcer
 from plumtree_quic.proto.broadcast.links import Link, Links
+from plumtree_quic.proto.broadcast.lost import Holes
 from plumtree_quic.proto.broadcast.missing import Missing, StreamKey
-from plumtree_quic.proto.broadcast.owed import Frames
-from plumtree_quic.proto.broadcast.serving import Serving, to_push
+from plumtree_quic.proto.broadcast.repair import Serving, to_push
 from plumtree_quic.proto.broadcast.streams import GAPS_MAX, Origin, Stream, Streams
-from plumtree_quic.proto.broadcast.sync import Sync
+from plumtree_quic.proto.broadcast.sync.anti_entropy import Sync
+from plumtree_quic.proto.broadcast.sync.hashes import SeenHashes
+from plumtree_quic.proto.broadcast.sync.pull import AHEAD_IDS_MAX, Wants
 from plumtree_quic.proto.broadcast.trees import Trees
-from plumtree_quic.proto.broadcast.wants import AHEAD_IDS_MAX, Wants
 from plumtree_quic.proto.effects import Deliver, Effect, Equivocated, Push, Send, Skipped
 
 # What fits one frame at 40 bytes each.

@@ -12,12 +12,12 @@ import attrs
 from plumtree_quic.ids import MemberKey, NodeId
 from plumtree_quic.intervals import Intervals, Shelf
 from plumtree_quic.messages import Bundle, Decode, Range
-from plumtree_quic.proto.broadcast.announcing import Announcer
 from plumtree_quic.proto.broadcast.cache import Held
-from plumtree_quic.proto.broadcast.hashes import SeenHashes
+from plumtree_quic.proto.broadcast.ihave_queue import Owed
+from plumtree_quic.proto.broadcast.lazy_push import Announcer
 from plumtree_quic.proto.broadcast.links import Link, Links
 from plumtree_quic.proto.broadcast.missing import Missing, StreamKey
-from plumtree_quic.proto.broadcast.owed import Owed
+from plumtree_quic.proto.broadcast.sync.hashes import SeenHashes
 from plumtree_quic.proto.effects import Effect, FloorMoved, Forgotten, OriginForgotten
 
 EPOCHS_MAX = 8

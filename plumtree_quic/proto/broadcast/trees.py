@@ -16,8 +16,8 @@ import attrs
 from plumtree_quic.config import PlumtreeConfig
 from plumtree_quic.ids import MemberKey, NodeId, member_key
 from plumtree_quic.messages import Announcement, Prune
-from plumtree_quic.proto.broadcast.asking import Asks
 from plumtree_quic.proto.broadcast.counters import Counters
+from plumtree_quic.proto.broadcast.graft_batch import Asks
 from plumtree_quic.proto.broadcast.links import Link, Links
 from plumtree_quic.proto.broadcast.streams import SETTLING_BUNDLES, Origin, Stream
 from plumtree_quic.proto.effects import Effect, PeerDemoted, PeerPromoted, PruneSent, Send

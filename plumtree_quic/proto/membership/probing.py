@@ -17,8 +17,8 @@ import attrs
 from plumtree_quic.ids import MemberKey, NodeId
 from plumtree_quic.messages import Ack, MemberState, Ping
 from plumtree_quic.proto.effects import Effect, Relink, SendDatagram
-from plumtree_quic.proto.membership.news import News
-from plumtree_quic.proto.membership.shared import Shared
+from plumtree_quic.proto.membership.context import Shared
+from plumtree_quic.proto.membership.dissemination import News
 from plumtree_quic.proto.membership.suspicion import Patience
 from plumtree_quic.rates import TokenBucket
 

@@ -11,8 +11,8 @@ import attrs
 
 from plumtree_quic.ids import NodeId
 from plumtree_quic.proto.effects import DialSeed
+from plumtree_quic.proto.membership.context import Timer
 from plumtree_quic.proto.membership.directory import Directory
-from plumtree_quic.proto.membership.shared import Timer
 
 # The waits between two dials of a seed, while the node knows no member. The longest is a guess.
 SEED_BACKOFF_MIN_S = 1.0

@@ -27,15 +27,15 @@ from plumtree_quic.messages import (
     Rows,
 )
 from plumtree_quic.proto.effects import Effect, Send
-from plumtree_quic.proto.membership.comparing import Comparing
-from plumtree_quic.proto.membership.fetching import Fetching
-from plumtree_quic.proto.membership.health import LocalHealth
+from plumtree_quic.proto.membership.context import Shared
+from plumtree_quic.proto.membership.dissemination import News, fact_frames
+from plumtree_quic.proto.membership.local_health import LocalHealth
 from plumtree_quic.proto.membership.members import Members
-from plumtree_quic.proto.membership.news import News, fact_frames
-from plumtree_quic.proto.membership.opinions import Opinions
-from plumtree_quic.proto.membership.own_word import MakeFact, OwnWord
 from plumtree_quic.proto.membership.probing import Probing, Watched
-from plumtree_quic.proto.membership.shared import Shared
+from plumtree_quic.proto.membership.push_pull import Comparing
+from plumtree_quic.proto.membership.record_fetch import Fetching
+from plumtree_quic.proto.membership.refutation import MakeFact, OwnWord
+from plumtree_quic.proto.membership.state import Opinions
 from plumtree_quic.proto.membership.suspicion import Patience
 
 # If the own timer was this late, whatever happened meanwhile is this node's fault. Above the usual

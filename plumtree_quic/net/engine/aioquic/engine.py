@@ -34,13 +34,13 @@ from plumtree_quic.net.engine import (
     StreamDataReceived,
     StreamReset,
 )
-from plumtree_quic.net.engine.aioquic.arrivals import Arrivals
-from plumtree_quic.net.engine.aioquic.guarded import TABLES_CHECKED_EVERY, GuardedConnection
+from plumtree_quic.net.engine.aioquic.ack_ranges import Arrivals
+from plumtree_quic.net.engine.aioquic.connection import TABLES_CHECKED_EVERY, GuardedConnection
+from plumtree_quic.net.engine.aioquic.fast_read import Gathered, read_usual
+from plumtree_quic.net.engine.aioquic.fast_write import write_usual
 from plumtree_quic.net.engine.aioquic.keys import PacketKeys
-from plumtree_quic.net.engine.aioquic.reading import Gathered, read_usual
 from plumtree_quic.net.engine.aioquic.recovery import Recovery
 from plumtree_quic.net.engine.aioquic.tls import TlsRemains
-from plumtree_quic.net.engine.aioquic.writing import write_usual
 from plumtree_quic.net.engine.limits import (
     ACK_DELAY_S,
     ACK_EARLY_S,

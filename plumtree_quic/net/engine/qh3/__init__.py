@@ -22,7 +22,7 @@ def shortcoming() -> str:
     found = core.installed_version()
     if found != core.VERSION:
         return f"qh3 {found} is installed, and {core.VERSION} is needed ({INSTALL})"
-    from plumtree_quic.net.engine.qh3 import trial
+    from plumtree_quic.net.engine.qh3 import selftest as trial
 
     fault = trial.fault()
     return f"qh3 {found} failed its self-test: {fault}" if fault else ""

@@ -37,7 +37,7 @@ from plumtree_quic.net.engine.limits import (
     plain,
 )
 from plumtree_quic.net.engine.qh3.core import failed, make_core
-from plumtree_quic.net.engine.qh3.outbox import Outbox
+from plumtree_quic.net.engine.qh3.send_queue import Outbox
 
 _LONG_HEADER = 0x80
 # The core acknowledges a single packet after 1 ms. Its clock is moved on by that when other packets

@@ -1,0 +1,270 @@
+"""The data of the live page: the cluster as one node sees it, and the minutes before now.
+
+http.py serves it, and admin/page shows it. Its size is limited: above MEMBERS_MAX it names this
+node's neighbours and the members in trouble, and counts all others by zone.
+"""
+
+import asyncio
+import contextlib
+import itertools
+import time
+from collections import Counter, deque
+from collections.abc import Iterable, Mapping, Sequence
+from typing import Any
+
+import attrs
+
+import plumtree_quic
+from plumtree_quic.errors import PlumtreeError
+from plumtree_quic.ids import NodeId
+from plumtree_quic.messages import MemberState
+from plumtree_quic.node import Branch, ClusterEvent, Member, Node, Peer
+from plumtree_quic.node.supervisor import Supervised
+from plumtree_quic.observe.health import ends_soon
+from plumtree_quic.observe.histogram import bound_of
+from plumtree_quic.observe.losses import LOSSES
+from plumtree_quic.security.audit import KINDS
+
+MEMBERS_MAX = 100
+BRANCHES_MAX = 50
+ZONES_MAX = 20
+EVENTS_MAX = 50
+DETAIL_CHARACTERS_MAX = 300
+# Five minutes show an operator what happened before he opened the page.
+SAMPLE_EVERY_S = 2.0
+SAMPLES_MAX = 150
+# Latencies cover the last minute.
+LATENCY_SAMPLES = 30
+
+_RATES = {
+    "delivered": "messages_delivered",
+    "broadcast": "messages_accepted",
+    "bytes_in": "net_bytes_in",
+    "bytes_out": "net_bytes_out",
+}
+_MEMBERSHIP = {
+    "on_member_joined": "is here",
+    "on_member_left": "left",
+    "on_member_failed": "failed: it did not answer and did not object",
+    "on_member_suspected": "is suspected: it does not answer",
+    "on_member_left_behind": "is too slow: this node publishes on without waiting for it",
+    "on_member_caught_up": "keeps up again: this node waits for it",
+    "on_fell_behind": "publishes on without waiting for this node, which is too slow",
+}
+
+
+@attrs.frozen
+class _Sample:
+    at: float
+    counts: tuple[int, ...]
+    lost: int
+    latencies: list[tuple[float, int]]
+
+
+class Recorder:
+    """Records the last minutes of a node from `start` to `close`: counters every two seconds, and
+    events.
+    """
+
+    def __init__(self, node: Node) -> None:
+        self._node = node
+        self._samples: deque[_Sample] = deque(maxlen=SAMPLES_MAX)
+        self._events: deque[dict[str, Any]] = deque(maxlen=EVENTS_MAX)
+        self._tasks: list[Supervised] = []
+
+    def start(self) -> None:
+        """Begin to record. It ends with the node."""
+        self._tasks = [Supervised("live page", each) for each in (self._count, self._listen)]
+
+    async def close(self) -> None:
+        """Stop recording."""
+        for task in self._tasks:
+            task.cancel()
+        await asyncio.gather(*(each.task for each in self._tasks), return_exceptions=True)
+
+    async def _count(self) -> None:
+        try:
+            while True:
+                self._samples.append(_sample(self._node))
+                await asyncio.sleep(SAMPLE_EVERY_S)
+        except PlumtreeError:
+            return  # the node has ended
+
+    async def _listen(self) -> None:
+        with contextlib.suppress(PlumtreeError):  # the node has ended
+            async for event in self._node.events():
+                told = _event(event)
+                if told is not None:
+                    self._events.appendleft(told)
+
+    def events(self) -> list[dict[str, Any]]:
+        """Return the events, newest first."""
+        return list(self._events)
+
+    def rates(self) -> dict[str, list[float]]:
+        """Return rates per second, oldest first, one value for two samples."""
+        samples = list(self._samples)
+        pairs = list(itertools.pairwise(samples))
+        return {
+            name: [
+                round((after.counts[at] - before.counts[at]) / (after.at - before.at), 1)
+                for before, after in pairs
+            ]
+            for at, name in enumerate(_RATES)
+        }
+
+    def lost(self) -> int:
+        """Return the number of messages lost since the oldest sample."""
+        return self._samples[-1].lost - self._samples[0].lost if self._samples else 0
+
+    def latencies(self) -> list[tuple[float, int]]:
+        """Return for each bound of `delivery_latency` how many messages of the last minute were
+        within it.
+        """
+        if not self._samples:
+            return []
+        recent = list(self._samples)[-LATENCY_SAMPLES:]
+        pairs = zip(recent[0].latencies, recent[-1].latencies, strict=True)
+        return [(bound, after - before) for (bound, before), (_, after) in pairs]
+
+
+def view(node: Node, recorder: Recorder) -> dict[str, Any]:
+    """Return everything that the page shows, ready for JSON.
+
+    Raises:
+        NodeClosed: the node does not run.
+    """
+    health, stats, members = node.health(), node.stats(), node.members()
+    # The link to a failed member exists for some seconds more, without any use.
+    failed = {each.node_id for each in members if each.state is MemberState.DEAD}
+    links = {peer.node_id: peer for peer in node.peers() if peer.node_id not in failed}
+    branches = node.tree()
+    # A link is in use if this node pushes on it, or if it brings an origin's messages.
+    busy = {branch.parent for branch in branches} | {key for key in links if links[key].eager}
+    shown = _worth_showing(members, links, node)
+    own = next(member for member in members if member.node_id == node.id)
+    ends = stats["certificate_not_after"]
+    life_s = ends - stats["certificate_not_before"]
+    latencies = recorder.latencies()
+    return {
+        "version": plumtree_quic.__version__,
+        "at": time.time(),
+        "id": node.id,
+        "name": node.id.name,
+        "address": node.address,
+        "zone": own.zone,
+        "health": {"status": health.status.value, "reasons": list(health.reasons)},
+        "not_ready": list(node.readiness()),
+        "certificate_ends": ends,
+        "certificate_ends_soon": ends_soon(ends - time.time(), life_s, node.config.health),
+        "members": [
+            _member(member, links.get(member.node_id), member.node_id in busy) for member in shown
+        ],
+        "members_alive": stats["members_alive"],
+        "members_known": len(members),
+        "zones": _zones(members),
+        "trees": [_branch(branch) for branch in branches[:BRANCHES_MAX]],
+        "every_s": SAMPLE_EVERY_S,
+        "rates": recorder.rates(),
+        "messages_delivered": stats["messages_delivered"],
+        "messages_broadcast": stats["messages_accepted"],
+        "lost": _lost(stats),
+        "lost_lately": recorder.lost(),
+        "latency_ms": {
+            "half": _within_ms(0.5, latencies),
+            "most": _within_ms(0.99, latencies),
+        },
+        "events": recorder.events(),
+    }
+
+
+def _sample(node: Node) -> _Sample:
+    stats = node.stats()
+    return _Sample(
+        time.monotonic(),
+        tuple(stats[key] for key in _RATES.values()),
+        _lost(stats),
+        node.measures().delivery_latency.cumulative(),
+    )
+
+
+def _lost(stats: Mapping[str, int]) -> int:
+    """Return the number of messages not delivered. Those that the policy rejects count, too."""
+    return sum(stats.get(reason, 0) for reason in LOSSES if reason != "bundles_not_allowed")
+
+
+def _worth_showing(
+    members: Sequence[Member], links: Mapping[NodeId, Peer], node: Node
+) -> list[Member]:
+    """Return all members; in a large cluster this node, its neighbours and those in trouble."""
+    if len(members) <= MEMBERS_MAX:
+        return list(members)
+    near = [each for each in members if each.node_id in links or each.node_id == node.id]
+    ill = [
+        each
+        for each in members
+        if each.node_id not in links and each.state in (MemberState.SUSPECT, MemberState.DEAD)
+    ]
+    return [*near, *ill][:MEMBERS_MAX]
+
+
+def _member(member: Member, link: Peer | None, carries: bool) -> dict[str, Any]:
+    return {
+        "id": member.node_id,
+        "name": member.node_id.name,
+        "state": member.state.name.lower(),
+        "zone": member.zone,
+        "data": member.data,
+        "address": (member.addresses[0] if member.addresses else "")
+        + (" (cannot be dialled)" if link is not None and link.undialable else ""),
+        "link": None
+        if link is None
+        else {"carries": carries, "rtt_ms": round(link.rtt_s * 1000, 2)},
+    }
+
+
+def _branch(branch: Branch) -> dict[str, Any]:
+    return {
+        "origin": branch.origin,
+        "parent": branch.parent,
+        "children": list(branch.children),
+        "hops": branch.hops,
+        "age_s": round(branch.age_s, 1),
+    }
+
+
+def _zones(members: Iterable[Member]) -> list[dict[str, Any]]:
+    """Return the number of members and of living ones in each zone, the largest zones first."""
+    known = Counter(each.zone for each in members)
+    alive = Counter(each.zone for each in members if each.state is MemberState.ALIVE)
+    return [
+        {"zone": zone, "known": count, "alive": alive[zone]}
+        for zone, count in known.most_common(ZONES_MAX)
+    ]
+
+
+def _within_ms(share: float, latencies: Sequence[tuple[float, int]]) -> float | None:
+    bound = bound_of(share, latencies)
+    return None if bound is None else bound * 1000
+
+
+def _event(event: ClusterEvent) -> dict[str, Any] | None:
+    """Return an event in words; None for those that happen all the time."""
+    at = time.time() - (time.monotonic() - event.at)
+    if event.kind in _MEMBERSHIP:
+        assert event.node_id is not None
+        who, what = event.node_id.name, _MEMBERSHIP[event.kind]
+        return {"at": at, "kind": "member", "who": who, "what": what, "detail": event.node_id}
+    if event.kind == "on_loss":
+        kind = "loss" if event.detail["is_final"] else "delay"
+        count = event.detail["count"]
+        often = "once" if count == 1 else f"{count} times"
+        return {"at": at, "kind": kind, "who": "", "what": event.detail["what"], "detail": often}
+    if event.kind == "on_security_event":
+        kind = str(event.detail["kind"])
+        fields = ", ".join(f"{k}={v}" for k, v in event.detail.items() if k != "kind")
+        told = ascii(fields)[1:-1]
+        if len(told) > DETAIL_CHARACTERS_MAX:
+            told = f"{told[: DETAIL_CHARACTERS_MAX - 1]}…"
+        return {"at": at, "kind": "security", "who": "", "what": KINDS[kind], "detail": told}
+    return None

@@ -1,0 +1,1 @@
+"""Value types that `Node` and the clients share: messages, members, results and options."""

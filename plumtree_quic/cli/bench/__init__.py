@@ -1,0 +1,1 @@
+"""The multi-process benchmark cluster and the demo."""

@@ -1,0 +1,1 @@
+"""Threads, forks, background tasks, and calls into user code."""

@@ -1,0 +1,1 @@
+"""Signing, admission of received frames, quotas and penalties."""

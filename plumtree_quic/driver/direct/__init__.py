@@ -1,0 +1,1 @@
+"""Point-to-point frames, and large payloads sent in pieces."""

@@ -1,0 +1,1 @@
+"""The send path of a broadcast: sequencing, batching, backpressure and pacing."""

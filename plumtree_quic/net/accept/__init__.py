@@ -1,0 +1,1 @@
+"""Unauthenticated traffic: the packet filter, QUIC Retry and handshake rate limits."""

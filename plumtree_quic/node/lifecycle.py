@@ -1,0 +1,711 @@
+"""Life: one run of a node. It starts the parts, and passes on what the driver reports.
+
+`Node` checks what an application asks for, and calls these parts. shutdown.py stops them.
+"""
+
+import asyncio
+import contextlib
+import logging
+import socket
+import time
+from collections.abc import Awaitable, Callable, Iterable, Sequence
+from contextvars import Context, copy_context
+from functools import partial
+from typing import TYPE_CHECKING
+
+import attrs
+
+from plumtree_quic import wire
+from plumtree_quic.api.subscribe import OnGap, Wanted, check_store
+from plumtree_quic.concurrency.fork import Held, disown, watch
+from plumtree_quic.concurrency.loop_thread import running_loop
+from plumtree_quic.concurrency.threads import in_thread
+from plumtree_quic.concurrency.user_code import current_call
+from plumtree_quic.concurrency.waiters import Waiters
+from plumtree_quic.config import PlumtreeConfig
+from plumtree_quic.config.addresses import Address
+from plumtree_quic.driver.auth.keys import CertifiedKeys
+from plumtree_quic.driver.driver import Driver, Machine, Sink, make_driver
+from plumtree_quic.errors import IdentityConflict, LocalProtocolError, NodeClosed
+from plumtree_quic.ids import NodeId, instance_of, member_key
+from plumtree_quic.messages import Bundle, Direct, DirectKind, MemberState, Record
+from plumtree_quic.net.endpoint import Endpoint
+from plumtree_quic.net.engine.selftest import self_test
+from plumtree_quic.node.callbacks import Callbacks
+from plumtree_quic.node.events import Events
+from plumtree_quic.node.instance import Place
+from plumtree_quic.node.join import Joining
+from plumtree_quic.node.metadata import Profile
+from plumtree_quic.node.pubsub.absence import AWAY_S, Away
+from plumtree_quic.node.pubsub.broadcaster import Broadcaster
+from plumtree_quic.node.pubsub.delivery import Delivery
+from plumtree_quic.node.pubsub.join_buffer import Early
+from plumtree_quic.node.pubsub.subscribers import Function, Subscribers
+from plumtree_quic.node.pubsub.subscription import Reader
+from plumtree_quic.node.reload import Renewal, SecurityNote
+from plumtree_quic.node.rpc import goaway, handlers
+from plumtree_quic.node.rpc.authorization import Authorization
+from plumtree_quic.node.rpc.direct import DirectMessages
+from plumtree_quic.node.rpc.handlers import Handlers
+from plumtree_quic.node.rpc.requests import Requests
+from plumtree_quic.node.rpc.routing import Anybody
+from plumtree_quic.node.rpc.transport import Post
+from plumtree_quic.node.shutdown import Shutdown
+from plumtree_quic.node.state_dir import StateDir
+from plumtree_quic.node.status import Status
+from plumtree_quic.node.supervisor import Supervised
+from plumtree_quic.observe.callback_health import Trouble
+from plumtree_quic.observe.health import Health, HealthStatus
+from plumtree_quic.proto.effects import (
+    Effect,
+    Greeted,
+    MemberFailed,
+    MemberJoined,
+    MemberLeft,
+    OriginForgotten,
+    Superseded,
+)
+from plumtree_quic.proto.membership.members import EPOCH_AHEAD_MS
+from plumtree_quic.security.credentials import QuicConfig
+from plumtree_quic.store.contract import Kept, MessageStore, Recovered
+from plumtree_quic.store.factory import accepted_age_s, close_store, make_store, open_store
+
+if TYPE_CHECKING:
+    from plumtree_quic.node.tracing import Spans
+
+logger = logging.getLogger("plumtree_quic")
+
+Registration = tuple[object, Callable[["Life"], None]]
+
+AUTO = "auto"
+# What to do when two processes have one name, by the setting `instance`.
+_CURES = {
+    None: "Give every node a certificate of its own, or instance='auto' to all that share one",
+    AUTO: "Both advertise this address: give each process its own as `advertise`, like a pod's IP",
+}
+_CURE_OF_A_NAME = "Give each process of an identity another instance name, or instance='auto'"
+_LOOP_LOST = "the event loop of the node has ended without a shutdown"
+# How often a node checks its files, its losses and its subscriptions.
+LOOK_EVERY_S = 1.0
+
+
+@attrs.frozen
+class Parts:
+    """What a node has only while it runs."""
+
+    driver: Driver
+    delivery: Delivery
+    status: Status
+    joining: Joining
+    shutdown: Shutdown
+
+
+# Without slots, because a forked child changes the class of this object (concurrency/fork.py).
+@attrs.define(eq=False, slots=False)
+class Life:
+    """The life of one node.
+
+    Args:
+        quic: its credentials.
+        config: its settings.
+        listen: the address to bind.
+        advertise: the address for others to dial; None for the bound one.
+        callbacks: the application's delegate.
+        events: tells the application what happens.
+        renewal: reads certificates and policies again.
+        state_dir: keeps the start epoch and the known peers; or None. Processes that share an
+            identity may share it, too.
+        spans: makes spans of messages that belong to a trace; or None.
+        store: is not open yet; None: the settings decide whether there is one.
+
+    Attributes:
+        instance: which process of its identity the node is; "auto" for its address, or None.
+        seeds: the seeds in the settings, "host:port".
+        joins_itself: whether the node joins them when it starts, or leaves that to the application.
+        state: "new", "starting", "running", "draining" or "closed".
+        parts: None before the first start.
+        loop: the event loop on which the node runs, from its start to its end; else None.
+        conflict: why the node stopped, if another process took over its identity.
+        links_closed, closed: set in step 5 of the shutdown, and at its end.
+        can_restart: whether a `lifespan` has run the node, and may do so again.
+        accepts_broadcasts: False from step 3 of the shutdown on.
+        context: the context variables of `start`. Each call of a user function gets a copy.
+        tasks: run until the node closes.
+        finish_clients: polled in step 2 of the shutdown; whether clients are still sending acks.
+        keeper: writes the known peers, for the last time after `links_closed`.
+        place: the node's address and its own directory.
+        peers: woken when a link comes up or a member joins.
+        node_id: the node's name. With instance="auto" it is complete once the node has started.
+        broadcaster, direct: send what the application broadcasts, or sends to one member.
+        subscribers: call functions of the application with each message.
+        profile: what the application says of the node.
+        handlers, requests: answer requests by the name of a function, and ask them.
+        anybody: asks whoever has a function.
+        meet: awaited before the node looks for a member, in unit tests; or None.
+    """
+
+    _quic: QuicConfig
+    _config: PlumtreeConfig
+    _listen: Address
+    _advertise: str | None
+    _callbacks: Callbacks
+    events: Events
+    _renewal: Renewal
+    _state_dir: StateDir | None
+    _spans: "Spans | None"
+    store: MessageStore | None
+    instance: str | None = None
+    seeds: Sequence[str] = ()
+    joins_itself: bool = False
+    state: str = "new"
+    parts: Parts | None = None
+    loop: asyncio.AbstractEventLoop | None = None
+    conflict: IdentityConflict | None = None
+    closed: asyncio.Event = attrs.field(factory=asyncio.Event)
+    meet: Callable[[], Awaitable[None]] | None = None
+    place: Place = attrs.field(init=False)
+    peers: Waiters = attrs.field(factory=Waiters)
+    links_closed: asyncio.Event = attrs.field(factory=asyncio.Event)
+    can_restart: bool = False
+    accepts_broadcasts: bool = True
+    context: Context = attrs.field(factory=Context)
+    tasks: list[Supervised] = attrs.field(factory=list)
+    finish_clients: Callable[[], bool] = lambda: False
+    keeper: Supervised | None = None
+    _reading_crls: asyncio.Future[None] | None = None
+    # For `successor`: what the application registered before the start, and after the end.
+    _registered: list[Registration] = attrs.field(factory=list)
+    _registered_next: list[Registration] = attrs.field(factory=list)
+
+    def __attrs_post_init__(self) -> None:
+        me, bytes_max = self._quic.node_id, self._config.max_message_size
+        self.node_id, self._given_store = me, self.store
+        self.place = Place(self._advertise, self._state_dir)
+        self.broadcaster = Broadcaster(me, bytes_max, self._spans, self._accepting, self.driver)
+        frame_bytes_max = min(bytes_max, wire.PAYLOAD_BYTES_MAX)
+        self._post = Post(me, self.driver, self.peers, self._meet, self._on_direct)
+        rights = Authorization(self._renewal, self._post, self._on_security_event)
+        self.direct = DirectMessages(frame_bytes_max, self._callbacks, self._post, rights)
+        self.profile = Profile(self.driver)
+        self.handlers = Handlers(
+            bytes_max, self._post, rights, lambda names: self.profile.change(handlers=names)
+        )
+        self.subscribers = Subscribers(
+            self.subscribe,
+            self._callbacks,
+            self._miss,
+            Away(min(AWAY_S, self._config.message_cache_ttl / 2)),
+        )
+        self.goaway = goaway.GoAway(self.driver)
+        self.requests = Requests(bytes_max, self._post, rights, self.goaway)
+        self.anybody = Anybody(
+            self.requests,
+            self._post,
+            rights,
+            self._members,
+            lambda: self.handlers.names,
+            self._meet,
+        )
+        watch(self, self._after_fork)
+
+    def name(self, instance: str | None) -> None:
+        """Say which process of its identity the node is. Call it before the start."""
+        self.instance = instance
+        if instance is not None and instance != AUTO:
+            self.node_id = self.node_id.with_instance(instance)
+
+    def successor(self) -> "Life":
+        """Return a new life for a closed node, with what was registered while it did not run."""
+        self.events.begin()
+        life = Life(
+            self._quic,
+            self._config,
+            self._listen,
+            self._advertise,
+            self._callbacks,
+            self.events,
+            self._renewal,
+            self._state_dir,
+            self._spans,
+            self._given_store,
+            seeds=self.seeds,
+            joins_itself=self.joins_itself,
+        )
+        life.name(self.instance)
+        # A lifespan of the application may register its functions again before each start.
+        replaced = [key for key, _ in self._registered_next]
+        kept = [each for each in self._registered if each[0] not in replaced]
+        for key, add in (*kept, *self._registered_next):
+            life.register(key, add)
+        return life
+
+    def register(self, key: object, add: Callable[["Life"], None]) -> None:
+        """Add a handler, a subscriber or member data. key: identifies it from one run to the next.
+
+        Raises if the node has ended for good.
+        """
+        self.check_loop()
+        if self.can_restart and self.closed.is_set():
+            self._registered_next.append((key, add))
+            return
+        if self.state == "closed" or self.conflict is not None:
+            self.running()
+        add(self)
+        if self.state == "new":
+            self._registered.append((key, add))
+
+    def _members(self) -> list[tuple[Record, MemberState]]:
+        return self.driver().core.table.members()
+
+    def _meet(self, is_met: Callable[[], bool]) -> Awaitable[None]:
+        return self.running().joining.meet(is_met) if self.meet is None else self.meet()
+
+    # --- the start ------------------------------------------------------------------------------
+
+    async def start(self) -> None:
+        """See `Node.start`."""
+        if self.state != "new":
+            raise LocalProtocolError(
+                f"this node is {self.state}; to start again, make a new Node or use node.lifespan"
+            )
+        self_test()
+        self.state, self.loop = "starting", asyncio.get_running_loop()
+        self.context = self._callbacks.context = self.handlers.context = copy_context()
+        self.context.run(current_call.set, None)
+        try:
+            if self.instance is not None:
+                self.place = Place.find(self._listen, self._advertise, self._state_dir)
+            recovered = await self._open_store()
+            try:
+                self._begin(recovered)
+            except BaseException:
+                if self.parts is not None:
+                    await self.shutdown()
+                elif self.store is not None:
+                    await close_store(self.store, self._config.shutdown_timeout)
+                raise
+        except BaseException:
+            self.place.free()
+            # The next start may find another place, and so another file.
+            self.store = self._given_store
+            raise
+        finally:
+            if self.state == "starting":
+                self.state, self.loop = "new", None
+            elif self.state == "closed":
+                # `shutdown` was called meanwhile, and waits for this.
+                self.loop = None
+                self.closed.set()
+
+    async def _open_store(self) -> Recovered:
+        if self.store is None and self._config.storage.enabled:
+            own = self.place.state_dir
+            directory = own.path if own is not None else None
+            self.store = make_store(self._config.storage, directory)
+        self.broadcaster.store = self.store
+        if self.store is None:
+            return Recovered()
+        now_ms = time.time_ns() // 1_000_000
+        return await open_store(self.store, wire.parse_bundle, now_ms)
+
+    def _begin(self, recovered: Recovered) -> None:
+        if self.state == "closed":
+            raise NodeClosed("the node was shut down while it started")
+        driver = self._make_driver(recovered)
+        driver.bind()
+        try:
+            self._start(driver, recovered)
+        except BaseException:
+            if self.parts is None:
+                driver.unbind()
+            raise
+
+    def _take_name(self, driver: Driver, recovered: Recovered) -> NodeId:
+        """Give the node its name, and a start epoch above those that it has used under it."""
+        if self.instance is not None:
+            name = self.instance
+            driver.keys.take_instance(name if name != AUTO else instance_of(driver.author.address))
+        me = self.node_id = self.broadcaster.me = self._post.me = driver.keys.node_id
+        if self._spans is not None:
+            self._spans.me = me
+        driver.author.epoch = self._new_epoch(recovered)
+        driver.author.said = self.profile.said
+        driver.author.policy_digest = self._renewal.digest
+        return me
+
+    def _start(self, driver: Driver, recovered: Recovered) -> None:
+        me = self._take_name(driver, recovered)
+        delivery = Delivery(
+            me, self._config, self._callbacks, driver, self.store, recovered, self.running
+        )
+        status = Status(
+            self._quic,
+            self._config,
+            driver,
+            delivery,
+            self.events,
+            self._renewal,
+            self.store,
+            self._troubles,
+        )
+        joining = Joining(self.driver, status, self.peers, self.seeds, self.joins_itself)
+        self.anybody.rng.seed(driver.rng.getrandbits(64))
+        driver.start()
+        shutdown = Shutdown(self, driver, delivery, joining, self._config.shutdown_timeout)
+        self.parts = Parts(driver, delivery, status, joining, shutdown)
+        self.state = "running"
+        state_dir = self.place.state_dir
+        if state_dir is not None:
+            driver.dialler.remember(state_dir.read_peers())
+            keep = partial(state_dir.keep_peers, status.members, me, self.links_closed)
+            self.keeper = Supervised("known peers", keep)
+        self.tasks.append(Supervised("periodic checks", partial(self._look_after, self.parts)))
+        if joining.begin():
+            early = Early(me, self._config.message_cache_max_size, self.driver)
+            self.broadcaster.early = early
+            self.tasks.append(Supervised("join", partial(self._join, joining, early)))
+        self._tell_security(self._renewal.begin(driver))
+        self._note_certificate()
+        self.subscribers.begin(delivery.resume)
+        logger.info(
+            "node %s listens on %s", me, driver.author.address, extra={"event": "node.started"}
+        )
+        engine = driver.engine
+        logger.info(
+            "packets are carried by %s: %s",
+            engine.name,
+            engine.reason,
+            extra={"event": "node.engine", "engine": engine.name},
+        )
+
+    def _make_driver(self, recovered: Recovered) -> Driver:
+        config, store = self._config, self.store
+        keys = CertifiedKeys(
+            self._quic,
+            signs=config.sign == "all",
+            retention_s=accepted_age_s(config, store),
+        )
+        return make_driver.get()(
+            keys,
+            config,
+            make_endpoint=partial(Endpoint, lambda: self._quic.credentials, meets_self=True),
+            listen=self._listen,
+            advertise=self.place.advertise,
+            sink=Sink(
+                deliver=self._on_deliver,
+                fact=self._on_fact,
+                paused=self.subscribers.note_pause,
+                direct=self._on_direct,
+                link_up=self.peers.wake,
+                link_down=self._on_link_down,
+                security_event=self._on_security_event,
+                epoch_raised=self._epoch_raised,
+                superseded=self._superseded,
+            ),
+            epoch=0,
+            judge=self._may_forward if self._callbacks.judges else None,
+            policy=self._renewal.policy,
+            store=store,
+            recovered=recovered,
+            machine=Machine(open_socket=self.place.open_socket),
+        )
+
+    def _new_epoch(self, recovered: Recovered) -> int:
+        own_key, epoch = member_key(self.node_id), time.time_ns() // 1_000_000
+        # Others refuse an epoch that is further ahead: the clock was wrong then.
+        latest = epoch + EPOCH_AHEAD_MS
+        for key, former in [each.key for each in recovered.streams]:
+            if key == own_key and epoch <= former <= latest:
+                epoch = former + 1
+        state_dir = self.place.state_dir
+        return epoch if state_dir is None else state_dir.begin_epoch(epoch)
+
+    # --- while the node runs --------------------------------------------------------------------
+
+    def check_loop(self) -> None:
+        """Raise LocalProtocolError when the caller is not on the event loop of the node."""
+        loop = self.loop
+        if loop is not None and running_loop() is not loop:
+            raise LocalProtocolError(
+                "this node runs on another event loop, or in another thread: call the same method "
+                "of `node.blocking` here, as in node.blocking.broadcast(...)"
+            )
+
+    def running(self) -> Parts:
+        """Return the parts of the running node, or raise what says why it does not run."""
+        if self.conflict is not None:
+            raise self.conflict.with_traceback(None)
+        if self.parts is None or self.state == "closed":
+            raise NodeClosed(
+                "the node is not running: use `async with Node(...)` or call start() first"
+                if self.state in ("new", "starting")
+                else "the node was shut down"
+            )
+        return self.parts
+
+    def driver(self) -> Driver:
+        """Return the driver, or raise as `running`."""
+        return self.running().driver
+
+    def _accepting(self) -> Driver:
+        """Return the driver, or raise when the node takes no broadcasts from this caller.
+
+        This runs for each message, so it makes few calls.
+        """
+        if self.loop is not None and asyncio.get_running_loop() is not self.loop:
+            self.check_loop()
+        if not self.accepts_broadcasts and self.state == "draining":
+            raise NodeClosed("the node is draining and takes no more broadcasts")
+        return self.running().driver
+
+    def is_live(self) -> bool:
+        """Whether the node runs, or is stopping and has not closed."""
+        return self.state in ("running", "draining") and self.conflict is None
+
+    async def _join(self, joining: Joining, early: Early) -> None:
+        """Wait until the node has joined by itself, and let its broadcasts leave."""
+        try:
+            with contextlib.suppress(NodeClosed, IdentityConflict):
+                await joining.settle()
+                await early.send()
+        finally:
+            self.broadcaster.early = None
+            early.is_over.set()
+
+    async def _look_after(self, parts: Parts) -> None:
+        """Do once a second what no event triggers. An error in one check stops no other."""
+        delivery, status = parts.delivery, parts.status
+        while True:
+            await asyncio.sleep(LOOK_EVERY_S)
+            if self._quic.has_crls:
+                # A disk that hangs must not stop the checks below: CRLs still become stale.
+                await asyncio.wait([self.read_crls()], timeout=LOOK_EVERY_S)
+            for look in (
+                delivery.pull,
+                delivery.give_up_large,
+                lambda: self.subscribers.note_losses(status.tell_losses()),
+                status.log_lost_members,
+                status.look,
+                parts.joining.look,
+                lambda: parts.driver.kept_links.look(time.monotonic()),
+                self._look_at_files,
+            ):
+                try:
+                    look()
+                except Exception:
+                    logger.exception(
+                        "a check that runs once a second failed; going on",
+                        extra={"event": "node.error"},
+                    )
+
+    def read_crls(self) -> asyncio.Future[None]:
+        """Read and verify the CRLs in a thread, unless one is doing so already."""
+        if self._reading_crls is None or self._reading_crls.done():
+            self._reading_crls = in_thread(self._quic.read_crls, "crl-reader")
+        return self._reading_crls
+
+    def _look_at_files(self) -> None:
+        """Read certificates, revocation lists and the policy again if they have changed."""
+        self._tell_security(self._renewal.look(self.driver()))
+        self._note_certificate()
+
+    def _note_certificate(self) -> None:
+        if self._config.sign == "all":
+            self.broadcaster.why_refused = self._renewal.why_refused
+
+    def health(self) -> Health:
+        """See `Node.health`."""
+        if self.conflict is not None:
+            return Health(HealthStatus.UNHEALTHY, (str(self.conflict),))
+        if self.state in ("closed", "new", "starting"):
+            return Health(HealthStatus.UNHEALTHY, (f"the node is {self.state}",))
+        if self._has_lost_loop():
+            return Health(HealthStatus.UNHEALTHY, (_LOOP_LOST,))
+        return self.running().status.health(is_draining=self.state == "draining")
+
+    def readiness(self) -> tuple[str, ...]:
+        """See `Node.readiness`."""
+        if self.conflict is not None:
+            return (str(self.conflict),)
+        if self.state != "running":
+            return (f"the node is {'not started' if self.state == 'new' else self.state}",)
+        return (_LOOP_LOST,) if self._has_lost_loop() else self.running().status.readiness()
+
+    def _has_lost_loop(self) -> bool:
+        loop = self.loop
+        return loop is not None and loop.is_closed()
+
+    def subscribe(self, wanted: Wanted) -> Reader:
+        """See `Node.subscribe`."""
+        return self.running().delivery.subscribe(wanted)
+
+    def _troubles(self, now: float) -> tuple[Trouble, ...]:
+        tasks = filter(None, (*self.tasks, self.keeper))
+        crashes = filter(None, (each.trouble(now) for each in tasks))
+        return (*self.handlers.troubles(now), *self.subscribers.troubles(now), *crashes)
+
+    def _miss(self) -> None:
+        """Messages may be missing in all subscriptions."""
+        if self.parts is not None:
+            self.parts.delivery.readers.miss()
+
+    def add_subscriber(self, wanted: Wanted, function: Function, on_gap: OnGap | None) -> None:
+        """See `Node.subscriber`."""
+        check_store(wanted, has_store=self.store is not None or self._config.storage.enabled)
+        self.subscribers.add(wanted, function, on_gap)
+
+    def reload_credentials(self) -> bool:
+        """See `Node.reload_credentials`."""
+        driver, before = self.driver(), self._renewal.generation
+        self._tell_security(self._renewal.take_credentials(driver))
+        self._note_certificate()
+        return self._renewal.generation != before
+
+    # --- what the driver tells ------------------------------------------------------------------
+
+    def _on_deliver(self, kept: Kept) -> None:
+        """Raises WireError when the bundle is malformed."""
+        if self.parts is None or self.closed.is_set():
+            return
+        delivery, spans = self.parts.delivery, self._spans
+        if spans is not None and spans.wants(kept):
+            self.context.copy().run(self._deliver_in_span, delivery, spans, kept)
+        else:
+            delivery.deliver(kept)
+
+    def _deliver_in_span(self, delivery: Delivery, spans: "Spans", kept: Kept) -> None:
+        with spans.deliver(kept):
+            self._callbacks.context = copy_context()  # The delegate runs within the span.
+            try:
+                delivery.deliver(kept)
+            finally:
+                self._callbacks.context = self.context
+
+    def _on_fact(self, effect: Effect) -> None:
+        if self.parts is None:
+            return  # The node's own start is no event for the application.
+        if isinstance(effect, OriginForgotten):
+            for reader in self.parts.delivery.readers.ordered():
+                reader.forget(effect.origin)
+            return
+        is_greeted = self.parts.driver.core.broadcasts.arrival.is_over
+        self.subscribers.note(effect, is_greeted=is_greeted)
+        if isinstance(effect, Greeted):
+            return
+        self.parts.status.note_effect(effect)
+        self.events.tell_effect(effect, self.parts.driver.core.node_id_of)
+        if isinstance(effect, MemberJoined | MemberLeft | MemberFailed):
+            self.peers.wake()
+        if isinstance(effect, MemberFailed):
+            self.requests.member_gone(effect.node_id)
+            self.direct.member_gone(effect.node_id)
+
+    def _on_direct(self, peer: NodeId, message: Direct) -> None:
+        if not self.is_live():
+            return
+        kind = message.kind
+        if kind in handlers.KINDS:
+            self.handlers.receive(peer, message)
+        elif kind in goaway.KINDS:
+            self.goaway.receive(peer, message)
+        elif kind in (DirectKind.MESSAGE, DirectKind.REQUEST) or not self.requests.take(
+            peer, message
+        ):
+            self.direct.receive(peer, message)
+
+    def _on_link_down(self, peer: NodeId) -> None:
+        self.handlers.link_down(peer)
+        self.requests.member_gone(peer)
+        self.direct.member_gone(peer)
+        self.anybody.forget(peer)
+        self.goaway.link_down(peer)
+
+    def _on_security_event(self, kind: str, fields: dict[str, object]) -> None:
+        if self.parts is not None:
+            self.parts.status.note_security(kind, fields)
+        self.events.tell_security(kind, fields)
+
+    def _tell_security(self, events: Iterable[SecurityNote]) -> None:
+        for kind, fields in events:
+            self._on_security_event(kind, fields)
+
+    def _may_forward(self, bundle: Bundle) -> bool:
+        if bundle.is_chunk:
+            # Pieces are forwarded as they come. The whole message is judged when it is complete.
+            return True
+        assert self.parts is not None
+        origin = self.parts.driver.core.node_id_of(bundle.origin)
+        assert origin is not None  # The driver asks only when it knows the origin's record.
+        return self._callbacks.accepts_all(bundle, origin)
+
+    def _epoch_raised(self, epoch: int) -> None:
+        """The driver goes on under a higher epoch: keep that for the next start."""
+        if self.place.state_dir is not None:
+            self.place.state_dir.raise_epoch(epoch)
+
+    def _superseded(self, other: Superseded) -> None:
+        """Another process speaks under this node's name: stop this node."""
+        if self.conflict is not None or self.state == "closed":
+            return
+        epoch, address, me = other.epoch, other.address, self.node_id
+        at = f" at {address}" if address else ""
+        self.conflict = IdentityConflict(
+            f"another process with the certificate of {me} has told the cluster that it leaves; "
+            "this one stops. If that was none of yours, revoke the certificate"
+            if other.has_left
+            else f"another process runs as {me}{at} and started later (epoch {epoch}); this one "
+            f"stops. {_CURES.get(self.instance, _CURE_OF_A_NAME)}"
+        )
+        logger.error("%s", self.conflict, extra={"event": "identity.conflict", "address": address})
+        fields = {"node_id": me, "address": address, "epoch": epoch}
+        self._on_security_event("identity.conflict", fields)
+        self.abort()
+
+    # --- the end --------------------------------------------------------------------------------
+
+    async def drain(self) -> bool:
+        """See `Node.drain`."""
+        return await self.running().shutdown.drain() if self.is_live() else True
+
+    async def leave(self) -> None:
+        """See `Node.leave`."""
+        if self.is_live():
+            await self.running().shutdown.leave()
+
+    async def shutdown(self) -> None:
+        """See `Node.shutdown`."""
+        if self.parts is None:
+            if self.state == "new":
+                self.closed.set()
+            self.state = "closed"
+            await self.closed.wait()
+        elif not self.closed.is_set():
+            await self.parts.shutdown.close()
+
+    async def wait_closed(self) -> None:
+        """See `Node.wait_closed`."""
+        await (self.closed.wait() if self.parts is None else self.parts.shutdown.wait_closed())
+
+    def abort(self) -> None:
+        """Begin to close at once, as in a crash."""
+        if self.parts is not None and self.state != "closed":
+            self.parts.shutdown.abort()
+
+    @property
+    def is_open(self) -> bool:
+        """Whether the node may hold sockets and files."""
+        return self.state != "new" and not self.closed.is_set()
+
+    def _after_fork(self) -> Iterable[Held] | None:
+        """Called in a forked child: disown the parts, and return their open files."""
+        if not self.is_open:
+            return None
+        held = self.place.held()
+        if self.store is not None:
+            held += getattr(self.store, "files", ())
+            disown(self.store)
+        if self.parts is not None:
+            for reader in self.parts.delivery.readers:
+                disown(reader)
+            held.append((socket.SOCK_DGRAM, self.parts.driver.disown()))
+        return held

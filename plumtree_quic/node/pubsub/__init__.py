@@ -1,0 +1,1 @@
+"""Pub/sub: broadcasts, receipts, subscriptions, and catch-up from the store."""

@@ -1,0 +1,1 @@
+"""RPC: request/reply, handlers, load balancing and failover."""

@@ -1,0 +1,73 @@
+"""Tells callers that this node starts no more handlers, and remembers the peers that said so.
+
+A call that is in flight when a link closes may or may not have run, so it cannot fail over. A
+stopping node therefore sends GOAWAY, and the peer answers with GOAWAY_ACK behind its last call on
+the same stream. Once that has arrived, every call has got its reply or its rejection.
+"""
+
+from collections.abc import Callable
+
+import attrs
+
+from plumtree_quic.driver.driver import Driver
+from plumtree_quic.ids import NodeId, member_key
+from plumtree_quic.messages import Direct, DirectKind, Feature, Lane, MemberState
+from plumtree_quic.net.interface import LinkFace
+
+KINDS = (DirectKind.GOAWAY, DirectKind.GOAWAY_ACK)
+"""The direct messages for `GoAway.receive`."""
+
+
+@attrs.define(eq=False)
+class GoAway:
+    """Both sides of the exchange. State holds for one link, so none outlives a peer's restart.
+
+    Args:
+        running: returns the driver, or raises when the node does not run.
+    """
+
+    _running: Callable[[], Driver]
+    _sent: dict[NodeId, LinkFace] = attrs.field(factory=dict)
+    _confirmed: dict[NodeId, LinkFace] = attrs.field(factory=dict)
+    _draining: dict[NodeId, LinkFace] = attrs.field(factory=dict)
+
+    def announce(self) -> None:
+        """Send GOAWAY on the links that have not had it."""
+        driver = self._running()
+        for link in driver.endpoint.links():
+            if link.features & Feature.GOAWAY and self._sent.get(link.peer) is not link:
+                self._sent[link.peer] = link
+                driver.direct.send(link.peer, Direct(DirectKind.GOAWAY, 0, b""))
+
+    def has_in_flight(self) -> bool:
+        """Whether a call or an answer may be in flight between this node and a live peer."""
+        driver = self._running()
+        return any(
+            self._confirmed.get(link.peer) is not self._sent.get(link.peer)
+            or link.acknowledged(Lane.DIRECT) < link.written(Lane.DIRECT)
+            for link in driver.endpoint.links()
+            if driver.core.table.state_of(member_key(link.peer)) is not MemberState.DEAD
+        )
+
+    def receive(self, peer: NodeId, message: Direct) -> None:
+        """Handle a GOAWAY or a GOAWAY_ACK."""
+        if message.kind is DirectKind.GOAWAY:
+            self.note_draining(peer)
+            self._running().direct.send(peer, Direct(DirectKind.GOAWAY_ACK, 0, b""))
+        elif peer in self._sent:
+            self._confirmed[peer] = self._sent[peer]
+
+    def note_draining(self, peer: NodeId) -> None:
+        """Send no more calls to `peer`."""
+        if (link := self._running().endpoint.link(peer)) is not None:
+            self._draining[peer] = link
+
+    def is_draining(self, peer: NodeId) -> bool:
+        """Whether `peer` would reject a call."""
+        link = self._draining.get(peer)
+        return link is not None and link is self._running().endpoint.link(peer)
+
+    def link_down(self, peer: NodeId) -> None:
+        """Forget `peer`."""
+        for links in (self._sent, self._confirmed, self._draining):
+            links.pop(peer, None)

@@ -1,0 +1,177 @@
+"""Runs a node as a service: `Node.run` and `Node.lifespan`."""
+
+import asyncio
+import contextlib
+import gc
+import signal
+import threading
+from collections.abc import AsyncIterator, Awaitable, Callable, Coroutine
+from typing import TYPE_CHECKING, Any
+
+import attrs
+
+from plumtree_quic.concurrency.fork import is_disowned
+from plumtree_quic.concurrency.loop_thread import running_loop
+from plumtree_quic.concurrency.stepping import call_async
+from plumtree_quic.concurrency.threads import outlast
+from plumtree_quic.concurrency.user_code import (
+    check_function,
+    current_call,
+    discard,
+    is_awaitable,
+    isolate,
+)
+from plumtree_quic.config import Settings
+from plumtree_quic.config.arguments import refuse
+from plumtree_quic.errors import LocalProtocolError
+from plumtree_quic.node.supervisor import Supervised
+
+if TYPE_CHECKING:
+    from plumtree_quic.admin.server import AdminServer
+    from plumtree_quic.node.lifecycle import Life
+    from plumtree_quic.node.node import Node
+
+Main = Coroutine[Any, Any, object] | Callable[[], Awaitable[object]]
+"""The application's main coroutine, or a function that returns it."""
+
+
+@attrs.define(eq=False)
+class Service:
+    """The admin servers of one node.
+
+    Attributes:
+        settings: those that the node was made from, or None.
+        has_own_server: whether the application has made an `AdminServer` for the node.
+        automatic: the server that `run` or `lifespan` has started instead.
+        on_leave: called for `plumtree-quic leave`.
+    """
+
+    settings: Settings | None = None
+    has_own_server: bool = False
+    automatic: "AdminServer | None" = None
+    on_leave: Callable[[], None] = lambda: None
+
+    async def start_automatic(self, node: "Node") -> None:
+        """Serve what the settings ask for, unless the application does."""
+        if self.settings is not None and not self.has_own_server:
+            from plumtree_quic.admin.server import AutomaticServer
+
+            self.automatic = AutomaticServer(node, self.settings)
+            await self.automatic.start()
+
+    async def close_automatic(self) -> None:
+        """Close the automatic server, even if this call is cancelled."""
+        server, self.automatic = self.automatic, None
+        if server is not None:
+            closing = asyncio.ensure_future(server.close())
+            await outlast(closing, 1.0)
+
+
+@contextlib.asynccontextmanager
+async def _serving(node: "Node", service: Service) -> AsyncIterator[None]:
+    """Run the node. Its servers close last, so `plumtree-quic leave` can wait for the end."""
+    has_started = False
+    try:
+        async with node:
+            has_started = True
+            await service.start_automatic(node)
+            yield
+    finally:
+        if has_started and not is_disowned(node):
+            await service.close_automatic()
+
+
+@contextlib.asynccontextmanager
+async def lifespan(node: "Node", service: Service) -> AsyncIterator[None]:
+    """See `Node.lifespan`."""
+    asked = asyncio.Event()
+
+    async def leave_when_asked() -> None:
+        await asked.wait()
+        # An application with its own server watches `leave_asked` itself.
+        if (server := service.automatic) is not None:
+            await node.leave()
+            await node.shutdown()
+            # The process belongs to the web server. Its probes keep running, and now fail.
+            if server.control is not None:
+                await server.control.close()
+
+    async with _serving(node, service):
+        service.on_leave = asked.set
+        leaving = Supervised("leave command", leave_when_asked)
+        try:
+            yield
+        finally:
+            leaving.cancel()
+
+
+def run(node: "Node", life: "Life", service: Service, main: Main | None) -> None:
+    """See `Node.run`."""
+    try:
+        if main is not None and not is_awaitable(main):
+            check_function("main", main)
+        if threading.current_thread() is not threading.main_thread():
+            raise LocalProtocolError(
+                "call run() in the main thread: no other one gets signals. Elsewhere use "
+                "`async with`"
+            )
+        if running_loop() is not None:
+            raise LocalProtocolError(
+                "run() makes an event loop, and one runs here already: use `async with` there"
+            )
+        if (error := asyncio.run(_run(node, life, service, main))) is not None:
+            raise error
+    finally:
+        discard(main)
+
+
+async def _run(
+    node: "Node", life: "Life", service: Service, main: Main | None
+) -> BaseException | None:
+    """Run the node until it closes, `main` ends, or a signal or the command `leave` comes. Return
+    what `main` has raised.
+    """
+    loop, stop = asyncio.get_running_loop(), asyncio.Event()
+
+    def on_signal() -> None:
+        stop.set()
+        # A second Ctrl-C is for people who do not want to wait.
+        loop.remove_signal_handler(signal.SIGINT)
+
+    for number in (signal.SIGTERM, signal.SIGINT):
+        # A shell lets programs in the background ignore SIGINT.
+        if signal.getsignal(number) is not signal.SIG_IGN:
+            loop.add_signal_handler(number, on_signal)
+    # A container may start with SIGTERM blocked, so that PID 1 does not lose an early one.
+    signal.pthread_sigmask(signal.SIG_UNBLOCK, [signal.SIGTERM])
+    service.on_leave = stop.set
+    async with _serving(node, service):
+        if not life.is_live():
+            return None  # A subscriber has closed it while the servers started.
+        # What was imported stays anyway. Otherwise each full garbage collection stops the loop for
+        # 50 to 150 ms.
+        gc.freeze()
+        context, shutdown = isolate(life.context), life.running().shutdown
+        stopped, closed = loop.create_task(stop.wait()), loop.create_task(node.wait_closed())
+        ends: list[asyncio.Task[Any]] = [stopped]
+        if main is not None:
+            task = loop.create_task(call_async(context, lambda _: None, _await_main, main))
+            shutdown.main = (task, context[current_call])
+            ends.append(task)
+        await asyncio.wait([*ends, closed], return_when=asyncio.FIRST_COMPLETED)
+        if main is not None and not shutdown.has_cancelled_main:
+            # `main` itself may have closed the node.
+            await asyncio.wait(ends, return_when=asyncio.FIRST_COMPLETED)
+        stopped.cancel()
+        closed.cancel()
+    if main is None or not task.done() or task.cancelled():
+        return None
+    _, error = task.result()
+    return None if isinstance(error, asyncio.CancelledError) else error
+
+
+async def _await_main(main: Main) -> None:
+    work = main() if callable(main) else main
+    if not is_awaitable(work):
+        raise refuse("main", main, "an `async def`, or its coroutine")
+    await work

@@ -1,0 +1,1 @@
+"""Decides where the history of a new or restarted node starts."""

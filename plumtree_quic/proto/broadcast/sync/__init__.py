@@ -1,0 +1,1 @@
+"""Anti-entropy: neighbors compare digests and pull the bundles that they missed."""

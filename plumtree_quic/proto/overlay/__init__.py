@@ -1,0 +1,1 @@
+"""Neighbor selection: which members a node keeps links to."""

@@ -1,0 +1,415 @@
+"""Simulated machines for the nodes of a test. They have no sockets, and links cost no encryption.
+
+The nodes are real, down to their drivers. The links are those of the simulator (sim/endpoint.py),
+on the event loop of the test.
+"""
+
+import asyncio
+from collections import deque
+from collections.abc import Callable, Hashable
+from random import Random
+from typing import Any
+
+import attrs
+
+from plumtree_quic.config import PlumtreeConfig
+from plumtree_quic.config.addresses import Address, join_address, parse_address
+from plumtree_quic.driver.auth.keys import Keys
+from plumtree_quic.driver.clocks import Clocks, wall_ms
+from plumtree_quic.driver.driver import Driver, Machine
+from plumtree_quic.driver.resolver import Found, Lookup
+from plumtree_quic.errors import ConfigError, LinkError
+from plumtree_quic.ids import NodeId
+from plumtree_quic.messages import Message
+from plumtree_quic.net.interface import OnDatagrams
+from plumtree_quic.net.settings import NetSettings
+from plumtree_quic.sim.endpoint import Endpoint, Link
+from plumtree_quic.sim.faults import Weather
+from plumtree_quic.sim.keys import Authority, SimKey, SimRing
+from plumtree_quic.sim.network import End, Network
+from plumtree_quic.store.contract import MessageStore
+from plumtree_quic.store.factory import accepted_age_s
+from plumtree_quic.store.sqlite import SqliteStore
+from plumtree_quic.testing.faults import Faults
+
+HOST = "127.0.0.1"
+FIRST_PORT = 20_000
+HANDSHAKE_S = NetSettings().handshake_s
+
+
+@attrs.define(eq=False)
+class _Call:
+    """A callback that is still to run."""
+
+    callback: Callable[..., object]
+    args: tuple[Any, ...]
+    is_cancelled: bool = False
+
+    def cancel(self) -> None:
+        """Drop the callback."""
+        self.is_cancelled = True
+
+
+class Clock:
+    """The time of an event loop. It can also run at once what is due.
+
+    It is the loop of the drivers, and the clock of their network.
+    """
+
+    def __init__(self, loop: asyncio.AbstractEventLoop) -> None:
+        self._loop = loop
+        self._ready: deque[_Call] = deque()
+        self.time = loop.time
+        self.call_at = loop.call_at
+        self.call_soon_threadsafe = loop.call_soon_threadsafe
+        self.create_future = loop.create_future
+
+    @property
+    def now(self) -> float:
+        """The time in seconds."""
+        return self.time()
+
+    def call_soon(self, callback: Callable[..., object], /, *args: Any) -> _Call:
+        """Call `callback` after the current callback."""
+        if not self._ready:
+            self._loop.call_soon(self.run_ready)
+        call = _Call(callback, args)
+        self._ready.append(call)
+        return call
+
+    def at(self, when: float, action: Callable[..., None], *args: Any) -> None:
+        """Call `action(*args)` at `when`, or soon if that is in the past."""
+        if when <= self.time():
+            self.call_soon(action, *args)
+        else:
+            self._loop.call_at(when, action, *args)
+
+    def after(self, seconds: float, action: Callable[..., None], *args: Any) -> None:
+        """Call `action(*args)` in so many seconds."""
+        self.at(self.time() + seconds, action, *args)
+
+    def run_ready(self) -> None:
+        """Run everything that is due now, and what follows from it at once."""
+        while self._ready:
+            call = self._ready.popleft()
+            if not call.is_cancelled:
+                call.callback(*call.args)
+
+
+class _Lookup(Lookup):
+    """Knows one name. A thread that asks the system would not know the time of the test."""
+
+    def find(
+        self,
+        name: str,
+        caller: Hashable,  # noqa: ARG002
+        then: Callable[[Found], None],
+        *,
+        urgent: bool = False,  # noqa: ARG002
+    ) -> None:
+        host, _, port = name.rpartition(":")
+        found: Found = LinkError(f"{name}: simulated nodes have addresses, and no names")
+        if host == "localhost":
+            found = [(HOST, int(port))]
+        self._loop.call_soon(then, found)
+
+
+@attrs.define(eq=False)
+class _Socket:
+    """An address of the simulated network. Links give their frames to that network."""
+
+    _world: "World"
+    address: Address
+    on_datagrams: OnDatagrams
+    joins: bool = True
+    is_loopback: bool = False
+    process: "_Process | None" = None
+
+    def send(self, datagrams: list[Any]) -> None:  # noqa: ARG002
+        raise AssertionError("a simulated endpoint has no datagrams")
+
+    def close(self) -> None:
+        """Free the address."""
+        if self.process is not None:
+            self.process.alive = False
+        if self._world.sockets.get(self.address) is self:
+            del self._world.sockets[self.address]
+
+
+@attrs.define(eq=False)
+class _Process:
+    """The machine of one node, as its endpoint sees it.
+
+    window: how many bytes of a lane may be on their way. is_cut_off: whether its network has ended.
+    """
+
+    world: "World"
+    id: NodeId
+    key: SimKey
+    socket: _Socket
+    window: int
+    is_cut_off: bool
+    endpoint: Endpoint = attrs.field(init=False)
+    alive: bool = True
+
+    def awake(self) -> bool:
+        return self.alive
+
+    def asleep_s(self) -> float:
+        return 0.0
+
+    def dial(self, link: Link) -> None:
+        self.world.dial(self, link)
+
+    def send(self, end: End, message: Message) -> None:
+        end.send(message)
+
+    def heard(self, end: End, message: Message) -> None:
+        """Do nothing: nobody keeps a journal."""
+
+    def spend(self) -> None:
+        """Do nothing: work takes no time."""
+
+    def read_soon(self) -> None:
+        self.world.clock.call_soon(self.endpoint.read)
+
+    def read_late(self, seconds: float) -> None:
+        self.world.clock.after(seconds, self.endpoint.read)
+
+    def turn(self) -> None:
+        self.socket.on_datagrams([])
+
+    def links_changed(self) -> None:
+        """Do nothing: nobody counts them."""
+
+
+class _Path(Network):
+    """The path of one link, with the faults that hit it now."""
+
+    link: Link | None = None
+
+    def __init__(self, world: "World", one: _Process, other: _Process) -> None:
+        super().__init__(world.clock, f"{world.seed} {world.count()}", world.weather)
+        self._world = world
+        self._ends = one, other
+        self._latency_s = self.way(one.id, other.id)[0]
+        self.adapt()
+
+    @property
+    def is_needed(self) -> bool:
+        """Whether its link is up at one end."""
+        return self.link is not None and (self.link.end.up or self.link.end.other.up)
+
+    def adapt(self) -> None:
+        """Let the faults count that are active now."""
+        one, other = self._ends
+        loss, delay_s = self._world.path(one, other)
+        calm = self._world.weather
+        self.weather = attrs.evolve(calm, loss=0.0 if loss >= 1.0 else loss)
+        self.partition(*(((one.id,), (other.id,)) if loss >= 1.0 else ()))
+        latency_s = self._latency_s + delay_s
+        self._ways = dict.fromkeys(self._ways, (latency_s, latency_s))
+        if self.link is not None:
+            for end in (self.link.end, self.link.end.other):
+                end.latency_s, end.ways_s = latency_s, 2 * latency_s
+
+
+class World:
+    """A network with simulated machines, on the event loop that runs now.
+
+    Args:
+        seed: for all random numbers.
+        weather: the state of the network without faults.
+
+    Attributes:
+        sockets: the address of each process that listens.
+        clock: the time of the event loop.
+    """
+
+    def __init__(self, seed: object, weather: Weather) -> None:
+        self.clock = Clock(asyncio.get_running_loop())
+        self.seed = seed
+        self.weather = weather
+        self.sockets: dict[Address, _Socket] = {}
+        self._authority = Authority(0)
+        self._paths: list[_Path] = []
+        self._counted = 0
+        self._port = FIRST_PORT
+        # The name of the node at each address, and the faults of its cluster.
+        self._places: dict[Address, tuple[str, Faults]] = {}
+        self._cut_off: set[Address] = set()
+
+    def count(self) -> int:
+        """Return a number that differs each time."""
+        self._counted += 1
+        return self._counted
+
+    def new_address(self) -> Address:
+        """Return an address where nobody listens."""
+        self._port += 1
+        return HOST, self._port
+
+    # --- faults ---------------------------------------------------------------------------------
+
+    def add_place(self, address: Address, name: str, faults: Faults) -> None:
+        """Let `faults` hit the node at `address` by its name."""
+        self._places[address] = name, faults
+        self._cut_off.discard(address)
+        faults.changed = self.adapt
+
+    def cut_off(self, address: Address) -> None:
+        """End the process at `address` as a power cut does."""
+        self._cut_off.add(address)
+        socket = self.sockets.pop(address, None)
+        if socket is not None and socket.process is not None:
+            socket.process.alive, socket.process.is_cut_off = False, True
+        self.adapt()
+
+    def adapt(self) -> None:
+        """Let the faults count that are active now."""
+        self._paths = [each for each in self._paths if each.is_needed]
+        for each in self._paths:
+            each.adapt()
+
+    def path(self, one: _Process, other: _Process) -> tuple[float, float]:
+        """Return which share of packets is lost between two processes, and how late others are."""
+        if one.is_cut_off or other.is_cut_off:
+            return 1.0, 0.0
+        there, back = (self._places.get(each.socket.address) for each in (one, other))
+        if there is None or back is None or there[1] is not back[1]:
+            return 0.0, 0.0
+        return there[1].path(there[0], back[0])
+
+    # --- processes ------------------------------------------------------------------------------
+
+    def make_driver(
+        self,
+        keys: Keys,
+        config: PlumtreeConfig,
+        *,
+        store: MessageStore | None = None,
+        **settings: Any,
+    ) -> Driver:
+        """Make the driver of a node, with the arguments of `Driver`."""
+        if isinstance(store, SqliteStore):
+            raise ConfigError(
+                "a SqliteStore writes in real time: give simulated nodes MemoryStores"
+            )
+        key = self._authority.issue(keys.node_id)
+        ring = SimRing(self._authority, key, wall_ms, accepted_age_s(config, store))
+        sockets: list[_Socket] = []
+
+        def open_socket(host: str, port: int, on_datagrams: OnDatagrams) -> _Socket:
+            sockets.append(self._bind((host, port), on_datagrams))
+            return sockets[0]
+
+        def make_endpoint(*args: Any, me: NodeId, **asked: Any) -> Endpoint:
+            socket = sockets[0]
+            is_cut_off = socket.address in self._cut_off
+            process = _Process(self, me, key, socket, config.lane_window, is_cut_off)
+            socket.process = process
+            process.endpoint = Endpoint(process, socket.address, self.clock.time, *args, **asked)
+            return process.endpoint
+
+        settings |= {"make_endpoint": make_endpoint, "store": store}
+        settings["machine"] = Machine(
+            open_socket=open_socket,
+            loop=self.clock,
+            clocks=Clocks(self.clock.time, self.clock.time, None),
+            rng=Random(f"{self.seed} {keys.node_id} {self.count()}"),
+            make_lookup=_Lookup,
+        )
+        # Packets are not simulated, so no engine is looked for.
+        config = attrs.evolve(config, engine="aioquic")
+        return Driver(Keys(keys.node_id, key, ring), config, **settings)
+
+    def _bind(self, address: Address, on_datagrams: OnDatagrams) -> _Socket:
+        host, port = address
+        address = host or "0.0.0.0", port or self.new_address()[1]  # noqa: S104 - as real ones do
+        if address in self.sockets:
+            raise LinkError(f"{join_address(*address)} is in use by another simulated node")
+        socket = self.sockets[address] = _Socket(self, address, on_datagrams)
+        return socket
+
+    def _at(self, address: Address) -> _Process | None:
+        """Return the process that others reach at `address`."""
+        port = address[1]
+        for each in (address, ("0.0.0.0", port), ("::", port)):  # noqa: S104
+            if each in self.sockets:
+                return self.sockets[each].process
+        return None
+
+    def dial(self, process: _Process, link: Link) -> None:
+        """Try one handshake."""
+        other = self._at(link.address)
+        path = None if other is None else _Path(self, process, other)
+        if path is None or other is None or not path.whole:
+            self.clock.after(HANDSHAKE_S, self._fail, process, link)
+            return
+        self.clock.after(path.dial_s(process.id, other.id), self._greet, process, other, link, path)
+
+    def _greet(self, process: _Process, other: _Process, link: Link, path: _Path) -> None:
+        path.adapt()
+        if not process.alive:
+            return
+        if not (path.whole and other.alive):
+            self.clock.after(HANDSHAKE_S, self._fail, process, link)
+            return
+        process.endpoint.greet(link, other.endpoint, path, process.window)
+        if hasattr(link, "end"):  # else the two had a link before
+            path.link = link
+            self._paths.append(path)
+
+    def _fail(self, process: _Process, link: Link) -> None:
+        if process.alive:
+            process.endpoint.fail(link, LinkError("no answer"))
+
+
+class SimulatedRelay:
+    """The simulated network of one cluster, with the methods of `plumtree_quic.testing.relay`."""
+
+    def __init__(self, world: World, faults: Faults) -> None:
+        self._world = world
+        self._faults = faults
+        self._places: dict[str, SimulatedPlace] = {}
+        self._cut_off: set[str] = set()
+
+    def add(self, name: str) -> "SimulatedPlace":
+        """Give the node `name` a place. A successor of a node takes over the address of that."""
+        place = self._places.get(name)
+        if place is None:
+            place = self._places[name] = SimulatedPlace(join_address(*self._world.new_address()))
+        else:
+            self.cut_off(name)
+        self._world.add_place(parse_address(place.listen), name, self._faults)
+        self._cut_off.discard(name)
+        return place
+
+    def cut_off(self, name: str) -> None:
+        """Carry nothing more for this process; a successor may take its place."""
+        self._cut_off.add(name)
+        self._world.cut_off(parse_address(self._places[name].listen))
+
+    def crashed(self) -> set[str]:
+        """Return the names of the nodes that were cut off and have no successor."""
+        return set(self._cut_off)
+
+    @property
+    def addresses(self) -> dict[str, str]:
+        """The address that others dial, by the node's name."""
+        return {name: place.advertise for name, place in self._places.items()}
+
+    def close(self) -> None:
+        """Do nothing: nothing is open."""
+
+
+@attrs.frozen
+class SimulatedPlace:
+    """The address of one node, where it listens and others dial it."""
+
+    listen: str
+
+    @property
+    def advertise(self) -> str:
+        """The address that the others dial, "host:port"."""
+        return self.listen

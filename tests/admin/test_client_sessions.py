@@ -1,0 +1,298 @@
+"""What a program can do to the node that it uses: nothing that others would notice."""
+
+import asyncio
+import contextlib
+import json
+import os
+
+import pytest
+
+from plumtree_quic import AsyncClient, MemoryStore, Node, PlumtreeConfig, ReplyLost
+from plumtree_quic.admin import client_feed as forwarding
+from plumtree_quic.admin import client_quota as budget
+from plumtree_quic.admin import client_sessions as programs
+from plumtree_quic.admin import permissions as rights
+from plumtree_quic.admin.control_server import ControlServer
+from plumtree_quic.client.frames import LINE_BYTES_MAX, FrameReader, pack, socket_of
+from tests.rigs import inside, nodes
+from tests.rigs.clients import serving
+from tests.rigs.waiting import WAIT_S, until
+
+MEMBERS = {"op": "members"}
+
+
+@pytest.fixture
+async def node(pki, tmp_path):
+    async with nodes.node(pki) as node:
+        control = ControlServer(node, tmp_path)
+        await control.start()
+        yield node
+        await control.close()
+
+
+@contextlib.asynccontextmanager
+async def program(state_dir):
+    """A program that has said its version, and does as the test likes."""
+    reader, writer = await asyncio.open_unix_connection(str(socket_of(state_dir)))
+    writer.write(pack({"version": 1}))
+    frames = FrameReader(reader, 65_536)
+    assert (await frames.next())[0]["version"] == 1
+    yield frames, writer
+    writer.transport.abort()  # without what it has not sent
+
+
+async def is_ended(frames):
+    """Read until the node closes the connection."""
+    async with asyncio.timeout(WAIT_S):
+        with contextlib.suppress(ConnectionError, EOFError):
+            while True:
+                await frames.next()
+
+
+@pytest.mark.parametrize(
+    "frame",
+    [
+        b"\xff\xff\xff\xff",
+        (LINE_BYTES_MAX + 65_537).to_bytes(4, "big"),
+        b"\0\0\0\0",
+        b"\0\0\0\x02{}",
+        b"\0\0\0\x03{]\n",
+        b"\0\0\0\x03[]\n",
+        b"\0\0\0\x03{}\n",
+        (10_001).to_bytes(4, "big") + b"[" * 10_000 + b"\n",
+        pack({"number": "1"}),
+        pack({"number": 1, "op": "subscribe"}) * 2,
+    ],
+    ids=repr,
+)
+async def test_a_malformed_frame_ends_the_connection_of_its_program_alone(node, tmp_path, frame):
+    async with AsyncClient(tmp_path) as other, program(tmp_path) as (frames, writer):
+        await other.members()
+        writer.write(frame)
+        await is_ended(frames)
+        async with other.subscribe(own=True) as messages:
+            await other.broadcast(b"goes on")
+            assert (await anext(messages)).payload == b"goes on"
+
+
+@pytest.mark.parametrize(
+    "call",
+    [
+        {"op": "explode"},
+        {},
+        {"op": ["publish"]},
+        {"op": "publish", "topic": 7},
+        {"op": "publish", "headers": "none"},
+        {"op": "covered"},
+        {"op": "covered", "publish": 7},
+        {"op": "request"},
+        {"op": "request", "node_id": 7},
+        {"op": "subscribe", "topics": "orders"},
+        {"op": "subscribe", "topics": [7]},
+    ],
+    ids=repr,
+)
+async def test_a_wrong_call_is_answered_and_the_next_one_carried_out(node, tmp_path, call):
+    async with program(tmp_path) as (frames, writer):
+        writer.write(pack({"number": 1, **call}))
+        answer, _ = await frames.next()
+        assert answer["number"] == 1
+        assert all(isinstance(each, str) for each in answer["error"])
+        writer.write(pack({"number": 1, **MEMBERS}))
+        answer, members = await frames.next()
+        assert answer["answer"] == {}
+        assert [each["node_id"] for each in json.loads(members)] == [node.id]
+
+
+async def test_literal_topics_alone_are_not_all_topics(node, tmp_path):
+    async with program(tmp_path) as (frames, writer):
+        writer.write(pack({"number": 1, "op": "subscribe", "literal_topics": ["a.*"], "own": True}))
+        await frames.next()
+        await node.broadcast(b"other", "a.b")
+        await node.broadcast(b"wanted", "a.*")
+        assert (await frames.next())[1] == b"wanted"
+
+
+async def test_a_program_of_another_version_is_told_ours(node, tmp_path):
+    reader, writer = await asyncio.open_unix_connection(str(socket_of(tmp_path)))
+    frames = FrameReader(reader, 0)
+    writer.write(pack({"version": 2}))
+    assert (await frames.next())[0]["version"] == 1
+    await is_ended(frames)
+    writer.close()
+
+
+async def is_refused(writer):
+    """Send harmless frames, and read nothing, until the node has closed the connection."""
+
+    def is_closed():
+        writer.write(pack({"number": 0, "op": "cancel"}))
+        return writer.transport.is_closing()
+
+    await until(is_closed)
+
+
+async def test_a_subscriber_that_never_reads_loses_its_connection(node, tmp_path, monkeypatch):
+    monkeypatch.setattr(programs, "MESSAGES_MAX", 10)
+    monkeypatch.setattr(forwarding, "_LOOK_S", 0.01)
+    async with AsyncClient(tmp_path) as other, program(tmp_path) as (frames, writer):
+        writer.write(pack({"number": 1, "op": "subscribe", "topics": ["large"]}))
+        assert (await frames.next())[0] == {"number": 1, "answer": {}}
+        async with other.subscribe("small") as messages:
+            (stuck,) = [each for each in inside.readers(node) if each.topic == ("large",)]
+            while stuck.is_open:
+                await node.broadcast(bytes(60_000), "large")
+            await is_refused(writer)
+            await node.broadcast(b"goes on", "small")
+            assert (await anext(messages)).payload == b"goes on"
+
+
+async def test_a_program_that_reads_no_replies_loses_its_connection(node, tmp_path, monkeypatch):
+    monkeypatch.setattr(budget, "_FRAME_BYTES_MIN", 1)
+    node.handler("large", lambda _request: bytes(60_000))
+    async with AsyncClient(tmp_path) as other, program(tmp_path) as (_, writer):
+        for number in range(1, 65):
+            writer.write(pack({"number": number, "op": "request_any", "handler": "large"}))
+        await is_refused(writer)
+        assert len(await other.request_any(b"", handler="large")) == 60_000
+
+
+async def test_a_program_cannot_hold_memory_by_announcing_a_frame(pki, tmp_path, monkeypatch):
+    monkeypatch.setattr(programs, "seconds_for", lambda _size: 0.01)
+    config = PlumtreeConfig.lan(max_message_size=10_000_000)
+    async with (
+        serving(pki, tmp_path, config=config),
+        AsyncClient(tmp_path) as other,
+        other.subscribe(own=True) as messages,
+    ):
+        for _ in range(20):  # more than the node has memory for
+            async with program(tmp_path) as (frames, writer):
+                writer.write((9_000_000).to_bytes(4, "big") + b"{")
+                await is_ended(frames)
+        monkeypatch.undo()
+        await other.broadcast(bytes(9_000_000))
+        assert len((await anext(messages)).payload) == 9_000_000
+
+
+async def test_large_calls_wait_for_memory_in_order():
+    shared = budget.Budget(1)
+    size = shared._left // 2
+    await shared.take(size)
+    takes = [asyncio.create_task(shared.take(each)) for each in (2 * size, size, size)]
+    await asyncio.sleep(0)
+    assert not any(each.done() for each in takes)
+    takes[0].cancel()
+    await takes[1]
+    assert not takes[2].done()
+    shared.give_back(size)
+    await takes[2]
+    shared.give_back(2 * size)
+    assert shared._left == 2 * size
+
+
+async def test_a_flood_of_calls_whose_answers_nobody_reads_waits_in_the_socket(node, tmp_path):
+    async with AsyncClient(tmp_path) as other, program(tmp_path) as (_, writer):
+        sent = 0
+        # The node takes no more when the program's own buffer stays full for many turns.
+        turns = 0
+        while turns < 100:
+            if writer.transport.get_write_buffer_size() == 0:
+                turns = 0
+                writer.write(pack({"number": (sent := sent + 1), **MEMBERS}, bytes(10_000)))
+                assert sent < 10_000, "the node takes calls without end"
+            turns += 1
+            await asyncio.sleep(0.001)
+        assert [each.node_id for each in await other.members()] == [node.id]
+
+
+async def test_a_subscription_ends_when_it_is_cancelled_or_its_program_goes(node, tmp_path):
+    async with program(tmp_path) as (frames, writer):
+        for number in (1, 2):
+            writer.write(pack({"number": number, "op": "subscribe", "topics": None}))
+            await frames.next()
+        await until(lambda: len(list(inside.readers(node))) == 2)
+        writer.write(pack({"number": 1, "op": "cancel"}))
+        await until(lambda: len(list(inside.readers(node))) == 1)
+    await until(lambda: not list(inside.readers(node)))
+
+
+async def test_another_user_cannot_use_the_node(node, tmp_path, monkeypatch):
+    stranger = rights.Peer(os.getuid() + 1, frozenset())
+    monkeypatch.setattr(rights, "peer_of", lambda _connection: stranger)
+    reader, writer = await asyncio.open_unix_connection(str(socket_of(tmp_path)))
+    assert await reader.read() == b""
+    writer.close()
+
+
+async def test_only_so_many_programs_are_served(node, tmp_path, monkeypatch, caplog):
+    monkeypatch.setattr(programs, "PROGRAMS_MAX", 1)
+    async with program(tmp_path):
+        reader, writer = await asyncio.open_unix_connection(str(socket_of(tmp_path)))
+        assert await reader.read() == b""
+        writer.close()
+    assert "another one was refused" in caplog.text
+
+
+async def test_slow_requests_block_no_other_call_and_cancelling_frees_them(node, tmp_path):
+    running = set()
+
+    async def slow(request):
+        running.add(request)
+        try:
+            await asyncio.Event().wait()
+        finally:
+            running.discard(request)
+
+    node.handler("slow", slow, concurrency=1_000)
+    node.handler("quick", lambda _request: b"quick")
+    async with AsyncClient(tmp_path, timeout=WAIT_S) as client:
+        count = 2 * programs.CALLS_MAX
+        calls = [asyncio.create_task(client.request_any(b"", handler="slow")) for _ in range(count)]
+        await until(lambda: len(running) > 200)
+        await client.broadcast(b"")
+        assert await client.request_any(b"", handler="quick") == b"quick"
+        for each in calls:
+            each.cancel()
+        await asyncio.wait(calls)
+        await until(lambda: not running)
+
+
+async def test_an_unexpected_error_is_logged_and_answered(node, tmp_path, monkeypatch, caplog):
+    monkeypatch.setattr(Node, "members", lambda *_, **__: 1 / 0)
+    async with AsyncClient(tmp_path, timeout=WAIT_S) as client:
+        with pytest.raises(ReplyLost, match="ZeroDivisionError"):
+            await client.members()
+    assert [each.event for each in caplog.records if each.exc_info] == ["program.error"]
+
+
+async def test_an_ack_counts_if_its_program_disconnects_at_once(pki, tmp_path):
+    store = MemoryStore()
+    async with serving(pki, tmp_path, store=store) as node, program(tmp_path) as (frames, writer):
+        writer.write(pack({"number": 1, "op": "subscribe", "ack": "manual", "name": "till"}))
+        await frames.next()
+        await node.broadcast(b"")
+        await frames.next()
+        ack = pack({"number": 2, "op": "ack", "subscription": 1, "place": 1})
+        writer.write(ack + pack({"number": "ends the connection"}))
+        await is_ended(frames)
+    assert store.reader("till").acked
+
+
+async def test_a_stopping_node_waits_for_all_acks(pki, tmp_path):
+    async with nodes.node(pki, store=MemoryStore()) as node, AsyncClient(tmp_path) as client:
+        control = ControlServer(node, tmp_path)
+        await control.start()
+        finish = control._programs.finish
+        async with client.subscribe("a", ack="manual") as messages:
+            await node.broadcast_many([b"1", b"2"], "a")
+            first, second = await anext(messages), await anext(messages)
+            control.leave_asked.set()
+            assert finish()
+            await client.broadcast(b"the result of the first", "b")
+            await first.ack()
+            assert finish()
+            await node.broadcast(b"for the next node", "a")
+            await second.ack()
+            assert not finish()
+            assert not messages.pending
+        await control.close()

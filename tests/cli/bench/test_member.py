@@ -1,0 +1,136 @@
+"""`plumtree-quic cluster-member` as processes, and what `cluster --merge` makes of their lines."""
+
+import json
+import os
+import signal
+import subprocess
+import sys
+
+import pytest
+from click.testing import CliRunner
+
+from plumtree_quic.cli.bench.cluster import cluster, merged
+from plumtree_quic.cli.bench.member import member
+from plumtree_quic.errors import ConfigError
+from tests.rigs.pki import Pki
+from tests.rigs.relay import free_port
+from tests.rigs.terminals import identity
+from tests.rigs.waiting import ASIDE, WAIT_S
+
+NAMES = ("a", "b", "c")
+
+
+@pytest.fixture(scope="module")
+def outputs(tmp_path_factory):
+    """Three members, as on three machines: each knows its own files and one address of another."""
+    folder = tmp_path_factory.mktemp("members")
+    pki = Pki("test")
+    (folder / "ca.crt").write_bytes(pki.ca_pem)
+    seed = f"{ASIDE}:{free_port(ASIDE)}"
+    started = []
+    for name in NAMES:
+        pki.node(name).write(folder, name)
+        settings = {
+            "PLUMTREE_CERT": str(folder / f"{name}.crt"),
+            "PLUMTREE_KEY": str(folder / f"{name}.key"),
+            "PLUMTREE_CA": str(folder / "ca.crt"),
+            "PLUMTREE_PRESET": "lan",
+            "PLUMTREE_LISTEN": seed if name == "a" else "127.0.0.1:0",
+            "PLUMTREE_SEEDS": seed,
+        }
+        options = ("--nodes=3", "--messages=300", "--size=100", "--publishers=2", "--rate=300")
+        started.append(
+            subprocess.Popen(
+                [sys.executable, "-m", "plumtree_quic", "cluster-member", *options],
+                env={**os.environ, **settings},
+                stdout=subprocess.PIPE,
+                stderr=subprocess.STDOUT,
+                text=True,
+            )
+        )
+    try:
+        texts = [each.communicate(timeout=WAIT_S)[0] for each in started]
+    finally:
+        for each in started:
+            each.kill()
+            each.wait()
+    assert [each.returncode for each in started] == [0, 0, 0], texts
+    return texts
+
+
+def test_the_reports_of_all_members_add_up_to_what_one_machine_would_have_said(outputs, tmp_path):
+    # Logs as `kubectl logs` gives them: all in one, with what was said on standard error.
+    (tmp_path / "all.log").write_text("".join(outputs))
+    done = CliRunner().invoke(cluster, ["--merge", "--json", str(tmp_path / "all.log")])
+    assert done.exit_code == 0, done.output
+    result = json.loads(done.stdout)
+    assert result["nodes"] == 3
+    assert result["expected"] == result["delivered"] == 600
+    assert result["lost"] == result["duplicates"] == 0
+    assert result["elapsed_s"] > 0
+    assert 0 <= result["latency_ms"]["p50"] <= result["latency_ms"]["max"]
+    assert result["clock_error_ms"] > 0
+    shown = CliRunner().invoke(cluster, ["--merge", "-"], input="".join(outputs))
+    assert "600 of 600" in shown.stdout
+    assert "latencies may be wrong by" in shown.stdout
+
+
+def test_no_sum_is_made_of_reports_that_do_not_belong_together(outputs):
+    reports = [line for text in outputs for line in text.splitlines() if line.startswith("{")]
+    with pytest.raises(ConfigError, match="2 reports of 3 members"):
+        merged(reports[:2])
+    with pytest.raises(ConfigError, match="two reports are of spiffe://test/node/"):
+        merged([*reports, reports[0]])
+    with pytest.raises(ConfigError, match="no report to merge"):
+        merged(["all 3 members are here"])
+    with pytest.raises(ConfigError, match="cut off"):
+        merged([reports[0][:500], *reports[1:]])
+    other = reports[2].replace('"messages": 300', '"messages": 301')
+    assert other != reports[2]
+    with pytest.raises(ConfigError, match="different options"):
+        merged([*reports[:2], other])
+
+
+@pytest.mark.parametrize(
+    "more",
+    [
+        "",
+        ', "node_id": "\\u001b[2J"',
+        ', "node_id": "spiffe://t/node/a"',
+        ', "node_id": "spiffe://t/node/a", "nodes": 1, "run": {"\\u001b[2J": 1}',
+        ', "node_id": "spiffe://t/node/a", "nodes": 1, "run": []',
+        ', "node_id": ' + "[" * 100_000,
+    ],
+)
+def test_a_report_that_no_member_wrote_is_an_error_of_one_plain_line(more):
+    with pytest.raises(ConfigError) as caught:
+        merged([f'{{"event": "member"{more}}}'])
+    assert str(caught.value).isprintable()
+
+
+def test_a_member_that_waits_ends_when_it_is_told_to(files):
+    options = ("--nodes=2", "--listen=127.0.0.1:0", *identity(files, "a"))
+    with subprocess.Popen(
+        [sys.executable, "-m", "plumtree_quic", "cluster-member", *options],
+        stderr=subprocess.PIPE,
+        text=True,
+    ) as process:
+        assert "waits for 2 members" in process.stderr.readline()
+        process.terminate()
+        assert process.wait(WAIT_S) == 128 + signal.SIGTERM
+
+
+@pytest.mark.parametrize(
+    "option", ["--http", "--http-probes", "--http-names", "--log-format", "--tracing"]
+)
+def test_what_a_member_does_not_do_is_no_option_of_it(option):
+    done = CliRunner().invoke(member, ["--nodes=2", option, "x"])
+    assert done.exit_code == 2
+    assert "No such option" in done.output
+
+
+def test_files_without_merge_are_not_passed_over(tmp_path):
+    (tmp_path / "a.log").write_text("")
+    done = CliRunner().invoke(cluster, [str(tmp_path / "a.log")])
+    assert isinstance(done.exception, ConfigError)
+    assert "--merge" in str(done.exception)

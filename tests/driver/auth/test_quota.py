@@ -1,0 +1,148 @@
+"""A member above its limits on real links: not looked at, demoted, cut; others are unharmed."""
+
+import asyncio
+import functools
+
+from plumtree_quic import PlumtreeConfig
+from plumtree_quic.driver.auth.quota import LIMITS
+from plumtree_quic.messages import BucketHashes, Direct, Facts
+from plumtree_quic.net.settings import NetSettings
+from plumtree_quic.proto.effects import Strike
+from tests.rigs import inside
+from tests.rigs.nodes import Watch, cluster, joined, node, running
+from tests.rigs.waiting import until
+
+
+async def test_a_peer_above_its_limits_is_throttled_demoted_and_cut(pki, monkeypatch, tmp_path):
+    monkeypatch.setattr("plumtree_quic.driver.auth.quota.DEMOTE_AFTER_S", 0.5)
+    monkeypatch.setattr("plumtree_quic.driver.auth.quota.CUT_AFTER_S", 1.0)
+    watch, log = Watch(), tmp_path / "security.jsonl"
+    async with running(
+        node(pki, "a", delegate=watch, security_log=log), node(pki, "b"), node(pki, "evil")
+    ) as (a, b, evil):
+        # The evil one is the parent of its own origin, until it is demoted.
+        await evil.broadcast(b"mine")
+        await until(lambda: a.stats()["messages_delivered"] == 1)
+
+        async def flood():
+            while True:
+                link = inside.link(evil, a.id)
+                if link is None:
+                    return
+                for _ in range(100):
+                    link.send(BucketHashes(bytes(2_048)))
+                inside.turn(evil)
+                await asyncio.sleep(0.01)
+
+        raging = asyncio.ensure_future(flood())
+        await until(lambda: watch.of("quota.cut"))
+        raging.cancel()
+        assert watch.of("quota.throttled")[0]["what"] == "BucketHashes frames"
+        assert len(watch.of("quota.demoted")) == len(watch.of("quota.cut")) == 1
+        assert {each["peer"] for kind, each in watch.events if "quota" in kind} == {evil.id}
+        stats = a.stats()
+        assert stats["frames_throttled"] > 0
+        assert (stats["peers_demoted"], stats["peers_cut"]) == (1, 1)
+        # Each step is in the file once an interval, not once a frame.
+        assert 3 <= len(log.read_text().splitlines()) <= 10
+        # And b has noticed nothing.
+        await b.broadcast(b"hello")
+        await until(lambda: a.stats()["messages_delivered"] == 2)
+        assert b.id in {peer.node_id for peer in a.peers()}
+
+
+async def test_what_every_limit_lets_through_is_not_in_the_way_of_honest_traffic(pki):
+    async with cluster(pki, "ab") as (a, b):
+        for number in range(20_000):
+            await a.broadcast(b"%d" % number)
+        await until(lambda: b.stats()["messages_delivered"] == 20_000)
+        assert a.stats()["frames_throttled"] == b.stats()["frames_throttled"] == 0
+
+
+async def test_a_new_link_is_no_clean_sheet(pki):
+    """What a peer may burst, and its strikes, are its own and not its link's."""
+    watch = Watch()
+    async with running(node(pki, "a", delegate=watch), node(pki, "evil")) as (a, evil):
+        link = inside.link(evil, a.id)
+        for _ in range(4_100):
+            link.send(Facts(()))
+        inside.turn(evil)
+        await until(lambda: a.stats()["frames_throttled"] > 0)
+        inside.perform(a, [Strike(evil.id, "a"), Strike(evil.id, "b")])
+        quota = inside.accounts(a).quota(evil.id)
+        link.close(0x10, "again", inside.now(a))
+        inside.turn(evil)
+        await until(lambda: not a.peers())
+        await until(lambda: a.peers() and evil.peers())
+        assert inside.accounts(a).quota(evil.id) is quota
+        assert not watch.of("limit.hit")
+        inside.perform(a, [Strike(evil.id, "c")])
+        await until(lambda: watch.of("limit.hit"))
+
+
+async def test_a_process_that_was_cut_does_not_return_under_a_new_instance_name(pki, monkeypatch):
+    monkeypatch.setattr("plumtree_quic.driver.auth.quota.CUT_FOR_S", 3600.0)
+    eager = functools.partial(NetSettings, refused_floor_s=0.0, redial_s=(0.1, 0.2))
+    monkeypatch.setattr("plumtree_quic.driver.driver.NetSettings", eager)
+    watch, stolen = Watch(), pki.node("api")
+    async with node(pki, "a", delegate=watch) as a:
+        async with node(pki, cert=stolen, instance="first") as first:
+            await joined(a, first)
+            inside.perform(a, [Strike(first.id, "bad")] * 3)
+            inside.turn(a)
+            await until(lambda: inside.link(a, first.id) is None)
+        async with node(pki, cert=stolen, instance="second", seeds=[a.address]) as second:
+            refused = len(watch.of("handshake.rejected"))
+            await until(lambda: len(watch.of("handshake.rejected")) > refused)
+            assert watch.of("handshake.rejected")[-1]["reason"] == "not admitted"
+            assert not a.peers()
+            # A replica with a certificate of its own is not punished for it.
+            async with node(pki, cert=pki.node("api"), instance="third") as third:
+                await joined(a, third)
+            inside.pardon(a)
+            await until(lambda: second.id in [each.node_id for each in a.peers()])
+
+
+async def test_requests_above_the_quota_are_slowed_down_and_all_answered(pki, monkeypatch):
+    """Both directions exceed the quota, and need several windows of credit."""
+    monkeypatch.setitem(LIMITS, Direct, (500.0, 50.0))
+    payload = bytes(1_000)
+    async with cluster(pki, "ab") as (a, b):
+
+        async def echo(request):
+            return request.payload
+
+        async def ask():
+            return [await a.request(b.id, payload, 60, handler="echo") for _ in range(10)]
+
+        b.handler("echo", echo)
+        assert await asyncio.gather(*(ask() for _ in range(100))) == [[payload] * 10] * 100
+        for each in (a, b):
+            stats = each.stats()
+            assert stats["lanes_paused"] > 0
+            assert (stats["frames_throttled"], stats["links_down"]) == (0, 0)
+
+
+async def test_a_paused_peer_can_send_no_more_than_its_window(pki, monkeypatch):
+    monkeypatch.setitem(LIMITS, Direct, (0.001, 1.0))
+    got, watch = [], Watch()
+    watch.on_direct = lambda _sender, payload: got.append(payload)
+    async with cluster(pki, "ab", delegates={"b": watch}) as (a, b):
+        sent = 0
+
+        async def flood():
+            nonlocal sent
+            while True:
+                await a.send(b.id, bytes(10_000))
+                sent += 10_000
+
+        flooding = asyncio.create_task(flood())
+        await until(lambda: b.stats()["lanes_paused"])
+        # Other lanes are not affected. Credit would have arrived before this answer.
+        await (await a.broadcast(b"still here")).covered(1)
+        flooding.cancel()
+        assert sent <= PlumtreeConfig.lan().lane_window + 10_000
+        # The last message is incomplete. It arrives when the link is replaced.
+        assert inside.endpoint(b).replace(a.id, inside.now(b))
+        inside.turn(b)
+        await until(lambda: sum(map(len, got)) == sent)

@@ -1,0 +1,70 @@
+"""What no other node could decode is its caller's error, and costs no other caller a message."""
+
+import pytest
+
+from plumtree_quic import ConfigError, MessageTooLarge, PlumtreeConfig, wire
+from plumtree_quic.driver.publish.batch import Outbox
+from plumtree_quic.messages import Direct, DirectKind
+from tests.rigs import inside
+from tests.rigs.nodes import cluster, collect
+
+BAD = {
+    "a topic that is nothing": (None, b"x", b""),
+    "a topic that is bytes": (b"orders", b"x", b""),
+    "a topic that is a list": (["orders"], b"x", b""),
+    "a topic with half a letter": ("\ud800", b"x", b""),
+    "a topic with a line end": ("a\nb", b"x", b""),
+    "a topic that is too long": ("é" * 128, b"x", b""),
+    "a payload that is text": ("orders", "x", b""),
+    "a payload that is a number": ("orders", 5, b""),
+    "a payload that is too long": ("orders", bytes(wire.PAYLOAD_BYTES_MAX + 1), b""),
+    "half of a trace": ("orders", b"x", bytes(wire.TRACE_BYTES - 1)),
+}
+
+
+@pytest.mark.parametrize("bad", BAD.values(), ids=BAD)
+async def test_a_message_that_nobody_could_decode_costs_its_own_caller_alone(pki, bad):
+    async with cluster(pki, "ab") as (a, b), b.subscribe() as messages:
+        publisher = inside.publisher(a)
+        topic, payload, trace = bad
+        first, *_ = publisher.accept("orders", [b"before"])
+        with pytest.raises((ConfigError, MessageTooLarge)):
+            publisher.accept(topic, [payload], trace)
+        last, *_ = publisher.accept("orders", [b"after"])
+        assert last == first + 1
+        assert [each.payload for each in await collect(messages, 2)] == [b"before", b"after"]
+        assert a.stats()["errors"] == 0
+
+
+async def test_a_direct_message_that_the_peer_could_not_decode_does_not_end_the_link(pki):
+    async with cluster(pki, "ab") as (a, b), b.subscribe() as messages:
+        too_long = Direct(DirectKind.MESSAGE, 1, bytes(wire.PAYLOAD_BYTES_MAX + 1))
+        with pytest.raises(MessageTooLarge):
+            inside.driver(a).direct.send(b.id, too_long)
+        await a.broadcast(b"after")
+        assert [each.payload for each in await collect(messages, 1)] == [b"after"]
+        assert b.stats()["links_down"] == 0
+
+
+def test_a_bundle_as_full_as_it_may_be_can_be_decoded():
+    """The longest topics, a trace for each message, and no byte to spare."""
+    bundles, trace = [], bytes(range(1, wire.TRACE_BYTES + 1))
+
+    def flush():
+        bundles.append(outbox.contents())
+        outbox.clear()
+
+    outbox = Outbox(PlumtreeConfig(), lambda: 0.0, flush)
+    for number in range(1_000):
+        outbox.add(f"{number % wire.TOPICS_MAX:0255d}", b"x" * 40, trace)
+    messages, traces, headers = bundles[0]
+    bundle = wire.build_bundle(
+        origin=bytes(16),
+        epoch=1,
+        first=1,
+        messages=messages,
+        traces=traces,
+        headers=headers,
+        sign=lambda _header, _body: bytes(wire.SIGNATURE_BYTES_MAX),
+    )
+    assert wire.open_bundle(wire.parse_bundle(bundle.raw)) == messages

@@ -1,0 +1,60 @@
+"""A member whose advertised address leads nowhere is told so; one that can be dialled is not."""
+
+import socket
+from types import SimpleNamespace
+
+from plumtree_quic.driver.reachability import Reach
+from plumtree_quic.messages import SINCE, Undialable
+from tests.rigs import inside
+from tests.rigs.nodes import node, running
+from tests.rigs.relay import Relay, free_port
+from tests.rigs.waiting import ASIDE, linked, until
+
+
+async def test_a_node_whose_address_nobody_can_dial_is_told_and_its_peers_know(pki, caplog):
+    with socket.socket(socket.AF_INET, socket.SOCK_DGRAM) as silent:
+        # Bound, so that nobody else is there, and never read.
+        silent.bind((ASIDE, 0))
+        nowhere = "{}:{}".format(*silent.getsockname())
+        nodes = [node(pki, "a"), node(pki, "b"), node(pki, "c", advertise=nowhere)]
+        async with running(*nodes) as (a, b, c):
+            await until(lambda: inside.reach(c).is_undialable)
+            assert not inside.reach(a).is_undialable
+            assert not inside.reach(b).is_undialable
+            assert inside.reach(a).undialable == inside.reach(b).undialable == {c.id: nowhere}
+            (reason,) = c.health().reasons
+            assert f"no other member can dial this node at {nowhere}" in reason
+            assert [each.undialable for each in a.peers() if each.node_id == c.id] == [nowhere]
+    events = [each.event for each in caplog.records if hasattr(each, "event")]
+    assert events.count("member.undialable") == events.count("undialable") == 2
+
+
+async def test_a_node_that_is_dialled_at_another_address_than_it_speaks_from_is_well(pki):
+    async with Relay(seed=1) as relay:
+        real = [f"{ASIDE}:{free_port(ASIDE)}" for _ in "ab"]
+        seen = [relay.add(name, each) for name, each in zip("ab", real, strict=True)]
+        async with (
+            node(pki, "a", listen=real[0]) as a,
+            node(pki, "b", listen=real[1], advertise=seen[1]) as b,
+        ):
+            await b.join([real[0]])
+            await linked([a, b])
+            await until(lambda: inside.reach(a).trials)
+            assert not inside.reach(a).undialable
+            assert not inside.reach(b).is_undialable
+
+
+def test_a_node_is_undialable_only_when_all_who_would_say_so_have_failed():
+    links = []
+    endpoint = SimpleNamespace(links=lambda: links)
+    reach = Reach("10.0.0.1:7946", endpoint, lambda peer, message: None)
+    assert not reach.is_undialable
+    links += [SimpleNamespace(peer=peer, version=SINCE[Undialable]) for peer in "ab"]
+    links.append(SimpleNamespace(peer="older", version=(1, 0)))
+    reach.told("a", Undialable("10.0.0.1:7946"))
+    reach.told("b", Undialable("an earlier address"))
+    assert not reach.is_undialable
+    reach.told("b", Undialable("10.0.0.1:7946"))
+    assert reach.is_undialable
+    reach.link_down("a")
+    assert not reach.is_undialable

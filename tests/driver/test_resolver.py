@@ -1,0 +1,177 @@
+"""A nameserver that answers late, or never, delays only what needs its answer."""
+
+import asyncio
+import socket
+import subprocess
+import sys
+import threading
+from concurrent.futures import ThreadPoolExecutor
+
+import pytest
+
+from plumtree_quic import JoinError
+from plumtree_quic.driver.resolver import THREADS_MAX, Lookup
+from plumtree_quic.errors import LinkError
+from plumtree_quic.proto.membership.seeds import SEED_BACKOFF_MIN_S
+from tests.rigs import inside
+from tests.rigs.nodes import node
+from tests.rigs.waiting import WAIT_S, until
+
+real = socket.getaddrinfo
+UNKNOWN = "Name or service not known"
+
+
+class Dns:
+    """Names that end with .slow have no answer until `answer` is called; each is 127.0.0.1."""
+
+    def __init__(self):
+        self.asked = []
+        self._answers = threading.Semaphore(0)
+
+    def answer(self, count=1_000):
+        self._answers.release(count)
+
+    def getaddrinfo(self, host, port, **options):
+        self.asked.append(host)
+        if host.endswith(".slow"):
+            self._answers.acquire()
+        if host.endswith(".unknown"):
+            raise socket.gaierror(socket.EAI_NONAME, UNKNOWN)
+        return real("127.0.0.1", port, **options)
+
+
+@pytest.fixture
+def dns(monkeypatch):
+    dns = Dns()
+    monkeypatch.setattr("socket.getaddrinfo", dns.getaddrinfo)
+    yield dns
+    dns.answer()
+
+
+def port_of(each):
+    return each.address.rpartition(":")[2]
+
+
+async def test_a_node_joins_by_a_name_that_is_resolved_late(pki, dns):
+    async with node(pki, "a") as a, node(pki, "b") as b:
+        with pytest.raises(JoinError):
+            await b.join([f"a.slow:{port_of(a)}"], timeout=0.2)
+        joining = asyncio.create_task(b.join([f"a.slow:{port_of(a)}"], timeout=WAIT_S))
+        await asyncio.sleep(0)
+        dns.answer()
+        assert await joining == 1
+        assert dns.asked == ["a.slow"], "who waits for an answer does not ask again"
+
+
+async def test_a_name_that_leads_only_to_the_node_itself_is_soon_looked_up_again(pki, dns):
+    """The name of a service may have got the addresses of its other pods meanwhile."""
+    async with node(pki, "a") as a:
+        own = f"a.quick:{port_of(a)}"
+        await a.join([own])
+        assert inside.dialler(a).own_seeds == {own}
+        soon = asyncio.get_running_loop().time() + SEED_BACKOFF_MIN_S + 1.0
+        assert inside.core(a).seeds.wake_at < soon
+
+
+async def test_a_seed_whose_name_is_resolved_late_holds_up_no_other(pki, dns):
+    async with node(pki, "a") as a, node(pki, "b") as b:
+        seeds = [f"nobody.slow:{port_of(a)}", f"a.quick:{port_of(a)}"]
+        assert await b.join(seeds, timeout=WAIT_S) == 1
+
+
+async def test_who_waits_for_dns_reads_in_the_error_that_it_is_dns(pki, dns, monkeypatch, caplog):
+    monkeypatch.setattr("plumtree_quic.driver.resolver.SLOW_S", 0.05)
+    async with node(pki, "b") as b:
+        with pytest.raises(JoinError, match=r"[ab]\.slow:9 has no address after .* nameserver"):
+            await b.join(["a.slow:9", "b.slow:9"], timeout=1.0)
+    told = [each for each in caplog.records if getattr(each, "event", "") == "dns.slow"]
+    assert len(told) == 1, "one line for one nameserver, however many names wait for it"
+
+
+async def test_the_applications_threads_stay_free_while_dns_is_slow(pki, dns):
+    with ThreadPoolExecutor(1) as threads:
+        asyncio.get_running_loop().set_default_executor(threads)
+        async with node(pki, "b") as b:
+            inside.dialler(b).dial_seeds(["a.slow:9", "b.slow:9"])
+            await until(lambda: len(dns.asked) == 2)
+            assert await asyncio.wait_for(asyncio.to_thread(lambda: "free"), WAIT_S) == "free"
+
+
+PROGRAM = """
+import asyncio, socket, sys, threading
+from plumtree_quic import Node, QuicConfig
+
+asked, real = threading.Event(), socket.getaddrinfo
+
+def never(host, *arguments, **options):
+    if host != "seed.test":
+        return real(host, *arguments, **options)
+    asked.set()
+    threading.Event().wait()
+
+socket.getaddrinfo = never
+
+async def main():
+    quic = QuicConfig(*sys.argv[1:])
+    async with Node(quic, listen="127.0.0.1:0") as node:
+        joining = asyncio.create_task(node.join(["seed.test:9"]))
+        while not asked.is_set():
+            await asyncio.sleep(0.01)
+        joining.cancel()
+
+asyncio.run(main())
+print("over")
+"""
+
+
+def test_a_process_ends_well_though_a_nameserver_never_answers(pki, tmp_path):
+    cert, paths = pki.node("a"), []
+    for name, pem in (("cert", cert.cert_pem), ("key", cert.key_pem), ("ca", pki.ca_pem)):
+        paths.append(tmp_path / name)
+        paths[-1].write_bytes(pem)
+        paths[-1].chmod(0o600)
+    command = [sys.executable, "-c", PROGRAM, *map(str, paths)]
+    ended = subprocess.run(command, capture_output=True, check=False, timeout=WAIT_S, text=True)
+    assert (ended.returncode, ended.stdout, ended.stderr) == (0, "over\n", "")
+
+
+async def test_names_beyond_what_is_looked_up_at_once_wait_and_seeds_go_first(dns):
+    lookup = Lookup(asyncio.get_running_loop(), socket.AF_INET, lambda _name, _error: None)
+    found = {}
+
+    def find(name, **options):
+        lookup.find(f"{name}:9", "test", lambda each: found.update({name: each}), **options)
+
+    for number in range(THREADS_MAX):
+        find(f"{number}.slow")
+    find("later.quick")
+    find("seed.slow", urgent=True)
+    await until(lambda: len(dns.asked) == THREADS_MAX)
+    dns.answer(1)
+    await until(lambda: len(dns.asked) > THREADS_MAX)
+    assert dns.asked[THREADS_MAX:] == ["seed.slow"]
+    dns.answer()
+    await until(lambda: len(found) == THREADS_MAX + 2)
+    assert found["later.quick"] == [("127.0.0.1", 9)]
+
+
+async def test_a_name_that_does_not_exist_is_told_to_who_asked(dns):
+    lookup, found = Lookup(asyncio.get_running_loop(), socket.AF_INET, print), []
+    lookup.find("seed.unknown:9", "test", found.append)
+    await until(lambda: found)
+    assert isinstance(found[0], LinkError)
+    assert str(found[0]) == "seed.unknown:9 does not resolve to an address: " + UNKNOWN
+
+
+async def test_a_member_whose_name_nobody_knows_is_named_where_its_link_is_missed(pki, dns):
+    names = {name: f"{name}.unknown" for name in "bc"}
+    async with (
+        node(pki, "a") as a,
+        node(pki, "b", advertise=names["b"]) as b,
+        node(pki, "c", advertise=names["c"]) as c,
+    ):
+        for each in (b, c):
+            await each.join([a.address])
+        await until(lambda: any("c.unknown" in each for each in b.unsettled()))
+        (reason,) = [each for each in b.unsettled() if "c.unknown" in each]
+        assert "does not resolve to an address" in reason

@@ -1,0 +1,165 @@
+"""Packets that are written without aioquic's builder are what aioquic would have written."""
+
+import random
+
+import pytest
+from aioquic.buffer import Buffer
+from aioquic.quic.crypto import CryptoError, CryptoPair
+from aioquic.quic.packet import pull_ack_frame
+from aioquic.quic.rangeset import RangeSet
+from aioquic.tls import CipherSuite
+
+from plumtree_quic.net.engine.aioquic import AioquicEngine, engine
+from plumtree_quic.net.engine.aioquic.fast_write import ack_frame
+from plumtree_quic.net.engine.aioquic.keys import PacketKeys
+from plumtree_quic.net.engine.aioquic.recovery import SentPacket
+from tests.rigs.handshakes import good_pair
+
+pytestmark = pytest.mark.aioquic
+
+SUITES = (
+    CipherSuite.AES_128_GCM_SHA256,
+    CipherSuite.AES_256_GCM_SHA384,
+    CipherSuite.CHACHA20_POLY1305_SHA256,
+)
+
+
+class Other(AioquicEngine):
+    """Writes every packet through aioquic's builder."""
+
+    def _has_usual_alone(self):
+        return False
+
+
+def keys(made, suite):
+    for one in (made.send, made.recv):
+        one.setup(cipher_suite=suite, secret=bytes(range(48)), version=1)
+    return made
+
+
+@pytest.mark.parametrize("suite", SUITES)
+@pytest.mark.parametrize("spin_bit", [False, True])
+def test_packets_sealed_together_are_those_that_aioquic_seals_one_by_one(suite, spin_bit):
+    ours, theirs = CryptoPair(), keys(CryptoPair(), suite)
+    ours.__class__ = PacketKeys
+    ours.adopt()
+    keys(ours, suite)
+    cid, first = b"peer-cid", 0xFFFE
+    payloads = [bytes([size % 256]) * size for size in (2, 30, 1_400, 5)]
+    sealed = ours.seal(cid, first, payloads, spin_bit=spin_bit)
+    for number, (payload, packet) in enumerate(zip(payloads, sealed, strict=True), first):
+        start = bytes((0x41 | spin_bit << 5,)) + cid
+        header = start + (number & 0xFFFF).to_bytes(2, "big")
+        assert packet == theirs.encrypt_packet(header, payload, number)
+        assert ours.decrypt_packet(packet, 9, number) == (header, payload, number)
+
+
+def test_a_packet_that_is_too_short_to_read_is_refused():
+    made = CryptoPair()
+    made.__class__ = PacketKeys
+    made.adopt()
+    keys(made, SUITES[0])
+    with pytest.raises(CryptoError):
+        made.decrypt_packet(bytes(28), 9, 0)
+
+
+@pytest.mark.parametrize("count", [1, 2, 64])
+def test_an_acknowledgement_names_every_range(count):
+    rng = random.Random(count)
+    received, at = RangeSet(), rng.randrange(100)
+    for _ in range(count):
+        stop = at + rng.choice((1, 2, 70, 20_000))
+        received.add(at, stop)
+        at = stop + rng.choice((1, 2, 90))
+    frame = Buffer(data=ack_frame(received, 1_234))
+    assert frame.pull_uint_var() == 2
+    assert pull_ack_frame(frame) == (received, 1_234)
+    assert frame.eof()
+
+
+def talk(pair, *, seed, lose=0.0):
+    """Both sides write on three lanes; some packets are lost. What was written and what came."""
+    rng = random.Random(seed)
+    pair._on_wire = lambda _, datagram: [] if rng.random() < lose else [datagram]
+    written = {"dialler": {}, "acceptor": {}}
+    for _ in range(80):
+        for name, streams in (("dialler", (2, 6, 14)), ("acceptor", (3, 7, 15))):
+            stream, text = rng.choice(streams), rng.randbytes(rng.choice((1, 50, 3_000, 20_000)))
+            getattr(pair, name).send_stream_data(stream, text)
+            written[name][stream] = written[name].get(stream, b"") + text
+        pair.step(2)
+    pair._on_wire = lambda _, datagram: [datagram]
+    pair.run(5)
+    came = {"dialler": {}, "acceptor": {}}
+    for name, other in (("dialler", "acceptor"), ("acceptor", "dialler")):
+        for event in pair.events[other]:
+            if hasattr(event, "data"):
+                came[name][event.stream_id] = came[name].get(event.stream_id, b"") + event.data
+    return written, came
+
+
+@pytest.mark.parametrize("packet_bytes", [1_200, 1_452, 16_000])
+@pytest.mark.parametrize("lose", [0.0, 0.1])
+@pytest.mark.parametrize("plain", ["", "dialler", "acceptor"])
+def test_whatever_is_written_comes_whole_and_in_order(packet_bytes, lose, plain, monkeypatch):
+    """Also when one side writes and reads every packet through aioquic."""
+    pair = good_pair()
+    for name in ("dialler", "acceptor"):
+        getattr(pair, name).set_packet_size(packet_bytes)
+    if plain:
+        side = getattr(pair, plain)
+        side.__class__ = Other
+        read = engine.read_usual
+        monkeypatch.setattr(
+            engine, "read_usual", lambda on, *rest: (0, False) if on is side else read(on, *rest)
+        )
+    written, came = talk(pair, seed=packet_bytes, lose=lose)
+    assert came == written
+    for name in ("dialler", "acceptor"):
+        side = getattr(pair, name)
+        assert not side.ended
+        assert side.unacknowledged_bytes() == 0
+        assert side.path().bytes_in_flight == 0
+        assert max(map(len, pair.sent[name])) <= packet_bytes
+
+
+def test_the_window_of_the_path_bounds_what_leaves_at_once():
+    pair = good_pair()
+    side = pair.dialler
+    side.send_stream_data(2, bytes(200_000))
+    window = side.path().window_bytes
+    sent = side.datagrams_to_send(pair.now)
+    assert window - 600 <= sum(len(data) for data, _ in sent) <= window
+    assert side.datagrams_to_send(pair.now) == []
+    assert all(type(each) is SentPacket for each in list(side.space.sent_packets.values())[-5:])
+
+
+def test_the_windows_that_the_peer_gives_bound_what_leaves():
+    pair = good_pair()
+    side = pair.dialler
+    # Nobody reads there: events stay, and windows move on what came alone.
+    side._remote_max_data = side._remote_max_data_used + 5_000
+    side.send_stream_data(2, bytes(20_000))
+    side.datagrams_to_send(pair.now)
+    assert side._streams[2].sender.highest_offset == 5_000
+    assert side._remote_max_data_used == side._remote_max_data
+
+
+@pytest.mark.parametrize("begin", [0, 0x3F00, 0x4000, 0x3FFF_8000, 0x4000_0000])
+def test_offsets_of_every_length_are_written_right(begin):
+    """As if so much had crossed before."""
+    pair = good_pair()
+    side, other = pair.dialler, pair.acceptor
+    side.send_stream_data(2, b"-")
+    pair.step(4)
+    sender, receiver = side._streams[2].sender, other._streams[2].receiver
+    sender._buffer_start = sender._buffer_stop = sender.highest_offset = begin
+    receiver._buffer_start = receiver.highest_offset = begin
+    side._streams[2].max_stream_data_remote += begin
+    other._streams[2].max_stream_data_local += begin
+    text = random.Random(begin).randbytes(100_000)
+    pair.events["acceptor"].clear()
+    side.send_stream_data(2, text)
+    pair.run(2)
+    assert b"".join(each.data for each in pair.events["acceptor"]) == text
+    assert side.unacknowledged_bytes() == 0

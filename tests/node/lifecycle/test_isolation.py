@@ -1,0 +1,289 @@
+"""User functions cannot see each other's context, and cannot end a task of the node."""
+
+import asyncio
+import contextvars
+import functools
+import threading
+from unittest import mock
+
+import pytest
+
+from plumtree_quic import (
+    BlockingNode,
+    Delegate,
+    HandlerBusy,
+    HealthStatus,
+    RemoteError,
+    TimedOut,
+)
+from plumtree_quic.concurrency.threads import Workers
+from plumtree_quic.node.node import loop_of
+from plumtree_quic.node.supervisor import RESTART_S, Supervised
+from plumtree_quic.testing import cluster
+from tests.rigs.lifecycle import events, in_virtual_time, pair
+from tests.rigs.nodes import quic
+from tests.rigs.waiting import WAIT_S
+
+user = contextvars.ContextVar("user", default="unset")
+NO_THREADS = mock.patch.object(
+    threading.Thread, "start", side_effect=RuntimeError("can't start new thread")
+)
+
+
+def decorated(function):
+    @functools.wraps(function)
+    def wrapper(*arguments):
+        return function(*arguments)
+
+    return wrapper
+
+
+@in_virtual_time
+async def test_each_call_gets_its_own_copy_of_the_context_of_start():
+    seen = {}
+
+    def look(name):
+        seen.setdefault(name, set()).add(user.get())
+        user.set(f"set by {name}")
+        return b""
+
+    def looking(name):
+        async def look_later(*_):
+            await asyncio.sleep(0.01)
+            return look(name)
+
+        return look_later
+
+    class Looking(Delegate):
+        def on_deliver(self, message):
+            look("on_deliver")
+
+        def on_request(self, sender, payload):
+            return look("on_request")
+
+        def validate(self, message):
+            return look("validate") == b""
+
+    async def route():
+        user.set("web request")
+        for name, function in kinds.items():
+            shop.handler(name, function)
+            shop.subscriber("news", function, own=True)
+        shop.subscriber("other", print, on_gap=lambda: look("on_gap"))
+        for name in [*kinds] * 2:
+            await shop.broadcast(b"", "news")
+            await shop.request(shop.id, b"", handler=name)
+            await office.broadcast(b"", "news")
+            await office.request(shop.id, b"", handler=name)
+            await office.request(shop.id, b"")
+
+    kinds = {
+        "async": looking("async"),
+        "def": lambda _: look("def"),
+        "decorated": decorated(looking("decorated")),
+    }
+    async with cluster(1) as net:
+        office, shop = net[0], net.node("shop", delegate=Looking())
+        user.set("service")
+        await shop.start()
+        user.set("changed after the start")
+        await asyncio.create_task(route())
+        await net.converged()
+    names = (*kinds, "on_gap", "on_deliver", "on_request", "validate")
+    assert seen == {name: {"service"} for name in names}
+
+
+@in_virtual_time
+async def test_a_decorator_and_its_coroutine_share_one_context():
+    async def who(_):
+        return user.get().encode()
+
+    def as_admin(request):
+        user.set("admin")
+        return who(request)
+
+    async with pair() as (_, office, shop):
+        shop.handler("who", as_admin)
+        assert await office.request(shop.id, b"", handler="who") == b"admin"
+
+
+class Later:
+    """An awaitable that is no coroutine."""
+
+    def __init__(self, work):
+        self.work = work
+
+    def __await__(self):
+        return self.work.__await__()
+
+
+@pytest.mark.parametrize("wrap", [decorated, lambda function: lambda each: Later(function(each))])
+@in_virtual_time
+async def test_a_function_that_returns_an_awaitable_is_async(wrap):
+    ended = []
+
+    async def work(given):
+        try:
+            await asyncio.sleep(int(given.payload))
+            return b"done"
+        finally:
+            ended.append(given.payload)
+
+    async with pair() as (net, office, shop):
+        shop.handler("work", wrap(work))
+        shop.subscriber("work", wrap(work))
+        assert await office.request(shop.id, b"1", handler="work") == b"done"
+        with pytest.raises(TimedOut):
+            await office.request(shop.id, b"60", 1, handler="work")
+        await office.broadcast_many([b"2", b"0"], "work")
+        await net.converged()
+        assert ended == [b"1", b"60", b"2", b"0"]
+
+
+async def fail_in_a_group():
+    async def fail():
+        raise ValueError
+
+    async with asyncio.TaskGroup() as group:
+        group.create_task(fail())
+
+
+async def await_a_cancelled_task():
+    task = asyncio.create_task(asyncio.sleep(60))
+    task.cancel()
+    await task
+
+
+async def cancel_itself():
+    asyncio.current_task().cancel()
+    await asyncio.sleep(0)
+
+
+def raising(kind):
+    async def fail():
+        raise kind
+
+    return fail
+
+
+FAULTS = [
+    fail_in_a_group,
+    await_a_cancelled_task,
+    cancel_itself,
+    *map(raising, (SystemExit, KeyboardInterrupt, GeneratorExit, StopAsyncIteration)),
+]
+
+
+async def cancel_itself_and_return():
+    asyncio.current_task().cancel()
+
+
+async def cancel_itself_later():
+    asyncio.get_running_loop().call_later(0.05, asyncio.current_task().cancel)
+
+
+@pytest.mark.parametrize("fault", [*FAULTS, cancel_itself_and_return, cancel_itself_later])
+@in_virtual_time
+async def test_a_subscriber_gets_the_next_message_whatever_it_does(fault):
+    done = []
+
+    async def take(message):
+        if message.payload == b"fault":
+            await fault()
+        else:
+            await asyncio.sleep(0)
+            done.append(message.payload)
+
+    async with pair() as (_, office, shop):
+        shop.subscriber("work", take)
+        for payload in (b"1", b"2"):
+            await office.broadcast_many([b"fault", payload], "work")
+            await asyncio.sleep(0.5)
+        await asyncio.sleep(3 * RESTART_S)
+        assert done == [b"1", b"2"]
+
+
+@pytest.mark.parametrize("fault", FAULTS)
+@in_virtual_time
+async def test_a_handler_answers_the_next_request_whatever_it_raises(fault):
+    async def work(request):
+        if request.payload:
+            await fault()
+        return b"done"
+
+    async with pair() as (_, office, shop):
+        shop.handler("work", work, concurrency=1)
+        with pytest.raises(RemoteError):
+            await office.request(shop.id, b"fault", handler="work")
+        assert await office.request(shop.id, b"", handler="work") == b"done"
+
+
+@in_virtual_time
+async def test_functions_recover_when_threads_can_be_started_again():
+    async with pair() as (net, office, shop):
+        got = []
+        shop.handler("price", lambda _: b"4.20", concurrency=2)
+        shop.subscriber("orders", got.append)
+        with NO_THREADS:
+            await office.broadcast_many([b""] * 3, "orders")
+            for _ in range(3):
+                with pytest.raises(HandlerBusy):
+                    await office.request(shop.id, b"", handler="price")
+            await asyncio.sleep(7 * RESTART_S)
+            assert "subscriber" in shop.health().reasons[0]
+        await net.converged()
+        assert await office.request(shop.id, b"", handler="price") == b"4.20"
+        assert len(got) == 3
+
+
+def test_a_pool_that_cannot_grow_uses_the_threads_that_it_has():
+    workers, go_on = Workers(4, "test"), threading.Event()
+    first = workers.submit(go_on.wait)
+    with NO_THREADS:
+        second = workers.submit(int, "2")
+    go_on.set()
+    assert (first.result(WAIT_S), second.result(WAIT_S)) == (True, 2)
+    together = threading.Barrier(4)
+    for each in [workers.submit(together.wait, WAIT_S) for _ in range(4)]:
+        each.result()
+    workers.shutdown()
+
+
+@in_virtual_time
+async def test_the_tasks_of_a_node_return_after_they_were_all_cancelled(caplog):
+    caplog.set_level("INFO")
+    async with pair() as (_, _, shop):
+        shop.subscriber("orders", print, on_gap=print)
+        await asyncio.sleep(5)
+        tasks = asyncio.all_tasks() - {asyncio.current_task()}
+        for task in tasks:
+            task.cancel()
+        await asyncio.sleep(2 * RESTART_S)
+        now = asyncio.all_tasks() - {asyncio.current_task()}
+        assert sorted(each.get_name() for each in now) == sorted(each.get_name() for each in tasks)
+    assert len(events(caplog, "node.error")) == len(tasks) == 4
+
+
+@in_virtual_time
+async def test_a_task_that_is_cancelled_between_two_runs_stays_ended():
+    runs = []
+
+    async def crash():
+        runs.append(None)
+        raise ValueError
+
+    task = Supervised("a test", crash)
+    await asyncio.sleep(1.5 * RESTART_S)
+    task.cancel()
+    await asyncio.sleep(5 * RESTART_S)
+    assert len(runs) == 2
+
+
+def test_health_reports_that_the_event_loop_has_ended(pki):
+    node = BlockingNode(quic(pki), listen="127.0.0.1:0")
+    node.start()
+    loop, socket = loop_of(node._node), node._node._life.parts.driver._socket
+    loop.call_soon_threadsafe(socket.close)
+    node._end_thread()
+    assert node.health().status is HealthStatus.UNHEALTHY
+    assert "event loop" in node.readiness()[0]

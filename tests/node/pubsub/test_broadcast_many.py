@@ -1,0 +1,134 @@
+"""`broadcast_many()`: many messages for one call, with all that `broadcast()` promises of each."""
+
+import asyncio
+
+import attrs
+import pytest
+
+from plumtree_quic import (
+    ConfigError,
+    MessageTooLarge,
+    NodeClosed,
+    NotAllowed,
+    PlumtreeConfig,
+    Policy,
+    SqliteStore,
+    TimedOut,
+    wire,
+)
+from plumtree_quic.proto.flow.coverage import ASKED_IDS_MAX
+from tests.rigs import inside
+from tests.rigs.nodes import cluster, collect, node
+from tests.rigs.waiting import WAIT_S
+
+TRACE = "00-0af7651916cd43dd8448eb211c80319c-b7ad6b7169203331-00"
+
+
+def numbered(count, size=20):
+    return [b"%0*d" % (size, number) for number in range(count)]
+
+
+async def test_many_messages_arrive_once_each_and_in_order(pki):
+    payloads = numbered(3_000)
+    async with cluster(pki, "ab") as (a, b), b.subscribe("t", order="fifo") as messages:
+        receipt = await a.broadcast_many(iter(payloads), topic="t", trace=TRACE)
+        got = await collect(messages, len(payloads))
+        assert [each.payload for each in got] == payloads
+        assert {(each.topic, each.trace) for each in got} == {("t", TRACE)}
+        assert receipt.id == got[0].id
+        assert [each.seq for each in got] == list(range(receipt.id.seq, receipt.id.seq + 3_000))
+        assert a.stats()["messages_accepted"] == b.stats()["messages_delivered"] == 3_000
+
+
+async def test_many_messages_share_as_few_bundles_as_they_fit(pki):
+    async with node(pki, "a") as a:
+        await a.broadcast_many(numbered(3 * wire.BUNDLE_MESSAGES_MAX))
+        assert a.stats()["bundles_built"] == 3
+        assert a.measures().message_size.count == 3 * wire.BUNDLE_MESSAGES_MAX
+
+
+async def test_large_and_small_messages_of_one_call_keep_their_order(pki):
+    payloads = [b"a", bytes(100_000), b"b", b"c", bytes(70_000)]
+    config = PlumtreeConfig.lan(max_message_size=100_000)
+    async with cluster(pki, "ab", config) as (a, b), b.subscribe(order="fifo") as messages:
+        receipt = await a.broadcast_many(payloads)
+        assert [each.payload for each in await collect(messages, 5)] == payloads
+        assert (await receipt.covered()).count == 1
+
+
+@pytest.mark.parametrize(
+    ("payloads", "topic", "error"),
+    [
+        ([b"right", "wrong"], "t", ConfigError),
+        ([b"right", bytes(100_001)], "t", MessageTooLarge),
+        ([b"right"], "a\nb", ConfigError),
+        ([b"right"], "secret", NotAllowed),
+    ],
+)
+async def test_when_one_of_many_is_wrong_none_is_sent(pki, payloads, topic, error):
+    config = PlumtreeConfig.lan(max_message_size=100_000)
+    policy = Policy.from_toml(
+        '[[allow]]\nidentities = ["/node/*"]\nmay = ["join", "relay"]\n'
+        '[[allow]]\nidentities = ["/node/*"]\nmay = ["publish"]\ntopics = ["t", "a*"]\n',
+        "policy",
+        node(pki, "a").id,
+    )
+    async with node(pki, "a", config, policy=policy) as a:
+        with pytest.raises(error):
+            await a.broadcast_many(payloads, topic)
+        assert a.stats()["messages_accepted"] == 0
+
+
+async def test_a_call_that_runs_out_of_time_says_how_many_messages_left(pki):
+    async with cluster(pki, "ab") as (a, b), b.subscribe() as messages:
+        await a.broadcast(b"first")
+        await collect(messages, 1)
+        await asyncio.sleep(0.3)
+        window = inside.core(a).published.flow.window()
+        window.has_room = lambda more=0: a.stats()["messages_accepted"] < 2_000
+        with pytest.raises(TimedOut, match="of 9000 messages 2048 left before, and none behind"):
+            await a.broadcast_many(numbered(9_000), timeout=0.2)
+        assert [each.payload for each in await collect(messages, 2_048)] == numbered(2_048)
+        del window.has_room
+        await a.broadcast(b"last")
+        assert [each.payload for each in await collect(messages, 1)] == [b"last"]
+
+
+async def test_all_of_many_messages_are_covered_or_none_counts(pki):
+    """More than one question may be about."""
+    async with cluster(pki, "abc") as (a, b, c):
+        receipt = await a.broadcast_many(numbered(2 * ASKED_IDS_MAX + 5))
+        assert (await receipt.covered(timeout=WAIT_S)).count == 2
+        # Nobody has what comes behind them.
+        more = attrs.evolve(receipt, last=receipt._last + 1)
+        with pytest.raises(TimedOut) as caught:
+            await more.covered(1, timeout=0.3)
+        assert set(caught.value.missing) == {b.id, c.id}
+
+
+async def test_with_a_store_on_a_disk_all_of_many_are_there_when_the_call_returns(pki, tmp_path):
+    async with node(pki, "a", store=SqliteStore(tmp_path / "a.db")) as a:
+        receipt = await a.broadcast_many(numbered(2_500))
+        assert inside.publisher(a)._safe[1] == receipt._last == 2_500
+
+
+async def test_a_topic_is_judged_again_by_a_new_policy(pki):
+    async with node(pki, "a") as a:
+        await a.broadcast(b"", "t")
+        allowed = inside.policy(a)
+        inside.driver(a).use_policy(Policy(name="nobody's"))
+        for call in (a.broadcast(b"", "t"), a.broadcast_many([b""], "t")):
+            with pytest.raises(NotAllowed, match="nobody's"):
+                await call
+        inside.driver(a).use_policy(allowed)
+        await a.broadcast(b"", "t")
+
+
+@pytest.mark.parametrize("end", ["shutdown", "drain"])
+async def test_a_call_raises_if_the_node_ends_before_it_has_taken_all_messages(pki, end):
+    async with cluster(pki, "a") as (a,):
+        sending = asyncio.create_task(a.broadcast_many(numbered(5_000)))
+        await asyncio.sleep(0)
+        await getattr(a, end)()
+        with pytest.raises(NodeClosed):
+            await sending

@@ -1,0 +1,46 @@
+"""Subscriptions above a limit on their patterns are rejected, with the limit in the error."""
+
+import pytest
+
+from plumtree_quic import ConfigError
+from plumtree_quic.api.subscribe import Wanted
+from plumtree_quic.config.patterns import SUBSCRIPTION_PATTERNS_MAX
+from plumtree_quic.node.node import subscribe_to
+from tests.rigs.nodes import node
+
+
+async def test_a_subscription_with_too_many_or_too_long_patterns_is_rejected(pki):
+    async with node(pki) as a:
+        a.subscribe(["a"] * SUBSCRIPTION_PATTERNS_MAX).close()
+        with pytest.raises(ConfigError, match=f"the limit is {SUBSCRIPTION_PATTERNS_MAX:,} topics"):
+            a.subscribe(["a"] * (SUBSCRIPTION_PATTERNS_MAX + 1))
+        with pytest.raises(ConfigError, match="the limit is 255"):
+            a.subscribe(["a", "*" * 256])
+
+
+@pytest.mark.parametrize("order", ["unordered", "fifo"])
+async def test_the_subscriptions_of_a_node_share_one_limit(pki, monkeypatch, order):
+    monkeypatch.setattr("plumtree_quic.node.pubsub.registry.NODE_SEGMENTS_MAX", 5)
+    async with node(pki) as a, a.subscribe(["a.*", "b"], own=True) as first:
+        with pytest.raises(ConfigError, match="the limit is 5 segments"):
+            a.subscribe("c.d.e", order=order)
+        for _ in range(2):
+            a.subscribe("c.d", order=order).close()
+        await a.broadcast(b"still open", "a.x")
+        assert (await anext(first)).payload == b"still open"
+
+
+def subscribe_as(owner, uid, topic):
+    options = {"own": False, "order": "unordered", "since": None, "ack": "auto", "name": None}
+    return subscribe_to(owner, Wanted.read(topic=topic, uid=uid, **options))
+
+
+async def test_another_local_user_cannot_use_up_the_limit_of_others(pki, monkeypatch):
+    for name in ("NODE_SEGMENTS_MAX", "GUEST_SEGMENTS_MAX"):
+        monkeypatch.setattr(f"plumtree_quic.node.pubsub.registry.{name}", 2)
+    async with node(pki) as a:
+        held = [subscribe_as(a, uid, "a.*") for uid in (1001, 1002, None)]
+        with pytest.raises(ConfigError, match="2 segments in all subscriptions of a user"):
+            subscribe_as(a, 1001, "b")
+        held[0].close()
+        subscribe_as(a, 1001, "b").close()

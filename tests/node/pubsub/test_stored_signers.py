@@ -1,0 +1,126 @@
+"""Stored messages are checked again when a subscription reads them: their signer may be revoked."""
+
+import contextlib
+
+import pytest
+from cryptography.hazmat.primitives.hashes import SHA256
+
+from plumtree_quic import Node, PlumtreeConfig, SqliteStore
+from plumtree_quic.security.certs import DevCa
+from tests.rigs import inside
+from tests.rigs.nodes import collect, running
+from tests.rigs.site import ALL, Site
+from tests.rigs.waiting import until
+
+LARGE = bytes(100_000)
+REJECT = {
+    "crl": lambda site: site.ca.revoke("stolen"),
+    "deny list": lambda site: site.rule(
+        '[deny_certificates]\nidentities = ["spiffe://test/node/stolen"]'
+    ),
+    "deny rule": lambda site: site.rule('[[deny]]\nidentities = ["/node/stolen"]\nmay = ["join"]'),
+}
+
+
+@pytest.fixture(autouse=True)
+def impatient(monkeypatch):
+    monkeypatch.setattr("plumtree_quic.node.lifecycle.LOOK_EVERY_S", 0.1)
+
+
+def node(site, name, crl_on_stale="open"):
+    return Node(
+        site.quic(name, crl_on_stale),
+        PlumtreeConfig.lan(max_message_size=1 << 20),
+        listen="127.0.0.1:0",
+        delegate=site.watches[name],
+        policy=site.policy,
+        store=SqliteStore(site.folder / "messages.db") if name == "worker" else None,
+    )
+
+
+@contextlib.asynccontextmanager
+async def worker_with_backlog(site):
+    """A worker with two unacknowledged messages from "stolen", and then one from "honest"."""
+    async with running(*(node(site, name) for name in site.watches)) as (worker, stolen, honest):
+        async with worker.subscribe(ack="manual", name="jobs") as jobs:
+            for origin, payload in ((stolen, b"pay"), (stolen, LARGE), (honest, b"ship")):
+                await origin.broadcast(payload)
+                await collect(jobs, 1)
+        yield worker
+
+
+@pytest.mark.parametrize("how", REJECT)
+@pytest.mark.parametrize("order", [{}, {"order": "fifo"}], ids=["any order", "fifo"])
+async def test_unacknowledged_messages_of_a_rejected_signer_are_not_redelivered(
+    tmp_path, how, order
+):
+    site = Site(tmp_path, "worker", "stolen", "honest")
+    async with worker_with_backlog(site):
+        pass
+    REJECT[how](site)
+    async with node(site, "worker") as worker:
+        for _ in range(2):
+            async with worker.subscribe(ack="manual", name="jobs", **order) as jobs:
+                assert [each.payload for each in await collect(jobs, 1)] == [b"ship"]
+        assert worker.stats()["messages_revoked"] == 2
+    events = site.watches["worker"].of("stored.revoked")
+    assert [(each["origin"].name, each["messages"]) for each in events] == [("stolen", 1)] * 2
+
+
+async def test_a_running_node_replays_nothing_of_a_revoked_signer(tmp_path):
+    site = Site(tmp_path, "worker", "stolen", "honest")
+    async with worker_with_backlog(site) as worker:
+        assert len(await collect(worker.subscribe(since=0), 3)) == 3
+        site.ca.revoke("stolen")
+        await until(lambda: site.watches["worker"].of("revoked.closed"))
+        assert [each.payload for each in await collect(worker.subscribe(since=0), 1)] == [b"ship"]
+
+
+async def test_closed_withholds_stored_messages_until_their_status_is_known(tmp_path):
+    site = Site(tmp_path, "worker", "stolen", "honest")
+    async with worker_with_backlog(site):
+        pass
+    site.crl.write_text("damaged")
+    async with node(site, "worker", "closed") as worker:
+        jobs = worker.subscribe(ack="manual", name="jobs")
+        await until(lambda: site.watches["worker"].of("stored.waiting"))
+        assert jobs.pending == 0
+        # Subscriptions to other topics do not wait for these messages.
+        other = worker.subscribe("other", since=0)
+        await until(lambda: inside.readers(worker).feeding(other).is_live)
+        site.crl.unlink()
+        site.ca.revoke()
+        assert [each.payload for each in await collect(jobs, 3)] == [b"pay", LARGE, b"ship"]
+        assert worker.stats()["messages_revoked"] == 0
+
+
+async def test_messages_withheld_for_a_missing_allow_rule_return_when_it_is_added(tmp_path):
+    site = Site(tmp_path, "worker", "stolen", "honest")
+    async with worker_with_backlog(site):
+        pass
+    narrow = ALL.replace('"/node/*"', '"/node/worker", "/node/honest"')
+    for text, expected in ((narrow, [b"ship"]), (ALL, [b"pay", LARGE, b"ship"])):
+        site.policy.write_text(text)
+        async with node(site, "worker") as worker:
+            jobs = worker.subscribe(ack="manual", name="jobs")
+            assert [each.payload for each in await collect(jobs, len(expected))] == expected
+
+
+@pytest.mark.parametrize("how", ["crl", "deny list"])
+async def test_a_revocation_outlives_the_removal_of_its_ca(tmp_path, how):
+    site = Site(tmp_path, "worker", "stolen", "honest")
+    async with worker_with_backlog(site):
+        pass
+    if how == "crl":
+        site.ca.revoke("stolen")
+    else:
+        digest = site.quic("stolen").credentials.leaf.fingerprint(SHA256()).hex()
+        site.rule(f'[deny_certificates]\nsha256 = ["{digest}"]')
+    new = DevCa.create(tmp_path / "new", trust_domain="test")
+    new.issue("worker")
+    site.crl.write_bytes(site.crl.read_bytes() + new.revoke().read_bytes())
+    for name in ("ca.crt", "worker.crt", "worker.key"):
+        (tmp_path / "new" / name).rename(tmp_path / name)
+    async with node(site, "worker", "closed") as worker:
+        jobs = worker.subscribe(ack="manual", name="jobs")
+        assert [each.payload for each in await collect(jobs, 1)] == [b"ship"]

@@ -1,0 +1,134 @@
+"""Private handlers on running nodes: who receives a request, and who may send one."""
+
+import pytest
+
+from plumtree_quic import Delegate, NoHandler, NotAllowed, PlumtreeConfig, Policy
+from tests.rigs.nodes import Watch, node, running
+from tests.rigs.site import ALL, Site
+from tests.rigs.waiting import until
+
+CHARGE = "payments.charge"
+RULES = """
+[[allow]]
+identities = ["/node/billing*"]
+may = ["serve"]
+
+[[allow]]
+identities = ["/node/web"]
+may = ["call"]
+"""
+CONFIG = PlumtreeConfig.lan(max_message_size=1 << 20)
+
+
+def guarded(pki, name, private="payments.*", delegate=None):
+    own = node(pki, name).id
+    policy = Policy.from_toml(f'private_handlers = ["{private}"]\n{ALL}{RULES}', "policy", own)
+    return node(pki, name, CONFIG, delegate, policy=policy)
+
+
+def serve(server, name=CHARGE):
+    """Register a handler, and return the list of the payloads that reach it."""
+    got = []
+
+    async def handler(request):
+        got.append(request.payload)
+        return b"done"
+
+    server.handler(name, handler)
+    return got
+
+
+async def test_an_impostor_receives_none_of_1000_calls(pki):
+    # The impostor ignores the policy.
+    web, billing, impostor = guarded(pki, "web"), guarded(pki, "billing"), node(pki, "x", CONFIG)
+    served, stolen = serve(billing), serve(impostor)
+    async with running(web, billing, impostor):
+        assert sum(CHARGE in each.handlers for each in web.members()) == 2
+        for _ in range(1_000):
+            assert await web.request_any(b"card", handler=CHARGE) == b"done"
+        reply = await web.request_any_reply(b"card", handler=CHARGE)
+        assert (reply.origin, reply.payload) == (billing.id, b"done")
+        assert [each.origin async for each in web.request_all(b"card", handler=CHARGE)] == [
+            billing.id
+        ]
+        for payload in (b"card", bytes(200_000)):
+            with pytest.raises(NotAllowed, match=r"does not let \S+/x serve handler"):
+                await web.request(impostor.id, payload, handler=CHARGE)
+        [reply] = [each async for each in web.request_all(b"", handler=CHARGE, among=[impostor.id])]
+        assert isinstance(reply.error, NotAllowed)
+        with pytest.raises(NoHandler, match="that policy lets it serve"):
+            await web.request_any(b"card", handler=CHARGE, among=[impostor.id])
+        assert (len(served), stolen) == (1_002, [])
+
+
+async def test_an_unauthorized_caller_never_reaches_the_handler(pki):
+    watch = Watch()
+    billing, thief = guarded(pki, "billing", delegate=watch), node(pki, "x", CONFIG)
+    served, public = serve(billing), serve(billing, "price")
+    async with running(billing, thief):
+        # The answer does not reveal whether a private handler exists.
+        for name, payload in ((CHARGE, b"1"), (CHARGE, bytes(200_000)), ("payments.none", b"1")):
+            with pytest.raises(NotAllowed, match="does not let this node call it"):
+                await thief.request(billing.id, payload, handler=name)
+        with pytest.raises(NotAllowed):
+            await thief.request_any(b"1", handler=CHARGE)
+        assert await thief.request_any(b"tea", handler="price") == b"done"
+        assert (served, public, billing.stats()["pieces_received"]) == ([], [b"tea"], 0)
+    assert watch.of("call.refused")[0] == {
+        "peer": thief.id,
+        "handler": CHARGE,
+        "reason": "the caller may not call it",
+    }
+
+
+async def test_a_node_enforces_its_own_rights_even_for_callers_without_the_policy(pki):
+    web, billing, other = node(pki, "web"), guarded(pki, "billing"), guarded(pki, "other")
+    served, refused = serve(billing), serve(other)
+    async with running(web, billing, other):
+        for _ in range(20):
+            await web.request_any(b"", handler=CHARGE)
+        with pytest.raises(NotAllowed):
+            await web.request(other.id, b"", handler=CHARGE)
+        with pytest.raises(NotAllowed):
+            await billing.request(billing.id, b"", handler=CHARGE)
+        assert (len(served), refused) == (20, [])
+
+
+async def test_direct_messages_and_delegate_requests_have_the_empty_name(pki):
+    class Inbox(Delegate):
+        def __init__(self):
+            self.got = []
+
+        def on_direct(self, sender, payload):
+            self.got.append(payload)
+
+        def on_request(self, sender, payload):
+            self.got.append(payload)
+            return b"done"
+
+    inbox = Inbox()
+    nodes = guarded(pki, "web", "**"), guarded(pki, "billing", "**", inbox), node(pki, "x")
+    async with running(*nodes) as (web, billing, thief):
+        await thief.send(billing.id, b"no")
+        with pytest.raises(NotAllowed):
+            await thief.request(billing.id, b"no")
+        for ask in (web.send, web.request):
+            with pytest.raises(NotAllowed, match="nothing was sent"):
+                await ask(thief.id, b"no")
+        await web.send(billing.id, b"message")
+        assert await web.request(billing.id, b"request") == b"done"
+        assert inbox.got == [b"message", b"request"]
+
+
+async def test_a_reloaded_policy_applies_to_the_next_request(tmp_path, monkeypatch):
+    monkeypatch.setattr("plumtree_quic.node.lifecycle.LOOK_EVERY_S", 0.1)
+    site = Site(tmp_path, "web", "x")
+    web, impostor = site.node("web"), site.node("x", policy=None)
+    stolen = serve(impostor)
+    async with running(web, impostor):
+        await web.request_any(b"before", handler=CHARGE)
+        site.policy.write_text(f'private_handlers = ["payments.*"]\n{ALL}{RULES}')
+        await until(lambda: site.watches["web"].of("policy.changed"))
+        with pytest.raises((NoHandler, NotAllowed)):
+            await web.request_any(b"after", handler=CHARGE)
+        assert stolen == [b"before"]

@@ -1,0 +1,97 @@
+"""Requests while packets are lost, repeated and late, and links are replaced: two nodes in virtual
+time, with a network in memory. The same seed gives the same run.
+"""
+
+import asyncio
+from collections import Counter
+from random import Random
+
+import pytest
+
+from plumtree_quic import LinkError, TimedOut
+from plumtree_quic.node import instance as place
+from tests.rigs import inside
+from tests.rigs.nodes import node
+from tests.rigs.virtual_time import run
+
+REQUESTS = 40
+
+
+class Network:
+    """In place of `UdpSocket`. bad: the share of packets that are lost, and of those that come
+    twice.
+    """
+
+    def __init__(self, seed):
+        self.rng, self.bad = Random(seed), 0.0
+        self.sockets = {}
+
+    def bind(self, host, _port, on_datagrams):
+        address = (host, 10_000 + len(self.sockets))
+        self.sockets[address] = Socket(self, address, on_datagrams)
+        return self.sockets[address]
+
+    def carry(self, data, source, to):
+        copies = Random.choices(self.rng, (0, 1, 2), (self.bad, 1 - 2 * self.bad, self.bad))[0]
+        for _ in range(copies):
+            late_s = self.rng.uniform(0.001, 0.001 + 0.2 * self.bad)
+            asyncio.get_running_loop().call_later(late_s, self.sockets[to].receive, data, source)
+
+
+class Socket:
+    is_loopback = True
+    dropped = 0
+
+    def __init__(self, network, address, on_datagrams):
+        self.network, self.address, self.on_datagrams = network, address, on_datagrams
+
+    def send(self, datagrams):
+        for data, to in datagrams:
+            self.network.carry(data, self.address, to)
+
+    def receive(self, data, source):
+        self.on_datagrams([(data, source)])
+
+    def close(self):
+        self.on_datagrams = len
+
+
+@pytest.mark.parametrize("seed", range(20))
+def test_no_handler_runs_twice_for_one_request(pki, monkeypatch, seed):
+    network, ran = Network(seed), Counter()
+    monkeypatch.setattr(place, "UdpSocket", network)
+
+    async def work(request):
+        ran[request.payload] += 1
+        await asyncio.sleep(network.rng.uniform(0, 0.1))
+        return request.payload
+
+    async def ask(a, b, number):
+        """Return how often the handler may have run."""
+        payload = b"%d" % number
+        await asyncio.sleep(network.rng.uniform(0, 1))
+        try:
+            assert await a.request(b.id, payload, 2, handler="work") == payload
+            return payload, (1,)
+        except TimedOut:
+            return payload, (0, 1)
+        except LinkError:
+            return payload, (0,)
+
+    async def scene():
+        a, b = (node(pki, each) for each in "ab")
+        b.handler("work", work)
+        async with a, b:
+            await a.join([b.address])
+            network.bad = 0.1
+            asking = [asyncio.create_task(ask(a, b, number)) for number in range(REQUESTS)]
+            for _ in range(3):
+                await asyncio.sleep(0.3)
+                inside.endpoint(a).replace(b.id, asyncio.get_running_loop().time())
+            ended = await asyncio.gather(*asking)
+            network.bad = 0.0
+        return ended
+
+    ended = run(scene())
+    assert all(ran[payload] in allowed for payload, allowed in ended)
+    assert sum(allowed == (1,) for _, allowed in ended) > REQUESTS / 2

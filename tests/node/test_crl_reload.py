@@ -1,0 +1,242 @@
+"""Revocation lists under running nodes: renewed, damaged, gone, stale, and our own certificate."""
+
+import contextlib
+import datetime
+import functools
+import threading
+
+import pytest
+from cryptography import x509
+from cryptography.hazmat.primitives import hashes
+from cryptography.hazmat.primitives.serialization import Encoding, load_pem_private_key
+
+from plumtree_quic import (
+    ConfigError,
+    HealthStatus,
+    JoinError,
+    Node,
+    NotAllowed,
+    PlumtreeConfig,
+    QuicConfig,
+)
+from plumtree_quic.net.settings import NetSettings
+from plumtree_quic.security.issuers import Signature
+from tests.rigs import inside
+from tests.rigs.nodes import Watch, running
+from tests.rigs.pki import Cert, crl
+from tests.rigs.site import Site, peers
+from tests.rigs.waiting import WAIT_S, until
+
+
+@pytest.fixture(autouse=True)
+def impatient(monkeypatch):
+    """Files are looked at ten times a second."""
+    monkeypatch.setattr("plumtree_quic.node.lifecycle.LOOK_EVERY_S", 0.1)
+
+
+def write_list(site, ends_s):
+    """A list that revokes nobody, until so many seconds from now."""
+    key = load_pem_private_key((site.folder / "ca.key").read_bytes(), None)
+    now = datetime.datetime.now(datetime.UTC)
+    made = (
+        x509.CertificateRevocationListBuilder()
+        .issuer_name(site.ca.cert.subject)
+        .last_update(now - datetime.timedelta(days=1))
+        .next_update(now + datetime.timedelta(seconds=ends_s))
+        .sign(key, hashes.SHA256())
+    )
+    new = site.crl.with_suffix(".new")
+    new.write_bytes(made.public_bytes(Encoding.PEM))
+    new.rename(site.crl)
+
+
+def links(node):
+    return set(inside.endpoint(node)._links)
+
+
+async def test_a_list_that_is_renewed_costs_no_link_and_no_signature(tmp_path):
+    site = Site(tmp_path, "a", "b")
+    async with running(*map(site.node, "ab")) as (a, b):
+        before = links(a), links(b), inside.core(a).record
+        for _ in range(3):
+            told = len(site.watches["a"].of("credentials.rotated"))
+            site.ca.revoke()
+            await until(
+                lambda told=told: (
+                    len(site.watches["a"].of("credentials.rotated")) > told
+                    and inside.renewal(a).generation == inside.renewal(b).generation
+                )
+            )
+        assert (links(a), links(b), inside.core(a).record) == before
+        assert len(inside.trust(inside.endpoint(a))._outdated) == 0
+
+
+async def test_a_node_that_starts_with_a_revoked_certificate_takes_no_broadcast(tmp_path):
+    site = Site(tmp_path, "a")
+    site.ca.revoke("a")
+    async with site.node("a") as a:
+        with pytest.raises(NotAllowed, match="others refuse what it signs"):
+            await a.broadcast(b"lost")
+
+
+@pytest.mark.parametrize("on_stale", ["open", "closed"])
+@pytest.mark.parametrize("spoil", ["half", "gone"])
+async def test_a_list_that_is_damaged_or_gone_lets_no_revoked_one_in_and_no_other_out(
+    tmp_path, monkeypatch, on_stale, spoil
+):
+    # Who was refused waits half a minute: a busy machine could miss the one dial before that.
+    eager = functools.partial(NetSettings, refused_floor_s=0.0, redial_s=(0.1, 0.2))
+    monkeypatch.setattr("plumtree_quic.driver.driver.NetSettings", eager)
+    site = Site(tmp_path, "a", "b", "c")
+    nodes = [site.node(name, crl_on_stale=on_stale) for name in "abc"]
+    async with running(*nodes) as (a, b, c):
+        site.ca.revoke("c")
+        await until(lambda: peers(a) == {"b"} and peers(b) == {"a"})
+        # By its own list, too.
+        await until(lambda: site.watches["c"].of("credentials.revoked"))
+        assert site.watches["c"].of("credentials.revoked") == [{"node_id": c.id}]
+        with pytest.raises(NotAllowed, match="others refuse what it signs"):
+            await c.broadcast(b"lost")
+        if spoil == "half":
+            site.crl.write_bytes(site.crl.read_bytes()[:200])
+        else:
+            site.crl.unlink()
+        await until(lambda: site.watches["a"].of("crl.unusable"))
+        rejected = a.stats()["net_rejected"]
+        await until(lambda: a.stats()["net_rejected"] > rejected)
+        assert peers(a) == {"b"}
+        # What else there is to take is taken meanwhile.
+        site.ca.issue("a", force=True)
+        await until(lambda: inside.quic(a).credentials.link_generation == 2)
+        assert len(site.watches["a"].of("credentials.refused")) == 0
+
+
+async def test_a_list_that_becomes_stale_is_told_then_and_cuts_everybody_when_closed(tmp_path):
+    site = Site(tmp_path, "a", "b")
+    write_list(site, 3600)
+    nodes = [site.node("a", crl_on_stale="closed"), site.node("b")]
+    async with running(*nodes) as (a, b):
+        assert site.watches["a"].of("crl.unusable") == []
+        write_list(site, -1)
+        for name in "ab":
+            await until(lambda name=name: site.watches[name].of("crl.unusable"))
+            assert "stale since" in site.watches[name].of("crl.unusable")[0]["reason"]
+        await until(lambda: not peers(a))
+        # A newer one heals it.
+        write_list(site, 3600)
+        await until(lambda: peers(a) == {"b"} and peers(b) == {"a"})
+
+
+async def test_time_alone_makes_a_list_stale(tmp_path):
+    site = Site(tmp_path, "a", "b")
+    write_list(site, 3600)
+    async with running(*(site.node(name, "closed") for name in "ab")) as (a, b):
+        write_list(site, 2)
+        await until(lambda: inside.renewal(a).generation == inside.renewal(b).generation == 2)
+        await until(lambda: not peers(a) and not peers(b))
+        assert site.watches["a"].of("revoked.closed") or site.watches["b"].of("revoked.closed")
+        # One may be cut by the other before its own next look.
+        await until(lambda: all(site.watches[name].of("crl.unusable") for name in "ab"))
+        for name in "ab":
+            # One of them may have lost the link before it looked at its own list.
+            await until(lambda name=name: site.watches[name].of("crl.unusable"))
+            assert len(site.watches[name].of("crl.unusable")) == 1
+        assert inside.renewal(a).generation == inside.renewal(b).generation == 2
+        assert "revoked" in "".join(a.readiness())
+
+
+@pytest.mark.parametrize("key", [None, b"half"], ids=["gone", "damaged"])
+async def test_a_revocation_does_not_wait_until_the_own_key_file_is_repaired(tmp_path, key):
+    site = Site(tmp_path, "a", "b")
+    site.ca.revoke()
+    async with running(site.node("a"), site.node("b")) as (a, _):
+        (path,) = tmp_path.rglob("a.key")
+        path.unlink() if key is None else path.write_bytes(key)
+        await until(lambda: inside.renewal(a).disk_error)
+        site.ca.revoke("b")
+        await until(lambda: site.watches["a"].of("revoked.closed"))
+        assert "a.key" in inside.renewal(a).disk_error
+
+
+def test_closed_without_lists_is_an_error(tmp_path):
+    site = Site(tmp_path, "a")
+    site.crl = None
+    with pytest.raises(ConfigError, match="give crl_path"):
+        site.quic("a", crl_on_stale="closed")
+
+
+async def test_a_damaged_list_degrades_the_node_until_it_is_good_again(tmp_path):
+    site = Site(tmp_path, "a")
+    site.ca.revoke()
+    async with running(site.node("a")) as (a,):
+        good = site.crl.read_bytes()
+        site.crl.write_bytes(good[: len(good) // 2])
+        await until(lambda: a.health().reasons)
+        (reason,) = a.health().reasons
+        assert reason.startswith(f"a file on the disk is unusable: {site.crl}")
+        site.crl.write_bytes(good)
+        await until(lambda: not a.health().reasons)
+
+
+def two_level_node(folder, pki, below, name, *, trusted=(), crls=(), **options):
+    """A node whose certificate is from `below`, or from the root if that is None."""
+    home = folder / name
+    home.mkdir()
+    (home / "ca.crt").write_bytes(b"".join(each.leaf_pem for each in (pki.ca, *trusted)))
+    if crls:
+        (home / "crls.pem").write_bytes(b"".join(crls))
+        options["crl_path"] = home / "crls.pem"
+    leaf = pki.node(name, issuer=below)
+    files = (Cert(leaf.cert, leaf.key) if trusted else leaf).write(home, name)
+    watch = Watch()
+    quic = QuicConfig(*files, home / "ca.crt", **options)
+    return Node(quic, PlumtreeConfig.lan(), listen="127.0.0.1:0", delegate=watch), watch
+
+
+@pytest.mark.parametrize("on_stale", ["open", "closed"])
+async def test_a_peer_whose_issuer_has_no_crl_is_logged_and_rejected_if_closed(
+    tmp_path, pki, on_stale
+):
+    a, watch = two_level_node(tmp_path, pki, None, "a", crls=[crl(pki)], crl_on_stale=on_stale)
+    b, _ = two_level_node(tmp_path, pki, pki.authority("below"), "b")
+    async with a, b:
+        with pytest.raises(JoinError) if on_stale == "closed" else contextlib.nullcontext():
+            await a.join([b.address], timeout=1 if on_stale == "closed" else WAIT_S)
+        await until(lambda: watch.of("crl.unusable"))
+        [event] = watch.of("crl.unusable")
+        assert event["reason"].startswith("no usable CRL from 'CN=below'")
+
+
+async def test_health_reports_a_revoked_intermediate_in_ca_path(tmp_path, pki):
+    below = pki.authority("below")
+    crls = [crl(pki, below.cert), crl(pki, ca=below)]
+    a, _ = two_level_node(tmp_path, pki, below, "a", trusted=[below], crls=crls)
+    async with a:
+        assert a.health().status is HealthStatus.UNHEALTHY
+        assert "revokes the CA 'CN=below'" in a.health().reasons[0]
+
+
+async def test_a_new_crl_is_parsed_and_verified_once_and_off_the_event_loop(
+    tmp_path, pki, monkeypatch
+):
+    below, calls = pki.authority("below"), []
+    a, watch = two_level_node(tmp_path, pki, None, "a", crls=[crl(pki), crl(pki, ca=below)])
+    others = [two_level_node(tmp_path, pki, below, name)[0] for name in "bcd"]
+
+    def record(method):
+        original = getattr(Signature, method)
+
+        def recorded(*arguments):
+            calls.append((method, threading.current_thread().name))
+            return original(*arguments)
+
+        monkeypatch.setattr(Signature, method, recorded)
+
+    async with running(a, *others):
+        record("__init__")
+        record("_verify")
+        (tmp_path / "new").write_bytes(crl(pki) + crl(pki, ca=below))
+        (tmp_path / "new").rename(tmp_path / "a/crls.pem")
+        await until(lambda: watch.of("credentials.rotated"))
+        assert len(peers(a)) == 3
+    assert calls == [("__init__", "crl-reader")] * 2 + [("_verify", "crl-reader")] * 2

@@ -1,0 +1,748 @@
+"""Anti-entropy, a test for each rule: what is compared, what is asked for, who is believed."""
+
+import itertools
+from collections import Counter
+from itertools import pairwise
+from random import Random
+
+import attrs
+import pytest
+from hypothesis import given, settings
+from hypothesis import strategies as st
+
+from plumtree_quic.config import PlumtreeConfig, SyncConfig
+from plumtree_quic.driver.driver import REPAIR_BACKLOG_BYTES
+from plumtree_quic.driver.publish.publisher import CHUNK_BYTES
+from plumtree_quic.messages import (
+    Digest,
+    DigestHashes,
+    DigestRow,
+    Graft,
+    GraftEntry,
+    GraftRefused,
+    RefusedReason,
+    Repair,
+)
+from plumtree_quic.proto.broadcast.repair import GRAFT_ANSWER_BYTES_MAX
+from plumtree_quic.proto.broadcast.sync.anti_entropy import (
+    ASK_EVERY_S_MAX,
+    PAGE_OF_ROWS_BYTES,
+    ROWS_BYTES_BURST,
+    ROWS_BYTES_PER_S,
+)
+from plumtree_quic.proto.broadcast.sync.pull import (
+    AHEAD_IDS_MAX,
+    CATCH_UP_S,
+    PAGE_IDS_FIRST,
+    PAGE_IDS_MAX,
+    PAGE_IDS_MIN,
+    REST_S_MAX,
+    REST_SHARE,
+    VAIN_WAIT_S,
+    VAIN_WAIT_S_MAX,
+)
+from plumtree_quic.proto.effects import Deliver, Send, Strike
+from plumtree_quic.wire import build_bundle
+from tests.rigs.broadcast import Net, bundle, core, key, node
+
+LAN = PlumtreeConfig.lan(sync=SyncConfig(sync_interval=86_400.0))
+P = [node(f"p{i}") for i in range(300)]
+NOTHING = bytes(2_048)
+ORIGINS = {key(name): name for name in "op"}
+PIECE = bytes(CHUNK_BYTES)
+LARGE_COST = 20
+# What handling a message costs; a page of small ones is about 700.
+COST_S = 0.000005
+
+
+def up(links=2, *, config=LAN):
+    """A core whose greeting is over and found nothing."""
+    me = core(config=config)
+    for peer in P[:links]:
+        me.link_up(peer, 0.0)
+    me.receive(P[0], Digest(()), 0.0)
+    return me
+
+
+def sent(effects, kind, to=None):
+    return [
+        e.message
+        for e in effects
+        if isinstance(e, Send) and isinstance(e.message, kind) and to in (None, e.peer)
+    ]
+
+
+def asked(effects):
+    """All ranges in grafts."""
+    return [r for graft in sent(effects, Graft) for entry in graft.entries for r in entry.ranges]
+
+
+def rows(*held, origin="o", **what):
+    return Digest((DigestRow(key(origin), 1, held),), **what)
+
+
+def publish(me, origins, now=0.0):
+    """Something of each of so many origins reaches `me` through P[0]."""
+    for number in range(origins):
+        me.receive(P[0], Repair(1, bundle(1, origin=f"o{number}")), now)
+
+
+def run(me, until, *, now=0.0, first=None, answer=None):
+    """Take what the peer P[1] says first, then fire deadlines up to `until`.
+
+    `answer(message, now)` says what P[1] sends back. Returns (when, effect) of all.
+    """
+    out = []
+    queue = [] if first is None else list(me.receive(P[1], first, now))
+    while True:
+        while queue:
+            effect = queue.pop(0)
+            out.append((now, effect))
+            if answer is not None and isinstance(effect, Send) and effect.peer == P[1]:
+                for reply in answer(effect.message, now):
+                    queue += me.receive(P[1], reply, now)
+        assert len(out) < 20_000
+        due = me.next_deadline()
+        if due is None or due > until:
+            return out
+        now = max(now, due)
+        queue = list(me.advance(now))
+
+
+# --- what is compared ---------------------------------------------------------------------------
+
+
+def test_equal_seen_sets_are_equal_whatever_was_evicted_meanwhile():
+    one, two = up(), up()
+    for me in (one, two):
+        publish(me, 40)
+    one.advance(10 * LAN.message_cache_ttl)
+    assert one.cache_messages() == 0 < two.cache_messages()
+    (hashes,) = sent(one.link_up(P[5], 100.0), DigestHashes)
+    assert sent(two.receive(P[1], hashes, 100.0), Digest) == [Digest((), round=hashes.round)]
+
+
+def test_a_busy_origin_costs_one_bucket():
+    one, two = up(), up()
+    for me in (one, two):
+        publish(me, 2_000)
+    two.receive(P[0], Repair(1, bundle(2, origin="o7")), 0.0)
+    (hashes,) = sent(one.link_up(P[5], 1.0), DigestHashes)
+    (digest,) = sent(two.receive(P[1], hashes, 1.0), Digest)
+    assert DigestRow(key("o7"), 1, ((1, 2),)) in digest.rows
+    assert len({row.origin[0] for row in digest.rows}) == 1
+    assert len(digest.rows) < 25
+
+
+def test_hashes_change_with_every_message_that_was_seen():
+    """Kept bucket by bucket, they are what they would be if all were made anew."""
+    me = core(config=LAN)
+    for peer in P[:3]:
+        me.link_up(peer, 0.0)
+    rng = Random(5)
+    for step in range(400):
+        origin, seq = f"o{rng.randrange(12)}", rng.randrange(1, 4_000)
+        match rng.randrange(6):
+            case 0:
+                me.receive(P[0], rows((1, seq), origin=origin, last=step > 50), step / 10)
+            case 1:
+                me.receive(P[0], Repair(1, bundle(seq, origin=origin)), step / 10)
+            case 2:
+                made = bundle(seq, origin=origin, epoch=rng.randrange(1, 30))
+                me.refuse(P[1], Repair(1, made), step / 10)
+            case 3:
+                me.receive(P[2], rows((1, 9), origin=origin), step / 10)
+            case _:
+                me.broadcast(bundle(step + 1, origin="me"), step / 10)
+        kept = me._hashes.all()
+        for stream in me.streams.by_key:
+            me._hashes.touch(stream)
+        assert me._hashes.all() == kept
+
+
+def test_a_node_that_differs_sends_its_own_hashes_back_when_asked_to():
+    me = up()
+    publish(me, 1)
+    effects = me.receive(P[1], DigestHashes(NOTHING, round=4, answer=True), 1.0)
+    (hashes,) = sent(effects, DigestHashes)
+    assert not hashes.answer
+    assert [d.round for d in sent(effects, Digest)] == [4]
+    assert sent(me.receive(P[1], attrs.evolve(hashes, answer=True), 2.0), DigestHashes) == []
+
+
+def test_hashes_that_come_too_soon_are_answered_later_and_the_newest_of_them_alone():
+    me = up()
+    publish(me, 3)
+    effects = me.receive(P[1], DigestHashes(NOTHING, round=1), 1.0)
+    assert [d.round for d in sent(effects, Digest)] == [1]
+    for number in range(2, 9):
+        assert me.receive(P[1], DigestHashes(NOTHING, round=number), 1.0 + number / 100) == []
+    late = [(now, digest.round) for now, e in run(me, 3.0) for digest in sent([e], Digest)]
+    assert late == [(1.5, 8)]
+
+
+def test_a_joiner_compares_with_its_first_link_alone_until_it_knows_which_messages_are_old():
+    me = core(config=LAN)
+    (first,) = sent(me.link_up(P[0], 0.0), DigestHashes)
+    assert first.joins
+    assert sent(me.link_up(P[1], 0.0), DigestHashes) == []
+    effects = me.receive(P[0], rows((1, 9), round=first.round), 0.1)
+    (second,) = sent(effects, DigestHashes, to=P[1])
+    assert not second.joins
+
+
+def test_a_joiner_also_learns_of_messages_that_are_gone_and_then_agrees_with_its_peer():
+    old = up()
+    publish(old, 30)
+    old.advance(10 * LAN.message_cache_ttl)
+    publish(old, 31, 700.0)
+    joiner = core(config=LAN)
+    (hashes,) = sent(joiner.link_up(P[0], 700.0), DigestHashes)
+    pages = sent(old.receive(P[1], hashes, 700.0), Digest)
+    assert [page.past for page in pages] == [True, False]
+    assert sum(len(page.rows) for page in pages) == 31
+    effects = [e for page in pages for e in joiner.receive(P[0], page, 700.0)]
+    assert asked(effects) == []
+    assert joiner._hashes.all() == old._hashes.all()
+
+
+def test_old_messages_of_a_joiner_are_neither_asked_for_nor_offered():
+    old = up()
+    publish(old, 30)
+    old.advance(10 * LAN.message_cache_ttl)
+    assert sent(old.receive(P[1], DigestHashes(NOTHING), 700.0), Digest) == [Digest(())]
+    me = up()
+    assert me.receive(P[1], rows((1, 90), past=True), 1.0) == []
+
+
+# --- bounded work -------------------------------------------------------------------------------
+
+
+def test_rows_leave_page_by_page_and_not_more_than_so_many_bytes_a_second_on_all_links_together():
+    """Two hundred peers that reconnect at once, and know nothing of 4,000 streams."""
+    me = up(200)
+    publish(me, 4_000)
+    frames = {peer: [] for peer in P[:200]}
+    spent = []
+
+    def note(now, effects):
+        for effect in effects:
+            if isinstance(effect, Send) and isinstance(effect.message, Digest):
+                frames[effect.peer].append(effect.message)
+                spent.append((now, 64 + 42 * len(effect.message.rows)))
+
+    for peer in P[:200]:
+        note(1.0, me.receive(peer, DigestHashes(NOTHING, round=1), 1.0))
+        # They press: it helps them nothing.
+        note(1.0, me.receive(peer, DigestHashes(NOTHING, round=2), 1.0))
+    assert sum(size for _, size in spent) <= ROWS_BYTES_BURST + PAGE_OF_ROWS_BYTES
+    while not all(any(d.last for d in got) for got in frames.values()):
+        now = me.next_deadline()
+        assert now < 60.0
+        note(now, me.advance(now))
+    for second in range(1, int(now)):
+        in_it = [size for at, size in spent if second <= at < second + 1]
+        limit = ROWS_BYTES_PER_S * 1.02 + PAGE_OF_ROWS_BYTES
+        assert sum(in_it) <= limit + (ROWS_BYTES_BURST if second == 1 else 0)
+        assert len(in_it) <= 300
+    for got in frames.values():
+        first = got[: [d.last for d in got].index(True) + 1]
+        assert sum(len(d.rows) for d in first) == 4_000
+
+
+def test_one_peer_is_asked_for_two_pages_at_a_time_of_about_28_kib():
+    me = up()
+    effects = me.receive(P[1], rows((1, 50_000)), 1.0)
+    asked_ids = sum(last - first + 1 for first, last in asked(effects))
+    # Nothing is known of their sizes yet, but that there are no large ones.
+    assert asked_ids == 2 * PAGE_IDS_FIRST
+    under_way, got = asked_ids, 0
+    while got < 3_000:
+        effects = me.receive(P[1], Repair(1, bundle(got + 1, payload=bytes(1_000))), 1.0)
+        got += 1
+        under_way += sum(last - first + 1 for first, last in asked(effects)) - 1
+        if got > 128:
+            assert 20 <= under_way <= 60
+
+
+def test_of_large_messages_a_few_pieces_are_asked_for_at_a_time_and_no_more_than_is_queued_for_us():
+    me = up(config=attrs.evolve(LAN, max_message_size=1 << 20))
+    effects = me.receive(P[1], rows((1, 2_000)), 1.0)
+    under_way = 0
+    for seq in range(1, 500):
+        under_way += sum(last - first + 1 for first, last in asked(effects))
+        assert PAGE_IDS_MIN < under_way <= 2 * PAGE_IDS_MIN
+        # The last one is let in when the others wait.
+        assert (under_way - 1) * len(bundle(seq, payload=PIECE).raw) <= REPAIR_BACKLOG_BYTES
+        effects = me.receive(P[1], Repair(1, bundle(seq, payload=PIECE)), 1.0)
+        under_way -= 1
+
+
+def test_nothing_is_asked_for_far_above_what_was_seen():
+    me = up()
+    ids, frames, now = 0, 0, 1.0
+    queue = list(me.receive(P[1], rows((1, 1 << 60)), now))
+    while queue:
+        effect = queue.pop(0)
+        if not (isinstance(effect, Send) and isinstance(effect.message, Graft)):
+            continue
+        frames += 1
+        for entry in effect.message.entries:
+            ids += sum(last - first + 1 for first, last in entry.ranges)
+            gone = GraftRefused(entry.origin, entry.epoch, entry.ranges, RefusedReason.GONE)
+            queue += me.receive(P[1], gone, now)
+    assert ids == AHEAD_IDS_MAX
+    # And never again, however often it is claimed.
+    for again in range(10):
+        assert asked(me.receive(P[1], rows((1, 1 << 60)), 2.0 + again)) == []
+
+
+# --- catching up --------------------------------------------------------------------------------
+
+
+@pytest.mark.parametrize(("latency_s", "seconds"), [(0.0005, 5.0), (0.02, 30.0)])
+def test_a_hundred_thousand_messages_come_from_one_peer_at_the_speed_of_the_link(
+    latency_s, seconds
+):
+    net = Net(attrs.evolve(LAN, message_cache_max_size=200_000), latency_s=latency_s)
+    for name in ("a", "b"):
+        net.add(name)
+    net.link("a", "b")
+    net.run(1.0)
+    net.cut("a", "b")
+    for _ in range(1_000):
+        net.publish("a", count=100)
+    began = net.now
+    net.link("a", "b")
+    repairs = 0
+
+    def count(sender, _receiver, message):
+        nonlocal repairs
+        repairs += isinstance(message, Repair)
+
+    net.sent_hook = count
+    while len(net.delivered["b"]) < 1_000 and net.now < began + 60.0:
+        net.run(0.1)
+    assert len(net.delivered["b"]) == 1_000
+    assert net.now - began < seconds
+    # Pages that cut bundles in two cost no second copy.
+    assert repairs == 1_000
+    assert not [e for _, e in net.facts if isinstance(e, Strike)]
+
+
+def test_asking_page_by_page_is_not_over_the_rate_of_grafts():
+    me = up(config=attrs.evolve(LAN, graft_rate_limit_per_second=1.0, graft_rate_limit_burst=3))
+    for first in range(1, 1_001):
+        me.broadcast(bundle(first, origin="me", payload=bytes(1_000)), 0.0)
+    served = 0
+    for page in range(40):
+        entry = rows((1 + 25 * page, 25 + 25 * page), origin="me").rows[0]
+        graft = Graft((attrs.evolve(_entry("me"), ranges=entry.held),))
+        served += len(sent(me.receive(P[1], graft, 1.0), Repair))
+    assert served == 1_000
+    # Bytes count all the same.
+    asked_all = Graft((attrs.evolve(_entry("me"), ranges=((1, 1_000),)),))
+    answers = [sent(me.receive(P[1], asked_all, 1.0), Repair) for _ in range(6)]
+    size = sum(len(r.bundle.raw) for each in answers for r in each)
+    assert size <= 3 * GRAFT_ANSWER_BYTES_MAX + (64 << 10)
+
+
+def _entry(origin):
+    return GraftEntry(key(origin), 1, (), False)
+
+
+RUNS = st.lists(st.tuples(st.integers(1, 3_000), st.integers(1, 300)), min_size=1, max_size=12)
+
+
+@settings(max_examples=40, deadline=None)
+@given(
+    st.dictionaries(st.sampled_from("opqr"), RUNS), st.dictionaries(st.sampled_from("opqr"), RUNS)
+)
+def test_two_nodes_exchange_all_missing_messages_in_few_frames(one, two):
+    config = PlumtreeConfig.lan(sync=SyncConfig(sync_interval=2.0), message_cache_max_size=100_000)
+    net = Net(config, latency_s=0.001, codec=True)
+    union = {}
+    for name, has in (("a", one), ("b", two)):
+        net.add(name)
+        net.cores[name].link_up(node("zz"), 0.0)
+        net.cores[name].receive(node("zz"), Digest(()), 0.0)
+        for origin, runs in has.items():
+            for first, count in runs:
+                for seq in range(first, first + count):
+                    made = bundle(seq, origin=origin)
+                    net.cores[name].receive(node("zz"), Repair(1, made), 0.0)
+                    union.setdefault(origin, set()).add(seq)
+        net.cores[name].link_down(node("zz"), 0.0)
+    frames = []
+    net.sent_hook = lambda _a, _b, message: frames.append(message)
+    net.link("a", "b")
+    net.run(20.0)
+    for name in ("a", "b"):
+        for origin, seqs in union.items():
+            seen = net.cores[name].streams.by_key[key(origin), 1].seen
+            assert all(seen.covers(seq, seq) for seq in seqs)
+            assert sum(last - first + 1 for first, last in seen.ranges()) == len(seqs)
+    assert net.cores["a"]._hashes.all() == net.cores["b"]._hashes.all()
+    repairs = [each for each in frames if isinstance(each, Repair)]
+    assert len(repairs) <= 2 * sum(map(len, union.values()))
+    assert sum(isinstance(each, Digest) for each in frames) <= 40
+    assert not [e for _, e in net.facts if isinstance(e, Strike)]
+    # From then on: hashes, and the word that nothing differs.
+    frames.clear()
+    net.run(20.0)
+    assert {type(each) for each in frames} <= {Digest, DigestHashes}
+    assert not any(each.rows for each in frames if isinstance(each, Digest))
+
+
+def test_a_peer_is_offered_no_messages_that_are_too_old_for_it():
+    """It may have forgotten their origins, and would ask for them again and again."""
+    me, peer = up(1), P[0]
+    for origin, signed_at in (("o", 1_000), ("p", 9_000)):
+        made = build_bundle(
+            origin=key(origin), epoch=1, first=1, messages=[("", b"x")], signed_at=signed_at
+        )
+        me.receive(peer, Repair(1, made), 0.0)
+
+    def offered(now, **options):
+        (digest,) = sent(me.receive(peer, DigestHashes(NOTHING, 1, **options), now), Digest)
+        return {ORIGINS[row.origin] for row in digest.rows}
+
+    assert offered(10.0) == {"o", "p"}
+    assert offered(20.0, oldest_ms=5_000) == {"p"}
+    # What is left out makes no difference: a node that has forgotten it sends the same hashes.
+    hashes = me._hashes.all(9_001)
+    assert hashes == core()._hashes.all()
+    assert offered(30.0, oldest_ms=9_001) == set()
+
+
+def test_the_first_question_of_a_peer_may_say_how_old_its_messages_are():
+    me, peer = core(config=LAN), P[0]
+    me.link_up(peer, 0.0, knows_oldest=True)
+    me.receive(peer, Repair(1, bundle(1)), 0.0)
+    asked_back = me.receive(peer, DigestHashes(NOTHING, 1, answer=True, oldest_ms=60_000), 10.0)
+    assert [each.oldest_ms for each in sent(asked_back, DigestHashes)] == [60_000]
+
+
+# --- who is believed ----------------------------------------------------------------------------
+
+
+def claims(claimed, on_graft=lambda graft, now: ()):
+    """A peer that claims this in every answer; `on_graft` says what a graft gets."""
+
+    def answer(message, now):
+        if isinstance(message, DigestHashes):
+            return [attrs.evolve(claimed, round=message.round)]
+        return on_graft(message, now) if isinstance(message, Graft) else ()
+
+    return answer
+
+
+def serve(graft, _now=0.0):
+    return [
+        Repair(1, bundle(seq, origin=ORIGINS[entry.origin]))
+        for entry in graft.entries
+        for first, last in entry.ranges
+        for seq in range(first, last + 1)
+    ]
+
+
+def refuse(reason):
+    return lambda graft, _now: [
+        GraftRefused(each.origin, each.epoch, each.ranges, reason) for each in graft.entries
+    ]
+
+
+def catch_up(me, peers, cost_s, until, messages=60_000, *, large_from=60_000, since=0.0):
+    """Whoever of `peers` is asked serves at once; what it serves costs `cost_s` a message. From
+    `large_from` on they are pieces of large ones, and cost LARGE_COST times as much.
+
+    Returns (when, peer, messages) of all that was served.
+    """
+    out, now = [], since
+    effects = [e for peer in peers for e in me.receive(peer, rows((1, messages)), since)]
+    while now <= until:
+        for peer in peers:
+            runs = [r for g in sent(effects, Graft, peer) for e in g.entries for r in e.ranges]
+            effects = [e for e in effects if e.peer != peer]
+            for first, last in runs:
+                large = max(0, last - max(first, large_from) + 1)
+                for seq in range(first, last + 1):
+                    payload = PIECE if seq >= large_from else b"x"
+                    effects += me.receive(peer, Repair(1, bundle(seq, payload=payload)), now)
+                count = last - first + 1
+                me.wants.rests.worked(cost_s * (count + (LARGE_COST - 1) * large))
+                out.append((now, peer, count))
+        if not effects:
+            now = max(now, me.next_deadline())
+            effects = [e for e in me.advance(now) if isinstance(e, Send)]
+        effects = [e for e in effects if isinstance(e, Send) and e.peer in peers]
+        effects = [e for e in effects if isinstance(e.message, Graft)]
+    return out
+
+
+def ids_of(graft):
+    return sum(last - first + 1 for each in graft.entries for first, last in each.ranges)
+
+
+def part_of_time(since, until):
+    """How much of the time from `since` to `until` goes into handling pages."""
+    steps = [since + (until - since) * (n + 0.5) / 100 for n in range(100)]
+    return sum(1 / (1 + REST_SHARE * (1 - at / CATCH_UP_S)) for at in steps) / len(steps)
+
+
+def test_pages_are_so_far_apart_that_handling_them_is_a_small_part_of_a_nodes_time():
+    served = catch_up(up(), [P[1]], COST_S, 4.0)
+    spent_s = COST_S * sum(count for when, _, count in served if when >= 1.0)
+    assert spent_s / 3.0 == pytest.approx(part_of_time(1.0, 4.0), rel=0.1)
+    assert part_of_time(1.0, 4.0) < 0.1
+
+
+def test_pieces_of_a_large_message_take_no_larger_part_of_it_once_they_are_known_to_be_large():
+    served = catch_up(up(), [P[1]], COST_S, 8.0, large_from=4_001)
+    pieces = [count for when, _, count in served if when >= 4.0]
+    assert max(pieces) == PAGE_IDS_MIN
+    spent_s = COST_S * LARGE_COST * sum(pieces)
+    assert spent_s / 4.0 == pytest.approx(part_of_time(4.0, 8.0), rel=0.1)
+
+
+def test_a_node_that_has_been_catching_up_for_long_takes_no_more_rests():
+    served = catch_up(up(), [P[1]], 100 * COST_S, CATCH_UP_S + 5.0)
+    spent_s = 100 * COST_S * sum(count for when, _, count in served if when >= CATCH_UP_S)
+    assert spent_s / 5.0 == pytest.approx(1.0, rel=0.1)
+
+
+def test_a_node_that_was_up_to_date_for_a_while_takes_rests_again():
+    me = up()
+    assert sum(count for *_, count in catch_up(me, [P[1]], COST_S, 15.0, 20_000)) == 20_000
+    later = CATCH_UP_S + 5.0
+    served = catch_up(me, [P[1]], COST_S, later + 1.0, since=later)
+    assert len(served) > 8
+    for (when, _, count), (then, *_) in pairwise(served[2:]):
+        assert then - when > 0.9 * REST_SHARE * count * COST_S
+
+
+def test_links_take_turns_in_serving_a_page_at_a_time():
+    served = catch_up(up(4), P[1:4], COST_S, 5.0)
+    whens = [when for when, *_ in served if when >= 1.0]
+    assert len(whens) == len(set(whens)) > 10
+    by_peer = Counter()
+    for when, peer, count in served:
+        by_peer[peer] += count if when >= 1.0 else 0
+    assert min(by_peer.values()) > 0.8 * max(by_peer.values())
+
+
+def test_no_rest_is_longer_than_a_tenth_of_a_second():
+    served = catch_up(up(), [P[1]], 0.001, 10.0)
+    assert len(served) > 8
+    for (when, _, count), (later, *_) in pairwise(served[2:]):
+        assert later - when <= 1.1 * count * 0.001 + REST_S_MAX
+
+
+def test_a_peer_that_withdraws_large_pages_late_does_not_delay_other_peers():
+    me, now = up(3), 2.0
+    assert catch_up(me, [P[1]], 100 * COST_S, now, large_from=1)
+    effects = me.receive(P[2], Digest((DigestRow(key("o"), 1_000, ((1, 60_000),)),)), now)
+    while not any(ids_of(graft) >= PAGE_IDS_MAX for graft in sent(effects, Graft, P[2])):
+        now = now if effects else me.next_deadline()
+        entries = [each for graft in sent(effects, Graft, P[2]) for each in graft.entries]
+        effects = [] if entries else me.advance(now)
+        for each in entries:
+            gone = GraftRefused(each.origin, each.epoch, each.ranges, RefusedReason.GONE)
+            effects += me.receive(P[2], gone, now)
+    # The last of these pages is never answered.
+    served = catch_up(me, [P[1]], 100 * COST_S, now + 2.0, large_from=1, since=now)
+    assert len(served) > 8
+
+
+def test_pages_that_cost_nothing_follow_each_other_at_once():
+    assert sum(count for *_, count in catch_up(up(), [P[1]], 0.0, 0.0, 5_000)) == 5_000
+
+
+def ask_a_page(me):
+    """What handling messages costs is known, and one page is asked for. Returns when, and it."""
+    pages, now = asked(me.receive(P[1], rows((1, 60_000)), 0.0)), 0.0
+    for _ in range(5):
+        for seq in [seq for first, last in pages for seq in range(first, last + 1)]:
+            me.receive(P[1], Repair(1, bundle(seq)), now)
+            me.wants.rests.worked(COST_S)
+        while not (pages := asked(me.advance(now))):
+            now = me.next_deadline()
+    assert now > 0.0
+    [page] = pages
+    return now, page
+
+
+def test_a_page_of_messages_that_are_gone_is_followed_by_the_next_one_at_once():
+    me = up()
+    now, page = ask_a_page(me)
+    gone = GraftRefused(key("o"), 1, (page,), RefusedReason.GONE)
+    assert asked(me.receive(P[1], gone, now))
+
+
+def test_a_page_of_which_little_is_gone_is_rested_after_nearly_as_long_as_one_that_is_served():
+    me = up()
+    when, (first, last) = ask_a_page(me)
+    gone = GraftRefused(key("o"), 1, ((first, first),), RefusedReason.GONE)
+    assert asked(me.receive(P[1], gone, when)) == []
+    for seq in range(first + 1, last + 1):
+        assert asked(me.receive(P[1], Repair(1, bundle(seq)), when)) == []
+    again = next(now for now, e in run(me, when + 1.0, now=when) if asked([e]))
+    assert again - when == pytest.approx((1 + REST_SHARE) * COST_S * (last - first), rel=0.05)
+
+
+def strikes(out):
+    return [(now, e) for now, e in out if isinstance(e, Strike)]
+
+
+def test_a_peer_that_claims_and_serves_nothing_is_asked_more_and_more_rarely():
+    me, claimed = up(3), rows((1, 50))
+    out = run(me, 3_600.0, first=claimed, answer=claims(claimed))
+    asks = [now for now, e in out if asked([e])]
+    assert len([now for now in asks if now < 60.0]) <= 20
+    assert len([now for now in asks if now > 1_800.0]) <= 1_800 / VAIN_WAIT_S_MAX + 1
+    assert strikes(out) == []
+    assert me.counters.rows_disbelieved > 0
+    # Other peers are asked for the same at once.
+    assert asked(me.receive(P[2], rows((1, 50)), 3_600.0)) == [(1, 50)]
+
+
+def test_a_peer_that_serves_other_rows_is_not_asked_for_the_one_that_it_keeps_back():
+    me = up()
+    both = Digest((*rows((1, 50)).rows, *rows((1, 5_000), origin="p").rows))
+
+    def serve_the_other(graft, now):
+        return [each for each in serve(graft, now) if each.bundle.origin == key("p")]
+
+    out = run(me, 600.0, first=both, answer=claims(both, serve_the_other))
+    assert me.streams.has(key("p"), 1, 1, 5_000)
+    kept_back = [
+        now
+        for now, e in out
+        for graft in sent([e], Graft)
+        for entry in graft.entries
+        if entry.origin != key("p") and entry.ranges
+    ]
+    assert 3 <= len(kept_back) <= 20
+
+
+def test_silence_alone_is_no_offence():
+    """It claimed once, and never answers anything again."""
+    me = up()
+    out = run(me, 600.0, first=rows((1, 50)))
+    assert strikes(out) == []
+    # And costs a comparison now and then.
+    assert len(sent([e for _, e in out], Graft)) <= 10
+    assert len(sent([e for _, e in out], DigestHashes, to=P[1])) <= 600 / ASK_EVERY_S_MAX + 5
+
+
+def test_late_answers_of_a_slow_peer_are_taken():
+    """It serves everything five seconds late, and claims it meanwhile."""
+    me = up()
+    me.receive(P[1], rows((1, 5)), 0.0)
+    late, out = [], []
+    for tick in range(1, 4_000):
+        now = tick / 20
+        due = [r for at, r in late if at <= now]
+        late = [(at, r) for at, r in late if at > now]
+        effects = [e for reply in due for e in me.receive(P[1], reply, now)]
+        effects += me.advance(now)
+        out += effects
+        for message in sent(effects, (Graft, DigestHashes), to=P[1]):
+            if isinstance(message, DigestHashes):
+                late.append((now + 5.0, rows((1, 5), round=message.round)))
+            else:
+                late += [(now + 5.0, repair) for repair in serve(message)]
+    assert [e for e in out if isinstance(e, Strike)] == []
+    assert {e.bundle.first for e in out if isinstance(e, Deliver)} == {1, 2, 3, 4, 5}
+
+
+def test_gone_corrects_the_row_and_is_no_offence():
+    me, claimed = up(), rows((1, 50))
+    out = run(me, 300.0, first=claimed, answer=claims(claimed, refuse(RefusedReason.GONE)))
+    assert strikes(out) == []
+    assert asked([e for _, e in out]) == [(1, 50)]
+    # A new link, a new word.
+    me.link_down(P[1], 301.0)
+    me.link_up(P[1], 302.0)
+    assert asked(me.receive(P[1], rows((1, 50)), 302.0)) == [(1, 50)]
+
+
+def test_a_peer_that_is_always_busy_is_asked_more_and_more_rarely():
+    me, claimed = up(), rows((1, 50))
+    out = run(me, 3_600.0, first=claimed, answer=claims(claimed, refuse(RefusedReason.BUSY)))
+    asks = [now for now, e in out if asked([e])]
+    assert len([now for now in asks if now < 60.0]) <= 60
+    assert len([now for now in asks if now > 1_800.0]) <= 1_800 / VAIN_WAIT_S_MAX + 1
+
+
+def test_a_peer_that_is_busy_for_half_a_minute_serves_everything_afterwards():
+    me, claimed = up(), rows((1, 5))
+
+    def serve_later(graft, now):
+        return serve(graft) if now >= 30.0 else refuse(RefusedReason.BUSY)(graft, now)
+
+    out = run(me, 200.0, first=claimed, answer=claims(claimed, serve_later))
+    assert strikes(out) == []
+    assert len([e for _, e in out if isinstance(e, Deliver)]) == 5
+
+
+def test_bundles_that_a_node_cannot_use_are_fetched_more_and_more_rarely():
+    """Their origin is not known here, or its certificate has expired."""
+    me = up(config=attrs.evolve(LAN, sync=SyncConfig(sync_interval=5.0)))
+    claimed = rows((1, 1))
+
+    def serve_what_is_refused(_graft, now):
+        me.wants.came(P[1], now)
+        return ()
+
+    out = run(me, 600.0, first=claimed, answer=claims(claimed, serve_what_is_refused))
+    assert strikes(out) == []
+    asks = len(sent([e for _, e in out], Graft))
+    assert 5 <= asks <= 8 * 600 / VAIN_WAIT_S
+
+
+def test_more_holes_than_we_remember_shown_from_above_are_not_fetched_for_ever():
+    me = up(config=attrs.evolve(LAN, sync=SyncConfig(sync_interval=5.0)))
+    parts = [rows(*((n, n) for n in range(end - 512, end, 2))) for end in range(6_002, 514, -512)]
+    turn = itertools.cycle(parts)
+
+    def answer(message, _now):
+        if isinstance(message, DigestHashes):
+            return [attrs.evolve(next(turn), round=message.round)]
+        return serve(message) if isinstance(message, Graft) else ()
+
+    out = run(me, 600.0, first=parts[0], answer=answer)
+    assert strikes(out) == []
+    late = [e for now, e in out if now > 300.0]
+    assert len(asked(late)) <= 8 * 256 * 300 / VAIN_WAIT_S
+
+
+def test_a_liar_cannot_hide_messages_from_a_node_with_another_link():
+    net = Net(PlumtreeConfig.lan(sync=SyncConfig(sync_interval=2.0)), latency_s=0.001)
+    for name in ("origin", "liar", "honest", "me"):
+        net.add(name)
+    for a, b in (("origin", "liar"), ("origin", "honest")):
+        net.link(a, b)
+    net.run(1.0)
+    net.link("me", "liar")
+    net.run(1.0)
+    honest = net.cores["liar"].receive
+
+    def receive(peer, message, now):
+        effects = honest(peer, message, now)
+        if peer != node("me"):
+            return [e for e in effects if getattr(e, "peer", None) != node("me")]
+        return [
+            attrs.evolve(e, message=Digest((), round=e.message.round))
+            if isinstance(e, Send) and isinstance(e.message, Digest)
+            else e
+            for e in effects
+        ]
+
+    net.cores["liar"].receive = receive
+    for _ in range(20):
+        net.publish("origin")
+    net.run(1.0)
+    net.link("me", "honest")
+    net.run(10.0)
+    assert len(net.delivered["me"]) == 20
