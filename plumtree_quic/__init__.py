@@ -1,6 +1,6 @@
-"""plumtree-quic: secure messaging inside a cluster. This module has the public names.
+"""plumtree-quic: brokerless pub/sub and RPC over QUIC with mutual TLS.
 
-It also finds modules of release 0.1.0 that have moved since, for programs that import them.
+This module exports the public API, and keeps the module paths of release 0.1.0 importable.
 """
 
 import importlib
@@ -123,8 +123,7 @@ __all__ = [
     "WireError",
 ]
 
-# These modules are loaded when a name is first used, so that `plumtree-quic certs` loads no QUIC
-# stack.
+# Imported lazily, so that commands such as `plumtree-quic certs` do not load the QUIC stack.
 _HOME = {
     "AsyncClient": "plumtree_quic.client.asynchronous",
     "BlockingNode": "plumtree_quic.node.blocking",
@@ -164,7 +163,7 @@ _HOME = {
     "Topic": "plumtree_quic.config.patterns",
 }
 
-# Where the names of a released module are now; the first is its successor.
+# Maps each 0.1.0 module to the modules that now define its names, main successor first.
 _MOVED = {
     "delegate": ("api.delegate",),
     "losses": ("observe.losses",),
@@ -176,7 +175,7 @@ _MOVED = {
 }
 
 
-if not TYPE_CHECKING:  # a type checker would take any name for exported
+if not TYPE_CHECKING:  # otherwise type checkers would accept any attribute name
 
     def __getattr__(name: str) -> Any:
         if name not in _HOME:
@@ -191,7 +190,7 @@ def __dir__() -> list[str]:
 
 
 class _Moved:
-    """A finder and loader of modules, as `importlib` wants them."""
+    """An import finder and loader for the deprecated module paths in `_MOVED`."""
 
     def find_spec(self, name: str, _path: Any = None, _target: Any = None) -> ModuleSpec | None:
         package, _, module = name.partition(".")
@@ -199,16 +198,16 @@ class _Moved:
         return ModuleSpec(name, self) if is_known else None  # type: ignore[arg-type]
 
     def create_module(self, _spec: ModuleSpec) -> None:
-        """Let `importlib` make an empty module."""
+        """Use the default module creation."""
 
     def exec_module(self, module: Any) -> None:
-        homes = [f"{__name__}.{home}" for home in _MOVED[module.__name__.partition(".")[2]]]
-        for home in reversed(homes):
-            found = vars(importlib.import_module(home))
-            vars(module).update({key: found[key] for key in found if key[0] != "_"})
+        targets = [f"{__name__}.{target}" for target in _MOVED[module.__name__.partition(".")[2]]]
+        for target in reversed(targets):
+            namespace = vars(importlib.import_module(target))
+            vars(module).update({key: namespace[key] for key in namespace if key[0] != "_"})
         warnings.warn(
-            f"{module.__name__} has moved to {homes[0]}; import its classes from {__name__}, if "
-            "they are there",
+            f"{module.__name__} has moved to {targets[0]}; prefer importing public classes "
+            f"directly from {__name__}",
             DeprecationWarning,
             stacklevel=2,
         )
@@ -219,11 +218,11 @@ class _UnsupportedPlatform(PlumtreeError, ImportError):
 
 
 class _NotOnWindows:
-    """A finder that explains the failure, before a module fails to find a Unix function."""
+    """An import finder that raises a clear error before a Unix-only import can fail."""
 
     def find_spec(self, name: str, _path: Any = None, _target: Any = None) -> None:
         package, _, module = name.partition(".")
-        # The command line reports the error itself, and pytest loads the plugin in every run.
+        # The CLI reports the error itself, and pytest loads the plugin on every run.
         if package == __name__ and module not in ("__main__", "testing", "testing.plugin"):
             raise _UnsupportedPlatform(
                 "plumtree-quic needs Linux or macOS; on Windows, run it in WSL 2 (`wsl --install`) "

@@ -12,7 +12,7 @@ def main() -> int:
     try:
         from plumtree_quic.cli.signals import exit_on_signals
 
-        # First, because the imports of a command take up to a second.
+        # Install the handlers first: a command's imports can take up to a second.
         exit_on_signals(is_service=sys.argv[1:2] == ["node"])
         return _run()
     except PlumtreeError as error:  # on Windows
@@ -27,8 +27,8 @@ def _run() -> int:
     missing = [name for name in ("click", "rich") if importlib.util.find_spec(name) is None]
     if missing:
         print(
-            f"error: the command line needs {' and '.join(missing)}, which the library alone does "
-            "not; run: pip install 'plumtree-quic[cli]'",
+            f"error: the command-line tool requires {' and '.join(missing)}; "
+            "run: pip install 'plumtree-quic[cli]'",
             file=sys.stderr,
         )
         return 1
@@ -38,16 +38,16 @@ def _run() -> int:
 
 
 def _open_what_the_caller_closed() -> None:
-    """Open the null device for standard streams that the caller has closed (`<&-`).
+    """Open the null device for any standard stream that the parent closed (`<&-`).
 
-    Otherwise the next socket would get the number of standard input, and be read like a terminal.
+    Otherwise the next socket would get file descriptor 0 and be read as standard input.
     """
-    for number in range(3):
+    for fd in range(3):
         try:
-            os.fstat(number)
+            os.fstat(fd)
         except OSError:
-            os.open(os.devnull, os.O_RDWR)  # takes the lowest free number, which is this one
-    # They live as long as the process, so nothing closes them.
+            os.open(os.devnull, os.O_RDWR)  # gets the lowest free descriptor, which is `fd`
+    # These stay open for the life of the process.
     if sys.stdin is None:
         sys.stdin = os.fdopen(0, closefd=False)
     if sys.stdout is None:

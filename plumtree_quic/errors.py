@@ -1,40 +1,40 @@
-"""The error classes of this package, and how their messages quote input::
+"""The exception hierarchy::
 
     PlumtreeError
-      ConfigError (ValueError)     a setting or an argument is wrong
-        CredentialsError           a certificate, key or CA file cannot be used
-      LocalProtocolError           the caller used the node wrongly, or read too slowly
-        MessageTooLarge            a node does not accept so large a payload
+      ConfigError (ValueError)     invalid setting or argument
+        CredentialsError           unusable certificate, key or CA file
+      LocalProtocolError           API misuse, or a subscriber that fell too far behind
+        MessageTooLarge            the payload exceeds a size limit
         NodeClosed                 the node, subscription or client is not open
-        NotAllowed                 this node, or this program, has no right to do that
-      RemoteProtocolError          a peer broke the protocol
-        WireError                  a peer sent undecodable, oversized or unknown bytes
-      IdentityError                a node and a peer do not accept each other
-        IdentityConflict           another process has taken the name of this node
-      LinkError                    a node or an address cannot be used; nothing has started
-        NoHandler                  no member that was asked has this handler
-        HandlerBusy                the member cannot take this request now
-      JoinError                    no seed let the node in; it retries in the background
-      RemoteError (TimeoutError)   the handler of a request failed
-      TimedOut (TimeoutError)      a call did not end in time
-        ReplyLost                  no reply will come; the call may have been carried out
-        NotCovered                 too few members had a message in time
-      StoreError                   a store cannot be used
+        NotAllowed                 this node or client lacks permission
+      RemoteProtocolError          a peer violated the protocol
+        WireError                  a peer sent malformed, oversized or unknown data
+      IdentityError                this node rejected a peer's identity, or vice versa
+        IdentityConflict           another process has taken over this node's ID
+      LinkError                    unreachable node or unusable address; safe to retry
+        NoHandler                  no target member has this handler
+        HandlerBusy                the member is overloaded
+      JoinError                    no seed accepted the node; it retries in the background
+      RemoteError (TimeoutError)   the remote handler failed
+      TimedOut (TimeoutError)      a call timed out
+        ReplyLost                  no reply can arrive; the handler may have run
+        NotCovered                 too few members confirmed a message in time
+      StoreError                   the message store is unusable
 
-After a LinkError the handler of a request has not started, so you can ask again. After a
-RemoteError it has run. After a TimedOut it may have run::
+For requests, the error tells you whether a retry is safe. After a LinkError the handler never ran,
+after a RemoteError it did run, and after a TimedOut it may have run::
 
     try:
         print(await node.request_any(b"tea", handler="brew", timeout=2))
     except LinkError as error:  # or NoHandler, HandlerBusy
-        print("ask again later:", error)
+        print("safe to retry:", error)
     except RemoteError as error:
         print(f"{error.origin} failed with {error.kind}: {error.text}")
     except TimedOut as error:  # or ReplyLost
-        print("ask again if it may run twice:", error)
+        print("retry only if idempotent:", error)
 
-An error's message says what happened, and often what to do. It names paths, addresses, patterns and
-numbers, but no password, key, header value or line of a file.
+Error messages may include paths, addresses, patterns and numbers, but never passwords, keys, header
+values or file contents.
 """
 
 import os
@@ -66,10 +66,10 @@ __all__ = [
 
 _QUOTED_CHARACTERS_MAX = 300
 
-# Peers choose some of the input, so each pattern takes linear time.
+# Peers control some of the input, so every pattern must run in linear time.
 _SECRETS = (
     (r"""(?is)-----BEGIN .*?(?:-----END [^-]*-----|(?=['"])|\Z)""", "***"),
-    # In base64, DER begins with "MC" to "MI", and PEM with "LS0t...".
+    # Base64-encoded DER starts with "MC" to "MI", and base64-encoded PEM with "LS0t...".
     (r"(?:(?<![\w+/])M[C-I][A-Za-z0-9+/]{62}|LS0tLS1CRUdJTi)(?:[A-Za-z0-9+/=\s]|\\[rn])*", "***"),
     # scheme://user:password@host, and user:password@host
     (r"(?<!\S)((?>[^\s@]*?://|[^\s/:@]*:))\S*@", r"\1***@"),
@@ -88,15 +88,15 @@ def redact(text: str) -> str:
 
 
 def is_document(text: str) -> bool:
-    """Whether `text` looks like the content of a file: several lines, or a JSON object."""
+    """Return whether `text` looks like file contents: multiple lines or a JSON object."""
     return re.search(r'[\r\n]|\A\{\s*"', text.strip()) is not None
 
 
 def quote(value: object) -> str:
-    """Format a rejected value for an error message. Use it instead of `repr`.
+    """Format a rejected value for an error message. Use this instead of `repr`.
 
-    Numbers, paths and single lines of text are shown, redacted and shortened. Of bytes and other
-    objects only the type is shown, because they may hold anything.
+    Numbers, paths and single-line strings are shown, redacted and truncated. For bytes and other
+    objects, which could contain secrets, only the type is shown.
     """
     if isinstance(value, os.PathLike):
         value = os.fspath(value)
@@ -117,21 +117,22 @@ def _is_number(value: object) -> bool:
 
 
 def quote_name(name: str) -> str:
-    """Format an unknown name, up to the first character that no name has: after a mistyped
-    separator, the rest is its value.
+    """Format an unknown name, truncated at the first invalid character.
+
+    If a separator was mistyped, the remainder is the value, which may be a secret.
     """
     shown = re.split(r"[^\w.\[\]-]", redact(name)[:80], maxsplit=1)[0]
     return shown if shown == name else f"{shown}..."
 
 
 class PlumtreeError(Exception):
-    """The base class of this package's own errors."""
+    """Base class for all exceptions in this package."""
 
 
 class ConfigError(PlumtreeError, ValueError):
-    """A setting or an argument is wrong."""
+    """A setting or argument is invalid."""
 
-    # Any setting may have been given a secret by mistake, and errors are logged.
+    # A secret may end up in any setting by mistake, and errors get logged.
     def __str__(self) -> str:
         return redact(super().__str__())
 
@@ -140,80 +141,79 @@ class ConfigError(PlumtreeError, ValueError):
 
 
 class CredentialsError(ConfigError):
-    """A certificate, key, CA or revocation list cannot be used."""
+    """A certificate, key, CA or CRL is unusable."""
 
 
 class LocalProtocolError(PlumtreeError):
-    """The caller used the node wrongly, or a subscription has lost messages, as when it is read too
-    slowly.
-    """
+    """The API was misused, or a subscription lost messages (for example, by reading too slowly)."""
 
 
 class MessageTooLarge(LocalProtocolError):
-    """The payload is larger than this node sends, or than the other member accepts. Nothing has
-    started.
-    """
+    """The payload exceeds the size limit of this node or the receiver, and was not processed."""
 
 
 class NodeClosed(LocalProtocolError):
-    """The node does not run or was drained, or a subscription or a client has ended."""
+    """The node is not running or has been drained, or a subscription or client is closed."""
 
 
 class NotAllowed(LocalProtocolError):
-    """The policy does not let this node publish to the topic or call the handler, or does not let
-    the target serve it. Or the node signs and would reject its own certificate, such as an expired
-    one. Or the user of a client lacks the right to this call.
+    """The operation is not authorized, for one of these reasons.
+
+    - The policy does not allow this node to publish to the topic or call the handler.
+    - The policy does not allow the target member to serve the handler.
+    - Signing is enabled and the node's own certificate is invalid, for example expired.
+    - The local user running a client lacks permission for the call.
     """
 
 
 class RemoteProtocolError(PlumtreeError):
-    """A peer broke the protocol. The node handles that, and your calls do not raise it."""
+    """A peer violated the protocol. The node handles this internally; API calls never raise it."""
 
 
 class WireError(RemoteProtocolError):
-    """A peer sent undecodable, oversized or unknown bytes."""
+    """A peer sent malformed, oversized or unknown data."""
 
 
 class IdentityError(PlumtreeError):
-    """This node and a peer do not accept each other. Your calls raise only IdentityConflict."""
+    """This node rejected a peer's identity, or vice versa. API calls raise only IdentityConflict."""
 
 
 class IdentityConflict(IdentityError):
-    """Another process under this node's name counts as started later, so this node stops. After a
-    restart with a clock that was set back, that may be its own former process.
+    """This node stopped because another process with the same ID has a later start time.
+
+    If the clock was set back before a restart, that process may be this node's previous run.
     """
 
 
 class LinkError(PlumtreeError):
-    """A node cannot be reached or takes no more, or an address cannot be used. Nothing has
-    started.
-    """
+    """A node is unreachable or not accepting work, or an address is unusable. Safe to retry."""
 
 
 class NoHandler(LinkError):
-    """No member that was asked has this handler."""
+    """None of the target members has this handler."""
 
 
 class HandlerBusy(LinkError):
-    """The member cannot take this request now: ask again."""
+    """The member is too busy to accept the request. Retry later."""
 
 
 class JoinError(PlumtreeError):
-    """No seed let the node in, in time. The node goes on trying in the background."""
+    """No seed accepted the node in time. The node keeps retrying in the background."""
 
 
 class StoreError(PlumtreeError):
-    """A store cannot be used, or does not take the name of a subscription."""
+    """The store is unusable, or it rejected a subscription name."""
 
 
-# Version 0.1 raised a TimeoutError in this case.
+# Subclasses TimeoutError for compatibility: version 0.1 timed out in this case.
 class RemoteError(PlumtreeError, TimeoutError):
-    """The handler of a request failed: it raised an exception, or its reply was too large or not
-    bytes.
+    """The remote handler raised an exception, or its reply was too large or not bytes.
 
-    origin: the member with the handler. It logs the traceback of an exception.
-    kind: the class of the exception, like "ValueError". Compare this, for `text` may change.
-    handler: the handler's name; "" for `Delegate.on_request`.
+    Attributes:
+        origin: the member that ran the handler. The traceback is in its log.
+        kind: the exception's class name, such as "ValueError". Match on this rather than `text`,
+            which may change.
+        handler: the handler name, or "" for `Delegate.on_request`.
     """
 
     def __init__(self, origin: str, kind: str, text: str, handler: str = "") -> None:
@@ -229,18 +229,21 @@ class RemoteError(PlumtreeError, TimeoutError):
 
 
 class TimedOut(PlumtreeError, TimeoutError):
-    """A call did not end in time."""
+    """A call did not complete in time."""
 
 
 class ReplyLost(TimedOut):
-    """No reply will come from the member that had the request, or from the node that a client uses.
-    The call may have been carried out.
+    """The reply can no longer arrive from the member, or from a client's node.
+
+    The call may have been executed.
     """
 
 
 class NotCovered(TimedOut):
-    """Too few members have confirmed in time that they have a message. missing: the other living
-    ones.
+    """Too few members confirmed receipt of a message in time.
+
+    Attributes:
+        missing: the live members that have not confirmed it.
     """
 
     def __init__(self, said: str, missing: tuple[str, ...]) -> None:

@@ -1,23 +1,23 @@
-"""Makes frozen objects quickly, because a node makes millions of some.
+"""Fast construction of frozen objects, for hot paths that create millions of them.
 
-The constructor of a frozen class calls a function for each attribute. For a small message that
-takes longer than everything else. A draft is an object of a subclass whose attributes can be set.
-In the end it gets the frozen class, and is like any other object of that class::
+A frozen class's constructor makes one function call per attribute, which dominates the cost of
+delivering a small message. A draft is an instance of a mutable subclass. Once its attributes are
+set, assigning `__class__` turns it into an ordinary instance of the frozen class::
 
     class _Draft(Draft, Message):
         __slots__ = ()
 
-    made: Any = _Draft()
-    made.topic = topic
-    made.__class__ = Message
+    draft: Any = _Draft()
+    draft.topic = topic
+    draft.__class__ = Message
 """
 
 
 class Draft:
-    """The first base class of a draft; the frozen class is the second."""
+    """Mixin that makes a subclass of a frozen class mutable. List it as the first base."""
 
     __slots__ = ()
     __init__ = object.__init__
     __setattr__ = object.__setattr__
-    # Python sets attributes quickly only when this method is the plain one, too.
+    # CPython only uses its fast path for setting attributes if this is also the default.
     __delattr__ = object.__delattr__

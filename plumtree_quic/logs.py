@@ -1,6 +1,6 @@
-"""Formats log records as JSON or text, and limits how many of one kind are written.
+"""JSON and text log formatters, and a rate-limiting log filter.
 
-Applications can use it for their own handlers::
+Applications can attach them to their own handlers::
 
     handler = logging.StreamHandler()
     handler.setFormatter(JsonLines())
@@ -30,12 +30,13 @@ __all__ = [
     "log_uncaught",
 ]
 
-# The most lines of one event in a window, and those that one peer can cause. A cluster of a hundred
-# nodes needs fewer to start. At 300 bytes a line, an endless event writes 50 MB a day. Guesses.
+# Lines per event type and window, in total and per peer. These are estimates: starting a 100-node
+# cluster stays below them, and at 300 bytes per line, a constantly repeating event logs 50 MB a
+# day.
 LINES_MAX = 120
 LINES_PER_PEER_MAX = 10
 WINDOW_S = 60.0
-# The most characters of one field, and of a traceback.
+# Fields and tracebacks are truncated to these lengths.
 TEXT_CHARACTERS_MAX = 1_000
 TRACEBACK_CHARACTERS_MAX = 8_000
 
@@ -43,14 +44,14 @@ _KNOWN = frozenset(vars(logging.makeLogRecord({}))) | {"message", "asctime", "ev
 
 
 class JsonLines(logging.Formatter):
-    """Formats each record as one JSON object in ASCII.
+    """Formats each record as a single-line, ASCII-only JSON object.
 
-    It has time (UTC, ISO 8601), level, event, message, and the fields that `extra` gave to the
-    record; within a span also trace_id and span_id.
+    The keys are time (UTC, ISO 8601), level, event, message and the record's `extra` fields, plus
+    trace_id and span_id inside a span.
     """
 
     def format(self, record: logging.LogRecord) -> str:
-        """Return the line, without its end."""
+        """Return the JSON line, without a trailing newline."""
         line: dict[str, object] = {
             "time": _time_of(record),
             "level": record.levelname,
@@ -64,32 +65,34 @@ class JsonLines(logging.Formatter):
 
 
 class TextLines(logging.Formatter):
-    """Formats records like `logging`, with all texts of peers escaped."""
+    """Like `logging.Formatter`, but escapes control characters to prevent log injection."""
 
     def formatMessage(self, record: logging.LogRecord) -> str:  # noqa: N802 - logging's name
-        """Return the line, escaped so that no message can imitate a line or move a cursor."""
+        """Return the line, escaped so that a message cannot forge a line or move the cursor."""
         text = super().formatMessage(record)
         suppressed = getattr(record, "suppressed", 0)
         if suppressed:
-            text += f" ({suppressed} more like this were not told)"
+            text += f" ({suppressed} similar messages suppressed)"
         return _visible(text)
 
     def format(self, record: logging.LogRecord) -> str:
-        """Return the line, and an indented traceback: an error may quote a peer, too."""
-        first, *others = super().format(record).split("\n")
-        return "\n".join((first, *(f"  {_visible(each)}" for each in others)))
+        """Return the line and its traceback, indented and escaped because it may quote a peer."""
+        first, *rest = super().format(record).split("\n")
+        return "\n".join((first, *(f"  {_visible(line)}" for line in rest)))
 
 
 class LogLines(TextLines):
-    """Formats each record as text with the fields of JsonLines: time, level, event and message,
-    then name=value for each field that the message does not contain.
+    """Formats each record as text, with the same fields as JsonLines.
+
+    A line has the time, level, event and message, followed by name=value for each field that does
+    not already appear in the message.
     """
 
     def __init__(self) -> None:
         super().__init__("%(message)s")
 
     def formatMessage(self, record: logging.LogRecord) -> str:  # noqa: N802 - logging's name
-        """Return the line, escaped so that no text of a peer can look like another line."""
+        """Return the line, escaped so that text from a peer cannot forge another line."""
         record.message = record.message.rstrip("\n")
         text = super().formatMessage(record)
         fields = "".join(
@@ -105,30 +108,32 @@ def log_uncaught() -> None:
     logging.captureWarnings(True)
     logger = logging.getLogger("plumtree_quic")
 
-    def tell(kind: type[BaseException], error: BaseException | None, trace: Any, text: str) -> None:
-        if error is not None and not issubclass(kind, KeyboardInterrupt):
+    def log(
+        exc_type: type[BaseException], error: BaseException | None, trace: Any, text: str
+    ) -> None:
+        if error is not None and not issubclass(exc_type, KeyboardInterrupt):
             extra = {"event": "uncaught"}
-            logger.critical("%s", text, exc_info=(kind, error, trace), extra=extra)
+            logger.critical("%s", text, exc_info=(exc_type, error, trace), extra=extra)
 
-    sys.excepthook = lambda kind, error, trace: tell(
-        kind, error, trace, f"an error that nobody caught ends the process: {_summary(error)}"
+    sys.excepthook = lambda exc_type, error, trace: log(
+        exc_type, error, trace, f"uncaught exception, exiting: {_summary(error)}"
     )
-    threading.excepthook = lambda args: tell(
+    threading.excepthook = lambda args: log(
         args.exc_type,
         args.exc_value,
         args.exc_traceback,
-        f"an error that nobody caught has ended a thread: {_summary(args.exc_value)}",
+        f"uncaught exception in a thread: {_summary(args.exc_value)}",
     )
-    sys.unraisablehook = lambda args: tell(
+    sys.unraisablehook = lambda args: log(
         args.exc_type,
         args.exc_value,
         args.exc_traceback,
-        f"{args.err_msg or 'an error was ignored'}: {_summary(args.exc_value)}",
+        f"{args.err_msg or 'exception ignored'}: {_summary(args.exc_value)}",
     )
 
 
 def _summary(error: BaseException | None) -> str:
-    # The repr of a UnicodeError has the whole text, which may be a password or a file.
+    # A UnicodeError's repr includes the whole input, which may be a password or a file.
     return f"{type(error).__name__}: {error}" if isinstance(error, UnicodeError) else repr(error)
 
 
@@ -141,14 +146,14 @@ class _Window:
 
 
 class Limit(logging.Filter):
-    """Lets at most LINES_MAX records of one event pass in WINDOW_S seconds, and LINES_PER_PEER_MAX
-    of one event and peer.
+    """Rate-limits log records by event type.
 
-    The next record that passes has the number of dropped ones in `suppressed`. Records without an
-    event count by their line of code.
+    In each window of WINDOW_S seconds, it passes at most LINES_MAX records per event, and
+    LINES_PER_PEER_MAX per event and peer. The next record to pass reports the number dropped in its
+    `suppressed` attribute. Records without an event are grouped by source line.
 
     Args:
-        clock: monotonic seconds.
+        clock: returns monotonic time in seconds.
     """
 
     def __init__(self, clock: Callable[[], float] = time.monotonic) -> None:
@@ -157,7 +162,7 @@ class Limit(logging.Filter):
         self._windows: dict[str, _Window] = {}
 
     def filter(self, record: logging.LogRecord) -> bool:
-        """Whether this record passes."""
+        """Return whether to log this record."""
         kind = getattr(record, "event", f"{record.pathname}:{record.lineno}")
         now = self._clock()
         window = self._windows.setdefault(kind, _Window(now + WINDOW_S))
@@ -178,17 +183,17 @@ class Limit(logging.Filter):
 
 
 def _time_of(record: logging.LogRecord) -> str:
-    at = datetime.datetime.fromtimestamp(record.created, datetime.UTC)
-    return at.isoformat(timespec="milliseconds").replace("+00:00", "Z")
+    timestamp = datetime.datetime.fromtimestamp(record.created, datetime.UTC)
+    return timestamp.isoformat(timespec="milliseconds").replace("+00:00", "Z")
 
 
 def _event_of(record: logging.LogRecord) -> str:
-    """Return the event of a record. Records of other packages have the name of their logger."""
+    """Return the record's event name, or its logger name if it comes from another package."""
     return str(getattr(record, "event", record.name))
 
 
 def _fields_of(record: logging.LogRecord) -> dict[str, object]:
-    """Return the fields that `extra` gave to the record, and its span."""
+    """Return the record's `extra` fields and the IDs of the current span."""
     fields: dict[str, object] = {**_current_span()}
     for name, value in vars(record).items():
         if name not in _KNOWN and name not in fields:
@@ -202,7 +207,7 @@ def _quoted(text: str) -> str:
 
 def _visible(text: str) -> str:
     return "".join(
-        each if each.isprintable() else each.encode("unicode_escape").decode() for each in text
+        char if char.isprintable() else char.encode("unicode_escape").decode() for char in text
     )
 
 
@@ -213,7 +218,7 @@ def _plain(value: object) -> object:
 
 
 def _current_span() -> dict[str, str]:
-    # If this process traces, the module is loaded. Otherwise do not load it.
+    # Avoid importing OpenTelemetry: if this process uses tracing, it is already loaded.
     trace = sys.modules.get("opentelemetry.trace")
     if trace is None:
         return {}

@@ -1,7 +1,7 @@
-"""Everything that differs between Linux and macOS. No other module asks which one it runs on.
+"""Platform-specific code for Linux and macOS. No other module checks the platform.
 
-Other Unix systems get portable defaults. Numbers that Python does not name come from the headers
-cited beside them: Linux's are under include/uapi, and those of macOS in XNU.
+Other Unix systems get portable defaults. Constants that Python does not expose come from the
+headers cited next to them, under include/uapi for Linux and in XNU for macOS.
 """
 
 import contextlib
@@ -25,12 +25,12 @@ _IS_MACOS = sys.platform == "darwin"
 SOCKET_PATH_BYTES_MAX = 107 if _IS_LINUX else 103
 """The size of sun_path, without the final NUL."""
 NO_ID = 2**32 - 1
-"""(uid_t) -1, which is neither a user nor a group."""
+"""(uid_t) -1, which is never a valid user or group ID."""
 CREDENTIALS_OPTION = "LOCAL_PEERCRED" if _IS_MACOS else "SO_PEERCRED"
 
 _UCRED = struct.Struct("iII")  # pid, uid, gid: unix(7)
 _SO_PEERGROUPS = 59  # asm-generic/socket.h
-_GROUPS_BYTES_MAX = 1_024  # the most that Python's getsockopt returns
+_GROUPS_BYTES_MAX = 1_024  # the largest buffer that Python's getsockopt supports
 _DEFAULT_OVERFLOW_ID = 65_534  # user_namespaces(7)
 _SOL_LOCAL, _LOCAL_PEERCRED, _LOCAL_PEERPID = 0, 1, 2  # bsd/sys/un.h
 _XUCRED = struct.Struct("IIh16I")  # version, uid, number of groups, groups: bsd/sys/ucred.h
@@ -38,10 +38,12 @@ _INT = struct.Struct("i")
 
 
 class PeerCredentials(NamedTuple):
-    """What the kernel reports about the other end of a Unix socket.
+    """The credentials of a Unix socket's peer, as reported by the kernel.
 
-    uid: NO_ID without a peer. gids: the effective group first. has_all_groups: False if the kernel
-    may have left out supplementary groups.
+    Attributes:
+        uid: NO_ID if there is no peer.
+        gids: the effective group comes first.
+        has_all_groups: False if supplementary groups may be missing.
     """
 
     uid: int
@@ -63,14 +65,14 @@ def peer_credentials(connection: socket.socket) -> PeerCredentials:
         return PeerCredentials(uid, tuple(gids[:count]), count < len(gids))
     _, uid, gid = _ucred(connection)
     try:
-        more = connection.getsockopt(socket.SOL_SOCKET, _SO_PEERGROUPS, _GROUPS_BYTES_MAX)
+        groups = connection.getsockopt(socket.SOL_SOCKET, _SO_PEERGROUPS, _GROUPS_BYTES_MAX)
     except OSError:  # more than 256 groups, or a kernel before 4.13
         return PeerCredentials(uid, (gid,), False)
-    return PeerCredentials(uid, (gid, *struct.unpack(f"{len(more) // 4}I", more)), True)
+    return PeerCredentials(uid, (gid, *struct.unpack(f"{len(groups) // 4}I", groups)), True)
 
 
 def peer_pid(connection: socket.socket) -> int:
-    """Return the process at the other end of a Unix socket. Raises OSError."""
+    """Return the PID of a Unix socket's peer. Raises OSError."""
     if _IS_MACOS:
         return _option(connection, _SOL_LOCAL, _LOCAL_PEERPID, _INT)[0]
     return _ucred(connection)[0]
@@ -82,17 +84,18 @@ def _ucred(connection: socket.socket) -> tuple[int, ...]:
     return _option(connection, socket.SOL_SOCKET, socket.SO_PEERCRED, _UCRED)
 
 
-def _option(sock: socket.socket, level: int, option: int, form: struct.Struct) -> tuple[int, ...]:
-    packed = sock.getsockopt(level, option, form.size)
-    if len(packed) != form.size:
+def _option(sock: socket.socket, level: int, option: int, layout: struct.Struct) -> tuple[int, ...]:
+    packed = sock.getsockopt(level, option, layout.size)
+    if len(packed) != layout.size:
         raise OSError("truncated result")
-    return form.unpack(packed)
+    return layout.unpack(packed)
 
 
 @cache
 def overflow_id(kind: str) -> int:
-    """Return the "uid" or "gid" that stands for all those that are not mapped into this user
-    namespace, or NO_ID if all are mapped.
+    """Return the "uid" or "gid" shown for IDs that are not mapped into this user namespace.
+
+    Returns NO_ID if all IDs are mapped.
     """
     if not _IS_LINUX:
         return NO_ID
@@ -108,7 +111,7 @@ def overflow_id(kind: str) -> int:
 # --- UDP ------------------------------------------------------------------------------------------
 
 Ancillary = tuple[int, int, bytes]
-"""A control message of sendmsg and recvmsg: level, type and data."""
+"""A sendmsg or recvmsg control message: level, type and data."""
 
 UDP_SEGMENT, UDP_GRO = 103, 104  # linux/udp.h
 _IP_MTU, _IPV6_MTU = 14, 24  # linux/in.h, linux/in6.h
@@ -124,24 +127,25 @@ else:  # linux/in.h, linux/in6.h
 
 
 def _try_option(sock: socket.socket, level: int, option: int, value: int) -> None:
-    if _IS_LINUX or _IS_MACOS:  # elsewhere the numbers mean something else
+    if _IS_LINUX or _IS_MACOS:  # option numbers differ on other systems
         with contextlib.suppress(OSError):
             sock.setsockopt(level, option, value)
 
 
 def forbid_fragments(sock: socket.socket) -> None:
-    """Have packets that are too large for their path dropped (RFC 9000, section 14).
+    """Set the Don't Fragment bit, so that oversized packets are dropped (RFC 9000, section 14).
 
-    Otherwise probes of larger sizes arrive in fragments, and so does every full packet after them.
+    Otherwise MTU probes would succeed through fragmentation, and every full-size packet after them
+    would be fragmented too.
     """
-    # An IPv6 socket that also takes IPv4 needs both options.
+    # A dual-stack socket needs both options.
     _try_option(sock, socket.IPPROTO_IP, *_IP_DONT_FRAGMENT)
     if sock.family is socket.AF_INET6:
         _try_option(sock, socket.IPPROTO_IPV6, *_IPV6_DONT_FRAGMENT)
 
 
 def enable_segmentation(sock: socket.socket) -> bool:
-    """Turn on UDP_GRO, and return whether the kernel has UDP_SEGMENT (Linux since 4.18)."""
+    """Enable UDP_GRO, and return whether the kernel supports UDP_SEGMENT (Linux 4.18 or later)."""
     if not _IS_LINUX:
         return False
     try:
@@ -153,7 +157,7 @@ def enable_segmentation(sock: socket.socket) -> bool:
 
 
 def report_destinations(sock: socket.socket) -> None:
-    """Have each datagram come with the local address that it was sent to; see `reply_from`."""
+    """Request the local destination address of each received datagram, for `reply_from`."""
     if sock.family is socket.AF_INET6:  # also covers IPv4, as mapped addresses
         _try_option(sock, socket.IPPROTO_IPV6, _IPV6_RECVPKTINFO, 1)
     else:
@@ -161,19 +165,19 @@ def report_destinations(sock: socket.socket) -> None:
 
 
 def reply_from(received: Ancillary) -> tuple[Ancillary, ...]:
-    """Return the control messages that send a reply from the address that `received` reports.
+    """Return the control messages that send a reply from the local address in `received`.
 
-    They leave the interface to the routing table, because the way back may be another one.
+    The routing table picks the interface, because the return route may use a different one.
     """
     level, kind, data = received
     if (level, kind) == (socket.IPPROTO_IP, _IP_PKTINFO):
-        address = data[8:12]  # in_pktinfo: interface, source of a reply, destination
+        address = data[8:12]  # in_pktinfo: interface, local address, destination
     elif (level, kind) == (socket.IPPROTO_IPV6, _IPV6_PKTINFO):
         address = data[:16]  # in6_pktinfo: address, interface
         if not address.startswith(_IPV4_MAPPED):
             is_link_local = address[0] == 0xFE and address[1] & 0xC0 == 0x80
             return ((level, kind, data if is_link_local else address + bytes(4)),)
-        # macOS ignores IPV6_PKTINFO for a packet that leaves as IPv4.
+        # macOS ignores IPV6_PKTINFO for packets sent as IPv4.
         address = address[12:]
     else:
         return ()
@@ -206,32 +210,32 @@ def buffer_bytes(sock: socket.socket, option: int) -> int:
 SLEEP_CLOCK: int | None = getattr(
     time, "CLOCK_MONOTONIC_RAW" if _IS_MACOS else "CLOCK_BOOTTIME", None
 )
-"""A clock like that of `time.monotonic` that also runs while the machine is suspended."""
+"""A monotonic clock that, unlike `time.monotonic`, keeps running during system suspend."""
 
 _F_FULLFSYNC = 51  # bsd/sys/fcntl.h
-_TIMEX = struct.Struct("Illlli")  # struct timex up to its status, the same on both systems
+_TIMEX = struct.Struct("Illlli")  # struct timex up to `status`; identical on both systems
 _STA_UNSYNC = 0x0040
 
 
 def sync(descriptor: int) -> None:
-    """Write a file or directory to permanent storage. Raises OSError."""
+    """Flush a file or directory to permanent storage. Raises OSError."""
     if _IS_MACOS:
-        # Its fsync leaves the data in the drive's cache.
+        # On macOS, fsync leaves the data in the drive's cache.
         try:
             fcntl.fcntl(descriptor, _F_FULLFSYNC)
             return
         except OSError as error:
-            # Some file systems do not have it.
+            # Some file systems do not support F_FULLFSYNC.
             if error.errno not in (errno.ENOTSUP, errno.ENOTTY, errno.EINVAL):
                 raise
     os.fsync(descriptor)
 
 
 def is_clock_synchronized() -> bool | None:
-    """Whether the kernel says that a time service sets the clock; None if it is unknown."""
+    """Return whether the kernel reports the clock as synchronized (NTP), or None if unknown."""
     import ctypes
 
-    timex = ctypes.create_string_buffer(512)  # zeros ask without changing anything
+    timex = ctypes.create_string_buffer(512)  # modes = 0 makes the call read-only
     try:
         if getattr(ctypes.CDLL(None), "ntp_adjtime" if _IS_MACOS else "adjtimex")(timex) < 0:
             return None
@@ -241,22 +245,22 @@ def is_clock_synchronized() -> bool | None:
 
 
 def peak_rss_mb() -> float:
-    """Return the most memory that this process has had resident, in MiB."""
+    """Return this process's peak resident set size in MiB."""
     return resource.getrusage(resource.RUSAGE_SELF).ru_maxrss / (2**20 if _IS_MACOS else 2**10)
 
 
 def memory_map() -> str:
-    """Return this process's mappings in the format of proc_pid_maps(5), or "" without them."""
+    """Return this process's memory mappings in proc_pid_maps(5) format, or "" if unavailable."""
     return Path("/proc/self/maps").read_text() if _IS_LINUX else ""
 
 
 def process_state(pid: int) -> str:
-    """Return the state of a process as Linux's ps shows it, such as "T" or "D"; "" if unknown."""
+    """Return a process's state as shown by ps on Linux, such as "T" or "D", or "" if unknown."""
     import subprocess
 
     try:
         if _IS_LINUX:
-            # The name before the state may contain any character.
+            # The command name, which precedes the state, may contain any character.
             return Path(f"/proc/{pid}/stat").read_text().rpartition(")")[2].split()[0]
         command = ["/bin/ps", "-o", "state=", "-p", str(pid)]
         state = subprocess.check_output(command, text=True, timeout=1)  # noqa: S603
@@ -265,7 +269,7 @@ def process_state(pid: int) -> str:
     return state.strip()[:1].replace("U", "D")
 
 
-# --- commands that error messages suggest ---------------------------------------------------------
+# --- commands suggested in error messages ---------------------------------------------------------
 
 SHOW_CPU = "top -pid {pid}" if _IS_MACOS else "top -p {pid}"
 CREATE_GROUP = "dseditgroup -o create {group}" if _IS_MACOS else "groupadd {group}"
@@ -275,7 +279,7 @@ ADD_TO_GROUP = (
 RAISE_BUFFER = (
     "sysctl -w kern.ipc.maxsockbuf={twice}"
     if _IS_MACOS
-    else "sysctl -w net.core.{which}mem_max={size} (and that line in /etc/sysctl.d/, to stay)"
+    else "sysctl -w net.core.{which}mem_max={size} (add it to /etc/sysctl.d/ to persist)"
 )
 SYNCHRONIZE_CLOCK = (
     "systemsetup -setusingnetworktime on"

@@ -1,1 +1,1 @@
-"""Value types that `Node` and the clients share: messages, members, results and options."""
+"""Value types shared by `Node` and the clients: messages, members, results and options."""

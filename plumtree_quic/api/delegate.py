@@ -1,4 +1,4 @@
-"""What an application hears from its node: the callbacks of Delegate, and cluster events."""
+"""Application notifications: the Delegate callbacks and cluster events."""
 
 from collections.abc import Mapping
 
@@ -11,12 +11,14 @@ from plumtree_quic.observe.losses import Loss
 
 @attrs.frozen
 class ClusterEvent:
-    """Something that happened, for `Node.events`.
+    """An event yielded by `Node.events`.
 
-    kind: the name of the Delegate method for it. node_id: the member that this method gets, or
-    None.
-    at: when this node reported it (`time.monotonic`). detail: the fields of a `Loss` or a security
-    event, and as "data" the `Member.data` of a member that has joined or changed.
+    Attributes:
+        kind: the name of the corresponding Delegate method.
+        node_id: the member passed to that method, or None.
+        at: when this node reported the event (`time.monotonic`).
+        detail: the fields of a `Loss` or security event. For a member that joined or was updated,
+            the key "data" holds its `Member.data`.
 
     Example::
 
@@ -32,12 +34,13 @@ class ClusterEvent:
 
 
 class Delegate:
-    """Override the callbacks that your application needs.
+    """Base class for application callbacks. Override the methods you need.
 
-    A node calls these methods on its event loop. They must be plain methods that do not block:
-    begin slow work in a task or a thread, and answer slow requests with `Node.handler` instead of
-    `on_request`. The node refuses a delegate with an `async def` among them, and finds most
-    misspelt names. An `Exception` in a callback is logged and counted, and the node goes on.
+    Callbacks run on the node's event loop, so they must be synchronous and must not block. Move
+    slow work to a task or thread, and serve slow requests with `Node.handler` instead of
+    `on_request`. `Node` rejects a delegate with an `async def` callback, and detects most
+    misspelled names. An `Exception` in a callback is logged and counted, and the node keeps
+    running.
 
     Example::
 
@@ -50,79 +53,79 @@ class Delegate:
     """
 
     def on_deliver(self, message: Message) -> None:
-        """A message of another member arrived."""
+        """A message from another member was delivered."""
 
     def on_member_joined(self, node_id: NodeId) -> None:
-        """A member is alive that was unknown, had failed or had left."""
+        """A new member joined, or one that had failed or left came back."""
 
     def on_member_left(self, node_id: NodeId) -> None:
-        """A member left the cluster, or was dropped because its identity has more than
-        `max_instances`.
-        """
+        """A member left the cluster, or was evicted because its identity exceeds `max_instances`."""
 
     def on_member_failed(self, node_id: NodeId) -> None:
-        """A member was suspected and has not refuted that in time."""
+        """A suspected member did not refute the suspicion in time."""
 
     def on_member_updated(self, node_id: NodeId) -> None:
-        """A member is suspected no more, has another address, zone or data, or was restarted before
-        it had left or failed.
+        """A member refuted a suspicion, or changed its address, zone or metadata.
+
+        Also called when a member restarts without having been seen to leave or fail.
         """
 
     def on_member_suspected(self, node_id: NodeId) -> None:
-        """A member is suspected because it does not answer. It may still refute that."""
+        """A member is not responding and is suspected of having failed. It may still refute this."""
 
     def on_member_left_behind(self, node_id: NodeId) -> None:
-        """`broadcast()` no longer waits for this member, which was too slow for too long."""
+        """A member has lagged for too long, so `broadcast()` no longer waits for it."""
 
     def on_member_caught_up(self, node_id: NodeId) -> None:
-        """A member that was left behind keeps up again, and `broadcast()` waits for it."""
+        """A lagging member has caught up, so `broadcast()` waits for it again."""
 
     def on_fell_behind(self, origin: NodeId) -> None:
-        """The publisher `origin` no longer waits for this node, which lacks messages of it."""
+        """This node is lagging, so the publisher `origin` no longer waits for it."""
 
     def on_eager_promotion(self, node_id: NodeId) -> None:
-        """This node pushes messages to this peer from now on."""
+        """This peer became an eager peer: this node now pushes messages to it."""
 
     def on_lazy_demotion(self, node_id: NodeId) -> None:
-        """This node only announces messages to this peer from now on."""
+        """This peer became a lazy peer: this node now only announces messages to it (IHAVE)."""
 
     def on_graft_sent(self, node_id: NodeId) -> None:
-        """This node asked this peer for missing messages, or to push those of an origin."""
+        """This node sent a GRAFT, asking this peer for missing messages or to push an origin's."""
 
     def on_prune_sent(self, node_id: NodeId) -> None:
-        """This node asked this peer to stop pushing the messages of an origin."""
+        """This node sent a PRUNE, asking this peer to stop pushing an origin's messages."""
 
     def on_graft_failed(self, origin: NodeId | None) -> None:
-        """This node has given up asking for some announced messages of this origin. Anti-entropy,
-        if it is on, still looks for them.
+        """This node gave up requesting some announced messages from this origin.
+
+        Anti-entropy, if enabled, can still recover them.
         """
 
     def on_loss(self, loss: Loss) -> None:
-        """Messages may be lost or late. For one reason, this is called at most every 10 s."""
+        """Messages may have been lost or delayed. Called at most once every 10 s per reason."""
 
     def on_security_event(self, kind: str, fields: Mapping[str, object]) -> None:
-        """A security event, such as a refused link.
+        """A security event occurred, such as a rejected link.
 
-        Text of peers in `fields` has no control characters.
+        Peer-supplied text in `fields` contains no control characters.
         """
 
     def on_direct(self, sender: NodeId, payload: bytes) -> None:
-        """`sender` sent a message to this node alone (`Node.send`)."""
+        """`sender` sent this node a direct message with `Node.send`."""
 
     def on_request(self, sender: NodeId, payload: bytes) -> bytes:
-        """Answer a request (`Node.request`): return the reply.
+        """Handle a `Node.request` that names no handler, and return the reply.
 
-        If this raises an exception or does not return bytes, the sender gets a RemoteError with the
-        name and text of the exception, up to 1,024 bytes. If you do not override it, the sender
-        gets NoHandler. A sender of release 0.1.0 times out in both cases.
+        If this method raises or does not return bytes, the sender gets a RemoteError with the
+        exception's name and message, truncated to 1,024 bytes. If it is not overridden, the sender
+        gets NoHandler. A sender running release 0.1.0 times out in both cases.
         """
         raise NotImplementedError
 
     def validate(self, message: Message) -> bool:
-        """Judge a message of another member before this node forwards it. False refuses its whole
-        bundle.
+        """Return whether to accept and forward a message from another member.
 
-        The pieces of a large message are forwarded as they come. The message is judged when it is
-        complete, maybe more than once.
+        Returning False rejects the whole bundle (batch) that contains the message. The chunks of a
+        large message are forwarded as they arrive; the message is validated after reassembly,
+        possibly more than once.
         """
         raise NotImplementedError

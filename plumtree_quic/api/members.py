@@ -1,4 +1,4 @@
-"""What a node reports of its cluster: members, links, and its place in each tree."""
+"""A node's view of the cluster: members, links and broadcast trees."""
 
 from collections.abc import Iterable, Mapping
 from typing import Any
@@ -13,11 +13,13 @@ from plumtree_quic.messages import MemberState
 
 @attrs.frozen
 class Member:
-    """A member of the cluster, as this node knows it.
+    """A cluster member, as seen by this node.
 
-    meta: the bytes of `data`. handlers: the names by which it answers requests.
-    policy_digest: 16 hex digits that are equal on members with the same policy and revocations, as
-    they report them; "" before release 0.3.0.
+    Attributes:
+        meta: the encoded form of `data`.
+        handlers: the names of the member's RPC handlers.
+        policy_digest: a self-reported hash (16 hex digits) of the member's policy and revocations.
+            Empty for releases before 0.3.0.
 
     Example::
 
@@ -36,7 +38,7 @@ class Member:
 
     @property
     def data(self) -> Mapping[str, Any]:
-        """The values that the member has spread with `Node.describe`; {} until they arrive."""
+        """The metadata that the member set with `Node.describe`, or {} until it arrives."""
         return wire.read_data(self.meta)
 
 
@@ -44,16 +46,17 @@ class Member:
 class Peer:
     """A link to another member.
 
-    eager: whether this node pushes the messages of at least one origin on it. rtt_s: the smoothed
-    round trip.
-    score: 1 / (1 + the mean milliseconds of a frame there and back, lost packets included).
-    zone: the peer's; "" for none, or while it is unknown.
-    version: the wire version of this link, like "1.0": that of its older end.
-    undialable: the "ip:port" that the peer advertises, if its link comes from another one, and this
-    node could not dial it; or "".
-    engine: the packet engine of this link, like "qh3".
-    key_exchange: the TLS group of this link: the post-quantum "X25519MLKEM768", or "X25519" with
-    releases before 0.3.0.
+    Attributes:
+        eager: whether this node pushes at least one origin's messages over this link.
+        rtt_s: the smoothed round-trip time.
+        score: 1 / (1 + a frame's mean round-trip time in milliseconds, including retransmissions).
+        zone: the peer's zone, or "" if it has none or it is not known yet.
+        version: the negotiated wire version, such as "1.0". The older end determines it.
+        undialable: the peer's advertised "ip:port", if the peer connected from a different address
+            and this node could not dial the advertised one. Otherwise "".
+        engine: the link's packet engine, such as "qh3".
+        key_exchange: the TLS key exchange group: the post-quantum "X25519MLKEM768", or "X25519"
+            with releases before 0.3.0.
 
     Example::
 
@@ -75,13 +78,15 @@ class Peer:
 
 @attrs.frozen
 class Branch:
-    """This node's place in the tree along which the messages of one origin travel.
+    """This node's position in one origin's broadcast tree.
 
-    parent: the peer from which this node expects the messages; None for the node's own, and while
-    there is no such peer.
-    children: the peers to which this node pushes them.
-    hops: how many links the last accepted live message crossed, 0 for the node's own. age_s: how
-    many seconds ago it came.
+    Attributes:
+        parent: the peer that this node expects the messages from. None if there is no such peer, or
+            if this node is the origin.
+        children: the peers that this node pushes the messages to.
+        hops: the hop count of the last accepted live (not replayed) message. 0 if this node is the
+            origin.
+        age_s: seconds since that message arrived.
 
     Example::
 
@@ -97,10 +102,10 @@ class Branch:
 
 
 def check_among(among: object) -> tuple[NodeId, ...] | None:
-    """Take members, or their ids. None: all of them."""
+    """Convert an `among` argument to unique node IDs. None means all members."""
     if among is None:
         return None
     if isinstance(among, str | bytes | Member) or not isinstance(among, Iterable):
         raise refuse("among", among, "a list of members, like node.members(identity=...)")
-    ids = (each.node_id if isinstance(each, Member) else each for each in among)
-    return tuple(dict.fromkeys(check_node_id("among", each) for each in ids))
+    ids = (item.node_id if isinstance(item, Member) else item for item in among)
+    return tuple(dict.fromkeys(check_node_id("among", item) for item in ids))

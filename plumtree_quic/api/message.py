@@ -1,4 +1,4 @@
-"""What an application reads: the messages of a bundle, and the gaps between them."""
+"""The Message and Gap types that subscribers receive, and helpers to build messages."""
 
 from collections.abc import Awaitable, Callable, Coroutine, Generator, Mapping, Sequence
 from typing import Any, NoReturn
@@ -18,13 +18,14 @@ def _packed(headers: Mapping[str, str] | bytes) -> bytes:
 
 @attrs.frozen
 class Message:
-    """One delivered message.
+    """A delivered message.
 
-    origin: the node that broadcast it. epoch, seq: with `origin` they are the message's `id`.
-    hops: how many links the message crossed; often 0 in `validate`. received_at: when it arrived,
-    or was read again from the store (`time.monotonic`). redelivered: an earlier reader may have got
-    this message without acknowledging it. trace: the W3C ``traceparent`` that its origin gave it,
-    or None.
+    Attributes:
+        origin: the node that published it. Together with `epoch` and `seq`, this forms its `id`.
+        hops: the number of links it crossed. Often 0 in `Delegate.validate`.
+        received_at: when it arrived or was read back from the store (`time.monotonic`).
+        redelivered: whether an earlier subscription may have received it without acknowledging it.
+        trace: the W3C ``traceparent`` set by the origin, or None.
 
     Example::
 
@@ -49,43 +50,42 @@ class Message:
     _headers: bytes = attrs.field(default=b"", converter=_packed, repr=False)
 
     def ack(self) -> Awaitable[None]:
-        """Acknowledge this message, so that later subscriptions with ack="manual" and this name do
-        not get it at this node.
+        """Acknowledge the message, so that this node does not redeliver it under the same name.
 
-        You need not await the result. With a durable store, await it to be certain that the
-        acknowledgement survives a crash of the process.
+        Awaiting the result is optional. With a durable store, await it to be sure that the
+        acknowledgment survives a process crash.
 
         Raises:
             LocalProtocolError: the message did not come from a subscription with ack="manual" in
-                this process. A subscription of a `Client` must still be open, and can acknowledge
-                only the newest 16,384 messages that wait for it.
-            NodeClosed: the node was shut down before the store had written the acknowledgement.
-            LinkError, ReplyLost, TimedOut: a `Client` was closed or lost its node before that, or
-                got no answer. The message may come again.
+                this process. With a `Client`, the subscription must still be open, and only the
+                newest 16,384 unacknowledged messages can be acknowledged.
+            NodeClosed: the node shut down before the store wrote the acknowledgment.
+            LinkError, ReplyLost, TimedOut: a `Client` was closed, lost its connection to the node,
+                or got no response. The message may be redelivered.
         """
         if self._acknowledge is None:
             raise LocalProtocolError(
-                'nothing waits for ack() here: subscribe with ack="manual" to acknowledge messages'
+                'this message cannot be acknowledged: ack() requires subscribing with ack="manual"'
             )
         return self._acknowledge()
 
     @property
     def headers(self) -> Mapping[str, str]:
-        """The headers that its origin gave the message; {} without any."""
+        """The headers set by the publisher, or {} if there are none."""
         return wire.read_headers(self._headers) if self._headers else {}
 
     @property
     def id(self) -> MessageId:
-        """The unique name of the message."""
+        """The unique ID of the message."""
         return MessageId(self.origin, self.epoch, self.seq)
 
     def __reduce__(self) -> tuple[type["Message"], tuple[object, ...]]:
-        """Pickle the message. `ack` works only in the process of its node."""
-        values = [getattr(self, each.name) for each in attrs.fields(Message)]
+        """Pickle the message. `ack` only works in the process that received it."""
+        values = [getattr(self, field.name) for field in attrs.fields(Message)]
         *values, acknowledge, headers = values
-        # A process with release 0.1.0 can read a message without headers.
-        more = (headers,) if headers else ()
-        return Message, (*values, acknowledge and _acknowledge_elsewhere, *more)
+        # Omit empty headers, so that release 0.1.0 can unpickle the message.
+        optional = (headers,) if headers else ()
+        return Message, (*values, acknowledge and _acknowledge_elsewhere, *optional)
 
     def __copy__(self) -> "Message":
         return self
@@ -93,8 +93,9 @@ class Message:
 
 @attrs.frozen
 class Gap:
-    """Messages `first` to `last` of (origin, epoch), of any topic, did not arrive in time for their
-    place in the order. This subscription leaves them out.
+    """A range of messages that did not arrive in time and that a FIFO subscription skipped.
+
+    It covers sequence numbers `first` to `last` of (`origin`, `epoch`), regardless of topic.
     """
 
     origin: NodeId
@@ -105,7 +106,7 @@ class Gap:
 
 def _acknowledge_elsewhere() -> NoReturn:
     raise LocalProtocolError(
-        "this message came from another process: acknowledge it there, where its node runs"
+        "this message came from another process: acknowledge it in the process that received it"
     )
 
 
@@ -114,23 +115,23 @@ class _Draft(Draft, Message):
 
 
 def open_messages(bundle: Bundle, origin: NodeId, hops: int, received_at: float) -> list[Message]:
-    """Return the messages of a bundle. Raises WireError when its body is malformed."""
+    """Decode the messages in a bundle. Raises WireError if its body is malformed."""
     epoch, seq = bundle.epoch, bundle.first
     messages: list[Message] = []
     for topic, payload in wire.open_bundle(bundle):
-        made: Any = _Draft()
-        made.origin = origin
-        made.epoch = epoch
-        made.seq = seq
-        made.topic = topic
-        made.payload = payload
-        made.hops = hops
-        made.received_at = received_at
-        made.redelivered = False
-        made.trace = made._acknowledge = None
-        made._headers = b""
-        made.__class__ = Message
-        messages.append(made)
+        draft: Any = _Draft()
+        draft.origin = origin
+        draft.epoch = epoch
+        draft.seq = seq
+        draft.topic = topic
+        draft.payload = payload
+        draft.hops = hops
+        draft.received_at = received_at
+        draft.redelivered = False
+        draft.trace = draft._acknowledge = None
+        draft._headers = b""
+        draft.__class__ = Message
+        messages.append(draft)
         seq += 1
     annotate(messages, bundle)
     return messages
@@ -140,25 +141,25 @@ def with_ack(
     message: Message, acknowledge: Callable[[], Awaitable[None]], *, redelivered: bool
 ) -> Message:
     """Return a copy of this message whose `ack` calls `acknowledge`."""
-    made: Any = _Draft()
-    made.origin = message.origin
-    made.epoch = message.epoch
-    made.seq = message.seq
-    made.topic = message.topic
-    made.payload = message.payload
-    made.hops = message.hops
-    made.received_at = message.received_at
-    made.redelivered = redelivered
-    made.trace = message.trace
-    made._headers = message._headers
-    made._acknowledge = acknowledge
-    made.__class__ = Message
-    given: Message = made
-    return given
+    draft: Any = _Draft()
+    draft.origin = message.origin
+    draft.epoch = message.epoch
+    draft.seq = message.seq
+    draft.topic = message.topic
+    draft.payload = message.payload
+    draft.hops = message.hops
+    draft.received_at = message.received_at
+    draft.redelivered = redelivered
+    draft.trace = message.trace
+    draft._headers = message._headers
+    draft._acknowledge = acknowledge
+    draft.__class__ = Message
+    result: Message = draft
+    return result
 
 
 class AlreadyDone:
-    """What `Message.ack` returns in a thread: there is nothing left to await."""
+    """A completed awaitable, returned by a blocking `Message.ack`."""
 
     def __await__(self) -> Generator[Any, None, None]:
         yield from ()
@@ -169,10 +170,11 @@ def with_blocking_ack(
     wait: Callable[[Coroutine[Any, Any, None]], object],
     is_on_loop: Callable[[], bool] = lambda: False,
 ) -> Message:
-    """Return a copy of this message whose `ack` blocks until the acknowledgement is safe.
+    """Return a copy of this message whose `ack` blocks until the acknowledgment is stored.
 
-    wait: runs a coroutine on the loop of the message, and returns when it is done. is_on_loop:
-    whether the caller runs on this loop, and so must not block.
+    Args:
+        wait: runs a coroutine to completion on the message's event loop.
+        is_on_loop: returns whether the caller is on that loop, and so must not block.
     """
 
     async def acknowledge() -> None:
@@ -188,14 +190,14 @@ def with_blocking_ack(
 
 
 def annotate(messages: Sequence[Message], bundle: Bundle) -> None:
-    """Add traces and headers to new messages of `bundle`, which nobody has seen yet."""
+    """Attach the bundle's traces and headers. Mutates `messages`, so call it before delivery."""
     extras = bundle.extras
     if extras.traces:
         traces = wire.traces_of(bundle)
-        for each in messages:
-            if each.seq in traces:
-                object.__setattr__(each, "trace", wire.traceparent(traces[each.seq]))
+        for message in messages:
+            if message.seq in traces:
+                object.__setattr__(message, "trace", wire.traceparent(traces[message.seq]))
     if extras.has_headers:
         headers = wire.headers_of(bundle)
-        for each in messages:
-            object.__setattr__(each, "_headers", headers.get(each.seq, b""))
+        for message in messages:
+            object.__setattr__(message, "_headers", headers.get(message.seq, b""))

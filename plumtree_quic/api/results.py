@@ -1,4 +1,4 @@
-"""What `request_all` and `request_any_reply` return for a member."""
+"""Result types: `Reply` for requests, and `Coverage` for broadcast confirmations."""
 
 import attrs
 
@@ -8,9 +8,10 @@ from plumtree_quic.ids import NodeId
 
 @attrs.frozen
 class Reply:
-    """One member's answer to `request_all` or `request_any_reply`.
+    """One member's reply to `request_all` or `request_any_reply`.
 
-    error: what `Node.request` would raise; None with an answer.
+    Attributes:
+        error: the exception that `Node.request` would have raised, or None on success.
 
     Example::
 
@@ -24,7 +25,7 @@ class Reply:
 
     @property
     def payload(self) -> bytes:
-        """The answer. Raises `error` when there is none."""
+        """The reply's payload. Raises `error` if the request failed."""
         if self.error is not None:
             raise self.error
         return self._payload
@@ -32,10 +33,13 @@ class Reply:
 
 @attrs.frozen
 class Coverage:
-    """Which living members have a message.
+    """Delivery confirmation: which live members have received a message.
 
-    count: how many have confirmed it, even if they refused it. missing: the others. This is no
-    proof: a member that passes answers on could invent some.
+    This is not cryptographic proof, because a member that relays confirmations could forge them.
+
+    Attributes:
+        count: the number of members that confirmed receipt, including any that rejected it.
+        missing: the members that have not confirmed it.
 
     Example::
 

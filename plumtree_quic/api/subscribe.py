@@ -1,7 +1,4 @@
-"""Checks the arguments of `Node.subscribe`.
-
-Logs that a subscription drops messages: one of a node, or of a program that uses it.
-"""
+"""Subscription options and drop logging, shared by `Node` and the clients."""
 
 import datetime
 import logging
@@ -27,28 +24,31 @@ from plumtree_quic.errors import ConfigError
 
 logger = logging.getLogger("plumtree_quic")
 
-# How far a subscription may be behind by default. Guesses.
+# Default buffer limits for a subscription. Not tuned.
 SUBSCRIPTION_MESSAGES_MAX = 262_144
 SUBSCRIPTION_BYTES_MAX = 256 << 20
 
 WhenFull = Literal["wait", "disconnect", "drop_oldest", "drop_newest"]
-"""What happens when a message comes and the buffer is full; see `Node.subscribe`."""
+"""The buffer overflow policy; see `Node.subscribe`."""
 
 Topics = str | Collection[str]
-"""A topic, a pattern, or several of both; see `Node.subscribe`."""
+"""A topic, a pattern, or a collection of these; see `Node.subscribe`."""
 
 OnGap = Callable[[], object]
-"""What is called when messages may be missing; see `Node.subscribe` and `Node.subscriber`."""
+"""Called when messages may have been missed; see `Node.subscribe` and `Node.subscriber`."""
 
 
 @attrs.frozen(kw_only=True)
 class Wanted:
-    """The arguments of `Node.subscribe` after the check.
+    """The validated arguments of `Node.subscribe`.
 
-    topic: one topic or pattern, or several; None for all topics. gap_timeout_s: None for the
-    default. since_ms: milliseconds since 1970; None without `since`.
-    name: "" unless ack="manual". is_stored: whether the subscription reads from the store.
-    uid: the local user whose `name` it is; None for the node's owner.
+    Attributes:
+        topic: one or more topics or patterns, or None for all topics.
+        gap_timeout_s: None for the default.
+        since_ms: Unix time in milliseconds, or None.
+        name: empty unless ack="manual".
+        is_stored: whether the subscription reads from the store.
+        uid: the local user who owns `name`, or None for the node's own user.
     """
 
     topic: str | tuple[str, ...] | None
@@ -81,12 +81,14 @@ class Wanted:
         on_gap: object = None,
         uid: int | None = None,
     ) -> "Wanted":
-        """Check the arguments. Raises ConfigError."""
+        """Validate the arguments. Raises ConfigError."""
         is_manual = check_choice("ack", ack, ("auto", "manual")) == "manual"
         if name is not None or is_manual:
             name = check_text_type("name", name)
         if is_manual and not name:
-            raise ConfigError(f'name={name!r}: ack="manual" needs a name to remember its place by')
+            raise ConfigError(
+                f'name={name!r}: ack="manual" requires a name to store its position under'
+            )
         since_ms = _since_ms(since)
         is_stored = since_ms is not None or is_manual or when_full == "wait"
         if when_full is None:
@@ -94,24 +96,26 @@ class Wanted:
         when_full = check_choice("when_full", when_full, get_args(WhenFull))
         if is_stored and when_full != "wait":
             raise ConfigError(
-                f'when_full={when_full!r}: since and ack="manual" lose nothing; "wait"'
+                f'when_full={when_full!r}: since and ack="manual" require when_full="wait"'
             )
         is_ordered = check_choice("order", order, ("unordered", "fifo")) == "fifo"
         if is_ordered and when_full not in ("wait", "disconnect"):
             raise ConfigError(
-                f'when_full={when_full!r}: order="fifo" has no place for silent holes'
+                f'when_full={when_full!r}: order="fifo" cannot drop messages silently'
             )
         if on_gap is not None:
             check_function("on_gap", on_gap)
             if is_ordered:
-                raise ConfigError('on_gap: order="fifo" has a Gap in the place of what is missing')
+                raise ConfigError(
+                    'on_gap cannot be used with order="fifo", which yields a Gap instead'
+                )
         if gap_timeout is not None:
             if not is_ordered:
-                raise ConfigError('gap_timeout is for order="fifo": nothing else waits for a gap')
-            right = "seconds, 0 or more"
-            gap_timeout = check_number("gap_timeout", gap_timeout, right)
+                raise ConfigError('gap_timeout requires order="fifo"')
+            expected = "seconds, 0 or more"
+            gap_timeout = check_number("gap_timeout", gap_timeout, expected)
             if gap_timeout == float("inf"):
-                raise refuse("gap_timeout", gap_timeout, right)
+                raise refuse("gap_timeout", gap_timeout, expected)
         return cls(
             topic=_topics(topic),
             own=check_flag("own", own),
@@ -128,33 +132,33 @@ class Wanted:
         )
 
 
-def check_store(wanted: Wanted, *, has_store: bool) -> None:
-    """Raise ConfigError for a subscription that reads from a store that does not exist."""
-    if wanted.is_stored and not has_store:
+def check_store(options: Wanted, *, has_store: bool) -> None:
+    """Raise ConfigError if the subscription needs a store and the node has none."""
+    if options.is_stored and not has_store:
         raise ConfigError(
             'since, ack="manual" and when_full="wait" read from the store, and this node has '
             "none: pass store= (MemoryStore, SqliteStore) or set storage.enabled"
         )
 
 
-def _topics(given: object) -> str | tuple[str, ...] | None:
-    """Check topics and patterns. Each pattern that is a valid topic matches at least itself."""
-    if given is None:
+def _topics(value: object) -> str | tuple[str, ...] | None:
+    """Validate topics and patterns. A pattern that is a valid topic always matches itself."""
+    if value is None:
         return None
-    if isinstance(given, str | bytes | bytearray) or not isinstance(given, Collection):
-        topic = _topic(given)
+    if isinstance(value, str | bytes | bytearray) or not isinstance(value, Collection):
+        topic = _topic(value)
         _warn_of_foreign_syntax([topic])
         return topic
-    if not given:
-        raise ConfigError(f"topic={given!r} matches no topic; None stands for all of them")
-    if len(given) > SUBSCRIPTION_PATTERNS_MAX:
+    if not value:
+        raise ConfigError(f"topic={value!r} matches no topic; pass None for all topics")
+    if len(value) > SUBSCRIPTION_PATTERNS_MAX:
         raise ConfigError(
-            f"topic has {len(given):,} entries: the limit is {SUBSCRIPTION_PATTERNS_MAX:,} topics "
+            f"topic has {len(value):,} entries: the limit is {SUBSCRIPTION_PATTERNS_MAX:,} topics "
             "and patterns per subscription; use wildcards"
         )
-    # A pattern replaces the literal topic of the same text, because it matches that, too.
-    found = sorted(map(_topic, given), key=lambda each: isinstance(each, Topic))
-    topics = tuple(dict.fromkeys(found))
+    # Sort patterns first: a pattern subsumes the literal topic with the same text.
+    patterns_first = sorted(map(_topic, value), key=lambda entry: isinstance(entry, Topic))
+    topics = tuple(dict.fromkeys(patterns_first))
     _warn_of_foreign_syntax(topics)
     return topics
 
@@ -168,9 +172,9 @@ def _warn_of_foreign_syntax(topics: Collection[str]) -> None:
         )
 
 
-def _topic(given: object) -> str:
-    topic = check_topic(given)
-    return Topic(topic) if isinstance(given, Topic) else topic
+def _topic(value: object) -> str:
+    topic = check_topic(value)
+    return Topic(topic) if isinstance(value, Topic) else topic
 
 
 def _since_ms(since: object) -> int | None:
@@ -179,31 +183,32 @@ def _since_ms(since: object) -> int | None:
     if isinstance(since, datetime.datetime):
         if since.tzinfo is None:
             raise ConfigError(
-                f"since={since}: a time without a zone means another moment elsewhere; use "
-                "datetime.datetime.now(datetime.UTC), or seconds since 1970"
+                f"since={since}: a datetime without a time zone is ambiguous; use "
+                "datetime.datetime.now(datetime.UTC), or a Unix timestamp"
             )
         since = since.timestamp()
-    right = "seconds since 1970, 0 or more, and no time to come; or a datetime with a time zone"
-    seconds = check_number("since", since, right)
-    # Clocks may differ, but not by a day. The value may be in milliseconds, for example.
+    expected = (
+        "a Unix timestamp in seconds (0 or more) or a timezone-aware datetime, not in the future"
+    )
+    seconds = check_number("since", since, expected)
+    # Allow a day of clock skew. Anything later is a mistake, such as a value in milliseconds.
     if seconds >= time.time() + 86_400:
-        raise refuse("since", since, right)
+        raise refuse("since", since, expected)
     return int(seconds * 1000)
 
 
-# The log names such a subscription at once, and then at most this often.
 TOLD_EVERY_S = 60.0
 
 
 class DropLog:
-    """The log of one subscription."""
+    """Logs rate-limited warnings about one subscription's dropped messages."""
 
     def __init__(self, topic: object) -> None:
         self._topic = topic
         self._told_at = float("-inf")
 
     def tell(self, behind: int, dropped: int) -> None:
-        """It is `behind` messages behind, and has dropped so many since it began."""
+        """Warn that the subscription is `behind` messages behind, with `dropped` lost in total."""
         now = time.monotonic()
         if now - self._told_at < TOLD_EVERY_S:
             return

@@ -1,8 +1,8 @@
-"""Keeps a forked child away from the nodes that its parent had started.
+"""Fork safety: prevents a child process from using the nodes that its parent started.
 
-The child inherits a copy of each node, without the threads and the event loop that make it work.
-The copy could send nothing, but it would keep the parent's port and store open. So the child closes
-them, and every use of the copy raises an error.
+A child inherits a copy of each node, but not the threads and event loop that drive it. The copy
+cannot send anything, yet it would hold the parent's port and store open. The child therefore closes
+them and disowns the copy, so that any use of it raises an error.
 """
 
 import contextlib
@@ -18,47 +18,47 @@ from typing import Any, NoReturn
 from plumtree_quic.errors import LocalProtocolError
 
 Held = Path | tuple[socket.SocketKind, int]
-"""An open file or Unix socket, by its path; a UDP or TCP socket, by its type and port."""
+"""An open file or Unix socket (by path), or a UDP or TCP socket (by type and port)."""
 
 
 class NotPicklable:
-    """The base of objects that belong to a running node, and so to one process."""
+    """Base class for objects that are tied to a running node, and therefore to one process."""
 
     __slots__ = ()
 
     def __reduce__(self) -> NoReturn:
         raise LocalProtocolError(
-            f"a {type(self).__name__} cannot be sent to another process: it belongs to a node that "
-            "runs here. Send messages and their ids, or make a node there"
+            f"a {type(self).__name__} cannot be sent to another process: it belongs to a node in "
+            "this one. Send messages or their IDs instead, or create a node in the other process"
         )
 
 
-# Linux, macOS and the BSDs list a process's open files here. Without it, try this many numbers.
+# Linux, macOS and the BSDs list open descriptors here. Elsewhere, scan the first _FILES_MAX.
 _OPEN_FILES = "/dev/fd"
 _FILES_MAX = 1_024
 
 _Stop = Callable[[], Iterable[Held] | None]
 
-# By id() of the object, because a subclass in an application may not be hashable. The object and
-# its method's function are kept apart: a WeakMethod's callback can raise when Python 3.14 exits.
+# Keyed by id(), because an application's subclass may be unhashable. The object and function are
+# stored separately, because a WeakMethod's callback can raise during interpreter exit in 3.14.
 _watched: dict[int, tuple[weakref.ref[object], Callable[[Any], Iterable[Held] | None]]] = {}
-# Device and inode of the files that the parent had open when it forked this process.
+# The (device, inode) of each file that the parent had open at the time of the fork.
 _inherited: set[tuple[int, int]] = set()
 
 
 def watch(owner: object, after_fork: _Stop) -> None:
-    """Let future children of this process neither use `owner` nor keep its files open.
+    """Register `owner` to be disowned, and its files closed, in future child processes.
 
-    after_fork: a method of `owner` that the child calls. It returns the open files and sockets of
-      `owner`. If it returns None, the child may use `owner`.
+    `after_fork` is a bound method of `owner` that runs in the child. It returns the files and
+    sockets to close, or None if `owner` remains usable there.
     """
-    number, forget = id(owner), _watched.pop
+    key, unregister = id(owner), _watched.pop
     function = after_fork.__func__  # type: ignore[attr-defined]
-    _watched[number] = (weakref.ref(owner, lambda _: forget(number, None)), function)
+    _watched[key] = (weakref.ref(owner, lambda _: unregister(key, None)), function)
 
 
 def was_open(path: Path) -> bool:
-    """Whether the parent had this file open when it forked this process."""
+    """Return whether the parent had this file open when it forked this process."""
     try:
         status = path.stat()
     except OSError:
@@ -66,88 +66,92 @@ def was_open(path: Path) -> bool:
     return (status.st_dev, status.st_ino) in _inherited
 
 
-def disown(thing: object) -> None:
-    """Let every use of `thing` raise a LocalProtocolError that names the remedy."""
-    kind: Any = type(thing)
-    with contextlib.suppress(TypeError):  # some classes do not allow it
-        thing.__class__ = _refusing(kind, os.getppid())
+def disown(obj: object) -> None:
+    """Make every use of `obj` raise a LocalProtocolError that explains the fix."""
+    cls: Any = type(obj)
+    with contextlib.suppress(TypeError):  # some classes do not allow assigning __class__
+        obj.__class__ = _refusing(cls, os.getppid())
 
 
-def is_disowned(thing: object) -> bool:
-    """Whether `thing` belongs to the parent process. Its `__aexit__` then does nothing, so that a
-    child can leave the parent's `async with` block.
+def is_disowned(obj: object) -> bool:
+    """Return whether `obj` belongs to the parent process.
+
+    If so, its `__aexit__` does nothing, so that a child can exit the parent's `async with` block.
     """
-    return getattr(type(thing), "_is_disowned", False)
+    return getattr(type(obj), "_is_disowned", False)
 
 
 @cache
-def _refusing(kind: type, parent: int) -> type:
-    def refuse(self: object, name: str) -> object:
+def _refusing(cls: type, parent_pid: int) -> type:
+    def getattribute(self: object, name: str) -> object:
         if name.startswith("__"):
             return object.__getattribute__(self, name)
         raise LocalProtocolError(
-            f"this {kind.__name__} works in process {parent} alone, which had started it before "
-            "it forked this one: make and start a node after fork(), with a certificate of its "
-            "own, or leave the work to the parent"
+            f"this {cls.__name__} was started in process {parent_pid} and cannot be used in a "
+            "forked child: create and start a new node after fork(), with its own certificate, "
+            "or leave the work to the parent"
         )
 
-    methods = {"__getattribute__": refuse, "__del__": lambda _self: None}
-    marks = {"__module__": kind.__module__, "_is_disowned": True}
-    return type(kind.__name__, (kind,), {**methods, **marks})
+    methods = {"__getattribute__": getattribute, "__del__": lambda _self: None}
+    attributes = {"__module__": cls.__module__, "_is_disowned": True}
+    return type(cls.__name__, (cls,), {**methods, **attributes})
 
 
 def _after_fork() -> None:
-    held: list[Held] = []
-    for number, (reference, after_fork) in list(_watched.items()):
+    resources: list[Held] = []
+    for key, (reference, after_fork) in list(_watched.items()):
         owner = reference()
         if owner is None:
             continue
-        found: Iterable[Held] | None = ()
-        # The fork may have happened during a start or a shutdown.
+        owned: Iterable[Held] | None = ()
+        # The fork may have happened during startup or shutdown.
         with contextlib.suppress(Exception):
-            found = after_fork(owner)
-        if found is not None:
-            held += found
-            del _watched[number]
+            owned = after_fork(owner)
+        if owned is not None:
+            resources += owned
+            del _watched[key]
             disown(owner)
-    if held:
-        _let_go(held)
+    if resources:
+        _let_go(resources)
 
 
-def _let_go(held: Iterable[Held]) -> None:
-    """Close this process's copies of these files and sockets; the parent's stay open."""
-    paths = [each for each in held if isinstance(each, Path)]
+def _let_go(resources: Iterable[Held]) -> None:
+    """Close this process's copies of these files and sockets. The parent's stay open."""
+    paths = [entry for entry in resources if isinstance(entry, Path)]
     for path in paths:
         with contextlib.suppress(OSError):
             status = path.stat()
             _inherited.add((status.st_dev, status.st_ino))
-    names: set[object] = {*map(str, paths), *(each for each in held if not isinstance(each, Path))}
+    names: set[object] = {
+        *map(str, paths),
+        *(entry for entry in resources if not isinstance(entry, Path)),
+    }
     try:
-        numbers = [int(each) for each in os.listdir(_OPEN_FILES)]
+        fds = [int(entry) for entry in os.listdir(_OPEN_FILES)]
     except OSError:
-        numbers = list(range(_FILES_MAX))
-    nothing = os.open(os.devnull, os.O_RDWR)
-    for number in numbers:
-        # The number may be closed by now, and sockets of other families have other names.
+        fds = list(range(_FILES_MAX))
+    devnull = os.open(os.devnull, os.O_RDWR)
+    for fd in fds:
+        # The descriptor may be closed by now, or be a socket with another address format.
         with contextlib.suppress(OSError, TypeError, IndexError):
-            if number != nothing and _is_among(number, names):
-                # Python's socket object still has this number, and will close it some day. If the
-                # number were free, it could belong to another file by then.
-                os.dup2(nothing, number, inheritable=False)
-    os.close(nothing)
+            if fd != devnull and _is_among(fd, names):
+                # Replace the descriptor instead of closing it. Its Python object will eventually
+                # close this number, which by then could belong to an unrelated file.
+                os.dup2(devnull, fd, inheritable=False)
+    os.close(devnull)
 
 
-def _is_among(number: int, names: set[object]) -> bool:
-    """Whether this open file is one of `_inherited`, or a socket with one of these names."""
-    status = os.fstat(number)
+def _is_among(fd: int, names: set[object]) -> bool:
+    """Return whether `fd` is a file in `_inherited`, or a socket bound to one of `names`."""
+    status = os.fstat(fd)
     if not stat.S_ISSOCK(status.st_mode):
         return (status.st_dev, status.st_ino) in _inherited
-    found = socket.socket(fileno=number)
+    sock = socket.socket(fileno=fd)
     try:
-        name = found.getsockname()
-        return (name if isinstance(name, str) else (found.type, name[1])) in names
+        name = sock.getsockname()
+        return (name if isinstance(name, str) else (sock.type, name[1])) in names
     finally:
-        found.detach()
+        sock.detach()
 
 
 os.register_at_fork(after_in_child=_after_fork)

@@ -1,4 +1,4 @@
-"""An event loop in a thread of its own, and calls from other threads that wait for its results."""
+"""An event loop in a background thread, and blocking calls into a loop from other threads."""
 
 import asyncio
 import threading
@@ -13,11 +13,7 @@ _T = TypeVar("_T")
 
 
 class LoopThread:
-    """Runs an event loop in a new thread, until `stop`.
-
-    Attributes:
-        loop: the event loop.
-    """
+    """Runs an event loop in a new thread until `stop` is called."""
 
     loop: asyncio.AbstractEventLoop
 
@@ -35,45 +31,45 @@ class LoopThread:
         await self._end.wait()
 
     def stop(self) -> None:
-        """Cancel what still runs on the loop, and wait for the end of the thread."""
+        """Cancel the loop's remaining tasks and join the thread."""
         self.loop.call_soon_threadsafe(self._end.set)
         self._thread.join()
 
 
-def wait_for(loop: asyncio.AbstractEventLoop, work: Coroutine[Any, Any, _T]) -> _T:
-    """Run `work` on `loop`, and return its result to this thread. Ctrl-C cancels `work`.
+def wait_for(loop: asyncio.AbstractEventLoop, coro: Coroutine[Any, Any, _T]) -> _T:
+    """Run `coro` on `loop` and block until it completes. Ctrl-C cancels it.
 
     Raises:
-        LocalProtocolError: this thread runs `loop`, which would stand still for ever.
-        NodeClosed: the loop has ended.
+        LocalProtocolError: called from the loop's own thread, which would deadlock.
+        NodeClosed: the loop is closed.
     """
     if running_loop() is loop:
-        work.close()
+        coro.close()
         raise LocalProtocolError(
-            "this call would block the event loop on which the node runs: `await` the same method "
-            "of the Node here, or make this call in another thread (asyncio.to_thread)"
+            "this call would block the node's event loop: `await` the same method on the Node "
+            "instead, or make the call from another thread (asyncio.to_thread)"
         )
     token = blocked_call.set(current_call.get())
     try:
-        future = asyncio.run_coroutine_threadsafe(work, loop)
+        future = asyncio.run_coroutine_threadsafe(coro, loop)
     except RuntimeError:
-        work.close()
-        raise NodeClosed("the event loop of the node has ended")
+        coro.close()
+        raise NodeClosed("the node's event loop is closed")
     finally:
         blocked_call.reset(token)
     try:
         return future.result()
     except CancelledError:
-        raise NodeClosed("the event loop of the node ended during this call")
+        raise NodeClosed("the node's event loop stopped during this call")
     finally:
-        future.cancel()  # does nothing but after Ctrl-C
-        # It holds the error, whose traceback holds this frame. So what the caller drops would stay
-        # until the next garbage collection.
+        future.cancel()  # a no-op except after Ctrl-C
+        # Break the cycle future -> exception -> traceback -> this frame, which would keep the
+        # caller's objects alive until the next garbage collection.
         del future
 
 
 def running_loop() -> asyncio.AbstractEventLoop | None:
-    """Return the event loop that runs in this thread, or None."""
+    """Return the event loop running in this thread, or None."""
     try:
         return asyncio.get_running_loop()
     except RuntimeError:

@@ -1,6 +1,6 @@
-"""Awaits a call of a user function in its own context, and detects when it blocks the event loop.
+"""Runs a user coroutine step by step in its own context, and detects when it blocks the loop.
 
-A task for each call would do the former, but costs two iterations of the loop per message.
+A task per call would also isolate the context, but costs two loop iterations per message.
 """
 
 import asyncio
@@ -15,14 +15,15 @@ import attrs
 from plumtree_quic.concurrency.user_code import Outcome, call, current_call
 
 BLOCKED_S = 0.5
-"""A shorter step may be that of a machine with too little CPU."""
+"""A step that takes longer counts as blocking. Shorter delays may just be CPU contention."""
 
 
 @attrs.frozen
 class Steps:
-    """Awaits `work` in `context`, which is from `isolate`. The result is the outcome of `work`.
+    """Awaits `awaitable` in a context from `isolate`, and returns its `CallOutcome`.
 
-    blocked: gets the duration of each step, from one `await` to the next, that took too long.
+    `on_blocked` is called with the duration of each step (from one `await` to the next) that
+    exceeds BLOCKED_S.
     """
 
     _work: Awaitable[object]
@@ -30,42 +31,45 @@ class Steps:
     _blocked: Callable[[float], None]
 
     def __await__(self) -> Generator[Any, Any, Outcome]:
-        steps = self._work if isinstance(self._work, CoroutineType) else _await(self._work)
-        run, this = self._context.run, self._context[current_call]
-        assert this is not None
-        this.task_id = id(asyncio.current_task())
+        coro = self._work if isinstance(self._work, CoroutineType) else _await(self._work)
+        run, user_call = self._context.run, self._context[current_call]
+        assert user_call is not None
+        user_call.task_id = id(asyncio.current_task())
         error: BaseException | None = None
         while True:
-            began_at = time.monotonic()
+            started_at = time.monotonic()
             try:
-                waits_for = run(steps.send, None) if error is None else run(steps.throw, error)
-            except StopIteration as end:
-                return end.value, None
+                yielded = run(coro.send, None) if error is None else run(coro.throw, error)
+            except StopIteration as stop:
+                return stop.value, None
             except BaseException as raised:
                 return None, raised
             finally:
-                took_s = time.monotonic() - began_at
-                if took_s > BLOCKED_S:
-                    self._blocked(took_s)
+                elapsed_s = time.monotonic() - started_at
+                if elapsed_s > BLOCKED_S:
+                    self._blocked(elapsed_s)
             error = None
             try:
-                yield waits_for
+                yield yielded
             except GeneratorExit:
-                run(steps.close)
+                run(coro.close)
                 raise
             except BaseException as thrown:
                 error = thrown
 
 
 async def call_async(
-    context: Context, blocked: Callable[[float], None], function: Callable[..., Any], *args: object
+    context: Context,
+    on_blocked: Callable[[float], None],
+    function: Callable[..., Any],
+    *args: object,
 ) -> Outcome:
-    """Call `function` on the loop, and await its result with `Steps`."""
-    work, error = call(context, function, *args)
+    """Call `function` on the event loop, and await its result with `Stepper`."""
+    awaitable, error = call(context, function, *args)
     if error is not None:
         return None, error
-    return await Steps(cast("Awaitable[object]", work), context, blocked)
+    return await Steps(cast("Awaitable[object]", awaitable), context, on_blocked)
 
 
-async def _await(work: Awaitable[object]) -> object:
-    return await work
+async def _await(awaitable: Awaitable[object]) -> object:
+    return await awaitable

@@ -1,12 +1,8 @@
-"""Threads for functions of the application. They never keep a process from ending.
+"""Thread helpers: a daemon thread pool for user code, and dedicated threads for file I/O.
 
-At its end, the interpreter waits for every thread of a `ThreadPoolExecutor`. A function that never
-returns would keep the process alive for ever.
-
-Runs slow work on files in threads of its own.
-
-The default executor of the event loop belongs to the application. If its work kept all threads
-busy, a node could neither open its store nor close it.
+`ThreadPoolExecutor` is unsuitable for user code: the interpreter joins its threads at exit, so a
+function that never returns would keep the process alive. The loop's default executor is unsuitable
+for file I/O: if the application saturated it, a node could not open or close its store.
 """
 
 import asyncio
@@ -25,7 +21,7 @@ _T = TypeVar("_T")
 
 
 class Workers(Executor):
-    """Runs functions in up to `threads_max` threads, which start when they are needed."""
+    """A pool of up to `threads_max` daemon threads, started on demand."""
 
     def __init__(self, threads_max: int, name: str) -> None:
         self._threads_max = threads_max
@@ -33,22 +29,22 @@ class Workers(Executor):
         self._work: SimpleQueue[tuple[Future[Any], Callable[[], Any]] | None] = SimpleQueue()
         self._lock = threading.Lock()
         self._threads = 0
-        # Calls that wait or run.
+        # The number of queued and running calls.
         self._calls = 0
         self._is_closed = False
 
     def submit(
-        self, function: Callable[_P, _T], /, *args: _P.args, **options: _P.kwargs
+        self, function: Callable[_P, _T], /, *args: _P.args, **kwargs: _P.kwargs
     ) -> Future[_T]:
-        """Call `function` in a thread.
+        """Schedule `function` to run in a thread.
 
         Raises:
-            RuntimeError: there is no thread, and none can be started. A later call may succeed.
+            RuntimeError: the pool has no threads and cannot start one. A later call may succeed.
         """
         future: Future[_T] = Future()
         with self._lock:
             if self._is_closed:
-                raise RuntimeError(f"the threads of {self._name} have ended")
+                raise RuntimeError(f"the thread pool for {self._name} is shut down")
             if self._threads <= self._calls and self._threads < self._threads_max:
                 try:
                     threading.Thread(target=self._run, name=self._name, daemon=True).start()
@@ -57,31 +53,31 @@ class Workers(Executor):
                     if not self._threads:
                         raise
             self._calls += 1
-            self._work.put((future, partial(function, *args, **options)))
+            self._work.put((future, partial(function, *args, **kwargs)))
         return future
 
     def _run(self) -> None:
         while (item := self._work.get()) is not None:
             future, call = item
             result, error = None, None
-            is_wanted = future.set_running_or_notify_cancel()
-            if is_wanted:
+            should_run = future.set_running_or_notify_cancel()
+            if should_run:
                 try:
                     result = call()
                 except BaseException as raised:
                     error = raised
             with self._lock:
-                # Before the result is set: its receiver may have more work for this thread.
+                # Decrement before setting the result, so that follow-up work can reuse this thread.
                 self._calls -= 1
-            if is_wanted:
+            if should_run:
                 future.set_exception(error) if error is not None else future.set_result(result)
-            # While the thread waits, it holds no argument and no result.
+            # Do not keep arguments or results alive while idle.
             del item, future, call, result, error
-        # For the next thread.
+        # Pass the stop sentinel on to the next thread.
         self._work.put(None)
 
     def shutdown(self, wait: bool = False, *, cancel_futures: bool = True) -> None:  # noqa: ARG002
-        """Begin nothing more. Calls that run go on, and nobody waits for them."""
+        """Cancel queued calls and reject new ones. Does not wait for running calls."""
         with self._lock:
             self._is_closed = True
         with contextlib.suppress(Empty):
@@ -112,40 +108,40 @@ class _OneThread(Executor):
         thread = threading.Thread(target=run, name=self._name)
         try:
             thread.start()
-        except RuntimeError:  # Python 3.12 starts no threads at its end
+        except RuntimeError:  # Python 3.12 cannot start threads during interpreter exit
             run()
         else:
             self.thread = thread
         return result
 
 
-def in_thread(work: Callable[[], _T], name: str) -> asyncio.Future[_T]:
-    """Run `work` in a new thread, and return its future result.
+def in_thread(function: Callable[[], _T], name: str) -> asyncio.Future[_T]:
+    """Run `function` in a new thread, and return a future for its result.
 
-    The interpreter does not end before the thread. Unlike a thread pool, this also works while the
-    interpreter ends: a program may leave its node to `atexit`.
+    The interpreter waits for the thread at exit. Unlike a thread pool, this also works during
+    interpreter shutdown, when `atexit` may be closing a node.
     """
     executor = _OneThread(name)
-    # Through the loop, so that one in virtual time lets its clock wait for the thread.
-    future = asyncio.get_running_loop().run_in_executor(executor, work)
+    # Go through the loop, so that a virtual-time loop can pause its clock for the thread.
+    future = asyncio.get_running_loop().run_in_executor(executor, function)
     if (thread := executor.thread) is not None:
-        # The thread ends now, which takes no time, unless only the caller has given up.
+        # Unless the future was cancelled, the thread is about to exit, so joining is instant.
         future.add_done_callback(lambda done: None if done.cancelled() else thread.join())
     return future
 
 
-async def outlast(work: asyncio.Future[_T], timeout_s: float) -> bool:
-    """Wait until `work` is done, at most `timeout_s` seconds. Return whether it is.
+async def outlast(future: asyncio.Future[_T], timeout_s: float) -> bool:
+    """Wait up to `timeout_s` seconds for `future`, and return whether it is done.
 
-    Cancelling this call does not shorten it. It then raises CancelledError in the end.
+    Cancellation is deferred: CancelledError is raised only after the wait is over.
     """
     cancelled: asyncio.CancelledError | None = None
-    end_by = time.monotonic() + timeout_s
-    while not work.done() and (left_s := end_by - time.monotonic()) > 0:
+    deadline = time.monotonic() + timeout_s
+    while not future.done() and (remaining_s := deadline - time.monotonic()) > 0:
         try:
-            await asyncio.wait([work], timeout=None if left_s == inf else left_s)
+            await asyncio.wait([future], timeout=None if remaining_s == inf else remaining_s)
         except asyncio.CancelledError as error:
             cancelled = error
     if cancelled is not None:
         raise cancelled
-    return work.done()
+    return future.done()

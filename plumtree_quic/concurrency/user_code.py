@@ -1,7 +1,7 @@
-"""Checks and calls the functions that an application registers: handlers and subscribers.
+"""Validates and calls user code: the handlers and subscribers that an application registers.
 
-An `async def` runs on the node's loop, any other function in a thread. If that returns an
-awaitable, as a decorated `async def` does, the loop awaits it.
+An `async def` runs on the node's event loop, and any other function in a thread. If such a function
+returns an awaitable, as a decorated `async def` does, that is awaited on the loop.
 """
 
 import inspect
@@ -11,35 +11,36 @@ from contextvars import Context, ContextVar
 from plumtree_quic.errors import ConfigError, quote
 
 Outcome = tuple[object, BaseException | None]
-"""What a function has returned, or the exception that it has raised."""
+"""A function's (result, exception) pair."""
 
 
 class Call:
     """Identifies one call of a user function.
 
     Attributes:
-        task_id: the id() of the task that awaits it. A reference would make a cycle.
+        task_id: the id() of the task that awaits the call. A reference would create a cycle.
     """
 
     task_id = 0
 
 
 current_call: ContextVar[Call | None] = ContextVar("current_call", default=None)
-"""The call that runs this code, or that has started the task which does."""
+"""The user call that is running this code, or that spawned the current task."""
 blocked_call: ContextVar[Call | None] = ContextVar("blocked_call", default=None)
-"""The call whose thread waits for this task."""
+"""The user call whose thread is blocked on the current task."""
 
 
 def isolate(context: Context) -> Context:
-    """Return a copy of `context` for one call."""
+    """Return a copy of `context` with a new `UserCall` as its `current_call`."""
     context = context.copy()
     context.run(current_call.set, Call())
     return context
 
 
 def call(context: Context, function: Callable[..., object], *arguments: object) -> Outcome:
-    """Call `function` in a context from `isolate`. A future cannot hold every exception, so this
-    returns it.
+    """Call `function` in a context from `isolate`.
+
+    Exceptions are returned rather than raised, because a future cannot hold every exception type.
     """
     try:
         return context.run(function, *arguments), None
@@ -48,60 +49,63 @@ def call(context: Context, function: Callable[..., object], *arguments: object) 
 
 
 def is_awaitable(result: object) -> bool:
-    """As `inspect.isawaitable`, and quick for the usual results."""
+    """Like `inspect.isawaitable`, with a fast path for None and bytes."""
     return result is not None and type(result) is not bytes and inspect.isawaitable(result)
 
 
 def discard(result: object) -> None:
-    """Close a coroutine that will never be awaited, so that Python does not warn of it."""
+    """Close a coroutine that will never be awaited, to avoid Python's warning."""
     if inspect.iscoroutine(result):
         result.close()
 
 
-def check_function(said: str, function: object, *arguments: str) -> bool:
-    """Return whether `function` is an `async def`.
+def check_function(label: str, function: object, *arguments: str) -> bool:
+    """Validate a user function, and return whether it is an `async def`.
 
-    said: what it is to the node, for the error. arguments: the names of what it will be given.
+    Args:
+        label: describes the function in error messages.
+        arguments: the names of the arguments that it will be called with.
 
     Raises:
-        ConfigError: the node cannot call it.
+        ConfigError: the function cannot be called that way.
     """
     if not callable(function):
-        raise ConfigError(f"{said} is {quote(function)}: must be a function")
-    bodies = (function, getattr(function, "__call__", None))  # noqa: B004 - looked at
+        raise ConfigError(f"{label} is {quote(function)}: must be a function")
+    candidates = (function, getattr(function, "__call__", None))  # noqa: B004 - inspected, not a callable() test
     if any(
-        inspect.isgeneratorfunction(each) or inspect.isasyncgenfunction(each) for each in bodies
+        inspect.isgeneratorfunction(candidate) or inspect.isasyncgenfunction(candidate)
+        for candidate in candidates
     ):
-        raise ConfigError(f"{said} has a `yield`, so calling it does nothing: use `return`")
+        raise ConfigError(f"{label} contains `yield`, so calling it does nothing: use `return`")
     try:
         inspect.signature(function).bind(*arguments)
     except TypeError:
-        wanted = f"one argument, {arguments[0]}" if arguments else "no arguments"
-        raise ConfigError(f"{said}: {name_of(function)} must take {wanted}")
+        expected = f"one argument, {arguments[0]}" if arguments else "no arguments"
+        raise ConfigError(f"{label}: {name_of(function)} must take {expected}")
     except ValueError:
-        pass  # written in C, and says nothing of its arguments
-    return any(inspect.iscoroutinefunction(each) for each in bodies)
+        pass  # a C function without a signature
+    return any(inspect.iscoroutinefunction(candidate) for candidate in candidates)
 
 
 def check_decorated(owner: str, topic: object) -> None:
-    """Raise ConfigError for `@node.subscriber` without parentheses. owner: "node" or "client"."""
+    """Raise ConfigError if `@node.subscriber` lacks parentheses. `owner` is "node" or "client"."""
     if callable(topic):
         raise ConfigError(
             f"write @{owner}.subscriber(topic), or @{owner}.subscriber() for all topics: without "
-            "parentheses it gets the function as its topic"
+            "parentheses the function is passed as the topic"
         )
 
 
 def check_handler_decorated(name: object) -> None:
-    """Raise ConfigError for `@node.handler` without parentheses."""
+    """Raise ConfigError if `@node.handler` lacks parentheses."""
     if callable(name):
         raise ConfigError(
-            'write @node.handler("name"): without parentheses it gets the function as its name'
+            'write @node.handler("name"): without parentheses the function is passed as the name'
         )
 
 
 def name_of(function: object) -> str:
-    """Return the name by which a programmer finds `function`."""
+    """Return the qualified name of `function`, for logs and errors."""
     function = getattr(function, "func", function)
     name = getattr(function, "__qualname__", type(function).__qualname__)
     module = getattr(function, "__module__", None)

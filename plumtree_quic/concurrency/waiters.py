@@ -1,20 +1,20 @@
-"""Lets coroutines wait until something has changed."""
+"""A minimal condition variable for asyncio, without a lock."""
 
 import asyncio
 
 
 class Waiters:
-    """Coroutines that wait for the same change, and look again when it has come.
+    """A set of coroutines that wait for a change and then recheck their condition.
 
     Attributes:
-        futures: one for each of them.
+        futures: one per waiting coroutine.
     """
 
     def __init__(self) -> None:
         self.futures: list[asyncio.Future[None]] = []
 
     async def wait(self, timeout_s: float | None = None) -> None:
-        """Return at the next `wake`, or after `timeout_s`."""
+        """Wait for the next `wake`, or until `timeout_s` expires."""
         future = asyncio.get_running_loop().create_future()
         self.futures.append(future)
         try:
@@ -27,7 +27,7 @@ class Waiters:
                 self.futures.remove(future)
 
     def wake(self) -> None:
-        """Let all who wait go on."""
+        """Wake all waiters."""
         for future in self.futures:
             if not future.done():
                 future.set_result(None)

@@ -1,7 +1,6 @@
-"""What an application embeds: `Node`, its subscriptions, and the driver that runs the protocol.
+"""The embeddable node: `Node`, its lifecycle, pub/sub and RPC.
 
-The public names are loaded when a program first uses them. So the parts that need no links can be
-imported without a QUIC stack.
+Public names are imported lazily, so that submodules can be used without loading the QUIC stack.
 """
 
 import importlib
@@ -39,10 +38,10 @@ __all__ = [
     "check_addresses",
 ]
 
-if not TYPE_CHECKING:  # a type checker would take any name for exported
+if not TYPE_CHECKING:  # otherwise type checkers would accept any attribute name
 
     def __getattr__(name: str) -> Any:
         if name not in __all__:
             raise AttributeError(f"module {__name__!r} has no attribute {name!r}")
-        # `plumtree_quic` knows where each name is defined.
+        # The top-level package knows where each name is defined.
         return getattr(importlib.import_module("plumtree_quic"), name)

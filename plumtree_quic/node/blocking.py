@@ -1,12 +1,11 @@
-"""BlockingNode: a Node for programs without asyncio, and for the other threads of those with it.
+"""BlockingNode: a synchronous wrapper of Node, for threads and for programs without asyncio.
 
 ::
 
     with BlockingNode(quic, listen="10.0.0.6:7946", seeds=["10.0.0.5:7946"]) as node:
         node.broadcast(b"payload", topic="orders")
 
-Each method of `Node` needs one line here, with the function that fits it: `_waits`, `_reads`,
-`_runs`, `_registers` or `_iterates`.
+Each `Node` method is exposed by one line that applies the matching `_wrap_*` function.
 """
 
 import asyncio
@@ -54,84 +53,84 @@ _Item_co = TypeVar("_Item_co", covariant=True)
 _END: Any = object()
 
 
-# --- how BlockingNode offers the methods of Node --------------------------------------------------
+# --- method wrappers ------------------------------------------------------------------------------
 
 
 def _offer(method: Any, call: "Callable[[BlockingNode, functools.partial[Any]], Any]") -> Any:
-    """Return a method with the name, the arguments and the docstring of `method`.
+    """Build a BlockingNode method with the name, signature and docstring of `method`.
 
-    It does `call`, which gets the BlockingNode, and the call to make of its Node.
+    The new method passes the BlockingNode and the bound Node call to `call`.
     """
 
     @functools.wraps(method)
-    def offered(self: "BlockingNode", /, *args: Any, **options: Any) -> Any:
-        return call(self, functools.partial(getattr(self._node, method.__name__), *args, **options))
+    def wrapper(self: "BlockingNode", /, *args: Any, **kwargs: Any) -> Any:
+        return call(self, functools.partial(getattr(self._node, method.__name__), *args, **kwargs))
 
-    return offered
+    return wrapper
 
 
 def _waits(
     method: Callable[Concatenate[Node, _P], Coroutine[Any, Any, _T]],
 ) -> "Callable[Concatenate[BlockingNode, _P], _T]":
-    """Offer an `async` method: the caller's thread waits for its result."""
-    offered: Callable[Concatenate[BlockingNode, _P], _T] = _offer(
-        method, lambda node, work: node._wait(work())
+    """Wrap an `async` method so that it blocks the calling thread."""
+    wrapper: Callable[Concatenate[BlockingNode, _P], _T] = _offer(
+        method, lambda node, bound: node._wait(bound())
     )
-    return offered
+    return wrapper
 
 
 def _reads(
     method: Callable[Concatenate[Node, _P], _T],
 ) -> "Callable[Concatenate[BlockingNode, _P], _T]":
-    """Offer a plain method that works on every thread, also while the event loop is blocked."""
+    """Wrap a read-only method that can run on any thread, even while the loop is blocked."""
 
-    def read(node: "BlockingNode", work: "functools.partial[_T]") -> _T:
+    def read(node: "BlockingNode", bound: "functools.partial[_T]") -> _T:
         try:
-            return work()
+            return bound()
         except (KeyError, RuntimeError):
-            # The node has changed its links or members meanwhile. It does not on its own loop.
-            return node._wait(_call(work))
+            # The links or members changed during the read. Retry on the loop, where they cannot.
+            return node._wait(_call(bound))
 
-    offered: Callable[Concatenate[BlockingNode, _P], _T] = _offer(method, read)
-    return offered
+    wrapper: Callable[Concatenate[BlockingNode, _P], _T] = _offer(method, read)
+    return wrapper
 
 
 def _runs(
     method: Callable[Concatenate[Node, _P], _T],
 ) -> "Callable[Concatenate[BlockingNode, _P], _T]":
-    """Offer a plain method that works only on the node's event loop once the node has started."""
-    offered: Callable[Concatenate[BlockingNode, _P], _T] = _offer(
-        method, lambda node, work: node._wait(_call(work))
+    """Wrap a synchronous method that must run on the node's event loop."""
+    wrapper: Callable[Concatenate[BlockingNode, _P], _T] = _offer(
+        method, lambda node, bound: node._wait(_call(bound))
     )
-    return offered
+    return wrapper
 
 
 def _registers(
     method: Callable[Concatenate[Node, _P], _T],
 ) -> "Callable[Concatenate[BlockingNode, _P], _T]":
-    """Offer a method that takes a function, or returns a decorator for one."""
+    """Wrap a method that either registers a function or returns a decorator."""
 
-    def register(node: "BlockingNode", work: "functools.partial[Any]") -> Any:
-        result = node._wait(_call(work))
-        if len(work.args) > 1 or "function" in work.keywords:
+    def register(node: "BlockingNode", bound: "functools.partial[Any]") -> Any:
+        result = node._wait(_call(bound))
+        if len(bound.args) > 1 or "function" in bound.keywords:
             return result
         return lambda function: node._wait(_call(functools.partial(result, function)))
 
-    offered: Callable[Concatenate[BlockingNode, _P], _T] = _offer(method, register)
-    return offered
+    wrapper: Callable[Concatenate[BlockingNode, _P], _T] = _offer(method, register)
+    return wrapper
 
 
 def _iterates(
     method: Callable[Concatenate[Node, _P], AsyncIterator[_T]],
 ) -> "Callable[Concatenate[BlockingNode, _P], Iterator[_T]]":
-    """Offer an iteration with `async for` as one with `for`."""
+    """Wrap a method that returns an async iterator, so that it returns a regular iterator."""
 
-    def iterate(node: "BlockingNode", work: "functools.partial[Any]") -> Iterator[_T]:
-        items = node._wait(_call(work))
+    def iterate(node: "BlockingNode", bound: "functools.partial[Any]") -> Iterator[_T]:
+        items = node._wait(_call(bound))
         return iter(lambda: node._wait(_next(items)), _END)
 
-    offered: Callable[Concatenate[BlockingNode, _P], Iterator[_T]] = _offer(method, iterate)
-    return offered
+    wrapper: Callable[Concatenate[BlockingNode, _P], Iterator[_T]] = _offer(method, iterate)
+    return wrapper
 
 
 def _listed(value: object) -> object:
@@ -141,66 +140,68 @@ def _listed(value: object) -> object:
 def _sends(
     method: Callable[Concatenate[Node, _P], Coroutine[Any, Any, Receipt]],
 ) -> "Callable[Concatenate[BlockingNode, _P], BlockingReceipt]":
-    """Offer a broadcast."""
+    """Wrap a broadcast method, so that it returns a BlockingReceipt."""
 
-    def send(node: "BlockingNode", work: "functools.partial[Any]") -> BlockingReceipt:
-        # A generator may need the caller's thread.
-        args = [_listed(each) for each in work.args]
-        options = {name: _listed(each) for name, each in work.keywords.items()}
-        return BlockingReceipt(node._wait(work.func(*args, **options)), node._wait)
+    def send(node: "BlockingNode", bound: "functools.partial[Any]") -> BlockingReceipt:
+        # Consume iterators here, because a generator may depend on the caller's thread.
+        args = [_listed(value) for value in bound.args]
+        kwargs = {name: _listed(value) for name, value in bound.keywords.items()}
+        return BlockingReceipt(node._wait(bound.func(*args, **kwargs)), node._wait)
 
-    offered: Callable[Concatenate[BlockingNode, _P], BlockingReceipt] = _offer(method, send)
-    return offered
+    wrapper: Callable[Concatenate[BlockingNode, _P], BlockingReceipt] = _offer(method, send)
+    return wrapper
 
 
 def _subscribes(
     method: Callable[Concatenate[Node, _P], "_Reader[_T]"],
 ) -> "Callable[Concatenate[BlockingNode, _P], BlockingSubscription[_T]]":
-    """Offer a subscription."""
+    """Wrap `subscribe`, so that it returns a BlockingSubscription."""
 
     def subscribe(
-        node: "BlockingNode", work: "functools.partial[Any]"
+        node: "BlockingNode", bound: "functools.partial[Any]"
     ) -> "BlockingSubscription[_T]":
-        acks, on_gap = work.keywords.get("ack") == "manual", work.keywords.get("on_gap")
+        manual_ack, on_gap = bound.keywords.get("ack") == "manual", bound.keywords.get("on_gap")
         if on_gap is not None:
             if check_function("on_gap", on_gap):
-                raise ConfigError("on_gap is an `async def`: a thread needs a `def`")
-            # It runs in the thread that reads, so it may use this node.
-            work.keywords["on_gap"] = raise_at_gap
-        return BlockingSubscription(node._wait(_call(work)), node._wait, acks=acks, on_gap=on_gap)
+                raise ConfigError("on_gap is an `async def`: a blocking subscription needs a `def`")
+            # Run on_gap in the reading thread rather than on the loop, so that it can use the node.
+            bound.keywords["on_gap"] = raise_at_gap
+        return BlockingSubscription(
+            node._wait(_call(bound)), node._wait, acks=manual_ack, on_gap=on_gap
+        )
 
-    offered: Callable[Concatenate[BlockingNode, _P], BlockingSubscription[_T]] = _offer(
+    wrapper: Callable[Concatenate[BlockingNode, _P], BlockingSubscription[_T]] = _offer(
         method, subscribe
     )
-    return offered
+    return wrapper
 
 
 def _takes(
-    like: Callable[Concatenate[Any, _P], None],
+    constructor: Callable[Concatenate[Any, _P], None],
 ) -> Callable[[Callable[..., None]], "Callable[Concatenate[BlockingNode, _P], None]"]:
-    """Give a constructor the arguments of another one."""
-    return functools.wraps(like)
+    """Return a decorator that gives a constructor the signature of `constructor`."""
+    return functools.wraps(constructor)
 
 
-async def _call(work: Callable[[], _T]) -> _T:
-    return work()
+async def _call(function: Callable[[], _T]) -> _T:
+    return function()
 
 
 async def _next(items: AsyncIterator[_T]) -> _T:
     return await anext(items, _END)
 
 
-# --- what its methods return ----------------------------------------------------------------------
+# --- return types ---------------------------------------------------------------------------------
 
 
 class _Wait(Protocol):
-    """Waits for the result of work that runs on the node's event loop."""
+    """Runs a coroutine on the node's event loop and blocks until it completes."""
 
-    def __call__(self, work: Coroutine[Any, Any, _T], /) -> _T: ...
+    def __call__(self, coro: Coroutine[Any, Any, _T], /) -> _T: ...
 
 
 class _Reader(Protocol[_Item_co]):
-    """What a `BlockingSubscription` needs of a subscription."""
+    """The subscription interface that `BlockingSubscription` wraps."""
 
     dropped: int
 
@@ -215,7 +216,7 @@ class _Reader(Protocol[_Item_co]):
 
 @attrs.frozen(repr=False)
 class BlockingReceipt(NotPicklable):
-    """The node has accepted a broadcast.
+    """The receipt for an accepted broadcast: the blocking counterpart of `Receipt`.
 
     Example::
 
@@ -229,23 +230,23 @@ class BlockingReceipt(NotPicklable):
 
     @property
     def id(self) -> MessageId:
-        """The id of the message; for `broadcast_many` that of the first one."""
-        # Not a copy: a node that joins may give its first messages a later epoch.
+        """The message ID, or for `broadcast_many` the ID of the first message."""
+        # Do not cache: a joining node may move its first messages to a later epoch.
         return self._receipt.id
 
     def __repr__(self) -> str:
         return f"BlockingReceipt(id={self.id!r})"
 
     def covered(self, enough: int | float = 1.0, timeout: float = 10.0) -> Coverage:
-        """Wait until enough other members have this message, as `Receipt.covered` does."""
+        """Wait until enough other members have confirmed this message. See `Receipt.covered`."""
         return self._wait(self._receipt.covered(enough, timeout))
 
 
 class BlockingSubscription(NotPicklable, Generic[_T]):
-    """The messages of a subscription: ``for message in subscription``.
+    """A blocking subscription. Iterate over it with ``for message in subscription``.
 
-    To end it, leave its `with` block, call `close`, or let your program no longer hold it.
-    `message.ack()` returns when the store has the acknowledgement.
+    It ends when you exit its `with` block, call `close` or drop the last reference to it.
+    `message.ack()` blocks until the store has the acknowledgment.
 
     Example::
 
@@ -256,43 +257,43 @@ class BlockingSubscription(NotPicklable, Generic[_T]):
 
     def __init__(
         self,
-        reader: _Reader[_T],
+        subscription: _Reader[_T],
         wait: _Wait,
         *,
         acks: bool,
         on_gap: Callable[[], object] | None = None,
     ) -> None:
-        self._reader = reader
+        self._reader = subscription
         self._wait = wait
         self._acks = acks
         self._on_gap = on_gap
 
     @property
     def dropped(self) -> int:
-        """How many messages it has dropped to go on with a full buffer."""
+        """The number of messages dropped because the buffer was full."""
         return self._reader.dropped
 
     @property
     def pending(self) -> int:
-        """How many messages are in the buffer, each `Gap` included."""
+        """The number of buffered messages, counting each `Gap` as one."""
         return self._reader.pending
 
     def get(self, timeout: float | None = None) -> _T:
-        """Return the next message, or with order="fifo" a `Gap`.
+        """Return the next message or, with order="fifo", possibly a `Gap`.
 
         Raises:
-            TimedOut: none came within `timeout` seconds.
-            NodeClosed: the subscription has ended, and its buffer is empty.
-            LocalProtocolError: it was ended because the program read too slowly.
-            IdentityConflict: as `Node.run`.
+            TimedOut: nothing arrived within `timeout` seconds.
+            NodeClosed: the subscription has ended and its buffer is empty.
+            LocalProtocolError: the subscription was closed because it was read too slowly.
+            IdentityConflict: see `Node.run`.
         """
         item = self._take(check_timeout(timeout))
         if item is _END:
-            raise NodeClosed("this subscription has ended, and all its messages are read")
+            raise NodeClosed("this subscription has ended and has no unread messages")
         return item
 
     def close(self) -> None:
-        """Receive nothing more. The application can still read what is queued."""
+        """Unsubscribe. Messages that are already buffered can still be read."""
         self._wait(_call(self._reader.close))
 
     def __enter__(self) -> Self:
@@ -329,31 +330,34 @@ class BlockingSubscription(NotPicklable, Generic[_T]):
         return item
 
     async def _next(self, timeout_s: float | None) -> _T:
-        # What is here can be read after the end of the node, too, and so can an error.
+        # Buffered messages and errors must be readable after shutdown, when there is no loop.
         if timeout_s is None or self._reader.pending or not self._reader.is_open:
             return await _next(self._reader)
         with contextlib.suppress(TimeoutError):
             async with asyncio.timeout(timeout_s):
                 return await _next(self._reader)
-        # Not within an `except`: the two errors would hold each other, and this subscription.
-        raise TimedOut(f"no message came within {timeout_s:g} s")
+        # Raised outside `except`: chaining would create a cycle that keeps this object alive.
+        raise TimedOut(f"no message arrived within {timeout_s:g} s")
 
 
 # --- the node -------------------------------------------------------------------------------------
 
 
 class BlockingNode(NotPicklable):
-    """A `Node` whose methods block the calling thread until they have their result.
+    """A synchronous `Node`: each method blocks the calling thread until it completes.
 
-    It takes the arguments of `Node`. The node runs in a thread of its own, from `start` to
-    `shutdown`, and every other thread may call it. But on its event loop, where callbacks of the
-    delegate and each `async def` run, most methods raise LocalProtocolError. At the end of the
-    program the node leaves the cluster by `atexit`. An unhandled SIGTERM skips that. In a child of
-    `multiprocessing`, use `with`. Unread `events` are lost when its thread ends. The `on_gap` of
-    `subscribe` must be a `def`. The iterators of `events` and `request_all` have no `close`: they
-    end when your program no longer holds them.
+    It takes the same arguments as `Node`. From `start` to `shutdown`, the node runs in a background
+    thread and can be called from any other thread. Delegate callbacks and `async def` functions run
+    in the background thread itself, where most methods raise LocalProtocolError.
 
-    `Node.blocking` returns one for a node on an event loop of your program.
+    At interpreter exit, an `atexit` hook leaves the cluster. The hook does not run after an
+    unhandled SIGTERM or in a `multiprocessing` child, so use `with` in a child.
+
+    Unlike with `Node`, the `on_gap` of `subscribe` must be a `def`, and unread `events` are lost
+    when the background thread stops. The iterators returned by `events` and `request_all` have no
+    `close` method; they end when you drop the last reference.
+
+    To wrap a node that runs on your own event loop, use `Node.blocking`.
 
     Example::
 
@@ -364,15 +368,15 @@ class BlockingNode(NotPicklable):
     """
 
     _node: Node
-    # None for a node that runs on the application's event loop, and before the start.
+    # None before `start`, or if the node runs on the application's event loop.
     _thread: LoopThread | None = None
     _is_own = True
-    # Where `start` starts a node that has no thread of its own.
+    # The loop on which `start` starts a node that has no background thread.
     _loop: asyncio.AbstractEventLoop | None = None
 
     @_takes(Node.__init__)
-    def __init__(self, *args: Any, **options: Any) -> None:
-        self._node = Node(*args, **options)
+    def __init__(self, *args: Any, **kwargs: Any) -> None:
+        self._node = Node(*args, **kwargs)
 
     @classmethod
     def from_env(
@@ -383,7 +387,7 @@ class BlockingNode(NotPicklable):
         delegate: Delegate | None = None,
         tracer: "Tracer | None" = None,
     ) -> Self:
-        """Build a node from the PLUMTREE_ variables, as `Node.from_env` does."""
+        """Create a node from PLUMTREE_* environment variables. See `Node.from_env`."""
         return cls._of(Node.from_env(environ, join=join, delegate=delegate, tracer=tracer))
 
     @classmethod
@@ -395,26 +399,28 @@ class BlockingNode(NotPicklable):
         delegate: Delegate | None = None,
         tracer: "Tracer | None" = None,
     ) -> Self:
-        """Build a node from settings that `Settings.read` returned, as `Node.from_settings`."""
+        """Create a node from the result of `Settings.read`. See `Node.from_settings`."""
         return cls._of(Node.from_settings(settings, join=join, delegate=delegate, tracer=tracer))
 
     @classmethod
     def beside(cls, node: Node, loop: asyncio.AbstractEventLoop | None = None) -> Self:
-        """Return `node` for threads other than that of its event loop, as `Node.blocking` does.
+        """Wrap an existing `node` for use from other threads, as `Node.blocking` does.
 
-        loop: the event loop on which `start` starts the node; None: the application starts it.
+        Args:
+            loop: the event loop on which `start` starts the node, or None if the application starts
+                it.
         """
-        made = cls._of(node)
-        made._is_own, made._loop = False, loop
-        return made
+        instance = cls._of(node)
+        instance._is_own, instance._loop = False, loop
+        return instance
 
     @classmethod
     def _of(cls, node: Node) -> Self:
-        made = cls.__new__(cls)
-        made._node = node
-        return made
+        instance = cls.__new__(cls)
+        instance._node = node
+        return instance
 
-    # --- life -----------------------------------------------------------------------------------
+    # --- lifecycle --------------------------------------------------------------------------------
 
     def __enter__(self) -> Self:
         self.start()
@@ -431,14 +437,14 @@ class BlockingNode(NotPicklable):
         self._end(self._node.__aexit__(exc_type, exc, traceback))
 
     def start(self) -> None:
-        """Start the node and its event loop. Raises as `Node.start`."""
+        """Start the node and its event loop. Raises the same errors as `Node.start`."""
         if self._loop is not None:
             wait_for(self._loop, self._node.start())
             return
         if not self._is_own:
             raise LocalProtocolError("start this node on its event loop: `async with node`")
         if self._thread is not None:
-            raise LocalProtocolError("this node was started before")
+            raise LocalProtocolError("this node has already been started")
         self._thread = LoopThread()
         try:
             wait_for(self._thread.loop, self._node.start())
@@ -448,17 +454,17 @@ class BlockingNode(NotPicklable):
         atexit.register(self._leave_at_exit)
 
     def shutdown(self) -> None:
-        """Close the node, as `Node.shutdown` does, and end its thread."""
+        """Close the node as `Node.shutdown` does, and stop its background thread."""
         self._end(self._node.shutdown())
 
-    def _end(self, work: Coroutine[Any, Any, None]) -> None:
-        """Run the last `work` of the node, and end its thread if it has one."""
+    def _end(self, coro: Coroutine[Any, Any, None]) -> None:
+        """Run the node's final coroutine, then stop the background thread, if any."""
         if self._thread is not None and running_loop() is self._thread.loop:
-            self._wait(work)  # raises, and the node goes on
+            self._wait(coro)  # raises, leaving the node running
         try:
-            self._wait(work)
+            self._wait(coro)
         except NodeClosed:
-            # Another thread may end the loop as soon as the node has closed.
+            # Another thread may stop the loop as soon as the node has closed.
             if loop_of(self._node) is not None:
                 raise
         finally:
@@ -473,21 +479,21 @@ class BlockingNode(NotPicklable):
             atexit.unregister(self._leave_at_exit)
             thread.stop()
 
-    def _wait(self, work: Coroutine[Any, Any, _T]) -> _T:
-        """Run `work` on the node's event loop. A node that does not run needs none to answer."""
+    def _wait(self, coro: Coroutine[Any, Any, _T]) -> _T:
+        """Run `coro` on the node's event loop, or inline if the node is not running."""
         loop = loop_of(self._node)
         if loop is not None:
-            return wait_for(loop, work)
+            return wait_for(loop, coro)
         try:
-            work.send(None)
+            coro.send(None)
         except StopIteration as done:
             result: _T = done.value
             return result
-        except (RuntimeError, AttributeError):  # it asks for an event loop
+        except (RuntimeError, AttributeError):  # the coroutine needs an event loop
             pass
         finally:
-            work.close()
-        self._node.peer_count()  # raises the reason why the node does not run
+            coro.close()
+        self._node.peer_count()  # raises the specific reason why the node is not running
         raise NodeClosed("the node is not running")
 
     ready = _waits(Node.ready)
@@ -517,22 +523,22 @@ class BlockingNode(NotPicklable):
 
     @property
     def config(self) -> PlumtreeConfig:
-        """The settings of the protocol."""
+        """The protocol settings."""
         return self._node.config
 
     @property
     def id(self) -> NodeId:
-        """The node's name, see `Node.id`."""
+        """The node ID. See `Node.id`."""
         return self._node.id
 
     @property
     def address(self) -> str:
-        """The address that other nodes dial, "host:port". Known once the node has started."""
+        """The "host:port" that other nodes dial. Available once the node has started."""
         return self._node.address
 
     @property
     def engine(self) -> "Choice":
-        """Which packet engine this node uses, and why: see the setting `engine`."""
+        """The packet engine in use and why it was selected. See the `engine` setting."""
         return self._node.engine
 
     members = _reads(Node.members)

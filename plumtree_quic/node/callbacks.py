@@ -1,7 +1,7 @@
-"""Calls the methods of the application's Delegate.
+"""Validates the application's Delegate and invokes its callbacks.
 
-`Node` refuses a delegate that could not work. An error in a method that runs later is logged and
-counted, and the node goes on.
+An invalid delegate is rejected when the `Node` is created. An exception in a callback is logged and
+counted, and the node keeps running.
 """
 
 import asyncio
@@ -22,23 +22,23 @@ from plumtree_quic.wire import pack_failure
 
 logger = logging.getLogger("plumtree_quic")
 
-_METHODS = {name: what for name, what in vars(Delegate).items() if isinstance(what, FunctionType)}
-# A method that asks a cancelled future for its result raises CancelledError, which is no Exception.
+_METHODS = {name: attr for name, attr in vars(Delegate).items() if isinstance(attr, FunctionType)}
+# Reading a cancelled future's result raises CancelledError, which is not an Exception subclass.
 _FAILURES = (Exception, asyncio.CancelledError)
-# A method whose name is this similar to one of Delegate's is taken for a misspelt one. A guess.
+# A name at least this similar to a Delegate method is treated as a typo. Not tuned.
 _TYPO = 0.85
 
 
 class Callbacks:
-    """One node's delegate, or none.
+    """Wraps a node's optional delegate.
 
     Attributes:
-        context: each call gets a copy of it.
-        errors: calls that raised an exception or returned a wrong type.
-        hears, answers, judges: whether the application overrides on_deliver, on_request, validate.
+        context: each callback runs in a copy of this context.
+        errors: the number of callbacks that raised or returned the wrong type.
+        has_on_deliver, has_on_request, has_validate: whether the delegate overrides that method.
 
     Raises:
-        ConfigError: the delegate has a method that a node could not call, or would never call.
+        ConfigError: the delegate has a method that cannot be called or would never be called.
     """
 
     def __init__(self, delegate: Delegate | None) -> None:
@@ -52,7 +52,7 @@ class Callbacks:
         self.judges = _overrides(delegate, "validate")
 
     def call(self, name: str, *args: object) -> None:
-        """Call this method, if there is a delegate."""
+        """Invoke the callback `name`, if there is a delegate."""
         if self._delegate is None:
             return
         try:
@@ -61,13 +61,13 @@ class Callbacks:
             self._note_error(name, args)
 
     def accepts(self, message: Message) -> bool:
-        """Whether `validate` says True."""
+        """Return whether `Delegate.validate` accepts the message."""
         try:
             verdict = self._run("validate", message)
             if verdict is not True and verdict is not False:
                 raise TypeError(
-                    f"it returned {type(verdict).__name__} and not True or False, so the message "
-                    "is refused"
+                    f"validate returned {type(verdict).__name__} instead of True or False; "
+                    "rejecting the message"
                 )
         except _FAILURES:
             self._note_error("validate", (message,))
@@ -75,7 +75,7 @@ class Callbacks:
         return verdict
 
     def accepts_all(self, bundle: Bundle, origin: NodeId) -> bool:
-        """Whether `validate` says True to each message of this bundle."""
+        """Return whether `Delegate.validate` accepts every message in the bundle."""
         try:
             messages = open_messages(bundle, origin, 0, time.monotonic())
         except WireError:
@@ -83,7 +83,7 @@ class Callbacks:
         return all(self.accepts(message) for message in messages)
 
     def answer(self, sender: NodeId, payload: bytes, bytes_max: int) -> tuple[DirectKind, bytes]:
-        """Call `on_request`. Return its reply, or a FAILURE that says what went wrong."""
+        """Call `Delegate.on_request`, and return a REPLY or a FAILURE with its payload."""
         try:
             reply = check_reply(self._run("on_request", sender, payload), bytes_max)
         except _FAILURES as error:
@@ -95,7 +95,7 @@ class Callbacks:
         result = self.context.copy().run(getattr(self._delegate, name), *args)
         if result is not None and asyncio.iscoroutine(result):
             result.close()
-            raise TypeError("it returned a coroutine, and a node awaits nothing of its delegate")
+            raise TypeError("the callback returned a coroutine, but callbacks are never awaited")
         return result
 
     def _note_error(self, name: str, args: tuple[object, ...]) -> None:
@@ -103,11 +103,11 @@ class Callbacks:
         extra = {"event": "delegate.error"}
         if args and isinstance(args[0], Message) and args[0].trace:
             extra["trace_id"] = args[0].trace[3:35]
-        logger.exception("Delegate.%s failed; the node goes on", name, extra=extra)
+        logger.exception("Delegate.%s failed; continuing", name, extra=extra)
 
 
 def check_reply(reply: object, bytes_max: int) -> bytes:
-    """Take what answered a request. Raises TypeError or MessageTooLarge, for the asker to read."""
+    """Validate a reply. Raises TypeError or MessageTooLarge, which is reported to the caller."""
     try:
         checked = check_bytes("reply", reply)
     except ConfigError as error:
@@ -120,33 +120,33 @@ def check_reply(reply: object, bytes_max: int) -> bytes:
 
 
 def _overrides(delegate: Delegate | None, name: str) -> bool:
-    """Whether the application overrides this method, in its class or on the object."""
+    """Return whether the delegate overrides this method, on its class or on the instance."""
     if delegate is None:
         return False
     return getattr(getattr(delegate, name), "__func__", None) is not getattr(Delegate, name)
 
 
-# --- at the start -------------------------------------------------------------------------------
+# --- delegate validation --------------------------------------------------------------------------
 
 
 def _check(delegate: object) -> None:
-    """Raise ConfigError for a method that the node could not call, or would never call."""
+    """Raise ConfigError if a method cannot be called or would never be called."""
     if isinstance(delegate, type):
         raise ConfigError(
-            f"delegate is the class {delegate.__name__}: pass an object, {delegate.__name__}()"
+            f"delegate is the class {delegate.__name__}: pass an instance, {delegate.__name__}()"
         )
-    kind = type(delegate).__name__
+    class_name = type(delegate).__name__
     for name, method in _METHODS.items():
         try:
-            own = getattr(delegate, name)
+            override = getattr(delegate, name)
         except AttributeError:
             raise ConfigError(
-                f"delegate is a {kind} without {name}: derive its class from plumtree_quic.Delegate"
+                f"delegate is a {class_name} without {name}: subclass plumtree_quic.Delegate"
             )
-        if getattr(own, "__func__", None) is not method:
-            _check_method(f"delegate: {kind}.{name}", name, own)
+        if getattr(override, "__func__", None) is not method:
+            _check_method(f"delegate: {class_name}.{name}", name, override)
     functions = _own_functions(delegate)
-    # A base class may call hooks of its own: on_deliver may call on_order, for instance.
+    # Allow hooks that the delegate calls itself, such as an on_order called by on_deliver.
     hooks = {
         called
         for name, function in functions
@@ -154,34 +154,34 @@ def _check(delegate: object) -> None:
         if called != name
     }
     for name in dict.fromkeys(name for name, _ in functions):
-        if name not in _METHODS and name not in hooks and (meant := _meant(name)) is not None:
-            known = f"did you mean {meant}? " if meant else ""
+        if name not in _METHODS and name not in hooks and (suggestion := _meant(name)) is not None:
+            hint = f"did you mean {suggestion}? " if suggestion else ""
             raise ConfigError(
-                f"delegate: {kind}.{name} is no method of Delegate and would never be called: "
-                f"{known}A method of your own needs a name that does not begin with on_"
+                f"delegate: {class_name}.{name} is not a Delegate method and would never be "
+                f"called: {hint}Names of helper methods must not start with on_"
             )
 
 
-def _check_method(told: str, name: str, own: object) -> None:
-    if not callable(own):
-        raise ConfigError(f"{told} is {quote(own)}: must be a method")
-    if _is_async(own) or _is_async(getattr(own, "__call__", None)):  # noqa: B004 - looked at
-        cure = {
+def _check_method(label: str, name: str, method: object) -> None:
+    if not callable(method):
+        raise ConfigError(f"{label} is {quote(method)}: must be a method")
+    if _is_async(method) or _is_async(getattr(method, "__call__", None)):  # noqa: B004 - inspected, not a callable() test
+        hint = {
             "on_request": "return the reply as bytes",
             "validate": "return True or False",
             "on_deliver": "or read messages with `async for message in node.subscribe()`",
-        }.get(name, "and begin what takes longer with asyncio.create_task()")
+        }.get(name, "and start slow work with asyncio.create_task()")
         raise ConfigError(
-            f"{told} is `async def` or has a `yield`, and a node awaits nothing of its delegate: "
-            f"write a plain `def`, {cure}"
+            f"{label} is `async def` or contains `yield`, but callbacks are never awaited: "
+            f"write a plain `def`, {hint}"
         )
-    wanted = list(inspect.signature(_METHODS[name]).parameters)[1:]
+    parameters = list(inspect.signature(_METHODS[name]).parameters)[1:]
     try:
-        inspect.signature(own).bind(*wanted)
+        inspect.signature(method).bind(*parameters)
     except TypeError:
-        raise ConfigError(f"{told} must take the arguments ({', '.join(wanted)})")
+        raise ConfigError(f"{label} must take the arguments ({', '.join(parameters)})")
     except ValueError:
-        pass  # written in C, and says nothing of its arguments
+        pass  # a C function without a signature
 
 
 def _is_async(method: object) -> bool:
@@ -193,44 +193,48 @@ def _is_async(method: object) -> bool:
 
 
 def _own_functions(delegate: object) -> list[tuple[str, FunctionType]]:
-    """Return the delegate's own functions with their names. Mixins that do not derive from Delegate
-    may have `on_...` methods for another framework.
+    """Return the (name, function) pairs defined on the delegate and its Delegate classes.
+
+    Other mixins are skipped, because they may have `on_...` methods for another framework.
     """
-    classes = [each for each in type(delegate).__mro__ if issubclass(each, Delegate)]
-    places = [getattr(delegate, "__dict__", {}), *(vars(each) for each in classes)]
-    found = [
-        (name, getattr(what, "__func__", what)) for place in places for name, what in place.items()
+    classes = [cls for cls in type(delegate).__mro__ if issubclass(cls, Delegate)]
+    namespaces = [getattr(delegate, "__dict__", {}), *(vars(cls) for cls in classes)]
+    members = [
+        (name, getattr(attr, "__func__", attr))
+        for namespace in namespaces
+        for name, attr in namespace.items()
     ]
-    return [(name, function) for name, function in found if isinstance(function, FunctionType)]
+    return [(name, function) for name, function in members if isinstance(function, FunctionType)]
 
 
 def _names_in(code: CodeType) -> set[str]:
     """Return the names of all attributes and globals that a function uses."""
-    inner = (each for each in code.co_consts if isinstance(each, CodeType))
+    inner = (const for const in code.co_consts if isinstance(const, CodeType))
     return set(code.co_names).union(*map(_names_in, inner))
 
 
 def _meant(name: str) -> str | None:
-    """Return the method of Delegate that `name` is probably meant to be, or "" when it begins with
-    on_ and resembles none. None: the name is the application's own, and fine.
+    """Return the Delegate method that `name` is probably a misspelling of.
+
+    Returns "" if `name` starts with on_ but resembles no callback, and None if it is acceptable.
     """
-    plain = {_plain(each): each for each in _METHODS}
-    found = difflib.get_close_matches(_plain(name), plain, n=1, cutoff=_TYPO)
-    if found and found[0][0] == _plain(name)[0]:
-        return plain[found[0]]
+    by_normalized = {_plain(method): method for method in _METHODS}
+    matches = difflib.get_close_matches(_plain(name), by_normalized, n=1, cutoff=_TYPO)
+    if matches and matches[0][0] == _plain(name)[0]:
+        return by_normalized[matches[0]]
     if not name.startswith("on_"):
         return None
-    nearest = difflib.get_close_matches(_plain(name), plain, n=1)
-    return plain[nearest[0]] if nearest else ""
+    nearest = difflib.get_close_matches(_plain(name), by_normalized, n=1)
+    return by_normalized[nearest[0]] if nearest else ""
 
 
 def _plain(name: str) -> str:
-    """Return `name` in a form that is the same for onDeliver and on_deliver."""
+    """Normalize `name`, so that onDeliver and on_deliver compare equal."""
     return name.lower().replace("_", "")
 
 
 def failure_of(error: BaseException) -> bytes:
-    """Return what an asker is told of an exception of the application."""
+    """Encode an exception from user code as the payload of a FAILURE."""
     try:
         text = str(error)
     except Exception:

@@ -1,4 +1,4 @@
-"""Tells the application and its operator what happens: by callbacks, `Node.events` and the log."""
+"""Dispatches events to the delegate, to `Node.events` iterators and to the log."""
 
 import logging
 import time
@@ -35,42 +35,40 @@ from plumtree_quic.proto.effects import (
 from plumtree_quic.security.audit import INTENDED, Audit
 
 logger = logging.getLogger("plumtree_quic")
-# `plumtree-quic node` shows these lines whatever its log level is.
+# `plumtree-quic node` shows these lines regardless of its log level.
 members_logger = logging.getLogger("plumtree_quic.members")
 
-# An application that reads `Node.events` too slowly loses all but this many of the newest events.
+# The buffer size of each `Node.events` iterator. On overflow, the oldest events are dropped.
 EVENTS_MAX = 1_024
 
-# Events of members that are logged, too.
+# The membership events that are also logged.
 _LOGGED = {
-    "on_member_joined": ("member.joined", logging.INFO, "+ %s is here"),
+    "on_member_joined": ("member.joined", logging.INFO, "+ %s joined"),
     "on_member_left": ("member.left", logging.INFO, "- %s left"),
     "on_member_failed": ("member.failed", logging.WARNING, "- %s failed"),
     "on_member_left_behind": (
         "member.left_behind",
         logging.WARNING,
-        "broadcast() no longer waits for %s, which lacks messages of this node",
+        "broadcast() no longer waits for %s, which is lagging behind this node's messages",
     ),
     "on_member_caught_up": (
         "member.caught_up",
         logging.WARNING,
-        "broadcast() waits for %s again",
+        "%s has caught up; broadcast() waits for it again",
     ),
     "on_fell_behind": (
         "fell_behind",
         logging.WARNING,
-        "the publisher %s no longer waits for this node, which lacks messages of it",
+        "the publisher %s no longer waits for this node, which is lagging behind its messages",
     ),
 }
 
 
 class Events:
-    """The events of one node.
+    """A node's event dispatcher.
 
-    Args:
-        callbacks: the application's delegate.
-        security_log: the file for security events, or None. Raises ConfigError when it cannot be
-            written.
+    Raises:
+        ConfigError: the `security_log` file cannot be written.
     """
 
     def __init__(self, callbacks: Callbacks, security_log: Path | None) -> None:
@@ -81,9 +79,9 @@ class Events:
             raise ConfigError(
                 f"security_log {str(security_log)!r} cannot be written: {error.strerror}"
             )
-        # How many events there were of each kind, by the name of the delegate's method.
+        # Event counts, keyed by Delegate method name.
         self._counts: Counter[str] = Counter()
-        # One queue for each iteration over `Node.events`.
+        # One queue per `Node.events` iterator.
         self._queues: list[deque[ClusterEvent]] = []
         self._waiters = Waiters()
         self._has_ended = False
@@ -92,9 +90,9 @@ class Events:
     # --- inputs ---------------------------------------------------------------------------------
 
     def tell(self, kind: str, node_id: NodeId | None, record: Record | None = None) -> None:
-        """Tell that something happened to this member.
+        """Emit an event about a member.
 
-        kind: the name of a method of Delegate. record: the member's, if it is news.
+        `kind` is the name of a Delegate method. Pass the member's `record` if it is new or changed.
         """
         self._counts[kind] += 1
         if kind in _LOGGED:
@@ -106,7 +104,7 @@ class Events:
             self._publish(kind, node_id, detail)
 
     def tell_effect(self, effect: Effect, name_of: Callable[[MemberKey], NodeId | None]) -> None:
-        """Tell what the core has noticed in the cluster or in a tree."""
+        """Emit a membership or tree event from the protocol core."""
         match effect:
             case MemberJoined(record):
                 self.tell("on_member_joined", record.node_id, record)
@@ -138,7 +136,7 @@ class Events:
                 raise AssertionError(f"no event for the application: {effect}")
 
     def tell_loss(self, loss: Loss) -> None:
-        """Tell that messages were lost or delayed."""
+        """Report lost or delayed messages."""
         logger.log(
             logging.WARNING if loss.is_final else logging.INFO,
             "%s (%d)",
@@ -150,41 +148,41 @@ class Events:
         self._publish("on_loss", None, attrs.asdict(loss))
 
     def tell_security(self, kind: str, fields: dict[str, object]) -> None:
-        """Tell a security event, unless its source has caused too many of the kind lately."""
-        noted = self._audit.note(kind, fields, time.monotonic())
-        if noted is None:
+        """Emit a security event, rate-limited per source and kind."""
+        entry = self._audit.note(kind, fields, time.monotonic())
+        if entry is None:
             return
-        # A terminal shows only the text, so it has the fields, too.
-        told = ", ".join(f"{name}={value}" for name, value in fields.items())
-        # `logging` refuses keys that its records already have, "name" or "args" for example.
+        # Repeat the fields in the message, because plain-text logs show nothing else.
+        details = ", ".join(f"{name}={value}" for name, value in fields.items())
+        # Prefix the keys: `logging` rejects built-in record attributes such as "name" or "args".
         extra = {f"security_{name}": value for name, value in fields.items()}
-        if noted.suppressed:
-            extra["suppressed"] = noted.suppressed
+        if entry.suppressed:
+            extra["suppressed"] = entry.suppressed
         logger.log(
             logging.INFO if kind in INTENDED else logging.WARNING,
             "security event: %s (%s)",
             kind,
-            told,
+            details,
             extra={"event": kind, **extra},
         )
         self._callbacks.call("on_security_event", kind, fields)
         self._publish("on_security_event", None, dict(fields, kind=kind))
 
     def begin(self) -> None:
-        """The node starts again."""
+        """Reset the state for a restart of the node."""
         self._has_ended, self._error, self._queues, self._waiters = False, None, [], Waiters()
         self._counts.clear()
         self._callbacks.errors = 0
 
     def end(self, error: PlumtreeError | None) -> None:
-        """End all iterations over `Node.events`, with `error` if there is one."""
+        """End all `Node.events` iterators, making them raise `error` if it is set."""
         self._has_ended, self._error = True, error
         self._waiters.wake()
 
     # --- outputs --------------------------------------------------------------------------------
 
     async def read(self) -> AsyncGenerator[ClusterEvent, None]:
-        """Yield the events from now on, as `Node.events` says."""
+        """Yield future events. See `Node.events`."""
         queue: deque[ClusterEvent] = deque(maxlen=EVENTS_MAX)
         self._queues.append(queue)
         try:
@@ -194,12 +192,12 @@ class Events:
                 if not self._has_ended:
                     await self._waiters.wait()
         finally:
-            self._queues = [each for each in self._queues if each is not queue]
+            self._queues = [other for other in self._queues if other is not queue]
         if self._error is not None:
             raise self._error.with_traceback(None)
 
     def stats(self) -> dict[str, int]:
-        """Return counters since the start."""
+        """Return counters since startup."""
         counts = self._counts
         return {
             "delegate_errors": self._callbacks.errors,

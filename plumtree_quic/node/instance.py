@@ -1,4 +1,4 @@
-"""Finds a port and a directory for each of several processes that share their settings."""
+"""Allocates a port and a state directory to each of several instances that share settings."""
 
 import errno
 import os
@@ -19,16 +19,16 @@ from plumtree_quic.net.udp import UdpSocket, open_socket
 from plumtree_quic.node.state_dir import StateDir
 
 PORTS_MAX = 16
-"""So many processes of one machine can share the setting of a port."""
+"""The number of processes on one host that can share a port setting."""
 
 
 @attrs.define
 class Place:
-    """The address and the directory of one process.
+    """The port and state directory reserved for one process.
 
     Attributes:
-        advertise: the address for others to dial; None for the bound one.
-        state_dir: keeps the start epoch and the known peers; or None.
+        advertise: the address that peers dial, or None for the bound address.
+        state_dir: this instance's state directory, if any.
     """
 
     advertise: str | None
@@ -38,32 +38,31 @@ class Place:
 
     @classmethod
     def find(cls, listen: Address, advertise: str | None, state_dir: StateDir | None) -> "Place":
-        """Take the port of `listen`, or one of the next 15 if other processes have it, and the
-        directory in `state_dir` that belongs to it.
+        """Bind the `listen` port or the first free one of the next 15, and claim its directory.
 
         Raises:
-            LinkError: all these ports are taken, or the address is none of this machine's.
-            ConfigError: the directory cannot be used.
+            LinkError: all these ports are in use, or the address is not local.
+            ConfigError: the directory is unusable.
         """
         bound, advertise = open_next(listen, advertise)
         if state_dir is None:
             return cls(advertise, None, bound)
         try:
-            own, lock = state_dir.take(listen[1], bound.getsockname()[1])
+            instance_dir, lock = state_dir.take(listen[1], bound.getsockname()[1])
         except BaseException:
             bound.close()
             raise
-        return cls(advertise, own, bound, lock)
+        return cls(advertise, instance_dir, bound, lock)
 
     def open_socket(self, host: str, port: int, on_datagrams: OnDatagrams) -> UdpSocket:
-        """Return the socket of this place, which the caller closes. Without one, bind one."""
+        """Hand over the reserved socket, or bind one if there is none. The caller closes it."""
         bound, self._bound = self._bound, None
         if bound is None:
             return UdpSocket.bind(host, port, on_datagrams)
         return UdpSocket(bound, on_datagrams)
 
     def free(self) -> None:
-        """Let other processes take this place."""
+        """Release the port and the directory lock."""
         if self._bound is not None:
             self._bound.close()
             self._bound = None
@@ -72,50 +71,51 @@ class Place:
             self._lock = None
 
     def held(self) -> list[Held]:
-        """Return what a forked child must close."""
-        held: list[Held] = []
+        """Return the resources that a forked child must close."""
+        resources: list[Held] = []
         if self._bound is not None:
-            held.append((socket.SOCK_DGRAM, self._bound.getsockname()[1]))
+            resources.append((socket.SOCK_DGRAM, self._bound.getsockname()[1]))
         if self._lock is not None and self.state_dir is not None:
-            held.append(self.state_dir.lock)
-        return held
+            resources.append(self.state_dir.lock)
+        return resources
 
 
 def next_ports(port: int) -> range:
-    """Return the ports to try, one after the other: `port` and the next 15. 0 stands for any."""
+    """Return the ports to try: `port` and the next 15, or just 0 for an ephemeral port."""
     return range(port, min(port + PORTS_MAX, 65_536)) if port else range(1)
 
 
 def is_taken(error: LinkError) -> bool:
-    """Whether `error` says that another process has the address."""
+    """Return whether `error` was caused by EADDRINUSE."""
     cause = error.__context__
     return isinstance(cause, OSError) and cause.errno == errno.EADDRINUSE
 
 
 def open_next(listen: Address, advertise: str | None) -> tuple[socket.socket, str | None]:
-    """Bind the first free port. Return the socket, and what the process advertises.
+    """Bind the first free port, and return the socket and the address to advertise.
 
-    If `advertise` has the port of `listen`, that is removed, and the driver adds the bound one. If
-    it has another port, somebody forwards that to the port of `listen` alone.
+    If `advertise` has the same port as `listen`, the port is stripped, and the driver later appends
+    the bound one. A different port implies port forwarding to the `listen` port, so no other is
+    tried.
 
     Raises:
-        LinkError: as `Place.find`.
+        LinkError: see `InstanceSlot.acquire`.
     """
     host, port = listen
     ports = next_ports(port)
     if advertise is not None:
-        dialled, dialled_port = parse_address(advertised_address(advertise, port))
-        if dialled_port == port:
-            advertise = dialled
+        advertised_host, advertised_port = parse_address(advertised_address(advertise, port))
+        if advertised_port == port:
+            advertise = advertised_host
         else:
             ports = range(port, port + 1)
-    for each in ports:
+    for candidate in ports:
         try:
-            return open_socket(host, each), advertise
+            return open_socket(host, candidate), advertise
         except LinkError as error:
             if len(ports) == 1 or not is_taken(error):
                 raise
     raise LinkError(
         f"{join_address(host, port)} and the next {len(ports) - 1} ports are in use by other "
-        "processes; stop one of them, or listen on another port (port 0 takes a free one)"
+        "processes; stop one of them, or listen on another port (port 0 picks a free one)"
     )

@@ -1,4 +1,4 @@
-"""Joins the seeds of a node: for `Node.join`, and in the background for `Node(seeds=...)`."""
+"""Joins a cluster through seeds, for `Node.join` or in the background for `Node(seeds=...)`."""
 
 import asyncio
 import logging
@@ -16,36 +16,35 @@ from plumtree_quic.node.status import Status
 
 logger = logging.getLogger("plumtree_quic")
 
-# After the first seed has answered, wait this long for the others.
+# After the first seed responds, wait this long for the others.
 OTHER_SEEDS_S = 0.05
-# `join` waits this long for a new handshake with a member whose last one was rejected.
+# `join` waits this long for a new handshake with a member whose previous one was rejected.
 RETRY_S = 1.0
-# A node counts as the first of its cluster when no seed has answered for this long. Nodes that are
-# started together are up by then (a guess). The packets of a dial leave at 0, 0.2, 0.6, 1.4 and
-# 3 s, so the last one has half a second for its answer.
+# If no seed responds for this long, the node assumes it is the first of its cluster. Nodes started
+# together should be up by then. A dial sends packets at 0, 0.2, 0.6, 1.4 and 3 s, which leaves half
+# a second for a response to the last one.
 VAIN_S = 3.5
-# A node whose own address is among the seeds may be the first: `join` gives the others this time.
+# A node that is itself a seed may be the first, so `join` waits only this long for the others.
 FIRST_S = 5.0
-# How often to look for what no event tells: whether a seed's name has got an address, or whether
-# the member list is complete.
+# No event signals that a seed's name has resolved or that the member list is complete, so poll.
 LOOK_EVERY_S = 0.25
-# A request waits this long for the member list of a node that joins.
+# How long a request waits for the member list while the node is joining.
 MEET_WITHIN_S = 10.0
-# Seeds that have not answered by then are named in the log: two dials can have failed.
+# Log the seeds that are still unresponsive after this long, which is enough for two dial attempts.
 SILENT_S = 10.0
 SILENT_NAMED_MAX = 10
 
 
 @attrs.define(eq=False)
 class Joining:
-    """The joins of one running node.
+    """Joins a running node to its cluster.
 
     Args:
-        driver: returns the node's driver, or raises when the node has ended.
-        status: is told whether the node is joining.
-        changed: woken when a link comes up, and when a member joins.
-        seeds: the seeds in the node's settings, "host:port".
-        is_automatic: whether the node joins them by itself. Otherwise the application calls `join`.
+        driver: returns the driver, or raises if the node has stopped.
+        status: updated with the progress of the join.
+        changed: woken when a link comes up or a member joins.
+        seeds: the configured seeds, as "host:port".
+        is_automatic: whether the node joins them on startup, or the application calls `join`.
     """
 
     _driver: Callable[[], Driver]
@@ -62,32 +61,32 @@ class Joining:
         if not others:
             return 0
         self._status.is_joining = True
-        began_at = time.monotonic()
-        alone_at = began_at + FIRST_S
+        started_at = time.monotonic()
+        give_up_at = started_at + FIRST_S
         try:
             async with asyncio.timeout(timeout_s):
                 while not self._has_answer(others):
-                    # A dial may have shown that a name leads to this node.
+                    # Dialing may reveal that a seed's name resolves to this node.
                     may_be_first = not self._driver().dialler.own_seeds.isdisjoint(seeds)
-                    if may_be_first and time.monotonic() >= alone_at:
+                    if may_be_first and time.monotonic() >= give_up_at:
                         return 0
                     await self._changed.wait(FIRST_S / 5)
         except TimeoutError:
-            why = ": check that a node listens there, and that UDP passes"
+            hint = ": check that a node is listening there and that UDP is not blocked"
             error = self._driver().dialler.last_seed_error
             if error:
-                why = f" (last: {error})"
+                hint = f" (last error: {error})"
             raise JoinError(
-                f"none of {len(others)} seeds answered within {timeout_s:g} s: "
-                f"{', '.join(others[:5])}{why}; trying goes on"
+                f"no seed responded within {timeout_s:g} s ({len(others)} tried): "
+                f"{', '.join(others[:5])}{hint}; retrying in the background"
             )
         finally:
             self._status.has_joined = True
         await asyncio.sleep(OTHER_SEEDS_S)
         retry_until = time.monotonic() + RETRY_S
-        end_by = inf if timeout_s is None else began_at + timeout_s
-        # The node is ready when this returns, so wait for the member list, too.
-        while (now := time.monotonic()) < end_by and (
+        deadline = inf if timeout_s is None else started_at + timeout_s
+        # The node must be ready when this returns, so also wait for the member list.
+        while (now := time.monotonic()) < deadline and (
             self._driver().member_sync.is_pending
             or (now < retry_until and self._is_retrying(others))
         ):
@@ -95,20 +94,20 @@ class Joining:
         return self._driver().core.seeds.greeted(others)
 
     def _is_retrying(self, others: Sequence[str]) -> bool:
-        """Whether a live member that was rejected, or rejected this node, is being dialed again."""
+        """Return whether a live member is being redialed after a rejected handshake."""
         driver = self._driver()
         seeds = driver.core.seeds
-        dialled = [each for each in others if driver.dialler.is_dialling(each)]
-        return seeds.reached(dialled) > seeds.greeted(dialled)
+        dialing = [seed for seed in others if driver.dialler.is_dialling(seed)]
+        return seeds.reached(dialing) > seeds.greeted(dialing)
 
     def _dial(self, seeds: Collection[str]) -> list[str]:
-        """Dial these seeds until they answer. Return them without the node's own address."""
+        """Start dialing these seeds, and return them without the node's own address."""
         driver = self._driver()
         others = [each for each in dict.fromkeys(seeds) if each != driver.author.address]
         driver.dialler.own_seeds.update(set(seeds).difference(others))
         if others:
             driver.dialler.dial_seeds(others)
-        # A program may call `join` with new addresses for as long as it runs. Evict the oldest.
+        # An application may keep calling `join` with new addresses, so evict the oldest.
         configured = set(self._seeds)
         joined = [each for each in driver.dialler.seeds if each not in configured]
         for seed in joined[:-SEEDS_MAX]:
@@ -116,21 +115,21 @@ class Joining:
         return others
 
     def _has_answer(self, others: Sequence[str]) -> bool:
-        """Whether a seed or a former neighbour has answered, or all seeds are this node itself."""
+        """Return whether a seed or a former neighbor responded, or this node is the only seed."""
         driver = self._driver()
-        dialler = driver.dialler
+        dialer = driver.dialler
         return (
             driver.core.seeds.reached(others) > 0
-            or dialler.own_seeds.issuperset(others)
-            or dialler.is_rejoined
+            or dialer.own_seeds.issuperset(others)
+            or dialer.is_rejoined
         )
 
-    # --- a node that joins by itself ------------------------------------------------------------
+    # --- automatic join ---------------------------------------------------------------------------
 
     def begin(self) -> bool:
-        """Dial the seeds of the settings, if the node joins by itself.
+        """Dial the configured seeds if the join is automatic.
 
-        Returns whether `settle` has to wait for any of them.
+        Returns whether the caller needs to await `wait_for_seeds`.
         """
         if not self._is_automatic or not self._dial(self._seeds):
             return False
@@ -138,86 +137,90 @@ class Joining:
         return True
 
     async def settle(self) -> None:
-        """Wait until a seed has answered, or until all were tried in vain for VAIN_S.
+        """Wait until a seed responds, or all have been unresponsive for SEED_TIMEOUT_S.
 
-        A seed counts as tried from the moment at which its name has an address. Dialling goes on.
+        The timeout starts once name resolution has finished for all seeds. Dialing continues after
+        it expires.
         """
         others = self._others()
-        until = time.monotonic() + VAIN_S
+        deadline = time.monotonic() + VAIN_S
         try:
             while not (self._has_answer(others) and self._can_send(others)):
-                dialler, now = self._driver().dialler, time.monotonic()
-                if not {*dialler.places, *dialler.seed_errors}.issuperset(others):
-                    until = now + VAIN_S
-                if now >= until:
+                dialer, now = self._driver().dialler, time.monotonic()
+                if not {*dialer.places, *dialer.seed_errors}.issuperset(others):
+                    deadline = now + VAIN_S
+                if now >= deadline:
                     return
-                await self._changed.wait(min(until - now, LOOK_EVERY_S))
+                await self._changed.wait(min(deadline - now, LOOK_EVERY_S))
             await asyncio.sleep(OTHER_SEEDS_S)
         finally:
             self._status.has_joined = True
             self._changed.wake()
 
-    async def meet(self, is_met: Callable[[], bool]) -> None:
-        """Wait until `is_met`, if this node joins and has no member list yet."""
-        until = time.monotonic() + MEET_WITHIN_S
-        joins_itself = self._is_automatic and bool(self._seeds)
-        while time.monotonic() < until:
+    async def meet(self, condition: Callable[[], bool]) -> None:
+        """Wait until `condition` holds, but only while the node is joining or fetching members."""
+        deadline = time.monotonic() + MEET_WITHIN_S
+        auto_join = self._is_automatic and bool(self._seeds)
+        while time.monotonic() < deadline:
             core, status = self._driver().core, self._status
-            is_joining = joins_itself and status.is_joining and not status.has_joined
-            if is_met() or not (is_joining or (core.peers() and not core.is_informed)):
+            is_joining = auto_join and status.is_joining and not status.has_joined
+            if condition() or not (is_joining or (core.peers() and not core.is_informed)):
                 return
             await self._changed.wait(LOOK_EVERY_S)
 
     @property
     def is_in_vain(self) -> bool:
-        """Whether this node has asked others to let it in, and has not had a link yet."""
+        """Whether this node has dialed other seeds but has never had a link."""
         driver = self._driver()
-        own = {driver.author.address, *driver.dialler.own_seeds}
-        return not driver.counters.links_up and not own.issuperset(driver.dialler.seeds)
+        own_addresses = {driver.author.address, *driver.dialler.own_seeds}
+        return not driver.counters.links_up and not own_addresses.issuperset(driver.dialler.seeds)
 
     def _others(self) -> list[str]:
-        """Return the seeds of the settings that are not this node itself."""
+        """Return the configured seeds, excluding this node."""
         driver = self._driver()
-        own = {driver.author.address, *driver.dialler.own_seeds}
-        return [each for each in dict.fromkeys(self._seeds) if each not in own]
+        own_addresses = {driver.author.address, *driver.dialler.own_seeds}
+        return [seed for seed in dict.fromkeys(self._seeds) if seed not in own_addresses]
 
     def _can_send(self, others: Sequence[str]) -> bool:
-        """Whether there is a link, or nobody to link with.
+        """Return whether the node has a link, or is the only seed.
 
-        The first link ends at once after a restart with a clock that went back.
+        A response is not enough: after a restart with the clock set back, the first link closes
+        immediately.
         """
         driver = self._driver()
         return bool(driver.core.peers()) or driver.dialler.own_seeds.issuperset(others)
 
-    # --- the log --------------------------------------------------------------------------------
+    # --- logging ----------------------------------------------------------------------------------
 
     def look(self) -> None:
-        """Call this once a second: it logs, SILENT_S after the start, which seeds are silent."""
+        """Log unresponsive seeds, SILENT_WARNING_S after startup. Called once a second."""
         if time.monotonic() - self._began_at >= SILENT_S:
             self.tell_silent()
 
     def tell_silent(self) -> None:
-        """Log the seeds at which nobody has answered, unless that was done before."""
+        """Log unresponsive or unused seeds, at most once."""
         if self._has_told:
             return
         self._has_told = True
         driver = self._driver()
         others = self._others()
         if self._is_automatic:
-            silent = [each for each in others if not driver.core.seeds.reached([each])]
+            silent = [seed for seed in others if not driver.core.seeds.reached([seed])]
             if silent:
                 errors = driver.dialler.seed_errors
-                named = [_with_reason(each, errors.get(each)) for each in silent[:SILENT_NAMED_MAX]]
+                descriptions = [
+                    _with_reason(seed, errors.get(seed)) for seed in silent[:SILENT_NAMED_MAX]
+                ]
                 logger.warning(
-                    "nobody has answered at %d of %d seeds: %s",
+                    "no response from %d of %d seeds: %s",
                     len(silent),
                     len(others),
-                    "; ".join(named),
+                    "; ".join(descriptions),
                     extra={"event": "seeds.silent", "seeds": len(silent)},
                 )
         elif others and not driver.dialler.seeds and not self._status.peer_count():
             logger.warning(
-                "this node has %d seeds in its settings, and has joined none: pass join=True to "
+                "this node has %d seeds configured but has not joined any: pass join=True to "
                 "from_env, or call join",
                 len(others),
                 extra={"event": "seeds.unused", "seeds": len(others)},
@@ -225,7 +228,7 @@ class Joining:
 
 
 def _with_reason(seed: str, error: PlumtreeError | None) -> str:
-    """Name a silent seed once: most errors name it, too."""
+    """Format a seed with its error, without repeating an address that the error includes."""
     if error is None:
         return seed
     return str(error) if seed in str(error) else f"{seed} ({error})"

@@ -1,6 +1,7 @@
-"""Life: one run of a node. It starts the parts, and passes on what the driver reports.
+"""The node lifecycle: builds and starts the components, and dispatches driver events to them.
 
-`Node` checks what an application asks for, and calls these parts. shutdown.py stops them.
+`Node` validates arguments and delegates to these components. The shutdown sequence is in
+shutdown.py.
 """
 
 import asyncio
@@ -78,20 +79,19 @@ logger = logging.getLogger("plumtree_quic")
 Registration = tuple[object, Callable[["Life"], None]]
 
 AUTO = "auto"
-# What to do when two processes have one name, by the setting `instance`.
+# Hints for an identity conflict, keyed by the `instance` setting.
 _CURES = {
-    None: "Give every node a certificate of its own, or instance='auto' to all that share one",
-    AUTO: "Both advertise this address: give each process its own as `advertise`, like a pod's IP",
+    None: "Give each node its own certificate, or set instance='auto' on all that share one",
+    AUTO: "Both advertise this address: set a unique `advertise` for each, such as the pod IP",
 }
-_CURE_OF_A_NAME = "Give each process of an identity another instance name, or instance='auto'"
-_LOOP_LOST = "the event loop of the node has ended without a shutdown"
-# How often a node checks its files, its losses and its subscriptions.
+_CURE_OF_A_NAME = "Give each process a unique instance name, or set instance='auto'"
+_LOOP_LOST = "the node's event loop was closed without shutting the node down"
 LOOK_EVERY_S = 1.0
 
 
 @attrs.frozen
 class Parts:
-    """What a node has only while it runs."""
+    """The components that exist only once a node has started."""
 
     driver: Driver
     delivery: Delivery
@@ -100,48 +100,37 @@ class Parts:
     shutdown: Shutdown
 
 
-# Without slots, because a forked child changes the class of this object (concurrency/fork.py).
+# No slots, because a forked child replaces this object's class (see concurrency/fork.py).
 @attrs.define(eq=False, slots=False)
 class Life:
-    """The life of one node.
+    """One run of a node, from construction to shutdown.
 
     Args:
-        quic: its credentials.
-        config: its settings.
-        listen: the address to bind.
-        advertise: the address for others to dial; None for the bound one.
-        callbacks: the application's delegate.
-        events: tells the application what happens.
-        renewal: reads certificates and policies again.
-        state_dir: keeps the start epoch and the known peers; or None. Processes that share an
-            identity may share it, too.
-        spans: makes spans of messages that belong to a trace; or None.
-        store: is not open yet; None: the settings decide whether there is one.
+        advertise: the address that peers dial, or None for the bound address.
+        state_dir: persists the start epoch and known peers. Instances of one identity may share it.
+        spans: creates tracing spans, or None without a tracer.
+        store: an unopened store, or None to follow `config.storage`.
 
     Attributes:
-        instance: which process of its identity the node is; "auto" for its address, or None.
-        seeds: the seeds in the settings, "host:port".
-        joins_itself: whether the node joins them when it starts, or leaves that to the application.
+        instance: the instance name, "auto" to use the advertised address, or None.
+        seeds: the configured seeds, as "host:port".
+        auto_join: whether the node joins the seeds on startup, or the application calls `join`.
         state: "new", "starting", "running", "draining" or "closed".
-        parts: None before the first start.
-        loop: the event loop on which the node runs, from its start to its end; else None.
-        conflict: why the node stopped, if another process took over its identity.
-        links_closed, closed: set in step 5 of the shutdown, and at its end.
-        can_restart: whether a `lifespan` has run the node, and may do so again.
-        accepts_broadcasts: False from step 3 of the shutdown on.
-        context: the context variables of `start`. Each call of a user function gets a copy.
-        tasks: run until the node closes.
-        finish_clients: polled in step 2 of the shutdown; whether clients are still sending acks.
-        keeper: writes the known peers, for the last time after `links_closed`.
-        place: the node's address and its own directory.
-        peers: woken when a link comes up or a member joins.
-        node_id: the node's name. With instance="auto" it is complete once the node has started.
-        broadcaster, direct: send what the application broadcasts, or sends to one member.
-        subscribers: call functions of the application with each message.
-        profile: what the application says of the node.
-        handlers, requests: answer requests by the name of a function, and ask them.
-        anybody: asks whoever has a function.
-        meet: awaited before the node looks for a member, in unit tests; or None.
+        parts: None until the node has started.
+        loop: the node's event loop, or None before startup and after shutdown.
+        conflict: the error that stopped the node, if another process took over its ID.
+        links_closed: set in step 5 of the shutdown.
+        closed: set when the shutdown is complete.
+        can_restart: whether the node was started by `lifespan`, which can restart it.
+        accepts_broadcasts: cleared in step 3 of the shutdown.
+        context: the context captured by `start`. Each call into user code runs in a copy.
+        tasks: background tasks that run until the node closes.
+        drain_clients: polled in step 2 of the shutdown; True while clients are still sending acks.
+        peers_writer: saves the known peers periodically, and once more after `links_closed`.
+        slot: this instance's port and state directory.
+        peer_waiters: woken when a link comes up, or a member joins, leaves or fails.
+        node_id: with instance="auto", it lacks the instance name until the node has started.
+        before_request: a test hook that replaces waiting for the join before a member lookup.
     """
 
     _quic: QuicConfig
@@ -173,7 +162,7 @@ class Life:
     finish_clients: Callable[[], bool] = lambda: False
     keeper: Supervised | None = None
     _reading_crls: asyncio.Future[None] | None = None
-    # For `successor`: what the application registered before the start, and after the end.
+    # Registrations made before startup and after shutdown. `successor` replays them.
     _registered: list[Registration] = attrs.field(factory=list)
     _registered_next: list[Registration] = attrs.field(factory=list)
 
@@ -184,11 +173,11 @@ class Life:
         self.broadcaster = Broadcaster(me, bytes_max, self._spans, self._accepting, self.driver)
         frame_bytes_max = min(bytes_max, wire.PAYLOAD_BYTES_MAX)
         self._post = Post(me, self.driver, self.peers, self._meet, self._on_direct)
-        rights = Authorization(self._renewal, self._post, self._on_security_event)
-        self.direct = DirectMessages(frame_bytes_max, self._callbacks, self._post, rights)
+        authorization = Authorization(self._renewal, self._post, self._on_security_event)
+        self.direct = DirectMessages(frame_bytes_max, self._callbacks, self._post, authorization)
         self.profile = Profile(self.driver)
         self.handlers = Handlers(
-            bytes_max, self._post, rights, lambda names: self.profile.change(handlers=names)
+            bytes_max, self._post, authorization, lambda names: self.profile.change(handlers=names)
         )
         self.subscribers = Subscribers(
             self.subscribe,
@@ -197,11 +186,11 @@ class Life:
             Away(min(AWAY_S, self._config.message_cache_ttl / 2)),
         )
         self.goaway = goaway.GoAway(self.driver)
-        self.requests = Requests(bytes_max, self._post, rights, self.goaway)
+        self.requests = Requests(bytes_max, self._post, authorization, self.goaway)
         self.anybody = Anybody(
             self.requests,
             self._post,
-            rights,
+            authorization,
             self._members,
             lambda: self.handlers.names,
             self._meet,
@@ -209,15 +198,15 @@ class Life:
         watch(self, self._after_fork)
 
     def name(self, instance: str | None) -> None:
-        """Say which process of its identity the node is. Call it before the start."""
+        """Set the instance name. Must be called before `start`."""
         self.instance = instance
         if instance is not None and instance != AUTO:
             self.node_id = self.node_id.with_instance(instance)
 
     def successor(self) -> "Life":
-        """Return a new life for a closed node, with what was registered while it did not run."""
+        """Return a new lifecycle for a restart, with the registrations made while not running."""
         self.events.begin()
-        life = Life(
+        lifecycle = Life(
             self._quic,
             self._config,
             self._listen,
@@ -231,18 +220,18 @@ class Life:
             seeds=self.seeds,
             joins_itself=self.joins_itself,
         )
-        life.name(self.instance)
-        # A lifespan of the application may register its functions again before each start.
+        lifecycle.name(self.instance)
+        # The application's own lifespan may register the same functions before each start.
         replaced = [key for key, _ in self._registered_next]
-        kept = [each for each in self._registered if each[0] not in replaced]
-        for key, add in (*kept, *self._registered_next):
-            life.register(key, add)
-        return life
+        stored = [entry for entry in self._registered if entry[0] not in replaced]
+        for key, add in (*stored, *self._registered_next):
+            lifecycle.register(key, add)
+        return lifecycle
 
     def register(self, key: object, add: Callable[["Life"], None]) -> None:
-        """Add a handler, a subscriber or member data. key: identifies it from one run to the next.
+        """Register a handler, a subscriber or metadata. `key` identifies it across restarts.
 
-        Raises if the node has ended for good.
+        Raises NodeClosed or IdentityConflict if the node is closed and cannot restart.
         """
         self.check_loop()
         if self.can_restart and self.closed.is_set():
@@ -257,16 +246,16 @@ class Life:
     def _members(self) -> list[tuple[Record, MemberState]]:
         return self.driver().core.table.members()
 
-    def _meet(self, is_met: Callable[[], bool]) -> Awaitable[None]:
-        return self.running().joining.meet(is_met) if self.meet is None else self.meet()
+    def _meet(self, condition: Callable[[], bool]) -> Awaitable[None]:
+        return self.running().joining.meet(condition) if self.meet is None else self.meet()
 
-    # --- the start ------------------------------------------------------------------------------
+    # --- startup ----------------------------------------------------------------------------------
 
     async def start(self) -> None:
         """See `Node.start`."""
         if self.state != "new":
             raise LocalProtocolError(
-                f"this node is {self.state}; to start again, make a new Node or use node.lifespan"
+                f"this node is {self.state}; to restart, create a new Node or use node.lifespan"
             )
         self_test()
         self.state, self.loop = "starting", asyncio.get_running_loop()
@@ -286,21 +275,21 @@ class Life:
                 raise
         except BaseException:
             self.place.free()
-            # The next start may find another place, and so another file.
+            # A retry may get a different slot, and therefore a different store file.
             self.store = self._given_store
             raise
         finally:
             if self.state == "starting":
                 self.state, self.loop = "new", None
             elif self.state == "closed":
-                # `shutdown` was called meanwhile, and waits for this.
+                # `shutdown` was called during startup and is waiting for `closed`.
                 self.loop = None
                 self.closed.set()
 
     async def _open_store(self) -> Recovered:
         if self.store is None and self._config.storage.enabled:
-            own = self.place.state_dir
-            directory = own.path if own is not None else None
+            state_dir = self.place.state_dir
+            directory = state_dir.path if state_dir is not None else None
             self.store = make_store(self._config.storage, directory)
         self.broadcaster.store = self.store
         if self.store is None:
@@ -310,7 +299,7 @@ class Life:
 
     def _begin(self, recovered: Recovered) -> None:
         if self.state == "closed":
-            raise NodeClosed("the node was shut down while it started")
+            raise NodeClosed("the node was shut down during startup")
         driver = self._make_driver(recovered)
         driver.bind()
         try:
@@ -321,7 +310,7 @@ class Life:
             raise
 
     def _take_name(self, driver: Driver, recovered: Recovered) -> NodeId:
-        """Give the node its name, and a start epoch above those that it has used under it."""
+        """Finalize the node ID, and pick a start epoch above any previously used with it."""
         if self.instance is not None:
             name = self.instance
             driver.keys.take_instance(name if name != AUTO else instance_of(driver.author.address))
@@ -348,22 +337,22 @@ class Life:
             self.store,
             self._troubles,
         )
-        joining = Joining(self.driver, status, self.peers, self.seeds, self.joins_itself)
+        joiner = Joining(self.driver, status, self.peers, self.seeds, self.joins_itself)
         self.anybody.rng.seed(driver.rng.getrandbits(64))
         driver.start()
-        shutdown = Shutdown(self, driver, delivery, joining, self._config.shutdown_timeout)
-        self.parts = Parts(driver, delivery, status, joining, shutdown)
+        shutdown = Shutdown(self, driver, delivery, joiner, self._config.shutdown_timeout)
+        self.parts = Parts(driver, delivery, status, joiner, shutdown)
         self.state = "running"
         state_dir = self.place.state_dir
         if state_dir is not None:
             driver.dialler.remember(state_dir.read_peers())
-            keep = partial(state_dir.keep_peers, status.members, me, self.links_closed)
-            self.keeper = Supervised("known peers", keep)
+            save_peers = partial(state_dir.keep_peers, status.members, me, self.links_closed)
+            self.keeper = Supervised("known peers", save_peers)
         self.tasks.append(Supervised("periodic checks", partial(self._look_after, self.parts)))
-        if joining.begin():
-            early = Early(me, self._config.message_cache_max_size, self.driver)
-            self.broadcaster.early = early
-            self.tasks.append(Supervised("join", partial(self._join, joining, early)))
+        if joiner.begin():
+            join_buffer = Early(me, self._config.message_cache_max_size, self.driver)
+            self.broadcaster.early = join_buffer
+            self.tasks.append(Supervised("join", partial(self._join, joiner, join_buffer)))
         self._tell_security(self._renewal.begin(driver))
         self._note_certificate()
         self.subscribers.begin(delivery.resume)
@@ -372,7 +361,7 @@ class Life:
         )
         engine = driver.engine
         logger.info(
-            "packets are carried by %s: %s",
+            "using packet engine %s: %s",
             engine.name,
             engine.reason,
             extra={"event": "node.engine", "engine": engine.name},
@@ -412,27 +401,27 @@ class Life:
 
     def _new_epoch(self, recovered: Recovered) -> int:
         own_key, epoch = member_key(self.node_id), time.time_ns() // 1_000_000
-        # Others refuse an epoch that is further ahead: the clock was wrong then.
-        latest = epoch + EPOCH_AHEAD_MS
-        for key, former in [each.key for each in recovered.streams]:
-            if key == own_key and epoch <= former <= latest:
-                epoch = former + 1
+        # Peers reject epochs beyond this, so ignore any that were stored under a wrong clock.
+        max_epoch = epoch + EPOCH_AHEAD_MS
+        for key, previous in [stream.key for stream in recovered.streams]:
+            if key == own_key and epoch <= previous <= max_epoch:
+                epoch = previous + 1
         state_dir = self.place.state_dir
         return epoch if state_dir is None else state_dir.begin_epoch(epoch)
 
-    # --- while the node runs --------------------------------------------------------------------
+    # --- runtime ----------------------------------------------------------------------------------
 
     def check_loop(self) -> None:
-        """Raise LocalProtocolError when the caller is not on the event loop of the node."""
+        """Raise LocalProtocolError unless called on the node's event loop."""
         loop = self.loop
         if loop is not None and running_loop() is not loop:
             raise LocalProtocolError(
-                "this node runs on another event loop, or in another thread: call the same method "
-                "of `node.blocking` here, as in node.blocking.broadcast(...)"
+                "this node runs on a different event loop or thread: use `node.blocking` here, "
+                "as in node.blocking.broadcast(...)"
             )
 
     def running(self) -> Parts:
-        """Return the parts of the running node, or raise what says why it does not run."""
+        """Return the running node's components. Raises NodeClosed or IdentityConflict."""
         if self.conflict is not None:
             raise self.conflict.with_traceback(None)
         if self.parts is None or self.state == "closed":
@@ -444,43 +433,43 @@ class Life:
         return self.parts
 
     def driver(self) -> Driver:
-        """Return the driver, or raise as `running`."""
+        """Return the driver. Raises the same errors as `running`."""
         return self.running().driver
 
     def _accepting(self) -> Driver:
-        """Return the driver, or raise when the node takes no broadcasts from this caller.
+        """Return the driver, or raise if this caller cannot broadcast now.
 
-        This runs for each message, so it makes few calls.
+        This is on the per-message hot path, so the checks are inlined.
         """
         if self.loop is not None and asyncio.get_running_loop() is not self.loop:
             self.check_loop()
         if not self.accepts_broadcasts and self.state == "draining":
-            raise NodeClosed("the node is draining and takes no more broadcasts")
+            raise NodeClosed("the node is draining and no longer accepts broadcasts")
         return self.running().driver
 
     def is_live(self) -> bool:
-        """Whether the node runs, or is stopping and has not closed."""
+        """Return whether the node is running or draining."""
         return self.state in ("running", "draining") and self.conflict is None
 
-    async def _join(self, joining: Joining, early: Early) -> None:
-        """Wait until the node has joined by itself, and let its broadcasts leave."""
+    async def _join(self, joiner: Joining, join_buffer: Early) -> None:
+        """Wait for the automatic join to finish, then flush the buffered broadcasts."""
         try:
             with contextlib.suppress(NodeClosed, IdentityConflict):
-                await joining.settle()
-                await early.send()
+                await joiner.settle()
+                await join_buffer.send()
         finally:
             self.broadcaster.early = None
-            early.is_over.set()
+            join_buffer.is_over.set()
 
     async def _look_after(self, parts: Parts) -> None:
-        """Do once a second what no event triggers. An error in one check stops no other."""
+        """Run the periodic checks. An error in one check does not affect the others."""
         delivery, status = parts.delivery, parts.status
         while True:
             await asyncio.sleep(LOOK_EVERY_S)
             if self._quic.has_crls:
-                # A disk that hangs must not stop the checks below: CRLs still become stale.
+                # Use a timeout: even if the disk hangs, the checks below must detect stale CRLs.
                 await asyncio.wait([self.read_crls()], timeout=LOOK_EVERY_S)
-            for look in (
+            for check in (
                 delivery.pull,
                 delivery.give_up_large,
                 lambda: self.subscribers.note_losses(status.tell_losses()),
@@ -491,21 +480,21 @@ class Life:
                 self._look_at_files,
             ):
                 try:
-                    look()
+                    check()
                 except Exception:
                     logger.exception(
-                        "a check that runs once a second failed; going on",
+                        "periodic check failed; continuing",
                         extra={"event": "node.error"},
                     )
 
     def read_crls(self) -> asyncio.Future[None]:
-        """Read and verify the CRLs in a thread, unless one is doing so already."""
+        """Read and verify the CRLs in a thread, or return the read already in progress."""
         if self._reading_crls is None or self._reading_crls.done():
             self._reading_crls = in_thread(self._quic.read_crls, "crl-reader")
         return self._reading_crls
 
     def _look_at_files(self) -> None:
-        """Read certificates, revocation lists and the policy again if they have changed."""
+        """Reload the certificates, CRLs and policy if they have changed."""
         self._tell_security(self._renewal.look(self.driver()))
         self._note_certificate()
 
@@ -535,24 +524,24 @@ class Life:
         loop = self.loop
         return loop is not None and loop.is_closed()
 
-    def subscribe(self, wanted: Wanted) -> Reader:
+    def subscribe(self, options: Wanted) -> Reader:
         """See `Node.subscribe`."""
-        return self.running().delivery.subscribe(wanted)
+        return self.running().delivery.subscribe(options)
 
     def _troubles(self, now: float) -> tuple[Trouble, ...]:
         tasks = filter(None, (*self.tasks, self.keeper))
-        crashes = filter(None, (each.trouble(now) for each in tasks))
+        crashes = filter(None, (task.trouble(now) for task in tasks))
         return (*self.handlers.troubles(now), *self.subscribers.troubles(now), *crashes)
 
     def _miss(self) -> None:
-        """Messages may be missing in all subscriptions."""
+        """Notify all subscriptions that they may have missed messages."""
         if self.parts is not None:
             self.parts.delivery.readers.miss()
 
-    def add_subscriber(self, wanted: Wanted, function: Function, on_gap: OnGap | None) -> None:
+    def add_subscriber(self, options: Wanted, function: Function, on_gap: OnGap | None) -> None:
         """See `Node.subscriber`."""
-        check_store(wanted, has_store=self.store is not None or self._config.storage.enabled)
-        self.subscribers.add(wanted, function, on_gap)
+        check_store(options, has_store=self.store is not None or self._config.storage.enabled)
+        self.subscribers.add(options, function, on_gap)
 
     def reload_credentials(self) -> bool:
         """See `Node.reload_credentials`."""
@@ -561,35 +550,35 @@ class Life:
         self._note_certificate()
         return self._renewal.generation != before
 
-    # --- what the driver tells ------------------------------------------------------------------
+    # --- driver events ----------------------------------------------------------------------------
 
-    def _on_deliver(self, kept: Kept) -> None:
-        """Raises WireError when the bundle is malformed."""
+    def _on_deliver(self, stored: Kept) -> None:
+        """Deliver a bundle to the application. Raises WireError if it is malformed."""
         if self.parts is None or self.closed.is_set():
             return
         delivery, spans = self.parts.delivery, self._spans
-        if spans is not None and spans.wants(kept):
-            self.context.copy().run(self._deliver_in_span, delivery, spans, kept)
+        if spans is not None and spans.wants(stored):
+            self.context.copy().run(self._deliver_in_span, delivery, spans, stored)
         else:
-            delivery.deliver(kept)
+            delivery.deliver(stored)
 
-    def _deliver_in_span(self, delivery: Delivery, spans: "Spans", kept: Kept) -> None:
-        with spans.deliver(kept):
+    def _deliver_in_span(self, delivery: Delivery, spans: "Spans", stored: Kept) -> None:
+        with spans.deliver(stored):
             self._callbacks.context = copy_context()  # The delegate runs within the span.
             try:
-                delivery.deliver(kept)
+                delivery.deliver(stored)
             finally:
                 self._callbacks.context = self.context
 
     def _on_fact(self, effect: Effect) -> None:
         if self.parts is None:
-            return  # The node's own start is no event for the application.
+            return  # Events from the node's own startup are not reported.
         if isinstance(effect, OriginForgotten):
-            for reader in self.parts.delivery.readers.ordered():
-                reader.forget(effect.origin)
+            for subscription in self.parts.delivery.readers.ordered():
+                subscription.forget(effect.origin)
             return
-        is_greeted = self.parts.driver.core.broadcasts.arrival.is_over
-        self.subscribers.note(effect, is_greeted=is_greeted)
+        has_baseline = self.parts.driver.core.broadcasts.arrival.is_over
+        self.subscribers.note(effect, is_greeted=has_baseline)
         if isinstance(effect, Greeted):
             return
         self.parts.status.note_effect(effect)
@@ -631,37 +620,37 @@ class Life:
 
     def _may_forward(self, bundle: Bundle) -> bool:
         if bundle.is_chunk:
-            # Pieces are forwarded as they come. The whole message is judged when it is complete.
+            # Chunks are forwarded immediately. The message is validated after reassembly.
             return True
         assert self.parts is not None
         origin = self.parts.driver.core.node_id_of(bundle.origin)
-        assert origin is not None  # The driver asks only when it knows the origin's record.
+        assert origin is not None  # The driver only calls this once it has the origin's record.
         return self._callbacks.accepts_all(bundle, origin)
 
     def _epoch_raised(self, epoch: int) -> None:
-        """The driver goes on under a higher epoch: keep that for the next start."""
+        """Persist the driver's new epoch for the next start."""
         if self.place.state_dir is not None:
             self.place.state_dir.raise_epoch(epoch)
 
     def _superseded(self, other: Superseded) -> None:
-        """Another process speaks under this node's name: stop this node."""
+        """Stop this node because another process has taken over its ID."""
         if self.conflict is not None or self.state == "closed":
             return
         epoch, address, me = other.epoch, other.address, self.node_id
-        at = f" at {address}" if address else ""
+        location = f" at {address}" if address else ""
         self.conflict = IdentityConflict(
-            f"another process with the certificate of {me} has told the cluster that it leaves; "
-            "this one stops. If that was none of yours, revoke the certificate"
+            f"another process with the certificate of {me} announced that it is leaving the "
+            "cluster; stopping this node. If that process was not yours, revoke the certificate"
             if other.has_left
-            else f"another process runs as {me}{at} and started later (epoch {epoch}); this one "
-            f"stops. {_CURES.get(self.instance, _CURE_OF_A_NAME)}"
+            else f"another process is running as {me}{location} and started later (epoch {epoch}); "
+            f"stopping this node. {_CURES.get(self.instance, _CURE_OF_A_NAME)}"
         )
         logger.error("%s", self.conflict, extra={"event": "identity.conflict", "address": address})
         fields = {"node_id": me, "address": address, "epoch": epoch}
         self._on_security_event("identity.conflict", fields)
         self.abort()
 
-    # --- the end --------------------------------------------------------------------------------
+    # --- shutdown ---------------------------------------------------------------------------------
 
     async def drain(self) -> bool:
         """See `Node.drain`."""
@@ -687,7 +676,7 @@ class Life:
         await (self.closed.wait() if self.parts is None else self.parts.shutdown.wait_closed())
 
     def abort(self) -> None:
-        """Begin to close at once, as in a crash."""
+        """Start closing immediately, as in a crash."""
         if self.parts is not None and self.state != "closed":
             self.parts.shutdown.abort()
 
@@ -697,15 +686,15 @@ class Life:
         return self.state != "new" and not self.closed.is_set()
 
     def _after_fork(self) -> Iterable[Held] | None:
-        """Called in a forked child: disown the parts, and return their open files."""
+        """In a forked child, disown the components and return their open files and sockets."""
         if not self.is_open:
             return None
-        held = self.place.held()
+        resources = self.place.held()
         if self.store is not None:
-            held += getattr(self.store, "files", ())
+            resources += getattr(self.store, "files", ())
             disown(self.store)
         if self.parts is not None:
-            for reader in self.parts.delivery.readers:
-                disown(reader)
-            held.append((socket.SOCK_DGRAM, self.parts.driver.disown()))
-        return held
+            for subscription in self.parts.delivery.readers:
+                disown(subscription)
+            resources.append((socket.SOCK_DGRAM, self.parts.driver.disown()))
+        return resources

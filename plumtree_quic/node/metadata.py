@@ -1,7 +1,7 @@
-"""Spreads what the application says of its node: member data, and the names of its handlers.
+"""Publishes the node's metadata: the values from `Node.describe`, and its handler names.
 
-Both stand in the node's record. Each change makes a new record, which every member fetches, so
-changes that follow one another closely share one.
+Both are part of the node's signed membership record. Every change produces a new record that all
+members must fetch, so changes in quick succession are coalesced.
 """
 
 import asyncio
@@ -18,22 +18,23 @@ from plumtree_quic.rates import TokenBucket
 
 SPREAD_EVERY_S = 10.0
 SPREAD_BURST = 20
-"""The sustained rate of new records, and their burst. Member data and handlers have a budget each,
-so frequent data updates never delay a handler. Together with refutations, a day's records must stay
-below INCARNATION_STEP_MAX."""
-# Changes within this time share a record, so that a quick series does not use up the burst.
+"""The rate limit for new records. Member data and handler names have separate budgets, so frequent
+data updates never delay a handler. A day's records, including refutations, must stay below
+INCARNATION_STEP_MAX.
+"""
+# Changes within this interval share a record, so that a quick series does not exhaust the burst.
 SPREAD_GAP_S = 0.25
 
 
 @attrs.define(eq=False)
 class Profile:
-    """What one node says of itself.
+    """A node's own metadata.
 
     Args:
-        running: returns the driver, or raises when the node does not run.
+        running: returns the driver, or raises if the node is not running.
 
     Attributes:
-        said: goes into the node's next record.
+        current: the values for the node's next record.
     """
 
     _running: Callable[[], Driver]
@@ -49,10 +50,11 @@ class Profile:
     _planned: asyncio.TimerHandle | None = None
 
     def describe(self, data: Mapping[str, object]) -> None:
-        """Set these member data, and remove those that are None. Others stay.
+        """Merge `data` into the member data, removing keys whose value is None.
 
         Raises:
-            ConfigError: a value has no JSON, or they take too much of it. Nothing has changed.
+            ConfigError: a value is not JSON serializable, or the data is too large. Nothing
+                changes.
         """
         data = {**wire.read_data(self.said.meta), **data}
         meta = wire.pack_data({name: value for name, value in data.items() if value is not None})
@@ -60,23 +62,23 @@ class Profile:
             self.change(meta=meta)
 
     def change(self, **changes: Any) -> None:
-        """Say something else: the fields of `Said`. A running node spreads it soon.
+        """Update the `meta` or `handlers` field, and schedule a new record if the node is running.
 
         Withdrawing all handlers is exempt from the rate limit.
 
         Raises:
-            ConfigError: the record would be too large. Nothing has changed.
+            ConfigError: the record would be too large. Nothing changes.
         """
-        said = attrs.evolve(self.said, **changes)
+        updated = attrs.evolve(self.said, **changes)
         try:
-            author = self._running().author
+            signer = self._running().author
         except PlumtreeError:
-            self.said = said  # The node's first record will have it.
+            self.said = updated  # The node's first record will include it.
             return
-        author.record_with(said)
-        withdraws = bool(self.said.handlers) and not said.handlers
+        signer.record_with(updated)
+        withdraws = bool(self.said.handlers) and not updated.handlers
         self._changed.update(name for name in changes if changes[name] != getattr(self.said, name))
-        author.said = self.said = said
+        signer.said = self.said = updated
         if withdraws:
             # The node is leaving, and callers must stop choosing it now.
             self._spread()
@@ -84,7 +86,7 @@ class Profile:
             self._plan()
 
     def _plan(self) -> None:
-        """Schedule the next record for when the budget of one of its changes allows it."""
+        """Schedule the next record for when the budget of any changed field allows it."""
         if self._planned is not None:
             self._planned.cancel()
             self._planned = None
@@ -96,11 +98,11 @@ class Profile:
             self._planned = loop.call_later(max(0.0, wait_s), self._spread)
 
     def _budget(self, now: float) -> TokenBucket:
-        """Return the fullest budget of the fields that have changed."""
+        """Return the fullest budget among the changed fields."""
         budgets = [self._budgets[name] for name in sorted(self._changed)]
-        for each in budgets:
-            each.refill(now)
-        return max(budgets, key=lambda each: each.level)
+        for budget in budgets:
+            budget.refill(now)
+        return max(budgets, key=lambda budget: budget.level)
 
     def _spread(self) -> None:
         try:

@@ -1,4 +1,4 @@
-"""Node, one member of a cluster: applications start it, broadcast with it and subscribe to it.
+"""Node, the main entry point: a cluster member that publishes, subscribes and serves RPCs.
 
 ::
 
@@ -91,55 +91,54 @@ logger = logging.getLogger("plumtree_quic")
 _F = TypeVar("_F", bound=Function)
 _S = TypeVar("_S", bound="Listener")
 
-# How often `ready` looks whether a reason has passed that no event ends.
+# Not every readiness change triggers a wakeup, so `ready` also polls.
 READY_LOOK_S = 0.5
 
 
 class Node(NotPicklable):
-    """One member of the cluster.
+    """A member of the cluster.
 
-    `async with` starts the node, and lets it leave at the end. It then finishes running work,
-    leaves and closes, all within `shutdown_timeout`. An unhandled SIGTERM skips that; `run`
-    handles it. An example without `run`::
+    Entering `async with` starts the node. Leaving the block shuts it down gracefully: it finishes
+    running work, leaves the cluster and closes, all within `shutdown_timeout`. An unhandled SIGTERM
+    skips these steps, so services should use `run`, which handles it. Without `run`::
 
         async with Node(quic, listen="127.0.0.1:0", seeds=[node.address]) as shop:
             await shop.broadcast(b"open", topic="shop")
 
     Args:
-        quic: the node's identity, and the CAs that it trusts.
-        config: protocol settings; `PlumtreeConfig()` by default.
-        listen: the address to bind, "host:port". Port 0 takes a free port. With `instance`, several
-            processes can share the setting: one whose port is taken tries the next 15, unless
-            `advertise` names another port.
-        advertise: the address that other nodes dial, "host" or "host:port". Required when `listen`
-            is a wildcard address, as by default.
-        seeds: other nodes, "host:port". The node joins them by itself when it starts, and goes on
-            trying. It ignores its own address, so all nodes can have the same list. You can
-            broadcast at once: the messages leave when the node has joined, or when all seeds were
-            dialled in vain for 3.5 s. Members that the node meets later may miss them without
-            `since` (`Node.subscribe`).
-        instance: needed when several processes share one certificate: a name for each, or "auto"
-            for the address that others dial.
-        delegate: callbacks.
-        policy: who may join, relay and publish: a `Policy`, or the path of a TOML file, which the
-            node reads again when it changes. By default, identities may do all of it if their path
-            differs from this node's only in the last segment.
-        security_log: a file for security events, one JSON object a line, made with mode 0600. It
-            grows to 16 MiB, and one older file is kept. The delegate and `logging` get the events,
-            too.
-        store: keeps delivered messages for members that were away, and for subscriptions with
-            `since`, ack="manual" or when_full="wait": a `SqliteStore` or a `MemoryStore`. The node
-            opens and closes it. Without one, `config.storage` decides.
-        state_dir: a directory for the start epoch, the known peers and the store of
-            `config.storage`, made when it is missing. With the epoch a restart counts as later,
-            even if the clock was set back by up to a day. The next start dials known peers beside
-            its seeds. With `instance`, processes that share one IP address and the same `listen`
-            can share the setting: each has files of its own in it.
-        tracer: an OpenTelemetry tracer (the extra `tracing`), for spans of broadcasts and
-            deliveries that belong to a sampled trace.
+        quic: the node's identity and the CAs it trusts.
+        config: protocol settings. Defaults to `PlumtreeConfig()`.
+        listen: the "host:port" to bind. Port 0 picks a free port. With `instance`, several
+            processes can share this setting: if the port is in use, the node tries the next 15,
+            unless `advertise` specifies a different port.
+        advertise: the "host" or "host:port" that other nodes dial. Required if `listen` is a
+            wildcard address, which is the default.
+        seeds: "host:port" addresses of other nodes. The node joins them on startup and retries in
+            the background. It ignores its own address, so all nodes can share one list. You can
+            broadcast immediately: messages are buffered until the node has joined, or until every
+            seed has been unreachable for 3.5 s. Members discovered after that may miss them unless
+            they subscribe with `since`.
+        instance: a unique name for each process that shares a certificate, or "auto" to use the
+            advertised address.
+        delegate: the application's callbacks.
+        policy: controls who may join, relay and publish. Either a `Policy` or the path of a TOML
+            file, which is reloaded when it changes. The default grants all three to identities
+            whose path differs from this node's only in the last segment.
+        security_log: a JSON Lines file for security events, created with mode 0600. It is rotated
+            at 16 MiB, with one backup. The events also go to the delegate and to `logging`.
+        store: a `SqliteStore` or `MemoryStore` that retains delivered messages for members that
+            were offline, and for subscriptions with `since`, ack="manual" or when_full="wait". The
+            node opens and closes it. If omitted, `config.storage` applies.
+        state_dir: a directory, created if missing, for the start epoch, the known peers and the
+            store of `config.storage`. The saved epoch keeps restarts in order even if the clock is
+            set back by up to a day. Known peers are dialed along with the seeds on the next start.
+            With `instance`, processes with the same IP address and `listen` can share the
+            directory; each uses separate files.
+        tracer: an OpenTelemetry tracer (requires the `tracing` extra). The node creates spans for
+            broadcasts and deliveries that belong to a sampled trace.
 
     Raises:
-        ConfigError: an argument cannot be used. What only the start can find out, `start` raises.
+        ConfigError: an argument is invalid. Some problems are only detected by `start`.
     """
 
     def __init__(
@@ -158,7 +157,7 @@ class Node(NotPicklable):
         state_dir: str | Path | None = None,
         tracer: "Tracer | None" = None,
     ) -> None:
-        # A program that only names this class needs no protocol, no QUIC and no certificates.
+        # Deferred, so that importing Node does not load the protocol, QUIC or X.509 code.
         from plumtree_quic.node.callbacks import Callbacks
         from plumtree_quic.node.events import Events
         from plumtree_quic.node.lifecycle import Life
@@ -182,9 +181,9 @@ class Node(NotPicklable):
         address = parse_address(check_text_type("listen", listen))
         if advertise is None and address[0] in ("", "0.0.0.0", "::"):  # noqa: S104
             raise ConfigError(
-                f"listen={listen!r} takes every interface, and others cannot dial that: pass "
+                f"listen={listen!r} is a wildcard address, which peers cannot dial: pass "
                 "advertise='<address of this host>' (--advertise, PLUMTREE_ADVERTISE_ADDR), or "
-                "listen on one address, like 127.0.0.1:7946"
+                "listen on a specific address such as 127.0.0.1:7946"
             )
         if advertise is not None:
             advertised_address(check_text_type("advertise", advertise), address[1])
@@ -194,14 +193,14 @@ class Node(NotPicklable):
         callbacks = Callbacks(delegate)
         if policy is not None and not isinstance(policy, Policy):
             policy = check_path("policy", policy)
-        renewal = Renewal(quic, policy)
-        path = None if security_log is None else Path(check_path("security_log", security_log))
-        events = Events(callbacks, path)
-        kept: StateDir | None = None
+        reloader = Renewal(quic, policy)
+        log_path = None if security_log is None else Path(check_path("security_log", security_log))
+        events = Events(callbacks, log_path)
+        state: StateDir | None = None
         if state_dir is not None:
-            own = quic.credentials
+            credentials = quic.credentials
             directory = Path(check_path("state_dir", state_dir))
-            kept = StateDir(directory, own.trust_domain, own.cluster)
+            state = StateDir(directory, credentials.trust_domain, credentials.cluster)
         self._life = Life(
             quic,
             config,
@@ -209,8 +208,8 @@ class Node(NotPicklable):
             advertise,
             callbacks,
             events,
-            renewal,
-            kept,
+            reloader,
+            state,
             spans,
             store,
         )
@@ -228,14 +227,16 @@ class Node(NotPicklable):
         delegate: Delegate | None = None,
         tracer: "Tracer | None" = None,
     ) -> "Node":
-        """Build a node from the PLUMTREE_ variables and the file that PLUMTREE_CONFIG names. The
-        variables win.
+        """Create a node from PLUMTREE_* environment variables and the PLUMTREE_CONFIG file.
 
-        join: use the seeds among these settings, as `Node(seeds=...)` does. Otherwise pass them to
-        `join`, as programs written for 0.1 do.
+        Environment variables take precedence over the file.
+
+        Args:
+            join: join the configured seeds on startup, like `Node(seeds=...)`. If False, the
+                application must pass them to `join` itself, as in version 0.1.
 
         Raises:
-            ConfigError: a setting is missing or unknown, or one that the node uses is wrong.
+            ConfigError: a setting is missing or unknown, or one that the node uses is invalid.
         """
         settings = Settings.read(environ)
         return cls.from_settings(settings, join=join, delegate=delegate, tracer=tracer)
@@ -249,14 +250,17 @@ class Node(NotPicklable):
         delegate: Delegate | None = None,
         tracer: "Tracer | None" = None,
     ) -> "Node":
-        """Build a node from what `plumtree_quic.config.Settings.read` returned.
+        """Create a node from the result of `plumtree_quic.config.Settings.read`.
 
-        join: as in `from_env`.
+        Args:
+            join: see `from_env`.
 
         Raises:
-            ConfigError: as `from_env`.
+            ConfigError: see `from_env`.
         """
-        own = check_instance("settings", settings, Settings, "what Settings.read() returns").node
+        node_settings = check_instance(
+            "settings", settings, Settings, "the result of Settings.read()"
+        ).node
         from plumtree_quic.security.credentials import QuicConfig
 
         quic = QuicConfig.from_settings(settings)
@@ -266,23 +270,23 @@ class Node(NotPicklable):
         node = cls(
             quic,
             settings.config,
-            listen=own.listen,
-            advertise=own.advertise,
+            listen=node_settings.listen,
+            advertise=node_settings.advertise,
             delegate=delegate,
-            policy=own.policy,
-            security_log=own.security_log,
-            state_dir=own.state_dir,
+            policy=node_settings.policy,
+            security_log=node_settings.security_log,
+            state_dir=node_settings.state_dir,
             tracer=tracer,
         )
-        # Not arguments: subclasses may have a constructor without them, or with their own values.
+        # Set after construction: a subclass constructor may lack these arguments or set its own.
         if not node._life.seeds:
-            node._life.seeds, node._life.joins_itself = own.seeds, join
+            node._life.seeds, node._life.joins_itself = node_settings.seeds, join
         if node._life.instance is None:
-            node._life.name(own.instance)
+            node._life.name(node_settings.instance)
         node._service.settings = settings
         return node
 
-    # --- life -----------------------------------------------------------------------------------
+    # --- lifecycle --------------------------------------------------------------------------------
 
     async def __aenter__(self) -> Self:
         await self.start()
@@ -305,32 +309,37 @@ class Node(NotPicklable):
             raise self._life.conflict.with_traceback(None)
 
     def run(self, main: Main | None = None) -> None:
-        """Run the node until SIGTERM, Ctrl-C or `plumtree-quic leave`, and then stop it gracefully.
+        """Run the node until SIGTERM, Ctrl-C or `plumtree-quic leave`, then shut down gracefully.
 
-        A node from `from_env` or `from_settings` also serves the probes, metrics, live page and
-        control socket that its settings ask for. A server that cannot start is skipped with a
-        warning. An `AdminServer` of the application replaces them.
+        A node created by `from_env` or `from_settings` also serves the health probes, metrics, live
+        page and control socket enabled in its settings, unless the application has created its own
+        `AdminServer`. A server that fails to start is skipped with a warning.
 
-        main: the application's own work, an `async def` without arguments or a coroutine. It begins
-        when the node has started. When it ends, the node stops, and `run` raises what it raised.
-        When the node stops first, `main` is cancelled, and its cleanup can still use the node.
+        Args:
+            main: the application's main task, either a coroutine or an `async def` without
+                arguments. It starts after the node. When it finishes, the node stops and `run`
+                re-raises its exception, if any. If the node stops first, `main` is cancelled and
+                can still use the node during cleanup.
 
         Raises:
-            LocalProtocolError: as `start`, or this is not the main thread, or an event loop runs
-                here already.
-            IdentityConflict: the cluster knows a later start under this name, mostly that of
-                another process.
-            ConfigError, LinkError, StoreError: as `start`.
+            LocalProtocolError: called outside the main thread or inside a running event loop. See
+                also `start`.
+            IdentityConflict: the cluster knows a later start of this node ID, usually by another
+                process.
+            ConfigError, LinkError, StoreError: see `start`.
         """
         run(self, self._life, self._service, main)
 
     @contextlib.asynccontextmanager
     async def lifespan(self, app: object) -> AsyncIterator[None]:  # noqa: ARG002
-        """Run the node as long as a web application: ``FastAPI(lifespan=node.lifespan)``, or
-        Starlette's. It serves probes, metrics and commands as `run` does.
+        """Run the node as the lifespan of a FastAPI or Starlette application.
 
-        After its end it can be entered again, also on another event loop, as test clients do. The
-        node keeps the handlers, subscribers and member data that were added while it did not run.
+        Use it as ``FastAPI(lifespan=node.lifespan)``. Like `run`, it serves health probes, metrics
+        and control commands.
+
+        The lifespan can be entered again after it exits, even on a different event loop, as test
+        clients do. Handlers, subscribers and metadata that were registered while the node was not
+        running carry over.
         """
         if self._life.closed.is_set():
             self._life = self._life.successor()
@@ -339,85 +348,85 @@ class Node(NotPicklable):
             yield
 
     async def start(self) -> None:
-        """Start the node. After that, others can dial it. After a ConfigError or a LinkError you
-        can try again.
+        """Start the node and accept connections from peers.
+
+        It is safe to retry after a ConfigError or LinkError.
 
         Raises:
-            ConfigError: `state_dir`, a setting or the installation cannot be used.
+            ConfigError: `state_dir`, a setting or the installation is unusable.
             LinkError: the address cannot be bound.
-            LocalProtocolError: the node was started or shut down before, or two functions of
-                `subscriber` acknowledge messages under one name.
-            StoreError: the store or its directory cannot be used, or the store does not take the
-                name of a `subscriber`.
-            NodeClosed: the node was shut down meanwhile.
+            LocalProtocolError: the node was already started or shut down, or two `subscriber`
+                functions acknowledge messages under the same name.
+            StoreError: the store or its directory is unusable, or the store rejects the name of a
+                `subscriber`.
+            NodeClosed: the node was shut down during startup.
         """
         await self._life.start()
 
     def reload_credentials(self) -> bool:
-        """Read the certificate, key, CA and revocation files again. Return whether they differ from
-        those in use.
+        """Reload the certificate, key, CA and CRL files, and return whether they changed.
 
-        A running node does this by itself once a second. After a new certificate, key or CA it
-        replaces its links, a few at a time.
+        A running node does this automatically once a second. When the certificate, key or CA
+        changes, it replaces its links a few at a time.
 
         Raises:
-            CredentialsError: the certificate, key or CA cannot be used. The old ones stay in use.
+            CredentialsError: the certificate, key or CA is invalid. The old ones remain in use.
             ConfigError: the credentials came from `QuicConfig.from_pem`.
             NodeClosed: the node is not running.
         """
         return self._life.reload_credentials()
 
     async def join(self, seeds: Sequence[str], *, timeout: float = 30.0) -> int:  # noqa: ASYNC109
-        """Dial all `seeds` ("host:port") at once; return how many have answered.
+        """Dial all `seeds` ("host:port") in parallel, and return how many responded.
 
-        The node does not dial a seed at which it knows a living member already.
+        The call returns once a seed has responded and the member list is complete. Seeds that are
+        already known as live members are not dialed again.
 
-        Returns once a seed has answered and the member list is complete. The result can be 0 when
-        another member has let the node in. It is 0, too, when one of the seeds is this node, and no
-        other has answered within 5 s: this node may be the first of its cluster.
+        The result can be 0 if the node joined through another member. It is also 0 if this node is
+        one of the seeds and no other responds within 5 s, since it may be the cluster's first node.
 
         Raises:
-            JoinError: no seed has let the node in within `timeout` seconds. The node goes on trying
+            JoinError: no seed accepted the node within `timeout` seconds. The node keeps retrying
                 in the background.
-            ConfigError: a seed is no "host:port" that can be dialled, or there are more than 1,024.
+            ConfigError: a seed is not a dialable "host:port", or there are more than 1,024 seeds.
             NodeClosed: the node is not running.
         """
         self._life.check_loop()
-        joining, within_s = self._life.running().joining, check_timeout(timeout)
-        return await joining.join(check_seeds(seeds), within_s)
+        joiner, timeout_s = self._life.running().joining, check_timeout(timeout)
+        return await joiner.join(check_seeds(seeds), timeout_s)
 
     async def ready(self, timeout: float = 30.0) -> None:  # noqa: ASYNC109
-        """Wait until the node is ready: see `readiness`.
+        """Wait until the node is ready, as defined by `readiness`.
 
         Raises:
-            TimedOut: it was not ready after `timeout` seconds; the message has the reasons.
+            TimedOut: the node was not ready after `timeout` seconds. The message lists the reasons.
             NodeClosed: the node is not running.
         """
         self._life.check_loop()
         self._life.driver()
-        within_s = check_timeout(timeout)
+        timeout_s = check_timeout(timeout)
         try:
-            async with asyncio.timeout(within_s):
+            async with asyncio.timeout(timeout_s):
                 while self.readiness():
                     await self._life.peers.wait(READY_LOOK_S)
                     self._life.driver()
         except TimeoutError:
-            # A node without any other is ready after just the default timeout.
+            # Check once more: a lone node becomes ready just as the default timeout expires.
             if reasons := self.readiness():
                 raise TimedOut(f"not ready after {timeout:g} s: {'; '.join(reasons)}")
 
     async def wait_for_peers(self, count: int, timeout: float = 30.0) -> None:  # noqa: ASYNC109
-        """Wait until at least `count` other members are alive, suspected ones included.
+        """Wait until at least `count` other members are alive or suspected.
 
         Raises:
-            TimedOut: there were fewer after `timeout` seconds; the message says how many.
+            TimedOut: there were fewer after `timeout` seconds. The message includes the count.
             NodeClosed: the node is not running.
         """
         self._life.check_loop()
-        driver, within_s = self._life.driver(), check_timeout(timeout)
+        driver, timeout_s = self._life.driver(), check_timeout(timeout)
         count = check_count("count", count, 0, "members")
         try:
-            async with asyncio.timeout(within_s):
+            async with asyncio.timeout(timeout_s):
                 while self.peer_count() < count:
                     await self._life.peers.wait()
                     driver = self._life.driver()
@@ -428,48 +437,53 @@ class Node(NotPicklable):
             )
 
     async def drain(self) -> bool:
-        """Reject new requests to handlers, let running ones finish, and then reject all broadcasts.
-        Wait until the peers and the store have the accepted messages.
+        """Stop accepting work and flush accepted broadcasts, without leaving the cluster.
 
-        The node is still a member: it relays and delivers. Returns False if half of
-        `shutdown_timeout` was not enough, or if its broadcasts reached nobody because none of its
-        `seeds` has let it in. True does not mean that every member has the messages: ask
-        `Receipt.covered` for that. To publish again, start a new node.
+        The node rejects new requests and lets running handlers finish. It then rejects broadcasts
+        and waits until its peers and the store have the accepted ones. It continues to relay and
+        deliver messages. To publish again, start a new node.
+
+        Returns False if draining took more than half of `shutdown_timeout`, or if the broadcasts
+        reached no peer because the node never joined its `seeds`. True does not guarantee that
+        every member has the messages; use `Receipt.covered` for that.
         """
         self._life.check_loop()
         return await self._life.drain()
 
     async def leave(self) -> None:
-        """Stop taking new work, let handlers and subscribers finish, flush, and leave the cluster.
-        Members that hear this see the node as left, not failed.
+        """Leave the cluster gracefully, so that members see this node as left rather than failed.
 
-        This takes at most 90 % of `shutdown_timeout`. Cancellation is deferred until the call
-        completes. A handler or a subscriber can call it, too.
+        The node first stops accepting work, lets handlers and subscribers finish, and flushes its
+        broadcasts. This takes at most 90% of `shutdown_timeout`. Cancellation is deferred until the
+        call completes. It is safe to call from a handler or subscriber.
         """
         self._life.check_loop()
         await self._life.leave()
 
     async def shutdown(self) -> None:
-        """Close the node. Call `leave` first: without it, handlers are cancelled and the last
-        broadcasts may be lost, and only subscribers finish their work.
+        """Close the node. Call `leave` first for a graceful shutdown.
 
-        This waits for a `leave` that is in progress. Together they take at most `shutdown_timeout`.
-        No handler or subscriber is called afterwards. Subscriptions and `events` end when the
-        application has read what they hold. A `broadcast` or `request` that waits raises
-        NodeClosed. Cancellation is deferred until the call completes. A handler or a subscriber can
-        call it, too.
+        Without `leave`, subscribers still finish their work, but handlers are cancelled and the
+        last broadcasts may be lost. If a `leave` is in progress, this call waits for it; together
+        they take at most `shutdown_timeout`. Cancellation is deferred until the call completes. It
+        is safe to call from a handler or subscriber.
+
+        No handler or subscriber is called afterward. Subscriptions and `events` end once their
+        buffers have been read. Pending `broadcast` and `request` calls raise NodeClosed.
         """
         self._life.check_loop()
         await self._life.shutdown()
 
     async def wait_closed(self) -> PlumtreeError | None:
-        """Wait until the node has ended. Return None after `shutdown`, or the error that stopped
-        the node (`IdentityConflict`). Other calls then raise that error instead of NodeClosed.
+        """Wait until the node has closed.
+
+        Returns None after `shutdown`, or the `IdentityConflict` that stopped the node. In that
+        case, other calls raise the same error instead of NodeClosed.
         """
         self._life.check_loop()
-        life = self._life
-        await life.wait_closed()
-        return life.conflict
+        lifecycle = self._life
+        await lifecycle.wait_closed()
+        return lifecycle.conflict
 
     # --- messages -------------------------------------------------------------------------------
 
@@ -482,41 +496,40 @@ class Node(NotPicklable):
         timeout: float | None = None,  # noqa: ASYNC109
         trace: str | None = None,
     ) -> Receipt:
-        """Send `payload` (at most `max_message_size` bytes) to every member.
+        """Publish `payload` (at most `max_message_size` bytes) to every member.
 
-        When this returns, the message has its number, and the node sends it. Until then the call
-        waits
+        The call returns once the message has a sequence number and is queued for sending. It waits
+        (backpressure) in these cases:
 
-        - while the node joins its `seeds`, if the store is durable, the payload is above 65,536
-          bytes, or `message_cache_max_size` messages wait already;
-        - while the slowest living member lacks too many messages of this node. One that stays too
-          slow is left behind (`Delegate.on_member_left_behind`), and may lose messages;
-        - for up to a second each time a link of this node has no room, and for up to 0.25 s after
-          the first message, which forms the tree;
-        - with a durable store, until the store has written the message. Calls at the same time
-          share one write.
+        - The node is still joining its `seeds`, and either the store is durable, the payload
+          exceeds 65,536 bytes, or `message_cache_max_size` messages are already buffered.
+        - The slowest live member is too far behind on this node's messages. If it stays too slow,
+          the node stops waiting for it (`Delegate.on_member_left_behind`) and it may lose messages.
+        - A link's send buffer is full. The call waits up to a second each time.
+        - The node's first message is still forming the tree. This takes up to 0.25 s.
+        - A durable store has not yet committed the message. Concurrent calls share one write.
 
-        A payload above 65,536 bytes travels in pieces, behind smaller messages, and the call waits
-        until the last piece is queued. Large messages are sent one after the other. Once a message
-        has its turn, cancelling the call does not stop it.
+        A payload over 65,536 bytes is split into chunks, which have lower priority than small
+        messages, and the call waits until the last chunk is queued. Large messages are sent one at
+        a time. Once sending has started, cancelling the call does not stop it.
 
-        headers: short texts beside the payload, signed like it. Receivers find them in
-        `Message.headers`. Names have only a-z, 0-9, ".", "_" and "-". All together have at most
-        1,024 bytes: names, values, and two bytes for each header.
-        timeout: how many seconds the call may wait; None: no limit.
-        trace: a W3C ``traceparent``. Receivers find its trace in `Message.trace`. By default a node
-        with a tracer takes that of the current span. A text that is no ``traceparent`` is ignored.
+        Args:
+            headers: short strings that are signed with the payload and delivered as
+                `Message.headers`. Names may contain a-z, 0-9, ".", "_" and "-". The total size
+                limit is 1,024 bytes, counting names, values and two bytes per header.
+            timeout: the maximum wait in seconds, or None for no limit.
+            trace: a W3C ``traceparent``, which subscribers receive in `Message.trace`. If the node
+                has a tracer, it defaults to the current span. An invalid value is ignored.
 
         Raises:
-            MessageTooLarge: nothing was sent.
-            NodeClosed: the node is not running, or was drained.
-            ConfigError: an argument is wrong. A topic has at most 255 bytes, and no control
-                characters.
-            NotAllowed: the policy does not let this node publish under `topic`, or the node signs
-                and its certificate is not valid any more.
-            StoreError: the store cannot be written just now; nothing was sent.
-            TimedOut: `timeout` is over. The error says whether the broadcast is on its way all the
-                same.
+            MessageTooLarge: the payload is too large. Nothing was sent.
+            NodeClosed: the node is not running or has been drained.
+            ConfigError: an argument is invalid. A topic is limited to 255 bytes and must not
+                contain control characters.
+            NotAllowed: the policy does not allow this node to publish to `topic`, or signing is
+                enabled and the node's certificate is no longer valid.
+            StoreError: the store is currently not writable. Nothing was sent.
+            TimedOut: `timeout` expired. The error says whether the message will still be sent.
         """
         payloads = (check_bytes("payload", payload),)
         return await self._life.broadcaster.broadcast(payloads, topic, timeout, trace, headers)
@@ -530,18 +543,16 @@ class Node(NotPicklable):
         timeout: float | None = None,  # noqa: ASYNC109
         trace: str | None = None,
     ) -> Receipt:
-        """Send many messages of one topic, in this order. This costs less than many calls of
-        `broadcast`.
+        """Publish several messages to one topic, in order. Faster than repeated `broadcast` calls.
 
-        All are checked before the first one is sent. Then the call waits as `broadcast` does. If it
-        ends early, the first messages may have left, and the others are not sent; `TimedOut` says
-        how many. The receipt has the id of the first message. Its `covered` waits for all of them.
-
-        headers: those of every message.
+        All payloads are validated before the first is sent, and `headers` apply to each of them.
+        The call waits in the same cases as `broadcast`. If it is interrupted, only the first
+        messages may have been sent; `TimedOut` reports how many. The receipt carries the ID of the
+        first message, and its `covered` method waits for all of them.
 
         Raises:
-            ConfigError: as `broadcast`, or `payloads` is empty.
-            MessageTooLarge, NodeClosed, NotAllowed, StoreError, TimedOut: as `broadcast`.
+            ConfigError: `payloads` is empty. See also `broadcast`.
+            MessageTooLarge, NodeClosed, NotAllowed, StoreError, TimedOut: see `broadcast`.
         """
         self._life.check_loop()
         return await self._life.broadcaster.broadcast(
@@ -595,56 +606,53 @@ class Node(NotPicklable):
         name: str = "default",
         on_gap: OnGap | None = None,
     ) -> Subscription | OrderedSubscription:
-        """Receive the messages of `topic`.
+        """Subscribe to `topic`, and return an async iterator of messages.
 
-        topic: a topic, a pattern, or a list of them; None stands for all. A message that several of
-        them match comes once. In a pattern, ``*`` stands for any characters between two dots, and
-        a segment ``**`` for one segment or more: "orders.*" matches "orders.new", "orders.**" also
-        "orders.new.urgent", and neither matches "orders". A `Topic` is no pattern.
-
-        own: also receive this node's own broadcasts.
-
-        buffer, buffer_bytes: how many messages, and how many payload bytes, may wait for the
-        application. An empty buffer takes one message of any size, and the store may bring more at
-        once.
-
-        order: "unordered", as messages come, or "fifo": the messages of each origin in the order in
-        which it sent them, with a `Gap` where the node notices that some did not come in time.
-
-        gap_timeout: for how many seconds without news each gap, one after the other, may hold up
-        later messages. By default `message_cache_ttl`, because members without a store keep no
-        message longer.
-
-        when_full: what happens to a message for which the buffer has no room. "wait": it is read
-        from the store later; if that has deleted it, the subscription ends with an error.
-        "disconnect", the default: the subscription ends with an error, or drops all that waits if
-        it has `on_gap`. "drop_oldest", "drop_newest": messages are dropped, counted
-        (`Subscription.dropped`) and logged; not with "fifo". With `since` or ack="manual", "wait"
-        is the default and the only choice.
-
-        since: also receive older messages, from this time on: a datetime with a time zone, or
-        seconds since 1970 (0: all there are). They come from the store. A node that joined later
-        also asks its peers, and may reject what is older than its own retention. The time of a
-        message is that of its origin's clock.
-
-        ack: with "manual", a message without a `message.ack()` comes again while the store has it,
-        marked `redelivered`, to a later subscription with the same `name`, topics, `own` and
-        `since`; with a durable store also after a restart. A name begins where it is first used, so
-        a large message that was already arriving may not come again. `since` is exact only at this
-        first use. A subscription does not get what this name has acknowledged in this store before
-        it opens. Only one such subscription of a name can be open.
-
-        on_gap: called without arguments, by the iteration, where the node notices that messages may
-        be missing: after it has joined, was cut off or stood still for long, or when the buffer had
-        no room, for example. Read there anew what the messages keep up to date, as with
-        ``on_gap=cache.clear``. "fifo" has a `Gap` instead: a message of which nothing arrived is
-        noticed only after a later one of the same origin, and a restart of that origin can hide it.
+        Args:
+            topic: a topic, a pattern, a list of these, or None for all topics. A message that
+                matches several entries is delivered once. In a pattern, ``*`` matches any
+                characters within a dot-separated segment, and ``**`` matches one or more segments:
+                "orders.*" matches "orders.new", "orders.**" also matches "orders.new.urgent", and
+                neither matches "orders". A `Topic` is always matched literally.
+            own: also receive this node's own broadcasts.
+            buffer: the maximum number of buffered messages. Reads from the store may exceed it.
+            buffer_bytes: the same limit in payload bytes. An empty buffer accepts one message of
+                any size.
+            order: "unordered" delivers messages as they arrive. "fifo" delivers each origin's
+                messages in publish order, and yields a `Gap` for any that did not arrive in time. A
+                message that is lost entirely is only detected when a later one from the same origin
+                arrives, so a restart of that origin can hide the loss.
+            gap_timeout: how many seconds each gap may hold back later messages without progress.
+                Defaults to `message_cache_ttl`, after which members without a store discard a
+                message.
+            when_full: the overflow policy. "disconnect", the default, ends the subscription with an
+                error, or clears the buffer if `on_gap` is set. "wait" reads the message from the
+                store later, and ends the subscription with an error if the store has deleted it by
+                then. "drop_oldest" and "drop_newest" drop messages, log that, and count them in
+                `Subscription.dropped`; they cannot be combined with "fifo". With `since` or
+                ack="manual", "wait" is the default and the only option.
+            since: replay stored messages from this time on, given as a timezone-aware datetime or a
+                Unix timestamp (0 for all). Message times come from the origin's clock. A node that
+                joined later also fetches history from its peers, but may reject messages older than
+                its own retention period.
+            ack: "manual" creates a durable, at-least-once subscription. Until you call
+                `message.ack()`, a stored message is delivered again, marked `redelivered`, to later
+                subscriptions with the same `name`, topics, `own` and `since`. With a durable store,
+                this also holds across restarts. Messages acknowledged under this name in this store
+                before the subscription opened are skipped.
+            name: identifies a durable subscription; only one per name can be open. A new name
+                starts at the current position, so a large message that was already arriving may not
+                be redelivered. `since` is exact only on the first use of a name.
+            on_gap: a function without arguments, called during iteration when messages may have
+                been missed, for example after a join, a partition, a long pause or a buffer
+                overflow. Reload your state in it, as in ``on_gap=cache.clear``. Not available with
+                "fifo", which yields a `Gap` instead.
 
         Raises:
-            ConfigError: an argument is out of range, or needs a store that this node does not have.
-            LocalProtocolError: with ack="manual", another such subscription of this name is open.
-            StoreError: the store takes no more names, or not this one.
-            NodeClosed: the node does not run.
+            ConfigError: an argument is invalid, or requires a store and the node has none.
+            LocalProtocolError: another subscription with ack="manual" and this name is open.
+            StoreError: the store rejects the name, or has reached its limit on names.
+            NodeClosed: the node is not running.
         """
         self._life.check_loop()
         return self._life.subscribe(
@@ -702,71 +710,72 @@ class Node(NotPicklable):
         name: str = "default",
         on_gap: OnGap | None = None,
     ) -> _S | Callable[[_S], _S]:
-        """Call this function with the messages of `topic`.
+        """Register a function to call for each message on `topic`.
 
         ::
 
             @node.subscriber("prices.*", on_gap=cache.clear)
-            async def forget(message):
+            async def invalidate(message):
                 cache.pop(message.payload, None)
 
 
             await other.broadcast(b"coffee", "prices.new")
 
-        For a method, write `node.subscriber("prices.*", self.forget)`. The function gets one
-        message at a time. An `async def` runs on the node's loop, a `def` in a thread; an awaitable
-        that it returns is awaited on the loop. Each call gets a copy of the context variables of
-        `start`. What it raises is logged and counted (`delegate_errors`), and the next message
-        follows.
+        To register a method, write `node.subscriber("prices.*", self.invalidate)`. The function
+        receives one message at a time. An `async def` runs on the node's event loop. A `def` runs
+        in a thread, and if it returns an awaitable, that is awaited on the loop. Each call runs in
+        a copy of the `contextvars` context of `start`. Exceptions are logged and counted in
+        `delegate_errors`, and delivery continues with the next message.
 
-        on_gap: called when the node notices that messages may be missing, as for `subscribe`, and
-        with order="fifo" in place of a `Gap`. A `def` runs where the function does: on the loop, or
-        in its thread.
-
-        topic, own, order, since, ack, name: as for `subscribe`.
+        `on_gap` is called when messages may have been missed; with order="fifo" it replaces the
+        `Gap`. If it is a `def`, it runs wherever the subscriber does: on the loop or in the
+        subscriber's thread. See `subscribe` for the other arguments.
 
         Raises:
-            ConfigError: as for `subscribe`, or the node cannot call the function.
-            LocalProtocolError, StoreError: as for `subscribe`, if the node runs.
-            NodeClosed: the node has ended.
+            ConfigError: the function cannot be called with a message. See also `subscribe`.
+            LocalProtocolError, StoreError: see `subscribe`. Raised only if the node is running.
+            NodeClosed: the node has been shut down.
         """
         check_decorated("node", topic)
-        wanted = Wanted.read(topic=topic, own=own, order=order, since=since, ack=ack, name=name)
+        options = Wanted.read(topic=topic, own=own, order=order, since=since, ack=ack, name=name)
 
         def add(function: _S) -> _S:
-            key = (name_of(function), wanted.topic)
-            self._life.register(key, lambda life: life.add_subscriber(wanted, function, on_gap))
+            key = (name_of(function), options.topic)
+            self._life.register(
+                key, lambda lifecycle: lifecycle.add_subscriber(options, function, on_gap)
+            )
             return function
 
         return add if function is None else add(function)
 
     def forget_reader(self, name: str, *, uid: int | None = None) -> None:
-        """Let the store forget this name of subscriptions. Its next use begins anew.
+        """Delete the state of the durable subscription `name`. Its next use starts from scratch.
 
-        uid: forget the name of this other local user (see `socket_group`) instead of the node's.
+        Args:
+            uid: the local user who owns the name (see `socket_group`). Defaults to the node's user.
 
         Raises:
             ConfigError: the node has no store.
-            LocalProtocolError: an open subscription acknowledges messages under this name.
-            NodeClosed: the node does not run.
+            LocalProtocolError: a subscription with ack="manual" and this name is open.
+            NodeClosed: the node is not running.
         """
         self._life.check_loop()
         uid = None if uid is None else check_count("uid", uid, 0, "(root)")
         self._life.running().delivery.forget(check_text_type("name", name), uid)
 
     async def send(self, node_id: NodeId | str, payload: Payload) -> None:
-        """Send `payload` to one member, whose `Delegate.on_direct` gets it.
+        """Send `payload` to one member, which receives it in `Delegate.on_direct`.
 
-        It arrives at most once. The order may change when the node replaces the link. The call
-        waits while the link has no room.
+        Delivery is at most once. Messages may be reordered when the link is replaced. The call
+        waits while the link's send buffer is full.
 
         Raises:
-            LinkError: nothing was sent: the member is unknown, has failed or left, or could not be
-                reached.
-            ConfigError: an argument is wrong.
+            LinkError: the member is unknown, unreachable, or has failed or left. Nothing was sent.
+            ConfigError: an argument is invalid.
             LocalProtocolError: `node_id` is this node.
-            MessageTooLarge: the payload is above `max_message_size` or 65,536 bytes.
-            NotAllowed: this node's policy does not let the member serve the empty handler name.
+            MessageTooLarge: the payload exceeds `max_message_size` or 65,536 bytes.
+            NotAllowed: this node's policy does not allow the member to serve the empty handler
+                name, which covers direct messages.
             NodeClosed: the node is not running.
         """
         self._life.check_loop()
@@ -782,53 +791,54 @@ class Node(NotPicklable):
         handler: str = "",
         headers: Mapping[str, str] | None = None,
     ) -> bytes:
-        """Send a request to one member, and return the reply of its `handler`, or of its
-        `Delegate.on_request` if none is named.
+        """Send a request (RPC) to one member and return its reply.
 
-        With `handler`, `timeout` is above 0 and at most 3,600 seconds. An `async def` handler is
-        cancelled when the time is over, or with this call. No handler runs twice for one call. A
-        node can ask its own handlers, but not its own delegate.
+        With `handler`, the request goes to the member's handler of that name, which runs at most
+        once per call. The member can be this node. `timeout` must be positive and at most 3,600
+        seconds. An `async def` handler is cancelled when the timeout expires or this call is
+        cancelled. The payload and reply must fit the `max_message_size` of both nodes. Those over
+        65,536 bytes are sent in pieces, at lower priority than small messages, once the receiver
+        has memory for them. `headers` work as in `broadcast`.
 
-        With `handler`, payload and reply must fit the `max_message_size` of both nodes. Without it,
-        they must fit that of their sender, and 65,536 bytes. With `handler`, those above 65,536
-        bytes travel in pieces, behind smaller messages, when the other node has room for them.
-
-        headers: short texts beside the payload, as for `broadcast`; they need a `handler`.
+        Without `handler`, the request goes to another member's `Delegate.on_request`. The payload
+        and reply are limited to 65,536 bytes and to their sender's `max_message_size`, and
+        `headers` are not supported.
 
         Raises:
-            LinkError: the handler has not started, so you can ask again. `NoHandler`: the member
-                has none of this name. `HandlerBusy`: it cannot take the request now.
+            LinkError: the handler never ran, so it is safe to retry. Its subclasses are `NoHandler`
+                (the member has no such handler) and `HandlerBusy` (it is overloaded).
             RemoteError: the handler raised an exception, or its reply was too large or not bytes.
-                For a reply that is too large, `kind` is "MessageTooLarge".
-            TimedOut: no reply came within `timeout` seconds. The member may have carried out the
-                request. `ReplyLost`: the reply will not come, as when the member or the link to it
-                went away.
-            ConfigError: an argument is out of range; nothing was sent.
-            LocalProtocolError: `node_id` is this node, and no `handler` is named.
+                For an oversized reply, `kind` is "MessageTooLarge".
+            TimedOut: no reply arrived within `timeout` seconds. The handler may have run. The
+                subclass `ReplyLost` means that no reply can arrive, for example because the member
+                or its link went down.
+            ConfigError: an argument is invalid. Nothing was sent.
+            LocalProtocolError: `node_id` is this node and no `handler` was given.
             MessageTooLarge: the payload is too large for this node or, with `handler`, for the
-                other one. The handler has not started.
-            NotAllowed: this node's policy does not let the member serve the handler, or the
-                member's policy does not let this node call it. The handler has not started.
-            NodeClosed: as for `send`.
+                member. The handler never ran.
+            NotAllowed: this node's policy does not allow the member to serve the handler, or the
+                member's policy does not allow this node to call it. The handler never ran.
+            NodeClosed: the node is not running.
         """
         self._life.check_loop()
         target = check_node_id("node_id", node_id)
         if handler:
-            question = self._life.requests.read(payload, handler, headers, timeout)
-            return await self._life.requests.request(target, question)
+            request = self._life.requests.read(payload, handler, headers, timeout)
+            return await self._life.requests.request(target, request)
         if headers:
-            raise ConfigError("headers need a handler: Delegate.on_request does not get them")
-        within_s = check_timeout(timeout)
+            raise ConfigError(
+                "headers require a handler: Delegate.on_request does not receive them"
+            )
+        timeout_s = check_timeout(timeout)
         payload = check_bytes("payload", payload)
         try:
-            async with asyncio.timeout(within_s):
+            async with asyncio.timeout(timeout_s):
                 return await self._life.direct.request(target, payload)
         except (NoHandler, RemoteError, ReplyLost):
             raise
         except TimeoutError:
             raise TimedOut(
-                f"{target} has not replied within {timeout:g} s; the request may have been carried "
-                "out there"
+                f"{target} did not reply within {timeout:g} s; it may have processed the request"
             )
 
     async def request_any(
@@ -841,25 +851,26 @@ class Node(NotPicklable):
         timeout: float = 10.0,  # noqa: ASYNC109
         headers: Mapping[str, str] | None = None,
     ) -> bytes:
-        """Send a request to one live member that has `handler` and may serve it, and return its
-        reply. `request_any_reply` also names that member.
+        """Send a request to any live member that serves `handler`, and return its reply.
 
-        Of two members at random, the node asks the one that will probably reply first. It asks
-        another one only if the handler has not started. While all are busy, the call waits for a
-        free place.
+        Requests are load balanced: the node picks two members at random and calls the one with the
+        lower expected latency. It fails over to another member only if the handler never ran. If
+        all members are busy, it retries until `timeout`. Use `request_any_reply` to find out which
+        member replied.
 
-        among: only these members, like ``node.members(identity=...)``. own: this node, too, unless
-        `among` leaves it out.
+        Args:
+            among: restrict the choice to these members, such as ``node.members(identity=...)``.
+            own: also consider this node, unless `among` excludes it.
 
         Raises:
-            NoHandler: for 1.5 s, or until `timeout`, the node knew no live member with this handler
-                that it may ask.
+            NoHandler: no live, authorized member with this handler was found within 1.5 s, or
+                within `timeout` if that is shorter.
             ConfigError, LinkError, MessageTooLarge, NodeClosed, NotAllowed, RemoteError, TimedOut:
-                as `request`.
+                see `request`.
         """
         self._life.check_loop()
-        question = self._life.requests.read(payload, handler, headers, timeout)
-        _, reply = await self._life.anybody.one(question, check_among(among), own=own)
+        request = self._life.requests.read(payload, handler, headers, timeout)
+        _, reply = await self._life.anybody.one(request, check_among(among), own=own)
         return reply
 
     async def request_any_reply(
@@ -872,13 +883,13 @@ class Node(NotPicklable):
         timeout: float = 10.0,  # noqa: ASYNC109
         headers: Mapping[str, str] | None = None,
     ) -> Reply:
-        """Like `request_any`, but return a `Reply`, whose `origin` is the member that answered.
+        """Like `request_any`, but return a `Reply` whose `origin` is the member that replied.
 
-        It raises the same errors, so the reply's `error` is always None.
+        Errors are raised as in `request_any`, so the reply's `error` is always None.
         """
         self._life.check_loop()
-        question = self._life.requests.read(payload, handler, headers, timeout)
-        origin, reply = await self._life.anybody.one(question, check_among(among), own=own)
+        request = self._life.requests.read(payload, handler, headers, timeout)
+        origin, reply = await self._life.anybody.one(request, check_among(among), own=own)
         return Reply(origin, None, reply)
 
     def request_all(
@@ -891,27 +902,27 @@ class Node(NotPicklable):
         timeout: float = 10.0,
         headers: Mapping[str, str] | None = None,
     ) -> AsyncIterator[Reply]:
-        """Send a request to every live member that is known here to have `handler` and may serve
-        it, or to all of `among`.
+        """Send a request to every live member known to serve `handler` (scatter-gather).
 
         ::
 
             async for reply in node.request_all(b"", handler="version"):
                 print(reply.origin, reply.error or reply.payload)
 
-        No request leaves before the iteration begins. There is one `Reply` for each of these
-        members, with the answer or an `error`. Closing the iterator early cancels the open
-        requests.
+        The requests are sent when iteration starts. Each member produces one `Reply`, which holds
+        either a payload or an `error`. Closing the iterator early cancels the pending requests.
 
-        own: ask this node, too; with `among`, that list alone decides.
+        Args:
+            among: send the request to exactly these members instead.
+            own: include this node. Ignored if `among` is given.
 
         Raises:
-            ConfigError, MessageTooLarge, NodeClosed: of this node. What goes wrong with one member
-                is in its reply.
+            ConfigError, MessageTooLarge, NodeClosed: local errors. Errors that concern a single
+                member are reported in its reply.
         """
         self._life.check_loop()
-        question = self._life.requests.read(payload, handler, headers, timeout)
-        return self._life.anybody.all(question, check_among(among), own=own)
+        request = self._life.requests.read(payload, handler, headers, timeout)
+        return self._life.anybody.all(request, check_among(among), own=own)
 
     @overload
     def handler(self, name: str, *, concurrency: int = CONCURRENCY) -> Callable[[_F], _F]: ...
@@ -922,7 +933,7 @@ class Node(NotPicklable):
     def handler(
         self, name: str, function: _F | None = None, *, concurrency: int = CONCURRENCY
     ) -> _F | Callable[[_F], _F]:
-        """Answer requests to `name` with this function.
+        """Register a function as the RPC handler for `name`.
 
         ::
 
@@ -933,21 +944,21 @@ class Node(NotPicklable):
 
             print(await other.request(node.id, b"coffee", handler="price"))
 
-        For a method, write `node.handler("price", self.price)`. The function gets a `Request` and
-        returns the reply, as bytes. An `async def` runs on the node's loop. It is cancelled at the
-        deadline, when the asker cancels its call, or when the link to the asker ends. A `def` runs
-        in a thread, which nobody can cancel: let it look at `Request.time_left`. Awaitable results
-        and context variables are treated as for `subscriber`.
+        To register a method, write `node.handler("price", self.price)`. The function receives a
+        `Request` and returns the reply as bytes. An `async def` runs on the node's event loop, and
+        is cancelled when the deadline passes, the caller cancels, or the link to the caller closes.
+        A `def` runs in a thread and cannot be cancelled, so it should check `Request.time_left`.
+        Awaitable results and context variables work as in `subscriber`.
 
-        name: 1 to 63 ASCII letters, digits, dots, underscores and hyphens. All names of a node,
-        with a space between them, have at most 512 bytes.
-
-        concurrency: how many requests the function answers at once. 1,000 more may wait until
-        their deadline, and others get `HandlerBusy`.
+        Args:
+            name: 1 to 63 ASCII letters, digits, dots, underscores or hyphens. A node's handler
+                names, joined with spaces, are limited to 512 bytes.
+            concurrency: the maximum number of concurrent calls. Up to 1,000 more requests are
+                queued until their deadline; the rest get `HandlerBusy`.
 
         Raises:
-            ConfigError: the name is taken, or an argument cannot be used.
-            NodeClosed: the node has ended.
+            ConfigError: the name is already registered, or an argument is invalid.
+            NodeClosed: the node has been shut down.
         """
         check_handler_decorated(name)
         if function is None:
@@ -955,134 +966,140 @@ class Node(NotPicklable):
         return self._handle(name, concurrency, function)
 
     def _handle(self, name: str, concurrency: int, function: _F) -> _F:
-        self._life.register(name, lambda life: life.handlers.add(name, function, concurrency))
+        self._life.register(
+            name, lambda lifecycle: lifecycle.handlers.add(name, function, concurrency)
+        )
         return function
 
     @property
     def blocking(self) -> "BlockingNode":
-        """This node for other threads, as for ``def`` routes of a web service: each method blocks
-        the calling thread until it has its result, like ``node.blocking.broadcast(b"...")``.
+        """A blocking wrapper for other threads, such as the ``def`` routes of a web service.
+
+        For example, ``node.blocking.broadcast(b"...")`` blocks the calling thread until it is done.
         """
-        # BlockingNode is built on this class, so it is loaded when it is used.
+        # Deferred to avoid an import cycle: BlockingNode is built on this class.
         from plumtree_quic import BlockingNode
 
         return BlockingNode.beside(self)
 
     async def describe(self, /, **data: Any) -> None:
-        """Tell all other members these values about this node. They find them in `Member.data`.
+        """Update this node's metadata, which other members see in `Member.data`.
 
-        Values that you do not name stay, and None removes one. All together take at most 512 bytes
-        of JSON, or less beside very large certificates. Other members know them within a second.
-        After a burst of 20 updates, the node sends one every 10 s, with the latest values. You can
-        call this before the start, too; if they do not fit beside the certificates, the node starts
-        without them, and logs a warning.
+        Omitted keys are unchanged, and a value of None removes its key. The metadata is limited to
+        512 bytes of JSON, or less with very large certificates. Updates reach other members within
+        a second. After a burst of 20 updates, the node sends only the latest values, once every 10
+        s.
+
+        You can call this before `start`. If the metadata then turns out not to fit alongside the
+        certificates, the node logs a warning and starts without it.
 
         Raises:
-            ConfigError: a value has no JSON, or all together are too large.
-            NodeClosed: the node has ended.
+            ConfigError: a value is not JSON serializable, or the metadata is too large.
+            NodeClosed: the node has been shut down.
         """
-        self._life.register(set(data), lambda life: life.profile.describe(data))
+        self._life.register(set(data), lambda lifecycle: lifecycle.profile.describe(data))
 
     # --- queries --------------------------------------------------------------------------------
 
     @property
     def id(self) -> NodeId:
-        """The node's name: the URI in its certificate, and its instance name if it has one. With
-        `instance="auto"` it is complete once the node has started.
+        """The node ID: the URI in the node's certificate, plus its instance name, if any.
+
+        With `instance="auto"`, the instance name is added when the node starts.
         """
         return self._life.node_id
 
     @property
     def address(self) -> str:
-        """The address that other nodes dial, "host:port". Known while the node runs."""
+        """The "host:port" that other nodes dial. Available while the node is running."""
         return self._life.driver().author.address
 
     @property
     def engine(self) -> "Choice":
-        """The `name` of this node's packet engine, and the `reason` for it: see the setting
-        `engine`.
-        """
+        """The packet engine's `name` and the `reason` it was selected. See the `engine` setting."""
         return self._life.driver().engine
 
     def members(self, *, identity: NodeId | str | None = None) -> list[Member]:
-        """Return all known members, this node included, in order of their ids.
+        """Return all known members, including this node, sorted by ID.
 
-        identity: only the members with this identity. ``members(identity=node.id)`` returns this
-        node and its siblings.
+        Args:
+            identity: return only members with this identity. ``members(identity=node.id)`` returns
+                this node and the other instances that share its identity.
         """
         members = self._life.running().status.members()
         if identity is None:
             return members
-        wanted = check_node_id("identity", identity).identity
-        return [each for each in members if each.node_id.identity == wanted]
+        target = check_node_id("identity", identity).identity
+        return [member for member in members if member.node_id.identity == target]
 
     def peers(self) -> list[Peer]:
         """Return the node's links to other members."""
         return self._life.running().status.peers()
 
     def tree(self) -> list[Branch]:
-        """Return how broadcasts travel through this node: a branch for each origin that it
-        remembers, once it has accepted a live message of it. The node's own branch begins when its
-        first message has left. The origin heard last is the first.
+        """Return this node's position in each origin's broadcast tree, most recently active first.
+
+        An origin is listed from the first live (not replayed) message accepted from it until its
+        state expires. This node's own tree appears once it has sent a message.
         """
         return self._life.running().status.tree()
 
     def peer_count(self) -> int:
-        """Return how many other members are alive, suspected ones included."""
+        """Return the number of other members that are alive or suspected."""
         return self._life.running().status.peer_count()
 
     def seeds(self) -> set[NodeId]:
-        """Return the members that advertise the address of a seed of this node, and itself if it is
-        one of these seeds.
-        """
+        """Return the members that advertise a seed address, including this node if it is a seed."""
         return self._life.running().status.seeds()
 
     def unsettled(self) -> list[str]:
-        """Say why the cluster has not converged, as far as this node sees: a link is not up, for
-        example.
+        """Return the reasons why the cluster has not converged, as seen from this node.
+
+        A typical reason is a link that is not up yet. The list is empty after convergence.
         """
         return self._life.running().status.unsettled()
 
     def rebalance(self) -> None:
-        """Start the tree of each origin again at this node, with the origin's next message, for
-        better paths after links have changed.
+        """Rebuild this node's part of every broadcast tree, to find better paths.
+
+        Use this after links have changed. Each tree is rebuilt on its origin's next message.
         """
         self._life.driver().core.broadcasts.trees.rebalance()
 
     def health(self) -> Health:
-        """Judge the node. `HealthConfig` has thresholds for that."""
+        """Evaluate the node's health against the thresholds in `HealthConfig`."""
         return self._life.health()
 
     def readiness(self) -> tuple[str, ...]:
-        """Say why others should not rely on the node yet. The result is empty when it is ready.
+        """Return the reasons why the node is not ready, or an empty tuple if it is.
 
-        A node is ready when it has started, its certificate is valid, it takes broadcasts, it
-        reaches another member, and it has fetched the member list. A node that reaches none becomes
-        ready, too, when its `join` has ended and it has waited up to a minute, unless a link to a
-        seed is refused: it may be the first node of its cluster, or the last.
+        A node is ready when it has started, has a valid certificate, accepts broadcasts, is
+        connected to another member and has fetched the member list. A node without peers may be the
+        first or last of its cluster, so it also becomes ready after its `join` has finished and it
+        has waited up to a minute, unless a link to a seed was rejected.
         """
         return self._life.readiness()
 
     def stats(self) -> dict[str, int]:
-        """Return counters since the start, and some values of now, like members_alive. The two
-        dates of the certificate are in seconds since 1970.
+        """Return counters since startup, along with gauges such as `members_alive`.
+
+        The two certificate dates are Unix timestamps.
         """
         return {**self._life.running().status.stats(), **self._life.handlers.stats()}
 
     def measures(self) -> "Measures":
-        """Return what the node measures, mostly as histograms. They go on counting."""
+        """Return the node's measurements, mainly histograms. They are live, not a snapshot."""
         return self._life.driver().measures
 
     async def events(self) -> AsyncIterator[ClusterEvent]:
-        """Iterate over events of membership, trees, losses and security that happen after the
-        iteration has begun.
+        """Iterate over membership, tree, loss and security events.
 
-        The newest 1,024 unread events are kept. The iteration ends when the node is shut down and
-        all events are read.
+        Only events that occur after iteration starts are reported. The newest 1,024 unread events
+        are buffered. Iteration ends once the node has shut down and the buffer is empty.
 
         Raises:
-            IdentityConflict: as `run`.
-            NodeClosed: the node does not run.
+            IdentityConflict: see `run`.
+            NodeClosed: the node is not running.
         """
         self._life.driver()
         async with contextlib.aclosing(self._life.events.read()) as events:
@@ -1090,83 +1107,80 @@ class Node(NotPicklable):
                 yield event
 
     def _after_fork(self) -> Iterable[Held] | None:
-        """Called in a forked child. None: the child may use this node."""
+        """Fork hook for `fork.watch`. A node that is not open remains usable in the child."""
         return () if is_disowned(self._life) or self._life.is_open else None
 
 
+# --- internal accessors for the cli, admin and testing packages -----------------------------------
+
+
 def driver_of(node: Node) -> "Driver | None":
-    """Return the driver of `node`, or None before its start. For this package's own commands."""
+    """Return the node's driver, or None if it has not started."""
     return node._life.parts.driver if node._life.parts is not None else None
 
 
 def service_of(node: Node) -> Service:
-    """Return who serves the operator of `node`. For this package's own servers."""
+    """Return the state of the node's admin servers."""
     return node._service
 
 
 def wait_for_clients(node: Node, finish: Callable[[], bool]) -> None:
-    """Let a graceful stop of `node` wait while `finish` returns True. For `ControlServer`."""
+    """Make a graceful shutdown wait for local clients while `finish` returns True."""
     node._life.finish_clients = finish
 
 
 def abort(node: Node) -> None:
-    """Let `node` close without finishing its work. For plumtree_quic.testing."""
+    """Close the node immediately, as in a crash."""
     node._life.abort()
 
 
 def loop_of(node: Node) -> asyncio.AbstractEventLoop | None:
-    """Return the event loop on which `node` runs, or None. For `BlockingNode`."""
+    """Return the event loop that the node is running on, or None."""
     return node._life.loop
 
 
 def unsettled_but_for(node: Node, gone: Collection[str]) -> list[str]:
-    """As `Node.unsettled`, while the nodes with these names are meant to have failed. For
-    plumtree_quic.testing.
-    """
+    """Like `Node.unsettled`, but expect the nodes named in `gone` to have failed."""
     return node._life.running().status.unsettled(gone)
 
 
 def keeps_early(node: Node) -> bool:
-    """Whether `node` keeps broadcasts until it has joined. For plumtree_quic.testing."""
-    early = node._life.broadcaster.early
-    return early is not None and early.waiting > 0
+    """Return whether the node has broadcasts buffered until it joins."""
+    join_buffer = node._life.broadcaster.early
+    return join_buffer is not None and join_buffer.waiting > 0
 
 
 def busy_subscribers(node: Node) -> list[str]:
-    """Name the subscribers of `node` that have not returned from all messages that came so far. For
-    plumtree_quic.testing.
-    """
+    """Return the names of the subscribers that have not finished processing their messages."""
     return node._life.subscribers.busy()
 
 
 def hold_calls(
     node: Node, *, meet: Callable[[], Awaitable[None]], settle: Callable[[], Awaitable[None]]
 ) -> None:
-    """Let `node` await `meet` before each request, and `settle` after each broadcast. For
-    plumtree_quic.testing.
-    """
+    """Install test hooks to await before each request and after each broadcast."""
     node._life.meet, node._life.broadcaster.settle = meet, settle
 
 
 def directory_of(node: Node) -> Path | None:
-    """Return the directory that this process of several has in the state directory that they
-    share; None if its identity has one process, or if it has no state directory. For this package's
-    own commands.
+    """Return this instance's directory within a shared state directory.
+
+    Returns None if the node has no instance name or no state directory.
     """
-    own = node._life.place.state_dir
-    return None if node._life.instance is None or own is None else own.path
+    state_dir = node._life.place.state_dir
+    return None if node._life.instance is None or state_dir is None else state_dir.path
 
 
 def state_dir_of(node: Node) -> Path | None:
-    """Return the directory with the files of `node`, or None. For this package's own servers."""
-    own = node._life.place.state_dir
-    return None if own is None else own.path
+    """Return the node's state directory, or None."""
+    state_dir = node._life.place.state_dir
+    return None if state_dir is None else state_dir.path
 
 
-def subscribe_to(node: Node, wanted: Wanted) -> Subscription | OrderedSubscription:
-    """Subscribe as `Node.subscribe`, on behalf of `wanted.uid`. For this package's own servers."""
+def subscribe_to(node: Node, options: Wanted) -> Subscription | OrderedSubscription:
+    """Like `Node.subscribe`, but on behalf of the local user `options.uid`."""
     node._life.check_loop()
-    return node._life.subscribe(wanted)
+    return node._life.subscribe(options)
 
 
 def broadcast_noting(
@@ -1179,9 +1193,7 @@ def broadcast_noting(
     trace: str | None,
     numbered: "Numbered",
 ) -> Awaitable[Receipt]:
-    """Broadcast as `Node.broadcast_many`, and tell `numbered` which numbers the messages get. For
-    this package's own servers.
-    """
+    """Like `Node.broadcast_many`, but report the assigned sequence numbers to `numbered`."""
     node._life.check_loop()
     return node._life.broadcaster.broadcast(
         check_payloads(payloads), topic, timeout, trace, headers, numbered
@@ -1189,10 +1201,10 @@ def broadcast_noting(
 
 
 def credentials_of(node: Node) -> "Credentials":
-    """Return what `node` proves its identity with. For this package's own commands."""
+    """Return the node's current TLS credentials."""
     return node._quic.credentials
 
 
 async def read_crls_of(node: Node) -> None:
-    """Parse the CRLs of `node` in a thread, so that a following reload does not block the loop."""
+    """Parse the node's CRLs in a thread, so that a subsequent reload does not block the loop."""
     await asyncio.shield(node._life.read_crls())

@@ -1,6 +1,6 @@
-"""Reads certificates, revocation lists and the policy again when their files change.
+"""Hot-reloads certificates, CRLs and the policy when their files change.
 
-If new files cannot be used, the node keeps what it had, and reports that.
+If the new files are invalid, the node reports the error and keeps the previous configuration.
 """
 
 import datetime
@@ -23,35 +23,34 @@ from plumtree_quic.security.signatures import Signer
 from plumtree_quic.wire.signed import POLICY_DIGEST_BYTES
 
 SecurityNote = tuple[str, dict[str, object]]
-"""The kind and the fields of a security event."""
+"""A security event's kind and fields."""
 
-# A node reports the end of its certificate this long before: a week, a day and an hour.
+# Warn a week, a day and an hour before the node's certificate expires.
 EXPIRING_S = (7 * 86_400, 86_400, 3_600)
-# It does not while more than this share of the certificate's life is left. Some CAs issue
-# certificates for days or hours, and renew them when a third or a half of that is left.
+# Do not warn while more than this fraction of the certificate's lifetime remains. Some CAs issue
+# certificates that last only hours or days, and renew them with a third or half of that left.
 EXPIRING_SHARE = 0.25
 
 
 def _check_room(driver: Driver, credentials: Credentials) -> None:
-    """Raise ConfigError if the node's record has no room for these certificates."""
+    """Raise ConfigError if these certificates do not fit in the node's membership record."""
     if driver.keys.signer is not None:
         driver.author.record_with(Said(), signer=Signer(credentials))
 
 
 class Renewal:
-    """The files of one node.
+    """Watches a node's credential and policy files.
 
-    Methods that take the driver return iterators over security events. Report each event before you
-    ask for the next one.
-
-    Args:
-        quic: the node's credentials.
-        policy: as `Node` takes it. Raises ConfigError for a file that cannot be used.
+    Methods that take the driver are generators of security events. Report each event before
+    advancing the generator.
 
     Attributes:
-        policy: the policy in use.
-        generation: the generation of the credentials that the driver uses.
-        why_revoked: why the node's certificate counts as revoked or denied, and the remedy; or "".
+        policy: the current policy.
+        generation: the generation of the credentials that the driver is using.
+        revocation_reason: why the node's certificate is revoked or denied, with a hint, or "".
+
+    Raises:
+        ConfigError: the `policy` file is unusable.
     """
 
     def __init__(self, quic: QuicConfig, policy: Policy | str | os.PathLike[str] | None) -> None:
@@ -70,7 +69,7 @@ class Renewal:
         self._expiry_told: set[int] = set()
         self._stale: tuple[str, ...] = ()
         self._crl_warnings: set[str] = set()
-        # What the files held at the last look, and when they were last refused.
+        # The state of the files at the last poll, and when they were last rejected.
         self._seen: object = None
         self._refused: object = None
         self._policy_seen = ("", "")
@@ -78,48 +77,45 @@ class Renewal:
 
     @property
     def disk_error(self) -> str:
-        """Why a file that is on the disk now cannot be used, or "".
-
-        The running node goes on with what they held before.
-        """
+        """Why a file currently on disk is unusable, or "". Its previous version stays in use."""
         return "; ".join(filter(None, (self._files_error, self._policy_error)))
 
     @property
     def digest(self) -> bytes:
-        """Identifies the policy and the revocations in use, so that operators can follow a rollout.
+        """A hash of the current policy and revocations, which lets operators track a rollout.
 
-        It does not change when a CRL is renewed with the same entries.
+        It does not change when a CRL is reissued with the same entries.
         """
-        crls = sorted({each.digest for each in self._quic.credentials.revocation.lists})
+        crls = sorted({crl.digest for crl in self._quic.credentials.revocation.lists})
         return hashlib.sha256(b"".join((self.policy.digest, *crls))).digest()[:POLICY_DIGEST_BYTES]
 
     @property
     def why_refused(self) -> str:
-        """Why others refuse what this node signs now, or "" if its certificate is good."""
+        """Why peers would reject this node's signatures, or "" if its certificate is valid."""
         if self.why_revoked:
             return (
-                "this node's certificate is revoked or denied, and others refuse what it signs: "
+                "this node's certificate is revoked or denied, so peers reject its signatures: "
                 f"{self.why_revoked}"
             )
         if self._quic.ca_fault:
-            return f"others refuse what this node signs: {self._quic.ca_fault}"
+            return f"peers reject this node's signatures: {self._quic.ca_fault}"
         not_after = self._quic.credentials.leaf.not_valid_after_utc
         if datetime.datetime.now(datetime.UTC) <= not_after:
             return ""
         return (
-            f"this node's certificate has ended, on {not_after:%Y-%m-%d %H:%M} UTC, and others "
-            "refuse what it signs now; put a new one in its place, and send the message again"
+            f"this node's certificate expired on {not_after:%Y-%m-%d %H:%M} UTC, so peers reject "
+            "its signatures; replace the certificate and send the message again"
         )
 
     def begin(self, driver: Driver) -> Iterator[SecurityNote]:
-        """The node has started: report what is wrong with its credentials from the beginning."""
+        """Report any problems with the credentials at startup."""
         credentials = self._quic.credentials
         self.generation = credentials.generation
         yield from self._own_revocation(driver)
         yield from self._check_crls(driver)
 
     def look(self, driver: Driver) -> Iterator[SecurityNote]:
-        """Use what has changed. Files that cannot be used are reported at the second look, once."""
+        """Apply changed files. Unusable files are reported once, on the second poll."""
         yield from self._expiry()
         yield from self._check_crls(driver)
         yield from self._take_policy(driver)
@@ -129,21 +125,21 @@ class Renewal:
         if not problem:
             self._files_error, self._refused = "", None
         elif self._seen == before:
-            # At the first look perhaps only one of two files was written.
+            # Wait for a second poll: at the first, only one of two files may have been written.
             self._files_error = problem
-            is_told = problem in self._quic.credentials.revocation.problems
-            if self._refused != self._seen and not is_told:
+            is_reported = problem in self._quic.credentials.revocation.problems
+            if self._refused != self._seen and not is_reported:
                 yield "credentials.refused", {"reason": problem}
             self._refused = self._seen
 
     def take_credentials(self, driver: Driver) -> Iterator[SecurityNote]:
-        """Read and use certificate, key, CA and lists again. Raises as `QuicConfig.reload`."""
+        """Reload the certificate, key, CA and CRLs now. See `QuicConfig.reload` for errors."""
         self._quic.take(partial(_check_room, driver))
         yield from self._use_credentials(driver)
 
     def _use_credentials(self, driver: Driver) -> Iterator[SecurityNote]:
         credentials = self._quic.credentials
-        # Another node of this process may have read them first.
+        # Compare generations, because another node in this process may have done the reload.
         if credentials.generation == self.generation:
             return
         self.generation = credentials.generation
@@ -156,7 +152,7 @@ class Renewal:
                 "leaf_sha256": credentials.leaf.fingerprint(SHA256()).hex(),
                 "not_after": credentials.leaf.not_valid_after_utc.isoformat(),
                 "anchors": len(credentials.anchors),
-                "revoked": sum(len(each.serials) for each in credentials.revocation.lists),
+                "revoked": sum(len(crl.serials) for crl in credentials.revocation.lists),
             },
         )
         driver.use_credentials()
@@ -170,7 +166,7 @@ class Renewal:
         text = problem = ""
         policy = None
         try:
-            # This runs on the event loop, which must not wait for a pipe.
+            # This runs on the event loop, so it must not block on a pipe.
             text = read_text(self._policy_path, POLICY_BYTES_MAX, "policy", wait_s=0)
             if text != self._policy_text:
                 policy = Policy.from_toml(text, str(self._policy_path), driver.keys.node_id)
@@ -191,7 +187,7 @@ class Renewal:
         yield from self._own_revocation(driver)
 
     def _check_crls(self, driver: Driver) -> Iterator[SecurityNote]:
-        """Check all peers again when a CRL becomes stale or valid. Report each problem once."""
+        """Revalidate all peers when a CRL becomes stale or valid. Report each problem once."""
         revocation = self._quic.credentials.revocation
         stale = revocation.stale(datetime.datetime.now(datetime.UTC))
         unknown = tuple(driver.keys.unknown)
@@ -205,7 +201,7 @@ class Renewal:
                 yield "crl.unusable", {"reason": reason}
 
     def _own_revocation(self, driver: Driver) -> Iterator[SecurityNote]:
-        """Report once that this node's certificate is revoked or denied: others cut it off."""
+        """Report, once, that this node's certificate is revoked or denied."""
         before, self.why_revoked = self.why_revoked, driver.keys.why_own_refused()
         if self.why_revoked and not before:
             yield "credentials.revoked", {"node_id": driver.keys.node_id}
@@ -213,9 +209,9 @@ class Renewal:
     def _expiry(self) -> Iterator[SecurityNote]:
         leaf = self._quic.credentials.leaf
         not_after = leaf.not_valid_after_utc
-        left_s = (not_after - datetime.datetime.now(datetime.UTC)).total_seconds()
-        late_s = (not_after - leaf.not_valid_before_utc).total_seconds() * EXPIRING_SHARE
-        due = [limit for limit in EXPIRING_S if left_s <= min(limit, late_s)]
+        remaining_s = (not_after - datetime.datetime.now(datetime.UTC)).total_seconds()
+        window_s = (not_after - leaf.not_valid_before_utc).total_seconds() * EXPIRING_SHARE
+        due = [limit for limit in EXPIRING_S if remaining_s <= min(limit, window_s)]
         if due and due[-1] not in self._expiry_told:
             self._expiry_told.update(due)
             yield (
@@ -223,6 +219,6 @@ class Renewal:
                 {
                     "node_id": self._quic.node_id,
                     "not_after": not_after.isoformat(),
-                    "left_s": int(left_s),
+                    "left_s": int(remaining_s),
                 },
             )

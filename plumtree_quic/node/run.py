@@ -37,13 +37,13 @@ Main = Coroutine[Any, Any, object] | Callable[[], Awaitable[object]]
 
 @attrs.define(eq=False)
 class Service:
-    """The admin servers of one node.
+    """A node's admin server state.
 
     Attributes:
-        settings: those that the node was made from, or None.
-        has_own_server: whether the application has made an `AdminServer` for the node.
-        automatic: the server that `run` or `lifespan` has started instead.
-        on_leave: called for `plumtree-quic leave`.
+        settings: the settings that the node was created from, or None.
+        has_own_server: whether the application created its own `AdminServer`.
+        automatic: the server that `run` or `lifespan` started otherwise.
+        on_leave: called on `plumtree-quic leave`.
     """
 
     settings: Settings | None = None
@@ -52,7 +52,7 @@ class Service:
     on_leave: Callable[[], None] = lambda: None
 
     async def start_automatic(self, node: "Node") -> None:
-        """Serve what the settings ask for, unless the application does."""
+        """Start the configured admin servers, unless the application runs its own."""
         if self.settings is not None and not self.has_own_server:
             from plumtree_quic.admin.server import AutomaticServer
 
@@ -69,7 +69,7 @@ class Service:
 
 @contextlib.asynccontextmanager
 async def _serving(node: "Node", service: Service) -> AsyncIterator[None]:
-    """Run the node. Its servers close last, so `plumtree-quic leave` can wait for the end."""
+    """Run the node. The servers close last, so `plumtree-quic leave` can wait for the shutdown."""
     has_started = False
     try:
         async with node:
@@ -84,84 +84,85 @@ async def _serving(node: "Node", service: Service) -> AsyncIterator[None]:
 @contextlib.asynccontextmanager
 async def lifespan(node: "Node", service: Service) -> AsyncIterator[None]:
     """See `Node.lifespan`."""
-    asked = asyncio.Event()
+    leave_requested = asyncio.Event()
 
-    async def leave_when_asked() -> None:
-        await asked.wait()
+    async def leave_on_request() -> None:
+        await leave_requested.wait()
         # An application with its own server watches `leave_asked` itself.
         if (server := service.automatic) is not None:
             await node.leave()
             await node.shutdown()
-            # The process belongs to the web server. Its probes keep running, and now fail.
+            # The web server owns the process, so do not exit. Health probes stay up and now fail.
             if server.control is not None:
                 await server.control.close()
 
     async with _serving(node, service):
-        service.on_leave = asked.set
-        leaving = Supervised("leave command", leave_when_asked)
+        service.on_leave = leave_requested.set
+        leaving = Supervised("leave command", leave_on_request)
         try:
             yield
         finally:
             leaving.cancel()
 
 
-def run(node: "Node", life: "Life", service: Service, main: Main | None) -> None:
+def run(node: "Node", lifecycle: "Life", service: Service, main: Main | None) -> None:
     """See `Node.run`."""
     try:
         if main is not None and not is_awaitable(main):
             check_function("main", main)
         if threading.current_thread() is not threading.main_thread():
             raise LocalProtocolError(
-                "call run() in the main thread: no other one gets signals. Elsewhere use "
-                "`async with`"
+                "call run() in the main thread, which is the only one that receives signals; "
+                "in other threads, use `async with`"
             )
         if running_loop() is not None:
             raise LocalProtocolError(
-                "run() makes an event loop, and one runs here already: use `async with` there"
+                "run() cannot be called from a running event loop: use `async with` instead"
             )
-        if (error := asyncio.run(_run(node, life, service, main))) is not None:
+        if (error := asyncio.run(_run(node, lifecycle, service, main))) is not None:
             raise error
     finally:
         discard(main)
 
 
 async def _run(
-    node: "Node", life: "Life", service: Service, main: Main | None
+    node: "Node", lifecycle: "Life", service: Service, main: Main | None
 ) -> BaseException | None:
-    """Run the node until it closes, `main` ends, or a signal or the command `leave` comes. Return
-    what `main` has raised.
+    """Run until the node closes, `main` finishes, or a signal or `leave` command arrives.
+
+    Returns the exception that `main` raised, if any.
     """
     loop, stop = asyncio.get_running_loop(), asyncio.Event()
 
     def on_signal() -> None:
         stop.set()
-        # A second Ctrl-C is for people who do not want to wait.
+        # Restore the default handler, so that a second Ctrl-C exits immediately.
         loop.remove_signal_handler(signal.SIGINT)
 
-    for number in (signal.SIGTERM, signal.SIGINT):
-        # A shell lets programs in the background ignore SIGINT.
-        if signal.getsignal(number) is not signal.SIG_IGN:
-            loop.add_signal_handler(number, on_signal)
+    for signum in (signal.SIGTERM, signal.SIGINT):
+        # Shells start background jobs with SIGINT ignored. Respect that.
+        if signal.getsignal(signum) is not signal.SIG_IGN:
+            loop.add_signal_handler(signum, on_signal)
     # A container may start with SIGTERM blocked, so that PID 1 does not lose an early one.
     signal.pthread_sigmask(signal.SIG_UNBLOCK, [signal.SIGTERM])
     service.on_leave = stop.set
     async with _serving(node, service):
-        if not life.is_live():
-            return None  # A subscriber has closed it while the servers started.
-        # What was imported stays anyway. Otherwise each full garbage collection stops the loop for
-        # 50 to 150 ms.
+        if not lifecycle.is_live():
+            return None  # A subscriber closed the node while the servers were starting.
+        # Imported objects live forever. Without freezing them, every full garbage collection would
+        # pause the loop for 50 to 150 ms.
         gc.freeze()
-        context, shutdown = isolate(life.context), life.running().shutdown
+        context, shutdown = isolate(lifecycle.context), lifecycle.running().shutdown
         stopped, closed = loop.create_task(stop.wait()), loop.create_task(node.wait_closed())
-        ends: list[asyncio.Task[Any]] = [stopped]
+        stop_tasks: list[asyncio.Task[Any]] = [stopped]
         if main is not None:
             task = loop.create_task(call_async(context, lambda _: None, _await_main, main))
             shutdown.main = (task, context[current_call])
-            ends.append(task)
-        await asyncio.wait([*ends, closed], return_when=asyncio.FIRST_COMPLETED)
+            stop_tasks.append(task)
+        await asyncio.wait([*stop_tasks, closed], return_when=asyncio.FIRST_COMPLETED)
         if main is not None and not shutdown.has_cancelled_main:
             # `main` itself may have closed the node.
-            await asyncio.wait(ends, return_when=asyncio.FIRST_COMPLETED)
+            await asyncio.wait(stop_tasks, return_when=asyncio.FIRST_COMPLETED)
         stopped.cancel()
         closed.cancel()
     if main is None or not task.done() or task.cancelled():
@@ -171,7 +172,7 @@ async def _run(
 
 
 async def _await_main(main: Main) -> None:
-    work = main() if callable(main) else main
-    if not is_awaitable(work):
+    awaitable = main() if callable(main) else main
+    if not is_awaitable(awaitable):
         raise refuse("main", main, "an `async def`, or its coroutine")
-    await work
+    await awaitable

@@ -1,16 +1,16 @@
-"""The shutdown order of a node. docs/embedding.md lists the same steps.
+"""Graceful shutdown. docs/embedding.md lists the same steps.
 
-1. Stop taking new work, and tell the peers.
-2. Let handlers finish, and subscribers process their backlog.
-3. Reject broadcasts, and flush those that were accepted.
+1. Stop accepting new work, and notify peers.
+2. Let handlers finish and subscribers process their backlog.
+3. Reject new broadcasts, and flush the accepted ones.
 4. Leave the cluster.
 5. Close.
 
-`leave` runs steps 1 to 4, and `shutdown` step 5. Without `leave`, `shutdown` cancels the handlers
-and skips steps 3 and 4. `drain` runs steps 1 to 3 and does not touch the subscribers.
+`leave` runs steps 1 to 4, and `shutdown` runs step 5. Without `leave`, `shutdown` cancels the
+handlers and skips steps 3 and 4. `drain` runs steps 1 to 3 but leaves subscribers running.
 
-The steps run in tasks of their own, so cancelling a caller does not interrupt them. Cancelling
-these tasks, as a second Ctrl-C does, closes the node at once.
+The steps run in separate tasks, so cancelling a caller does not interrupt them. Cancelling those
+tasks, as a second Ctrl-C does, closes the node immediately.
 """
 
 import asyncio
@@ -37,13 +37,13 @@ if TYPE_CHECKING:
 
 logger = logging.getLogger("plumtree_quic")
 
-# Deadlines, as shares of `shutdown_timeout` from the start of step 1.
+# Deadlines, as fractions of `shutdown_timeout` from the start of step 1.
 LAST_CALL_BY = 0.6
 WORK_BY = 0.7
 FLUSH_BY = 0.85
 CLOSE_BY = 0.9
 END_BY = 0.97
-# The longest that single waits take, as shares too.
+# Limits on individual waits, also as fractions of `shutdown_timeout`.
 DRAIN_HANDLERS_MAX = 0.25
 FLUSH_MAX = 0.5
 LEAVE_MAX = 0.25
@@ -51,20 +51,20 @@ GOAWAY_MAX = 0.1
 GRACE_MAX = 0.1
 
 POLL_S = 0.005
-# `shutdown` waits at most this long for the file of known peers.
+# How long `shutdown` waits for the final write of the known peers.
 PEERS_LAST_WRITE_S = 1.0
-# How long a message may wait in its publisher and in relays, on top of a round trip. A guess.
+# Estimated queuing delay in the publisher and relays, on top of one round trip.
 IN_FLIGHT_S = 0.05
 
 
 @attrs.define(eq=False)
 class Shutdown:
-    """Stops one started node.
+    """Shuts down a started node.
 
     Attributes:
-        main: the application's main task under `Node.run`. Step 1 cancels it, unless it is the
-            caller, and step 2 waits for its cleanup.
-        has_cancelled_main: whether that has happened.
+        main: the application's main task under `Node.run`. Step 1 cancels it, unless it requested
+            the shutdown, and step 2 waits for its cleanup.
+        has_cancelled_main: whether `main` has been cancelled.
     """
 
     _life: "Life"
@@ -78,12 +78,12 @@ class Shutdown:
     _left_at: float | None = None
     _leaving: asyncio.Task[None] | None = None
     _closing: asyncio.Task[None] | None = None
-    # The first arrival number that subscribers have not got.
+    # The first store offset that was not delivered to subscribers.
     _cut_at: int | None = None
     _is_flushed: bool = False
     _is_aborted: bool = False
     _is_interrupted: bool = False
-    # Calls of user functions that wait for the shutdown, and when it stops waiting for them.
+    # User calls that are waiting for the shutdown, each with the time to stop waiting for it.
     _callers: list[tuple[Call, float]] = attrs.field(factory=list)
 
     # --- entry points ---------------------------------------------------------------------------
@@ -94,16 +94,16 @@ class Shutdown:
             if (stopping := self._leaving or self._closing) is not None:
                 await asyncio.wait([stopping])
                 return self._is_flushed
-            began_at = time.monotonic()
+            started_at = time.monotonic()
             self._stop_taking_work()
             try:
                 await self._wait(
-                    self._busy_handlers, began_at + DRAIN_HANDLERS_MAX * self._timeout_s
+                    self._busy_handlers, started_at + DRAIN_HANDLERS_MAX * self._timeout_s
                 )
                 self._life.handlers.log_unanswered(self._is_waited_for)
             finally:
                 self._life.accepts_broadcasts = False
-            return await self._flush(began_at + FLUSH_MAX * self._timeout_s)
+            return await self._flush(started_at + FLUSH_MAX * self._timeout_s)
 
     async def leave(self) -> None:
         """See `Node.leave`."""
@@ -130,13 +130,13 @@ class Shutdown:
             try:
                 await _complete(self._closing)
             finally:
-                # An event loop that ends may have cancelled the task before its first step.
+                # A closing event loop may have cancelled the task before it ever ran.
                 if self._closing.done() and self._life.state != "closed":
                     self._is_interrupted = True
                     await self._release()
 
     def abort(self) -> None:
-        """Close at once, without steps 1 to 4."""
+        """Close immediately, skipping steps 1 to 4."""
         self._is_aborted = True
         self._began_at = min(self._began_at, time.monotonic())
         self._life.subscribers.stop()
@@ -173,21 +173,21 @@ class Shutdown:
             self._life.subscribers.stop()
 
     async def _close(self) -> None:
-        life = self._life
+        lifecycle = self._life
 
         def has_calls_in_flight() -> bool:
-            life.goaway.announce()  # on links that have come up since step 1
-            return life.goaway.has_in_flight()
+            lifecycle.goaway.announce()  # covers links that came up after step 1
+            return lifecycle.goaway.has_in_flight()
 
         try:
             await asyncio.sleep(0)  # as in `_leave`
             if self._leaving is None:
-                life.handlers.close([call for call, _ in self._callers])
+                lifecycle.handlers.close([call for call, _ in self._callers])
                 await self._finish_subscribers()
             else:
                 await asyncio.wait([self._leaving])
             await self._wait(self._busy, self._deadline(CLOSE_BY))
-            if life.handlers.names:
+            if lifecycle.handlers.names:
                 await self._wait(
                     has_calls_in_flight, min(self._from_now(GOAWAY_MAX), self._deadline(CLOSE_BY))
                 )
@@ -199,13 +199,13 @@ class Shutdown:
 
     def _stop_taking_work(self) -> None:
         """Step 1."""
-        life = self._life
-        if life.state == "running":
-            life.state = "draining"
-            life.handlers.withdraw()
-            life.subscribers.hurry()
-            if life.handlers.names:
-                life.goaway.announce()
+        lifecycle = self._life
+        if lifecycle.state == "running":
+            lifecycle.state = "draining"
+            lifecycle.handlers.withdraw()
+            lifecycle.subscribers.hurry()
+            if lifecycle.handlers.names:
+                lifecycle.goaway.announce()
 
     def _cancel_main(self, caller: Call | None) -> None:
         if self.main and not self.has_cancelled_main and self.main[1] is not caller:
@@ -213,31 +213,33 @@ class Shutdown:
             self.main[0].cancel()
 
     async def _finish_handlers(self) -> None:
-        """Step 2 begins. Subscribers still get new messages: a handler may wait for one."""
+        """Step 2, first half. Subscribers keep receiving, since a handler may need a message."""
         deadline = self._deadline(LAST_CALL_BY)
         await self._wait(lambda: self._busy_handlers() or self._busy_main(), deadline)
         if self._life.subscribers:
-            # They also get what is in flight, and what the node has accepted and not delivered.
+            # Also deliver messages that are in flight, or accepted but not yet delivered.
             rtt_s = max((link.path().rtt_s for link in self._driver.endpoint.links()), default=0.0)
             await self._wait(lambda: rtt_s, min(self._began_at + rtt_s + IN_FLIGHT_S, deadline))
             await self._wait(self._queued_before_join, deadline)
             await self._driver.farewell.wait_until_stored(deadline - time.monotonic())
 
     async def _finish_subscribers(self) -> None:
-        """The rest of step 2."""
-        life = self._life
-        self._cut_at = max(map(self._delivery.position, life.subscribers.transient()), default=None)
-        life.subscribers.close()
+        """Step 2, second half."""
+        lifecycle = self._life
+        self._cut_at = max(
+            map(self._delivery.position, lifecycle.subscribers.transient()), default=None
+        )
+        lifecycle.subscribers.close()
         deadline = self._deadline(LAST_CALL_BY)
-        await self._wait(lambda: life.finish_clients() or self._busy(), deadline)
-        life.subscribers.stop()
-        life.handlers.reject_waiting()
+        await self._wait(lambda: lifecycle.finish_clients() or self._busy(), deadline)
+        lifecycle.subscribers.stop()
+        lifecycle.handlers.reject_waiting()
         await self._wait(self._busy, self._deadline(WORK_BY))
-        life.handlers.log_unanswered(self._is_waited_for)
-        life.accepts_broadcasts = False
+        lifecycle.handlers.log_unanswered(self._is_waited_for)
+        lifecycle.accepts_broadcasts = False
 
     async def _flush(self, deadline: float) -> bool:
-        """Step 3. Return whether the accepted broadcasts are safe."""
+        """Step 3. Return whether peers and the store have all accepted broadcasts."""
         await self._wait(self._queued_before_join, deadline)
         if not self._life.is_live():
             return False
@@ -248,64 +250,65 @@ class Shutdown:
         )
 
     async def _release(self) -> None:
-        """Step 5. It completes even if its task is cancelled."""
-        life, driver = self._life, self._driver
+        """Step 5. Runs to completion even if its task is cancelled."""
+        lifecycle, driver = self._life, self._driver
         self._log_unsent()
-        life.state = "closed"
+        lifecycle.state = "closed"
         if self._leaving is not None:
             self._leaving.cancel()
         callers = [call for call, _ in self._callers]
-        life.handlers.close(callers)
-        life.subscribers.cancel(callers)
-        for task in life.tasks:
+        lifecycle.handlers.close(callers)
+        lifecycle.subscribers.cancel(callers)
+        for task in lifecycle.tasks:
             task.cancel()
-        end_by = max(self._deadline(END_BY), self._from_now(END_BY - CLOSE_BY))
+        deadline = max(self._deadline(END_BY), self._from_now(END_BY - CLOSE_BY))
         try:
-            await driver.close(min(1.0, (end_by - time.monotonic()) / 2))
+            await driver.close(min(1.0, (deadline - time.monotonic()) / 2))
         finally:
             try:
-                if life.store is not None:
+                if lifecycle.store is not None:
                     if self._cut_at is not None:
-                        set_bookmark(life.store, self._cut_at)
-                    await close_store(life.store, max(0.0, end_by - time.monotonic()))
+                        set_bookmark(lifecycle.store, self._cut_at)
+                    await close_store(lifecycle.store, max(0.0, deadline - time.monotonic()))
             finally:
                 self._end_waiting_calls()
-                life.links_closed.set()
+                lifecycle.links_closed.set()
                 try:
-                    # Cancelled functions clean up. A thread cannot be cancelled.
+                    # Wait for cancelled functions to clean up, and for threads, which cannot be
+                    # cancelled.
                     if not self._is_interrupted:
-                        await _poll(self._busy, end_by)
+                        await _poll(self._busy, deadline)
                     self._log_unfinished()
-                    if life.keeper is not None:
-                        left_s = min(PEERS_LAST_WRITE_S, end_by - time.monotonic())
-                        await outlast(life.keeper.task, left_s)
+                    if lifecycle.keeper is not None:
+                        remaining_s = min(PEERS_LAST_WRITE_S, deadline - time.monotonic())
+                        await outlast(lifecycle.keeper.task, remaining_s)
                 finally:
-                    life.place.free()
-                    life.loop = None
-                    life.closed.set()
+                    lifecycle.place.free()
+                    lifecycle.loop = None
+                    lifecycle.closed.set()
 
     def _end_waiting_calls(self) -> None:
-        """End all subscriptions, and fail all calls that still wait."""
-        life = self._life
+        """End all subscriptions and fail all pending calls."""
+        lifecycle = self._life
         self._driver.ledger.give_up()
-        self._delivery.end(life.conflict)
-        life.peers.wake()
-        life.events.end(life.conflict)
-        error = life.conflict or NodeClosed("the node was shut down")
-        life.direct.fail(error)
-        life.requests.fail(error)
+        self._delivery.end(lifecycle.conflict)
+        lifecycle.peers.wake()
+        lifecycle.events.end(lifecycle.conflict)
+        error = lifecycle.conflict or NodeClosed("the node was shut down")
+        lifecycle.direct.fail(error)
+        lifecycle.requests.fail(error)
 
     # --- running work ---------------------------------------------------------------------------
 
     @contextlib.contextmanager
     def _as_caller(self) -> Iterator[None]:
-        """If a user function is the caller, let the shutdown not wait for it."""
+        """If user code requested the shutdown, do not wait for it, as that would deadlock."""
         call = current_call.get()
         if call is None:
             yield
             return
         is_blocked = call.task_id == id(asyncio.current_task()) or blocked_call.get() is call
-        # Otherwise the function has started a task for this, and may or may not await that.
+        # If not blocked, the function spawned a task that it may never await: allow a grace period.
         caller = (call, -inf if is_blocked else self._from_now(GRACE_MAX))
         self._callers.append(caller)
         try:
@@ -315,7 +318,7 @@ class Shutdown:
 
     def _is_waited_for(self, call: Call | None) -> bool:
         now = time.monotonic()
-        return not any(each is call and since <= now for each, since in self._callers)
+        return not any(caller is call and since <= now for caller, since in self._callers)
 
     def _busy_handlers(self) -> bool:
         return any(map(self._is_waited_for, self._life.handlers.calls()))
@@ -343,12 +346,12 @@ class Shutdown:
     # --- accepted broadcasts --------------------------------------------------------------------
 
     def _queued_before_join(self) -> int:
-        """Return how many broadcasts wait until the node has joined."""
-        early = self._life.broadcaster.early
-        return 0 if early is None else early.waiting
+        """Return the number of broadcasts buffered until the node joins."""
+        join_buffer = self._life.broadcaster.early
+        return 0 if join_buffer is None else join_buffer.waiting
 
     def _unreplicated(self) -> int:
-        """Return how many broadcasts no other member has, because the node has not joined."""
+        """Return the number of broadcasts that no peer has because the node never joined."""
         is_alone = self._life.conflict is None and self._joining.is_in_vain
         return self._queued_before_join() + (
             self._driver.counters.messages_accepted if is_alone else 0
@@ -358,17 +361,18 @@ class Shutdown:
         driver, timeout_s = self._driver, max(0.0, deadline - time.monotonic())
         if await driver.farewell.wait(timeout_s):
             return True
-        late = driver.farewell.unacknowledged()
-        if late and not driver.closed:
+        lagging = driver.farewell.unacknowledged()
+        if lagging and not driver.closed:
             logger.warning(
-                "after %.3g s not all that was sent is acknowledged by %s",
+                "after %.3g s, sent data is still unacknowledged by %s",
                 timeout_s,
-                ", ".join(late[:5]) + (f" and {len(late) - 5} more" if len(late) > 5 else ""),
-                extra={"event": "node.unacknowledged", "peers": len(late)},
+                ", ".join(lagging[:5])
+                + (f" and {len(lagging) - 5} more" if len(lagging) > 5 else ""),
+                extra={"event": "node.unacknowledged", "peers": len(lagging)},
             )
         elif driver.core.published.unsure() is not None and not driver.closed:
             logger.warning(
-                "after %.3g s no other member is known to have our last messages",
+                "after %.3g s, no other member has confirmed this node's last messages",
                 timeout_s,
                 extra={"event": "node.unacknowledged", "peers": 0},
             )
@@ -379,33 +383,33 @@ class Shutdown:
             logger.warning("shut down with %d bytes unsent", unsent, extra={"event": "node.unsent"})
         if unreplicated := self._unreplicated():
             logger.warning(
-                "%d messages of this node have reached no other member: it ended before it joined",
+                "%d messages reached no other member: the node shut down before it joined",
                 unreplicated,
                 extra={"event": "node.unsent", "messages": unreplicated},
             )
 
     # --- time -----------------------------------------------------------------------------------
 
-    def _deadline(self, share: float) -> float:
-        return self._began_at + share * self._timeout_s
+    def _deadline(self, fraction: float) -> float:
+        return self._began_at + fraction * self._timeout_s
 
-    def _from_now(self, share: float) -> float:
-        return time.monotonic() + share * self._timeout_s
+    def _from_now(self, fraction: float) -> float:
+        return time.monotonic() + fraction * self._timeout_s
 
     async def _wait(self, is_busy: Callable[[], object], deadline: float) -> None:
         await _poll(lambda: not self._is_aborted and self._life.is_live() and is_busy(), deadline)
 
 
 async def _poll(is_busy: Callable[[], object], deadline: float) -> None:
-    """Wait while `is_busy`. Polling keeps the shutdown off the hot path."""
+    """Wait while `is_busy` holds. Polling keeps shutdown bookkeeping off the hot path."""
     while is_busy():
-        if (left_s := deadline - time.monotonic()) <= 0:
+        if (remaining_s := deadline - time.monotonic()) <= 0:
             return
-        await asyncio.sleep(min(POLL_S, left_s))
+        await asyncio.sleep(min(POLL_S, remaining_s))
 
 
 async def _complete(task: asyncio.Task[None] | None) -> None:
-    """Wait for `task`, and raise its error. If this call is cancelled, it raises only then."""
+    """Wait for `task` and propagate its error. Cancellation is deferred until it completes."""
     assert task is not None
     await outlast(task, inf)
     if not task.cancelled():

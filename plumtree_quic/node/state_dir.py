@@ -1,12 +1,12 @@
-"""Keeps what a node must remember between two starts: its start epoch, and where members live.
+"""The state directory, which persists the start epoch and known peers across restarts.
 
-`epoch` holds the time of the last start, in milliseconds since 1970. With it a restart counts as
-later than the start before, even if the clock was set back.
+`epoch` holds the time of the last start, as Unix time in milliseconds. It ensures that each restart
+gets a higher epoch, even if the clock was set back.
 
-`peers` holds the addresses of other members, for a start at which no seed answers: a line with the
-format's name and the SHA-256 of the rest, then one JSON object. The file grants nothing. The node
-dials its addresses like seeds, and whoever answers must show a certificate. So a damaged or forged
-file costs a log line and a few dials, and reading it never raises an exception.
+`peers` holds other members' addresses, so that the node can rejoin when no seed responds. It has a
+header line with the format name and the SHA-256 of the body, followed by one JSON object. The file
+confers no trust: its addresses are dialed like seeds, and every peer must present a certificate. A
+corrupt or forged file costs only a log line and a few dials, and reading it never raises.
 """
 
 import asyncio
@@ -35,37 +35,36 @@ from plumtree_quic.proto.membership.members import EPOCH_AHEAD_MS
 logger = logging.getLogger("plumtree_quic")
 
 PEERS_MAX = 1_000
-"""The file keeps at most this many members."""
+"""The maximum number of members in the peers file."""
 ADDRESSES_MAX = 8
 ADDRESS_BYTES_MAX = 262
-# PEERS_MAX members need at most this much, and the node reads no more.
+# The read limit, which is large enough for PEERS_MAX members.
 FILE_BYTES_MAX = 4 << 20
-# The node writes the known peers at most this often. A guess.
+# The minimum interval between writes of the peers file. Not tuned.
 PEERS_EVERY_S = 30.0
 _EPOCH_FILE = "epoch"
 _FORMAT = b"plumtree-quic peers 1"
-# Milliseconds since 1970 need 13 digits. 15 digits last for 30,000 years and fit the wire format.
+# Unix time in milliseconds has 13 digits. 15 digits last 30,000 years and fit the wire format.
 _EPOCH_DIGITS_MAX = 15
 EPOCH_BYTES_MAX = 4 << 10
 
 
 class KnownPeer(NamedTuple):
-    """A member, and the addresses ("host:port") at which it could be dialled."""
+    """A member and its last known addresses ("host:port")."""
 
     node_id: NodeId
     addresses: tuple[str, ...]
 
 
 class StateDir:
-    """The state directory of one node.
+    """A node's state directory.
 
     Args:
-        path: the directory; `begin_epoch` makes it when it is missing.
-        trust_domain, cluster: the node's own. Known peers of another cluster are ignored.
+        path: the directory. `begin_epoch` creates it if it is missing.
+        trust_domain, cluster: the node's own. A peers file from another cluster is ignored.
 
     Attributes:
-        path: as given.
-        lock: the file that `take` locks.
+        lock: the path of the lock file used by `acquire`.
     """
 
     def __init__(self, path: Path, trust_domain: str, cluster: str) -> None:
@@ -75,34 +74,34 @@ class StateDir:
         self._peers = path / "peers"
         self._trust_domain = trust_domain
         self._cluster = cluster
-        # The peers that are in the file, as far as this process knows.
+        # The peers that this process last read from or wrote to the file.
         self._kept: list[KnownPeer] = []
 
-    # --- several processes ----------------------------------------------------------------------
+    # --- multiple instances -----------------------------------------------------------------------
 
-    def take(self, listens: int, port: int) -> "tuple[StateDir, int | None]":
-        """Return the directory of one of several processes that share this one, and its lock.
+    def take(self, configured_port: int, port: int) -> "tuple[StateDir, int | None]":
+        """Claim a directory for one of several processes that share this one; return it and its
+        lock.
 
-        The process on the port that the settings name (`listens`) has this directory itself. One
-        on another port has a directory in it that is named like the port, so it finds its own files
-        after a restart. If the settings leave the port to the system, the process takes the first
-        directory that no other one has locked: this one, worker-2, worker-3 and so on. No port has
-        such a name.
+        The process bound to `configured_port` uses this directory itself. A process on another port
+        uses a subdirectory named after that port, so it finds its files again after a restart. If
+        `configured_port` is 0, the process claims the first unlocked directory out of this one,
+        worker-2, worker-3 and so on. These names cannot collide with a port number.
 
         Raises:
-            ConfigError: the directory cannot be used.
+            ConfigError: the directory is unusable.
         """
-        # Not by way of the directories in it, whose parents would be open to everybody.
+        # Create the parent explicitly: mkdir(parents=True) would give it default permissions.
         self._make()
-        if listens:
-            own = self._inner("" if port == listens else str(port))
-            return own, own._try_lock()
+        if configured_port:
+            directory = self._inner("" if port == configured_port else str(port))
+            return directory, directory._try_lock()
         number = 1
         while True:
-            own = self._inner("" if number == 1 else f"worker-{number}")
-            lock = own._try_lock()
+            directory = self._inner("" if number == 1 else f"worker-{number}")
+            lock = directory._try_lock()
             if lock is not None:
-                return own, lock
+                return directory, lock
             number += 1
 
     def _inner(self, name: str) -> "StateDir":
@@ -115,7 +114,7 @@ class StateDir:
             raise self._cannot_be_used(error)
 
     def _try_lock(self) -> int | None:
-        """Make the directory and lock it. Return None if another process has locked it."""
+        """Create and lock the directory. Return None if another process holds the lock."""
         self._make()
         flags = os.O_RDWR | os.O_CREAT | os.O_NOFOLLOW | os.O_NONBLOCK | os.O_CLOEXEC
         try:
@@ -135,19 +134,19 @@ class StateDir:
     def _cannot_be_used(self, error: OSError) -> ConfigError:
         return ConfigError(
             f"state_dir {str(self.path)!r} cannot be used: {error.strerror}; "
-            "give a directory that this process may write"
+            "use a directory that this process can write to"
         )
 
     # --- the start epoch ------------------------------------------------------------------------
 
     def begin_epoch(self, epoch: int) -> int:
-        """Return `epoch`, or the last start's epoch plus 1 if that is higher, and write it.
+        """Save and return `epoch`, or the previous epoch plus 1 if that is higher.
 
-        An epoch that no clock near `epoch` can have given is forgotten: others refuse it. If it is
-        this machine's clock that is wrong now, the node learns its last epoch from them.
+        A saved epoch that is too far in the future is discarded, because peers would reject it. If
+        instead the current clock is wrong, the node learns its previous epoch from its peers.
 
         Raises:
-            ConfigError: the directory cannot be used, or the file is damaged.
+            ConfigError: the directory is unusable, or the file is corrupt.
         """
         self._make()
         warn_if_writable(self.path)
@@ -161,12 +160,12 @@ class StateDir:
         return epoch
 
     def raise_epoch(self, epoch: int) -> None:
-        """Write a higher epoch while the node runs; log it when that fails."""
+        """Save a higher epoch while the node is running. Errors are logged, not raised."""
         try:
             _replace(self._epoch, str(epoch).encode())
         except OSError as error:
             logger.warning(
-                "the start epoch could not be kept in state_dir: %s",
+                "could not save the start epoch in state_dir: %s",
                 error,
                 extra={"event": "node.epoch_not_kept"},
             )
@@ -174,14 +173,14 @@ class StateDir:
     # --- the known peers ------------------------------------------------------------------------
 
     async def keep_peers(
-        self, members: Callable[[], Sequence[Member]], me: NodeId, ended: asyncio.Event
+        self, members: Callable[[], Sequence[Member]], me: NodeId, closed: asyncio.Event
     ) -> None:
-        """Write the known peers when they have changed, every PEERS_EVERY_S and once at the end."""
-        while not ended.is_set():
+        """Save the known peers, if changed, every PEERS_INTERVAL_S and once more at shutdown."""
+        while not closed.is_set():
             with contextlib.suppress(TimeoutError):
-                await asyncio.wait_for(ended.wait(), PEERS_EVERY_S)
+                await asyncio.wait_for(closed.wait(), PEERS_EVERY_S)
             peers = _known_peers(members(), me)
-            # A node that is alone keeps the peers that it knew before.
+            # An isolated node keeps its previous list.
             if not peers or peers == self._kept:
                 continue
             try:
@@ -190,57 +189,60 @@ class StateDir:
                 self._kept = peers
             except OSError as error:
                 logger.warning(
-                    "the known peers could not be kept in state_dir: %s",
+                    "could not save the known peers in state_dir: %s",
                     error,
                     extra={"event": "node.peers_not_kept"},
                 )
 
     def read_peers(self) -> list[KnownPeer]:
-        """Return the known peers. Log a line and return none when the file cannot be used."""
+        """Return the known peers. If the file is unusable, log a warning and return an empty list."""
         try:
             self._kept = self._parse(_read(self._peers, FILE_BYTES_MAX))
             return self._kept
         except FileNotFoundError:
             return []
         except OSError as error:
-            why = f"it cannot be read: {error.strerror or error}"
+            reason = f"it cannot be read: {error.strerror or error}"
         except _Unusable as error:
-            why = str(error)
+            reason = str(error)
         except (ValueError, RecursionError):
-            why = "it is damaged: not the JSON that we write"
+            reason = "it is corrupt: invalid JSON"
         logger.warning(
-            "%s is ignored: %s", self._peers, why, extra={"event": "peers.ignored", "reason": why}
+            "ignoring %s: %s",
+            self._peers,
+            reason,
+            extra={"event": "peers.ignored", "reason": reason},
         )
         return []
 
     def write_peers(self, peers: Iterable[KnownPeer]) -> None:
-        """Replace the file of known peers by the first PEERS_MAX of these. Raises OSError."""
-        kept: list[tuple[str, tuple[str, ...]]] = []
+        """Replace the peers file with the first PEERS_MAX of `peers`. Raises OSError."""
+        entries: list[tuple[str, tuple[str, ...]]] = []
         for peer in peers:
             addresses = _good_addresses(peer.addresses)
-            if addresses and len(kept) < PEERS_MAX:
-                kept.append((str(peer.node_id), addresses))
-        value = {"trust_domain": self._trust_domain, "cluster": self._cluster, "peers": kept}
+            if addresses and len(entries) < PEERS_MAX:
+                entries.append((str(peer.node_id), addresses))
+        value = {"trust_domain": self._trust_domain, "cluster": self._cluster, "peers": entries}
         body = json.dumps(value, indent=0).encode("ascii")
         checksum = hashlib.sha256(body).hexdigest().encode()
         _replace(self._peers, _FORMAT + b" " + checksum + b"\n" + body)
 
     def _parse(self, content: bytes) -> list[KnownPeer]:
-        head, _, body = content.partition(b"\n")
-        if not head.startswith(_FORMAT + b" "):
-            raise _Unusable("it is not a file of known peers in a format that we know")
-        if head[len(_FORMAT) + 1 :] != hashlib.sha256(body).hexdigest().encode():
-            raise _Unusable("it is damaged: its checksum does not fit")
+        header, _, body = content.partition(b"\n")
+        if not header.startswith(_FORMAT + b" "):
+            raise _Unusable("it is not a peers file in a supported format")
+        if header[len(_FORMAT) + 1 :] != hashlib.sha256(body).hexdigest().encode():
+            raise _Unusable("it is corrupt: checksum mismatch")
         value = json.loads(body)
         if not isinstance(value, dict) or not isinstance(value.get("peers"), list):
-            raise _Unusable("it is damaged: fields are missing")
+            raise _Unusable("it is corrupt: fields are missing")
         if (value.get("trust_domain"), value.get("cluster")) != (self._trust_domain, self._cluster):
-            raise _Unusable("it is of another cluster")
-        peers = [self._parse_peer(each) for each in value["peers"][:PEERS_MAX]]
+            raise _Unusable("it belongs to another cluster")
+        peers = [self._parse_peer(entry) for entry in value["peers"][:PEERS_MAX]]
         return [peer for peer in peers if peer is not None]
 
     def _parse_peer(self, value: object) -> KnownPeer | None:
-        """Return one entry, or None when no member of this cluster can have written it."""
+        """Parse one entry. Return None if it is malformed or from another trust domain."""
         match value:
             case [str(text), [*addresses]]:
                 pass
@@ -250,19 +252,22 @@ class StateDir:
             node_id = NodeId.parse(text)
         except ConfigError:
             return None
-        good = _good_addresses(addresses)
-        if node_id.trust_domain != self._trust_domain or not good:
+        valid = _good_addresses(addresses)
+        if node_id.trust_domain != self._trust_domain or not valid:
             return None
-        return KnownPeer(node_id, good)
+        return KnownPeer(node_id, valid)
 
 
 class _Unusable(Exception):
-    """The file of known peers cannot be used; the message says why."""
+    """The peers file is unusable. The message gives the reason."""
 
 
 def read_epoch(directory: Path) -> int | None:
     """Return the epoch of the last start, or None if there was none. Raises ConfigError."""
-    path, fix = directory / _EPOCH_FILE, "remove it when this machine's clock is right"
+    path, fix = (
+        directory / _EPOCH_FILE,
+        "make sure that the system clock is correct, then delete it",
+    )
     try:
         text = _read(path, EPOCH_BYTES_MAX).strip()
     except FileNotFoundError:
@@ -271,16 +276,16 @@ def read_epoch(directory: Path) -> int | None:
         raise ConfigError(f"{path} cannot be read: {error.strerror or error}; {fix}")
     if not text.isdigit() or len(text) > _EPOCH_DIGITS_MAX:
         raise ConfigError(
-            f"{path} is damaged: it must hold the time of the last start, in milliseconds; {fix}"
+            f"{path} is corrupt: it must contain the time of the last start, in milliseconds; {fix}"
         )
     return int(text)
 
 
 def _read(path: Path, bytes_max: int) -> bytes:
     """Return the content of a regular file of at most `bytes_max` bytes. Raises OSError."""
-    # O_NONBLOCK, because opening a FIFO would wait for a writer without it.
-    more = os.O_NOFOLLOW | os.O_NONBLOCK | os.O_NOCTTY
-    with open(path, "rb", opener=lambda name, flags: os.open(name, flags | more)) as file:
+    # Without O_NONBLOCK, opening a FIFO would block until it has a writer.
+    extra_flags = os.O_NOFOLLOW | os.O_NONBLOCK | os.O_NOCTTY
+    with open(path, "rb", opener=lambda name, flags: os.open(name, flags | extra_flags)) as file:
         if not stat.S_ISREG(os.fstat(file.fileno()).st_mode):
             raise OSError("not a regular file")
         content = file.read(bytes_max + 1)
@@ -290,21 +295,17 @@ def _read(path: Path, bytes_max: int) -> bytes:
 
 
 def _replace(path: Path, content: bytes) -> None:
-    """Write `content` to `path`, mode 0600. After an error or a crash the old file is still whole.
-
-    Raises:
-        OSError: the file could not be written.
-    """
-    partial_path = path.with_name(path.name + ".new")
-    # Left by a crash, or put there by somebody so that we write through it.
-    partial_path.unlink(missing_ok=True)
+    """Atomically replace `path` with `content`, with mode 0600. Raises OSError."""
+    temp_path = path.with_name(path.name + ".new")
+    # The file may be left over from a crash, or be a link planted to redirect the write.
+    temp_path.unlink(missing_ok=True)
     flags = os.O_WRONLY | os.O_CREAT | os.O_EXCL | os.O_NOFOLLOW | os.O_CLOEXEC
-    with open(os.open(partial_path, flags, 0o600), "wb") as file:
+    with open(os.open(temp_path, flags, 0o600), "wb") as file:
         file.write(content)
         file.flush()
         system.sync(file.fileno())
-    partial_path.replace(path)
-    # The new name is on the disk only when the directory is flushed, too.
+    temp_path.replace(path)
+    # The rename is only durable once the directory has been synced.
     directory = os.open(path.parent, os.O_RDONLY | os.O_DIRECTORY | os.O_CLOEXEC)
     try:
         system.sync(directory)
@@ -313,21 +314,21 @@ def _replace(path: Path, content: bytes) -> None:
 
 
 def _known_peers(members: Sequence[Member], me: NodeId) -> list[KnownPeer]:
-    """Return the other members that have an address: first the living, then the dead, which may
-    come back.
-    """
+    """Return the other members that have an address: live ones, then dead ones that may return."""
     return [
-        KnownPeer(each.node_id, each.addresses)
-        for wanted in ((MemberState.ALIVE, MemberState.SUSPECT), (MemberState.DEAD,))
-        for each in members
-        if each.state in wanted and each.node_id != me and each.addresses
+        KnownPeer(member.node_id, member.addresses)
+        for states in ((MemberState.ALIVE, MemberState.SUSPECT), (MemberState.DEAD,))
+        for member in members
+        if member.state in states and member.node_id != me and member.addresses
     ][:PEERS_MAX]
 
 
 def _good_addresses(addresses: Sequence[object]) -> tuple[str, ...]:
-    # Members may advertise any text, and the file may hold anything.
+    # Both advertised addresses and the file's contents are untrusted.
     return tuple(
-        each for each in addresses[:ADDRESSES_MAX] if isinstance(each, str) and _is_address(each)
+        address
+        for address in addresses[:ADDRESSES_MAX]
+        if isinstance(address, str) and _is_address(address)
     )
 
 

@@ -1,6 +1,6 @@
-"""Finds out whether other users can write to a state directory, or replace it.
+"""Checks whether other users can write to or replace a state directory.
 
-Such a user could forge stored messages, or put a socket of their own in place of the node's.
+Such a user could forge stored messages, or swap the node's Unix socket for their own.
 """
 
 import contextlib
@@ -17,14 +17,15 @@ logger = logging.getLogger("plumtree_quic")
 
 
 def warn_if_writable(directory: Path) -> None:
-    """Log what `writable_by_others` finds."""
+    """Log a warning for each problem that `writable_by_others` finds."""
     for problem in writable_by_others(directory):
         logger.warning("%s", problem, extra={"event": "state_dir.writable"})
 
 
 def writable_by_others(directory: Path) -> Iterator[str]:
-    """Yield one "problem; fix" for each path through which a user other than ours and root can
-    change `directory`. It need not exist yet.
+    """Yield a warning for each path that lets another non-root user modify `directory`.
+
+    Each warning includes a suggested fix. The directory does not have to exist yet.
     """
     real, uid = Path(os.path.realpath(directory)), os.geteuid()
     for path in _traversed(directory.absolute()):
@@ -34,32 +35,32 @@ def writable_by_others(directory: Path) -> Iterator[str]:
             continue
         quoted = shlex.quote(str(path))
         if info.st_uid not in (uid, 0):
-            why, fix = f"is owned by uid {info.st_uid}", f"chown -h {uid} {quoted}"
+            reason, fix = f"is owned by uid {info.st_uid}", f"chown -h {uid} {quoted}"
         elif _is_writable(info) and (path == real or not _is_safe_parent(path, info)):
-            who = "all users" if info.st_mode & stat.S_IWOTH else f"group {info.st_gid}"
-            why, fix = f"is writable by {who}", f"chmod go-w {quoted}"
+            writers = "all users" if info.st_mode & stat.S_IWOTH else f"group {info.st_gid}"
+            reason, fix = f"is writable by {writers}", f"chmod go-w {quoted}"
         else:
             continue
         yield (
             f"other users can {'write to' if path == real else 'replace'} the state directory "
-            f"{directory}: {path} (mode {stat.S_IMODE(info.st_mode):04o}) {why}; run `{fix}`, or "
+            f"{directory}: {path} (mode {stat.S_IMODE(info.st_mode):04o}) {reason}; run `{fix}`, or "
             "choose another directory"
         )
 
 
 def _traversed(path: Path) -> list[Path]:
-    """Return every directory and symbolic link that the kernel passes to resolve `path`."""
-    found: dict[Path, None] = {}
+    """Return every directory and symbolic link that the kernel traverses to resolve `path`."""
+    seen: dict[Path, None] = {}
     pending = [path]
     while pending:
         target = pending.pop()
-        for each in (target, *target.parents):
-            entry = Path(os.path.realpath(each.parent), each.name)
-            if each.name != ".." and entry not in found:
-                found[entry] = None
+        for component in (target, *target.parents):
+            entry = Path(os.path.realpath(component.parent), component.name)
+            if component.name != ".." and entry not in seen:
+                seen[entry] = None
                 with contextlib.suppress(OSError):  # not a link
                     pending.append(entry.parent / entry.readlink())
-    return list(found)
+    return list(seen)
 
 
 def _is_writable(info: os.stat_result) -> bool:
@@ -67,7 +68,7 @@ def _is_writable(info: os.stat_result) -> bool:
 
 
 def _is_safe_parent(path: Path, info: os.stat_result) -> bool:
-    """Whether other users cannot replace our entries in this directory, despite its mode."""
+    """Return whether our entries in this directory are safe from other users despite its mode."""
     # The kubelet makes the root of a volume writable (emptyDir, fsGroup), and an unprivileged pod
     # cannot undo that. Only containers that mount the volume can reach it.
     is_pod_volume = "KUBERNETES_SERVICE_HOST" in os.environ and os.path.ismount(path)
@@ -76,7 +77,7 @@ def _is_safe_parent(path: Path, info: os.stat_result) -> bool:
 
 
 def _is_private_group(gid: int) -> bool:
-    """Whether this is our user's own group. Systems with such groups default to umask 002."""
+    """Return whether `gid` is our user private group. Systems with these default to umask 002."""
     try:
         user, group = pwd.getpwuid(os.geteuid()), grp.getgrgid(gid)
     except KeyError:

@@ -1,4 +1,4 @@
-"""Says how a running node does: its members and links, its health, and its counters."""
+"""Reports the status of a running node: members, links, health, readiness and counters."""
 
 import datetime
 import logging
@@ -38,21 +38,16 @@ _LIVING = (MemberState.ALIVE, MemberState.SUSPECT)
 
 @attrs.define(eq=False)
 class Status:
-    """The status of one running node.
+    """Collects the status of a running node from its components.
 
     Args:
-        quic: its identity.
-        config: its settings.
-        driver: has started.
-        delivery: hands messages to the application.
-        events: counts what the application was told.
-        renewal: reads certificates and policies again.
-        store: is open; or None.
-        troubles: returns what is wrong with the application's functions.
+        driver: must be started.
+        store: the open store, or None.
+        health_issues: returns the current problems with handlers, subscribers and background tasks.
 
     Attributes:
-        is_joining: whether the first call of `Node.join` waits for a seed.
-        has_joined: whether a call of `Node.join` has ended.
+        is_joining: whether a join has started.
+        has_joined: whether a join has finished, successfully or not.
     """
 
     _quic: QuicConfig
@@ -75,7 +70,7 @@ class Status:
     # --- inputs ---------------------------------------------------------------------------------
 
     def note_effect(self, effect: Effect) -> None:
-        """Note what the core has noticed in the cluster."""
+        """Record a membership or flow control event from the protocol core."""
         match effect:
             case MemberJoined(record):
                 self._lost.come_back(record.node_id)
@@ -86,7 +81,7 @@ class Status:
                 self._left_us.note(origin, time.monotonic())
 
     def note_security(self, kind: str, fields: dict[str, object]) -> None:
-        """Note security events that say something about clocks."""
+        """Record the security events that indicate clock skew."""
         timestamps = self._delivery.timestamps
         if kind == "signature.refused" and fields["reason"] == Verdict.TOO_NEW.value:
             signer = NodeId(str(fields.get("signer") or fields["peer"]))
@@ -95,30 +90,28 @@ class Status:
             timestamps.jump(float(str(fields["by_s"])), time.monotonic())
 
     def look(self) -> None:
-        """Note the counters of now, with which `health` and `readiness` compare later ones. Call
-        this once a second.
-        """
+        """Sample the counters that `health` and `readiness` compare over time. Call once a second."""
         now = time.monotonic()
         self._recent.look(self._recent_counters(), now)
         self._company.look(self._living_links(), now)
 
     def tell_losses(self) -> list[Loss]:
-        """Tell the application which messages were lost or delayed since the last call, and return
-        that.
-        """
+        """Emit and return the message losses and delays since the last call."""
         losses = self._losses.look(self.stats(), time.monotonic())
         for loss in losses:
             self._events.tell_loss(loss)
         return losses
 
     def log_lost_members(self) -> None:
-        """Log when half of the cluster has failed, and when it is back."""
+        """Log when half of the cluster has failed, and when it recovers."""
         table = self._driver.core.table
         gone = (MemberState.LEFT, None)
-        self._lost.look(lambda each: table.state_of(member_key(each)) in gone, time.monotonic())
-        news = self._lost.news(self._now_lost(), datetime.datetime.now(datetime.UTC))
-        if news is not None:
-            event, text = news
+        self._lost.look(
+            lambda node_id: table.state_of(member_key(node_id)) in gone, time.monotonic()
+        )
+        change = self._lost.news(self._now_lost(), datetime.datetime.now(datetime.UTC))
+        if change is not None:
+            event, text = change
             logger.warning("%s", text, extra={"event": event, "members": self._lost.count})
 
     # --- members and links ----------------------------------------------------------------------
@@ -127,17 +120,17 @@ class Status:
         """See `Node.members`."""
         return [
             Member(
-                row.node_id,
+                record.node_id,
                 state,
-                row.addresses,
-                row.epoch,
-                row.incarnation,
-                row.zone,
-                row.meta,
-                row.handlers,
-                row.policy_digest.hex(),
+                record.addresses,
+                record.epoch,
+                record.incarnation,
+                record.zone,
+                record.meta,
+                record.handlers,
+                record.policy_digest.hex(),
             )
-            for row, state in self._driver.core.table.members()
+            for record, state in self._driver.core.table.members()
         ]
 
     def peer_count(self) -> int:
@@ -150,13 +143,13 @@ class Status:
         peers = []
         for view in driver.core.peers():
             link = driver.endpoint.link(view.node_id)
-            # Of a link that has just ended, the core may not know yet.
+            # The core may not know yet that the link has closed.
             address = version = engine = ""
-            rtt_s = crossing_s = 0.0
+            rtt_s = one_way_s = 0.0
             if link is not None:
                 address, engine = join_address(*link.address[:2]), link.engine.name
                 version = "{}.{}".format(*link.version)
-                rtt_s, crossing_s = link.path().rtt_s, mean_crossing_s(link)
+                rtt_s, one_way_s = link.path().rtt_s, mean_crossing_s(link)
             record = driver.core.yours(view.node_id)
             peers.append(
                 Peer(
@@ -164,7 +157,7 @@ class Status:
                     address,
                     view.eager,
                     rtt_s,
-                    1.0 / (1.0 + 2000.0 * crossing_s),
+                    1.0 / (1.0 + 2000.0 * one_way_s),
                     record.zone if record is not None else "",
                     version,
                     driver.reach.undialable.get(view.node_id, ""),
@@ -186,77 +179,86 @@ class Status:
     def seeds(self) -> set[NodeId]:
         """See `Node.seeds`."""
         driver = self._driver
-        # A node does not dial a seed that it knows already, and one may advertise its name.
-        places = {place for each in driver.dialler.places.values() for place in each}
-        places.update(driver.dialler.seeds)
-        found = {
+        # Match by address, since known seeds are not dialed. A seed may also advertise its
+        # hostname.
+        addresses = {address for resolved in driver.dialler.places.values() for address in resolved}
+        addresses.update(driver.dialler.seeds)
+        seed_ids = {
             record.node_id
             for record, _ in driver.core.table.members()
-            if not places.isdisjoint(record.addresses)
+            if not addresses.isdisjoint(record.addresses)
         }
-        return found | {driver.keys.node_id} if driver.dialler.own_seeds else found
+        return seed_ids | {driver.keys.node_id} if driver.dialler.own_seeds else seed_ids
 
     def unsettled(self, gone: Collection[str] = ()) -> list[str]:
-        """See `Node.unsettled`. gone: the names of nodes that are meant to have failed."""
+        """See `Node.unsettled`. The nodes named in `gone` are expected to have failed."""
         if self.peer_count() == 0:
             return self._alone(gone)
         driver, lost = self._driver, self._now_lost()
-        waits: list[str] = []
-        if lost is not None and any(each.name not in gone for each in lost.members):
-            waits.append(lost.sentence(datetime.datetime.now(datetime.UTC)))
+        reasons: list[str] = []
+        if lost is not None and any(member.name not in gone for member in lost.members):
+            reasons.append(lost.sentence(datetime.datetime.now(datetime.UTC)))
         suspected = self._in_state(MemberState.SUSPECT)
         if suspected:
-            waits.append(f"{len(suspected)} suspected: {', '.join(suspected[:5])}")
+            reasons.append(f"{len(suspected)} suspected: {', '.join(suspected[:5])}")
         missing = driver.core.overlay.missing()
         if missing:
-            last = _last(driver.dialler.dial_error())
-            waits.append(f"{len(missing)} links are not up: {', '.join(missing[:5])}{last}")
+            suffix = _last(driver.dialler.dial_error())
+            reasons.append(f"{len(missing)} links are not up: {', '.join(missing[:5])}{suffix}")
         if not driver.core.is_informed:
-            waits.append("the member table is being compared with the neighbours'")
+            reasons.append("the member list is being synchronized with neighbors")
         if driver.core.broadcasts.is_catching_up(time.monotonic()):
-            waits.append("messages that this node has missed are being fetched")
-        return waits
+            reasons.append("missed messages are being fetched")
+        return reasons
 
     def _alone(self, gone: Collection[str]) -> list[str]:
-        """Say why this node knows no living member."""
+        """Return the reasons why this node knows no live member."""
         driver, lost = self._driver, self._now_lost()
-        waits: list[str] = []
-        asked = set(driver.dialler.seeds) - driver.dialler.own_seeds
-        if asked and not driver.core.seeds.reached(asked):
-            last = _last(driver.dialler.last_seed_error)
-            waits.append(f"no seed has let us in: {', '.join(sorted(asked)[:5])}{last}")
+        reasons: list[str] = []
+        seeds = set(driver.dialler.seeds) - driver.dialler.own_seeds
+        if seeds and not driver.core.seeds.reached(seeds):
+            suffix = _last(driver.dialler.last_seed_error)
+            reasons.append(
+                f"no seed has accepted this node: {', '.join(sorted(seeds)[:5])}{suffix}"
+            )
         former = driver.dialler.not_found()
         if former:
-            waits.append(f"nobody from before the restart is found yet: {', '.join(former[:5])}")
-        failed = [each for each in self._in_state(MemberState.DEAD) if each.name not in gone]
+            reasons.append(
+                f"no peer from before the restart has been found yet: {', '.join(former[:5])}"
+            )
+        failed = [member for member in self._in_state(MemberState.DEAD) if member.name not in gone]
         if failed:
             wall = datetime.datetime.now(datetime.UTC)
             since = f" {lost.since(wall)}" if lost is not None else ""
-            waits.append(
-                f"all others have failed{since}, or UDP does not pass between them and this node: "
+            reasons.append(
+                f"all other members have failed{since}, or UDP to and from them is blocked: "
                 f"{', '.join(failed[:5])}"
             )
-        return waits
+        return reasons
 
-    def _in_state(self, wanted: MemberState) -> list[NodeId]:
+    def _in_state(self, target_state: MemberState) -> list[NodeId]:
         members = self._driver.core.table.members()
-        return [record.node_id for record, state in members if state is wanted]
+        return [record.node_id for record, state in members if state is target_state]
 
     def _now_lost(self) -> Lost | None:
         alive = self._driver.core.table.alive_count()
         return self._lost.now_lost(alive, time.monotonic())
 
     def _living_links(self) -> int:
-        # The link to a dead member lasts until it times out.
-        return sum(each.state in _LIVING for each in self._driver.core.peers())
+        # The link to a dead member stays up until it times out.
+        return sum(peer.state in _LIVING for peer in self._driver.core.peers())
 
     def _members_behind(self) -> tuple[NodeId, ...]:
-        """Name the living members for which `broadcast` no longer waits. Flow control forgets dead
-        members only with the next broadcasts.
+        """Return the live members that `broadcast` no longer waits for.
+
+        Dead members are filtered out here, because flow control only drops them on later
+        broadcasts.
         """
         core = self._driver.core
         behind = core.published.left_behind()
-        return tuple(each for each in behind if core.table.state_of(member_key(each)) in _LIVING)
+        return tuple(
+            member for member in behind if core.table.state_of(member_key(member)) in _LIVING
+        )
 
     # --- health and counters --------------------------------------------------------------------
 
@@ -273,9 +275,9 @@ class Status:
         wall = datetime.datetime.now(datetime.UTC)
         tree, table = driver.core.broadcasts, driver.core.table
         lost, timestamps = self._now_lost(), self._delivery.timestamps
-        grown, within_s = self._recent.growth(self._recent_counters(), now)
-        cached, new = tree.cache_messages(), grown["messages"]
-        cached_s = cached * within_s / new if new else float("inf")
+        deltas, window_s = self._recent.growth(self._recent_counters(), now)
+        cached, new = tree.cache_messages(), deltas["messages"]
+        cached_s = cached * window_s / new if new else float("inf")
         if tree.cache_bytes_share() < 1.0:
             cached_s = max(cached_s, REPAIR_S)
         leaf = self._quic.credentials.leaf
@@ -304,9 +306,9 @@ class Status:
             was_linked=self._company.was_linked,
             met=table.known_count() - 1 + len(driver.dialler.not_found()),
             undialable=driver.author.address if driver.reach.is_undialable else "",
-            bundles=grown["bundles"],
-            repaired=grown["repaired"],
-            grafts_failed=grown["grafts_failed"],
+            bundles=deltas["bundles"],
+            repaired=deltas["repaired"],
+            grafts_failed=deltas["grafts_failed"],
             missing=tree.missing_count(),
             cached=cached,
             cached_bytes_share=tree.cache_bytes_share(),
@@ -316,11 +318,11 @@ class Status:
             has_store=self._store is not None,
             unread=self._delivery.readers.unread(now - UNREAD_S),
             store_failing=self._store.failing if self._store is not None else "",
-            store_write_errors=grown["store_write_errors"],
-            store_read_errors=grown["store_read_errors"],
-            store_corrupt=grown["store_corrupt"],
-            store_full=grown["store_full"],
-            disbelieved=grown["disbelieved"],
+            store_write_errors=deltas["store_write_errors"],
+            store_read_errors=deltas["store_read_errors"],
+            store_corrupt=deltas["store_corrupt"],
+            store_full=deltas["store_full"],
+            disbelieved=deltas["disbelieved"],
             files_error=self._renewal.disk_error,
             troubles=self._troubles(now),
             pause_s=driver.measures.pauses.largest(now),
@@ -331,9 +333,10 @@ class Status:
             clocks_ahead=ahead,
             clocks_behind=behind,
             outsiders=frozenset(
-                each
-                for each in (*ahead, *behind)
-                if table.state_of(member_key(each)) not in (MemberState.ALIVE, MemberState.SUSPECT)
+                member
+                for member in (*ahead, *behind)
+                if table.state_of(member_key(member))
+                not in (MemberState.ALIVE, MemberState.SUSPECT)
             ),
             clock_jump_s=timestamps.jumped_s(now),
             why_revoked=self._renewal.why_revoked,
@@ -342,7 +345,7 @@ class Status:
         )
 
     def _recent_counters(self) -> dict[str, int]:
-        """Return the counters whose growth in the last minute `health` judges."""
+        """Return the counters whose increase over the last minute `health` evaluates."""
         driver = self._driver
         tree, store = driver.core.broadcasts.stats(), driver.ledger.stats()
         return {
@@ -361,7 +364,7 @@ class Status:
         """See `Node.stats`."""
         driver, leaf = self._driver, self._quic.credentials.leaf
         peers = driver.core.peers()
-        eager = sum(each.eager for each in peers)
+        eager = sum(peer.eager for peer in peers)
         swim = attrs.asdict(driver.core.swim.counters)
         return {
             **driver.counters.by_name(),
@@ -392,4 +395,4 @@ class Status:
 
 
 def _last(error: PlumtreeError | None) -> str:
-    return f" (last: {error})" if error else ""
+    return f" (last error: {error})" if error else ""

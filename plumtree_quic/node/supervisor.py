@@ -1,4 +1,4 @@
-"""Runs background tasks, and restarts those that crash or that foreign code cancels."""
+"""Supervises background tasks, restarting any that crash or are cancelled from outside."""
 
 import asyncio
 import logging
@@ -12,19 +12,19 @@ from plumtree_quic.observe.callback_health import Trouble, Work
 logger = logging.getLogger("plumtree_quic")
 
 RESTART_S = 1.0
-"""The delay of a restart. It lets an event loop close that cancels all tasks at its end."""
+"""The restart delay. It lets a closing event loop finish cancelling all its tasks."""
 
 
 class Supervised:
-    """Runs `work` in a task until it returns, or until `cancel`.
+    """Runs `work` in a task, restarting it until it returns or `cancel` is called.
 
     Args:
-        name: for the log and for health.
-        work: is called again after each crash, so it must keep its state elsewhere.
-        context: each run gets a copy; by default of the current context.
+        name: used in logs and health reports.
+        work: called again after each crash, so it must keep its state elsewhere.
+        context: each run gets a copy of it. Defaults to the current context.
 
     Attributes:
-        task: the current or last run.
+        task: the current or most recent run.
     """
 
     def __init__(
@@ -42,7 +42,7 @@ class Supervised:
         self._start()
 
     def cancel(self) -> None:
-        """End the task for good."""
+        """Cancel the task without restarting it."""
         self._is_cancelled = True
         self.task.cancel()
         if self._restart is not None:
@@ -50,14 +50,14 @@ class Supervised:
             self._restart = None
 
     def hurry(self) -> None:
-        """From now on, restart a cancelled task at once: a shutdown waits for it."""
+        """Restart without delay after any cancellation, because a shutdown is waiting for the task."""
         self._is_urgent = True
         if self._restart is not None:
             self._restart.cancel()
             self._start()
 
     def trouble(self, now: float) -> Trouble | None:
-        """Report repeated crashes, for `Node.health`."""
+        """Return a health issue if the task keeps crashing, for `Node.health`."""
         return self._crashes.look(now)
 
     def _start(self) -> None:
@@ -72,7 +72,7 @@ class Supervised:
         self._crashes.note_error(error, time.monotonic())
         extra = {"event": "node.error"}
         if task.cancelled():
-            # No error: asyncio.run does this at its end.
+            # Not an error: asyncio.run cancels all tasks on exit.
             logger.info("background task %r was cancelled; restarting", self._name, extra=extra)
         else:
             logger.error(

@@ -1,12 +1,11 @@
-"""Makes OpenTelemetry spans of messages: one where each is published, and one at every node that it
-reaches. Only nodes with a tracer import this module.
+"""OpenTelemetry tracing: a span where a message is published, and one wherever it is delivered.
 
-The library starts no trace. A message belongs to a trace if the application broadcasts it within a
-span or with `trace=`. The sampled flag of that trace decides for every node. The origin signs the
-trace context, so no relay can change it. Every span of a message is a child of the one that
-published it; `plumtree.hops` and `plumtree.peer` say which way the message took.
+Only nodes with a tracer import this module. The library never starts a trace itself: a message is
+traced if it is broadcast inside a span or with `trace=`, and that trace's sampled flag applies on
+every node. The origin signs the trace context, so relays cannot alter it. Each delivery span is a
+child of the publish span, and `plumtree.hops` and `plumtree.peer` record the message's route.
 
-Names of attributes follow OpenTelemetry's conventions for messaging. Spans have no payloads.
+Attribute names follow the OpenTelemetry messaging conventions. Spans never contain payloads.
 """
 
 import contextlib
@@ -43,36 +42,37 @@ if TYPE_CHECKING:
 
 logger = logging.getLogger("plumtree_quic")
 
-# Publishers decide what is sampled, and every node pays for it: a span costs as much as ten
-# messages. `plumtree.spans_left_out` of the next span counts those above this limit. A guess.
+# Publishers control sampling, but every node pays for it: a span costs as much as ten messages.
+# Spans over this limit are skipped and counted in the next span's `plumtree.spans_left_out`. Not
+# tuned.
 SPANS_PER_SECOND_MAX = 500
-# How long the end of a process waits for the collector of spans.
+# How long to wait for the collector at process exit.
 FLUSH_S = 2.0
 
 
 @attrs.frozen
 class Published:
-    """The span of a broadcast that is being accepted.
+    """The span of a broadcast in progress.
 
-    context: the trace context that travels with the message.
+    Attributes:
+        context: the trace context that is sent with the message.
     """
 
     context: bytes
     _span: Span
 
     def note(self, message: MessageId) -> None:
-        """The message has its id."""
+        """Record the message's ID on the span."""
         self._span.set_attribute("messaging.message.id", str(message))
 
 
 @attrs.define(eq=False)
 class Spans:
-    """Makes the spans of one node.
+    """Creates a node's spans.
 
     Args:
-        tracer: starts the spans.
-        me: the node, which each span names.
-        clock: returns monotonic seconds.
+        me: the node ID recorded on each span.
+        clock: returns monotonic time in seconds.
     """
 
     _tracer: Tracer
@@ -85,18 +85,18 @@ class Spans:
     _left_out: int = 0
 
     def current(self) -> bytes:
-        """Return the packed context of the application's current span, or b"" outside of one."""
+        """Return the packed context of the application's current span, or b"" if there is none."""
         span = trace.get_current_span()
         if span is trace.INVALID_SPAN:
             return b""
-        # Many messages may be broadcast within one span.
+        # Cache it, because many messages may be broadcast within one span.
         if span is not self._current:
             self._current, self._current_packed = span, _packed(span.get_span_context())
         return self._current_packed
 
     @contextlib.contextmanager
     def publish(self, context: bytes, topic: str, payloads: Sequence[bytes]) -> Iterator[Published]:
-        """Make a span that lasts until the broadcast is accepted."""
+        """Open a span that lasts until the broadcast is accepted."""
         attributes = self._common("publish", "send", topic)
         attributes["messaging.message.body.size"] = sum(map(len, payloads))
         if len(payloads) > 1:
@@ -117,56 +117,55 @@ class Spans:
                 _set_error(span, error)
                 raise
 
-    def wants(self, kept: Kept) -> bool:
-        """Whether a message of this bundle belongs to a sampled trace and has just come from
-        another node.
-        """
-        bundle = kept.bundle
-        if not bundle.traces or kept.history or kept.origin == self.me:
+    def wants(self, stored: Kept) -> bool:
+        """Return whether the bundle is live, from another node, and has a sampled message."""
+        bundle = stored.bundle
+        if not bundle.traces or stored.history or stored.origin == self.me:
             return False
         return wire.is_sampled(bundle)
 
     @contextlib.contextmanager
-    def deliver(self, kept: Kept) -> Iterator[None]:
-        """Make a span for each sampled message of a bundle. It lasts while this node delivers the
-        message. For a large message only the first piece makes a span.
+    def deliver(self, stored: Kept) -> Iterator[None]:
+        """Open a span for each sampled message in a bundle, for the duration of its delivery.
+
+        For a large message, only the first chunk gets a span.
         """
-        begun: list[Span] = []
+        spans: list[Span] = []
         try:
-            self._begin(kept, begun)
+            self._begin(stored, spans)
         except Exception:
-            # For example, a sampler of the application has failed. The message is delivered anyway.
+            # For example, the application's sampler raised.
             logger.exception(
-                "a span could not be made; the message is delivered all the same",
+                "could not create a span; delivering the message anyway",
                 extra={"event": "tracing.error"},
             )
         try:
             yield
         except Exception as error:
-            for span in begun:
+            for span in spans:
                 _set_error(span, error)
             raise
         finally:
-            for span in begun:
+            for span in spans:
                 span.end()
 
-    def _begin(self, kept: Kept, begun: list[Span]) -> None:
+    def _begin(self, stored: Kept, spans: list[Span]) -> None:
         sampled = {
             seq: context
-            for seq, context in wire.traces_of(kept.bundle).items()
+            for seq, context in wire.traces_of(stored.bundle).items()
             if context[-1] & wire.TRACE_SAMPLED and self._may_make()
         }
-        topics = _topics(kept.bundle) if sampled else {}
+        topics = _topics(stored.bundle) if sampled else {}
         for seq, context in sampled.items():
             topic = topics.get(seq, "")
             attributes: dict[str, str | int] = {
                 **self._common("deliver", "process", topic),
-                "messaging.message.id": str(MessageId(kept.origin, kept.bundle.epoch, seq)),
-                "plumtree.origin": kept.origin,
-                "plumtree.hops": kept.hop,
+                "messaging.message.id": str(MessageId(stored.origin, stored.bundle.epoch, seq)),
+                "plumtree.origin": stored.origin,
+                "plumtree.hops": stored.hop,
             }
-            if kept.link is not None:
-                attributes["plumtree.peer"] = kept.link
+            if stored.link is not None:
+                attributes["plumtree.peer"] = stored.link
             if self._left_out:
                 attributes["plumtree.spans_left_out"] = self._left_out
                 self._left_out = 0
@@ -174,7 +173,7 @@ class Spans:
             span = self._tracer.start_span(
                 name, _child_of(parent), SpanKind.CONSUMER, attributes, [Link(parent)]
             )
-            begun.append(span)
+            spans.append(span)
 
     def _common(self, name: str, kind: str, topic: str) -> dict[str, str | int]:
         attributes: dict[str, str | int] = {
@@ -230,7 +229,7 @@ def _set_error(span: Span, error: BaseException) -> None:
 
 
 def _topics(bundle: Bundle) -> Mapping[int, str]:
-    """Return the topic of each message. Only a bundle of several topics must be opened for that."""
+    """Map sequence numbers to topics. The bundle is only decoded if it has several topics."""
     if len(bundle.topics) == 1:
         return dict.fromkeys(range(bundle.first, bundle.last + 1), bundle.topics[0])
     try:
@@ -242,7 +241,7 @@ def _topics(bundle: Bundle) -> Mapping[int, str]:
 
 
 def find_exporter(name: str) -> EntryPoint:
-    """Find the installed exporter of this name. Raises ConfigError when there is none."""
+    """Return the entry point of the named exporter. Raises ConfigError if it is not installed."""
     installed = entry_points(group="opentelemetry_traces_exporter")
     if name not in installed.names:
         raise ConfigError(
@@ -253,14 +252,14 @@ def find_exporter(name: str) -> EntryPoint:
 
 
 def make_provider(exporter: str) -> "TracerProvider":
-    """Return a provider whose spans go to this exporter, for a process that runs only a node.
+    """Return a tracer provider for a standalone node process.
 
-    exporter: `console` prints to standard output; `otlp` is a package that the user installs.
-    OpenTelemetry's own variables have the other settings: OTEL_SERVICE_NAME,
-    OTEL_EXPORTER_OTLP_ENDPOINT, ...
+    `exporter` is "console", which prints to standard output, or the name of a separately installed
+    exporter such as "otlp". Other settings come from the standard OpenTelemetry variables, such as
+    OTEL_SERVICE_NAME and OTEL_EXPORTER_OTLP_ENDPOINT.
 
     Raises:
-        ConfigError: no installed package has such an exporter.
+        ConfigError: the exporter is not installed.
     """
     from opentelemetry.sdk.resources import SERVICE_NAME, Resource
     from opentelemetry.sdk.trace import TracerProvider
@@ -270,14 +269,14 @@ def make_provider(exporter: str) -> "TracerProvider":
     resource = Resource.create()
     if str(resource.attributes.get(SERVICE_NAME, "")).startswith("unknown_service"):
         resource = resource.merge(Resource({SERVICE_NAME: "plumtree-quic"}))
-    # `flush` shuts it down instead. At exit it would wait 30 s for a collector that is gone.
+    # `flush` shuts it down instead: the exit hook would wait 30 s for an unreachable collector.
     provider = TracerProvider(resource=resource, shutdown_on_exit=False)
     provider.add_span_processor(BatchSpanProcessor(make_exporter()))
     return provider
 
 
 def flush(provider: "TracerProvider") -> None:
-    """Send the last spans, for at most FLUSH_S: a dead collector must not hold up the process."""
-    ending = threading.Thread(target=provider.shutdown, daemon=True, name="tracing flush")
-    ending.start()
-    ending.join(FLUSH_S)
+    """Export the remaining spans, waiting at most FLUSH_S so a dead collector cannot block exit."""
+    thread = threading.Thread(target=provider.shutdown, daemon=True, name="tracing flush")
+    thread.start()
+    thread.join(FLUSH_S)

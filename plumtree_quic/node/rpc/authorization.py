@@ -1,7 +1,7 @@
-"""Enforces the policy's rights "call" and "serve" at both ends of a request.
+"""RPC authorization: enforces the policy's "call" and "serve" permissions.
 
-Each end protects itself with its own policy: a caller sends nothing to a member that may not serve
-the handler, and a server runs no handler for a member that may not call it.
+Each end applies its own policy. A caller never sends a request to a member that may not serve the
+handler, and a server never runs a handler for a member that may not call it.
 """
 
 from collections.abc import Callable
@@ -15,17 +15,17 @@ from plumtree_quic.node.reload import Renewal
 from plumtree_quic.node.rpc.transport import Post
 
 DELEGATE = ""
-"""The handler name of `Node.send`, and of requests to a delegate."""
+"""The handler name that the policy uses for `Node.send` and for requests to a delegate."""
 
 
 @attrs.frozen
 class Authorization:
-    """The checks of one node.
+    """A node's RPC authorization checks.
 
     Args:
-        renewal: has the policy in use.
-        post: knows this node's name, and the features of its peers.
-        report: writes to the security log.
+        reloader: provides the current policy.
+        transport: provides this node's ID and its peers' features.
+        report: emits a security event.
     """
 
     _renewal: Renewal
@@ -33,20 +33,24 @@ class Authorization:
     _report: Callable[[str, dict[str, object]], None]
 
     def may_serve(self, member: NodeId, handler: str) -> bool:
-        """Whether this node may send requests for `handler` to `member`."""
+        """Return whether this node may send requests for `handler` to `member`."""
         return self._renewal.policy.may_serve(member, handler)
 
     def check_server(self, member: NodeId, handler: str) -> None:
         """Raise NotAllowed unless `may_serve`."""
         policy = self._renewal.policy
         if policy.private_handlers and not policy.may_serve(member, handler):
-            what = f"handler {handler!r}" if handler else "direct messages (the empty handler name)"
-            raise NotAllowed(f"{policy.name} does not let {member} serve {what}; nothing was sent")
+            service = (
+                f"handler {handler!r}" if handler else "direct messages (the empty handler name)"
+            )
+            raise NotAllowed(
+                f"{policy.name} does not allow {member} to serve {service}; nothing was sent"
+            )
 
     def note_on(self, handler: str) -> str:
-        """Return the end of an error which says that no member has `handler`."""
+        """Return a suffix for a NoHandler message that mentions the policy, if it is relevant."""
         policy = self._renewal.policy
-        return f" that {policy.name} lets it serve" if policy.is_private(handler) else ""
+        return f" that {policy.name} allows it to serve" if policy.is_private(handler) else ""
 
     def refusal(self, caller: NodeId, handler: str) -> Refusal | None:
         """Return why this node rejects a request from `caller`, or None if it is authorized."""
@@ -60,6 +64,6 @@ class Authorization:
         else:
             return None
         self._report("call.refused", {"peer": caller, "handler": handler, "reason": reason})
-        # Older nodes take an unknown reason for "draining", and retry.
-        understands = self._post.has_feature(caller, Feature.AUTHORIZATION)
-        return Refusal.NOT_ALLOWED if understands else Refusal.NO_HANDLER
+        # Older nodes treat an unknown reason as "draining" and retry.
+        is_supported = self._post.has_feature(caller, Feature.AUTHORIZATION)
+        return Refusal.NOT_ALLOWED if is_supported else Refusal.NO_HANDLER

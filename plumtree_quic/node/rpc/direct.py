@@ -1,4 +1,4 @@
-"""Sends messages and requests to the delegates of single members, and answers those that come."""
+"""Point-to-point messages and requests between delegates (`on_direct` and `on_request`)."""
 
 import asyncio
 import logging
@@ -25,64 +25,55 @@ logger = logging.getLogger("plumtree_quic")
 
 
 class Unanswered(NoHandler, TimeoutError):
-    """The member has no `Delegate.on_request`. Version 0.1 raised a TimeoutError in this case."""
+    """The member has no `Delegate.on_request`. Also a TimeoutError, as in version 0.1."""
 
 
 def check_size(payload: bytes, bytes_max: int) -> None:
-    """Raise MessageTooLarge for a payload that no direct message takes."""
+    """Raise MessageTooLarge if `payload` does not fit in a direct message."""
     if len(payload) > bytes_max:
         is_frame = bytes_max == wire.PAYLOAD_BYTES_MAX
-        what = "what one frame takes" if is_frame else "max_message_size"
+        limit = "the frame size limit" if is_frame else "max_message_size"
         raise MessageTooLarge(
-            f"payload of {len(payload)} bytes is above {what} ({bytes_max}); "
-            "split it, for direct messages travel whole"
+            f"payload of {len(payload)} bytes exceeds {limit} ({bytes_max}); "
+            "split it, because direct messages are not fragmented"
         )
 
 
 @attrs.define(eq=False)
 class DirectMessages:
-    """What the delegates of two nodes send each other, for one node.
+    """Sends and receives a node's delegate-level messages and requests.
 
     Args:
-        message_bytes_max: direct messages are not cut into pieces, so this is at most what one
-            frame takes.
-        callbacks: the application, which gets messages and answers requests.
-        post: sends the messages.
-        authorization: decides who may send and receive them.
+        message_bytes_max: at most one frame, because these messages are not split into pieces.
     """
 
     _message_bytes_max: int
     _callbacks: Callbacks
     _post: Post
     _authorization: Authorization
-    # Requests without a reply, by the member that was asked and the request's number.
+    # Pending requests, keyed by (target, sequence number).
     _requests: dict[tuple[NodeId, int], asyncio.Future[bytes]] = attrs.field(factory=dict)
 
-    # --- out ------------------------------------------------------------------------------------
+    # --- outgoing ---------------------------------------------------------------------------------
 
     async def send(self, target: NodeId, kind: DirectKind, payload: bytes) -> int:
-        """Send `payload` when the link has room; return the number that the message got.
+        """Send `payload` once the link is writable, and return its sequence number.
 
         Raises:
-            LinkError, LocalProtocolError, MessageTooLarge, NodeClosed, NotAllowed: as `Node.send`.
+            LinkError, LocalProtocolError, MessageTooLarge, NodeClosed, NotAllowed: see `Node.send`.
         """
         self._post.check_running()
         check_size(payload, self._message_bytes_max)
         if target == self._post.me:
-            raise LocalProtocolError("a node does not send to itself")
+            raise LocalProtocolError("a node cannot send a direct message to itself")
         self._authorization.check_server(target, DELEGATE)
         await self._post.reach(target)
-        # The policy may have changed meanwhile.
+        # The policy may have changed while waiting.
         self._authorization.check_server(target, DELEGATE)
         return self._post.send(target, kind, payload)
 
     async def request(self, target: NodeId, payload: bytes) -> bytes:
-        """Send a request and return its reply.
-
-        Raises:
-            RemoteError, LinkError, LocalProtocolError, MessageTooLarge, NodeClosed, NoHandler,
-            NotAllowed, ReplyLost: as `Node.request`.
-        """
+        """Send a request and return its reply. See `Node.request` for errors."""
         seq = await self.send(target, DirectKind.REQUEST, payload)
         reply: asyncio.Future[bytes] = asyncio.get_running_loop().create_future()
         self._requests[target, seq] = reply
@@ -92,18 +83,18 @@ class DirectMessages:
             del self._requests[target, seq]
 
     def member_gone(self, peer: NodeId) -> None:
-        """The member has failed, or its link has ended: its replies are lost."""
+        """Fail the pending requests to a member that has failed or disconnected."""
         for (target, _), reply in self._requests.items():
             if target == peer and not reply.done():
-                reply.set_exception(ReplyLost(f"{peer} went away before it replied"))
+                reply.set_exception(ReplyLost(f"{peer} disconnected before replying"))
 
     def fail(self, error: PlumtreeError) -> None:
-        """Let all requests that wait for a reply raise `error`: the node has ended."""
+        """Fail all pending requests with `error`, because the node has stopped."""
         for reply in self._requests.values():
             if not reply.done():
                 reply.set_exception(error)
 
-    # --- in -------------------------------------------------------------------------------------
+    # --- incoming ---------------------------------------------------------------------------------
 
     def receive(self, peer: NodeId, message: Direct) -> None:
         """Handle a message that `peer` sent to this node."""
@@ -125,22 +116,22 @@ class DirectMessages:
             self._post.answer(peer, Direct(kind, request.seq, payload))
         else:
             logger.warning(
-                "%s waits in vain for a reply: it runs an older version and cannot be told",
+                "cannot send an error reply to %s, which runs an older version; it will time out",
                 peer,
                 extra={"event": "request.unanswered", "peer": peer},
             )
 
     def _on_reply(self, peer: NodeId, reply: Direct) -> None:
-        waiting = self._requests.get((peer, reply.seq))
-        if waiting is None or waiting.done():
+        future = self._requests.get((peer, reply.seq))
+        if future is None or future.done():
             return
         if reply.kind is DirectKind.REPLY:
-            waiting.set_result(reply.payload)
+            future.set_result(reply.payload)
         elif reply.kind is DirectKind.REFUSAL:
-            waiting.set_exception(
-                NotAllowed(f"the policy of {peer} does not let this node call its delegate")
+            future.set_exception(
+                NotAllowed(f"the policy of {peer} does not allow this node to call its delegate")
                 if wire.read_refusal(reply.payload) is Refusal.NOT_ALLOWED
-                else Unanswered(f"{peer} answers no requests: it has no Delegate.on_request")
+                else Unanswered(f"{peer} does not accept requests: it has no Delegate.on_request")
             )
         else:
-            waiting.set_exception(RemoteError(peer, *wire.read_failure(reply.payload)))
+            future.set_exception(RemoteError(peer, *wire.read_failure(reply.payload)))

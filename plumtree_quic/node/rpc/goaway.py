@@ -1,8 +1,8 @@
-"""Tells callers that this node starts no more handlers, and remembers the peers that said so.
+"""GOAWAY: tells callers that this node is draining, and tracks peers that are.
 
 A call that is in flight when a link closes may or may not have run, so it cannot fail over. A
-stopping node therefore sends GOAWAY, and the peer answers with GOAWAY_ACK behind its last call on
-the same stream. Once that has arrived, every call has got its reply or its rejection.
+stopping node therefore sends GOAWAY, and the peer responds with GOAWAY_ACK after its last call on
+the same stream. Once the ACK has arrived, every call has been either answered or rejected.
 """
 
 from collections.abc import Callable
@@ -15,15 +15,15 @@ from plumtree_quic.messages import Direct, DirectKind, Feature, Lane, MemberStat
 from plumtree_quic.net.interface import LinkFace
 
 KINDS = (DirectKind.GOAWAY, DirectKind.GOAWAY_ACK)
-"""The direct messages for `GoAway.receive`."""
+"""The direct message kinds that `GoAway.receive` handles."""
 
 
 @attrs.define(eq=False)
 class GoAway:
-    """Both sides of the exchange. State holds for one link, so none outlives a peer's restart.
+    """Both sides of the exchange. State is per link, so it does not outlive a peer's restart.
 
     Args:
-        running: returns the driver, or raises when the node does not run.
+        running: returns the driver, or raises if the node is not running.
     """
 
     _running: Callable[[], Driver]
@@ -32,7 +32,7 @@ class GoAway:
     _draining: dict[NodeId, LinkFace] = attrs.field(factory=dict)
 
     def announce(self) -> None:
-        """Send GOAWAY on the links that have not had it."""
+        """Send GOAWAY on every link that has not received one yet."""
         driver = self._running()
         for link in driver.endpoint.links():
             if link.features & Feature.GOAWAY and self._sent.get(link.peer) is not link:
@@ -40,7 +40,7 @@ class GoAway:
                 driver.direct.send(link.peer, Direct(DirectKind.GOAWAY, 0, b""))
 
     def has_in_flight(self) -> bool:
-        """Whether a call or an answer may be in flight between this node and a live peer."""
+        """Return whether a call or reply may be in flight between this node and a live peer."""
         driver = self._running()
         return any(
             self._confirmed.get(link.peer) is not self._sent.get(link.peer)
@@ -58,16 +58,16 @@ class GoAway:
             self._confirmed[peer] = self._sent[peer]
 
     def note_draining(self, peer: NodeId) -> None:
-        """Send no more calls to `peer`."""
+        """Mark `peer` as draining, so that no more calls are sent to it."""
         if (link := self._running().endpoint.link(peer)) is not None:
             self._draining[peer] = link
 
     def is_draining(self, peer: NodeId) -> bool:
-        """Whether `peer` would reject a call."""
+        """Return whether `peer` would reject a call."""
         link = self._draining.get(peer)
         return link is not None and link is self._running().endpoint.link(peer)
 
     def link_down(self, peer: NodeId) -> None:
-        """Forget `peer`."""
+        """Discard the state for `peer`."""
         for links in (self._sent, self._confirmed, self._draining):
             links.pop(peer, None)

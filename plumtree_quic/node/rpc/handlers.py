@@ -1,8 +1,8 @@
-"""Answers requests with the functions that the application has registered by name.
+"""The RPC server: runs named handlers with concurrency limits, queuing and deadlines.
 
-A request whose function has run ends with exactly one answer. It ends without one when its asker
-stops waiting, and then an async function is cancelled. A thread cannot be cancelled, so a `def`
-keeps its place until it returns.
+A request whose handler ran gets exactly one response, unless the caller stops waiting first. In
+that case an async handler is cancelled. A thread cannot be cancelled, so a `def` handler occupies
+its concurrency slot until it returns.
 """
 
 import asyncio
@@ -48,9 +48,9 @@ logger = logging.getLogger("plumtree_quic")
 
 CONCURRENCY = 100
 WAITING_MAX = 1_000
-"""How many requests may wait for one handler."""
+"""The maximum number of queued requests per handler."""
 OVERDUE_S = 5.0
-"""A handler that runs for this long after its asker stopped waiting is reported."""
+"""Report a handler that is still running this long after its caller stopped waiting."""
 
 KINDS = (
     DirectKind.CALL,
@@ -58,28 +58,30 @@ KINDS = (
     DirectKind.LARGE_CALL,
     DirectKind.REPLY_REFUSED,
 )
-"""The direct messages for `Handlers.receive`."""
+"""The direct message kinds that `Handlers.receive` handles."""
 
 Function = Callable[["Request"], bytes] | Callable[["Request"], Awaitable[bytes]]
-"""What answers a request: a `def` or an `async def`."""
+"""A handler function, either a `def` or an `async def`."""
 
 
 @attrs.define(eq=False)
 class _Asker:
-    """Whether somebody waits for the answer. Threads read it, too."""
+    """Tracks whether the caller is still waiting. Also read from handler threads."""
 
     is_gone: bool = False
 
 
 @attrs.frozen
 class Request:
-    """What a handler gets. `Request(b"coffee")` makes one for a unit test.
+    """The argument passed to a handler. In unit tests, create one with `Request(b"coffee")`.
 
-    payload: what the asker sent.
-    origin: the member that asks. Every member may, unless the policy has `private_handlers`.
-    handler, headers: as the asker passed them.
-    deadline: the `time.monotonic()` at which the asker stops waiting, plus the time that the
-    request took to get here.
+    Attributes:
+        origin: the calling member. Any member may call a handler, unless the policy sets
+            `private_handlers`.
+        handler: the handler name that the caller used.
+        headers: the caller's headers.
+        deadline: the `time.monotonic()` value at which the caller stops waiting, plus the request's
+            transit time.
 
     Example::
 
@@ -101,24 +103,26 @@ class Request:
 
     @property
     def time_left(self) -> float:
-        """Seconds until the deadline; 0.0 once this node knows that the asker has gone. A `def`
-        that works for long can look at it, and stop.
+        """Seconds until the deadline, or 0.0 once the caller is known to have stopped waiting.
+
+        A long-running `def` handler should check this and return early.
         """
         return 0.0 if self._asker.is_gone else max(0.0, self.deadline - time.monotonic())
 
 
 @attrs.define(eq=False)
 class _Handler:
-    """A registered function.
+    """A registered handler function and its requests.
 
     Attributes:
-        said: the handler's and the function's name, for the log.
+        label: the handler and function names, for logs.
         threads: None for an `async def`.
-        running: the requests that have a place.
-        waiting: those that wait for one, since `crowded_at` (monotonic seconds).
-        arriving: large ones, of which pieces are missing.
-        overdue: those that nobody waits for any more, and that go on.
-        lately: how the function has worked.
+        running: the requests that hold a concurrency slot.
+        waiting: the requests queued for a slot.
+        arriving: large requests whose pieces are still being received.
+        overdue: requests that are still running long after their caller stopped waiting.
+        health: recent successes, errors and stalls.
+        queued_since: the monotonic time at which `waiting` became non-empty.
     """
 
     said: str
@@ -134,25 +138,25 @@ class _Handler:
 
     @property
     def is_full(self) -> bool:
-        """Whether another request has to wait."""
+        """Whether all concurrency slots are in use."""
         return len(self.running) >= self.concurrency
 
     @property
     def is_crowded(self) -> bool:
-        """Whether no other request may wait."""
+        """Whether the queue has reached its limit."""
         return len(self.waiting) + len(self.arriving) >= WAITING_MAX
 
     def trouble(self, now: float) -> Trouble | None:
-        """Return what is wrong with the function, or None."""
-        trouble = self.lately.look(now, is_overdue=bool(self.overdue))
+        """Return the handler's current health issue, or None."""
+        issue = self.lately.look(now, is_overdue=bool(self.overdue))
         waiting = len(self.waiting)
         if waiting and now - self.crowded_at > CROWDED_S:
-            trouble = trouble or Trouble(self.lately.said)
-            trouble = attrs.evolve(trouble, places=self.concurrency, waiting=waiting)
-        return trouble
+            issue = issue or Trouble(self.lately.said)
+            issue = attrs.evolve(issue, places=self.concurrency, waiting=waiting)
+        return issue
 
     def call(self, context: Context, request: Request) -> asyncio.Future[Outcome]:
-        """Begin to answer. Raises RuntimeError if no thread can be started."""
+        """Start the function. Raises RuntimeError if no thread can be started."""
         if self.threads is None:
             return self.call_async(context, self.function, request)
         loop = asyncio.get_running_loop()
@@ -162,29 +166,29 @@ class _Handler:
         self, context: Context, function: Callable[..., Any], *args: object
     ) -> asyncio.Task[Outcome]:
         """Await the result of `function` in a task."""
-        work = call_async(context, self._note_blocked, function, *args)
-        return asyncio.get_running_loop().create_task(work)
+        coro = call_async(context, self._note_blocked, function, *args)
+        return asyncio.get_running_loop().create_task(coro)
 
-    def _note_blocked(self, took_s: float) -> None:
-        self.lately.note_blocked(took_s, time.monotonic())
+    def _note_blocked(self, elapsed_s: float) -> None:
+        self.lately.note_blocked(elapsed_s, time.monotonic())
         logger.warning(
-            "handler %s blocked the event loop for %.1f s, and with it the whole node: write it as "
+            "handler %s blocked the event loop, and the whole node, for %.1f s: make it a plain "
             "`def`, which runs in a thread",
             self.said,
-            took_s,
+            elapsed_s,
             extra={"event": "handler.blocking"},
         )
 
 
 @attrs.define(eq=False)
 class _Job:
-    """One request, from its arrival until its function has returned.
+    """One request, from its arrival until its handler returns.
 
     Attributes:
-        timer: ends the request at its deadline. Later it reports a function that goes on.
-        work: the function; then the answer, while its link has no room. None: it has no place yet.
-        call: the call of the function, once it has begun.
-        collecting: the room that a large request takes until its function runs.
+        timer: expires the request at its deadline, and then reports an overdue handler.
+        future: the running handler, then the response while it waits for the link. None if queued.
+        call: the user call, once it has started.
+        transfer: a large request's memory reservation, held until the handler starts.
     """
 
     handler: _Handler
@@ -208,18 +212,15 @@ class _Counters:
 
 @attrs.define(eq=False)
 class Handlers:
-    """The handlers of one node.
+    """A node's RPC handlers.
 
     Args:
-        bytes_max: longer requests are refused, and longer replies fail.
-        post: sends the answers.
-        authorization: decides who may call a handler.
-        tell: takes the names of all handlers when there is another one. Raises ConfigError if they
-            cannot be told.
+        bytes_max: larger requests are rejected, and larger replies fail.
+        advertise: publishes the handler names when they change. Raises ConfigError if they do not
+            fit in the node's record.
 
     Attributes:
-        names: the names of all handlers.
-        context: each call gets a copy of it.
+        context: each call runs in a copy of this context.
     """
 
     _bytes_max: int
@@ -230,63 +231,67 @@ class Handlers:
     _is_leaving: bool = False
     _is_closed: bool = False
     _handlers: dict[str, _Handler] = attrs.field(factory=dict)
-    # Requests whose askers wait, by the member that asks and the request's number.
+    # Requests whose callers are still waiting, keyed by (caller, sequence number).
     _jobs: dict[tuple[NodeId, int], _Job] = attrs.field(factory=dict)
     _counters: _Counters = attrs.field(factory=_Counters)
 
     @property
     def names(self) -> tuple[str, ...]:
-        """The names of all handlers, in the order in which they were registered."""
+        """The handler names, in registration order."""
         return tuple(self._handlers)
 
     def add(self, name: str, function: Function, concurrency: int) -> None:
-        """Register a function. Raises ConfigError as `Node.handler`."""
+        """Register a handler. See `Node.handler` for errors."""
         name = wire.check_handler_name(name)
-        concurrency = check_count("concurrency", concurrency, 1, "request at once")
+        concurrency = check_count("concurrency", concurrency, 1, "concurrent request")
         is_async = check_function(f"handler {name!r}", function, "request")
         if name in self._handlers:
-            raise ConfigError(f"handler {name!r} exists already: {self._handlers[name].said}")
+            raise ConfigError(
+                f"handler {name!r} is already registered: {self._handlers[name].said}"
+            )
         if len(" ".join((*self._handlers, name))) > wire.HANDLERS_BYTES_MAX:
             raise ConfigError(
-                f"handler {name!r}: the names of all handlers of a node take at most "
-                f"{wire.HANDLERS_BYTES_MAX} bytes; use shorter names, or one handler that looks at "
-                "request.headers"
+                f"handler {name!r}: a node's handler names are limited to "
+                f"{wire.HANDLERS_BYTES_MAX} bytes in total; use shorter names, or one handler that "
+                "dispatches on request.headers"
             )
         if not self._is_leaving:
             self._tell((*self._handlers, name))
         threads = None if is_async else Workers(concurrency, f"handler {name}")
-        said = f"{name!r} ({name_of(function)})"
+        label = f"{name!r} ({name_of(function)})"
         self._handlers[name] = _Handler(
-            said, function, concurrency, threads, Work(f"handler {said}")
+            label, function, concurrency, threads, Work(f"handler {label}")
         )
 
     def stats(self) -> dict[str, int]:
-        """Return counters since the start, and how many requests run and wait now."""
+        """Return counters since startup, and the number of running and queued requests."""
         handlers = self._handlers.values()
         return {
             **attrs.asdict(self._counters),
-            "handlers_running": sum(len(each.running) for each in handlers),
-            "handlers_waiting": sum(len(each.waiting) for each in handlers),
+            "handlers_running": sum(len(handler.running) for handler in handlers),
+            "handlers_waiting": sum(len(handler.waiting) for handler in handlers),
         }
 
     def troubles(self, now: float) -> list[Trouble]:
-        """Return what is wrong with each function, for `Node.health`. Any thread may ask."""
-        return [found for each in list(self._handlers.values()) if (found := each.trouble(now))]
+        """Return the handlers' health issues, for `Node.health`. Thread-safe."""
+        return [
+            issue for handler in list(self._handlers.values()) if (issue := handler.trouble(now))
+        ]
 
     # --- requests -------------------------------------------------------------------------------
 
     def receive(self, peer: NodeId, message: Direct) -> None:
-        """Begin to answer a CALL or a LARGE_CALL, or end one whose asker does not wait."""
+        """Handle a new call, or abandon one whose caller is no longer waiting."""
         job, kind = self._jobs.get((peer, message.seq)), message.kind
         if kind is DirectKind.CANCEL or kind is DirectKind.REPLY_REFUSED:
             if job is not None:
                 if kind is DirectKind.REPLY_REFUSED:
-                    text = f"the reply is above max_message_size of {peer}"
+                    text = f"the reply exceeds max_message_size of {peer}"
                     self._note_error(job, MessageTooLarge(text))
                 self._abandon(job)
             return
         if job is not None:
-            return  # No handler runs twice for one request.
+            return  # Duplicate: a handler never runs twice for one request.
         size, packed = 0, message.payload
         if kind is DirectKind.LARGE_CALL:
             size, packed = wire.read_large(packed)
@@ -306,12 +311,12 @@ class Handlers:
             self._take(handler, peer, message.seq, call, size)
 
     def _is_part_of_running_work(self, peer: NodeId) -> bool:
-        """Whether a handler or a subscriber of this node has sent the current request."""
+        """Return whether the request comes from one of this node's own handlers or subscribers."""
         return not self._is_closed and peer == self._post.me and current_call.get() is not None
 
     def link_down(self, peer: NodeId) -> None:
-        """End the requests of a member that has gone: no answer can reach it."""
-        for job in [each for (asker, _), each in self._jobs.items() if asker == peer]:
+        """Abandon the requests from a disconnected peer, since no response can reach it."""
+        for job in [job for (caller, _), job in self._jobs.items() if caller == peer]:
             self._abandon(job)
 
     def _refuse(self, peer: NodeId, seq: int, reason: Refusal) -> None:
@@ -319,18 +324,18 @@ class Handlers:
         self._post.answer(peer, Direct(DirectKind.REFUSAL, seq, wire.pack_refusal(reason)))
 
     def _take(self, handler: _Handler, peer: NodeId, seq: int, call: wire.Call, size: int) -> None:
-        asker, headers = _Asker(), wire.read_headers(call.headers)
+        caller, headers = _Asker(), wire.read_headers(call.headers)
         deadline = time.monotonic() + call.left_s
-        request = Request(call.payload, peer, call.name, headers, deadline, asker)
+        request = Request(call.payload, peer, call.name, headers, deadline, caller)
         timer = asyncio.get_running_loop().call_later(call.left_s, self._end_late, peer, seq)
-        job = self._jobs[peer, seq] = _Job(handler, seq, request, asker, timer)
+        job = self._jobs[peer, seq] = _Job(handler, seq, request, caller, timer)
         if size:
             self._collect(job, size)
         else:
             self._place(job)
 
     def _place(self, job: _Job) -> None:
-        """Answer a request when there is a place."""
+        """Start the job if a slot is free, or else queue it."""
         if job.handler.is_full:
             if not job.handler.waiting:
                 job.handler.crowded_at = time.monotonic()
@@ -339,15 +344,15 @@ class Handlers:
             self._begin(job)
 
     def _collect(self, job: _Job, size: int) -> None:
-        """Ask for the pieces of a large request."""
-        job.collecting = collecting = self._post.collect(job.request.origin, False, job.seq, size)
-        assert collecting is not None  # `receive` has found no other request of this number.
+        """Start receiving the pieces of a large request."""
+        job.collecting = transfer = self._post.collect(job.request.origin, False, job.seq, size)
+        assert transfer is not None  # `receive` has already ruled out a duplicate.
         job.handler.arriving.add(job)
-        collecting.payload.add_done_callback(lambda payload: self._on_payload(job, payload))
+        transfer.payload.add_done_callback(lambda payload: self._on_payload(job, payload))
 
-    def _on_payload(self, job: _Job, arrived: asyncio.Future[bytes | None]) -> None:
-        """All pieces have come, or no more will come."""
-        payload = arrived.result()
+    def _on_payload(self, job: _Job, future: asyncio.Future[bytes | None]) -> None:
+        """Handle the completion or failure of a large request's transfer."""
+        payload = future.result()
         if job.asker.is_gone:
             return
         job.handler.arriving.remove(job)
@@ -358,7 +363,7 @@ class Handlers:
         self._place(job)
 
     def _release(self, job: _Job) -> None:
-        """Let another large request arrive."""
+        """Release the memory reserved for a large request."""
         if job.collecting is not None:
             self._post.release(job.collecting)
             job.collecting = None
@@ -368,31 +373,32 @@ class Handlers:
             self._release(job)
         context = isolate(self.context)
         try:
-            work = job.handler.call(context, job.request)
+            future = job.handler.call(context, job.request)
         except RuntimeError as error:
             # The function has not run, so the caller can retry or fail over.
             self._note_error(job, error)
             self._reject(job, Refusal.BUSY)
             return
         job.handler.running.add(job)
-        job.work, job.call = work, context[current_call]
-        work.add_done_callback(partial(self._on_outcome, job, context))
+        job.work, job.call = future, context[current_call]
+        future.add_done_callback(partial(self._on_outcome, job, context))
 
     def _reject(self, job: _Job, reason: Refusal) -> None:
-        """End a request whose function has not begun."""
+        """Reject a request whose handler has not started."""
         self._forget(job)
         job.asker.is_gone = True
         self._release(job)
         self._refuse(job.request.origin, job.seq, reason)
 
-    def _on_outcome(self, job: _Job, context: Context, work: asyncio.Future[Outcome]) -> None:
-        """The function has returned or raised."""
-        result, error = (None, asyncio.CancelledError()) if work.cancelled() else work.result()
+    def _on_outcome(self, job: _Job, context: Context, future: asyncio.Future[Outcome]) -> None:
+        """Send the response after the handler has returned or raised."""
+        result, error = (None, asyncio.CancelledError()) if future.cancelled() else future.result()
         if is_awaitable(result):
-            if not (job.asker.is_gone or isinstance(work, asyncio.Task)):
+            if not (job.asker.is_gone or isinstance(future, asyncio.Task)):
                 job.work = task = job.handler.call_async(context, lambda: result)
                 task.add_done_callback(partial(self._on_outcome, job, context))
-                task.add_done_callback(lambda _: discard(result))  # if it is cancelled at once
+                # in case it is cancelled before starting
+                task.add_done_callback(lambda _: discard(result))
                 return
             discard(result)
         if job.asker.is_gone:
@@ -408,42 +414,43 @@ class Handlers:
             is_large = len(payload) > wire.PAYLOAD_BYTES_MAX and self._is_remote(job, len(payload))
             job.handler.lately.note_success()
         except BaseException as failure:
-            # SystemExit, too: an asker must not end a node.
+            # Includes SystemExit: a remote caller must not be able to stop the node.
             self._note_error(job, failure)
             kind, payload = DirectKind.FAILURE, failure_of(failure)
-        answer = Direct(kind, job.seq, payload)
+        response = Direct(kind, job.seq, payload)
         if not is_large and self._post.has_room(job.request.origin):
-            self._answer(job, answer)
+            self._answer(job, response)
             self._free(job)
         else:
-            # The request keeps its place, so that answers that wait are few.
+            # Hold the slot until the response is sent, which bounds the number of pending
+            # responses.
             job.work = asyncio.get_running_loop().create_task(
-                self._answer_later(job, answer, is_large=is_large)
+                self._answer_later(job, response, is_large=is_large)
             )
             job.work.add_done_callback(lambda _: self._free(job))
 
-    async def _answer_later(self, job: _Job, answer: Direct, *, is_large: bool) -> None:
+    async def _answer_later(self, job: _Job, response: Direct, *, is_large: bool) -> None:
         with contextlib.suppress(PlumtreeError):
             await self._post.wait_for_room(job.request.origin)
             if is_large:
-                await self._post.send_reply(job.request.origin, job.seq, answer.payload)
+                await self._post.send_reply(job.request.origin, job.seq, response.payload)
                 self._note_answered(job)
             else:
-                self._answer(job, answer)
+                self._answer(job, response)
 
     def _is_remote(self, job: _Job, size: int) -> bool:
-        """Whether the reply has to travel. Raises MessageTooLarge if its asker takes no pieces."""
-        asker = job.request.origin
-        if not self._post.has_feature(asker, Feature.PIECES):
+        """Return whether the caller is remote. Raises MessageTooLarge if it lacks piece support."""
+        caller = job.request.origin
+        if not self._post.has_feature(caller, Feature.PIECES):
             raise MessageTooLarge(
-                f"the reply has {size} bytes, and {asker} runs an older version, which takes at "
+                f"the reply has {size} bytes, and {caller} runs an older version, which takes at "
                 f"most {wire.PAYLOAD_BYTES_MAX}"
             )
-        return asker != self._post.me
+        return caller != self._post.me
 
-    def _answer(self, job: _Job, answer: Direct) -> None:
+    def _answer(self, job: _Job, response: Direct) -> None:
         self._note_answered(job)
-        self._post.answer(job.request.origin, answer)
+        self._post.answer(job.request.origin, response)
 
     def _note_answered(self, job: _Job) -> None:
         self._forget(job)
@@ -453,34 +460,34 @@ class Handlers:
         self._counters.handler_errors += 1
         job.handler.lately.note_error(error, time.monotonic())
         logger.error(
-            "handler %s failed; the node goes on",
+            "handler %s failed; continuing",
             job.handler.said,
             exc_info=error,
             extra={"event": "handler.error", "peer": job.request.origin},
         )
 
     def _free(self, job: _Job) -> None:
-        """Give the place of a request to the next one."""
+        """Release the job's slot and start queued jobs."""
         job.timer.cancel()
         job.handler.running.remove(job)
         job.handler.overdue.discard(job)
         while job.handler.waiting and not job.handler.is_full:
             self._begin(job.handler.waiting.popleft())
 
-    # --- requests without an asker --------------------------------------------------------------
+    # --- abandoned requests -----------------------------------------------------------------------
 
     def _end_late(self, peer: NodeId, seq: int) -> None:
         job = self._jobs[peer, seq]
         if job not in job.handler.arriving:
             logger.info(
-                "handler %s took longer than its asker waited",
+                "handler %s exceeded the caller's deadline",
                 job.handler.said,
                 extra={"event": "handler.late", "peer": peer},
             )
         self._abandon(job)
 
     def _abandon(self, job: _Job, *, cancel: bool = True) -> None:
-        """The asker has stopped waiting: cancel what can be cancelled."""
+        """Drop a request whose caller stopped waiting, and cancel its handler if possible."""
         self._forget(job)
         self._counters.requests_abandoned += 1
         job.asker.is_gone = True
@@ -497,7 +504,7 @@ class Handlers:
             job.work.cancel()
 
     def _forget(self, job: _Job) -> None:
-        """Nobody waits for an answer to this request any more."""
+        """Remove a request from the pending table and stop its timer."""
         job.timer.cancel()
         del self._jobs[job.request.origin, job.seq]
 
@@ -506,15 +513,15 @@ class Handlers:
         handler.overdue.add(job)
         self._counters.handlers_overdue += 1
         logger.warning(
-            "handler %s still runs %.0f s after its asker stopped waiting, and keeps one of its %d "
-            "places: give what it waits for a time-out, or look at request.time_left",
+            "handler %s is still running %.0f s after its caller stopped waiting, and holds one of "
+            "its %d slots: add timeouts to its blocking calls, or check request.time_left",
             handler.said,
             OVERDUE_S,
             handler.concurrency,
             extra={"event": "handler.overdue"},
         )
 
-    # --- shutdown (the order is in shutdown.py) -------------------------------------------------
+    # --- shutdown (see shutdown.py for the order) -------------------------------------------------
 
     def withdraw(self) -> None:
         """Reject new requests, and stop advertising the handlers."""
@@ -523,15 +530,15 @@ class Handlers:
             self._tell(())
 
     def calls(self) -> Iterator[Call | None]:
-        """Yield the calls that have not ended, and None for each request that is still arriving.
+        """Yield the unfinished calls, and None for each request that is still arriving.
 
-        Requests are queued only while calls run.
+        Queued requests are omitted, because they only exist while other calls are running.
         """
         for handler in self._handlers.values():
             yield from (job.call for job in (*handler.running, *handler.arriving))
 
     def reject_waiting(self) -> None:
-        """Start no more calls. The callers of queued requests can fail over."""
+        """Reject all queued and future requests, so that their callers can fail over."""
         self._is_leaving = self._is_closed = True
         for handler in self._handlers.values():
             jobs = (*handler.waiting, *handler.arriving)
@@ -540,29 +547,29 @@ class Handlers:
             for job in jobs:
                 self._reject(job, Refusal.LEAVING)
 
-    def close(self, spared: Collection[Call] = ()) -> None:
-        """End all requests, and cancel their calls except for `spared`."""
+    def close(self, exempt: Collection[Call] = ()) -> None:
+        """End all requests and cancel their calls, except those in `exempt`."""
         self.reject_waiting()
         for job in tuple(self._jobs.values()):
-            self._abandon(job, cancel=job.call not in spared)
+            self._abandon(job, cancel=job.call not in exempt)
         for handler in self._handlers.values():
             if handler.threads is not None:
                 handler.threads.shutdown()
 
-    def log_unanswered(self, counts: Callable[[Call | None], bool]) -> None:
-        """Name the handlers whose callers still wait."""
-        if late := [job.handler.said for job in self._jobs.values() if counts(job.call)]:
+    def log_unanswered(self, include: Callable[[Call | None], bool]) -> None:
+        """Log the handlers whose callers are still waiting."""
+        if pending := [job.handler.said for job in self._jobs.values() if include(job.call)]:
             logger.warning(
                 "the node is stopping, and %d requests are still pending in handler %s",
-                len(late),
-                ", ".join(sorted(set(late))),
+                len(pending),
+                ", ".join(sorted(set(pending))),
                 extra={"event": "handler.unanswered"},
             )
 
-    def log_unfinished(self, counts: Callable[[Call | None], bool]) -> None:
-        """Name the handlers that outlive the node."""
+    def log_unfinished(self, include: Callable[[Call | None], bool]) -> None:
+        """Log the handlers that are still running after the node has closed."""
         for handler in self._handlers.values():
-            if any(counts(job.call) for job in handler.running):
+            if any(include(job.call) for job in handler.running):
                 logger.warning(
                     "handler %s had not returned when the node closed; the process may exit "
                     "without it",

@@ -1,7 +1,8 @@
-"""Chooses which member to ask: the better one of two at random.
+"""RPC load balancing: picks the better of two random members.
 
-A choice of two spreads requests almost as evenly as knowing the load of all, and askers that know
-the same do not all run to one member (Mitzenmacher 2001, "The Power of Two Choices").
+Two choices spread requests almost as evenly as knowing every member's load, and they keep callers
+with the same information from herding onto one member (Mitzenmacher 2001, "The Power of Two
+Choices").
 """
 
 from collections.abc import Callable, Sequence
@@ -12,22 +13,24 @@ import attrs
 
 from plumtree_quic.ids import NodeId
 
-# An old measurement counts half after this time, so that a member that was slow is tried again.
+# Latency estimates decay with this half-life, so that a once-slow member is tried again.
 HALF_LIFE_S = 10.0
-# The share of the newest reply in the mean.
+# The weight of the newest sample in the moving average.
 NEWEST = 0.3
-# The round trip to a member is looked up again after this time.
+# How long a member's round-trip time is cached.
 RTT_KNOWN_FOR_S = 1.0
-# A member that has failed counts as this slow: it fails faster than others work.
+# The minimum latency recorded for a failed request. Otherwise, failing fast would attract traffic.
 FAILED_S = 1.0
 
 
 @attrs.define
 class _Record:
-    """How a member has answered one handler's requests.
+    """Load statistics for one handler on one member.
 
-    asked: requests without an answer. took_s: how long the last ones took. at: when that was.
-    rtt_s: the round trip to the member, until `rtt_until`.
+    Attributes:
+        in_flight: the number of pending requests.
+        latency_s: the moving average of recent latencies, as of `updated_at`.
+        rtt_s: the round-trip time, cached until `rtt_until`.
     """
 
     asked: int = 0
@@ -39,11 +42,10 @@ class _Record:
 
 @attrs.define(eq=False)
 class Balance:
-    """What one node knows of the members that it asks. `now` is monotonic seconds.
+    """Tracks the latency and load of the members that a node calls. Times are monotonic seconds.
 
     Args:
-        rtt_s: returns the round trip to a member; a guess if there is no link.
-        rng: chooses the two.
+        rtt_s: returns the round-trip time to a member, or an estimate if there is no link.
     """
 
     _rtt_s: Callable[[NodeId], float]
@@ -51,52 +53,52 @@ class Balance:
     _records: dict[tuple[NodeId, str], _Record] = attrs.field(factory=dict)
 
     def choose(self, members: Sequence[NodeId], handler: str, now: float) -> NodeId:
-        """Return the member that will probably answer first."""
+        """Return the candidate with the lower expected latency, out of two picked at random."""
         if len(members) == 1:
             return members[0]
-        two = self._rng.sample(members, 2)
-        took_s = [self._took_s(each, handler, now) for each in two]
-        # A member that has not replied yet probably works as long as the other one. If nothing else
-        # speaks against it, it is asked, so that more is known.
-        guess_s = max(took_s)
+        candidates = self._rng.sample(members, 2)
+        latencies_s = [self._took_s(member, handler, now) for member in candidates]
+        # Assume that a member without samples is as fast as the other candidate. It wins ties, so
+        # that it gets measured.
+        default_s = max(latencies_s)
         expected = [
-            (self._expected_s(each, handler, took or guess_s, now), took > 0.0)
-            for each, took in zip(two, took_s, strict=True)
+            (self._expected_s(member, handler, latency_s or default_s, now), latency_s > 0.0)
+            for member, latency_s in zip(candidates, latencies_s, strict=True)
         ]
-        return two[expected.index(min(expected))]
+        return candidates[expected.index(min(expected))]
 
     def _took_s(self, member: NodeId, handler: str, now: float) -> float:
-        """Return how long the last replies took; 0 if there were none."""
-        record = self._records.get((member, handler))
-        return 0.0 if record is None else record.took_s * exp2((record.at - now) / HALF_LIFE_S)
+        """Return the decayed latency estimate, or 0 if there are no samples."""
+        stats = self._records.get((member, handler))
+        return 0.0 if stats is None else stats.took_s * exp2((stats.at - now) / HALF_LIFE_S)
 
-    def _expected_s(self, member: NodeId, handler: str, took_s: float, now: float) -> float:
-        record = self._records.get((member, handler))
-        if record is None:
-            return max(took_s, self._rtt_s(member))
-        if now >= record.rtt_until:
-            record.rtt_s, record.rtt_until = self._rtt_s(member), now + RTT_KNOWN_FOR_S
-        return max(took_s, record.rtt_s) * (1 + record.asked)
+    def _expected_s(self, member: NodeId, handler: str, latency_s: float, now: float) -> float:
+        stats = self._records.get((member, handler))
+        if stats is None:
+            return max(latency_s, self._rtt_s(member))
+        if now >= stats.rtt_until:
+            stats.rtt_s, stats.rtt_until = self._rtt_s(member), now + RTT_KNOWN_FOR_S
+        return max(latency_s, stats.rtt_s) * (1 + stats.asked)
 
     def begin(self, member: NodeId, handler: str) -> None:
-        """A request to `member` begins."""
+        """Record the start of a request to `member`."""
         self._records.setdefault((member, handler), _Record()).asked += 1
 
     def end(
-        self, member: NodeId, handler: str, took_s: float | None, now: float, *, failed: bool
+        self, member: NodeId, handler: str, latency_s: float | None, now: float, *, failed: bool
     ) -> None:
-        """It has ended. took_s: None if that says nothing about the member."""
-        record = self._records.get((member, handler))
-        if record is None:
-            return  # The member was forgotten meanwhile.
-        record.asked = max(0, record.asked - 1)
-        if took_s is not None:
-            took_s = max(took_s, FAILED_S) if failed else took_s
-            share = NEWEST if record.at else 1.0
-            record.took_s += share * (took_s - record.took_s)
-            record.at = now
+        """Record the end of a request. Pass `latency_s=None` if it says nothing about the member."""
+        stats = self._records.get((member, handler))
+        if stats is None:
+            return  # The member was removed while the request was in flight.
+        stats.asked = max(0, stats.asked - 1)
+        if latency_s is not None:
+            latency_s = max(latency_s, FAILED_S) if failed else latency_s
+            weight = NEWEST if stats.at else 1.0
+            stats.took_s += weight * (latency_s - stats.took_s)
+            stats.at = now
 
     def forget(self, member: NodeId) -> None:
-        """The member has gone."""
-        for key in [each for each in self._records if each[0] == member]:
+        """Discard the statistics for a disconnected member."""
+        for key in [key for key in self._records if key[0] == member]:
             del self._records[key]

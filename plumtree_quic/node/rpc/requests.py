@@ -1,4 +1,4 @@
-"""Asks a handler of one member, and waits for its answer."""
+"""The RPC client: sends a request to one member's handler and waits for the response."""
 
 import asyncio
 
@@ -28,10 +28,7 @@ _LEAVING = wire.pack_refusal(Refusal.LEAVING)
 
 @attrs.frozen
 class Question:
-    """What an application asks, with its arguments checked.
-
-    headers: packed.
-    """
+    """A validated request, with its headers already encoded."""
 
     handler: str
     payload: bytes
@@ -41,132 +38,129 @@ class Question:
 
 @attrs.define(eq=False)
 class Requests:
-    """The requests of one node to handlers.
+    """A node's outgoing requests to handlers.
 
     Args:
-        payload_bytes_max: longer payloads and replies are refused.
-        post: sends the requests.
-        authorization: decides who may receive a request.
-        goaway: knows the peers that are stopping.
+        payload_bytes_max: larger payloads and replies are rejected.
+        goaway: tracks which peers are draining.
     """
 
     _payload_bytes_max: int
     _post: Post
     _authorization: Authorization
     _goaway: GoAway
-    # Requests without an answer, by the member that was asked and the request's number.
+    # Pending requests, keyed by (target, sequence number).
     _waiting: dict[tuple[NodeId, int], asyncio.Future[Direct]] = attrs.field(factory=dict)
 
     def read(self, payload: object, handler: object, headers: object, timeout: object) -> Question:
-        """Check what an application asks.
+        """Validate the arguments of a request.
 
         Raises:
-            ConfigError, MessageTooLarge, NodeClosed: as `Node.request`.
+            ConfigError, MessageTooLarge, NodeClosed: see `Node.request`.
         """
-        right = f"seconds above 0, at most {wire.CALL_SECONDS_MAX}"
+        expected = f"seconds above 0, at most {wire.CALL_SECONDS_MAX}"
         timeout_s = check_timeout(timeout)
         if timeout_s is None or timeout_s > wire.CALL_SECONDS_MAX:
-            raise refuse("timeout", timeout, right)
+            raise refuse("timeout", timeout, expected)
         if not timeout_s:
-            raise TimeIsUp(f"timeout={timeout}: must be {right}")
-        question = Question(
+            raise TimeIsUp(f"timeout={timeout}: must be {expected}")
+        request = Question(
             wire.check_handler_name(handler),
             check_bytes("payload", payload),
             wire.pack_headers(headers),
             timeout_s,
         )
         self._post.check_running()
-        if len(question.payload) > self._payload_bytes_max:
+        if len(request.payload) > self._payload_bytes_max:
             raise MessageTooLarge(
-                f"payload of {len(question.payload)} bytes is above max_message_size "
+                f"payload of {len(request.payload)} bytes exceeds max_message_size "
                 f"({self._payload_bytes_max}); split it, or raise the limit on every node"
             )
-        return question
+        return request
 
-    async def request(self, target: NodeId, question: Question) -> bytes:
-        """Ask one member, and return its reply.
+    async def request(self, target: NodeId, request: Question) -> bytes:
+        """Call one member and return its reply. See `Node.request` for errors."""
+        deadline = asyncio.get_running_loop().time() + request.timeout_s
+        return await self.ask(target, request, deadline, deadline)
 
-        Raises:
-            HandlerBusy, LinkError, MessageTooLarge, NoHandler, NodeClosed, NotAllowed, RemoteError,
-                ReplyLost, TimedOut: as `Node.request`.
-        """
-        end_by = asyncio.get_running_loop().time() + question.timeout_s
-        return await self.ask(target, question, end_by, end_by)
-
-    async def ask(self, target: NodeId, question: Question, end_by: float, link_by: float) -> bytes:
-        """Ask one member until `end_by`, if it has a link by `link_by` (both by the loop's clock).
-        Raises as `request`.
-        """
+    async def ask(
+        self, target: NodeId, request: Question, deadline: float, connect_deadline: float
+    ) -> bytes:
+        """Like `request`, but with explicit deadlines (in loop time) to connect and to finish."""
         loop = asyncio.get_running_loop()
-        what = f"handler {question.handler!r} of {target}"
-        self._authorization.check_server(target, question.handler)
+        label = f"handler {request.handler!r} of {target}"
+        self._authorization.check_server(target, request.handler)
         if not self._post.reaches(target):
             try:
-                async with asyncio.timeout_at(link_by):
+                async with asyncio.timeout_at(connect_deadline):
                     await self._post.reach(target)
             except TimeoutError:
-                raise LinkError(f"{what} was not asked: no link to it had room in time")
-            # The policy may have changed meanwhile.
-            self._authorization.check_server(target, question.handler)
+                raise LinkError(f"{label} was not called: timed out waiting for a writable link")
+            # The policy may have changed while waiting.
+            self._authorization.check_server(target, request.handler)
         if not self._post.speaks(target, DirectKind.CALL):
             if not self._post.has_link(target):
-                raise LinkError(f"{what} was not asked: the link to it has ended")
-            raise NoHandler(f"{target} runs an older version, which has no handlers")
+                raise LinkError(f"{label} was not called: the link closed")
+            raise NoHandler(f"{target} runs an older version, which does not support handlers")
         if self._goaway.is_draining(target):
-            raise _refused(Refusal.LEAVING, what, 0)
-        left_s = end_by - loop.time()
-        if left_s <= 0:
-            raise LinkError(f"{what} was not asked: the time is over")
-        call = wire.Call(question.handler, left_s, question.headers, question.payload)
-        late = TimedOut(f"{what} has not replied within {question.timeout_s:g} s; it may have run")
+            raise _refused(Refusal.LEAVING, label, 0)
+        remaining_s = deadline - loop.time()
+        if remaining_s <= 0:
+            raise LinkError(f"{label} was not called: the deadline has passed")
+        call = wire.Call(request.handler, remaining_s, request.headers, request.payload)
+        timeout_error = TimedOut(
+            f"{label} did not reply within {request.timeout_s:g} s; it may have run"
+        )
         if len(call.payload) > wire.PAYLOAD_BYTES_MAX and target != self._post.me:
-            answer = await self._ask_large(target, call, end_by, late)
+            response = await self._ask_large(target, call, deadline, timeout_error)
         else:
             seq = self._post.send(target, DirectKind.CALL, wire.pack_call(call))
-            answer = await self._answer(target, seq, end_by, late)
-        size = len(answer.payload)
-        if answer.kind is DirectKind.REPLY and size <= self._payload_bytes_max:
-            return answer.payload
-        if answer.kind is DirectKind.FAILURE:
-            raise RemoteError(target, *wire.read_failure(answer.payload), question.handler)
-        if answer.kind in (DirectKind.REPLY, DirectKind.LARGE_REPLY):
-            if answer.kind is DirectKind.LARGE_REPLY:
-                size, _ = wire.read_large(answer.payload)
-            text = f"the reply has {size} bytes, above max_message_size of the asker"
-            raise RemoteError(target, MessageTooLarge.__name__, text, question.handler)
-        raise _refused(wire.read_refusal(answer.payload), what, len(call.payload))
+            response = await self._answer(target, seq, deadline, timeout_error)
+        size = len(response.payload)
+        if response.kind is DirectKind.REPLY and size <= self._payload_bytes_max:
+            return response.payload
+        if response.kind is DirectKind.FAILURE:
+            raise RemoteError(target, *wire.read_failure(response.payload), request.handler)
+        if response.kind in (DirectKind.REPLY, DirectKind.LARGE_REPLY):
+            if response.kind is DirectKind.LARGE_REPLY:
+                size, _ = wire.read_large(response.payload)
+            text = f"the reply of {size} bytes exceeds the caller's max_message_size"
+            raise RemoteError(target, MessageTooLarge.__name__, text, request.handler)
+        raise _refused(wire.read_refusal(response.payload), label, len(call.payload))
 
     async def _ask_large(
-        self, target: NodeId, call: wire.Call, end_by: float, late: TimedOut
+        self, target: NodeId, call: wire.Call, deadline: float, timeout_error: TimedOut
     ) -> Direct:
-        """Send a call in pieces, and wait for its answer."""
+        """Send a large call in pieces, and wait for its response."""
         if not self._post.has_feature(target, Feature.PIECES):
             raise MessageTooLarge(
                 f"payload of {len(call.payload)} bytes: {target} runs an older version, which "
-                f"takes at most {wire.PAYLOAD_BYTES_MAX}"
+                f"accepts at most {wire.PAYLOAD_BYTES_MAX}"
             )
-        sending = self._post.offer_call(target, call)
+        transfer = self._post.offer_call(target, call)
         try:
-            return await self._answer(target, sending.seq, end_by, late)
+            return await self._answer(target, transfer.seq, deadline, timeout_error)
         except TimedOut:
-            if sending.has_left:
+            if transfer.has_left:
                 raise
             raise LinkError(
-                f"handler {call.name!r} of {target} has not started: only {sending.sent} of "
-                f"{len(call.payload)} bytes had left"
+                f"handler {call.name!r} of {target} did not run: only {transfer.sent} of "
+                f"{len(call.payload)} bytes were sent"
             )
         finally:
-            self._post.stop(sending)
+            self._post.stop(transfer)
 
-    async def _answer(self, target: NodeId, seq: int, end_by: float, late: TimedOut) -> Direct:
-        """Wait for the answer to a request. If that is cancelled, cancel the handler, too."""
+    async def _answer(
+        self, target: NodeId, seq: int, deadline: float, timeout_error: TimedOut
+    ) -> Direct:
+        """Wait for the response to a request. Cancellation is propagated to the remote handler."""
         loop = asyncio.get_running_loop()
-        answer: asyncio.Future[Direct] = loop.create_future()
-        timer = loop.call_at(end_by, _fail, answer, late)
-        self._waiting[target, seq] = answer
+        response: asyncio.Future[Direct] = loop.create_future()
+        timer = loop.call_at(deadline, _fail, response, timeout_error)
+        self._waiting[target, seq] = response
         self._post.keep_link(target)
         try:
-            return await answer
+            return await response
         except asyncio.CancelledError:
             self._post.answer(target, Direct(DirectKind.CANCEL, seq, b""))
             raise
@@ -175,69 +169,71 @@ class Requests:
             self._post.release_link(target)
             del self._waiting[target, seq]
 
-    # --- answers --------------------------------------------------------------------------------
+    # --- responses --------------------------------------------------------------------------------
 
-    def take(self, peer: NodeId, answer: Direct) -> bool:
-        """Take an answer. Return whether it answers a request to a handler."""
-        waiting = self._waiting.get((peer, answer.seq))
-        if waiting is None:
+    def take(self, peer: NodeId, response: Direct) -> bool:
+        """Handle a response, and return whether it belongs to a pending request."""
+        future = self._waiting.get((peer, response.seq))
+        if future is None:
             return False
-        if answer.kind is DirectKind.REFUSAL and answer.payload == _LEAVING:
+        if response.kind is DirectKind.REFUSAL and response.payload == _LEAVING:
             self._goaway.note_draining(peer)  # Older releases send no GOAWAY.
-        if waiting.done():
+        if future.done():
             return True
-        if answer.kind is DirectKind.LARGE_REPLY:
-            self._collect(peer, answer, waiting)
+        if response.kind is DirectKind.LARGE_REPLY:
+            self._collect(peer, response, future)
         else:
-            waiting.set_result(answer)
+            future.set_result(response)
         return True
 
-    def _collect(self, peer: NodeId, answer: Direct, waiting: "asyncio.Future[Direct]") -> None:
-        """Ask for the pieces of a large reply."""
-        seq, (size, _) = answer.seq, wire.read_large(answer.payload)
+    def _collect(self, peer: NodeId, response: Direct, future: "asyncio.Future[Direct]") -> None:
+        """Start receiving the pieces of a large reply."""
+        seq, (size, _) = response.seq, wire.read_large(response.payload)
         if size > self._payload_bytes_max:
             self._post.answer(peer, Direct(DirectKind.REPLY_REFUSED, seq, b""))
-            waiting.set_result(answer)
+            future.set_result(response)
             return
-        collecting = self._post.collect(peer, True, seq, size)
-        if collecting is None:
+        transfer = self._post.collect(peer, True, seq, size)
+        if transfer is None:
             return
 
-        def finish(arrived: "asyncio.Future[bytes | None]") -> None:
-            payload = arrived.result()
+        def finish(payload_future: "asyncio.Future[bytes | None]") -> None:
+            payload = payload_future.result()
             if payload is None:
-                _fail(waiting, ReplyLost(f"{peer} stopped sending its reply; its handler has run"))
-            elif not waiting.done():
-                waiting.set_result(Direct(DirectKind.REPLY, seq, payload))
+                _fail(future, ReplyLost(f"{peer} stopped sending its reply; its handler has run"))
+            elif not future.done():
+                future.set_result(Direct(DirectKind.REPLY, seq, payload))
 
-        collecting.payload.add_done_callback(finish)
-        waiting.add_done_callback(lambda _: self._post.release(collecting))
+        transfer.payload.add_done_callback(finish)
+        future.add_done_callback(lambda _: self._post.release(transfer))
 
     def member_gone(self, peer: NodeId) -> None:
-        """The link to a member went down, or the member has failed: its answers are lost."""
-        for (target, _), answer in self._waiting.items():
+        """Fail the pending requests to a member that has failed or disconnected."""
+        for (target, _), response in self._waiting.items():
             if target == peer:
-                text = f"{peer} went away before it replied; its handler may have run"
-                _fail(answer, ReplyLost(text))
+                text = f"{peer} disconnected before replying; its handler may have run"
+                _fail(response, ReplyLost(text))
 
     def fail(self, error: PlumtreeError) -> None:
-        """Let all requests that wait raise `error`: the node has ended."""
-        for answer in self._waiting.values():
-            _fail(answer, error)
+        """Fail all pending requests with `error`, because the node has stopped."""
+        for response in self._waiting.values():
+            _fail(response, error)
 
 
-def _fail(answer: "asyncio.Future[Direct]", error: PlumtreeError) -> None:
-    if not answer.done():
-        answer.set_exception(error)
+def _fail(response: "asyncio.Future[Direct]", error: PlumtreeError) -> None:
+    if not response.done():
+        response.set_exception(error)
 
 
-def _refused(reason: Refusal, what: str, size: int) -> PlumtreeError:
+def _refused(reason: Refusal, label: str, size: int) -> PlumtreeError:
     if reason is Refusal.NO_HANDLER:
-        return NoHandler(f"{what} does not exist")
+        return NoHandler(f"{label} does not exist")
     if reason is Refusal.NOT_ALLOWED:
-        return NotAllowed(f"{what} rejected the request: its policy does not let this node call it")
+        return NotAllowed(f"{label} rejected the request: its policy does not allow this caller")
     if reason is Refusal.BUSY:
-        return HandlerBusy(f"{what} has no place left: ask again later, or another member")
+        return HandlerBusy(f"{label} is busy (queue full): retry later or call another member")
     if reason is Refusal.TOO_LARGE:
-        return MessageTooLarge(f"payload of {size} bytes is above max_message_size there: {what}")
-    return LinkError(f"{what} has not started: the member is draining")
+        return MessageTooLarge(
+            f"payload of {size} bytes exceeds the remote max_message_size: {label}"
+        )
+    return LinkError(f"{label} did not run: the member is draining")

@@ -1,4 +1,4 @@
-"""Asks a handler without saying whose: any member that has it, or all of them."""
+"""Routes requests by handler name: to any one member, with failover, or to all members."""
 
 import asyncio
 import contextlib
@@ -25,17 +25,17 @@ from plumtree_quic.node.rpc.load_balancer import Balance
 from plumtree_quic.node.rpc.requests import Question, Requests
 from plumtree_quic.node.rpc.transport import Post
 
-# When no member has a free place, wait this long before the next round; then longer, up to a limit.
+# Exponential backoff between retry rounds when all members are busy or unreachable.
 FIRST_PAUSE_S = 0.02
 PAUSE_S_MAX = 1.0
-# A new handler is known everywhere within a second. Look for one this long, and this often.
+# A new handler propagates within a second, so poll for one this long before raising NoHandler.
 NO_HANDLER_WAIT_S = 1.5
 NO_HANDLER_POLL_S = 0.05
-# Another member can be asked instead of one that cannot be dialled.
+# Fail over to another member if connecting takes longer than this.
 LINK_WITHIN_S = 2.0
-# To look through a thousand members takes about a millisecond, so not each request does it.
+# Scanning 1,000 members takes about a millisecond, so cache the result.
 KNOWN_FOR_S = 0.1
-# To ask the same member again would change nothing.
+# Errors for which retrying the same member is pointless.
 _FINAL = (NoHandler, MessageTooLarge, NotAllowed)
 
 Who = Iterable[NodeId | str | Member]
@@ -43,18 +43,12 @@ Who = Iterable[NodeId | str | Member]
 
 @attrs.define(eq=False)
 class Anybody:
-    """The requests of one node to members that it chooses itself.
+    """Selects the members for `request_any` and `request_all`.
 
     Args:
-        requests: asks a member.
-        post: knows the links.
-        authorization: decides who may receive a request.
         members: returns the records and states of all members.
-        own_handlers: returns the names of this node's handlers, of which its record learns later.
-        meet: waits, while the node joins, until a condition holds.
-
-    Attributes:
-        rng: chooses members.
+        own_handlers: returns this node's handler names, which may not be in its record yet.
+        wait_for_join: waits for a condition, but only while the node is joining.
     """
 
     _requests: Requests
@@ -65,64 +59,64 @@ class Anybody:
     _meet: Callable[[Callable[[], bool]], Awaitable[None]]
     rng: Random = attrs.field(factory=Random)
     _balance: Balance = attrs.field(init=False)
-    # The members that have a handler, and when to look again.
+    # Maps a handler name to the members that serve it and the entry's expiry time.
     _known: dict[str, tuple[Sequence[NodeId], float]] = attrs.field(factory=dict)
 
     def __attrs_post_init__(self) -> None:
         self._balance = Balance(self._post.rtt_s, self.rng)
 
     async def one(
-        self, question: Question, among: tuple[NodeId, ...] | None, *, own: bool
+        self, request: Question, among: tuple[NodeId, ...] | None, *, own: bool
     ) -> tuple[NodeId, bytes]:
-        """See `Node.request_any`. Return the member that answered, and its reply."""
+        """See `Node.request_any`. Return the member that replied, and its reply."""
         loop = asyncio.get_running_loop()
-        end_by, pause_s = loop.time() + question.timeout_s, FIRST_PAUSE_S
-        refused: dict[NodeId, LinkError | MessageTooLarge | NotAllowed] = {}
-        await self._wait_for_members(question, among, end_by, own=own)
+        deadline, backoff_s = loop.time() + request.timeout_s, FIRST_PAUSE_S
+        errors: dict[NodeId, LinkError | MessageTooLarge | NotAllowed] = {}
+        await self._wait_for_members(request, among, deadline, own=own)
         give_up_at = inf
         while True:
-            members = self._having(question.handler, among, own=own)
-            others = [each for each in members if each not in refused] if refused else members
-            if others:
-                target = self._balance.choose(others, question.handler, loop.time())
-                link_by = min(end_by, loop.time() + LINK_WITHIN_S)
+            members = self._having(request.handler, among, own=own)
+            candidates = [node for node in members if node not in errors] if errors else members
+            if candidates:
+                target = self._balance.choose(candidates, request.handler, loop.time())
+                connect_deadline = min(deadline, loop.time() + LINK_WITHIN_S)
                 try:
-                    return target, await self._ask(target, question, end_by, link_by)
+                    return target, await self._ask(target, request, deadline, connect_deadline)
                 except (LinkError, MessageTooLarge, NotAllowed) as error:
-                    refused[target] = error
+                    errors[target] = error
                     continue
-            if all(isinstance(each, NoHandler) for each in refused.values()):
-                give_up_at = min(give_up_at, end_by, loop.time() + NO_HANDLER_WAIT_S)
+            if all(isinstance(error, NoHandler) for error in errors.values()):
+                give_up_at = min(give_up_at, deadline, loop.time() + NO_HANDLER_WAIT_S)
                 if among != () and loop.time() + NO_HANDLER_POLL_S < give_up_at:
                     await asyncio.sleep(NO_HANDLER_POLL_S)
-                    refused.clear()
+                    errors.clear()
                     continue
-                where = "no living member" if among is None else "none of these members"
-                note = self._authorization.note_on(question.handler)
-                raise NoHandler(f"{where} has a handler {question.handler!r}{note}")
-            passing = [each for each in refused.values() if not isinstance(each, _FINAL)]
-            if not passing:
-                raise next(x for x in refused.values() if not isinstance(x, NoHandler))
-            if loop.time() + pause_s >= end_by:
-                raise passing[0]
-            await asyncio.sleep(pause_s * self.rng.uniform(0.5, 1.0))
-            pause_s = min(2 * pause_s, PAUSE_S_MAX)
-            refused.clear()
+                subject = "no live member" if among is None else "none of these members"
+                hint = self._authorization.note_on(request.handler)
+                raise NoHandler(f"{subject} has a handler {request.handler!r}{hint}")
+            retryable = [error for error in errors.values() if not isinstance(error, _FINAL)]
+            if not retryable:
+                raise next(error for error in errors.values() if not isinstance(error, NoHandler))
+            if loop.time() + backoff_s >= deadline:
+                raise retryable[0]
+            await asyncio.sleep(backoff_s * self.rng.uniform(0.5, 1.0))
+            backoff_s = min(2 * backoff_s, PAUSE_S_MAX)
+            errors.clear()
 
     async def all(
-        self, question: Question, among: tuple[NodeId, ...] | None, *, own: bool
+        self, request: Question, among: tuple[NodeId, ...] | None, *, own: bool
     ) -> AsyncIterator[Reply]:
         """See `Node.request_all`."""
-        end_by = asyncio.get_running_loop().time() + question.timeout_s
+        deadline = asyncio.get_running_loop().time() + request.timeout_s
         targets = among
         if targets is None:
-            await self._wait(lambda: False, end_by)
-            # An earlier call may have known only some members.
-            self._known.pop(question.handler, None)
-            targets = tuple(self._having(question.handler, None, own=own))
+            await self._wait(lambda: False, deadline)
+            # The cache may date from when only some members were known.
+            self._known.pop(request.handler, None)
+            targets = tuple(self._having(request.handler, None, own=own))
         else:
-            await self._wait_for_members(question, targets, end_by, own=own)
-        tasks = [asyncio.create_task(self._reply(each, question, end_by)) for each in targets]
+            await self._wait_for_members(request, targets, deadline, own=own)
+        tasks = [asyncio.create_task(self._reply(target, request, deadline)) for target in targets]
         try:
             for reply in asyncio.as_completed(tasks):
                 yield await reply
@@ -130,71 +124,71 @@ class Anybody:
             for task in tasks:
                 task.cancel()
 
-    async def _reply(self, target: NodeId, question: Question, end_by: float) -> Reply:
+    async def _reply(self, target: NodeId, request: Question, deadline: float) -> Reply:
         try:
-            return Reply(target, None, await self._ask(target, question, end_by, end_by))
+            return Reply(target, None, await self._ask(target, request, deadline, deadline))
         except (LinkError, MessageTooLarge, NotAllowed, RemoteError, TimedOut) as error:
             return Reply(target, error)
 
     async def _ask(
-        self, target: NodeId, question: Question, end_by: float, link_by: float
+        self, target: NodeId, request: Question, deadline: float, connect_deadline: float
     ) -> bytes:
         loop = asyncio.get_running_loop()
-        began_at = loop.time()
-        took_s, has_failed = None, False
-        self._balance.begin(target, question.handler)
+        started_at = loop.time()
+        latency_s, has_failed = None, False
+        self._balance.begin(target, request.handler)
         try:
-            reply = await self._requests.ask(target, question, end_by, link_by)
-            took_s = loop.time() - began_at
+            reply = await self._requests.ask(target, request, deadline, connect_deadline)
+            latency_s = loop.time() - started_at
             return reply
         except (LinkError, RemoteError, TimedOut):
-            took_s, has_failed = loop.time() - began_at, True
+            latency_s, has_failed = loop.time() - started_at, True
             raise
         finally:
             now = loop.time()
-            self._balance.end(target, question.handler, took_s, now, failed=has_failed)
+            self._balance.end(target, request.handler, latency_s, now, failed=has_failed)
 
     def forget(self, member: NodeId) -> None:
-        """The member has gone."""
+        """Discard the cached state for a disconnected member."""
         self._known.clear()
         self._balance.forget(member)
 
     def _having(self, handler: str, among: tuple[NodeId, ...] | None, *, own: bool) -> list[NodeId]:
-        """Return the live members that have this handler, and may serve it."""
+        """Return the live members that have this handler and are authorized to serve it."""
         now = asyncio.get_running_loop().time()
-        known, until = self._known.get(handler, ((), 0.0))
-        found = self._allowed(known, among, own=own) if now < until else []
-        if not found:
+        servers, expires_at = self._known.get(handler, ((), 0.0))
+        eligible = self._allowed(servers, among, own=own) if now < expires_at else []
+        if not eligible:
             me = self._post.me
-            known = [
+            servers = [
                 record.node_id
                 for record, state in self._members()
                 if handler in (self._own_handlers() if record.node_id == me else record.handlers)
                 and state in (MemberState.ALIVE, MemberState.SUSPECT)
                 and self._authorization.may_serve(record.node_id, handler)
             ]
-            found = self._allowed(known, among, own=own)
-            if known:
-                self._known[handler] = (known, now + KNOWN_FOR_S)
-        return found
+            eligible = self._allowed(servers, among, own=own)
+            if servers:
+                self._known[handler] = (servers, now + KNOWN_FOR_S)
+        return eligible
 
     def _allowed(
         self, members: Iterable[NodeId], among: tuple[NodeId, ...] | None, *, own: bool
     ) -> list[NodeId]:
         return [
-            each
-            for each in members
-            if (among is None or each in among) and (own or each != self._post.me)
+            member
+            for member in members
+            if (among is None or member in among) and (own or member != self._post.me)
         ]
 
     async def _wait_for_members(
-        self, question: Question, among: tuple[NodeId, ...] | None, end_by: float, *, own: bool
+        self, request: Question, among: tuple[NodeId, ...] | None, deadline: float, *, own: bool
     ) -> None:
-        if not self._having(question.handler, among, own=own):
-            await self._wait(lambda: bool(self._having(question.handler, among, own=own)), end_by)
+        if not self._having(request.handler, among, own=own):
+            await self._wait(lambda: bool(self._having(request.handler, among, own=own)), deadline)
 
-    async def _wait(self, is_met: Callable[[], bool], end_by: float) -> None:
-        """A node that joins does not know all members yet."""
+    async def _wait(self, condition: Callable[[], bool], deadline: float) -> None:
+        """Wait for `condition` while the node is joining and its member list is incomplete."""
         with contextlib.suppress(TimeoutError):
-            async with asyncio.timeout_at(end_by):
-                await self._meet(is_met)
+            async with asyncio.timeout_at(deadline):
+                await self._meet(condition)

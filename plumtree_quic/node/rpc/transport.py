@@ -1,7 +1,7 @@
-"""Carries direct messages: finds a link to a member, waits for room on it, and numbers messages.
+"""The RPC transport: connects to members, applies backpressure and numbers direct messages.
 
-The payloads of large calls and replies travel in pieces, which `PieceSender` and `PieceCollector`
-send and collect. A node may also ask its own handlers. Messages to itself take no link.
+Large calls and replies are transferred in pieces by `PieceSender` and `PieceReceiver`. A node can
+also call its own handlers; those messages are looped back without a link.
 """
 
 import asyncio
@@ -21,24 +21,22 @@ from plumtree_quic.ids import NodeId, member_key
 from plumtree_quic.messages import SINCE, Direct, DirectKind, Feature, Lane, MemberState
 from plumtree_quic.net.interface import LinkFace
 
-# How long a message waits for a link to its receiver.
 LINK_WITHIN_S = 10.0
 OWN_RTT_S = 0.000_1
-# A member without a link needs a handshake first. A guess.
+# The estimated round-trip time to a member without a link, including the handshake.
 UNLINKED_RTT_S = 0.1
 _GONE = {MemberState.DEAD: "failed", MemberState.LEFT: "left"}
 
 
 @attrs.define(eq=False)
 class Post:
-    """The direct messages that one node sends.
+    """Sends a node's direct messages.
 
     Args:
-        me: the node.
-        running: returns the driver, or raises when the node does not run.
-        links: woken when a link comes up, and when a member fails or leaves.
-        meet: waits, while the node joins, until a condition holds.
-        receive: takes messages of the node to itself.
+        running: returns the driver, or raises if the node is not running.
+        links: woken when a link comes up, or a member fails or leaves.
+        wait_for_join: waits for a condition, but only while the node is joining.
+        receive: handles the messages that the node sends to itself.
     """
 
     me: NodeId
@@ -49,11 +47,11 @@ class Post:
     _last_seq: int = 0
 
     def check_running(self) -> None:
-        """Raise NodeClosed, or what has stopped the node, when it does not run."""
+        """Raise NodeClosed, or the error that stopped the node, if it is not running."""
         self._running()
 
     def reaches(self, target: NodeId) -> bool:
-        """Whether `reach` would return at once. Most requests have a link, and need no time-out."""
+        """Return whether `connect` would return immediately, so callers can skip its timeout."""
         if target == self.me:
             return True
         driver = self._running()
@@ -63,11 +61,11 @@ class Post:
         return link is not None and link.room(Lane.DIRECT) > 0
 
     async def reach(self, target: NodeId) -> None:
-        """Wait until there is a link to `target` with room for a message.
+        """Wait until there is a writable link to `target`, dialing it if necessary.
 
         Raises:
-            LinkError: `target` is unknown, has failed or left, or no link came up in time.
-            NodeClosed: the node does not run.
+            LinkError: `target` is unknown, has failed or left, or could not be reached in time.
+            NodeClosed: the node is not running.
         """
         driver = self._running()
         self._check_present(target)
@@ -81,7 +79,7 @@ class Post:
             raise LinkError(f"{target} has {_GONE[state]}, so nothing was sent")
 
     async def wait_for_room(self, target: NodeId) -> None:
-        """Wait while the link to `target` is full. Returns at once without a link."""
+        """Wait while the link to `target` is full. Returns immediately if there is no link."""
         await self._running().direct.wait(target)
         self._running()
 
@@ -95,55 +93,55 @@ class Post:
                     await self._links.wait()
                     self._check_present(target)
         except TimeoutError:
-            raise LinkError(f"no link to {target} came up within {LINK_WITHIN_S:.0f} s")
+            raise LinkError(f"could not connect to {target} within {LINK_WITHIN_S:.0f} s")
 
     def has_link(self, target: NodeId) -> bool:
-        """Whether a link to `target` is up."""
+        """Return whether a link to `target` is up."""
         return self._link(target) is not None
 
     def speaks(self, target: NodeId, kind: DirectKind) -> bool:
-        """Whether `target` has a link, and can read messages of this kind."""
+        """Return whether `target` is connected and its wire version supports this message kind."""
         if target == self.me:
             return True
         link = self._link(target)
         return link is not None and link.version >= SINCE.get(kind, (0, 0))
 
     def has_feature(self, target: NodeId, feature: Feature) -> bool:
-        """Whether `target` has a link, and supports `feature`."""
+        """Return whether `target` is connected and supports `feature`."""
         if target == self.me:
             return True
         link = self._link(target)
         return link is not None and bool(link.features & feature)
 
     def rtt_s(self, target: NodeId) -> float:
-        """Return the round trip to `target`; a guess if it has no link yet."""
+        """Return the round-trip time to `target`, or an estimate if there is no link yet."""
         if target == self.me:
             return OWN_RTT_S
         link = self._link(target)
         return UNLINKED_RTT_S if link is None else link.path().rtt_s
 
     def keep_link(self, target: NodeId) -> None:
-        """A reply from `target` is awaited: keep its link until `release_link` is called."""
+        """Keep the link to `target` open for a pending reply, until `release_link` is called."""
         if target != self.me:
             self._running().kept_links.begin(target, time.monotonic())
 
     def release_link(self, target: NodeId) -> None:
-        """The reply is not awaited any more."""
+        """Release the lease taken by `lease_link`."""
         if target != self.me:
             with contextlib.suppress(PlumtreeError):
                 self._running().kept_links.end(target, time.monotonic())
 
     def has_room(self, target: NodeId) -> bool:
-        """Whether `wait_for_room` would return at once."""
+        """Return whether `wait_writable` would return immediately."""
         link = self._link(target)
         return link is None or link.room(Lane.DIRECT) > 0
 
     def send(self, target: NodeId, kind: DirectKind, payload: bytes) -> int:
-        """Send a message with a new number, and return the number.
+        """Send a message with a new sequence number, and return that number.
 
         Raises:
             LinkError: the link went down.
-            NodeClosed: the node does not run.
+            NodeClosed: the node is not running.
         """
         self._running()
         self._last_seq += 1
@@ -152,8 +150,9 @@ class Post:
         return self._last_seq
 
     def answer(self, target: NodeId, message: Direct) -> bool:
-        """Send a message that has the number of another one. Returns False without a link, and
-        when the node has ended.
+        """Send a message that already has a sequence number, such as a reply or a CANCEL.
+
+        Returns False if there is no link or the node has stopped.
         """
         if target == self.me:
             asyncio.get_running_loop().call_soon(self._receive, target, message)
@@ -167,49 +166,51 @@ class Post:
     # --- large calls and replies ----------------------------------------------------------------
 
     def offer_call(self, target: NodeId, call: wire.Call) -> Sending:
-        """Offer a large call. Its payload leaves when `target` asks for it, and until `stop` is
-        called. Raises as `send`.
+        """Offer a large call. `target` can then pull its payload, until `stop_sending` is called.
+
+        Raises the same errors as `send`.
         """
         head = wire.pack_call(attrs.evolve(call, payload=b""))
         offer = wire.pack_large(len(call.payload), head)
         seq = self.send(target, DirectKind.LARGE_CALL, offer)
-        sending = Sending(target, False, seq, call.payload, lambda: None)
-        self._running().piece_sender.offer(sending)
-        return sending
+        transfer = Sending(target, False, seq, call.payload, lambda: None)
+        self._running().piece_sender.offer(transfer)
+        return transfer
 
-    def stop(self, sending: Sending) -> None:
-        """Send no more of this."""
+    def stop(self, transfer: Sending) -> None:
+        """Stop sending a large call or reply."""
         with contextlib.suppress(PlumtreeError):
-            self._running().piece_sender.drop(sending)
+            self._running().piece_sender.drop(transfer)
 
     async def send_reply(self, target: NodeId, seq: int, payload: bytes) -> None:
-        """Offer a large reply, and return when `target` has asked for it and all of it has left."""
+        """Offer a large reply, and wait until `target` has pulled all of it."""
         sent = asyncio.Event()
-        sending = Sending(target, True, seq, payload, sent.set)
-        self._running().piece_sender.offer(sending)
+        transfer = Sending(target, True, seq, payload, sent.set)
+        self._running().piece_sender.offer(transfer)
         try:
             self.answer(target, Direct(DirectKind.LARGE_REPLY, seq, wire.pack_large(len(payload))))
             await sent.wait()
         finally:
-            self.stop(sending)
+            self.stop(transfer)
 
     def collect(self, peer: NodeId, is_reply: bool, seq: int, size: int) -> Collecting | None:
-        """Ask for a large call or reply that `peer` offers, as soon as there is room. Call
-        `release` when its payload is in use, or when nobody waits for it. None: it is on its way
-        already.
-        """
-        collector, loop = self._running().piece_collector, asyncio.get_running_loop()
-        if (peer, is_reply, seq) in collector:
-            return None
-        collecting = Collecting(peer, is_reply, seq, size, loop.create_future())
-        collector.begin(collecting, loop.time())
-        return collecting
+        """Pull a large call or reply offered by `peer`, as soon as memory is available.
 
-    def release(self, collecting: Collecting) -> None:
-        """Give the room of a large call or reply to others, and drop what has come of it."""
+        Returns None if the transfer is already in progress. Call `release` once the payload has
+        been consumed or is no longer needed.
+        """
+        receiver, loop = self._running().piece_collector, asyncio.get_running_loop()
+        if (peer, is_reply, seq) in receiver:
+            return None
+        transfer = Collecting(peer, is_reply, seq, size, loop.create_future())
+        receiver.begin(transfer, loop.time())
+        return transfer
+
+    def release(self, transfer: Collecting) -> None:
+        """Release a transfer's memory reservation and discard any pieces received."""
         with contextlib.suppress(PlumtreeError):
             now = asyncio.get_running_loop().time()
-            self._running().piece_collector.end(collecting, now)
+            self._running().piece_collector.end(transfer, now)
 
     def _link(self, target: NodeId) -> LinkFace | None:
         try:
