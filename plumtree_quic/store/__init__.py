@@ -1,5 +1,5 @@
-"""Message stores: they keep bundles for longer than the cache, and remember what was seen.
+"""Message stores, which retain bundles longer than the cache and remember what was seen.
 
-`contract` defines a store. `memory` keeps one for the life of the process. `sqlite` keeps one on a
-disk: `book` decides what is kept, and `database` knows the file and its rows.
+`contract` defines the interface. `memory` implements it for the lifetime of the process, and
+`sqlite` on disk, with transactions in `sqlite_writer` and the file format in `sqlite_schema`.
 """

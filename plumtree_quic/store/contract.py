@@ -1,13 +1,13 @@
-"""The interface between a node and its message store, and the values that cross it.
+"""The interface between a node and its message store, and the value types it uses.
 
-For each (origin, epoch) a store keeps three things: the bundles that it can serve; the sequence
-numbers that were seen, whether they were delivered, rejected, given up or deleted since; and the
-floor, those numbers that are older than the membership of this node. It also keeps the certificates
-that signed its bundles, and the position of each named reader.
+For each stream (origin, epoch), a store tracks the bundles it holds, the sequence numbers seen
+(delivered, rejected, abandoned or since evicted), and the floor: the sequence numbers that predate
+this node's join. It also holds the bundles' signing certificates and the position of each reader
+(durable subscription).
 
-Each message gets an arrival number, without gaps, in the order of arrival. Readers count by them.
-The store writes everything in the order of the calls. After a crash it holds the effect of the
-first n calls, for some n that includes the last call that it had reported as safe.
+Messages get consecutive offsets in arrival order, and reader positions are offsets. Writes are
+applied in call order. After a crash, the store reflects a prefix of the calls that includes every
+call reported as committed.
 """
 
 from collections.abc import Callable, Mapping, Sequence
@@ -40,26 +40,27 @@ StreamKey = tuple[MemberKey, int]
 """(origin, epoch)."""
 
 READERS_MAX = 64
-"""The most named readers of one user."""
+"""Maximum readers (durable subscriptions) per user."""
 ACKED_RUNS_MAX = 4_096
-"""The most gaps in what a reader has acknowledged. Above it, the store closes gaps that nothing can
-fill any more: those below the oldest readable bundle, and below the last acknowledgement."""
+"""Maximum disjoint ranges in a reader's acknowledgments. Beyond it, the store closes the gaps that
+can no longer be filled: those below both the oldest stored bundle and the last acknowledgment.
+"""
 READER_NAME_BYTES_MAX = 255
-# A longer retention, such as infinity, counts as these hundred years.
+# Longer retention periods, including infinity, are clamped to 100 years.
 RETENTION_S_MAX = 100 * 365 * 86_400.0
 
 
 @attrs.frozen(eq=False)
 class Kept:
-    """A bundle in a store.
+    """A stored bundle and its delivery metadata.
 
-    at: the arrival number of its first message; 0 without a store.
-    hop: the number of links that it crossed to this node; 0 for its own bundles.
-    origin: the node that broadcast it.
-    history: it is older than this node's membership, so only readers that asked for older messages
-      get it.
-    link: the peer that has just brought it; None for this node's own, and for bundles read from a
-      store.
+    Attributes:
+        at: offset of its first message; 0 if the node has no store.
+        hop: number of hops to this node; 0 for local bundles.
+        origin: the node that published it.
+        history: whether it predates this node's join, and so goes only to subscriptions that
+            requested history.
+        link: the peer it arrived from; None if it is local or was read from a store.
     """
 
     at: int
@@ -81,16 +82,18 @@ class Kept:
 
     @property
     def next_at(self) -> int:
-        """The arrival number after that of its last message."""
+        """The offset that follows its last message."""
         return self.at + self.bundle.count
 
 
 @attrs.frozen
 class Page:
-    """The bundles that a call asked for, ascending, and whether there are more.
+    """The result of a read.
 
-    more: the answer ended at its limit in bytes. If it has no bundle at all, they could not be read
-      now. The log says why, so ask again later.
+    Attributes:
+        kept: the bundles, in ascending order.
+        more: whether the read stopped at its byte limit. If true with no bundles, the read failed:
+            the reason is logged, and the caller should retry later.
     """
 
     kept: tuple[Kept, ...]
@@ -99,11 +102,12 @@ class Page:
 
 @attrs.frozen
 class StoredStream:
-    """What an earlier start has left of one (origin, epoch), as ascending, disjoint ranges.
+    """The recovered state of one stream, as sorted, disjoint ranges.
 
-    seen: messages that must not be delivered again, without those in `floor`.
-    floor: messages that are older than this node's membership.
-    held: messages that can be read.
+    Attributes:
+        seen: messages that must not be redelivered, excluding those in `floor`.
+        floor: messages that predate this node's join.
+        held: messages that can be read.
     """
 
     key: StreamKey
@@ -114,10 +118,11 @@ class StoredStream:
 
 @attrs.frozen
 class Recovered:
-    """What an earlier start has left.
+    """The state recovered from a previous run.
 
-    joined: the node was a member, so messages that it has not seen are missed ones, not older ones.
-    chains: certificates (DER) by key_id, leaf first.
+    Attributes:
+        joined: whether the node had joined, so that unseen messages are missed rather than old.
+        chains: DER certificate chains by key ID, leaf first.
     """
 
     streams: tuple[StoredStream, ...] = ()
@@ -125,21 +130,22 @@ class Recovered:
     chains: Mapping[bytes, tuple[bytes, ...]] = attrs.field(factory=dict)
 
     def last_of(self, origin: MemberKey) -> Range | None:
-        """Return the newest (epoch, number) of `origin` that was seen."""
-        streams = [each for each in self.streams if each.key[0] == origin and each.seen]
+        """Return the latest (epoch, sequence number) seen from `origin`, or None."""
+        streams = [stream for stream in self.streams if stream.key[0] == origin and stream.seen]
         if not streams:
             return None
-        newest = max(streams, key=lambda each: each.key[1])
+        newest = max(streams, key=lambda stream: stream.key[1])
         return (newest.key[1], newest.seen[-1][1])
 
 
 @attrs.frozen
 class ReaderState:
-    """The position of a named reader, in arrival numbers.
+    """The position of a reader (durable subscription), in offsets.
 
-    start: the first message for this reader.
-    acked: the messages that it has acknowledged, from `start` on.
-    is_new: no reader had this name before.
+    Attributes:
+        start: the reader's first offset.
+        acked: the acknowledged ranges at or after `start`.
+        is_new: whether the reader was just created.
     """
 
     start: int
@@ -149,14 +155,17 @@ class ReaderState:
 
 @attrs.frozen
 class Committed:
-    """All calls up to the ticket `through` are safe now. evicted: what cannot be read any more."""
+    """A commit notification.
+
+    All calls up to ticket `through` are committed, and the `evicted` ranges are no longer readable.
+    """
 
     through: int
     evicted: tuple[tuple[StreamKey, Range], ...] = ()
 
 
 class MessageStore(Protocol):
-    """The type of a `SqliteStore` and a `MemoryStore`.
+    """The interface implemented by `SqliteStore` and `MemoryStore`.
 
     Example::
 
@@ -167,34 +176,33 @@ class MessageStore(Protocol):
         keeper = Node(quic, listen="127.0.0.1:0", store=make_store("messages.db"))
 
     Attributes:
-        durable: whether written messages survive the end of the process.
-        retention_s: how many seconds after its broadcast a message expires.
-        failing: why nothing can be written now, in words for an operator; "" if all is well.
+        durable: whether stored messages survive a process restart.
+        retention_s: seconds from a message's publication until it expires.
+        failing: why writes are currently failing, for operators; empty if the store is healthy.
     """
 
-    # Calls come from the event loop's thread, but those of `open`, `close` and `stats` may come
-    # from others. Only `open` and `close` may block. Methods that change something return a ticket,
-    # a growing number. Those without one are covered by the next ticket.
+    # Methods are called on the event loop thread, except that `open`, `close` and `stats` may be
+    # called from any thread. Only `open` and `close` may block. Writes return a ticket, an
+    # increasing number; a write that returns none is covered by the next ticket.
 
-    # A store that is not durable commits within each call.
+    # A non-durable store commits synchronously in each call.
     durable: bool
     retention_s: float
-    # While this has a text, the store keeps the data and tries again.
+    # While this is set, the store buffers writes and retries them.
     failing: str
-    # The arrival number of the next message.
+    # Offset of the next message.
     head: int
-    # The bytes that are not committed yet.
+    # Bytes queued but not yet committed.
     waiting_bytes: int
 
     def open(self, decode: Decode, now_ms: int) -> Recovered:
-        """Open what an earlier start has left, or begin with nothing. Blocks.
+        """Open the store and recover its state, if any. This call blocks.
 
-        Call it before all other methods, and again after `close`.
-
-        now_ms: the wall clock in milliseconds since 1970. Data older than `retention_s` is deleted.
+        It must precede all other calls, including after `close`. Data older than `retention_s` at
+        `now_ms` (Unix time in milliseconds) is deleted.
 
         Raises:
-            StoreError: the store cannot be used. The message names the file and the remedy.
+            StoreError: the store is unusable. The message gives the file and a suggested fix.
         """
 
     def attach(
@@ -202,11 +210,12 @@ class MessageStore(Protocol):
         post: Callable[[Callable[[], None]], object],
         on_commit: Callable[[Committed], None],
     ) -> None:
-        """Report commits from now on.
+        """Register the commit callback.
 
-        post: runs a function on the event loop's thread. It can be called from any thread.
-        on_commit: is called on that thread after each commit. A store that is not durable calls it
-          only if something was evicted.
+        Args:
+            post: schedules a function on the event loop thread; must be thread-safe.
+            on_commit: called on that thread after each commit. A non-durable store calls it only
+                after an eviction.
         """
 
     def put(
@@ -219,25 +228,23 @@ class MessageStore(Protocol):
         chain: Sequence[bytes] = (),
         history: bool = False,
     ) -> tuple[int, int]:
-        """Keep a bundle with new numbers, mark them as seen, and remove them from the floor.
+        """Store a new bundle, mark its messages as seen and remove them from the floor.
 
-        Return the ticket, and the arrival number of its first message.
-
-        chain: the certificates that signed it. They are kept as long as a bundle names their
-          key_id.
+        Returns the ticket and the offset of the first message. `chain` holds the signing
+        certificates, which are retained while any stored bundle has the same `key_id`.
         """
 
     def mark_joined(self) -> int:
-        """Remember that this node is a member (see `Recovered.joined`)."""
+        """Record that this node has joined a cluster (see `Recovered.joined`)."""
 
     def see(self, key: StreamKey, first: int, last: int) -> int:
-        """Mark messages as seen that are not kept, because they were rejected or given up."""
+        """Mark rejected or abandoned messages as seen without storing them."""
 
     def set_floor(self, key: StreamKey, floor: Sequence[Range]) -> int:
-        """Set the messages of this stream that are older than this node's membership."""
+        """Replace a stream's floor: the messages that predate this node's join."""
 
     def forget(self, key: StreamKey) -> int:
-        """Forget everything of this epoch, which is over."""
+        """Delete all data of an expired stream."""
 
     def read(
         self,
@@ -247,61 +254,61 @@ class MessageStore(Protocol):
         bytes_max: int,
         done: Callable[[Page], None],
     ) -> None:
-        """Call `done` with the bundles that hold any of first .. last, ascending, at once or later.
+        """Read the committed bundles that overlap a sequence range, in ascending order.
 
-        The answer has at least one bundle, if there is any, and otherwise at most `bytes_max`
-        bytes. It has committed bundles only. Call `attach` before.
+        `done` is called immediately or later with a page of at most `bytes_max` bytes, except that
+        the first bundle is always included. Requires a prior call to `attach`.
         """
 
     def read_from(self, at: int, bytes_max: int, done: Callable[[Page], None]) -> None:
-        """Like `read`, in order of arrival: the bundle that holds `at`, and later ones.
+        """Like `read`, but in arrival order, starting with the bundle that contains offset `at`.
 
-        If that one was deleted, the answer begins with a larger arrival number.
+        If that bundle was deleted, the page starts at the next available offset.
         """
 
-    # A node gives names to other local users only if the store has `isolates_users = True`; see
-    # names.py.
+    # A node lets other local users create readers only if the store sets `isolates_users = True`
+    # (see names.py).
     def reader(self, name: str, begin: int | None = None) -> ReaderState:
-        """Return the position of the reader `name`. A new one starts at `begin`, or at `head`.
+        """Return a reader's position, creating it at `begin` (default: `head`) if it is new.
 
         Raises:
-            StoreError: there are READERS_MAX others, or the name is not allowed.
+            StoreError: the name is invalid, or READERS_MAX readers already exist.
         """
 
     def acknowledge(self, name: str, first: int, last: int) -> int:
-        """Note that a reader has processed the arrival numbers first .. last."""
+        """Record that a reader has processed offsets `first` through `last`."""
 
     def forget_reader(self, name: str) -> int:
-        """Forget a reader that nobody uses any more."""
+        """Delete a reader and its position."""
 
     def expire(self, now_ms: int) -> None:
-        """Delete what is older than `retention_s`. Call it now and then."""
+        """Delete messages older than `retention_s`. Call this periodically."""
 
     def close(self) -> None:
-        """Write what waits, and close. Blocks. Only `open` may follow.
+        """Flush pending writes and close the store. This call blocks, and is idempotent.
 
-        Questions without an answer get none. It may be called twice.
+        Pending reads are dropped without a callback. Only `open` may be called afterward.
         """
 
     def stats(self) -> dict[str, int]:
-        """Return counters and sizes by name. Each name begins with store_."""
+        """Return counters and gauges by name. All names start with `store_`."""
 
 
 def check_retention(value: object) -> float:
-    """Take the seconds for which a store keeps messages."""
+    """Validate a retention period in seconds, and clamp it to RETENTION_S_MAX."""
     return min(check_number("retention_s", value, "seconds, 0 or more"), RETENTION_S_MAX)
 
 
 def check_reader(name: str, others: int) -> None:
-    """Raise StoreError if a reader cannot have this name, or there are too many readers."""
+    """Raise StoreError if `name` is invalid or `others` existing readers reach the limit."""
     # isprintable() also excludes lone surrogates, which cannot be encoded.
     if not name or not name.isprintable() or len(name.encode()) > READER_NAME_BYTES_MAX:
         raise StoreError(
-            f"reader {name[:40]!r}: a name of 1 to {READER_NAME_BYTES_MAX} bytes without control "
-            "characters is needed"
+            f"invalid durable subscription name {name[:40]!r}: it must be 1 to "
+            f"{READER_NAME_BYTES_MAX} bytes long, without control characters"
         )
     if others >= READERS_MAX:
         raise StoreError(
             f"reader {name!r}: the limit is {READERS_MAX} durable subscription names per user; "
-            "forget one with Node.forget_reader"
+            "delete one with Node.forget_reader"
         )

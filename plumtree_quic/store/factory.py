@@ -1,4 +1,4 @@
-"""Makes, opens and closes the store of a node, without blocking the event loop."""
+"""Creates, opens and closes a node's store without blocking the event loop."""
 
 import asyncio
 import logging
@@ -13,15 +13,15 @@ from plumtree_quic.store.memory import MemoryStore
 
 logger = logging.getLogger("plumtree_quic")
 
-# A start that is cancelled waits this long for the disk, so that its store is free again when it
-# returns. If the disk hangs for longer, the thread closes the store later.
+# How long a canceled open waits for the store to be released. If the disk hangs for longer, the
+# worker thread closes the store later.
 LET_GO_S = 5.0
 STORE_FILE = "messages.db"
-"""The store on the disk, in the state directory."""
+"""Name of the SQLite file in the state directory."""
 
 
 def make_store(config: StorageConfig, state_dir: Path | None) -> MessageStore:
-    """Return the store that the settings ask for: on the disk if there is a state directory."""
+    """Create the configured store: SQLite if there is a state directory, otherwise in-memory."""
     if state_dir is None:
         return MemoryStore(
             retention_s=config.retention,
@@ -40,37 +40,37 @@ def make_store(config: StorageConfig, state_dir: Path | None) -> MessageStore:
 
 
 def accepted_age_s(config: PlumtreeConfig, store: MessageStore | None) -> float:
-    """Return how old the messages may be that a node accepts: as old as those that it keeps."""
-    kept_s = store.retention_s if store is not None else 0.0
-    return max(config.message_cache_ttl, config.storage.retention, kept_s)
+    """Return the maximum age of accepted messages, which is the longest retention period."""
+    retention_s = store.retention_s if store is not None else 0.0
+    return max(config.message_cache_ttl, config.storage.retention, retention_s)
 
 
 async def open_store(store: MessageStore, decode: Decode, now_ms: int) -> Recovered:
-    """Open `store`, one on a disk in a thread. When this call is cancelled, it closes it again.
+    """Open `store`, in a thread if it is durable. If canceled, close it again.
 
     Raises:
-        StoreError: the store cannot be used.
+        StoreError: the store is unusable.
     """
     if not store.durable:
         return store.open(decode, now_ms)
     lock = threading.Lock()
-    is_wanted, is_open = True, False
+    keep_open, is_open = True, False
 
-    def work() -> Recovered:
+    def open_blocking() -> Recovered:
         nonlocal is_open
         recovered = store.open(decode, now_ms)
         with lock:
-            is_open = is_wanted
+            is_open = keep_open
         if not is_open:
             store.close()
         return recovered
 
-    opening = in_thread(work, "store-open")
+    opening = in_thread(open_blocking, "store-open")
     try:
         return await asyncio.shield(opening)
     except asyncio.CancelledError:
         with lock:
-            is_wanted = False
+            keep_open = False
         if is_open:
             await outlast(in_thread(store.close, "store-close"), LET_GO_S)
         else:
@@ -79,9 +79,9 @@ async def open_store(store: MessageStore, decode: Decode, now_ms: int) -> Recove
 
 
 async def close_store(store: MessageStore, timeout_s: float) -> None:
-    """Let `store` write what waits, and close it. Cancelling this call does not stop that.
+    """Flush and close `store`.
 
-    After `timeout_s` this returns, and the thread goes on alone.
+    On cancellation or after `timeout_s`, the close continues in the background.
     """
     if not store.durable:
         store.close()
@@ -91,6 +91,6 @@ async def close_store(store: MessageStore, timeout_s: float) -> None:
         closing.result()
         return
     logger.error(
-        "the store is still writing; what was accepted last may not be in it",
+        "timed out closing the store; the most recent messages may not have been written",
         extra={"event": "node.store_not_closed"},
     )

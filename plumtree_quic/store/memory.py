@@ -1,7 +1,7 @@
-"""A message store in memory, limited by bytes, messages and age. It ends with the process.
+"""An in-memory message store, bounded by size, message count and age.
 
-It keeps more than the cache, so that members can fetch what they missed while they were away, and
-slow readers can catch up.
+It retains more than the cache, so that members can fetch what they missed while offline and slow
+subscribers can catch up.
 """
 
 from bisect import bisect_right
@@ -28,16 +28,16 @@ from plumtree_quic.store.names import check_new_key
 
 __all__ = ["MemoryStore"]
 
-# The memory for a bundle beside its bytes, as in proto/broadcast/cache.py.
+# Per-bundle memory overhead, like the constant in proto/broadcast/cache.py.
 ENTRY_BYTES = 600
 
 
 class MemoryStore:
-    """A message store in memory, which ends with the process.
+    """An in-memory message store. Its contents are lost when the process exits.
 
     Args:
-        retention_s: as for `SqliteStore`.
-        messages_max, bytes_max: above these the oldest bundles are deleted sooner.
+        retention_s: see `SqliteStore`.
+        messages_max, bytes_max: limits above which the oldest bundles are evicted early.
     """
 
     durable = False
@@ -57,10 +57,10 @@ class MemoryStore:
         self.messages_max = check_count("messages_max", messages_max, 0, "messages")
         self.bytes_max = check_count("bytes_max", bytes_max, 0, "bytes")
         self._order: deque[Kept] = deque()
-        # The arrival numbers of `_order`. The first `_skip` of them are deleted.
+        # Offsets of the bundles in `_order`, preceded by `_skip` evicted ones.
         self._ats: list[int] = []
         self._skip = 0
-        # The arrival numbers of bundles whose epoch is over. They are still in `_order`.
+        # Offsets of bundles from expired streams that are still in `_order`.
         self._over: dict[int, None] = {}
         self._shelves: dict[StreamKey, Shelf[Kept]] = {}
         self._seen: dict[StreamKey, Intervals] = {}
@@ -73,10 +73,10 @@ class MemoryStore:
         self._joined = False
         self._on_commit: Callable[[Committed], None] | None = None
 
-    # --- life -----------------------------------------------------------------------------------
+    # --- lifecycle --------------------------------------------------------------------------------
 
     def open(self, decode: Decode, now_ms: int) -> Recovered:  # noqa: ARG002
-        """Return what an earlier node has left, if it had the same object, as in tests."""
+        """Return the state left by a previous node that used this object, as in tests."""
         self.expire(now_ms)
         keys = dict.fromkeys([*self._seen, *self._floors])
         streams = tuple(
@@ -95,14 +95,14 @@ class MemoryStore:
         post: Callable[[Callable[[], None]], object],  # noqa: ARG002
         on_commit: Callable[[Committed], None],
     ) -> None:
-        """Report deleted bundles from now on."""
+        """Register the callback for evictions."""
         self._on_commit = on_commit
 
     def close(self) -> None:
-        """Do nothing: no data waits here."""
+        """Detach the callback. There is nothing to flush."""
         self._on_commit = None
 
-    # --- changes --------------------------------------------------------------------------------
+    # --- writes -----------------------------------------------------------------------------------
 
     def put(
         self,
@@ -114,21 +114,21 @@ class MemoryStore:
         chain: Sequence[bytes] = (),
         history: bool = False,
     ) -> tuple[int, int]:
-        """Keep a bundle, and delete the oldest ones if there is no room."""
+        """Store a bundle, evicting the oldest ones if a limit is exceeded."""
         key = (bundle.origin, bundle.epoch)
         at, self.head = self.head, self.head + bundle.count
         self._mark(key, bundle.first, bundle.last)
         floor = self._floors.get(key)
         if floor is not None:
             floor.remove(bundle.first, bundle.last)
-        kept = Kept(at, bundle, hop, origin, history)
+        stored = Kept(at, bundle, hop, origin, history)
         if chain:
             self._chains.setdefault(bundle.key_id, tuple(chain))
-        shelf = self._shelves.get(key)
-        if shelf is None:
-            shelf = self._shelves[key] = Shelf()
-        shelf.put(kept)
-        self._order.append(kept)
+        index = self._shelves.get(key)
+        if index is None:
+            index = self._shelves[key] = Shelf()
+        index.put(stored)
+        self._order.append(stored)
         self._ats.append(at)
         self._signed[bundle.key_id] += 1
         self._messages += bundle.count
@@ -150,44 +150,43 @@ class MemoryStore:
         return self._ticket()
 
     def mark_joined(self) -> int:
-        """Remember that this node is a member."""
+        """Record that this node has joined a cluster."""
         self._joined = True
         return self._ticket()
 
     def forget(self, key: StreamKey) -> int:
-        """Delete everything of a stream."""
-        shelf = self._shelves.pop(key, None)
-        if shelf is not None:
-            for kept in shelf.between(1, shelf.held.highest):
-                # Keep its place until it is the oldest, because a member may begin epochs very
-                # often.
-                self._over[kept.at] = None
-                self._count_out(kept)
+        """Delete all data of a stream."""
+        index = self._shelves.pop(key, None)
+        if index is not None:
+            for stored in index.between(1, index.held.highest):
+                # Remove it from `_order` lazily, because a member may start new epochs very often.
+                self._over[stored.at] = None
+                self._count_out(stored)
         self._seen.pop(key, None)
         self._floors.pop(key, None)
         return self._ticket()
 
     def acknowledge(self, name: str, first: int, last: int) -> int:
-        """Note which messages a reader has processed."""
+        """Record that a reader has processed a range of offsets."""
         start, acked = self._readers.get(name, (last + 1, Intervals()))
         if last >= start:
             acked.add(max(first, start), last)
         if len(acked) > ACKED_RUNS_MAX:
             readable = self._order[0].at if self._order else self.head
-            # A reader may not have reached the messages after its last acknowledgement, so report
-            # these.
+            # Stop at the last acknowledgment, so that later evictions are still reported to the
+            # reader.
             end = min(readable - 1, acked.highest)
             if end >= start:
                 acked.add(start, end)
         return self._ticket()
 
     def forget_reader(self, name: str) -> int:
-        """Forget a reader."""
+        """Delete a reader."""
         self._readers.pop(name, None)
         return self._ticket()
 
     def expire(self, now_ms: int) -> None:
-        """Delete old bundles."""
+        """Evict expired bundles."""
         self._shrink(now_ms)
 
     # --- queries --------------------------------------------------------------------------------
@@ -201,20 +200,20 @@ class MemoryStore:
         done: Callable[[Page], None],
     ) -> None:
         """Read bundles of one stream."""
-        shelf = self._shelves.get(key)
-        done(_page(shelf.between(first, last) if shelf is not None else (), bytes_max))
+        index = self._shelves.get(key)
+        done(_page(index.between(first, last) if index is not None else (), bytes_max))
 
     def read_from(self, at: int, bytes_max: int, done: Callable[[Page], None]) -> None:
-        """Read bundles in order of arrival."""
-        place = max(bisect_right(self._ats, at, self._skip) - 1, self._skip) - self._skip
-        if place < len(self._order) and self._order[place].next_at <= at:
-            place += 1
-        # A deque is slow in its middle, and most readers are near one of its ends.
-        later = (self._order[i] for i in range(place, len(self._order)))
-        done(_page((kept for kept in later if kept.at not in self._over), bytes_max))
+        """Read bundles in arrival order."""
+        position = max(bisect_right(self._ats, at, self._skip) - 1, self._skip) - self._skip
+        if position < len(self._order) and self._order[position].next_at <= at:
+            position += 1
+        # Indexing a deque is slow in the middle, but most readers are near one end.
+        later = (self._order[i] for i in range(position, len(self._order)))
+        done(_page((stored for stored in later if stored.at not in self._over), bytes_max))
 
     def reader(self, name: str, begin: int | None = None) -> ReaderState:
-        """Return the position of a reader."""
+        """Return a reader's position, creating the reader if needed."""
         is_new = name not in self._readers
         if is_new:
             check_new_key(name, self._readers)
@@ -223,7 +222,7 @@ class MemoryStore:
         return ReaderState(start, tuple(acked.ranges()), is_new)
 
     def stats(self) -> dict[str, int]:
-        """Return counters and sizes."""
+        """Return counters and gauges."""
         return {
             "store_bundles": len(self._order) - len(self._over),
             "store_messages": self._messages,
@@ -232,7 +231,7 @@ class MemoryStore:
             "store_unacked_evicted": self._unacked,
         }
 
-    # --- inside ---------------------------------------------------------------------------------
+    # --- internals --------------------------------------------------------------------------------
 
     def _ticket(self) -> int:
         self._tickets += 1
@@ -248,10 +247,10 @@ class MemoryStore:
         oldest_ms = now_ms - int(self.retention_s * 1000)
         evicted: list[tuple[StreamKey, Range]] = []
         while self._order:
-            kept = self._order[0]
-            bundle = kept.bundle
-            if kept.at in self._over:
-                del self._over[kept.at]
+            stored = self._order[0]
+            bundle = stored.bundle
+            if stored.at in self._over:
+                del self._over[stored.at]
                 self._order.popleft()
                 self._skip += 1
                 continue
@@ -264,14 +263,14 @@ class MemoryStore:
             key = (bundle.origin, bundle.epoch)
             self._order.popleft()
             self._skip += 1
-            shelf = self._shelves[key]
-            shelf.drop(kept)
-            if not shelf.held:
+            index = self._shelves[key]
+            index.drop(stored)
+            if not index.held:
                 del self._shelves[key]
-            self._count_out(kept)
+            self._count_out(stored)
             self._evicted += bundle.count
             for start, acked in self._readers.values():
-                if kept.next_at > start and not acked.covers(kept.at, kept.next_at - 1):
+                if stored.next_at > start and not acked.covers(stored.at, stored.next_at - 1):
                     self._unacked += bundle.count
             evicted.append((key, (bundle.first, bundle.last)))
         if self._skip > 64 and self._skip * 2 > len(self._ats):
@@ -280,8 +279,8 @@ class MemoryStore:
         if evicted and self._on_commit is not None:
             self._on_commit(Committed(self._tickets, tuple(evicted)))
 
-    def _count_out(self, kept: Kept) -> None:
-        bundle = kept.bundle
+    def _count_out(self, stored: Kept) -> None:
+        bundle = stored.bundle
         self._messages -= bundle.count
         self._bytes -= len(bundle.raw) + ENTRY_BYTES
         self._signed[bundle.key_id] -= 1
@@ -290,12 +289,12 @@ class MemoryStore:
             self._chains.pop(bundle.key_id, None)
 
 
-def _page(kept: Iterable[Kept], bytes_max: int) -> Page:
-    out: list[Kept] = []
+def _page(stored: Iterable[Kept], bytes_max: int) -> Page:
+    page: list[Kept] = []
     size = 0
-    for each in kept:
-        if out and size + len(each.bundle.raw) > bytes_max:
-            return Page(tuple(out), more=True)
-        size += len(each.bundle.raw)
-        out.append(each)
-    return Page(tuple(out), more=False)
+    for item in stored:
+        if page and size + len(item.bundle.raw) > bytes_max:
+            return Page(tuple(page), more=True)
+        size += len(item.bundle.raw)
+        page.append(item)
+    return Page(tuple(page), more=False)

@@ -1,8 +1,8 @@
 """Gives each local user a separate namespace and quota for durable subscription names.
 
-A store knows a subscription by its key. For the node's owner, including the application that embeds
-the node, the key is the name itself. For a guest (another user, see `socket_group`) it is the uid,
-a NUL and the name. Names cannot contain a NUL, so keys never collide.
+A store identifies a subscription by its key. For the node's owner, including the embedding
+application, the key is the name itself. For a guest (another user, see `socket_group`), it is the
+uid, a NUL and the name. Names cannot contain a NUL, so keys never collide.
 
 A store with `isolates_users = True` accepts such keys and enforces the limits of `check_new_key`.
 """
@@ -14,15 +14,15 @@ from plumtree_quic.errors import StoreError
 from plumtree_quic.store.contract import MessageStore, check_reader
 
 GUEST_USERS_MAX = 64
-"""How many guests can have names in one store. Each has READERS_MAX, like the owner."""
+"""Maximum guests with subscriptions in one store. Like the owner, each may have READERS_MAX."""
 _SEPARATOR = "\0"
 
 
 def key_of(store: MessageStore, name: str, uid: int | None) -> str:
-    """Return the key of a name. uid: that of a guest, or None for the owner.
+    """Return the store key for a name. `uid` identifies a guest, or is None for the owner.
 
     Raises:
-        StoreError: the name is invalid, or the store cannot keep guests apart.
+        StoreError: the name is invalid, or the store does not isolate users.
     """
     if _SEPARATOR in name:
         check_reader(name, 0)
@@ -30,15 +30,15 @@ def key_of(store: MessageStore, name: str, uid: int | None) -> str:
         return name
     if not getattr(store, "isolates_users", False):
         raise StoreError(
-            f'uid {uid} cannot use ack="manual": {type(store).__name__} does not keep the durable '
-            "subscriptions of users apart; subscribe as the node's user, or give the node a "
+            f'uid {uid} cannot use ack="manual": {type(store).__name__} does not isolate durable'
+            "subscriptions by user; subscribe as the node's user, or give the node a "
             "SqliteStore or MemoryStore"
         )
     return f"{uid}{_SEPARATOR}{name}"
 
 
 def split_key(key: str) -> tuple[int | None, str]:
-    """Return the uid and the name in a key."""
+    """Split a key into (uid, name)."""
     uid, separator, name = key.partition(_SEPARATOR)
     return (int(uid), name) if separator and uid.isdecimal() else (None, key)
 
@@ -46,11 +46,11 @@ def split_key(key: str) -> tuple[int | None, str]:
 def check_new_key(key: str, existing: Iterable[str]) -> None:
     """Raise StoreError if the name in `key` is invalid, or would exceed a limit."""
     uid, name = split_key(key)
-    counts = Counter(split_key(each)[0] for each in existing)
+    counts = Counter(split_key(other)[0] for other in existing)
     check_reader(name, counts[uid])
     guests = counts.keys() - {None}
     if uid is not None and uid not in guests and len(guests) >= GUEST_USERS_MAX:
         raise StoreError(
             f"uid {uid} cannot create a durable subscription: the limit is {GUEST_USERS_MAX} users "
-            "besides the node's owner; forget the names of one with Node.forget_reader"
+            "besides the node's owner; delete one user's subscriptions with Node.forget_reader"
         )

@@ -1,8 +1,8 @@
-"""A message store in an SQLite file, which survives a crash. It has the threads and the queues.
+"""A durable message store backed by SQLite, with background writer and reader threads.
 
-One thread writes. It takes everything that is queued, writes it in one transaction, and reports it
-once it is safe. So a slow disk makes larger transactions, not a longer queue. Another thread reads,
-with its own connection. The event loop's thread only fills the queues.
+The writer thread uses group commit: it writes everything queued in one transaction, so a slow disk
+leads to larger transactions rather than a longer queue. The reader thread has its own connection.
+The event loop thread only enqueues work.
 """
 
 import logging
@@ -55,18 +55,18 @@ __all__ = ["SqliteStore"]
 
 logger = logging.getLogger("plumtree_quic")
 
-# The time between two attempts to write while writing fails.
+# Delay between retries of a failed write.
 RETRY_S = 1.0
-# The time between two equal lines in the log.
+# Minimum interval between repeats of a log message.
 TELL_S = 60.0
-# `close` tries to write for this long, and waits as long again for a disk that does not answer.
+# `close` retries failed writes for CLOSE_TIMEOUT_S, then waits JOIN_TIMEOUT_S for a hung disk.
 CLOSE_S = 5.0
 STUCK_S = 5.0
 
 _BY_STREAM = (
     f"SELECT {Row.COLUMNS}, node_id FROM bundles LEFT JOIN origins ON key = origin "  # noqa: S608
     "WHERE origin = :origin AND epoch = :epoch AND last >= :first AND first <= :last "
-    # The bundle that holds `first` is the last one that begins at or before it.
+    # The bundle containing `first` is the last one that starts at or before it.
     "AND first >= coalesce((SELECT max(first) FROM bundles "
     "WHERE origin = :origin AND epoch = :epoch AND first <= :first), :first) ORDER BY first"
 )
@@ -79,7 +79,7 @@ _BY_ARRIVAL = (
 
 @attrs.define
 class _Batch:
-    """Operations to write, oldest first."""
+    """Queued operations, oldest first."""
 
     operations: list[Operation] = attrs.field(factory=list)
     number: int = 0
@@ -89,7 +89,7 @@ class _Batch:
 
 @attrs.frozen
 class _Read:
-    """Something to read: a statement, its arguments, and the function for the answer."""
+    """A queued read and its callback."""
 
     statement: str
     arguments: dict[str, object]
@@ -98,7 +98,7 @@ class _Read:
 
 
 class _Seldom:
-    """Limits the log lines about a lasting problem: one at once, then one every TELL_S seconds."""
+    """Allows one log message per LOG_INTERVAL_S about a persistent problem."""
 
     def __init__(self) -> None:
         self._told_at = float("-inf")
@@ -115,18 +115,18 @@ class _Seldom:
 
 
 class SqliteStore:
-    """A message store in a file, which survives the end of the process.
+    """A durable message store in an SQLite file.
 
     Args:
-        path: the file. Missing directories are made. SQLite keeps two files beside it, ``-wal`` and
-            ``-shm``, and ``.lock`` excludes other nodes.
-        retention_s: how many seconds after its broadcast a message expires. It may be deleted
-            sooner if nodes with its sender's identity start about 1,000 more times.
-        messages_max, bytes_max: above these the oldest bundles are deleted sooner.
-        synchronous: "full": committed data survives a power failure, and each commit waits for the
-            disk. "normal": it survives kill -9, but a power failure may lose the last commits. The
-            file stays intact in both cases.
-        connect: makes the connection that writes.
+        path: the database file. Missing directories are created. SQLite adds ``-wal`` and ``-shm``
+            files next to it, and a ``.lock`` file keeps other nodes out.
+        retention_s: seconds from a message's publication until it expires. It may be deleted sooner
+            if nodes with the publisher's identity start about 1,000 more times.
+        messages_max, bytes_max: limits above which the oldest bundles are evicted early.
+        synchronous: with "full", each commit waits for the disk and survives a power failure. With
+            "normal", commits survive kill -9, but a power failure may lose the latest ones. The
+            file stays consistent in both modes.
+        connect: opens the write connection.
     """
 
     durable = True
@@ -154,56 +154,56 @@ class SqliteStore:
         self._synchronous = synchronous
         self._connect = connect
         self._lock: int | None = None
-        # The file's identity, and why the next start would reject it.
+        # The file's (device, inode), and any permanent failure that a successful write must not
+        # clear.
         self._inode = (0, 0)
         self._damage = ""
-        # The readers as the callers know them. The book's copy is one commit behind.
+        # Reader positions as callers see them. The writer's copy lags by one commit.
         self._readers: dict[str, tuple[int, Intervals]] = {}
         self._unowned: set[str] = set()
         self._teller: (
             tuple[Callable[[Callable[[], None]], object], Callable[[Committed], None]] | None
         ) = None
-        # Guards the next four fields and `waiting_bytes`, which all three threads change.
+        # Guards the next four fields and `waiting_bytes`, which all three threads modify.
         self._changed = threading.Condition()
         self._batch = _Batch()
         self._number = 0
         self._waiting = 0
         self._close_by: float | None = None
-        # Each is written by one thread, and read by `stats`.
+        # Each of these is written by one thread and read by `stats`.
         self._sizes = Sizes()
         self._evicted = self._unacked = self._corrupt = 0
         self._commits = self._commit_errors = self._read_errors = 0
         self._reads: queue.SimpleQueue[_Read | None] = queue.SimpleQueue()
-        # The arrival numbers of damaged rows that were reported to the writer.
+        # Offsets of corrupt rows that are already queued for deletion.
         self._condemned: set[int] = set()
         self._tell_failing, self._tell_corrupt = _Seldom(), _Seldom()
         self._tell_unreadable = _Seldom()
 
     @property
     def files(self) -> tuple[Path, ...]:
-        """All files of this store, open or not."""
+        """The paths of all files that belong to this store, whether or not it is open."""
         return tuple(
             self._path.with_name(self._path.name + suffix)
             for suffix in ("", "-wal", "-shm", ".lock")
         )
 
-    # --- life -----------------------------------------------------------------------------------
+    # --- lifecycle --------------------------------------------------------------------------------
 
     def open(self, decode: Decode, now_ms: int) -> Recovered:
-        """Lock the file for this process, check all of it, and start the threads.
+        """Lock and verify the file, recover its state and start the threads.
 
         Raises:
-            StoreError: the store cannot be used. The message names the file and the remedy.
+            StoreError: the store is unusable. The message gives the file and a suggested fix.
         """
         if self._lock is not None:
-            raise unusable(self._path, "it is open already", "give each node a store of its own")
+            raise unusable(self._path, "the store is already open", "give each node its own store")
         if was_open(self._path):
-            # https://sqlite.org/howtocorrupt.html forbids connections that are carried across a
-            # fork().
+            # SQLite connections must not cross a fork(): https://sqlite.org/howtocorrupt.html
             raise unusable(
                 self._path,
-                "it was open in the process that forked this one, and SQLite may damage it here",
-                "take another file, or start this process by `spawn` and not by `fork`",
+                "the file was open when this process was forked, so SQLite could corrupt it",
+                "use another file, or start this process with `spawn` instead of `fork`",
             )
         lock = reserve(self._path, self.bytes_max)
         opened: list[sqlite3.Connection] = []
@@ -211,27 +211,27 @@ class SqliteStore:
             db = connect_writer(self._path, self._synchronous, self._connect)
             opened.append(db)
             prepare(db, self._path)
-            book = Book(db, self._path, self._limits)
-            recovered, outcome = book.recover(now_ms)
+            writer = Book(db, self._path, self._limits)
+            recovered, result = writer.recover(now_ms)
             opened.append(connect_reader(self._path))
         except BaseException as error:
-            for each in reversed(opened):
-                each.close()
+            for connection in reversed(opened):
+                connection.close()
             os.close(lock)
             if isinstance(error, sqlite3.Error | OSError | UnicodeDecodeError):
                 raise explain(self._path, error) from None
             raise
         self._lock = lock
         self._begin_anew()
-        self.head = book.head
+        self.head = writer.head
         self._readers = {
             name: (start, Intervals.of(acked.ranges()))
-            for name, (start, acked) in book.readers.items()
+            for name, (start, acked) in writer.readers.items()
         }
-        self._unowned = book.unowned()
-        self._count(outcome)
+        self._unowned = writer.unowned()
+        self._count(result)
         self._writer = threading.Thread(
-            target=self._supervise, args=(self._write, book, db), name="store-writer", daemon=True
+            target=self._supervise, args=(self._write, writer, db), name="store-writer", daemon=True
         )
         self._reader = threading.Thread(
             target=self._supervise,
@@ -252,11 +252,13 @@ class SqliteStore:
             db.close()
             self._lock = None
             os.close(lock)
-            raise unusable(self._path, f"it needs two threads: {error}", "allow more threads")
+            raise unusable(
+                self._path, f"cannot start its two threads: {error}", "raise the thread limit"
+            )
         return recovered
 
     def _begin_anew(self) -> None:
-        """Reset the object after an earlier `close`. Both threads have ended."""
+        """Reset the state left by a previous `close`. Both threads must have exited."""
         self._batch, self._reads = _Batch(), queue.SimpleQueue()
         self._waiting = self.waiting_bytes = 0
         self._close_by = self._teller = None
@@ -269,11 +271,11 @@ class SqliteStore:
         post: Callable[[Callable[[], None]], object],
         on_commit: Callable[[Committed], None],
     ) -> None:
-        """Report each commit from now on."""
+        """Register the commit callback."""
         self._teller = (post, on_commit)
 
     def close(self) -> None:
-        """Write what waits, for at most CLOSE_S if writing fails, and release the file."""
+        """Flush pending writes, retrying for up to CLOSE_TIMEOUT_S, and release the file."""
         if self._lock is None:
             return
         lock, self._lock = self._lock, None
@@ -284,16 +286,16 @@ class SqliteStore:
         self._reader.join(STUCK_S)
         self._writer.join(CLOSE_S + STUCK_S)
         if self._reader.is_alive() or self._writer.is_alive():
-            # The threads may still write, so the lock stays.
+            # The threads may still be writing, so keep the lock.
             logger.error(
-                "store %s: the disk does not answer; the file stays locked while this process runs",
+                "store %s: the disk is not responding; the file stays locked until this process exits",
                 self._path,
                 extra={"event": "store.stuck"},
             )
             return
         os.close(lock)
 
-    # --- changes --------------------------------------------------------------------------------
+    # --- writes -----------------------------------------------------------------------------------
 
     def put(
         self,
@@ -305,45 +307,47 @@ class SqliteStore:
         chain: Sequence[bytes] = (),
         history: bool = False,
     ) -> tuple[int, int]:
-        """Queue a bundle."""
+        """Queue a bundle for writing."""
         at, self.head = self.head, self.head + bundle.count
-        kept, certificates = Kept(at, bundle, hop, origin, history), tuple(chain)
-        ticket = self._queue(lambda book: book.put(kept, certificates, now_ms), len(bundle.raw))
+        stored, certificates = Kept(at, bundle, hop, origin, history), tuple(chain)
+        ticket = self._queue(
+            lambda writer: writer.put(stored, certificates, now_ms), len(bundle.raw)
+        )
         return ticket, at
 
     def mark_joined(self) -> int:
-        """Remember that this node is a member."""
-        return self._queue(lambda book: book.mark_joined())
+        """Record that this node has joined a cluster."""
+        return self._queue(lambda writer: writer.mark_joined())
 
     def see(self, key: StreamKey, first: int, last: int) -> int:
         """Mark messages as seen."""
-        return self._queue(lambda book: book.see(key, first, last))
+        return self._queue(lambda writer: writer.see(key, first, last))
 
     def set_floor(self, key: StreamKey, floor: Sequence[Range]) -> int:
         """Replace the floor."""
         ranges = tuple(floor)
-        return self._queue(lambda book: book.set_floor(key, ranges))
+        return self._queue(lambda writer: writer.set_floor(key, ranges))
 
     def forget(self, key: StreamKey) -> int:
-        """Delete everything of a stream."""
-        return self._queue(lambda book: book.forget(key))
+        """Delete all data of a stream."""
+        return self._queue(lambda writer: writer.forget(key))
 
     def acknowledge(self, name: str, first: int, last: int) -> int:
-        """Note which messages a reader has processed."""
+        """Record that a reader has processed a range of offsets."""
         start, acked = self._readers.get(name, (last + 1, Intervals()))
         if last >= start:
             acked.add(max(first, start), last)
-        return self._queue(lambda book: book.acknowledge(name, first, last))
+        return self._queue(lambda writer: writer.acknowledge(name, first, last))
 
     def forget_reader(self, name: str) -> int:
-        """Forget a reader."""
+        """Delete a reader."""
         self._readers.pop(name, None)
         self._unowned.discard(name)
-        return self._queue(lambda book: book.forget_reader(name))
+        return self._queue(lambda writer: writer.forget_reader(name))
 
     def expire(self, now_ms: int) -> None:
-        """Delete old bundles."""
-        self._queue(lambda book: book.expire(now_ms))
+        """Evict expired bundles."""
+        self._queue(lambda writer: writer.expire(now_ms))
 
     # --- queries --------------------------------------------------------------------------------
 
@@ -356,17 +360,17 @@ class SqliteStore:
         done: Callable[[Page], None],
     ) -> None:
         """Read bundles of one stream."""
-        assert self._teller is not None, "attach comes first"
+        assert self._teller is not None, "attach() must be called first"
         arguments = {"origin": key[0], "epoch": key[1], "first": first, "last": last}
         self._reads.put(_Read(_BY_STREAM, arguments, bytes_max, done))
 
     def read_from(self, at: int, bytes_max: int, done: Callable[[Page], None]) -> None:
-        """Read bundles in order of arrival."""
-        assert self._teller is not None, "attach comes first"
+        """Read bundles in arrival order."""
+        assert self._teller is not None, "attach() must be called first"
         self._reads.put(_Read(_BY_ARRIVAL, {"at": at}, bytes_max, done))
 
     def reader(self, name: str, begin: int | None = None) -> ReaderState:
-        """Return the position of a reader."""
+        """Return a reader's position, creating the reader if needed."""
         self._claim(name)
         known = self._readers.get(name)
         is_new = known is None
@@ -374,21 +378,21 @@ class SqliteStore:
             check_new_key(name, self._readers.keys() - self._unowned)
             start = begin or self.head
             known = self._readers[name] = (start, Intervals())
-            self._queue(lambda book: book.begin_reader(name, start))
+            self._queue(lambda writer: writer.begin_reader(name, start))
         start, acked = known
         return ReaderState(start, tuple(acked.ranges()), is_new)
 
     def _claim(self, key: str) -> None:
-        """Give a name that an earlier release stored, and its position, to its first user."""
+        """Assign an unowned reader from an older release to the first user of its name."""
         _, name = split_key(key)
         if name in self._unowned:
             check_new_key(key, self._readers.keys() - self._unowned)
             self._unowned.remove(name)
             self._readers[key] = self._readers.pop(name)
-            self._queue(lambda book: book.claim_reader(name, key))
+            self._queue(lambda writer: writer.claim_reader(name, key))
 
     def stats(self) -> dict[str, int]:
-        """Return counters and sizes of the committed data."""
+        """Return counters and gauges for the committed data."""
         sizes = self._sizes
         return {
             "store_bundles": sizes.bundles,
@@ -403,10 +407,10 @@ class SqliteStore:
             "store_waiting": self._waiting,
         }
 
-    # --- between the threads --------------------------------------------------------------------
+    # --- thread coordination ----------------------------------------------------------------------
 
     def _queue(self, operation: Operation, raw_bytes: int = 0) -> int:
-        """Queue an operation for the writer. Return its ticket. Any thread may call this."""
+        """Queue an operation for the writer, and return its ticket. Thread-safe."""
         with self._changed:
             self._number += 1
             batch = self._batch
@@ -420,20 +424,22 @@ class SqliteStore:
             return self._number
 
     def _post(self, function: Callable[[], None]) -> None:
-        assert self._teller is not None, "attach comes first"
+        assert self._teller is not None, "attach() must be called first"
         try:
             self._teller[0](function)
         except RuntimeError:
-            # The event loop ended before the store was closed, so nobody receives the report.
-            logger.debug("store %s: the event loop has ended", self._path)
+            # The event loop closed before the store did, so there is nothing to notify.
+            logger.debug("store %s: the event loop is closed", self._path)
         except Exception:
-            # An error in the caller's function is no reason to stop writing or reading.
-            logger.exception("store %s: post failed", self._path, extra={"event": "store.error"})
+            # A failing callback must not stop the writer or reader thread.
+            logger.exception(
+                "store %s: the post callback failed", self._path, extra={"event": "store.error"}
+            )
 
-    def _supervise(self, work: Callable[..., None], *args: object) -> None:
-        """Run a thread's loop. If it crashes, the store fails, which health reports."""
+    def _supervise(self, target: Callable[..., None], *args: object) -> None:
+        """Run a thread's main loop, and mark the store as failing if it crashes."""
         try:
-            work(*args)
+            target(*args)
         except BaseException as error:
             self.failing = self._damage = (
                 f"store {self._path} cannot be written: its thread "
@@ -442,48 +448,48 @@ class SqliteStore:
             )
             logger.exception("%s", self.failing, extra={"event": "store.failing"})
 
-    # --- the thread that writes -----------------------------------------------------------------
+    # --- writer thread ----------------------------------------------------------------------------
 
-    def _write(self, book: Book, db: sqlite3.Connection) -> None:
+    def _write(self, writer: Book, db: sqlite3.Connection) -> None:
         while (batch := self._next_batch()) is not None:
-            if not self._commit(book, batch):
+            if not self._commit(writer, batch):
                 break
-        # SQLite can empty the write-ahead log only while nobody reads.
+        # SQLite can truncate the write-ahead log only when there are no readers.
         self._reader.join(STUCK_S)
         try:
             db.execute("PRAGMA wal_checkpoint(TRUNCATE)")
         except sqlite3.Error:
-            # The log stays beside the file, and the next start reads it.
-            logger.debug("store %s: the log could not be emptied", self._path)
+            # The log stays on disk and is replayed at the next start.
+            logger.debug("store %s: could not truncate the write-ahead log", self._path)
         db.close()
 
     def _next_batch(self) -> _Batch | None:
-        """Wait for operations, and return all of them. Return None when the store is to end."""
+        """Wait for queued operations and return them all, or None once the store is closing."""
         with self._changed:
             self._changed.wait_for(lambda: self._batch.operations or self._close_by is not None)
             batch, self._batch = self._batch, _Batch()
         return batch if batch.operations else None
 
-    def _commit(self, book: Book, batch: _Batch) -> bool:
-        """Try until the batch is written. Return False if there is no time left."""
+    def _commit(self, writer: Book, batch: _Batch) -> bool:
+        """Write a batch, retrying on failure. Return False if the close deadline passes first."""
         while True:
             is_closing = self._close_by is not None
             try:
-                # Without this check SQLite would go on writing to a file that was deleted.
+                # Without this check, SQLite would keep writing to a deleted file.
                 if _inode(self._path) != self._inode:
-                    raise StoreError("another file is in its place")
-                outcome = book.apply(batch.operations, batch.number)
+                    raise StoreError("the file has been replaced")
+                result = writer.apply(batch.operations, batch.number)
             except Exception as error:
                 self._fail(error)
                 if not self._wait_to_retry(is_closing):
                     self._give_up(batch)
                     return False
             else:
-                self._succeed(batch, outcome)
+                self._succeed(batch, result)
                 return True
 
-    def _succeed(self, batch: _Batch, outcome: Outcome) -> None:
-        self._count(outcome)
+    def _succeed(self, batch: _Batch, result: Outcome) -> None:
+        self._count(result)
         self._commits += 1
         with self._changed:
             self._waiting -= len(batch.operations)
@@ -492,34 +498,34 @@ class SqliteStore:
             self.failing = self._damage
             self._tell_failing.over()
             logger.warning(
-                "store %s can be written again", self._path, extra={"event": "store.recovered"}
+                "store %s is writable again", self._path, extra={"event": "store.recovered"}
             )
         if self._teller is not None:
             on_commit = self._teller[1]
-            committed = Committed(batch.number, outcome.evicted)
-            self._post(partial(self._tell, on_commit, committed, outcome.closed))
+            committed = Committed(batch.number, result.evicted)
+            self._post(partial(self._tell, on_commit, committed, result.closed))
 
     def _tell(
         self,
         on_commit: Callable[[Committed], None],
         committed: Committed,
-        closed: tuple[tuple[str, int], ...],
+        auto_acked: tuple[tuple[str, int], ...],
     ) -> None:
-        """Report a commit and the gaps that the book has closed, on the callers' thread."""
-        for name, last in closed:
+        """Apply automatic acknowledgments and report a commit, on the event loop thread."""
+        for name, last in auto_acked:
             if name in self._readers and last >= self._readers[name][0]:
                 start, acked = self._readers[name]
                 acked.add(start, last)
         on_commit(committed)
 
-    def _count(self, outcome: Outcome) -> None:
-        self._sizes = outcome.sizes
-        self._evicted += outcome.messages_evicted
-        self._unacked += outcome.unacked
-        self._corrupt += outcome.corrupt
-        if outcome.corrupt and self._tell_corrupt.due():
+    def _count(self, result: Outcome) -> None:
+        self._sizes = result.sizes
+        self._evicted += result.messages_evicted
+        self._unacked += result.unacked
+        self._corrupt += result.corrupt
+        if result.corrupt and self._tell_corrupt.due():
             logger.error(
-                "store %s: damaged bundles were let go, %d so far; look after its disk",
+                "store %s: discarded damaged bundles (%d so far); check the disk",
                 self._path,
                 self._corrupt,
                 extra={"event": "store.corrupt", "bundles": self._corrupt},
@@ -529,34 +535,34 @@ class SqliteStore:
         self._commit_errors += 1
         waiting, reason = self._waiting, reason_of(error)
         self.failing = (
-            f"store {self._path} cannot be written: {reason}; {waiting} changes wait and are "
-            "tried again every second; look whether its disk is full or failing"
+            f"store {self._path} cannot be written: {reason}; {waiting} changes are queued and"
+            "retried every second; check whether the disk is full or failing"
         )
         if self._tell_failing.due():
-            # An error that does not come from the disk is a bug here, so log its traceback.
-            ours = not isinstance(error, sqlite3.Error | OSError | StoreError)
+            # Errors that do not come from the disk are bugs, so log their traceback.
+            is_bug = not isinstance(error, sqlite3.Error | OSError | StoreError)
             logger.error(
                 "%s",
                 self.failing,
-                exc_info=error if ours else None,
+                exc_info=error if is_bug else None,
                 extra={"event": "store.failing", "reason": reason, "waiting": waiting},
             )
 
     def _wait_to_retry(self, is_closing: bool) -> bool:
-        """Wait before the next attempt. Return False if the store is closing and has no time left.
+        """Wait before the next attempt, or return False if the close deadline has passed.
 
-        is_closing: `close` had been called before the failed attempt began.
+        `is_closing` is true if `close` was called before the failed attempt started.
         """
         with self._changed:
             if not is_closing:
-                # A `close` in the meantime wants the next attempt at once.
+                # Retry immediately if `close` is called during the wait.
                 self._changed.wait_for(lambda: self._close_by is not None, RETRY_S)
                 return True
             assert self._close_by is not None
-            left = self._close_by - time.monotonic()
-        if left <= 0:
+            remaining_s = self._close_by - time.monotonic()
+        if remaining_s <= 0:
             return False
-        time.sleep(min(RETRY_S, left))
+        time.sleep(min(RETRY_S, remaining_s))
         return True
 
     def _give_up(self, batch: _Batch) -> None:
@@ -570,19 +576,19 @@ class SqliteStore:
             extra={"event": "store.unwritten", "bundles": puts},
         )
 
-    # --- the thread that reads ------------------------------------------------------------------
+    # --- reader thread ----------------------------------------------------------------------------
 
     def _serve(self, db: sqlite3.Connection, decode: Decode) -> None:
-        while (wanted := self._reads.get()) is not None and self._close_by is None:
+        while (request := self._reads.get()) is not None and self._close_by is None:
             try:
-                page = self._read_page(db, decode, wanted)
+                page = self._read_page(db, decode, request)
             except Exception as error:
                 self._read_errors += 1
                 page, reason = Page((), more=True), reason_of(error)
                 if is_damage(error):
-                    # The next start would reject the file, so nothing that is written now is safe.
-                    what = f"it is damaged: {reason}"
-                    self.failing = self._damage = str(unusable(self._path, what, MOVE_AWAY))
+                    # The next start would reject the file, so new writes are not durable.
+                    problem = f"the file is damaged: {reason}"
+                    self.failing = self._damage = str(unusable(self._path, problem, MOVE_AWAY))
                 if self._tell_unreadable.due():
                     logger.error(
                         "store %s cannot be read: %s",
@@ -591,31 +597,31 @@ class SqliteStore:
                         exc_info=error if not isinstance(error, sqlite3.Error) else None,
                         extra={"event": "store.unreadable", "reason": reason},
                     )
-            self._post(partial(wanted.done, page))
+            self._post(partial(request.done, page))
         db.close()
 
-    def _read_page(self, db: sqlite3.Connection, decode: Decode, wanted: _Read) -> Page:
-        kept: list[Kept] = []
+    def _read_page(self, db: sqlite3.Connection, decode: Decode, request: _Read) -> Page:
+        bundles: list[Kept] = []
         size = 0
-        # Close the cursor even if it was not read to its end. Otherwise the log could never begin
-        # again.
-        with closing(db.execute(wanted.statement, wanted.arguments)) as rows:
+        # Always close the cursor, because an unfinished read keeps the write-ahead log from
+        # resetting.
+        with closing(db.execute(request.statement, request.arguments)) as rows:
             for *columns, node_id in rows:
-                one = _restore(columns, node_id, decode)
-                if one is None:
+                stored = _restore(columns, node_id, decode)
+                if stored is None:
                     self._condemn(columns[0])
                     continue
-                if kept and size + len(one.bundle.raw) > wanted.bytes_max:
-                    return Page(tuple(kept), more=True)
-                size += len(one.bundle.raw)
-                kept.append(one)
-        return Page(tuple(kept), more=False)
+                if bundles and size + len(stored.bundle.raw) > request.bytes_max:
+                    return Page(tuple(bundles), more=True)
+                size += len(stored.bundle.raw)
+                bundles.append(stored)
+        return Page(tuple(bundles), more=False)
 
-    def _condemn(self, at: int) -> None:
-        """Let the writer delete a damaged row, once."""
-        if at not in self._condemned:
-            self._condemned.add(at)
-            self._queue(lambda book: book.drop(at))
+    def _condemn(self, offset: int) -> None:
+        """Queue a corrupt row for deletion, once."""
+        if offset not in self._condemned:
+            self._condemned.add(offset)
+            self._queue(lambda writer: writer.drop(offset))
 
 
 def _inode(path: Path) -> tuple[int, int]:
@@ -624,7 +630,7 @@ def _inode(path: Path) -> tuple[int, int]:
 
 
 def _restore(columns: Sequence[object], node_id: object, decode: Decode) -> Kept | None:
-    """Return the bundle of a row; None if it is damaged."""
+    """Decode a row into a stored bundle, or return None if it is corrupt."""
     row = Row.check(columns)
     if row is None:
         return None

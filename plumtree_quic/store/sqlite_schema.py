@@ -1,9 +1,7 @@
-"""The database file of a SqliteStore: its lock, its schema and versions, its rows and their
-checksums.
+"""The SqliteStore file format: locking, schema migrations, row encoding and checksums.
 
-SQLite detects pages that do not fit together and a torn write-ahead log, but no flipped bit in a
-row. So each row has a checksum. It protects against faulty disks, not against people who can write
-the file; these are kept out by mode 0600.
+SQLite detects inconsistent pages and a torn write-ahead log, but not a flipped bit within a row, so
+rows carry checksums. These guard against faulty disks, not tampering; file mode 0600 handles that.
 """
 
 import contextlib
@@ -25,22 +23,21 @@ from plumtree_quic.errors import StoreError
 from plumtree_quic.messages import Range
 
 Connect = Callable[..., sqlite3.Connection]
-"""A function that is called like sqlite3.connect."""
+"""A callable with the signature of `sqlite3.connect`."""
 
 MOVE_AWAY = (
-    "move it away, and the files beside it that end in -wal and -shm; "
-    "the node then starts like one without a past"
+    "move it away, along with its -wal and -shm files; the node will then start with an empty store"
 )
 
-# "PltQ": marks files of this program, in all versions.
+# "PltQ": identifies our files, whatever their schema version.
 APPLICATION_ID = 0x506C7451
 PAGE_BYTES_MIN = 512
-# Wait this long for others that read the file, such as a backup, before an operation fails.
+# How long to wait for another process's lock, such as a backup's, before failing.
 BUSY_S = 1.0
-# The size that the write-ahead log keeps when it begins again.
+# Size to which the write-ahead log is truncated when it resets.
 WAL_BYTES_MAX = 16 << 20
-# Each file may have this size, or this multiple of the store's `bytes_max` if that is more. A file
-# does not shrink when `bytes_max` is lowered, so the minimum is generous.
+# Each file is limited to this size or this multiple of `bytes_max`, whichever is larger. The
+# minimum is generous because files do not shrink when `bytes_max` is lowered.
 FILE_BYTES_MAX = 64 << 30
 FILE_BYTES_FACTOR = 4
 # SQLite opens all of these if they exist.
@@ -51,7 +48,7 @@ _SUFFIXES = ("", "-wal", "-shm", "-journal")
 
 
 def _create(db: sqlite3.Connection) -> None:
-    """Make version 1 from an empty file."""
+    """Create schema version 1 in an empty database."""
     for statement in (
         "CREATE TABLE bundles (at INTEGER PRIMARY KEY, origin BLOB NOT NULL, epoch INTEGER NOT NULL"
         ", first INTEGER NOT NULL, last INTEGER NOT NULL, hop INTEGER NOT NULL"
@@ -65,7 +62,8 @@ def _create(db: sqlite3.Connection) -> None:
         "CREATE TABLE chains (key_id BLOB PRIMARY KEY, chain BLOB NOT NULL, crc INTEGER NOT NULL)",
         "CREATE TABLE readers (name BLOB PRIMARY KEY, start INTEGER NOT NULL, acked BLOB NOT NULL"
         ", crc INTEGER NOT NULL)",
-        # applied: the last operation of this start that is in the file. joined: see Recovered.
+        # `applied` is the ticket of this run's last committed operation. For `joined`, see
+        # Recovered.
         "CREATE TABLE meta (id INTEGER PRIMARY KEY CHECK (id = 1), head INTEGER NOT NULL"
         ", applied INTEGER NOT NULL, joined INTEGER NOT NULL, crc INTEGER NOT NULL)",
     ):
@@ -74,88 +72,90 @@ def _create(db: sqlite3.Connection) -> None:
 
 
 MIGRATIONS: list[Callable[[sqlite3.Connection], None]] = [_create]
-"""Function n leads from version n to n + 1, within a transaction. The length is the current
-version."""
+"""Entry n migrates version n to n + 1 in a transaction. The length is the current version."""
 
 
 def _mark_unowned_readers(db: sqlite3.Connection) -> None:
-    """Record the readers of a file written before 0.3.0, when names had no owner.
+    """Mark the readers in a file written before 0.3.0, when names had no owner.
 
-    This is not a schema version, so that older releases still open the file after a rollback.
+    This does not bump the schema version, so older releases can still open the file.
     """
     db.execute("CREATE TABLE IF NOT EXISTS unowned_readers AS SELECT name FROM readers")
-    # Such a release may have forgotten some. The mark must not pass to a new reader of that name.
+    # An older release may have deleted readers. A new reader of the same name must not be marked.
     db.execute("DELETE FROM unowned_readers WHERE name NOT IN (SELECT name FROM readers)")
 
 
-# --- the file -----------------------------------------------------------------------------------
+# --- opening and validation -----------------------------------------------------------------------
 
 
 class StoreDamaged(StoreError):
-    """Another start would fail, too."""
+    """The file is corrupt or incompatible, so a restart would not help."""
 
 
-def unusable(path: Path, what: object, remedy: str) -> StoreError:
-    """Return the error for an unusable store at `path`, with the remedy."""
-    kind = StoreDamaged if remedy == MOVE_AWAY else StoreError
-    return kind(f"store {path}: {what}; {remedy}")
+def unusable(path: Path, problem: object, hint: str) -> StoreError:
+    """Build the error for an unusable store, with a hint on how to fix it."""
+    kind = StoreDamaged if hint == MOVE_AWAY else StoreError
+    return kind(f"store {path}: {problem}; {hint}")
 
 
 def is_damage(error: Exception) -> bool:
-    """Whether SQLite reports damage or another kind of file, and not one that is full, locked or
-    missing.
-    """
-    # Errors that Python's own module raises have no code.
+    """Return whether SQLite reports corruption or a non-database file."""
+    # Errors raised by the sqlite3 module itself have no code.
     code = getattr(error, "sqlite_errorcode", 0) & 0xFF
     return code in (sqlite3.SQLITE_CORRUPT, sqlite3.SQLITE_NOTADB)
 
 
 def reason_of(error: Exception) -> str:
-    """Return the message of an error, without the file content that SQLite quotes in some."""
+    """Return an error's message, stripped of any file content that SQLite quotes."""
     if isinstance(error, sqlite3.Error):
         return re.split(r"(?<=database schema) |(?<=decode to UTF-8) ", str(error))[0]
     return str(error)
 
 
 def explain(path: Path, error: Exception) -> StoreError:
-    """Return the error for a store that SQLite cannot open."""
-    # SQLite's message may contain the name of a damaged table, and then cannot be decoded.
+    """Convert a failure to open the store into a StoreError."""
+    # SQLite's message can be undecodable if it includes the name of a corrupt table.
     if isinstance(error, UnicodeDecodeError) or is_damage(error):
-        return unusable(path, f"it is damaged or no store: {reason_of(error)}", MOVE_AWAY)
+        return unusable(
+            path, f"the file is damaged or is not a message store: {reason_of(error)}", MOVE_AWAY
+        )
     return unusable(
         path,
-        f"it cannot be opened: {reason_of(error)}",
-        "look whether its disk is full or failing, and who may write there; or " + MOVE_AWAY,
+        f"the file cannot be opened: {reason_of(error)}",
+        "check its permissions and whether the disk is full or failing, or" + MOVE_AWAY,
     )
 
 
 def reserve(path: Path, bytes_max: int) -> int:
-    """Take the file for this process alone, and create it with mode 0600 if there is none. Return
-    the descriptor of the lock, to be closed at the end.
+    """Lock the store exclusively, creating its file with mode 0600 if needed.
+
+    Returns the lock's file descriptor, which the caller must close.
 
     Raises:
-        StoreError: another process uses it, or file or directory cannot be written.
+        StoreError: the store is in use, or the file or its directory is not writable.
     """
     directory = path.parent
     try:
-        missing = [each for each in (directory, *directory.parents) if not each.exists()]
+        missing = [
+            ancestor for ancestor in (directory, *directory.parents) if not ancestor.exists()
+        ]
         if missing:
             directory.mkdir(mode=0o700, parents=True, exist_ok=True)
             # Set the mode again, because the umask may have changed it.
             directory.chmod(0o700)
-            for each in missing:
-                _sync_directory(each.parent)
+            for ancestor in missing:
+                _sync_directory(ancestor.parent)
         lock = _open_private(path.with_name(path.name + ".lock"))
     except OSError as error:
         raise unusable(
             path,
             f"the directory {directory} cannot be used: {error.strerror or error}",
-            "make it one that this user may write to, or choose another",
+            "make it writable by this user, or choose another directory",
         )
     try:
         fcntl.flock(lock, fcntl.LOCK_EX | fcntl.LOCK_NB)
-        # Touch the file only now: closing a file releases all locks that SQLite has on it in this
-        # process.
+        # Open the file only after locking: closing any descriptor for it releases all of SQLite's
+        # locks on it in this process.
         _check_files(path, bytes_max)
         _touch(path)
         for suffix in ("-wal", "-shm"):
@@ -165,15 +165,15 @@ def reserve(path: Path, bytes_max: int) -> int:
         os.close(lock)
         raise unusable(
             path,
-            "another process uses it",
-            "end that one, or give each node a path of its own",
+            "the file is in use by another process",
+            "stop that process, or give each node its own path",
         )
     except OSError as error:
         os.close(lock)
         raise unusable(
             path,
-            f"it cannot be used: {error.strerror or error}",
-            "make it a regular file that this user may read and write, or " + MOVE_AWAY,
+            f"the file cannot be used: {error.strerror or error}",
+            "make it a regular file that this user can read and write, or " + MOVE_AWAY,
         )
     except StoreError:
         os.close(lock)
@@ -192,21 +192,21 @@ def _check_files(path: Path, bytes_max: int) -> None:
         if not stat.S_ISREG(info.st_mode):
             raise OSError(errno.EINVAL, f"{file.name} is not a regular file")
         if info.st_size > limit:
-            what = f"{file.name} is larger than the limit of {limit >> 30} GiB"
-            raise unusable(path, what, "raise storage.max_bytes, or " + MOVE_AWAY)
+            problem = f"{file.name} is larger than the limit of {limit >> 30} GiB"
+            raise unusable(path, problem, "raise storage.max_bytes, or " + MOVE_AWAY)
         if file == path and 0 < info.st_size < PAGE_BYTES_MIN:
-            # SQLite would take it for empty, and overwrite it.
-            raise unusable(path, "it is no database", MOVE_AWAY)
+            # SQLite would treat it as empty and overwrite it.
+            raise unusable(path, "the file is not a database", MOVE_AWAY)
 
 
 def _open_private(path: Path) -> int:
-    # Not blocking, because opening a FIFO would wait for its other end.
+    # O_NONBLOCK, because opening a FIFO would otherwise wait for its other end.
     flags = os.O_RDWR | os.O_CREAT | os.O_NOFOLLOW | os.O_NONBLOCK | os.O_CLOEXEC
     descriptor = os.open(path, flags, 0o600)
     try:
         if not stat.S_ISREG(os.fstat(descriptor).st_mode):
             raise OSError(errno.EINVAL, "not a regular file")
-        # The file may have been copied here, or made with another umask.
+        # The file may have been copied here or created with a different umask.
         if stat.S_IMODE(os.fstat(descriptor).st_mode) != 0o600:
             os.fchmod(descriptor, 0o600)
     except OSError:
@@ -216,14 +216,12 @@ def _open_private(path: Path) -> int:
 
 
 def _touch(path: Path) -> None:
-    """Make the file if there is none."""
+    """Create the file if needed, and set its mode to 0600."""
     os.close(_open_private(path))
 
 
 def _restrict(path: Path) -> None:
-    """Restrict the files that an earlier start has left beside it. SQLite gives new ones the mode
-    of the database.
-    """
+    """Set mode 0600 on a leftover sidecar file. New ones inherit the database's mode."""
     if path.exists():
         _touch(path)
 
@@ -237,8 +235,8 @@ def _sync_directory(directory: Path) -> None:
 
 
 def connect_writer(path: Path, synchronous: str, connect: Connect) -> sqlite3.Connection:
-    """Return the connection that writes. Its transactions begin and end explicitly."""
-    # An absolute path, because SQLite gives some relative names another meaning.
+    """Open the write connection. Transactions must be started and ended explicitly."""
+    # Use an absolute path, because SQLite treats some relative names specially.
     db = connect(
         str(path.absolute()), isolation_level=None, check_same_thread=False, timeout=BUSY_S
     )
@@ -247,7 +245,7 @@ def connect_writer(path: Path, synchronous: str, connect: Connect) -> sqlite3.Co
         if mode != "wal":
             raise unusable(
                 path,
-                f"no write-ahead log is possible here (SQLite chose {mode!r})",
+                f"write-ahead logging is not available here (SQLite chose {mode!r})",
                 "put it on a local file system",
             )
         db.execute(f"PRAGMA synchronous = {synchronous}")
@@ -262,7 +260,7 @@ def connect_writer(path: Path, synchronous: str, connect: Connect) -> sqlite3.Co
 
 
 def connect_reader(path: Path) -> sqlite3.Connection:
-    """Return a connection that only reads, and sees committed data."""
+    """Open a read-only connection, which sees only committed data."""
     return sqlite3.connect(
         path.absolute().as_uri() + "?mode=ro",
         uri=True,
@@ -276,74 +274,73 @@ def prepare(db: sqlite3.Connection, path: Path) -> None:
     """Check the whole file, and migrate it to the current version.
 
     Raises:
-        StoreError: the file belongs to another program or a newer version, or it is damaged.
-        sqlite3.Error: it cannot be read or written.
+        StoreError: the file is damaged, or belongs to another program or a newer version.
+        sqlite3.Error: the file cannot be read or written.
     """
     version = _check(db, path)
     if version < len(MIGRATIONS):
         with transaction(db):
-            for each in range(version, len(MIGRATIONS)):
-                MIGRATIONS[each](db)
+            for step in range(version, len(MIGRATIONS)):
+                MIGRATIONS[step](db)
             db.execute(f"PRAGMA application_id = {APPLICATION_ID}")
             db.execute(f"PRAGMA user_version = {len(MIGRATIONS)}")
     _mark_unowned_readers(db)
 
 
 def examine(path: Path, bytes_max: int = 0) -> None:
-    """Check the file of a store that is not in use as `prepare` does, and change nothing.
+    """Run the checks of `prepare` on a store that is not in use, without modifying it.
 
     Raises:
-        StoreError: a node would not start with it.
+        StoreError: a node would refuse to start with this store.
     """
-    # After a crash, part of the data is in the write-ahead log. If there is none, let SQLite make
-    # none.
+    # After a crash, some data is in the write-ahead log. If there is no log, avoid creating one.
     has_log = path.with_name(path.name + "-wal").exists()
     mode = "mode=ro" if has_log else "immutable=1"
     try:
         _check_files(path, bytes_max)
-        address = f"{path.absolute().as_uri()}?{mode}"
-        with contextlib.closing(sqlite3.connect(address, uri=True, timeout=BUSY_S)) as db:
+        uri = f"{path.absolute().as_uri()}?{mode}"
+        with contextlib.closing(sqlite3.connect(uri, uri=True, timeout=BUSY_S)) as db:
             _check(db, path)
     except (sqlite3.Error, OSError, UnicodeDecodeError) as error:
         raise explain(path, error) from None
 
 
 def _check(db: sqlite3.Connection, path: Path) -> int:
-    """Check the whole file, and return its version."""
+    """Check the file's integrity, and return its schema version."""
     version = _version(db, path)
-    # Unlike quick_check, it compares the index with the table. Readers rely on the index.
-    found = db.execute("PRAGMA integrity_check(1)").fetchone()[0]
-    if found != "ok":
-        raise unusable(path, f"it is damaged: {found}", MOVE_AWAY)
+    # Unlike quick_check, this verifies the index, which reads rely on.
+    result = db.execute("PRAGMA integrity_check(1)").fetchone()[0]
+    if result != "ok":
+        raise unusable(path, f"the file is damaged: {result}", MOVE_AWAY)
     return version
 
 
 def _version(db: sqlite3.Connection, path: Path) -> int:
     version: int = db.execute("PRAGMA user_version").fetchone()[0]
-    whose = db.execute("PRAGMA application_id").fetchone()[0]
-    if whose != APPLICATION_ID:
-        # A crash may leave a database without any table.
+    application_id = db.execute("PRAGMA application_id").fetchone()[0]
+    if application_id != APPLICATION_ID:
+        # A crash during creation can leave a database with no tables.
         if version or db.execute("SELECT count(*) FROM sqlite_master").fetchone()[0]:
-            raise unusable(path, "it is a database of another program", "choose another path")
+            raise unusable(path, "the database belongs to another program", "choose another path")
         return 0
     if version > len(MIGRATIONS):
         raise unusable(
             path,
-            f"its schema is version {version}, and this program knows up to {len(MIGRATIONS)}",
-            "run the program that wrote it, or " + MOVE_AWAY,
+            f"the schema is version {version}, but this release supports up to {len(MIGRATIONS)}",
+            "use the release that wrote it, or " + MOVE_AWAY,
         )
     return version
 
 
 @contextlib.contextmanager
 def transaction(db: sqlite3.Connection) -> Iterator[None]:
-    """Do everything within in one transaction."""
+    """Run the block in a transaction, rolling back on error."""
     db.execute("BEGIN IMMEDIATE")
     try:
         yield
         db.execute("COMMIT")
     except BaseException:
-        # SQLite has already ended the transaction after some errors.
+        # SQLite rolls back automatically after some errors.
         with contextlib.suppress(sqlite3.Error):
             if db.in_transaction:
                 db.execute("ROLLBACK")
@@ -356,7 +353,7 @@ _BUNDLE_HEAD = struct.Struct(">QQQQHHQHH")
 
 
 def checksum(*fields: int | bytes) -> int:
-    """Return the CRC-32 over fields. Raises TypeError for other types, as in a damaged row."""
+    """Return the CRC-32 of `fields`. Raises TypeError if a corrupt row yields another type."""
     crc = 0
     for field in fields:
         if isinstance(field, bytes):
@@ -368,7 +365,7 @@ def checksum(*fields: int | bytes) -> int:
 
 @attrs.frozen
 class Row:
-    """A row of the table of bundles, in the order of its columns, without `crc`."""
+    """A row of the `bundles` table, in column order and without `crc`."""
 
     at: int
     origin: bytes
@@ -385,11 +382,11 @@ class Row:
 
     @property
     def count(self) -> int:
-        """The number of messages in it."""
+        """The number of messages in the bundle."""
         return self.last - self.first + 1
 
     def crc(self) -> int:
-        """The checksum over all columns.
+        """Return the checksum of all columns.
 
         Raises:
             TypeError, ValueError, struct.error: a column has the wrong type.
@@ -410,13 +407,13 @@ class Row:
 
     @classmethod
     def check(cls, columns: Sequence[object]) -> "Row | None":
-        """Return the row with these COLUMNS, or None if it is damaged."""
+        """Build a row from the values of COLUMNS, or return None if it is corrupt."""
         row = cls(*columns[:-1])  # type: ignore[arg-type]
         try:
-            good = row.crc() == columns[-1] and 0 < row.first <= row.last
+            is_valid = row.crc() == columns[-1] and 0 < row.first <= row.last
         except (TypeError, ValueError, struct.error):
             return None
-        return row if good else None
+        return row if is_valid else None
 
     def values(self) -> tuple[object, ...]:
         """Return the values of COLUMNS."""
@@ -435,17 +432,17 @@ class Row:
         )
 
 
-# Each statement releases the interpreter's lock, and waits long for it while the loop is busy. So
-# one statement inserts many rows.
+# Each statement releases the GIL, which is slow to reacquire while the event loop is busy, so
+# insert many rows per statement.
 _INSERTS = {
-    size: f"INSERT INTO bundles ({Row.COLUMNS}) VALUES "  # noqa: S608 - our own words
+    size: f"INSERT INTO bundles ({Row.COLUMNS}) VALUES "  # noqa: S608 - constant SQL
     + ", ".join(["(?, ?, ?, ?, ?, ?, ?, ?, ?, ?, ?)"] * size)
     for size in (64, 8, 1)
 }
 
 
 def insert_rows(db: sqlite3.Connection, rows: Sequence[Row]) -> None:
-    """Insert rows into the table of bundles."""
+    """Insert rows into the `bundles` table."""
     done = 0
     for size, statement in _INSERTS.items():
         while len(rows) - done >= size:
@@ -456,7 +453,7 @@ def insert_rows(db: sqlite3.Connection, rows: Sequence[Row]) -> None:
 
 def pack_ranges(ranges: Sequence[Range]) -> bytes:
     """Pack ranges into 16 bytes each."""
-    return struct.pack(f">{2 * len(ranges)}Q", *(number for each in ranges for number in each))
+    return struct.pack(f">{2 * len(ranges)}Q", *(number for span in ranges for number in span))
 
 
 def unpack_ranges(blob: bytes) -> list[Range]:
@@ -466,8 +463,8 @@ def unpack_ranges(blob: bytes) -> list[Range]:
 
 
 def pack_chain(chain: Sequence[bytes]) -> bytes:
-    """Pack certificates, each with its length before it."""
-    return b"".join(len(each).to_bytes(4, "big") + each for each in chain)
+    """Pack a certificate chain with length prefixes."""
+    return b"".join(len(certificate).to_bytes(4, "big") + certificate for certificate in chain)
 
 
 def unpack_chain(blob: bytes) -> tuple[bytes, ...]:

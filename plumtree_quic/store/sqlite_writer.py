@@ -1,7 +1,7 @@
-"""Decides what a SqliteStore keeps and deletes, in one transaction for each batch of operations.
+"""The SqliteStore write path: applies each batch of operations in one transaction, and evicts.
 
-All of it runs on the thread that writes. It keeps a copy of the sizes and readers in memory. If a
-transaction fails, it reads the copy again from the file, so the two never differ.
+This runs on the writer thread. Sizes, streams and readers are cached in memory, and reloaded from
+the file after a failed transaction so that the two never diverge.
 """
 
 import sqlite3
@@ -16,7 +16,7 @@ from plumtree_quic.intervals import Intervals
 from plumtree_quic.messages import Range
 from plumtree_quic.store.contract import ACKED_RUNS_MAX, Kept, Recovered, StoredStream, StreamKey
 
-# The limits count the same bytes in every store.
+# Shared, so that `bytes_max` means the same in every store.
 from plumtree_quic.store.memory import ENTRY_BYTES
 from plumtree_quic.store.sqlite_schema import (
     MOVE_AWAY,
@@ -31,13 +31,13 @@ from plumtree_quic.store.sqlite_schema import (
     unusable,
 )
 
-# The number of oldest bundles that are known in advance.
+# Number of oldest rows to prefetch for eviction.
 OLDEST_ROWS = 256
 
 
 @attrs.frozen
 class Limits:
-    """The limits, as in the arguments of a store."""
+    """The store's retention limits."""
 
     retention_s: float
     messages_max: int
@@ -46,7 +46,7 @@ class Limits:
 
 @attrs.frozen
 class Sizes:
-    """The number and the size of the readable bundles."""
+    """Totals over the readable bundles."""
 
     bundles: int = 0
     messages: int = 0
@@ -55,12 +55,13 @@ class Sizes:
 
 @attrs.frozen
 class Outcome:
-    """The result of a batch.
+    """The result of a committed batch.
 
-    evicted: ranges that cannot be read any more.
-    messages_evicted, unacked, corrupt: for the counters.
-    closed: readers, each with the number up to which everything counts as acknowledged (see
-      ACKED_RUNS_MAX).
+    Attributes:
+        evicted: ranges that are no longer readable.
+        messages_evicted, unacked, corrupt: counter increments.
+        auto_acked: (reader, offset) pairs; everything up to the offset now counts as acknowledged
+            (see ACKED_RUNS_MAX).
     """
 
     evicted: tuple[tuple[StreamKey, Range], ...]
@@ -79,7 +80,7 @@ class _Stream:
 
 @attrs.frozen
 class _Brief:
-    """A row of the table of bundles, without the bundle."""
+    """A row of the `bundles` table, without the payload."""
 
     at: int
     origin: bytes
@@ -98,9 +99,9 @@ class _Brief:
 
     @property
     def is_plausible(self) -> bool:
-        """Whether the sizes in a row that may be damaged can be right."""
+        """Whether the size fields of a possibly corrupt row are usable."""
         numbers = (self.epoch, self.first, self.last, self.raw_bytes)
-        return all(isinstance(each, int) for each in numbers) and self.first <= self.last
+        return all(isinstance(number, int) for number in numbers) and self.first <= self.last
 
     @property
     def count(self) -> int:
@@ -113,7 +114,7 @@ class _Brief:
 
 @attrs.define
 class _Draft:
-    """The state of the transaction that is being built."""
+    """Changes accumulated by the current transaction."""
 
     rows: list[Row] = attrs.field(factory=list)
     streams: set[StreamKey] = attrs.field(factory=set)
@@ -128,11 +129,11 @@ class _Draft:
 
 
 class Book:
-    """Applies operations to the file behind `db`, and deletes what is above the limits.
+    """Applies operations to the database, and enforces the retention limits.
 
     Attributes:
-        head: the arrival number after the last message in the file.
-        readers: for each, where it started and what it has acknowledged.
+        head: the offset after the last message in the file.
+        readers: each reader's start offset and acknowledged ranges.
     """
 
     def __init__(self, db: sqlite3.Connection, path: Path, limits: Limits) -> None:
@@ -140,9 +141,9 @@ class Book:
         self._path = path
         self._limits = limits
         self._clear()
-        # The copy in memory may differ from the file.
+        # Whether the in-memory state must be reloaded from the file.
         self._stale = True
-        # The number and the outcome of a batch if SQLite did not say whether it reached the file.
+        # Ticket and result of a batch whose COMMIT may or may not have succeeded.
         self._doubtful: tuple[int, Outcome] | None = None
 
     def _clear(self) -> None:
@@ -154,25 +155,25 @@ class Book:
         self._origins: set[bytes] = set()
         self._chained: set[bytes] = set()
         self._signed: Counter[bytes] = Counter()
-        # The oldest rows in the file, in order. If it is empty, there may be others.
+        # The prefetched oldest rows, in order. Empty does not mean that the table is.
         self._oldest: deque[_Brief] = deque()
-        # All rows before this arrival number are deleted, or will be with this transaction.
+        # All rows below this offset are deleted, or will be by the current transaction.
         self._cut = 0
         self._draft = _Draft()
 
-    # --- opening --------------------------------------------------------------------------------
+    # --- recovery ---------------------------------------------------------------------------------
 
     def recover(self, now_ms: int) -> tuple[Recovered, Outcome]:
-        """Check every row, delete damaged and old ones, and return what is left.
+        """Verify every row, delete corrupt and expired bundles, and return the remaining state.
 
         Raises:
-            StoreError: the rest cannot be trusted.
+            StoreError: the file is too damaged to trust.
             sqlite3.Error: the file cannot be read or written.
         """
         self._clear()
         damaged = self._damaged_rows()
         with transaction(self._db):
-            # Write even if nothing changes, so that a file that cannot be written is rejected now.
+            # Always write, so that a read-only file is detected at startup.
             head, _, joined = self._meta()
             self._db.execute("UPDATE meta SET applied = 0, crc = ?", (checksum(head, 0, joined),))
             self._db.executemany("DELETE FROM bundles WHERE at = ?", damaged)
@@ -183,12 +184,16 @@ class Book:
                 "DELETE FROM chains WHERE key_id NOT IN (SELECT DISTINCT key_id FROM bundles)"
             )
         self._stale = True
-        outcome = self.apply([lambda book: book.expire(now_ms)], 0)
+        result = self.apply([lambda writer: writer.expire(now_ms)], 0)
         held = self._held()
-        for key, runs in held.items():
+        for key, ranges in held.items():
             seen = self._streams[key].seen if key in self._streams else Intervals()
-            if not all(seen.covers(first, last) for first, last in runs.ranges()):
-                raise unusable(self._path, "it is damaged: bundles that were never seen", MOVE_AWAY)
+            if not all(seen.covers(first, last) for first, last in ranges.ranges()):
+                raise unusable(
+                    self._path,
+                    "the file is damaged: stored bundles are not marked as seen",
+                    MOVE_AWAY,
+                )
         streams = tuple(
             StoredStream(
                 key,
@@ -199,25 +204,23 @@ class Book:
             for key, stream in self._streams.items()
         )
         return Recovered(streams, bool(self._joined), self._chains()), attrs.evolve(
-            outcome, corrupt=len(damaged)
+            result, corrupt=len(damaged)
         )
 
     def unowned(self) -> set[str]:
-        """Return the readers that an earlier release stored, and that nobody has used since."""
+        """Return the readers stored by an older release that no user has claimed yet."""
         marked = {name for (name,) in self._db.execute("SELECT name FROM unowned_readers")}
         return {name for name in self.readers if name.encode() in marked}
 
     def _meta(self) -> tuple[int, int, int]:
         row = self._db.execute("SELECT head, applied, joined, crc FROM meta").fetchone()
         if row is None or row[3] != _checksum(*row[:3]) or not row[0]:
-            raise unusable(self._path, "it is damaged: the arrival number is lost", MOVE_AWAY)
+            raise unusable(self._path, "the file is damaged: invalid head offset", MOVE_AWAY)
         head, applied, joined, _ = row
         return head, applied, joined
 
     def _damaged_rows(self) -> list[tuple[int]]:
-        """Return the arrival numbers of rows that differ from what was written, or that have no
-        origin.
-        """
+        """Return the offsets of rows that fail their checksum or have no valid origin."""
         head, _, _ = self._meta()
         origins = {
             key
@@ -225,17 +228,15 @@ class Book:
             if origin_of(key, node_id) is not None
         }
         damaged: list[tuple[int]] = []
-        next_at = 1
+        next_offset = 1
         for columns in self._db.execute(f"SELECT {Row.COLUMNS} FROM bundles ORDER BY at"):  # noqa: S608
             row = Row.check(columns)
             if row is None or row.origin not in origins:
                 damaged.append((columns[0],))
                 continue
-            if row.at < next_at or row.at + row.count > head:
-                raise unusable(
-                    self._path, "it is damaged: arrival numbers that were given twice", MOVE_AWAY
-                )
-            next_at = row.at + row.count
+            if row.at < next_offset or row.at + row.count > head:
+                raise unusable(self._path, "the file is damaged: overlapping offsets", MOVE_AWAY)
+            next_offset = row.at + row.count
         return damaged
 
     def _held(self) -> dict[StreamKey, Intervals]:
@@ -249,13 +250,13 @@ class Book:
     def _chains(self) -> dict[bytes, tuple[bytes, ...]]:
         chains = {}
         for key_id, chain, crc in self._db.execute("SELECT key_id, chain, crc FROM chains"):
-            # A node that needs a damaged certificate requests it again.
+            # Skip corrupt chains; the node requests them again when needed.
             if crc == _checksum(key_id, chain):
                 chains[key_id] = unpack_chain(chain)
         return chains
 
     def _load(self) -> None:
-        """Read the copy in memory from the file."""
+        """Reload the in-memory state from the file."""
         self._clear()
         db = self._db
         self.head, self._applied, self._joined = self._meta()
@@ -263,11 +264,13 @@ class Book:
             "SELECT origin, epoch, seen, floor, crc FROM streams ORDER BY rowid"
         ):
             if crc != _checksum(origin, epoch, seen, floor):
-                raise unusable(self._path, "it is damaged: what was seen is lost", MOVE_AWAY)
+                raise unusable(self._path, "the file is damaged: invalid stream state", MOVE_AWAY)
             self._streams[MemberKey(origin), epoch] = _Stream(_intervals(seen), _intervals(floor))
         for name, start, acked, crc in db.execute("SELECT name, start, acked, crc FROM readers"):
             if crc != _checksum(name, start, acked):
-                raise unusable(self._path, "it is damaged: a reader's place is lost", MOVE_AWAY)
+                raise unusable(
+                    self._path, "the file is damaged: invalid subscription position", MOVE_AWAY
+                )
             self.readers[name.decode()] = (start, _intervals(acked))
         self._origins = {key for (key,) in db.execute("SELECT key FROM origins")}
         self._chained = {key_id for (key_id,) in db.execute("SELECT key_id FROM chains")}
@@ -285,56 +288,56 @@ class Book:
 
     # --- transactions ---------------------------------------------------------------------------
 
-    def apply(self, operations: Sequence["Operation"], number: int) -> Outcome:
-        """Apply all operations in one transaction. `number` is that of the last one.
+    def apply(self, operations: Sequence["Operation"], ticket: int) -> Outcome:
+        """Apply `operations` in one transaction. `ticket` is the ticket of the last one.
 
-        After a failure, call it again with the same arguments, as often as necessary.
+        After a failure, it is safe to retry with the same arguments.
 
         Raises:
-            sqlite3.Error: nothing was written, or, if the error came at the very end, perhaps all.
+            sqlite3.Error: nothing was written, unless the final COMMIT failed after taking effect.
         """
         try:
             if self._stale:
                 self._load()
-                if self._doubtful is not None and self._doubtful[0] == number == self._applied:
+                if self._doubtful is not None and self._doubtful[0] == ticket == self._applied:
                     return self._doubtful[1]
             self._draft = _Draft(began_at_cut=self._cut)
             self._doubtful = None
             with transaction(self._db):
-                changes = self._db.total_changes
+                changes_before = self._db.total_changes
                 for operation in operations:
                     operation(self)
                 self._finish()
                 if self._draft.corrupt:
-                    # The sizes in damaged rows may be wrong.
+                    # The sizes in corrupt rows cannot be trusted.
                     self._measure()
-                if self._db.total_changes != changes or self._draft.is_changed:
-                    self._applied = number
-                    meta = (self.head, number, self._joined)
+                if self._db.total_changes != changes_before or self._draft.is_changed:
+                    self._applied = ticket
+                    meta = (self.head, ticket, self._joined)
                     self._db.execute(
                         "UPDATE meta SET head = ?, applied = ?, joined = ?, crc = ?",
                         (*meta, checksum(*meta)),
                     )
-                outcome = self._outcome()
-                self._doubtful = (number, outcome)
+                result = self._outcome()
+                self._doubtful = (ticket, result)
             self._doubtful = None
         except BaseException:
             self._stale = True
             raise
         if self._draft.corrupt:
-            # If the sizes are wrong, other values may be, too.
+            # Other cached values may be wrong as well.
             self._stale = True
-        return outcome
+        return result
 
     def _finish(self) -> None:
-        """Write the values that may change often in one batch, and are written once at its end."""
-        draft, db = self._draft, self._db
+        """Write the state that is buffered until the end of the batch."""
+        changes, db = self._draft, self._db
         self._flush()
-        if self._cut > draft.began_at_cut:
+        if self._cut > changes.began_at_cut:
             db.execute("DELETE FROM bundles WHERE at < ?", (self._cut,))
-        for key in draft.streams:
+        for key in changes.streams:
             self._write_stream(key)
-        for name in draft.readers:
+        for name in changes.readers:
             self._write_reader(name)
 
     def _flush(self) -> None:
@@ -368,44 +371,44 @@ class Book:
         )
 
     def _outcome(self) -> Outcome:
-        draft = self._draft
+        changes = self._draft
         return Outcome(
-            tuple(draft.evicted),
-            draft.messages_evicted,
-            draft.unacked,
-            draft.corrupt,
-            tuple(draft.closed.items()),
+            tuple(changes.evicted),
+            changes.messages_evicted,
+            changes.unacked,
+            changes.corrupt,
+            tuple(changes.closed.items()),
             Sizes(self._bundles, self._messages, self._bytes),
         )
 
-    # --- operations: within `apply` only --------------------------------------------------------
+    # --- operations (only valid inside `apply`) ---------------------------------------------------
 
-    def put(self, kept: Kept, chain: tuple[bytes, ...], now_ms: int) -> None:
-        """Keep a bundle, mark it as seen, and make room for it."""
-        bundle = kept.bundle
+    def put(self, stored: Kept, chain: tuple[bytes, ...], now_ms: int) -> None:
+        """Store a bundle, mark it as seen and enforce the limits."""
+        bundle = stored.bundle
         if bundle.origin not in self._origins:
             self._db.execute(
                 "INSERT OR REPLACE INTO origins VALUES (?, ?)",
-                (bundle.origin, kept.origin.encode("ascii")),
+                (bundle.origin, stored.origin.encode("ascii")),
             )
             self._origins.add(bundle.origin)
         if chain and bundle.key_id not in self._chained:
             self._keep_chain(bundle.key_id, chain)
         self._draft.rows.append(
             Row(
-                kept.at,
+                stored.at,
                 bundle.origin,
                 bundle.epoch,
                 bundle.first,
                 bundle.last,
-                kept.hop,
-                kept.history,
+                stored.hop,
+                stored.history,
                 bundle.key_id,
                 bundle.signed_at,
                 bundle.raw,
             )
         )
-        self.head = kept.next_at
+        self.head = stored.next_at
         self._signed[bundle.key_id] += 1
         self._bundles += 1
         self._messages += bundle.count
@@ -416,7 +419,7 @@ class Book:
         self.expire(now_ms)
 
     def mark_joined(self) -> None:
-        """Remember that this node is a member, for later starts, too."""
+        """Persist that this node has joined a cluster."""
         self._joined = 1
         self._draft.is_changed = True
 
@@ -444,7 +447,6 @@ class Book:
         return stream
 
     def _keep_chain(self, key_id: bytes, chain: tuple[bytes, ...]) -> None:
-        """Keep certificates."""
         packed = pack_chain(chain)
         self._db.execute(
             "INSERT OR REPLACE INTO chains VALUES (?, ?, ?)",
@@ -453,24 +455,24 @@ class Book:
         self._chained.add(key_id)
 
     def forget(self, key: StreamKey) -> None:
-        """Delete everything of a stream."""
+        """Delete all data of a stream."""
         if key not in self._streams:
             return
         self._flush()
-        for brief in self._select("origin = ? AND epoch = ? AND at >= ?", (*key, self._cut)):
-            self._count_out(brief)
+        for header in self._select("origin = ? AND epoch = ? AND at >= ?", (*key, self._cut)):
+            self._count_out(header)
         self._db.execute("DELETE FROM bundles WHERE origin = ? AND epoch = ?", key)
-        self._oldest = deque(brief for brief in self._oldest if brief.key != key)
+        self._oldest = deque(header for header in self._oldest if header.key != key)
         del self._streams[key]
         self._draft.streams.add(key)
 
     def begin_reader(self, name: str, start: int) -> None:
-        """Remember a new reader."""
+        """Create a reader at offset `start`."""
         self.readers[name] = (start, Intervals())
         self._draft.readers.add(name)
 
     def acknowledge(self, name: str, first: int, last: int) -> None:
-        """Note which messages a reader has processed."""
+        """Record that a reader has processed a range of offsets."""
         if name not in self.readers:
             return
         start, acked = self.readers[name]
@@ -481,8 +483,8 @@ class Book:
         if len(acked) > ACKED_RUNS_MAX:
             oldest = self._find_oldest()
             readable = oldest.at if oldest is not None else self.head
-            # A reader may not have reached the messages after its last acknowledgement, so report
-            # these.
+            # Stop at the last acknowledgment, so that later evictions are still reported to the
+            # reader.
             end = min(readable - 1, acked.highest)
             if end >= start:
                 acked.add(start, end)
@@ -490,7 +492,7 @@ class Book:
         self._draft.readers.add(name)
 
     def forget_reader(self, name: str) -> None:
-        """Forget a reader."""
+        """Delete a reader."""
         if self.readers.pop(name, None) is not None:
             self._db.execute("DELETE FROM unowned_readers WHERE name = ?", (name.encode(),))
             self._draft.readers.add(name)
@@ -503,20 +505,20 @@ class Book:
         self.readers[key] = position
         self._draft.readers.add(key)
 
-    def drop(self, at: int) -> None:
-        """Delete a bundle whose row is damaged."""
+    def drop(self, offset: int) -> None:
+        """Delete the corrupt bundle at `offset`."""
         self._flush()
-        for brief in self._select("at = ? AND at >= ?", (at, self._cut)):
+        for header in self._select("at = ? AND at >= ?", (offset, self._cut)):
             self._draft.corrupt += 1
-            if brief.is_plausible:
-                self._draft.evicted.append((brief.key, (brief.first, brief.last)))
-                self._count_out(brief)
-        self._db.execute("DELETE FROM bundles WHERE at = ?", (at,))
-        self._oldest = deque(brief for brief in self._oldest if brief.at != at)
+            if header.is_plausible:
+                self._draft.evicted.append((header.key, (header.first, header.last)))
+                self._count_out(header)
+        self._db.execute("DELETE FROM bundles WHERE at = ?", (offset,))
+        self._oldest = deque(header for header in self._oldest if header.at != offset)
 
     def expire(self, now_ms: int) -> None:
-        """Delete what is above the limits, the oldest arrivals first."""
-        limits, draft = self._limits, self._draft
+        """Evict bundles in arrival order until all limits are met."""
+        limits, changes = self._limits, self._draft
         oldest_ms = now_ms - int(limits.retention_s * 1000)
         while (oldest := self._find_oldest()) is not None:
             if (
@@ -528,11 +530,11 @@ class Book:
             self._oldest.popleft()
             self._cut = oldest.next_at
             self._count_out(oldest)
-            draft.messages_evicted += oldest.count
+            changes.messages_evicted += oldest.count
             for start, acked in self.readers.values():
                 if oldest.next_at > start and not acked.covers(oldest.at, oldest.next_at - 1):
-                    draft.unacked += oldest.count
-            draft.evicted.append((oldest.key, (oldest.first, oldest.last)))
+                    changes.unacked += oldest.count
+            changes.evicted.append((oldest.key, (oldest.first, oldest.last)))
 
     def _find_oldest(self) -> _Brief | None:
         if not self._oldest and self._bundles:
@@ -546,24 +548,24 @@ class Book:
         statement = f"SELECT {_Brief.COLUMNS} FROM bundles WHERE {where}"  # noqa: S608
         return [_Brief(*columns) for columns in self._db.execute(statement, arguments)]
 
-    def _count_out(self, brief: _Brief) -> None:
+    def _count_out(self, header: _Brief) -> None:
         self._bundles -= 1
-        self._messages -= brief.count
-        self._bytes -= brief.raw_bytes + ENTRY_BYTES
-        self._signed[brief.key_id] -= 1
-        if not self._signed[brief.key_id]:
-            del self._signed[brief.key_id]
-            if brief.key_id in self._chained:
-                self._chained.discard(brief.key_id)
-                self._db.execute("DELETE FROM chains WHERE key_id = ?", (brief.key_id,))
+        self._messages -= header.count
+        self._bytes -= header.raw_bytes + ENTRY_BYTES
+        self._signed[header.key_id] -= 1
+        if not self._signed[header.key_id]:
+            del self._signed[header.key_id]
+            if header.key_id in self._chained:
+                self._chained.discard(header.key_id)
+                self._db.execute("DELETE FROM chains WHERE key_id = ?", (header.key_id,))
 
 
 Operation = Callable[[Book], None]
-"""An operation for `Book.apply`."""
+"""An operation for `SqliteWriter.apply`."""
 
 
 def origin_of(key: bytes, node_id: object) -> NodeId | None:
-    """Return the NodeId of this key as it was stored; None if it is damaged."""
+    """Decode a stored node ID, or return None if it is corrupt or does not match `key`."""
     if not isinstance(node_id, bytes) or not node_id.isascii():
         return None
     origin = NodeId(node_id.decode("ascii"))
@@ -571,7 +573,7 @@ def origin_of(key: bytes, node_id: object) -> NodeId | None:
 
 
 def _checksum(*fields: int | bytes) -> int:
-    """Return the checksum of columns that may be damaged; -1 if they have wrong types."""
+    """Return the checksum of possibly corrupt columns, or -1 if a type is wrong."""
     try:
         return checksum(*fields)
     except TypeError:

@@ -1,1 +1,1 @@
-"""How a message reaches all members: a tree for each origin, and the repair of what is missing."""
+"""Plumtree broadcast: one spanning tree per origin, with lazy repair and anti-entropy."""

@@ -1,7 +1,6 @@
-"""Bundles in memory, which a node can serve to its peers: bounded by age, count and bytes.
+"""The in-memory cache of recent bundles used for repairs, bounded by age, count and size.
 
-Bundles leave in the order in which they arrived, those of forgotten streams as well: they need no
-search, however many streams are forgotten at once.
+Eviction is strictly FIFO, even for closed streams, so closing a stream requires no search.
 """
 
 from collections import deque
@@ -12,20 +11,18 @@ import attrs
 from plumtree_quic.ids import NodeId
 from plumtree_quic.intervals import Shelf
 
-# Room for the 50,000 messages of `large_cluster` at 1 KiB.
+# Enough for the 50,000 messages of `large_cluster` at 1 KiB each.
 CACHE_BYTES_MAX = 96 << 20
-# What a bundle costs beside its bytes: `Held`, list and deque entries, and what the heap loses
-# between them. Measured (benchmarks/memory.py).
+# Per-bundle overhead: `CachedBundle`, list and deque slots, and heap fragmentation. Measured with
+# benchmarks/memory.py.
 ENTRY_BYTES = 250
 
 
 @attrs.frozen(eq=False, weakref_slot=False)
 class Held:
-    """The bytes of one bundle. They are decoded when a peer asks for them, which is rare; a decoded
-    bundle would take a tenth more memory for a small message.
+    """An encoded bundle. Repairs are rare, and a small bundle takes 10% more memory decoded.
 
-    first, count: its sequence numbers. hop: how many links it crossed to this node. at: when it
-    came. peer: the peer that pushed it; None for this node's own and for answers to grafts.
+    `peer` is the neighbor that pushed it, or None for local bundles and repairs.
     """
 
     raw: bytes = attrs.field(repr=False)
@@ -37,19 +34,19 @@ class Held:
 
     @property
     def last(self) -> int:
-        """The sequence number of the last message inside."""
+        """The sequence number of the last message."""
         return self.first + self.count - 1
 
 
 class Cache:
-    """The bundles of all streams in the order of their arrival. Each stream has a shelf of its own.
+    """A FIFO of bundles from all streams. Each stream has its own index for lookups.
 
     Args:
-        ttl_s: a bundle leaves after this long.
-        messages_max: above it the oldest leave, but none that is younger than `repair_s`, and none
-            within `repair_s` of a graft: a peer that lags behind may ask for any of them next.
-        repair_s: how long grafts for a bundle may still arrive.
-        bytes_max: above it the oldest leave, however young.
+        ttl_s: maximum age of a bundle.
+        messages_max: soft limit. It does not evict bundles younger than `repair_s`, nor any within
+            `repair_s` of a graft, because a lagging peer may request them next.
+        repair_s: how long grafts for a bundle may keep arriving.
+        bytes_max: hard limit, enforced regardless of age.
     """
 
     def __init__(
@@ -63,7 +60,7 @@ class Cache:
         self._messages_max = messages_max
         self._repair_s = repair_s
         self._bytes_max = bytes_max
-        # Two queues side by side, because a tuple for each bundle would take a twentieth more.
+        # Parallel deques, because a tuple per bundle would use 5% more memory.
         self._order: deque[Held] = deque()
         self._shelves: deque[Shelf[Held]] = deque()
         self._asked_at = -inf
@@ -75,38 +72,38 @@ class Cache:
         """Return the number of bundles."""
         return len(self._order)
 
-    def put(self, shelf: Shelf[Held], entry: Held) -> None:
-        """Keep `entry`, which overlaps nothing on `shelf`, and drop the oldest above a bound."""
-        shelf.put(entry)
+    def put(self, index: Shelf[Held], entry: Held) -> None:
+        """Add `entry`, which must not overlap anything in `index`, and enforce the limits."""
+        index.put(entry)
         self._order.append(entry)
-        self._shelves.append(shelf)
+        self._shelves.append(index)
         self.messages += entry.count
         self.bytes += len(entry.raw) + ENTRY_BYTES
         if self.messages > self._messages_max or self.bytes > self._bytes_max:
             self._shrink(entry.at)
 
     def asked(self, now: float) -> None:
-        """A peer has asked for something that it lacks."""
+        """Record a graft, which suspends `messages_max` for `repair_s`."""
         self._asked_at = now
 
     def oldest_expires_at(self) -> float | None:
-        """When the oldest bundle leaves because of its age."""
+        """Return when the oldest bundle expires, or None if the cache is empty."""
         return self._order[0].at + self._ttl_s if self._order else None
 
     def expire(self, now: float) -> None:
-        """Drop what is older than `ttl_s`."""
+        """Evict bundles older than `ttl_s`, and enforce the limits."""
         while self._order and self._order[0].at + self._ttl_s <= now:
             self._evict_oldest()
         self._shrink(now)
 
     def _shrink(self, now: float) -> None:
-        since = now - self._repair_s
+        cutoff = now - self._repair_s
         while self._order and (
             self.bytes > self._bytes_max
             or (
                 self.messages > self._messages_max
-                and self._order[0].at <= since
-                and self._asked_at <= since
+                and self._order[0].at <= cutoff
+                and self._asked_at <= cutoff
             )
         ):
             self._evict_oldest()

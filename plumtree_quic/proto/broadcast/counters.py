@@ -1,11 +1,11 @@
-"""What the broadcast half of a node counts; its parts share one object."""
+"""Broadcast counters, shared by all components of this package."""
 
 import attrs
 
 
 @attrs.define
 class Counters:
-    """Plain integers since the start; bundles unless the name says otherwise."""
+    """Totals since startup. They count bundles unless the name says otherwise."""
 
     tree_delivered: int = 0
     tree_repaired: int = 0

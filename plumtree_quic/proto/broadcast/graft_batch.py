@@ -1,4 +1,4 @@
-"""What to ask of each peer, collected and then sent in as few Graft frames as possible."""
+"""Batches graft requests into as few Graft frames per peer as possible."""
 
 from plumtree_quic.ids import NodeId
 from plumtree_quic.intervals import Intervals
@@ -7,45 +7,45 @@ from plumtree_quic.proto.broadcast.counters import Counters
 from plumtree_quic.proto.broadcast.missing import StreamKey
 from plumtree_quic.proto.effects import Effect, GraftSent, Send
 
-# How many ranges one frame may name, and how many streams.
+# Maximum ranges per frame, and also maximum streams per frame.
 GRAFT_RANGES_MAX = 64
 
 
 class Asks:
-    """Requests for ranges of messages, and for pushes, by peer and stream."""
+    """Pending graft requests, grouped by peer and stream."""
 
     def __init__(self, counters: Counters) -> None:
         self._counters = counters
         self._by_peer: dict[NodeId, dict[StreamKey, list[Range]]] = {}
         self._pushes: set[tuple[NodeId, StreamKey]] = set()
 
-    def add(self, peer: NodeId, key: StreamKey, run: Range | None, *, push: bool) -> None:
-        """Ask `peer` for `run`; push: also to push the origin of the stream from now on."""
+    def add(self, peer: NodeId, key: StreamKey, span: Range | None, *, push: bool) -> None:
+        """Request `span` from `peer` and, if `push` is set, eager push of the stream's origin."""
         ranges = self._by_peer.setdefault(peer, {}).setdefault(key, [])
-        if run is not None:
-            ranges.append(run)
+        if span is not None:
+            ranges.append(span)
         if push:
             self._pushes.add((peer, key))
 
     def send(self, effects: list[Effect]) -> None:
-        """Send all requests."""
+        """Emit the Graft frames for all requests."""
         for peer, streams in self._by_peer.items():
             entries: list[GraftEntry] = []
-            room = GRAFT_RANGES_MAX
-            for (origin, epoch), asked in streams.items():
-                ranges = Intervals.of(asked).ranges()
+            capacity = GRAFT_RANGES_MAX
+            for (origin, epoch), requested in streams.items():
+                ranges = Intervals.of(requested).ranges()
                 effects.append(GraftSent(peer, origin, tuple(ranges)))
-                at = 0
+                offset = 0
                 while True:
-                    if room == 0 or len(entries) == GRAFT_RANGES_MAX:
+                    if capacity == 0 or len(entries) == GRAFT_RANGES_MAX:
                         self._send_frame(peer, entries, effects)
-                        entries, room = [], GRAFT_RANGES_MAX
-                    some = tuple(ranges[at : at + room])
-                    push = at == 0 and (peer, (origin, epoch)) in self._pushes
-                    entries.append(GraftEntry(origin, epoch, some, push))
-                    room -= len(some)
-                    at += len(some)
-                    if at >= len(ranges):
+                        entries, capacity = [], GRAFT_RANGES_MAX
+                    part = tuple(ranges[offset : offset + capacity])
+                    push = offset == 0 and (peer, (origin, epoch)) in self._pushes
+                    entries.append(GraftEntry(origin, epoch, part, push))
+                    capacity -= len(part)
+                    offset += len(part)
+                    if offset >= len(ranges):
                         break
             if entries:
                 self._send_frame(peer, entries, effects)

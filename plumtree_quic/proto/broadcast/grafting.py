@@ -1,7 +1,7 @@
-"""Fetches bundles that were announced and did not come: whom to ask for them, and when.
+"""Sends grafts for bundles that were announced but not received.
 
-A node waits a while for its parent's push, because the announcement is often quicker. Then it asks
-(a Graft) one peer after the other, and mostly asks the first one to push the origin from then on.
+An IHAVE often outruns the push, so a node first waits for its parent. It then grafts one announcer
+at a time, normally also asking the first to become its parent.
 """
 
 from collections.abc import Collection
@@ -24,31 +24,23 @@ from plumtree_quic.proto.broadcast.sync.pull import Wants
 from plumtree_quic.proto.broadcast.trees import FRESH_S, ORIGIN_IDLE_S, Trees
 from plumtree_quic.proto.effects import Effect, GraftFailed
 
-# A parent that is late as usual is waited for, but never longer than so many graft_timeouts.
+# Cap on the adaptive wait for a slow push, as a multiple of graft_timeout.
 LAG_TIMEOUTS_MAX = 5
 REPAIRED_MAX = 256
-# How long a peer that takes no more children is not asked to push. A guess.
+# Backoff before asking a peer at its child limit to push again. Not tuned.
 FULL_S = 10.0
-# When a link goes down, so many of the origins that it brought are asked of others at once: four
-# frames. The rest is asked for when something of it is announced.
+# Maximum origins to regraft immediately when their parent link goes down (four frames). The rest
+# are grafted on their next IHAVE.
 ORPHANS_MAX = 4 * GRAFT_RANGES_MAX
-# After a tree was torn, so many bundles settle it again (see SETTLING_BUNDLES). A guess.
+# Immediate IHAVEs used to reconverge a broken tree (see CONVERGENCE_BUNDLES). Not tuned.
 TORN_BUNDLES = 8
-# While a peer serves other requests, the time-out of one is put off, so many times at most.
+# While a peer is serving other requests, a graft's timeout may be extended to this multiple.
 PUT_OFF_WAITS_MAX = 8
 
 
 @attrs.define(eq=False)
 class Grafting:
-    """The grafts that one node sends.
-
-    Args:
-        me: the key of this node.
-        config: see PlumtreeConfig.
-        rng: chooses a link to compare with.
-        links, streams, trees, missing, sync, wants: the other parts of the broadcast half.
-        counters: of the broadcast half.
-    """
+    """Decides when to graft and which peer to graft."""
 
     _me: MemberKey
     _config: PlumtreeConfig
@@ -60,19 +52,19 @@ class Grafting:
     _sync: Sync
     _wants: Wants
     _counters: Counters
-    # How much later than announcements pushes usually come.
+    # Typical delay between an IHAVE and the matching push.
     _usual_lag_s: float = attrs.field(default=0.0, init=False)
-    # Bundles that grafts brought lately, and since when they were missing.
+    # Recently repaired bundles, with the time each was first announced.
     _repaired: dict[tuple[StreamKey, int], float] = attrs.field(factory=dict, init=False)
 
-    # --- how long to wait -----------------------------------------------------------------------
+    # --- graft timing -----------------------------------------------------------------------------
 
     def wait_until(self, key: MemberKey, announcer: NodeId, since: float, now: float) -> float:
-        """Until when to wait for a push of what `announcer` announced at `since`; `now` at least.
+        """Return when to graft a range announced at `since`; never earlier than `now`.
 
-        This is graft_timeout while the parent's link is up and not silent, or longer if its pushes
-        usually come later than that. A parent that announces a bundle does not push it. An
-        announcer in another zone is asked when it is this node's turn.
+        The wait is `graft_timeout` while the parent's link is up and not silent, or longer if
+        pushes typically lag more. There is no wait if the announcer is the parent, which will not
+        push what it announces. Cross-zone grafts are staggered by `_cross_zone_graft_at`.
         """
         origin, link = self._streams.origins.get(key), self._links.by_peer.get(announcer)
         parent = origin.parent if origin is not None else None
@@ -81,34 +73,35 @@ class Grafting:
         if parent is None or parent.peer == announcer or parent.peer not in self._links.by_peer:
             return now
         silent_at = max(parent.heard_at, since) + parent.silent_after_s
-        usual_s = min(self._usual_lag_s, LAG_TIMEOUTS_MAX * self._config.graft_timeout)
-        return max(now, min(since + self._config.graft_timeout, silent_at), since + usual_s)
+        typical_s = min(self._usual_lag_s, LAG_TIMEOUTS_MAX * self._config.graft_timeout)
+        return max(now, min(since + self._config.graft_timeout, silent_at), since + typical_s)
 
     def _turn_at(self, key: MemberKey, parent: Link | None, since: float) -> float:
-        """When this node may ask another zone for what was announced at `since`.
+        """Return when this node may graft across zones for a range announced at `since`.
 
-        All members of a zone hear of a bundle that none of them has, and one should ask. So each
-        waits for a different time, which follows from its key and the origin's. First graft_timeout
-        passes for what the own zone may bring, twice that with a parent there. Within the next one,
-        one member asks on average; within each further one, twice as many, until the zone has the
-        bundle. (Timers that are spread exponentially keep the answers few in groups of any size:
-        Nonnenmacher and Biersack, "Scalable Feedback for Large Groups", ToN 1999; RFC 4654 uses
-        them.) A node with a parent in another zone is the bridge, and does not wait.
+        Every member of a zone may get an IHAVE for a bundle that the zone lacks, but only one
+        should graft. All first wait one `graft_timeout` for a local repair (two with a local
+        parent), then a delay derived from their key and the origin's. On average, one member grafts
+        in the next timeout and twice as many in each later one, until the zone has the bundle. A
+        node with a cross-zone parent is the bridge and does not wait.
+
+        Exponentially distributed timers avoid feedback implosion at any group size (Nonnenmacher
+        and Biersack, "Scalable Feedback for Large Groups", ToN 1999; also RFC 4654).
         """
         if (parent is not None and parent.far) or not self._links.near:
             return since
-        drawn = (int.from_bytes(self._me[:8]) ^ int.from_bytes(key[:8])) + 1
-        turn = max(0.0, log2(self._links.zone_members * drawn / (1 << 64)))
-        return since + self._config.graft_timeout * (turn + (1 if parent is None else 2))
+        rank = (int.from_bytes(self._me[:8]) ^ int.from_bytes(key[:8])) + 1
+        slot = max(0.0, log2(self._links.zone_members * rank / (1 << 64)))
+        return since + self._config.graft_timeout * (slot + (1 if parent is None else 2))
 
     def note_lag(self, link: Link, since: float | None, now: float) -> None:
-        """`link` pushed a bundle that was announced at `since`: learn how late it is.
+        """Update the lag estimate after `link` pushed a bundle first announced at `since`.
 
-        On busy machines a push regularly takes longer than graft_timeout. If the node then asked
-        other peers, it would double the work that made the push late. The lag of each link is
-        smoothed as RFC 6298 smooths round trips. The usual lag is one that a quarter of the
-        parents, and one at least, exceed: then the machine is slow, not one parent. (With the
-        median, 8 busy publishers caused three times the grafts.)
+        On a loaded machine, pushes regularly exceed `graft_timeout`, and grafting would double the
+        load that delayed them. Each link's lag is smoothed like the RTT in RFC 6298. The typical
+        lag is the one exceeded by a quarter of the parents (at least one), so it reflects a slow
+        machine rather than one slow parent. With the median, 8 busy publishers caused three times
+        as many grafts.
         """
         if since is None:
             return
@@ -119,17 +112,17 @@ class Grafting:
             link.lag_deviation_s += (abs(link.lag_s - lag_s) - link.lag_deviation_s) / 4
             link.lag_s += (lag_s - link.lag_s) / 8
         link.lag_at = now
-        fresh_at = now - FRESH_S
+        cutoff = now - FRESH_S
         lags = sorted(
-            each.lag_s + 4 * each.lag_deviation_s if each.lag_at > fresh_at else 0.0
-            for each in self._links.by_peer.values()
-            if each.lag_at > fresh_at or each.pushed_at > fresh_at
+            other.lag_s + 4 * other.lag_deviation_s if other.lag_at > cutoff else 0.0
+            for other in self._links.by_peer.values()
+            if other.lag_at > cutoff or other.pushed_at > cutoff
         )
-        spared = max(1, len(lags) // 4)
-        self._usual_lag_s = lags[max(0, len(lags) - 1 - spared)]
+        outliers = max(1, len(lags) // 4)
+        self._usual_lag_s = lags[max(0, len(lags) - 1 - outliers)]
 
     def note_repaired(self, key: StreamKey, first: int) -> None:
-        """A graft brings the bundle that begins with `first`."""
+        """Remember when a repaired bundle was first announced, in case its push arrives late."""
         since = self._missing.since(key, first)
         if since is not None:
             if len(self._repaired) >= REPAIRED_MAX:
@@ -137,16 +130,16 @@ class Grafting:
             self._repaired[key, first] = since
 
     def note_duplicate(self, link: Link, key: StreamKey, first: int, now: float) -> None:
-        """`link` pushed a bundle again. If a graft had brought it, the node had asked too early."""
+        """Take a lag sample if a duplicate push shows that a graft was premature."""
         if self._repaired:
             self.note_lag(link, self._repaired.pop((key, first), None), now)
 
-    # --- asking ---------------------------------------------------------------------------------
+    # --- sending grafts ---------------------------------------------------------------------------
 
-    def ask_due(self, now: float, effects: list[Effect], asks: Asks | None = None) -> None:
-        """Ask for every range whose time has come, together with `asks`."""
-        if asks is None:
-            asks = Asks(self._counters)
+    def ask_due(self, now: float, effects: list[Effect], batch: Asks | None = None) -> None:
+        """Graft every range that is due, along with any requests already in `batch`."""
+        if batch is None:
+            batch = Asks(self._counters)
         missing = self._missing
         for gap in missing.due(now):
             if gap.patient and gap.announcers:
@@ -157,9 +150,9 @@ class Grafting:
             if gap.asked is not None:
                 if gap.announcers.get(gap.asked) == DIGEST and self._is_put_off(gap, now):
                     continue
-                silent = self._links.by_peer.get(gap.asked)
-                if silent is not None:
-                    silent.failures += 1
+                unresponsive = self._links.by_peer.get(gap.asked)
+                if unresponsive is not None:
+                    unresponsive.failures += 1
                 gap.asked = None
                 gap.tries += 1
             link = self._best_announcer(gap)
@@ -175,8 +168,8 @@ class Grafting:
                 self._ask_to_push(gap.key[0], origin, link, now, effects)
             missing.ask(gap, link.peer, now)
             missing.schedule(gap, now + missing.wait_s(gap))
-            asks.add(link.peer, gap.key, (gap.first, gap.last), push=push)
-        asks.send(effects)
+            batch.add(link.peer, gap.key, (gap.first, gap.last), push=push)
+        batch.send(effects)
 
     def _wait_for_push(self, gap: Gap, now: float) -> float:
         due = now
@@ -187,80 +180,78 @@ class Grafting:
         return due
 
     def _is_put_off(self, gap: Gap, now: float) -> bool:
-        """Whether the asked peer is still serving earlier requests, so that its time goes on."""
+        """Extend the timeout and return True if the peer is still serving earlier requests."""
         peer = gap.asked
         if peer is None or peer not in self._links.by_peer:
             return False
-        wait_s = max(self._missing.wait_s(gap), 2 * self._links.by_peer[peer].rtt_s)
-        due = max(gap.asked_at, self._wants.served_at(peer)) + wait_s
-        if now < due and now < gap.asked_at + PUT_OFF_WAITS_MAX * wait_s:
+        timeout_s = max(self._missing.wait_s(gap), 2 * self._links.by_peer[peer].rtt_s)
+        due = max(gap.asked_at, self._wants.served_at(peer)) + timeout_s
+        if now < due and now < gap.asked_at + PUT_OFF_WAITS_MAX * timeout_s:
             self._missing.schedule(gap, due)
             return True
         self._wants.unanswered(peer, gap.key, gap.asked_at, now)
         return False
 
     def _best_announcer(self, gap: Gap) -> Link | None:
-        """The announcer to ask: the one asked least often for this range, then one of our own zone,
-        the most reliable, the nearest (a lossy path is a long one), and the first.
-        """
+        """Rank by fewest grafts, not demoted, same zone, fewest failures, latency, then order."""
         best: Link | None = None
         best_rank = (0, False, False, 0, 0.0)
         for peer in gap.announcers:
             link = self._links.by_peer.get(peer)
             if link is None:
                 continue
-            asked = gap.asked_times.get(peer, 0)
-            rank = (asked, link.demoted, link.far, link.failures, link.crossing_s)
+            graft_count = gap.asked_times.get(peer, 0)
+            rank = (graft_count, link.demoted, link.far, link.failures, link.crossing_s)
             if best is None or rank < best_rank:
                 best, best_rank = link, rank
         return best
 
     def _compare_with(self, announcer: Link | None, now: float) -> None:
-        """Nobody served a range: compare with its best announcer, or else with a random link."""
+        """Fall back to a sync with the best announcer, or with a random peer if there is none."""
         if announcer is None and self._links.by_peer and not self._sync.is_asking():
             announcer = self._rng.choice(list(self._links.by_peer.values()))
         if announcer is not None:
             self._sync.ask(announcer.peer, now, self._config.graft_timeout)
 
     def ask_for_rows(self, link: Link, now: float, effects: list[Effect]) -> None:
-        """Ask for the next messages that the peer of `link` has by its digests, if it is time."""
-        pieces = self._wants.draw(link.peer, now)
-        for key, run, since in pieces:
+        """Graft the next page of messages from the peer's digests, if pacing allows."""
+        requests = self._wants.draw(link.peer, now)
+        for key, span, since in requests:
             stream = self._streams.by_key.get(key)
             due = self.wait_until(key[0], link.peer, since, now)
-            if stream is not None and run[0] < stream.seen.highest:
-                # The parent has pushed later messages already, so it will not push these.
+            if stream is not None and span[0] < stream.seen.highest:
+                # Later messages have already arrived, so no push is coming for these.
                 due = now
-            self._missing.announce(key, run, link.peer, hop=DIGEST, due=due, now=now)
-        if pieces:
+            self._missing.announce(key, span, link.peer, hop=DIGEST, due=due, now=now)
+        if requests:
             self.ask_due(now, effects)
 
     def on_refused(
-        self, link: Link, message: GraftRefused, now: float, effects: list[Effect]
+        self, link: Link, frame: GraftRefused, now: float, effects: list[Effect]
     ) -> None:
-        """The peer of `link` does not serve these ranges, or takes no more children."""
+        """Handle a graft rejection: the peer is busy, lacks the ranges or is at its child limit."""
         self._counters.grafts_refused += 1
-        key = (message.origin, message.epoch)
-        origin = self._streams.origins.get(message.origin)
-        if message.reason is RefusedReason.FULL:
+        key = (frame.origin, frame.epoch)
+        origin = self._streams.origins.get(frame.origin)
+        if frame.reason is RefusedReason.FULL:
             if origin is not None:
                 origin.full |= link.bit
                 origin.full_at = now
-        elif message.reason is RefusedReason.BUSY:
-            claims = [self._missing.busy(key, *run, link.peer, now) for run in message.ranges]
-            if any(claims):
+        elif frame.reason is RefusedReason.BUSY:
+            from_digest = [self._missing.busy(key, *span, link.peer, now) for span in frame.ranges]
+            if any(from_digest):
                 self._wants.busy(link.peer, now)
         else:
-            for run in message.ranges:
-                for gone in self._missing.gone(key, *run, link.peer, now):
+            for span in frame.ranges:
+                for gone in self._missing.gone(key, *span, link.peer, now):
                     self._wants.gone(link.peer, key, gone, now)
         if (
-            message.reason is not RefusedReason.GONE
+            frame.reason is not RefusedReason.GONE
             and origin is not None
             and origin.parent is link
             and origin.pushed_at < origin.promoted_at
         ):
-            # It does not push, so it is no parent, and another may be asked at once.
+            # The new parent declined to push, so allow grafting another one immediately.
             origin.parent = None
             origin.promoted_at = -inf
         if self._missing.by_stream:
@@ -268,13 +259,13 @@ class Grafting:
         if self._wants.has_any(link.peer):
             self.ask_for_rows(link, now, effects)
 
-    # --- asking for pushes ----------------------------------------------------------------------
+    # --- grafting a new parent --------------------------------------------------------------------
 
     def _may_ask_to_push(self, gap: Gap, origin: Origin | None, link: Link, now: float) -> bool:
-        """Whether to ask `link` for pushes as well.
+        """Return whether this graft should also ask `link` to become the parent.
 
-        This happens at most once per origin and graft_timeout, and not for messages out of a
-        digest, which are old. A peer in another zone is asked when it is this node's turn.
+        This is allowed once per origin and `graft_timeout`, and never for ranges from a digest,
+        which are old. Cross-zone peers are subject to `_cross_zone_graft_at`.
         """
         if gap.announcers[link.peer] == DIGEST or gap.key[0] == self._me or link.demoted:
             return False
@@ -282,15 +273,15 @@ class Grafting:
         if link.far and now < self._turn_at(gap.key[0], parent, gap.since):
             return False
         if origin is None:
-            hoped = self._streams.hoped.get(gap.key[0])
-            return hoped is None or now - hoped[0] >= self._config.graft_timeout
+            pending = self._streams.hoped.get(gap.key[0])
+            return pending is None or now - pending[0] >= self._config.graft_timeout
         if now - origin.promoted_at < self._config.graft_timeout:
             return False
         if origin.full & link.bit:
             if now - origin.full_at < FULL_S:
                 return False
             origin.full = 0
-        # A parent that went on pushing after this was announced has not failed.
+        # A parent that has pushed since the announcement is still healthy.
         return parent is None or parent is link or origin.pushed_at < gap.since
 
     def _ask_to_push(
@@ -305,27 +296,27 @@ class Grafting:
             origin.promoted_at = now
             self._trees.become_child(origin, link, effects)
             return
-        # Nothing of this origin has come yet; it may not even exist.
-        hoped = self._streams.hoped
-        while hoped:
-            oldest = next(iter(hoped))
-            if now - hoped[oldest][0] < max(self._config.graft_timeout, GREETING_S):
+        # No bundle from this origin has arrived yet; it may not even exist.
+        pending = self._streams.hoped
+        while pending:
+            oldest = next(iter(pending))
+            if now - pending[oldest][0] < max(self._config.graft_timeout, GREETING_S):
                 break
-            del hoped[oldest]
-        hoped.pop(key, None)
-        hoped[key] = (now, link.peer)
+            del pending[oldest]
+        pending.pop(key, None)
+        pending[key] = (now, link.peer)
 
     def adopt(
         self, orphans: Collection[Origin], lost: Link, now: float, effects: list[Effect]
     ) -> None:
-        """`lost` was the parent of these origins: ask the best other link to push them.
+        """Graft a new parent for each origin that was orphaned by the link `lost`.
 
-        A link to which this node pushes an origin is not asked for it. Links into the zone of
-        `lost` are best: the rest of our own zone has the origin from elsewhere, or from this node.
+        Children are not eligible. Links to the zone of `lost` are preferred, because the rest of
+        the local zone gets the origin from elsewhere or from this node.
         """
-        asks = Asks(self._counters)
-        late = [o for o in orphans if o.epochs and now - o.heard_at <= ORIGIN_IDLE_S]
-        late.sort(key=lambda origin: -origin.heard_at)
+        batch = Asks(self._counters)
+        active = [o for o in orphans if o.epochs and now - o.heard_at <= ORIGIN_IDLE_S]
+        active.sort(key=lambda origin: -origin.heard_at)
         ranked = sorted(
             (link for link in self._links.by_peer.values() if not link.demoted),
             key=lambda link: (
@@ -335,12 +326,12 @@ class Grafting:
                 link.crossing_s,
             ),
         )
-        for origin in late[:ORPHANS_MAX]:
+        for origin in active[:ORPHANS_MAX]:
             for link in ranked:
                 if not (origin.pushes | origin.full) & link.bit:
                     origin.promoted_at = now
                     origin.settling = max(origin.settling, TORN_BUNDLES)
                     self._trees.become_child(origin, link, effects)
-                    asks.add(link.peer, (origin.key, max(origin.epochs)), None, push=True)
+                    batch.add(link.peer, (origin.key, max(origin.epochs)), None, push=True)
                     break
-        self.ask_due(now, effects, asks)
+        self.ask_due(now, effects, batch)

@@ -1,8 +1,7 @@
-"""Which links still need an announcement, and of which bundles. Sends nothing itself.
+"""The queue of pending IHAVE announcements (Plumtree's lazy queue).
 
-A bundle is entered when it is delivered, with one bit for each link that needs an announcement of
-it. The bit stays until the announcement leaves, or until the peer shows that it has the bundle.
-Nothing else clears it: changes of the tree do not.
+A delivered bundle is queued with one bit for each link that needs an IHAVE. The bit is cleared when
+the IHAVE is sent or the peer is known to have the bundle, but never by a change to the tree.
 """
 
 from collections.abc import Sequence
@@ -13,18 +12,18 @@ from plumtree_quic.messages import Announcement
 from plumtree_quic.proto.broadcast.missing import StreamKey
 
 Frames = dict[int, tuple[Announcement, ...]]
-"""The announcements of each link, by its bit."""
+"""Announcements keyed by link bit."""
 
-# Into how many pieces the entries of one stream may be cut by peers that have parts of them.
+# Limit on how far partial overlaps may fragment one stream's entries.
 PIECES_MAX = 64
 
 
 @attrs.define(eq=False)
 class Owed:
-    """The links in `mask` need an announcement of first .. last, which came over `hop` links.
+    """A range of messages, received after `hop` hops, to announce on the links in `mask`.
 
-    at: when the first of these bundles was delivered, or later if they were put off. own: the list
-    of the stream's entries.
+    `queued_at` is the delivery time of the first bundle, plus any deferral. `siblings` is the
+    stream's list of entries, including this one.
     """
 
     key: StreamKey
@@ -38,54 +37,54 @@ class Owed:
 
 
 class OwedAnnouncements:
-    """All entries of a node, in the order of their delivery.
+    """All pending IHAVEs, in delivery order.
 
-    Each stream keeps a list of its own entries and passes it in, so that nothing is searched.
+    Each stream also keeps a list of its own entries, which callers pass in to avoid a search.
     """
 
     def __init__(self) -> None:
         self._entries: list[Owed] = []
 
     def __len__(self) -> int:
-        """Return the number of entries; one covers bundles that follow each other."""
+        """Return the number of entries, each covering a range of bundles."""
         return len(self._entries)
 
     def add(
         self,
-        own: list[Owed],
+        pending: list[Owed],
         key: StreamKey,
         first: int,
         last: int,
         hop: int,
         mask: int,
-        at: float,
+        queued_at: float,
         *,
         is_put_off: bool = False,
     ) -> bool:
-        """first .. last was delivered. Returns whether that took a new entry."""
-        if own:
-            entry = own[-1]
+        """Queue a range. Return True for a new entry, or False if it extends the last one."""
+        if pending:
+            entry = pending[-1]
             if (
                 entry.last + 1 == first
                 and entry.mask == mask
                 and entry.hop == hop
-                and entry.at <= at
+                and entry.at <= queued_at
             ):
                 entry.last = last
                 return False
-        entry = Owed(key, first, last, hop, mask, at, own, is_put_off)
-        own.append(entry)
+        entry = Owed(key, first, last, hop, mask, queued_at, pending, is_put_off)
+        pending.append(entry)
         self._entries.append(entry)
         return True
 
-    def settle(self, own: list[Owed], bit: int, first: int, last: int) -> None:
-        """The peer of link `bit` has first .. last: it needs no announcement of that."""
-        for entry in tuple(own):
+    def settle(self, pending: list[Owed], bit: int, first: int, last: int) -> None:
+        """Cancel the IHAVE for a range that the peer on link `bit` already has."""
+        for entry in tuple(pending):
             if not entry.mask & bit or entry.first > last or entry.last < first:
                 continue
-            cuts = entry.first < first or entry.last > last
-            if cuts and len(own) >= PIECES_MAX:
-                # One announcement too many is harmless; an endless list is not.
+            needs_split = entry.first < first or entry.last > last
+            if needs_split and len(pending) >= PIECES_MAX:
+                # A redundant IHAVE is harmless; an unbounded list is not.
                 continue
             if entry.first < first:
                 self._split(entry, bit, entry.first, first - 1)
@@ -94,94 +93,94 @@ class OwedAnnouncements:
             entry.mask &= ~bit
 
     def _split(self, entry: Owed, bit: int, first: int, last: int) -> None:
-        rest = attrs.evolve(entry, first=first, last=last, mask=bit)
-        # Not at the end, where `add` looks for the entry that the next bundle continues.
-        entry.own.insert(0, rest)
-        self._entries.append(rest)
+        remainder = attrs.evolve(entry, first=first, last=last, mask=bit)
+        # Insert at the front, because `add` tries to extend the last entry.
+        entry.own.insert(0, remainder)
+        self._entries.append(remainder)
 
     def put_off(
-        self, own: list[Owed], first: int, last: int, by_s: float, next_at: float | None
+        self, pending: list[Owed], first: int, last: int, delay_s: float, next_at: float | None
     ) -> None:
-        """first .. last can wait for `by_s` longer, unless it was put off before.
+        """Defer a range by `delay_s`, unless it has been deferred before.
 
-        next_at: when the bundle that follows was delivered, if that is known.
+        `next_at` is the delivery time of the following bundle, if known.
         """
-        for entry in tuple(own):
+        for entry in tuple(pending):
             if entry.is_put_off or entry.last < first or entry.first > last:
                 continue
-            if len(own) >= PIECES_MAX:
+            if len(pending) >= PIECES_MAX:
                 return
             if entry.first < first:
                 self._split(entry, entry.mask, entry.first, first - 1)
                 entry.first = first
             if entry.last > last:
-                rest = attrs.evolve(entry, first=last + 1, at=next_at or entry.at)
-                # Behind it, for the next bundle may continue it.
-                own.insert(own.index(entry) + 1, rest)
-                self._entries.append(rest)
+                remainder = attrs.evolve(entry, first=last + 1, at=next_at or entry.at)
+                # Insert after `entry`, so that the next bundle can extend it.
+                pending.insert(pending.index(entry) + 1, remainder)
+                self._entries.append(remainder)
                 entry.last = last
-            entry.at += by_s
+            entry.at += delay_s
             entry.is_put_off = True
 
     def forget_link(self, bit: int) -> None:
-        """The link is down, and its bit may become another's."""
+        """Clear the bit of a closed link, so that it can be reused."""
         for entry in self._entries:
             entry.mask &= ~bit
 
-    def forget(self, own: list[Owed]) -> None:
-        """The stream is closed."""
-        for entry in own:
+    def forget(self, pending: list[Owed]) -> None:
+        """Cancel all entries of a closed stream."""
+        for entry in pending:
             entry.mask = 0
 
-    def waiting_since(self, before: float) -> int:
-        """The links, a bit each, with an entry from `before` or earlier."""
+    def waiting_since(self, cutoff: float) -> int:
+        """Return the bitmask of links with an entry queued at or before `cutoff`."""
         links = 0
         for entry in self._entries:
-            if entry.at <= before:
+            if entry.at <= cutoff:
                 links |= entry.mask
         return links
 
     def oldest(self) -> float | None:
-        """When the first bundle was delivered that a link still needs an announcement of."""
+        """Return the earliest `queued_at` among pending entries."""
         return min((entry.at for entry in self._entries if entry.mask), default=None)
 
     def take(self, links: int) -> Frames:
-        """Take out all announcements for these links."""
-        taken = [entry for entry in self._entries if entry.mask & links]
-        # Pieces of one run stand in any order.
-        taken.sort(key=_first)
+        """Remove and return all announcements for the links in a bitmask."""
+        selected = [entry for entry in self._entries if entry.mask & links]
+        # Splitting can leave fragments out of order.
+        selected.sort(key=_first)
         common, union = links, 0
-        for entry in taken:
+        for entry in selected:
             common &= entry.mask
             union |= entry.mask
         union &= links
-        # Most links need the same: it is made once for all of them.
-        shared = _announcements(taken) if common else ()
-        out: Frames = {}
+        # Most links need the same announcements, so build those once.
+        shared = _announcements(selected) if common else ()
+        result: Frames = {}
         while union:
             bit = union & -union
             union ^= bit
             if common & bit:
-                out[bit] = shared
+                result[bit] = shared
             else:
-                out[bit] = _announcements([each for each in taken if each.mask & bit])
-        for entry in taken:
+                result[bit] = _announcements([item for item in selected if item.mask & bit])
+        for entry in selected:
             entry.mask &= ~links
         self._drop_empty()
-        return out
+        return result
 
     def _drop_empty(self) -> None:
-        kept = [entry for entry in self._entries if entry.mask]
-        if len(kept) == len(self._entries):
+        remaining = [entry for entry in self._entries if entry.mask]
+        if len(remaining) == len(self._entries):
             return
-        if not kept:
+        if not remaining:
             for entry in self._entries:
                 entry.own.clear()
         else:
             for entry in self._entries:
                 if not entry.mask:
                     entry.own.remove(entry)
-        self._entries = kept
+        self._entries = remaining
 
 
 def _first(entry: Owed) -> int:
@@ -189,19 +188,20 @@ def _first(entry: Owed) -> int:
 
 
 def _announcements(entries: Sequence[Owed]) -> tuple[Announcement, ...]:
-    """One for each run of bundles that follow each other and came over equally many links."""
-    runs: list[tuple[StreamKey, int, int, int]] = []
-    # Where the last run of each stream stands.
-    places: dict[StreamKey, int] = {}
+    """Merge adjacent entries with equal hop counts into announcements."""
+    ranges: list[tuple[StreamKey, int, int, int]] = []
+    # Index of each stream's latest range.
+    indexes: dict[StreamKey, int] = {}
     for entry in entries:
-        place = places.get(entry.key)
-        if place is not None:
-            key, first, last, hop = runs[place]
+        index = indexes.get(entry.key)
+        if index is not None:
+            key, first, last, hop = ranges[index]
             if last + 1 == entry.first and hop == entry.hop:
-                runs[place] = (key, first, entry.last, hop)
+                ranges[index] = (key, first, entry.last, hop)
                 continue
-        places[entry.key] = len(runs)
-        runs.append((entry.key, entry.first, entry.last, entry.hop))
+        indexes[entry.key] = len(ranges)
+        ranges.append((entry.key, entry.first, entry.last, entry.hop))
     return tuple(
-        Announcement(origin, epoch, first, last, hop) for (origin, epoch), first, last, hop in runs
+        Announcement(origin, epoch, first, last, hop)
+        for (origin, epoch), first, last, hop in ranges
     )

@@ -1,22 +1,20 @@
-"""When each link gets its announcements: some soon, all others in later, larger batches.
+"""Lazy push: batching and timing of IHAVE announcements.
 
-In a full mesh one peer pushes a bundle to a member, and every other peer owes it an announcement.
-One announcement is enough to repair a lost push. If all peers announced each bundle within
-`ihave_interval`, most packets of a cluster with few messages would be announcements and their
-acknowledgements. Therefore only these links get an announcement within `ihave_interval`:
+In a full mesh, one peer pushes a bundle to a member and all others announce it, although one IHAVE
+is enough to repair a lost push. If all of them did so within `ihave_interval`, IHAVEs and their
+acks would dominate the traffic of a quiet cluster. So only these IHAVEs are sent that soon:
 
-- the soon links: outside of a full mesh all links within the own zone, for there an announcement
-  may have to pass several nodes;
-- links whose peers may have no other source, for example because a push to them had no room;
-- all links, once a member or a path may have failed (`hurry`).
+- those on urgent links: all same-zone links of a partial mesh, where repairs can span several hops;
+- those to peers that may have no other source, for example because their link was congested;
+- all of them after a suspected member or path failure (`expedite`).
 
-All other links wait up to LATE_INTERVALS times as long. Most of their peers announce the same
-bundles to this node in the meantime, and then need no frame.
+The rest go in a late batch, which waits up to LATE_INTERVALS times as long. By then most peers have
+announced the same bundles to this node and need no IHAVE.
 
-In a full mesh a node announces a bundle to all members except its own children. So one announcement
-is enough, and the other members put theirs off for PUT_OFF_WAITS more waits. Then they announce the
-bundle only to members that have still not shown that they have it. Nodes with children wait longer
-than the others, because their children need the announcement of another node.
+In a full mesh, one node's IHAVE reaches every member except its children. The other members
+therefore defer theirs by DEFER_INTERVALS late intervals, and then notify only peers that still seem
+to lack the bundle. Relays wait longer than leaves, because their children need an IHAVE from
+another node.
 """
 
 from math import inf
@@ -26,44 +24,38 @@ from plumtree_quic.config import PlumtreeConfig
 from plumtree_quic.proto.broadcast.ihave_queue import Frames, Owed, OwedAnnouncements
 from plumtree_quic.proto.broadcast.missing import StreamKey
 
-# A batch waits for a random part of its interval, between these two. Both ends of a link get a
-# bundle within milliseconds. If both waited equally long, both would announce it to each other;
-# so the announcement of one end mostly makes that of the other needless. A late batch has the same
-# time for that in a smaller part of its longer interval.
+# Batch delay, as a (min, max) fraction of the interval. Both ends of a link get a bundle within
+# milliseconds; with jitter, the first IHAVE usually suppresses the other. The late interval is
+# longer, so a narrower range gives the same spread.
 SOON_SHARES, LATE_SHARES = (0.5, 1.0), (0.7, 0.95)
-# The same in a full mesh: for nodes without children, and for nodes with children.
+# Late batch delay in a full mesh, for nodes without and with children.
 LEAF_SHARES, RELAY_SHARES = (0.5, 0.65), (0.65, 0.8)
-# Links that can wait do so for so many `ihave_interval`. A guess.
+# The late interval as a multiple of `ihave_interval`. Not tuned.
 LATE_INTERVALS = 4
-# For how many such waits a node puts off an announcement that another member has made. A guess.
+# Late intervals by which to defer an IHAVE that another member has already sent. Not tuned.
 PUT_OFF_WAITS = 10
 
 
 def late_within_s(config: PlumtreeConfig) -> float:
-    """Within this time after its delivery a bundle is announced to every member that needs it.
+    """Return the maximum delay before a bundle is announced to the members that need it.
 
-    LATE_INTERVALS, but at most one `graft_timeout` more than `ihave_interval`: an even later
-    announcement would double the time of a repair.
+    It is capped at `ihave_interval + graft_timeout`, beyond which repair time would double.
     """
     late_s = LATE_INTERVALS * config.ihave_interval
     return min(late_s, config.ihave_interval + config.graft_timeout)
 
 
 def announced_within_s(config: PlumtreeConfig) -> float:
-    """Within this time a bundle is announced on every link whose peer seems to lack it."""
+    """Return the maximum delay of any IHAVE, including a deferred one."""
     return (PUT_OFF_WAITS + 2) * late_within_s(config)
 
 
 class Announcer:
-    """The announcements of one node. Sets of links are bits, as in links.py.
-
-    Args:
-        config: see PlumtreeConfig.
-        rng: draws how long batches wait.
+    """Schedules urgent and late IHAVE batches. Link sets are bitmasks (see links.py).
 
     Attributes:
-        soon_links: see above.
-        is_mesh: every member is linked with every other.
+        urgent_links: links that always get their IHAVEs within `ihave_interval`.
+        is_mesh: whether the overlay is a full mesh.
     """
 
     def __init__(self, config: PlumtreeConfig, rng: Random) -> None:
@@ -74,23 +66,22 @@ class Announcer:
         self._owed = OwedAnnouncements()
         self.soon_links = 0
         self.is_mesh = False
-        # Whether any bundle that waits was pushed to a child.
+        # Whether any queued bundle was also pushed to a child.
         self._relays = False
-        # The links that get all their announcements at `_soon_at`, and how many entries were made
-        # since the last such batch.
+        # The links to flush at `_urgent_at`, and the entries queued since the last such flush.
         self._soon_batch = 0
         self._soon_entries = 0
         self._soon_at = inf
         self._late_at = inf
 
     def __len__(self) -> int:
-        """Return how many announcements wait; one covers bundles that follow each other."""
+        """Return the number of queued entries, each covering a range of bundles."""
         return len(self._owed)
 
     # --- links ----------------------------------------------------------------------------------
 
     def forget_link(self, bit: int) -> None:
-        """The link is down."""
+        """Drop the IHAVEs queued for a closed link."""
         self._owed.forget_link(bit)
         self._soon_batch &= ~bit
 
@@ -98,7 +89,7 @@ class Announcer:
 
     def add(
         self,
-        own: list[Owed],
+        pending: list[Owed],
         key: StreamKey,
         first: int,
         last: int,
@@ -110,22 +101,23 @@ class Announcer:
         is_pushed: bool = False,
         is_announced: bool = False,
     ) -> bool:
-        """first .. last was delivered, and `links` need an announcement of it.
+        """Queue an IHAVE for `links`, and return whether the urgent batch is full.
 
-        soon: those of them that need it within `ihave_interval`, whether they are soon links or
-        not. is_pushed: this node pushes it to children. is_announced: a peer has announced it.
-        Returns whether the batch for the soon links is full: then `take_soon` is due.
+        Args:
+            urgent: links that need it within `ihave_interval`, in addition to `urgent_links`.
+            is_pushed: whether this node also pushes the bundle to children.
+            is_announced: whether a peer has already announced it.
         """
-        put_off = is_announced and self.is_mesh
-        at = now + PUT_OFF_WAITS * self._late_s if put_off else now
-        if self._owed.add(own, key, first, last, hop, links, at, is_put_off=put_off):
+        is_deferred = is_announced and self.is_mesh
+        queued_at = now + PUT_OFF_WAITS * self._late_s if is_deferred else now
+        if self._owed.add(pending, key, first, last, hop, links, queued_at, is_put_off=is_deferred):
             self._soon_entries += 1
         soon |= links & self.soon_links
         if soon:
             self._let_soon(soon, now)
         self._relays |= is_pushed
-        if links != soon and self._late_at > at + self._late_s:
-            self._late_at = at + self._draw_late()
+        if links != soon and self._late_at > queued_at + self._late_s:
+            self._late_at = queued_at + self._draw_late()
         return soon != 0 and self._soon_entries >= self._batch_size
 
     def _let_soon(self, links: int, now: float) -> None:
@@ -134,50 +126,50 @@ class Announcer:
             self._soon_at = now + self._rng.uniform(*SOON_SHARES) * self._soon_s
 
     def _draw_late(self) -> float:
-        shares = LATE_SHARES
+        jitter = LATE_SHARES
         if self.is_mesh:
-            shares = RELAY_SHARES if self._relays else LEAF_SHARES
-        return self._rng.uniform(*shares) * self._late_s
+            jitter = RELAY_SHARES if self._relays else LEAF_SHARES
+        return self._rng.uniform(*jitter) * self._late_s
 
     def _plan_late(self) -> None:
         oldest_at = self._owed.oldest()
         self._late_at = inf if oldest_at is None else oldest_at + self._draw_late()
 
-    def settle(self, own: list[Owed], bit: int, first: int, last: int) -> None:
-        """The peer of link `bit` has first .. last."""
-        self._owed.settle(own, bit, first, last)
+    def settle(self, pending: list[Owed], bit: int, first: int, last: int) -> None:
+        """Cancel the IHAVE for a range that the peer on link `bit` already has."""
+        self._owed.settle(pending, bit, first, last)
 
-    def put_off(self, own: list[Owed], first: int, last: int, next_at: float | None) -> None:
-        """Another member of the mesh has announced first .. last.
+    def put_off(self, pending: list[Owed], first: int, last: int, next_at: float | None) -> None:
+        """Defer the IHAVE for a range that another member of the mesh has announced.
 
-        next_at: when the bundle that follows was delivered, if that is known.
+        `next_at` is the delivery time of the following bundle, if known.
         """
-        self._owed.put_off(own, first, last, PUT_OFF_WAITS * self._late_s, next_at)
+        self._owed.put_off(pending, first, last, PUT_OFF_WAITS * self._late_s, next_at)
         self._plan_late()
 
-    def forget(self, own: list[Owed]) -> None:
-        """The stream is closed."""
-        self._owed.forget(own)
+    def forget(self, pending: list[Owed]) -> None:
+        """Drop the IHAVEs queued for a closed stream."""
+        self._owed.forget(pending)
 
-    # --- time -----------------------------------------------------------------------------------
+    # --- timers -----------------------------------------------------------------------------------
 
     def next_deadline(self) -> float:
-        """When `take_due` may have something; inf when nothing waits."""
+        """Return when `pop_due` should next be called, or inf if idle."""
         return self._soon_at if self._soon_at < self._late_at else self._late_at
 
     def hurry(self, now: float) -> None:
-        """A member or a path may have failed: announce everything that waits soon, to all links."""
+        """Move all queued IHAVEs into the urgent batch, after a suspected failure."""
         links = self._owed.waiting_since(inf)
         if links:
             self._let_soon(links, now)
 
     def take_due(self, now: float) -> Frames:
-        """What is to leave now."""
+        """Remove and return the IHAVEs that are due."""
         links = self._close_soon_batch() if self._soon_at <= now else 0
         if self._late_at > now:
             return self._owed.take(links)
-        # Leave out links that wait for new bundles only. Their peers have announced the older ones,
-        # and may be first again.
+        # Skip links with only recent entries. Their peers announced the older bundles first, and
+        # may do so again.
         shortest, _ = LEAF_SHARES if self.is_mesh else LATE_SHARES
         links |= self._owed.waiting_since(now - shortest * self._late_s)
         frames = self._owed.take(links)
@@ -186,7 +178,7 @@ class Announcer:
         return frames
 
     def take_soon(self) -> Frames:
-        """All that waits for the links of the soon batch, whether its time has come or not."""
+        """Remove and return the urgent batch, due or not."""
         return self._owed.take(self._close_soon_batch())
 
     def _close_soon_batch(self) -> int:
@@ -195,5 +187,5 @@ class Announcer:
         return links
 
     def take(self, bit: int) -> Frames:
-        """All that waits for link `bit`, whether its time has come or not."""
+        """Remove and return all IHAVEs for link `bit`, due or not."""
         return self._owed.take(bit)

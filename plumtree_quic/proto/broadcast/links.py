@@ -1,6 +1,6 @@
-"""The links that are up, as the broadcast trees see them: what each is like, and sets of them.
+"""Per-link state for the broadcast trees: zone, latency, congestion and graft rate limit.
 
-Each link has one bit. A set of links is an integer with their bits.
+Each link is assigned one bit, so a set of links is a bitmask.
 """
 
 from collections.abc import Sequence
@@ -17,17 +17,20 @@ from plumtree_quic.rates import TokenBucket
 
 @attrs.define(eq=False)
 class Link:
-    """One link.
+    """A link to a neighbor, as seen by Plumtree.
 
-    far: the peer is in another zone than this node. heard_at: when something fresh last came;
-    spoke_at: when the last message came.
-    grafts: how many grafts of the peer are answered. crossing_s: how long a frame takes, lost
-    packets included. silent_after_s: how long the link may stay quiet before it counts as silent.
-    origins_pushed: how many origins this node pushes there. failures: grafts in a row that the peer
-    did not answer. demoted: the peer never becomes a parent. lag_s, lag_deviation_s: how much later
-    than announcements its pushes come; lag_at: when one last did. pushed_at: when the peer, as a
-    parent, last pushed something new. served_to: the stream and the last number that it got as an
-    answer to a graft.
+    Attributes:
+        cross_zone: whether the peer is in another zone.
+        last_active_at, last_frame_at: time of the last liveness signal and broadcast frame.
+        graft_bucket: rate limit for the peer's grafts.
+        latency_s: one-way frame latency, including retransmissions.
+        silent_after_s: idle time after which the link counts as silent.
+        origins_pushed: number of origins for which the link is eager.
+        failures: consecutive grafts that the peer left unanswered.
+        demoted: whether the peer is barred from becoming a parent.
+        lag_s, lag_deviation_s: how far its pushes trail IHAVEs, last sampled at `lag_at`.
+        pushed_at: when the peer last pushed a new bundle as a parent.
+        repair_cursor: stream and end of the last range that was repaired for the peer.
     """
 
     peer: NodeId
@@ -51,21 +54,20 @@ class Link:
 
     @property
     def is_eager(self) -> bool:
-        """Whether this node pushes at least one origin there."""
+        """Whether at least one origin is pushed on this link."""
         return self.origins_pushed > 0
 
 
 class Links:
-    """All links of one node.
+    """The links that are currently up.
 
     Attributes:
-        by_peer: the links in the order in which they came up.
-        all, far: the bits of all links, and of those into other zones.
-        congested, bulk_congested: the links without room for pushes, and those without room for
-            pieces of large messages.
-        protected: peers that may always become children, whatever max_eager_peers says.
-        is_mesh: every member is linked with every other.
-        zone_members: how many members the zone of this node has, itself included.
+        by_peer: the links, oldest first.
+        all, cross_zone: bitmasks of all links and of those to other zones.
+        congested, bulk_congested: bitmasks of links whose gossip or bulk lane is full.
+        protected: peers that are exempt from `max_eager_peers`.
+        is_mesh: whether the overlay is a full mesh.
+        zone_members: size of the local zone, including this node.
     """
 
     def __init__(self, config: PlumtreeConfig) -> None:
@@ -82,23 +84,23 @@ class Links:
 
     @property
     def near(self) -> int:
-        """The bits of the links within the zone of this node."""
+        """Bitmask of the links within the local zone."""
         return self.all & ~self.far
 
     def add(self, peer: NodeId, zone: str, now: float) -> Link:
-        """A link came up."""
+        """Register a new link and assign it a bit."""
         config = self._config
-        grafts = TokenBucket(
+        graft_bucket = TokenBucket(
             config.graft_rate_limit_per_second, float(config.graft_rate_limit_burst)
         )
         bit = self._free_bits.pop() if self._free_bits else 1 << len(self.by_peer)
-        link = self.by_peer[peer] = Link(peer, bit, zone, zone != config.zone, now, grafts)
+        link = self.by_peer[peer] = Link(peer, bit, zone, zone != config.zone, now, graft_bucket)
         self.all |= bit
         self.far |= bit if link.far else 0
         return link
 
     def remove(self, peer: NodeId) -> Link | None:
-        """A link went down; the next one gets its bit. Returns None if there was none."""
+        """Remove and return the link to `peer`, if any. Its bit will be reused."""
         link = self.by_peer.pop(peer, None)
         if link is not None:
             keep = ~link.bit
@@ -110,7 +112,7 @@ class Links:
         return link
 
     def move(self, peer: NodeId, zone: str) -> None:
-        """The newest record of `peer` names this zone."""
+        """Update the zone of `peer` from its latest record."""
         link = self.by_peer.get(peer)
         if link is not None and link.zone != zone:
             link.zone, link.far = zone, zone != self._config.zone
@@ -122,20 +124,20 @@ class Links:
         now: float,
         rtt_s: float,
         silent_after_s: float,
-        crossing_s: float | None = None,
+        latency_s: float | None = None,
     ) -> None:
-        """Something fresh came from `peer`. crossing_s: half a round trip unless given."""
+        """Record a liveness signal from `peer`. `latency_s` defaults to half the RTT."""
         link = self.by_peer.get(peer)
         if link is not None:
             link.heard_at = now
             link.rtt_s = rtt_s
-            link.crossing_s = rtt_s / 2 if crossing_s is None else crossing_s
+            link.crossing_s = rtt_s / 2 if latency_s is None else latency_s
             link.silent_after_s = silent_after_s
 
     def mark_full(self, peer: NodeId, lane: Lane = Lane.GOSSIP) -> None:
-        """The link to `peer` has no room for pushes on this lane: announce bundles there instead.
+        """Mark a lane as congested, so that the link gets IHAVEs instead of pushes.
 
-        Pieces of large messages are pushed only where small messages have room as well.
+        Chunks are pushed only if neither the bulk nor the gossip lane is congested.
         """
         link = self.by_peer.get(peer)
         if link is not None and lane is Lane.BULK:
@@ -144,7 +146,7 @@ class Links:
             self.congested |= link.bit
 
     def mark_drained(self, peer: NodeId, lane: Lane = Lane.GOSSIP) -> None:
-        """The link to `peer` has room for pushes on this lane again."""
+        """Mark a lane as writable again."""
         link = self.by_peer.get(peer)
         if link is not None and lane is Lane.BULK:
             self.bulk_congested &= ~link.bit
@@ -152,9 +154,9 @@ class Links:
             self.congested &= ~link.bit
 
     def longest_round_trip_s(self) -> float:
-        """The round trip to the neighbour that is farthest away; 0 if none is known yet."""
+        """Return the highest RTT to any neighbor, or 0 if none is known."""
         return max((link.rtt_s for link in self.by_peer.values()), default=0.0)
 
-    def in_set(self, bits: int) -> Sequence[Link]:
-        """The links of a set."""
-        return [link for link in self.by_peer.values() if link.bit & bits]
+    def in_set(self, mask: int) -> Sequence[Link]:
+        """Return the links in a bitmask."""
+        return [link for link in self.by_peer.values() if link.bit & mask]

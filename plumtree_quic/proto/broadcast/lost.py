@@ -1,8 +1,8 @@
-"""Counts messages that passed while this node was away and that no peer offers any more.
+"""Counts lost messages: sequence gaps that no peer can repair anymore.
 
-A node that was cut off for longer than its peers keep messages sees that some are missing as soon
-as later ones come. An application that asks for no order would not notice. This module fetches
-nothing and closes no hole: a message that comes after all is delivered.
+A node that was partitioned for longer than its peers retain messages sees a gap once later messages
+arrive, but an unordered subscriber would never notice. This module only counts gaps and leaves them
+open, so a late message is still delivered.
 """
 
 from collections.abc import Callable, Mapping
@@ -25,64 +25,70 @@ class _Stream(Protocol):
 
 @attrs.define(eq=False)
 class Holes:
-    """Looks at all streams every `after_s` while messages come, and once after that.
+    """Scans all streams every `interval_s` while messages arrive, and once more afterward.
 
-    after_s: a hole counts if it is there for so long. look_at: when to look next, or inf. joins:
-    messages that are missing at the first look are older than this node, or its peers missed them.
+    Attributes:
+        interval_s: also the age at which a gap counts as lost.
+        check_at: time of the next scan, or inf.
+        is_joining: if set, the next scan ignores existing gaps, which predate this node or which
+            its peers have too.
     """
 
     after_s: float
     look_at: float = inf
     joins: bool = True
     _joined_at: float = inf
-    # Of streams with holes: the highest number at the last look, and how many were counted.
+    # For each stream with gaps: (highest sequence number, messages counted) at the last scan.
     _known: dict[StreamKey, tuple[int, int]] = attrs.field(factory=dict)
     _growing: set[StreamKey] = attrs.field(factory=set)
 
     def note_joined(self, now: float) -> None:
-        """The node knows what is older than itself."""
+        """Record when the join baseline was set."""
         self._joined_at = now
 
     def wake(self, now: float) -> None:
-        """The node has joined, or a message came `after_s` ago."""
+        """Schedule a scan. Called after the join, and `interval_s` after a message arrives."""
         if self.look_at == inf:
-            # If the first one came long after the join, earlier ones were missed, and are not old.
+            # If the first message arrives long after the join, the gaps before it are real losses.
             self.joins = self.joins and now - self._joined_at < 2 * self.after_s
             self.look_at = now + self.after_s
 
     def note_piece(self, key: StreamKey) -> None:
-        """A piece of a large message came. Its origin numbers all pieces before it sends them."""
+        """Record a chunk. Origins number all chunks before sending them, so gaps are expected."""
         self._growing.add(key)
 
     def look(
-        self, streams: Mapping[StreamKey, _Stream], awaited: Callable[[StreamKey], bool], now: float
+        self,
+        streams: Mapping[StreamKey, _Stream],
+        may_be_repaired: Callable[[StreamKey], bool],
+        now: float,
     ) -> int:
-        """Returns how many messages were missed. awaited: whether more of a stream may come."""
-        known: dict[StreamKey, tuple[int, int]] = {}
-        growing, self._growing = self._growing, set()
-        missed, is_settled = 0, True
+        """Return the number of newly lost messages, skipping streams that may be repaired."""
+        scanned: dict[StreamKey, tuple[int, int]] = {}
+        chunking, self._growing = self._growing, set()
+        missed, is_stable = 0, True
         for key, stream in streams.items():
             if not stream.seen.gaps:
                 continue
             highest, counted = self._known.get(key, (0, 0))
             if self.joins:
                 counted = _count(stream, stream.seen.highest)
-            elif key in growing or awaited(key):
-                is_settled = False
+            elif key in chunking or may_be_repaired(key):
+                is_stable = False
             else:
-                holes = _count(stream, highest)
-                missed += max(0, holes - counted)
-                counted = holes
-            is_settled = is_settled and highest == stream.seen.highest
-            known[key] = (stream.seen.highest, counted)
-        self._known, self.joins = known, False
-        self.look_at = inf if is_settled else now + self.after_s
+                total = _count(stream, highest)
+                missed += max(0, total - counted)
+                counted = total
+            is_stable = is_stable and highest == stream.seen.highest
+            scanned[key] = (stream.seen.highest, counted)
+        self._known, self.joins = scanned, False
+        self.look_at = inf if is_stable else now + self.after_s
         return missed
 
 
 def _count(stream: _Stream, highest: int) -> int:
-    """How many messages up to `highest` are missing that are not older than this node."""
+    """Count the missing messages up to `highest`, excluding history."""
     return sum(
-        last - first + 1 - sum(b - a + 1 for a, b in stream.past.within(first, last))
+        last - first + 1 - sum(high - low + 1 for low, high in stream.past.within(first, last))
         for first, last in stream.seen.missing(1, highest)
     )

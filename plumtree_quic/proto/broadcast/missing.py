@@ -1,6 +1,6 @@
-"""Messages that were announced and have not come: which peers have them, and which one was asked.
+"""Tracks messages that were announced but not received, with their announcers and graft timers.
 
-State and timers are per range, never per message. grafting.py decides which peer to ask, and when.
+State is kept per range, never per message. grafting.py decides which peer to graft, and when.
 """
 
 from bisect import bisect_left, insort
@@ -14,25 +14,28 @@ from plumtree_quic.messages import Range
 StreamKey = tuple[MemberKey, int]
 """(origin, epoch)."""
 
-# How many announced messages may be missing per peer; comparisons find the rest.
+# Maximum missing messages tracked from one peer's IHAVEs. Anti-entropy finds the rest.
 ANNOUNCED_IDS_MAX = 1_000
-# Stands in place of a hop count for a range out of a digest.
+# Sentinel hop count for a range learned from a digest.
 DIGEST = -1
-# The longest wait between two grafts, so that all of them fit into the time for which caches hold a
-# message. A guess.
+# Cap on the retry backoff, so that all retries happen while peers still cache the message. Not
+# tuned.
 WAIT_S_MAX = 4.0
-# Refusals of one answer come one by one. After this time the ranges are asked for elsewhere, all
-# together. A guess: a few turns of the loop.
+# BUSY rejections arrive one by one. Waiting a few event loop iterations lets their ranges be
+# retried in a single graft. Not tuned.
 BUSY_PAUSE_S = 0.02
 
 
 @attrs.define(eq=False)
 class Gap:
-    """A range of missing messages with the same history.
+    """A range of missing messages that share the same announcers and retry state.
 
-    announcers: the peers that announced it, and after how many hops (or DIGEST). asked: the peer
-    that was asked at asked_at and has not answered. asked_times: how often each peer was asked.
-    patient: the node still waits for a push, and has asked no peer.
+    Attributes:
+        since, due: when the range was first announced, and when its timer fires.
+        announcers: hop count (or DIGEST) for each peer that announced it.
+        graft_counts: number of grafts sent to each peer.
+        grafted_peer: target of the outstanding graft, sent at `grafted_at`.
+        awaiting_push: whether the node is still waiting for a push and has sent no graft.
     """
 
     key: StreamKey
@@ -58,13 +61,13 @@ def _first_of(gap: Gap) -> int:
 
 
 class Missing:
-    """All gaps of a node.
+    """All missing ranges, indexed by stream and by deadline.
 
     Args:
-        graft_timeout_s: the first wait for an answer; it doubles with each try.
+        graft_timeout_s: initial graft timeout; it doubles with each retry.
 
     Attributes:
-        by_stream: the gaps of each stream that has any, ascending. Only this class changes it.
+        by_stream: the sorted ranges of each stream that has any. Read-only for callers.
     """
 
     def __init__(self, graft_timeout_s: float) -> None:
@@ -81,112 +84,111 @@ class Missing:
         return sum(len(gaps) for gaps in self.by_stream.values())
 
     def gaps(self, key: StreamKey) -> list[Gap]:
-        """The gaps of one stream, ascending."""
+        """Return the missing ranges of one stream, in ascending order."""
         return list(self.by_stream.get(key, ()))
 
     def asked(self) -> int:
-        """How many ranges were asked for and have not come."""
+        """Return the number of ranges that are no longer waiting for a push."""
         return sum(1 for gaps in self.by_stream.values() for gap in gaps if not gap.patient)
 
     def announced_ids(self, peer: NodeId) -> int:
-        """How many messages are missing that `peer` has announced."""
+        """Return the number of missing messages announced in IHAVEs from `peer`."""
         return self._announced.get(peer, 0)
 
     def digest_ranges(self, peer: NodeId) -> int:
-        """How many ranges are missing out of digests of `peer`."""
+        """Return the number of missing ranges listed in digests from `peer`."""
         return self._from_digest.get(peer, 0)
 
     def digest_ids(self, peer: NodeId) -> int:
-        """How many messages are missing out of digests of `peer`."""
+        """Return the number of missing messages listed in digests from `peer`."""
         return self._digest_ids.get(peer, 0)
 
     def without(self, key: StreamKey, first: int, last: int) -> list[Range]:
-        """The parts of first .. last that are in no gap."""
-        out: list[Range] = []
+        """Return the parts of a range that are not tracked as missing."""
+        result: list[Range] = []
         for gap in self.by_stream.get(key, ()):
             if gap.last < first:
                 continue
             if gap.first > last:
                 break
             if gap.first > first:
-                out.append((first, gap.first - 1))
+                result.append((first, gap.first - 1))
             first = gap.last + 1
         if first <= last:
-            out.append((first, last))
-        return out
+            result.append((first, last))
+        return result
 
-    # --- changes --------------------------------------------------------------------------------
+    # --- updates ----------------------------------------------------------------------------------
 
     def announce(
-        self, key: StreamKey, run: Range, peer: NodeId, *, hop: int, due: float, now: float
+        self, key: StreamKey, span: Range, peer: NodeId, *, hop: int, due: float, now: float
     ) -> bool:
-        """`peer` has `run`, and this node has none of it; ask for it at `due`.
+        """Record that `peer` has the unseen range `span`, to be grafted at `due`.
 
-        Returns False if part of `run` was left out, because too much that `peer` announced is
-        missing.
+        Returns False if the range was truncated because `peer` reached ANNOUNCED_IDS_MAX.
         """
-        first, last = run
-        left = last - first + 1
+        first, last = span
+        budget = last - first + 1
         if hop != DIGEST:
-            left = min(left, ANNOUNCED_IDS_MAX - self._announced.get(peer, 0))
-            if left <= 0:
+            budget = min(budget, ANNOUNCED_IDS_MAX - self._announced.get(peer, 0))
+            if budget <= 0:
                 return False
         gaps = self.by_stream.get(key)
         if gaps is None:
             gaps = self.by_stream[key] = []
-        at = bisect_left(gaps, first, key=_last_of)
-        while first <= last and left > 0:
-            gap = gaps[at] if at < len(gaps) else None
+        index = bisect_left(gaps, first, key=_last_of)
+        while first <= last and budget > 0:
+            gap = gaps[index] if index < len(gaps) else None
             if gap is None or gap.first > first:
-                end = min(last, first + left - 1)
+                end = min(last, first + budget - 1)
                 if gap is not None:
                     end = min(end, gap.first - 1)
                 gap = Gap(key, first, end, now, due, {}, {}, patient=due > now)
-                gaps.insert(at, gap)
+                gaps.insert(index, gap)
                 self._push(gap)
                 self._add_announcer(gap, peer, hop)
-                left -= end - first + 1
+                budget -= end - first + 1
             elif peer not in gap.announcers:
                 if gap.first < first:
                     gap = self._split(gaps, gap, first)
-                    at += 1
-                end = min(last, gap.last, first + left - 1)
+                    index += 1
+                end = min(last, gap.last, first + budget - 1)
                 if end < gap.last:
                     self._split(gaps, gap, end + 1)
                 self._add_announcer(gap, peer, hop)
                 if gap.asked is None and due < gap.due:
                     gap.patient = gap.patient and due > now
                     self.schedule(gap, due)
-                left -= end - first + 1
+                budget -= end - first + 1
             first = gap.last + 1
-            at += 1
+            index += 1
         return first > last
 
     def since(self, key: StreamKey, seq: int) -> float | None:
-        """When the missing message `seq` was first announced; None if it is not missing."""
+        """Return when `seq` was first announced, or None if it is not missing."""
         gaps = self.by_stream.get(key)
         if gaps is None:
             return None
-        at = bisect_left(gaps, seq, key=_last_of)
-        return gaps[at].since if at < len(gaps) and gaps[at].first <= seq else None
+        index = bisect_left(gaps, seq, key=_last_of)
+        return gaps[index].since if index < len(gaps) and gaps[index].first <= seq else None
 
     def first_announcer(self, key: StreamKey, seq: int) -> NodeId | None:
-        """The first peer that announced the missing message `seq`; digests do not count."""
+        """Return the first peer to announce `seq`, or None if it was learned from a digest."""
         gaps = self.by_stream.get(key)
         if gaps is None:
             return None
-        at = bisect_left(gaps, seq, key=_last_of)
-        if at == len(gaps) or gaps[at].first > seq:
+        index = bisect_left(gaps, seq, key=_last_of)
+        if index == len(gaps) or gaps[index].first > seq:
             return None
-        peer, hop = next(iter(gaps[at].announcers.items()), (None, DIGEST))
+        peer, hop = next(iter(gaps[index].announcers.items()), (None, DIGEST))
         return peer if hop != DIGEST else None
 
     def fill(
-        self, key: StreamKey, first: int, last: int, now: float, by: NodeId | None = None
+        self, key: StreamKey, first: int, last: int, now: float, served_by: NodeId | None = None
     ) -> tuple[NodeId, ...]:
-        """first .. last has come. Returns the peers that had announced all of it.
+        """Mark a range as received, and return the peers that had announced all of it.
 
-        by: the peer that has served it. It gets more time for the rest of what it was asked for.
+        If `served_by` sent it as a repair, the timeout for the rest of its graft is extended.
         """
         gaps = self.by_stream.get(key)
         if gaps is None:
@@ -207,11 +209,11 @@ class Missing:
             high += 1
         if gaps[low].first < first:
             self._split(gaps, gaps[low], first)
-            self._progress(gaps[low], now, by)
+            self._progress(gaps[low], now, served_by)
             low += 1
             high += 1
         if gaps[high - 1].last > last:
-            self._progress(self._split(gaps, gaps[high - 1], last + 1), now, by)
+            self._progress(self._split(gaps, gaps[high - 1], last + 1), now, served_by)
         for gap in gaps[low:high]:
             self._close(gap)
         del gaps[low:high]
@@ -220,45 +222,45 @@ class Missing:
         return tuple(common) if common is not None and covered == last - first + 1 else ()
 
     def ask(self, gap: Gap, peer: NodeId, now: float) -> None:
-        """`peer` is asked for `gap`. The caller schedules the next look at it."""
+        """Record a graft sent to `peer`. The caller schedules the timeout."""
         gap.asked = peer
         gap.asked_at = now
         gap.patient = False
         gap.asked_times[peer] = gap.asked_times.get(peer, 0) + 1
 
     def wait_s(self, gap: Gap) -> float:
-        """How long to wait for an answer: graft_timeout, doubled with each try before."""
+        """Return the graft timeout for `gap`, with exponential backoff."""
         return min(self._graft_timeout_s * (1 << min(gap.tries, 16)), WAIT_S_MAX)
 
     def busy(self, key: StreamKey, first: int, last: int, peer: NodeId, now: float) -> bool:
-        """`peer` cannot serve this range now: ask another announcer next, or `peer` again later.
+        """Handle a BUSY rejection: try another announcer next, or retry `peer` after a backoff.
 
-        Returns whether the range was asked for because of a digest of `peer`.
+        Returns whether the range came from a digest of `peer`.
         """
-        claimed = False
+        from_digest = False
         for gap in self._cut(key, first, last, peer):
             if gap.asked != peer:
                 continue
-            claimed = claimed or gap.announcers[peer] == DIGEST
+            from_digest = from_digest or gap.announcers[peer] == DIGEST
             gap.asked = None
             if all(other in gap.asked_times for other in gap.announcers):
                 self.schedule(gap, now + self.wait_s(gap))
                 gap.tries += 1
             else:
                 self.schedule(gap, now + BUSY_PAUSE_S)
-        return claimed
+        return from_digest
 
     def gone(self, key: StreamKey, first: int, last: int, peer: NodeId, now: float) -> list[Range]:
-        """`peer` does not hold this range. Returns the parts that a digest of it had named."""
-        claimed: list[Range] = []
+        """Handle a GONE rejection, and return the parts that came from a digest of `peer`."""
+        from_digest: list[Range] = []
         for gap in self._cut(key, first, last, peer):
             if gap.announcers[peer] == DIGEST:
-                claimed.append((gap.first, gap.last))
+                from_digest.append((gap.first, gap.last))
             self._lose(gap, peer, now)
-        return claimed
+        return from_digest
 
     def disbelieve(self, peer: NodeId, now: float, key: StreamKey | None = None) -> None:
-        """Forget what digests of `peer` claim: of stream `key`, or of all streams."""
+        """Discard the ranges offered in digests from `peer`, for one stream or for all."""
         streams = self.by_stream.values() if key is None else (self.by_stream.get(key, ()),)
         for gaps in streams:
             for gap in gaps:
@@ -266,7 +268,7 @@ class Missing:
                     self._lose(gap, peer, now)
 
     def link_down(self, peer: NodeId, now: float) -> None:
-        """The link to `peer` is down; what it was asked for is due at once."""
+        """Remove `peer` as an announcer, and make its outstanding grafts due immediately."""
         for gaps in self.by_stream.values():
             for gap in gaps:
                 if peer in gap.announcers:
@@ -276,7 +278,7 @@ class Missing:
         self._digest_ids.pop(peer, None)
 
     def drop(self, gap: Gap) -> None:
-        """No peer served it: forget it. A digest brings it back."""
+        """Give up on a range. A later digest can add it again."""
         gaps = self.by_stream[gap.key]
         gaps.remove(gap)
         if not gaps:
@@ -284,37 +286,37 @@ class Missing:
         self._close(gap)
 
     def forget(self, key: StreamKey) -> None:
-        """The stream is closed."""
+        """Drop all ranges of a closed stream."""
         for gap in self.by_stream.pop(key, ()):
             self._close(gap)
 
-    # --- time -----------------------------------------------------------------------------------
+    # --- timers -----------------------------------------------------------------------------------
 
     def schedule(self, gap: Gap, due: float) -> None:
-        """Look at `gap` again at `due`, and not before."""
+        """Set the timer of `gap`, replacing any earlier setting."""
         gap.due = due
         self._push(gap)
 
     def next_deadline(self) -> float | None:
-        """When `due` has something."""
+        """Return the earliest timer, or None if there is none."""
         heap = self._heap
         while heap and (not heap[0][2].open or heap[0][2].due != heap[0][0]):
             heappop(heap)
         return heap[0][0] if heap else None
 
     def due(self, now: float) -> list[Gap]:
-        """Take out the gaps whose time has come; each must be scheduled again or dropped."""
-        out: list[Gap] = []
+        """Pop the ranges that are due. The caller must reschedule or drop each one."""
+        expired: list[Gap] = []
         heap = self._heap
         while heap and heap[0][0] <= now:
-            when, _, gap = heappop(heap)
-            if gap.open and gap.due == when:
-                # It may be in the heap twice with the same time; take it out once.
+            deadline, _, gap = heappop(heap)
+            if gap.open and gap.due == deadline:
+                # Invalidate any duplicate heap entry with the same deadline.
                 gap.due = -1.0
-                out.append(gap)
-        return out
+                expired.append(gap)
+        return expired
 
-    # --- inside ---------------------------------------------------------------------------------
+    # --- internals --------------------------------------------------------------------------------
 
     def _push(self, gap: Gap) -> None:
         self._order += 1
@@ -349,15 +351,15 @@ class Missing:
             self._drop_announcer(gap, peer)
         gap.open = False
 
-    def _split(self, gaps: list[Gap], gap: Gap, at: int) -> Gap:
-        """Cut `gap` in front of `at`. Returns the right part, with the same history."""
+    def _split(self, gaps: list[Gap], gap: Gap, seq: int) -> Gap:
+        """Split `gap` before `seq`, and return the right part with a copy of its state."""
         right = attrs.evolve(
             gap,
-            first=at,
+            first=seq,
             announcers=dict(gap.announcers),
             asked_times=dict(gap.asked_times),
         )
-        gap.last = at - 1
+        gap.last = seq - 1
         insort(gaps, right, key=_first_of)
         for peer, hop in right.announcers.items():
             if hop == DIGEST:
@@ -365,27 +367,27 @@ class Missing:
         self._push(right)
         return right
 
-    def _progress(self, gap: Gap, now: float, by: NodeId | None) -> None:
-        # Part of the range was served, so the asked peer is at work, and the tries start again.
+    def _progress(self, gap: Gap, now: float, served_by: NodeId | None) -> None:
+        # Partial progress shows that the peer is responding, so reset the retry count.
         gap.tries = 0
-        if gap.asked is not None and gap.asked == by:
+        if gap.asked is not None and gap.asked == served_by:
             self.schedule(gap, max(gap.due, now + self.wait_s(gap)))
 
     def _cut(self, key: StreamKey, first: int, last: int, peer: NodeId) -> list[Gap]:
-        """The gaps in first .. last that `peer` announced, cut at both ends."""
+        """Return the gaps that `peer` announced within a range, split at its boundaries."""
         gaps = self.by_stream.get(key)
         if gaps is None:
             return []
-        at = bisect_left(gaps, first, key=_last_of)
-        out: list[Gap] = []
-        while at < len(gaps) and gaps[at].first <= last:
-            gap = gaps[at]
+        index = bisect_left(gaps, first, key=_last_of)
+        result: list[Gap] = []
+        while index < len(gaps) and gaps[index].first <= last:
+            gap = gaps[index]
             if peer in gap.announcers:
                 if gap.first < first:
                     gap = self._split(gaps, gap, first)
-                    at += 1
+                    index += 1
                 if gap.last > last:
                     self._split(gaps, gap, last + 1)
-                out.append(gap)
-            at += 1
-        return out
+                result.append(gap)
+            index += 1
+        return result

@@ -1,15 +1,13 @@
-"""Plumtree: pushes each bundle along a tree, and announces it on all other links.
+"""Plumtree: eager push along a spanning tree, lazy push (IHAVE) on all other links.
 
-Leitao, Pereira, Rodrigues, "Epidemic Broadcast Trees" (SRDS 2007), with one directed tree per
-origin. This module takes what links bring and hands new bundles on; trees.py keeps the trees,
-grafting.py fetches what was announced and did not come, serving.py answers such requests, and
-sync.py compares what links have seen. None of them knows who is a member, and none of them sees a
-bundle whose signature was not checked.
+Follows Leitao, Pereira and Rodrigues, "Epidemic Broadcast Trees" (SRDS 2007), with one directed
+tree per origin. This module deduplicates and forwards bundles (signed batches of messages).
+trees.py maintains the trees, grafting.py sends grafts, repair.py handles them, and sync/ runs
+anti-entropy. None of them tracks membership, and all bundles arrive with verified signatures.
 
-One rule holds everything together. From the moment of its delivery a bundle is, for each link that
-is up, either pushed, or owed an announcement, or known to be there already. Bundles that were
-delivered before a link came up are in the hashes that both ends compare first (sync.py). A node
-that may not relay applies the rule to its own bundles only.
+Invariant: for each link that is up, a delivered bundle has been pushed, is queued for an IHAVE, or
+is known to be at the peer. Bundles delivered before the link came up are covered by its first sync.
+A node that may not relay upholds this for its own bundles only.
 """
 
 from collections.abc import Callable, Sequence
@@ -51,28 +49,25 @@ from plumtree_quic.proto.broadcast.sync.pull import AHEAD_IDS_MAX, Wants
 from plumtree_quic.proto.broadcast.trees import Trees
 from plumtree_quic.proto.effects import Deliver, Effect, Equivocated, Push, Send, Skipped
 
-# What fits one frame at 40 bytes each.
+# At 40 bytes per entry, this many fit in one frame.
 IHAVE_ENTRIES_MAX = 1_024
-# How long a bundle stays in memory for peers that still lack it, however many there are: long
-# enough for all tries of a graft, a digest, and all tries again, on machines whose loops are late
-# by seconds (measured: 3 s are not enough for 8 busy nodes on 2 cores).
+# Minimum time a bundle stays cached, regardless of the message count limit. It covers all graft
+# retries, a sync round and all retries again, even if event loops lag by seconds (measured: 3 s is
+# too short for 8 busy nodes on 2 cores).
 REPAIR_S = 15.0
-# A neighbour begins a comparison at most ASK_EVERY_S (sync.py) after the one before.
+# A neighbor normally starts a sync round within SYNC_DELAY_S (anti_entropy.py) of the previous one.
 INVITED_WITHIN_S = 1.5
 CACHE_SWEEP_S = 1.0
 
 
 class Plumtree:
-    """The broadcast half of one node.
+    """The sans-I/O broadcast protocol of one node.
 
     Args:
-        me: the key of this node; `epoch`: its own epoch.
-        config: see PlumtreeConfig.
-        rng: chooses where a new origin starts and whom to compare digests with.
-        decode: see messages.Decode.
-
-    Attributes:
-        links, streams, trees, arrival, sync, wants: see there.
+        me: this node's key.
+        epoch: this node's epoch.
+        rng: picks initial eager peers, sync partners and timer jitter.
+        decode: decodes a cached bundle.
     """
 
     def __init__(
@@ -87,43 +82,43 @@ class Plumtree:
         missing = self._missing = Missing(config.graft_timeout)
         hashes = self._hashes = SeenHashes(by_key)
         sync = self.sync = Sync(config.sync, rng, by_key, hashes, missing, counters)
-        wants = self.wants = Wants((me, epoch), config, by_key, missing, sync, counters)
+        puller = self.wants = Wants((me, epoch), config, by_key, missing, sync, counters)
         cache = self._cache = Cache(ttl_s, config.message_cache_max_size, min(REPAIR_S, ttl_s))
         announcer = self._announcer = Announcer(config, rng)
         streams = self.streams = Streams(
             (me, epoch), by_key, links, decode, hashes, missing, announcer
         )
         trees = self.trees = Trees(me, config, rng, links, streams.origins, counters)
-        grafting = self._grafting = Grafting(
-            me, config, rng, links, streams, trees, missing, sync, wants, counters
+        grafter = self._grafting = Grafting(
+            me, config, rng, links, streams, trees, missing, sync, puller, counters
         )
         self._serving = Serving(
             config, decode, links, streams, trees, cache, announcer, self._announce, counters
         )
-        holes = self._holes = Holes(ttl_s)
-        ask = grafting.ask_for_rows
-        absences = Absences(ttl_s, 3 * config.probe_interval + 2 * config.probe_timeout)
+        lost = self._holes = Holes(ttl_s)
+        pull = grafter.ask_for_rows
+        recovery = Absences(ttl_s, 3 * config.probe_interval + 2 * config.probe_timeout)
         self.arrival = Arrival(
-            absences, holes, links, streams, hashes, missing, sync, wants, ask, counters
+            recovery, lost, links, streams, hashes, missing, sync, puller, pull, counters
         )
-        # When to look for bundles that leave the cache; inf while it is empty.
+        # Time of the next cache sweep; inf while the cache is empty.
         self._sweep_at = inf
 
     @property
     def seen_hashes(self) -> bytes:
-        """Hashes over all messages that this node has seen. They are equal on nodes that agree."""
+        """Hashes of all seen messages; equal on nodes that have converged."""
         return self._hashes.all()
 
     def is_catching_up(self, now: float) -> bool:
-        """Whether the node may still fetch what was sent while it, or a link, was gone.
+        """Return whether the node may still be fetching messages missed during an outage.
 
-        A neighbour that knows of the absence invites it to compare within a second or so.
+        A neighbor that knows of the outage requests a sync within about a second.
         """
         if now - self.arrival.ended_at < INVITED_WITHIN_S or self.sync.is_greeting(now):
             return True
-        # Comparisons in a busy cluster find differences at any time.
-        kept_s = max(self._config.message_cache_ttl, self._config.storage.retention)
-        return now - self.sync.up_since() < kept_s and (
+        # Only count pulls after a recent link-up: in a busy cluster, syncs always find differences.
+        retention_s = max(self._config.message_cache_ttl, self._config.storage.retention)
+        return now - self.sync.up_since() < retention_s and (
             bool(self.wants.waiting())
             or any(self._missing.digest_ranges(peer) for peer in self.links.by_peer)
         )
@@ -133,25 +128,27 @@ class Plumtree:
     def link_up(
         self, peer: NodeId, now: float, *, zone: str = "", knows_oldest: bool = False
     ) -> list[Effect]:
-        """A link is up: compare what both ends have seen, and announce later bundles on it.
-
-        knows_oldest: see `Sync.link_up`.
-        """
+        """Add a link and schedule its first sync. See `AntiEntropy.link_up` for `supports_cutoff`."""
         effects: list[Effect] = self.link_down(peer, now) if peer in self.links.by_peer else []
         link = self.links.add(peer, zone, now)
         self._choose_soon_links()
-        own = self.streams.own.origin
-        is_back = peer in self.arrival.absences
-        if own.started and is_back and not link.far and self.trees.may_push(own, link):
-            # It was a neighbour until lately, so it need not wait for announcements.
-            self.trees.set_push(own, link, True, effects)
+        local_origin = self.streams.own.origin
+        has_restarted = peer in self.arrival.absences
+        if (
+            local_origin.started
+            and has_restarted
+            and not link.far
+            and self.trees.may_push(local_origin, link)
+        ):
+            # A recently restarted neighbor becomes an eager peer right away.
+            self.trees.set_push(local_origin, link, True, effects)
         self.arrival.link_up(peer, now, effects, knows_oldest=knows_oldest)
         return effects
 
     def link_down(self, peer: NodeId, now: float, *, joined: bool = True) -> list[Effect]:
-        """A link is gone: ask other peers at once for what it was to bring.
+        """Remove a link, and immediately graft other peers for the origins it delivered.
 
-        joined: some member has let this node in.
+        `joined` is true once some member has admitted this node.
         """
         link = self.links.remove(peer)
         if link is None:
@@ -161,21 +158,21 @@ class Plumtree:
         self._choose_soon_links()
         self.sync.link_down(peer)
         self.wants.link_down(peer)
-        own = self.streams.own.origin
-        was_bridge = link.far and bool(own.pushes & link.bit)
+        local_origin = self.streams.own.origin
+        was_bridge = link.far and bool(local_origin.pushes & link.bit)
         orphans = self.trees.forget_link(link)
         self._missing.link_down(peer, now)
         if was_bridge:
-            others = [each for each in self.links.by_peer.values() if each.zone == link.zone]
-            self.trees.build_bridges(own, others, effects)
+            others = [other for other in self.links.by_peer.values() if other.zone == link.zone]
+            self.trees.build_bridges(local_origin, others, effects)
         self._grafting.adopt(orphans, link, now, effects)
-        # The peer may have died while it pushed something that others still lack.
+        # The peer may have died mid-push, leaving others without the bundle.
         self._announcer.hurry(now)
         self.arrival.link_down(peer, now, effects, joined=joined or bool(self.links.by_peer))
         return effects
 
     def demote(self, peer: NodeId, now: float) -> list[Effect]:
-        """As long as its link lives, `peer` brings no origin any more; other peers replace it."""
+        """Replace `peer` as a parent in every tree, and bar it for the lifetime of its link."""
         link = self.links.by_peer.get(peer)
         if link is None or link.demoted:
             return []
@@ -190,9 +187,9 @@ class Plumtree:
     def set_overlay(
         self, protected: Sequence[NodeId], *, mesh: bool, zone_members: int = 1
     ) -> None:
-        """Take over what the overlay is now; see `Links` for the arguments.
+        """Update the overlay topology; see `TreeLinks` for the arguments.
 
-        In a mesh a new origin is pushed on all links within the zone, else on `eager_fanout`.
+        In a full mesh, a new tree starts with all same-zone links, otherwise with `eager_fanout`.
         """
         self.links.protected = tuple(protected)
         self.links.is_mesh = mesh
@@ -200,13 +197,13 @@ class Plumtree:
         self._choose_soon_links()
 
     def set_relaying(self, relays: bool) -> list[Effect]:
-        """Start or stop forwarding other origins' bundles. Without that, this node is a leaf."""
+        """Start or stop forwarding other origins' bundles. A node that does not relay is a leaf."""
         effects: list[Effect] = []
         self.trees.set_relaying(relays, effects)
         return effects
 
     def peer_moved(self, peer: NodeId, zone: str) -> None:
-        """The newest record of `peer` names this zone."""
+        """Update the zone of `peer` from its latest record."""
         self.links.move(peer, zone)
         self._choose_soon_links()
 
@@ -217,12 +214,12 @@ class Plumtree:
     # --- inputs ---------------------------------------------------------------------------------
 
     def broadcast(self, bundle: Bundle, now: float) -> list[Effect]:
-        """Push a bundle of our own."""
+        """Broadcast a locally published bundle."""
         stream = self.streams.own
         if stream.key != (bundle.origin, bundle.epoch):
-            raise AssertionError("not a bundle of our own")
+            raise AssertionError("bundle is not from the local stream")
         if stream.seen.overlaps(bundle.first, bundle.last):
-            raise AssertionError("a sequence number of our own was used twice")
+            raise AssertionError("local sequence number reused")
         effects: list[Effect] = []
         self._take(stream, bundle, now)
         self.trees.restart_if_idle(stream.origin, now, effects)
@@ -232,79 +229,80 @@ class Plumtree:
     def receive(
         self,
         peer: NodeId,
-        message: (
+        frame: (
             Gossip | Chunk | Repair | IHave | Graft | Prune | GraftRefused | DigestHashes | Digest
         ),
         now: float,
     ) -> list[Effect]:
-        """A message came on the link to `peer`. The signatures of bundles have been checked."""
+        """Handle a frame from `peer`. The caller has verified any bundle signature."""
         link = self.links.by_peer.get(peer)
         if link is None:
             return []
         link.heard_at = link.spoke_at = now
         effects: list[Effect] = []
-        match message:
+        match frame:
             case IHave():
-                self._on_ihave(link, message, now, effects)
+                self._on_ihave(link, frame, now, effects)
             case Gossip() | Chunk():
-                self._on_gossip(link, message, now, effects)
+                self._on_gossip(link, frame, now, effects)
             case Repair():
-                self._on_repair(link, message, now, effects)
+                self._on_repair(link, frame, now, effects)
             case Graft():
-                self._serving.on_graft(link, message, now, effects)
+                self._serving.on_graft(link, frame, now, effects)
             case Prune():
-                self.trees.on_prune(link, message, effects)
+                self.trees.on_prune(link, frame, effects)
             case GraftRefused():
-                self._grafting.on_refused(link, message, now, effects)
+                self._grafting.on_refused(link, frame, now, effects)
             case DigestHashes():
-                self.arrival.on_hashes(link, message, now, effects)
+                self.arrival.on_hashes(link, frame, now, effects)
             case Digest():
-                self.arrival.on_digest(link, message, now, effects)
+                self.arrival.on_digest(link, frame, now, effects)
         return effects
 
     def refuse(
         self,
         peer: NodeId,
-        message: Gossip | Chunk | Repair,
+        frame: Gossip | Chunk | Repair,
         now: float,
         *,
         is_forgotten: bool = False,
     ) -> list[Effect]:
-        """This bundle counts as seen, and goes no further.
+        """Mark a bundle as seen without delivering or forwarding it.
 
-        is_forgotten: it may be a copy of a forgotten message. Otherwise the application rejects it.
+        Set `is_expired` if it may duplicate an expired message, rather than being rejected by the
+        application.
         """
         link = self.links.by_peer.get(peer)
-        bundle = message.bundle
+        bundle = frame.bundle
         effects: list[Effect] = []
         stream = self.streams.open(bundle.origin, bundle.epoch, effects)
         if link is None or stream is None:
             return effects
         link.heard_at = link.spoke_at = now
-        if self._is_new(stream, bundle, link, effects, pushed=not isinstance(message, Repair)):
+        if self._is_new(stream, bundle, link, effects, pushed=not isinstance(frame, Repair)):
             self.counters.tree_refused += not is_forgotten
             self.counters.tree_forgotten += is_forgotten
             self._take(stream, bundle, now)
             effects.append(Skipped(*stream.key, bundle.first, bundle.last))
-            if not isinstance(message, Repair):
+            if not isinstance(frame, Repair):
                 self.trees.note_first(stream.origin, link, now, effects)
             else:
                 self.wants.taken(peer, stream.key, bundle.count, len(bundle.raw), now)
-        elif not isinstance(message, Repair):
-            self._on_duplicate(stream, link, message, now, effects)
+        elif not isinstance(frame, Repair):
+            self._on_duplicate(stream, link, frame, now, effects)
         return effects
 
     def put_off(self, peer: NodeId, bundle: Bundle, now: float) -> None:
-        """The node cannot use `bundle` yet; compare with `peer` soon, to ask for it again."""
+        """Skip a bundle that cannot be accepted yet, and sync with `peer` soon to refetch it."""
         if peer in self.links.by_peer:
             self.wants.put_off(peer, (bundle.origin, bundle.epoch), now)
 
     # --- bundles --------------------------------------------------------------------------------
 
     def _on_gossip(
-        self, link: Link, message: Gossip | Chunk, now: float, effects: list[Effect]
+        self, link: Link, frame: Gossip | Chunk, now: float, effects: list[Effect]
     ) -> None:
-        bundle = message.bundle
+        bundle = frame.bundle
         stream = self.streams.by_key.get((bundle.origin, bundle.epoch)) or self.streams.open(
             bundle.origin, bundle.epoch, effects
         )
@@ -312,28 +310,28 @@ class Plumtree:
             self.counters.tree_stale += 1
             return
         if not self._is_new(stream, bundle, link, effects, pushed=True):
-            self._on_duplicate(stream, link, message, now, effects)
+            self._on_duplicate(stream, link, frame, now, effects)
             return
         if not self._has_room(stream, bundle, link, now, effects):
             return
         origin = stream.origin
-        effects.append(self._delivery(stream, message, link))
-        ahead: tuple[NodeId, float] | None = None
+        effects.append(self._delivery(stream, frame, link))
+        lead: tuple[NodeId, float] | None = None
         if link is origin.parent and self._missing.by_stream:
             since = self._missing.since(stream.key, bundle.first)
             self._grafting.note_lag(link, since, now)
-            first = self._missing.first_announcer(stream.key, bundle.first)
-            if first is not None and since is not None:
-                ahead = (first, now - since)
+            announcer = self._missing.first_announcer(stream.key, bundle.first)
+            if announcer is not None and since is not None:
+                lead = (announcer, now - since)
         known = self._take(stream, bundle, now)
         self.trees.restart_if_idle(origin, now, effects)
         self.trees.note_first(origin, link, now, effects)
-        if ahead is not None and origin.settling and not self.links.is_mesh:
-            self.trees.note_earlier(stream, *ahead, now, effects)
-        self._spread(stream, bundle, message.hop, link, known, now, effects)
+        if lead is not None and origin.settling and not self.links.is_mesh:
+            self.trees.note_earlier(stream, *lead, now, effects)
+        self._spread(stream, bundle, frame.hop, link, known, now, effects)
 
-    def _on_repair(self, link: Link, message: Repair, now: float, effects: list[Effect]) -> None:
-        bundle = message.bundle
+    def _on_repair(self, link: Link, frame: Repair, now: float, effects: list[Effect]) -> None:
+        bundle = frame.bundle
         link.failures = 0
         self.wants.came(link.peer, now)
         stream = self.streams.open(bundle.origin, bundle.epoch, effects)
@@ -341,7 +339,7 @@ class Plumtree:
             self.counters.tree_stale += 1
         elif self._is_new(stream, bundle, link, effects, pushed=False):
             if self._has_room(stream, bundle, link, now, effects):
-                self._take_repair(stream, link, message, now, effects)
+                self._take_repair(stream, link, frame, now, effects)
         else:
             self.counters.tree_repairs_late += 1
             self._announcer.settle(stream.owed, link.bit, bundle.first, bundle.last)
@@ -349,83 +347,85 @@ class Plumtree:
             self._grafting.ask_for_rows(link, now, effects)
 
     def _take_repair(
-        self, stream: Stream, link: Link, message: Repair, now: float, effects: list[Effect]
+        self, stream: Stream, link: Link, frame: Repair, now: float, effects: list[Effect]
     ) -> None:
-        bundle = message.bundle
+        bundle = frame.bundle
         self.counters.tree_repaired += 1
-        delivery = self._delivery(stream, message, link)
+        delivery = self._delivery(stream, frame, link)
         effects.append(delivery)
         self._grafting.note_repaired(stream.key, bundle.first)
         self.wants.taken(link.peer, stream.key, bundle.count, len(bundle.raw), now)
         known = self._take(stream, bundle, now, by=link.peer)
         self.trees.restart_if_idle(stream.origin, now, effects)
         if not delivery.history:
-            # History is old to the others; a peer that wants it finds it in our digest.
-            self._spread(stream, bundle, message.hop, link, known, now, effects, repair=True)
+            # Peers already treat history as old; any that want it will find it in our digest.
+            self._spread(stream, bundle, frame.hop, link, known, now, effects, repair=True)
 
-    def _delivery(self, stream: Stream, message: Gossip | Chunk | Repair, link: Link) -> Deliver:
-        bundle = message.bundle
+    def _delivery(self, stream: Stream, frame: Gossip | Chunk | Repair, link: Link) -> Deliver:
+        bundle = frame.bundle
         history = bool(stream.past) and stream.take_past(bundle)
-        return Deliver(bundle, message.hop, link.peer, history)
+        return Deliver(bundle, frame.hop, link.peer, history)
 
     def _is_new(
         self, stream: Stream, bundle: Bundle, link: Link, effects: list[Effect], *, pushed: bool
     ) -> bool:
-        """Whether nothing of `bundle` was seen. Report an overlap that is no copy.
+        """Return whether `bundle` is entirely unseen, and report a conflict as equivocation.
 
-        pushed: `link` pushed it, and was not asked for it.
+        `pushed` is true for an eager push and false for a repair.
         """
         first, last = bundle.first, bundle.last
         seen = stream.seen
         if stream is self.streams.own and not seen.covers(first, last):
-            # Under our own name, and this process did not send it: another node has our key.
+            # This process never sent it, so another node is using our key.
             self._note_equivocation(bundle, None, effects)
             return False
         if not seen.overlaps(first, last):
             return True
         if stream.claimed and stream.is_only_claimed(first, last):
-            # A push is news, even from the peer that claimed it to be old: its digest may have left
-            # after the push and come before it.
+            # A push is always new, even from the peer that supplied the baseline: a later digest
+            # can overtake it in transit.
             return pushed or not self.arrival.claimed(stream, link.peer, first, last)
-        held = stream.shelf.find(first)
+        cached = stream.shelf.find(first)
         if seen.covers(first, last) and (
-            held is None or not self.streams.contradicts(held, bundle)
+            cached is None or not self.streams.contradicts(cached, bundle)
         ):
             return False
-        held = held or next(stream.shelf.between(first, last), None)
-        self._note_equivocation(bundle, held, effects)
+        cached = cached or next(stream.shelf.between(first, last), None)
+        self._note_equivocation(bundle, cached, effects)
         return False
 
-    def _note_equivocation(self, bundle: Bundle, held: Held | None, effects: list[Effect]) -> None:
+    def _note_equivocation(
+        self, bundle: Bundle, cached: Held | None, effects: list[Effect]
+    ) -> None:
         self.counters.tree_equivocations += 1
-        other = self._decode(held.raw) if held is not None else None
+        other = self._decode(cached.raw) if cached is not None else None
         effects.append(Equivocated(bundle, other))
 
     def _has_room(
         self, stream: Stream, bundle: Bundle, link: Link, now: float, effects: list[Effect]
     ) -> bool:
-        """Whether `bundle` keeps the stream within GAPS_MAX holes; may give up the lowest hole."""
+        """Return whether `bundle` fits within GAPS_MAX gaps, abandoning the lowest if needed."""
         seen = stream.seen
         if len(seen) < GAPS_MAX or not seen.opens_gap(bundle.first, bundle.last):
             return True
         if seen.gaps < GAPS_MAX:
             return True
-        hole = seen.lowest_gap()
-        if hole is not None and self._missing.without(stream.key, *hole) == [hole]:
-            # Nobody offers it any more.
-            self.counters.tree_ids_lost += hole[1] - hole[0] + 1
-            seen.add(*hole)
+        gap = seen.lowest_gap()
+        if gap is not None and self._missing.without(stream.key, *gap) == [gap]:
+            # No peer offers this range anymore.
+            self.counters.tree_ids_lost += gap[1] - gap[0] + 1
+            seen.add(*gap)
             self._hashes.touch(stream.key)
-            effects.append(Skipped(*stream.key, *hole))
+            effects.append(Skipped(*stream.key, *gap))
             return True
         self.counters.tree_over_gaps += 1
         self.sync.ask(link.peer, now, self._config.graft_timeout)
         return False
 
     def _take(self, stream: Stream, bundle: Bundle, now: float, by: NodeId | None = None) -> int:
-        """Mark `bundle` as seen. Returns the links whose peers have announced it, a bit each.
+        """Mark `bundle` as seen, and return the bitmask of links that announced it.
 
-        by: the peer that served it on request.
+        For a repair, `served_by` is the peer that sent it.
         """
         stream.seen.add(bundle.first, bundle.last)
         self._hashes.touch(stream.key)
@@ -453,60 +453,60 @@ class Plumtree:
         *,
         repair: bool = False,
     ) -> None:
-        """Keep a bundle that was just delivered, push it to children, and announce it elsewhere.
+        """Cache a delivered bundle, push it to eager peers and queue IHAVEs for the rest.
 
-        link: brought it. known: links whose peers have it, a bit each. repair: it was asked for.
+        `link` is its source (None if local), and `known` is the bitmask of links that have it.
         """
         origin, links = stream.origin, self.links
-        settles = origin.settling > 0 and not links.is_mesh
-        at_once = settles and origin.started
+        is_converging = origin.settling > 0 and not links.is_mesh
+        announce_now = is_converging and origin.started
         relays = link is None or self.trees.relays
         if relays and not origin.started:
             self.trees.start(origin, link, known, effects, repair=repair)
         origin.heard_at = origin.came_at = now
         origin.hops = hop
         self.counters.tree_delivered += 1
-        came_by = link.peer if link is not None and not repair else None
+        pushed_by = link.peer if link is not None and not repair else None
         is_announced = known != 0 and not repair
         self._cache.put(
-            stream.shelf, Held(bundle.raw, bundle.first, bundle.count, hop, now, came_by)
+            stream.shelf, Held(bundle.raw, bundle.first, bundle.count, hop, now, pushed_by)
         )
         if self._sweep_at == inf:
             self._sweep_at = now + self._config.message_cache_ttl
         if link is not None:
             known |= link.bit if relays else links.all
-        full = links.congested
+        congested = links.congested
         if bundle.chunk_count > 1:
-            full |= links.bulk_congested
+            congested |= links.bulk_congested
             self._holes.note_piece(stream.key)
-        pushed = origin.pushes & ~(known | full)
+        pushed = origin.pushes & ~(known | congested)
         if pushed:
             peers = origin.targets if pushed == origin.targets_mask else self._aim(origin, pushed)
             self.counters.tree_pushed += len(peers)
             effects.append(Push(peers, to_push(hop, bundle)))
-        owed = links.all & ~(known | pushed)
-        if not owed:
+        lazy = links.all & ~(known | pushed)
+        if not lazy:
             return
-        # These links depend on our announcement: the tree grows by it, no other node has the
-        # bundle, or the push to a child had no room.
-        soon = owed if settles or (link is None and not pushed) else owed & origin.pushes
+        # An IHAVE is urgent if the tree is still converging, no other node has the bundle, or a
+        # push was skipped because of congestion.
+        urgent = lazy if is_converging or (link is None and not pushed) else lazy & origin.pushes
         is_full = self._announcer.add(
             stream.owed,
             stream.key,
             bundle.first,
             bundle.last,
             hop,
-            owed,
-            soon,
+            lazy,
+            urgent,
             now,
             is_pushed=pushed != 0,
             is_announced=is_announced,
         )
-        if (at_once and self._settle(origin, now)) or is_full:
+        if (announce_now and self._settle(origin, now)) or is_full:
             self._announce(self._announcer.take_soon(), effects)
 
     def _settle(self, origin: Origin, now: float) -> bool:
-        """Whether to announce a bundle of a new tree at once: one per ihave_interval at most."""
+        """Allow a converging tree one immediate IHAVE per `ihave_interval`."""
         if now - origin.settled_at < self._config.ihave_interval:
             return False
         origin.settling -= 1
@@ -522,33 +522,33 @@ class Plumtree:
         self,
         stream: Stream,
         link: Link,
-        message: Gossip | Chunk,
+        frame: Gossip | Chunk,
         now: float,
         effects: list[Effect],
     ) -> None:
-        bundle = message.bundle
+        bundle = frame.bundle
         self.counters.tree_duplicates += 1
         self._grafting.note_duplicate(link, stream.key, bundle.first, now)
         if stream.owed:
             self._announcer.settle(stream.owed, link.bit, bundle.first, bundle.last)
-        self.trees.note_second(stream, link, message.hop - 1, bundle.last, now, effects)
+        self.trees.note_second(stream, link, frame.hop - 1, bundle.last, now, effects)
 
-    # --- announcements --------------------------------------------------------------------------
+    # --- lazy push --------------------------------------------------------------------------------
 
-    def _announce(self, frames: Frames, effects: list[Effect]) -> None:
-        """Send each link its announcements, mostly in one frame."""
-        if not frames:
+    def _announce(self, ihaves: Frames, effects: list[Effect]) -> None:
+        """Send each link its announcements in as few IHAVE frames as possible."""
+        if not ihaves:
             return
         for link in self.links.by_peer.values():
-            announcements = frames.get(link.bit, ())
+            announcements = ihaves.get(link.bit, ())
             self.counters.announcements_sent += len(announcements)
-            for at in range(0, len(announcements), IHAVE_ENTRIES_MAX):
-                some = announcements[at : at + IHAVE_ENTRIES_MAX]
-                effects.append(Send(link.peer, IHave(some)))
+            for offset in range(0, len(announcements), IHAVE_ENTRIES_MAX):
+                batch = announcements[offset : offset + IHAVE_ENTRIES_MAX]
+                effects.append(Send(link.peer, IHave(batch)))
 
-    def _on_ihave(self, link: Link, message: IHave, now: float, effects: list[Effect]) -> None:
-        self.counters.announcements_received += len(message.announcements)
-        for entry in message.announcements:
+    def _on_ihave(self, link: Link, frame: IHave, now: float, effects: list[Effect]) -> None:
+        self.counters.announcements_received += len(frame.announcements)
+        for entry in frame.announcements:
             key = (entry.origin, entry.epoch)
             first, last = entry.first, entry.last
             stream = self.streams.by_key.get(key)
@@ -561,8 +561,8 @@ class Plumtree:
                 if stream.owed:
                     self._announcer.settle(stream.owed, link.bit, first, last)
                     if self.links.is_mesh:
-                        after = stream.shelf.find(last + 1)
-                        next_at = None if after is None else after.at
+                        following = stream.shelf.find(last + 1)
+                        next_at = None if following is None else following.at
                         self._announcer.put_off(stream.owed, first, last, next_at)
                 if stream.claimed:
                     self.arrival.doubt(stream, link, first, last, effects)
@@ -572,27 +572,29 @@ class Plumtree:
                 unseen = stream.seen.missing(first, last)
                 end = stream.seen.highest + AHEAD_IDS_MAX
                 if stream.seen and last > end:
-                    unseen = [(a, min(b, end)) for a, b in unseen if a <= end]
+                    unseen = [(low, min(high, end)) for low, high in unseen if low <= end]
                     self._clip(link, now)
-            for run in unseen:
+            for span in unseen:
                 if key == self.streams.own.key:
                     break
                 due = self._grafting.wait_until(entry.origin, link.peer, now, now)
-                if not self._missing.announce(key, run, link.peer, hop=entry.hop, due=due, now=now):
+                if not self._missing.announce(
+                    key, span, link.peer, hop=entry.hop, due=due, now=now
+                ):
                     self._clip(link, now)
                     break
         if self._missing.by_stream:
             self._grafting.ask_due(now, effects)
 
     def _clip(self, link: Link, now: float) -> None:
-        """The peer announced more than the node takes: a later comparison tells the rest."""
+        """Record a truncated IHAVE, and schedule a sync to discover the remainder."""
         self.counters.announcements_clipped += 1
         self.sync.ask(link.peer, now, self._config.graft_timeout)
 
-    # --- time -----------------------------------------------------------------------------------
+    # --- timers -----------------------------------------------------------------------------------
 
     def next_deadline(self) -> float | None:
-        """When `advance` has work, or None."""
+        """Return when `advance` should next be called, or None if idle."""
         deadline = min(
             self.arrival.ends_at,
             self._sweep_at,
@@ -602,13 +604,13 @@ class Plumtree:
             self.wants.draw_at,
         )
         if self._missing.by_stream:
-            late = self._missing.next_deadline()
-            if late is not None and late < deadline:
-                deadline = late
+            graft_at = self._missing.next_deadline()
+            if graft_at is not None and graft_at < deadline:
+                deadline = graft_at
         return None if deadline == inf else deadline
 
     def advance(self, now: float) -> list[Effect]:
-        """Do what is due at `now`."""
+        """Run the timers that are due at `now`."""
         effects: list[Effect] = []
         if self._announcer.next_deadline() <= now:
             self._announce(self._announcer.take_due(now), effects)
@@ -633,32 +635,32 @@ class Plumtree:
         return effects
 
     def _awaited(self) -> Callable[[StreamKey], bool]:
-        """Tells of which streams peers offer anything: of all of them, when no peer can say."""
-        wanted = self.wants.streams()
-        if wanted is None or not self.links.by_peer:
+        """Return a predicate for streams that may still be repaired; always true if unknown."""
+        pending = self.wants.streams()
+        if pending is None or not self.links.by_peer:
             return lambda _key: True
-        return (wanted | self._missing.by_stream.keys()).__contains__
+        return (pending | self._missing.by_stream.keys()).__contains__
 
     # --- queries --------------------------------------------------------------------------------
 
     def missing_count(self) -> int:
-        """How many announced ranges are late: asked for, and not here."""
+        """Return the number of missing ranges that have been grafted."""
         return self._missing.asked()
 
     def ranges_awaited(self) -> int:
-        """How many ranges have been announced and are not here, late or not."""
+        """Return the number of missing ranges, grafted or not."""
         return len(self._missing)
 
     def cache_messages(self) -> int:
-        """How many messages can be served from memory."""
+        """Return the number of cached messages."""
         return self._cache.messages
 
     def cache_bytes_share(self) -> float:
-        """How full the cache is by its bytes, 0 to 1."""
+        """Return cache usage as a fraction of its byte limit."""
         return self._cache.bytes / CACHE_BYTES_MAX
 
     def stats(self) -> dict[str, int]:
-        """The counters and a few sizes, by name."""
+        """Return the broadcast counters and gauges by name."""
         return {
             **attrs.asdict(self.counters),
             "cache_messages": self._cache.messages,

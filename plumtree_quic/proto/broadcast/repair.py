@@ -1,7 +1,7 @@
-"""Answers the grafts of peers: serves the bundles that they ask for, and begins to push origins.
+"""Handles incoming grafts: retransmits the requested bundles and makes links eager.
 
-Each link may ask so many times a second. A graft that asks for more than one frame of answers gets
-the rest with the next one.
+Grafts are rate-limited per link. Ranges that exceed a graft's byte budget are rejected as BUSY, and
+the peer requests them again.
 """
 
 from collections.abc import Callable
@@ -33,30 +33,22 @@ from plumtree_quic.proto.broadcast.trees import Trees
 from plumtree_quic.proto.effects import Effect, Push, Send, Serve
 
 HOP_MAX = 255
-# What one graft frame may be answered with.
+# Byte budget for the repairs sent in response to one Graft frame.
 GRAFT_ANSWER_BYTES_MAX = 1 << 20
-# A graft whose answer has at least so many bytes costs its share of a token by them, of 1 MiB. So a
-# peer that asks page by page gets as many bytes a second as one that asks for all at once.
+# A graft that yields at least this many bytes is charged only its fraction of the byte budget, so a
+# peer that pulls small pages gets the same throughput as one that requests everything at once.
 GRAFT_PAGE_BYTES_MIN = 16_384
 
 
 def to_push(hop: int, bundle: Bundle) -> Gossip | Chunk:
-    """The message that pushes a bundle which crossed `hop` links to this node."""
+    """Build the frame that forwards a bundle received after `hop` hops."""
     kind = Chunk if bundle.chunk_count > 1 else Gossip
     return kind(hop + 1 if hop < HOP_MAX else HOP_MAX, bundle)
 
 
 @attrs.define(eq=False)
 class Serving:
-    """The grafts that one node answers.
-
-    Args:
-        config: see PlumtreeConfig.
-        decode: see messages.Decode.
-        links, streams, trees, cache, announcer: the other parts of the broadcast half.
-        announce: sends announcements.
-        counters: of the broadcast half.
-    """
+    """Serves grafts from the cache or the store."""
 
     _config: PlumtreeConfig
     _decode: Decode
@@ -68,18 +60,18 @@ class Serving:
     _announce: Callable[[Frames, list[Effect]], None]
     _counters: Counters
 
-    def on_graft(self, link: Link, message: Graft, now: float, effects: list[Effect]) -> None:
-        """The peer of `link` asks for messages, for pushes, or for both."""
+    def on_graft(self, link: Link, frame: Graft, now: float, effects: list[Effect]) -> None:
+        """Handle a graft, which requests repairs, eager push or both."""
         self._counters.grafts_received += 1
-        if any(entry.ranges for entry in message.entries):
+        if any(entry.ranges for entry in frame.entries):
             self._cache.asked(now)
         if link.bit & self._links.congested or not link.grafts.take(now):
             self._counters.grafts_over_rate += 1
-            for entry in message.entries:
+            for entry in frame.entries:
                 _refuse(link, entry, entry.ranges, RefusedReason.BUSY, effects)
             return
-        room = GRAFT_ANSWER_BYTES_MAX
-        for entry in message.entries:
+        budget = GRAFT_ANSWER_BYTES_MAX
+        for entry in frame.entries:
             if not self._trees.serves(entry.origin):
                 if entry.promote:
                     _refuse(link, entry, (), RefusedReason.FULL, effects)
@@ -97,73 +89,75 @@ class Serving:
                 if entry.ranges:
                     _refuse(link, entry, entry.ranges, RefusedReason.GONE, effects)
                 continue
-            room = self._serve(link, entry, stream, room, effects)
-        served = GRAFT_ANSWER_BYTES_MAX - room
+            budget = self._serve(link, entry, stream, budget, effects)
+        served = GRAFT_ANSWER_BYTES_MAX - budget
         if served >= GRAFT_PAGE_BYTES_MIN:
             link.grafts.level += max(0.0, 1.0 - served / GRAFT_ANSWER_BYTES_MAX)
 
     def _begin_to_push(self, origin: Origin, link: Link, now: float, effects: list[Effect]) -> None:
-        """Push `origin` to `link` from now on, beginning with what has not been announced there.
+        """Make `link` eager for `origin`, and flush the IHAVEs queued for it.
 
-        Of that, only bundles of the last `ihave_interval` are pushed. The peer probably has the
-        older ones from elsewhere, so they are announced at once.
+        Bundles from the last `ihave_interval` are pushed instead. Older ones are only announced,
+        because the peer probably has them by now.
         """
         if origin.parent is link:
-            # It looks for this origin itself: it is nobody's parent now.
+            # Our parent is looking for a source itself, so it cannot remain the parent.
             origin.parent = None
         self._trees.set_push(origin, link, True, effects)
         since = now - self._config.ihave_interval
-        is_left = False
+        has_older = False
         for stream in origin.epochs.values():
-            runs = [(owed.first, owed.last) for owed in stream.owed if owed.mask & link.bit]
-            waiting = [held for run in runs for held in stream.shelf.between(*run)]
-            fresh = [held for held in waiting if held.at >= since]
-            is_left = is_left or len(fresh) < len(waiting)
-            for run in Intervals.of((held.first, held.last) for held in fresh).ranges():
-                self._announcer.settle(stream.owed, link.bit, *run)
-            for held in fresh:
+            ranges = [
+                (pending.first, pending.last) for pending in stream.owed if pending.mask & link.bit
+            ]
+            unannounced = [cached for span in ranges for cached in stream.shelf.between(*span)]
+            recent = [cached for cached in unannounced if cached.at >= since]
+            has_older = has_older or len(recent) < len(unannounced)
+            for span in Intervals.of((cached.first, cached.last) for cached in recent).ranges():
+                self._announcer.settle(stream.owed, link.bit, *span)
+            for cached in recent:
                 self._counters.tree_pushed += 1
-                effects.append(Push((link.peer,), to_push(held.hop, self._decode(held.raw))))
-        if is_left:
+                effects.append(Push((link.peer,), to_push(cached.hop, self._decode(cached.raw))))
+        if has_older:
             self._announce(self._announcer.take(link.bit), effects)
 
     def _serve(
-        self, link: Link, entry: GraftEntry, stream: Stream, room: int, effects: list[Effect]
+        self, link: Link, entry: GraftEntry, stream: Stream, budget: int, effects: list[Effect]
     ) -> int:
-        """Answer one entry. Returns how many bytes are left for the other entries of its frame."""
+        """Serve one graft entry, and return the frame's remaining byte budget."""
         gone: list[Range] = []
         busy: list[Range] = []
         stored: list[Range] = []
-        shelf = stream.shelf
+        index = stream.shelf
         for first, last in entry.ranges:
             end = last
-            goes_on = link.served_to == (stream.key, first - 1)
-            for held in shelf.between(first, last):
-                if goes_on and held.first < first:
-                    # It lies across two pages, and went with the one before.
+            is_continuation = link.served_to == (stream.key, first - 1)
+            for cached in index.between(first, last):
+                if is_continuation and cached.first < first:
+                    # This bundle straddles two pages and was sent with the previous one.
                     continue
-                if room <= 0:
-                    end = max(first, held.first) - 1
+                if budget <= 0:
+                    end = max(first, cached.first) - 1
                     busy.append((end + 1, last))
                     break
-                room -= len(held.raw)
+                budget -= len(cached.raw)
                 self._counters.repairs_sent += 1
-                hop = min(held.hop + 1, HOP_MAX)
-                effects.append(Send(link.peer, Repair(hop, self._decode(held.raw))))
+                hop = min(cached.hop + 1, HOP_MAX)
+                effects.append(Send(link.peer, Repair(hop, self._decode(cached.raw))))
             link.served_to = (stream.key, end)
             if end >= first and len(gone) + len(stored) < GRAFT_RANGES_MAX:
-                for run in shelf.held.missing(first, end):
-                    gone += stream.kept.missing(*run)
-                    stored += stream.kept.within(*run)
+                for span in index.held.missing(first, end):
+                    gone += stream.kept.missing(*span)
+                    stored += stream.kept.within(*span)
         if stored:
-            some = tuple(stored[:GRAFT_RANGES_MAX])
-            self._counters.ranges_from_store += len(some)
-            effects.append(Serve(link.peer, *stream.key, some))
+            batch = tuple(stored[:GRAFT_RANGES_MAX])
+            self._counters.ranges_from_store += len(batch)
+            effects.append(Serve(link.peer, *stream.key, batch))
         if gone:
             _refuse(link, entry, tuple(gone[:GRAFT_RANGES_MAX]), RefusedReason.GONE, effects)
         if busy:
             _refuse(link, entry, tuple(busy), RefusedReason.BUSY, effects)
-        return room
+        return budget
 
 
 def _refuse(

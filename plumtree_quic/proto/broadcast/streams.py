@@ -1,7 +1,7 @@
-"""The messages of each origin: which ones this node has seen, and which ones it can serve.
+"""Per-origin message state: which messages this node has seen, and which it can retransmit.
 
-One start of an origin is an epoch, and numbers its messages from 1. The messages of one epoch are a
-stream. A bundle holds messages with consecutive numbers.
+Each run of an origin's process is an epoch, with sequence numbers starting at 1. A stream is the
+messages of one epoch, and a bundle holds consecutive messages of one stream.
 """
 
 from collections.abc import Sequence
@@ -21,41 +21,45 @@ from plumtree_quic.proto.broadcast.sync.hashes import SeenHashes
 from plumtree_quic.proto.effects import Effect, FloorMoved, Forgotten, OriginForgotten
 
 EPOCHS_MAX = 8
-# Limit for an origin whose older epochs are in the store. Otherwise an origin that restarts often
-# would push out messages that other nodes have yet to fetch. A guess; each costs a bundle in the
-# store.
+# Higher limit for an origin whose older epochs are still in the store, so that frequent restarts do
+# not evict messages that peers have yet to fetch. Not tuned; each epoch costs a stored bundle.
 EPOCHS_STORED_MAX = 1_024
-# Holes that one stream may have.
+# Maximum sequence gaps per stream.
 GAPS_MAX = 1_024
-# While a tree is new, this many bundles, one per ihave_interval at most, are announced at once. So
-# each node sees which link would have brought them first. A tree of 1,000 nodes stands still after
-# 6 to 10 (measured).
+# A new tree announces this many bundles immediately (at most one per ihave_interval), so that each
+# node can find its fastest link. Measured: a 1,000-node tree converges after 6 to 10.
 SETTLING_BUNDLES = 16
-# The store keeps two times of `Streams` as floors of an origin that no member can be. It keeps the
-# floor of an identity under its key and an epoch that no member can have, because no process starts
-# in this millisecond of 1970.
+# Timestamps are persisted as the floors of reserved stream keys. `Streams.floor_ms` and
+# `Streams.newest_ms` use an origin that no member can have. A per-identity floor uses the
+# identity's key with an impossible epoch (epochs are start times, and this one is in 1970).
 NOBODY = MemberKey(bytes(16))
 IDENTITY_EPOCH = 100
 FLOOR_KEY: StreamKey = (NOBODY, 1)
 NEWEST_KEY: StreamKey = (NOBODY, 2)
-# The second one is written so far ahead, because each write costs the store a commit.
+# `newest_ms` is written this far ahead, because each write costs a commit.
 NEWEST_AHEAD_MS = 60_000
 
 
 @attrs.define(eq=False)
 class Origin:
-    """One origin, and the place of this node in its broadcast tree.
+    """An origin (publisher) and this node's position in its broadcast tree.
 
-    pushes: the links on which this node pushes the origin, a bit each. full: links whose peers
-    refused to push it, the last of them at full_at. started: links for pushes were chosen.
-    challenger: the link that was first with the last `streak` bundles, and is not the parent.
-    heard_at: when its last bundle came. pushed_at: when the parent last pushed something new.
-    promoted_at: when a peer was last asked to push. settling: how many bundles are still announced
-    at once, the last of them at settled_at. hops, came_at: of the newest bundle. pruned_at: when a
-    peer was last asked to stop pushing. targets: the peers for targets_mask, kept until it changes.
-    signed_ms: when its newest message was signed. floor_ms: bundles that were signed by then count
-    as seen. told_at: when a peer last told of messages from before this node joined. identity: the
-    key of its identity; None until a bundle has come, because others do not name it.
+    Attributes:
+        identity: key of the origin's identity; None until a bundle reveals it.
+        eager_links: bitmask of the links this origin is pushed to.
+        full_links: bitmask of peers at their child limit, last reported at `full_at`.
+        started: whether the initial eager links have been chosen.
+        challenger: the non-parent link that was first with the last `streak` bundles.
+        active_at: time of the last bundle, for the idle timeout.
+        pushed_at: when the parent last pushed a new bundle.
+        promoted_at: when this node last grafted a new parent.
+        fast_ihaves_left: immediate IHAVEs remaining; the last was sent at `fast_ihave_at`.
+        hops, received_at: hop count and arrival time of the latest bundle.
+        pruned_at: when each peer was last pruned.
+        targets: cached peer list for `targets_mask`.
+        signed_ms: signing time of the newest message.
+        floor_ms: bundles signed at or before this time count as seen.
+        baseline_at: when a peer last reported messages that predate this node's join.
     """
 
     key: MemberKey
@@ -85,12 +89,13 @@ class Origin:
 
 @attrs.define(eq=False)
 class Stream:
-    """One epoch of an origin.
+    """The messages of one origin in one epoch.
 
-    seen: messages that were delivered, refused or given up, and those from before the node joined.
-    shelf: bundles in memory; kept: messages in the store. owed: announcements that links still
-    need. claimed: the part of `seen` that only the node's first neighbour says is from before it
-    joined. past: messages from before the node joined that an application wants all the same.
+    Attributes:
+        seen: messages that were delivered, rejected or abandoned, or that predate the join.
+        cached, stored: bundles in the cache, and messages in the store.
+        baseline: the part of `seen` that predates the join, according to the first neighbor.
+        history: pre-join messages that the application has requested.
     """
 
     key: StreamKey
@@ -103,15 +108,15 @@ class Stream:
     past: Intervals = attrs.field(factory=Intervals)
 
     def is_only_claimed(self, first: int, last: int) -> bool:
-        """Whether some of first .. last is claimed to be old, and nothing else of it is seen."""
+        """Return whether the range overlaps the baseline but no other seen message."""
         others = self.claimed.missing(first, last)
-        return others != [(first, last)] and not any(self.seen.overlaps(*run) for run in others)
+        return others != [(first, last)] and not any(self.seen.overlaps(*span) for span in others)
 
     def take_past(self, bundle: Bundle) -> bool:
-        """Return whether a new bundle is history, and update `past`.
+        """Return whether a new bundle is history, and remove it from `history`.
 
-        All pieces of a large message get the same answer: it is history only if all of it is.
-        Live subscriptions never get history, so they could not reassemble a mixed message.
+        A chunked message is history only if all of its chunks are. Live subscriptions never receive
+        history, so they could not reassemble a mixed message.
         """
         if not bundle.is_chunk:
             is_history = self.past.overlaps(bundle.first, bundle.last)
@@ -123,36 +128,31 @@ class Stream:
         return is_history
 
     def held_runs(self) -> list[Range]:
-        """The messages that this node can serve, ascending."""
-        runs = self.shelf.held.ranges()
-        return Intervals.of(runs + self.kept.ranges()).ranges() if self.kept else runs
+        """Return the ranges available from the cache or the store, in ascending order."""
+        ranges = self.shelf.held.ranges()
+        return Intervals.of(ranges + self.kept.ranges()).ranges() if self.kept else ranges
 
-    def held_since(self, at: float) -> list[Range]:
-        """The messages in memory that came at `at` or later, ascending."""
+    def held_since(self, since: float) -> list[Range]:
+        """Return the cached ranges received at or after `since`, in ascending order."""
         if not self.shelf.held:
             return []
         entries = self.shelf.between(1, self.shelf.held.highest)
-        return Intervals.of((each.first, each.last) for each in entries if each.at >= at).ranges()
+        return Intervals.of(
+            (entry.first, entry.last) for entry in entries if entry.at >= since
+        ).ranges()
 
 
 @attrs.define(eq=False)
 class Streams:
-    """All origins and streams that a node knows.
-
-    Args:
-        own_key: the stream of this node.
-        by_key: holds the streams; other parts read it as well.
-        links: the links that are up.
-        decode: see messages.Decode.
-        hashes, missing, announcer: the parts that keep something for each stream.
+    """The table of known origins and streams.
 
     Attributes:
-        origins: all origins by their keys.
-        own: the stream of this node.
-        hoped: peers that were asked to push an origin that has not sent anything yet, and when.
-        floor_ms: all messages of forgotten origins were signed by then.
-        floors_ms: the same for single identities, if later than `floor_ms`.
-        newest_ms: all messages that were ever delivered here were signed by then.
+        by_key: all streams; shared with the other broadcast components.
+        local: this node's own stream.
+        pending_parents: (time, peer) of the last graft for each origin not yet heard from.
+        floor_ms: upper bound on the signing times of messages from expired origins.
+        identity_floors_ms: the same per identity, where later than `floor_ms`.
+        newest_ms: upper bound on the signing times of all delivered messages.
     """
 
     _own_key: StreamKey
@@ -175,7 +175,7 @@ class Streams:
     # --- opening and closing --------------------------------------------------------------------
 
     def open(self, key: MemberKey, epoch: int, effects: list[Effect]) -> Stream | None:
-        """Return the stream, and make it if need be; None when the epoch is too old."""
+        """Return the stream, creating it if needed, or None if the epoch is too old."""
         stream = self.by_key.get((key, epoch))
         if stream is not None:
             return stream
@@ -192,7 +192,7 @@ class Streams:
         return self._make(origin, epoch)
 
     def set_identity(self, key: MemberKey, identity: MemberKey) -> None:
-        """Note whose the origin `key` is. It takes over the floor of its identity."""
+        """Associate an origin with its identity, and apply that identity's floor."""
         origin = self._origin(key)
         origin.identity = identity
         origin.floor_ms = max(origin.floor_ms, self.floors_ms.get(identity, 0))
@@ -201,10 +201,10 @@ class Streams:
         origin = self.origins.get(key)
         if origin is None:
             origin = self.origins[key] = Origin(key, floor_ms=self.floor_ms)
-            hoped = self.hoped.pop(key, None)
-            if hoped is not None:
-                origin.promoted_at = hoped[0]
-                origin.parent = self._links.by_peer.get(hoped[1])
+            pending = self.hoped.pop(key, None)
+            if pending is not None:
+                origin.promoted_at = pending[0]
+                origin.parent = self._links.by_peer.get(pending[1])
         return origin
 
     def _make(self, origin: Origin, epoch: int) -> Stream:
@@ -221,40 +221,40 @@ class Streams:
         self._announcer.forget(stream.owed)
 
     def forget(self, origin: Origin, effects: list[Effect]) -> None:
-        """Close all streams of an origin, and forget what is known of it."""
+        """Close all streams of an origin and discard its state."""
         for stream in origin.epochs.values():
             self._close(stream, effects)
         del self.origins[origin.key]
 
     def forget_after(self, latest: int, *, own_only: bool) -> list[Effect]:
-        """Close the streams with an epoch above `latest`, which a wrong clock has produced.
+        """Close streams with an epoch above `latest`, which indicates a wrong clock.
 
-        Call before the first link is up: peers would reject their messages again and again.
+        Call before the first link is up, or peers will repeatedly reject their messages.
         """
         effects: list[Effect] = []
         for origin in [self.own.origin] if own_only else self.origins.values():
-            for epoch in [each for each in origin.epochs if each > latest]:
+            for epoch in [candidate for candidate in origin.epochs if candidate > latest]:
                 self._close(origin.epochs.pop(epoch), effects)
                 effects.append(OriginForgotten(origin.key))
         return effects
 
     def is_below_floor(self, bundle: Bundle) -> bool:
-        """Whether `bundle` may be a copy of a message that this node has forgotten."""
+        """Return whether `bundle` may duplicate a message from an expired origin."""
         origin = self.origins.get(bundle.origin)
         floor_ms = self.floor_ms if origin is None else origin.floor_ms
         return floor_ms > 0 and bundle.signed_at <= floor_ms
 
     def note_signed(self, signed_ms: int) -> FloorMoved:
-        """A bundle is newer than `newest_ms`. The store must have this effect before the bundle.
+        """Raise `newest_ms` past `signed_ms`. Persist the returned effect before the bundle.
 
-        After a restart only this time says how new the messages of the recovered streams can be:
-        the clock may have been set back.
+        The clock may be set back across a restart, so this is the only reliable bound on the
+        signing times of recovered streams.
         """
         self.newest_ms = signed_ms + NEWEST_AHEAD_MS
         return FloorMoved(*NEWEST_KEY, ((1, self.newest_ms),))
 
     def is_stale(self, key: StreamKey) -> bool:
-        """Whether this epoch is too old to be opened."""
+        """Return whether the epoch is too old to be opened."""
         origin = self.origins.get(key[0])
         return (
             origin is not None
@@ -263,7 +263,7 @@ class Streams:
             and key[1] < min(origin.epochs)
         )
 
-    # --- the store ------------------------------------------------------------------------------
+    # --- persistence ------------------------------------------------------------------------------
 
     def recover(
         self,
@@ -272,10 +272,9 @@ class Streams:
         floor: Sequence[Range],
         held: Sequence[Range],
     ) -> list[Effect]:
-        """Take over what an earlier start of this node left in the store. Call before any link.
+        """Restore a stream from the store. Call before any link is up.
 
-        seen: messages that it had seen. floor: those from before it joined. held: those in the
-        store.
+        `floor` lists the messages that predate the join, and `held` those still in the store.
         """
         if key[0] == NOBODY:
             self._recover_times(key, floor[-1][1])
@@ -288,23 +287,23 @@ class Streams:
         if stream is None:
             return [*effects, Forgotten(*key)]
         stream.origin.signed_ms = self.newest_ms
-        for run in seen:
-            stream.seen.add(*run)
-        for run in floor:
-            stream.seen.add(*run)
-            stream.claimed.add(*run)
-        for run in held:
-            stream.kept.add(*run)
+        for span in seen:
+            stream.seen.add(*span)
+        for span in floor:
+            stream.seen.add(*span)
+            stream.claimed.add(*span)
+        for span in held:
+            stream.kept.add(*span)
         self._hashes.touch(key)
         return effects
 
-    def take_over(self, former: "Streams") -> list[Effect]:
-        """Like `recover`, from the core that this one replaces."""
-        self.floor_ms, self.floors_ms = former.floor_ms, former.floors_ms
-        self.newest_ms = former.newest_ms
+    def take_over(self, previous: "Streams") -> list[Effect]:
+        """Like `recover`, but from the previous epoch's in-memory state."""
+        self.floor_ms, self.floors_ms = previous.floor_ms, previous.floors_ms
+        self.newest_ms = previous.newest_ms
         effects: list[Effect] = []
-        for key in sorted(former.by_key, key=lambda each: each[1]):
-            old = former.by_key[key]
+        for key in sorted(previous.by_key, key=lambda stream_key: stream_key[1]):
+            old = previous.by_key[key]
             if old.seen:
                 effects += self.recover(
                     key, old.seen.ranges(), old.claimed.ranges(), old.kept.ranges()
@@ -320,13 +319,13 @@ class Streams:
             origin.floor_ms, origin.signed_ms = self.floor_ms, self.newest_ms
 
     def stored(self, key: StreamKey, first: int, last: int) -> None:
-        """The store holds first .. last from now on."""
+        """Record that the store now holds this range."""
         stream = self.by_key.get(key)
         if stream is not None:
             stream.kept.add(first, last)
 
     def evicted(self, key: StreamKey, first: int, last: int) -> None:
-        """The store has dropped first .. last."""
+        """Record that the store has evicted this range."""
         stream = self.by_key.get(key)
         if stream is not None:
             stream.kept.remove(first, last)
@@ -334,7 +333,7 @@ class Streams:
     # --- queries --------------------------------------------------------------------------------
 
     def is_settled(self, bundle: Bundle) -> bool:
-        """Whether no further copy of `bundle` can be delivered, whichever link brings it."""
+        """Return whether any further copy of `bundle`, from any link, would be a duplicate."""
         stream = self.by_key.get((bundle.origin, bundle.epoch))
         return (
             stream is not None
@@ -343,7 +342,7 @@ class Streams:
         )
 
     def has(self, origin: MemberKey, epoch: int, first: int, last: int) -> bool:
-        """Whether all of first .. last was delivered or refused, not only sent before we joined."""
+        """Return whether the whole range was seen, not counting the join baseline."""
         stream = self.by_key.get((origin, epoch))
         return (
             stream is not None
@@ -352,35 +351,35 @@ class Streams:
         )
 
     def differs(self, bundle: Bundle) -> bool:
-        """Whether this node holds another bundle under the first sequence number of `bundle`."""
+        """Return whether a different bundle is cached under the same first sequence number."""
         stream = self.by_key.get((bundle.origin, bundle.epoch))
-        held = stream.shelf.find(bundle.first) if stream is not None else None
-        return held is not None and self.contradicts(held, bundle)
+        cached = stream.shelf.find(bundle.first) if stream is not None else None
+        return cached is not None and self.contradicts(cached, bundle)
 
-    def contradicts(self, held: Held, bundle: Bundle) -> bool:
-        """Whether the two say different things under the same numbers."""
-        return held.raw != bundle.raw and not self._decode(held.raw).says_the_same(bundle)
+    def contradicts(self, cached: Held, bundle: Bundle) -> bool:
+        """Return whether two bundles with the same sequence numbers differ in content."""
+        return cached.raw != bundle.raw and not self._decode(cached.raw).says_the_same(bundle)
 
     def own_cached(self, first: int) -> Range | None:
-        """The first run of own messages, from number `first` on, that are still in memory."""
+        """Return the first cached range of local messages at or above `first`."""
         held = self.own.shelf.held
         return next(iter(held.within(first, held.highest)), None)
 
     def seen_through(self, origin: MemberKey, epoch: int, seq: int) -> int:
-        """The last of the run of seen messages that holds `seq`; seq - 1 when it is not seen."""
+        """Return the end of the seen range containing `seq`, or `seq - 1` if it is unseen."""
         stream = self.by_key.get((origin, epoch))
         return seq - 1 if stream is None else stream.seen.end_of(seq)
 
     def frontiers(self) -> list[tuple[MemberKey, int, int]]:
-        """(origin, newest epoch, next number) of the origins of which no message is missing."""
-        out = []
+        """Return (origin, newest epoch, next sequence number) for origins without gaps."""
+        result = []
         for key, origin in self.origins.items():
             epoch = max(origin.epochs, default=None)
-            runs = origin.epochs[epoch].seen.ranges() if epoch is not None else []
-            if epoch is not None and len(runs) == 1 and runs[0][0] == 1:
-                out.append((key, epoch, runs[0][1] + 1))
-        return out
+            ranges = origin.epochs[epoch].seen.ranges() if epoch is not None else []
+            if epoch is not None and len(ranges) == 1 and ranges[0][0] == 1:
+                result.append((key, epoch, ranges[0][1] + 1))
+        return result
 
     def oldest_epochs(self) -> list[tuple[MemberKey, int]]:
-        """(origin, its oldest known epoch)."""
-        return [(key, min(each.epochs)) for key, each in self.origins.items() if each.epochs]
+        """Return (origin, oldest known epoch) for every origin."""
+        return [(key, min(origin.epochs)) for key, origin in self.origins.items() if origin.epochs]

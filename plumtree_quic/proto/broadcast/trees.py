@@ -1,11 +1,10 @@
-"""Where each origin's bundles come from, and to which links they are pushed.
+"""Broadcast tree maintenance: eager peers, parent selection, pruning and path optimization.
 
-Each origin has a tree of its own, with the origin as its root. A node has one parent in it, which
-pushes bundles to the node, and children, to which the node pushes them. A peer that pushes a second
-copy is asked to stop (Prune).
+Each origin is the root of its own tree. A node receives eager pushes from one parent and forwards
+them to its children. A peer that pushes a duplicate is pruned.
 
-Zones: within a zone a tree is as above. An origin pushes to one neighbour in each other zone, its
-bridge there. No other node pushes into another zone unless a peer there asks for it.
+An origin pushes to one neighbor in each other zone, called the bridge. Other nodes push across
+zones only when grafted.
 """
 
 from math import inf
@@ -22,22 +21,21 @@ from plumtree_quic.proto.broadcast.links import Link, Links
 from plumtree_quic.proto.broadcast.streams import SETTLING_BUNDLES, Origin, Stream
 from plumtree_quic.proto.effects import Effect, PeerDemoted, PeerPromoted, PruneSent, Send
 
-# An origin that was silent for so long may have other links now, so its tree starts again.
+# After this much silence a tree is rebuilt, because the origin's links may have changed.
 ORIGIN_IDLE_S = 600.0
-# An origin publishes, and a parent's lateness tells something, for so long. A guess.
+# How long an origin counts as publishing, and a lag sample stays valid. Not tuned.
 FRESH_S = 10.0
-# How often in a row a link must be first before it becomes the parent.
+# Consecutive bundles that a link must deliver first to become the parent.
 PARENT_STREAK = 3
-# An announcement counts as earlier than the parent's copy from this part of a round trip on.
+# Minimum lead of an IHAVE over the parent's push to trigger a swap, as a fraction of the RTT.
 LEAD_ROUND_TRIPS = 1 / 8
 
 
 @attrs.frozen
 class Tree:
-    """The place of this node in the tree of one origin.
+    """A snapshot of this node's position in one origin's tree.
 
-    parent: the link that brings it; children: the links on which this node pushes it. hops,
-    came_at: how many links the newest message crossed to this node, and when it came.
+    `hops` and `received_at` describe the latest bundle.
     """
 
     origin: MemberKey
@@ -49,18 +47,10 @@ class Tree:
 
 @attrs.define(eq=False)
 class Trees:
-    """The trees of all origins, as far as this node is concerned.
-
-    Args:
-        me: the key of this node.
-        config: see PlumtreeConfig.
-        rng: chooses the first children in a new tree, and bridges.
-        links: the links that are up.
-        origins: all origins by their keys.
-        counters: of the broadcast half.
+    """This node's parent and children in every origin's tree.
 
     Attributes:
-        relays: whether this node forwards the bundles of other origins.
+        relays: whether this node forwards other origins' bundles.
     """
 
     _me: MemberKey
@@ -74,7 +64,7 @@ class Trees:
     # --- children -------------------------------------------------------------------------------
 
     def set_relaying(self, relays: bool, effects: list[Effect]) -> None:
-        """Set `relays`. Without it, this node has children in its own tree only."""
+        """Enable or disable relaying. When disabled, only the local tree keeps its children."""
         self.relays = relays
         for origin in self._origins.values():
             if not relays and origin.key != self._me:
@@ -82,15 +72,15 @@ class Trees:
                 origin.started = False
 
     def serves(self, origin: MemberKey) -> bool:
-        """Whether this node pushes or repairs the bundles of `origin`."""
+        """Return whether this node pushes and repairs the bundles of `origin`."""
         return self.relays or origin == self._me
 
-    def set_push(self, origin: Origin, link: Link, on: bool, effects: list[Effect]) -> None:
-        """Begin or end to push `origin` to `link`. Only this method changes that."""
-        if bool(origin.pushes & link.bit) is on:
+    def set_push(self, origin: Origin, link: Link, eager: bool, effects: list[Effect]) -> None:
+        """Make `link` eager or lazy for `origin`, and report promotions and demotions."""
+        if bool(origin.pushes & link.bit) is eager:
             return
         origin.pushes ^= link.bit
-        if on:
+        if eager:
             link.origins_pushed += 1
             if link.origins_pushed == 1:
                 effects.append(PeerPromoted(link.peer))
@@ -100,9 +90,9 @@ class Trees:
                 effects.append(PeerDemoted(link.peer))
 
     def may_push(self, origin: Origin, link: Link) -> bool:
-        """Whether max_eager_peers leaves room for one more child.
+        """Return whether `max_eager_peers` allows `link` as a child.
 
-        There is always room for ring neighbours, and for the only bridge into a zone.
+        Ring neighbors and the only bridge to a zone are exempt from the limit.
         """
         limit = self._config.max_eager_peers
         return (
@@ -122,15 +112,16 @@ class Trees:
         *,
         repair: bool,
     ) -> None:
-        """Choose the links on which an origin is pushed first; prunes make a tree of them.
+        """Choose an origin's initial eager links; prunes later reduce them to a tree.
 
-        source: the link that brought the origin's first bundle; None for this node's own. known:
-        links whose peers announced that bundle, a bit each. They would prune us with the next one.
-        repair: this node had asked for the bundle.
+        Args:
+            source: the link that delivered the first bundle, or None if it is local.
+            known: bitmask of links that announced that bundle, and would only prune us.
+            repair: whether the bundle arrived as a repair.
         """
         if repair and source is not None and not source.far:
-            # Peers announced it, so its tree is there: others ask us for pushes if they need them.
-            # Out of another zone, its tree has yet to grow here.
+            # A peer in this zone announced it, so the tree already exists here and peers will graft
+            # us if needed. After a cross-zone repair, it still has to be built.
             origin.started = True
             return
         candidates = [
@@ -153,7 +144,7 @@ class Trees:
                 self.set_push(origin, link, True, effects)
 
     def build_bridges(self, origin: Origin, candidates: list[Link], effects: list[Effect]) -> None:
-        """Push this node's own origin to one candidate in each other zone that has no bridge."""
+        """Pick a bridge for the local origin in each other zone that lacks one."""
         zones: dict[str, list[Link]] = {}
         for link in candidates:
             if link.far and not link.demoted and not self._has_bridge(origin, link.zone):
@@ -166,7 +157,7 @@ class Trees:
         return any(link.zone == zone for link in bridges)
 
     def restart_if_idle(self, origin: Origin, now: float, effects: list[Effect]) -> None:
-        """Forget the tree of an origin that was silent for ORIGIN_IDLE_S."""
+        """Reset the tree of an origin that has been idle for ORIGIN_IDLE_S."""
         if now - origin.heard_at <= ORIGIN_IDLE_S:
             return
         for link in self._links.by_peer.values():
@@ -178,14 +169,14 @@ class Trees:
         origin.pruned_at.clear()
 
     def rebalance(self) -> None:
-        """Let every tree start again with the next bundle of its origin."""
+        """Rebuild every tree on its origin's next bundle."""
         for origin in self._origins.values():
             origin.heard_at = -inf
 
-    # --- the parent -----------------------------------------------------------------------------
+    # --- parent selection -------------------------------------------------------------------------
 
     def note_first(self, origin: Origin, link: Link, now: float, effects: list[Effect]) -> None:
-        """`link` pushed a new bundle. It is the parent, becomes the parent, or may become it."""
+        """Update the parent or the challenger after `link` pushed a new bundle."""
         if origin.parent is link:
             origin.pushed_at = link.pushed_at = now
             origin.challenger = None
@@ -196,17 +187,17 @@ class Trees:
             self.prune(origin, link, now, effects)
             return
         if origin.parent is not None and origin.pushed_at == -inf:
-            # It was asked to push before anything of this origin had come, and was not needed.
+            # The parent was grafted before this origin's first bundle, and has never pushed.
             self.prune(origin, origin.parent, now, effects)
         elif origin.parent is not None:
             if origin.challenger is not link:
                 origin.challenger = link
                 origin.streak = 0
             origin.streak += 1
-            # A link of our own zone replaces a parent in another zone at once.
-            inward = origin.parent.far and not link.far
+            # A same-zone link replaces a cross-zone parent immediately.
+            enters_zone = origin.parent.far and not link.far
             if origin.streak < PARENT_STREAK and (
-                not inward or self._was_pruned(origin, link, now)
+                not enters_zone or self._was_pruned(origin, link, now)
             ):
                 return
         self.become_child(origin, link, effects)
@@ -221,7 +212,10 @@ class Trees:
         now: float,
         effects: list[Effect],
     ) -> None:
-        """`link` pushed a copy of a bundle that ends with `last`, after `hop` links: stop that."""
+        """Prune `link` after a duplicate push, unless it should replace a cross-zone parent.
+
+        `last` is the bundle's last sequence number, and `hop` is its hop count at the peer.
+        """
         origin = stream.origin
         if origin.parent is link or self._was_pruned(origin, link, now):
             return
@@ -233,12 +227,11 @@ class Trees:
     def note_earlier(
         self, stream: Stream, peer: NodeId, lead_s: float, now: float, effects: list[Effect]
     ) -> None:
-        """While a tree settles: `peer` announced a bundle `lead_s` before the parent pushed it.
+        """Make `peer` the parent if its IHAVE beat the parent's push by a sufficient `lead_s`.
 
-        Had `peer` pushed it instead, it would have been here by then, so `peer` becomes the parent.
-        This makes no circle, because each new parent had the bundle before its child. An
-        announcement proves nothing: peers that announced and did not serve are left out, and few
-        bundles count.
+        This cannot form a cycle, because the new parent had the bundle before its child. IHAVEs are
+        unauthenticated hints, so peers with unanswered grafts are excluded, and the rule applies
+        only to the few bundles during which a tree converges.
         """
         origin = stream.origin
         parent, link = origin.parent, self._links.by_peer.get(peer)
@@ -249,7 +242,7 @@ class Trees:
             and not link.demoted
             and not link.failures
             and not origin.full & link.bit
-            # One copy is enough to cross into the zone, however quick another way is.
+            # Never add a cross-zone copy, however fast that path is.
             and (parent.far or not link.far)
         ):
             self._swap_parent(stream, parent, link, now, effects)
@@ -257,10 +250,10 @@ class Trees:
     def shorten(
         self, stream: Stream, link: Link, entry: Announcement, now: float, effects: list[Effect]
     ) -> None:
-        """Make `link` the parent if its path is shorter (the paper's section 3.8).
+        """Make `link` the parent if its path has fewer hops (section 3.8 of the Plumtree paper).
 
-        Hops are hearsay. They count only if the announcement came no later than the parent's copy
-        plus the round trip of the link.
+        Hop counts cannot be verified, so the IHAVE must also arrive within one RTT of the parent's
+        push.
         """
         origin = stream.origin
         parent = origin.parent
@@ -275,33 +268,33 @@ class Trees:
                 self._ask_to_push(stream, link, effects)
                 self._move_inside(origin, link, now, effects)
             return
-        held = stream.shelf.find(entry.last)
-        if held is None or held.peer != parent.peer:
+        cached = stream.shelf.find(entry.last)
+        if cached is None or cached.peer != parent.peer:
             return
-        gain = held.hop - (entry.hop + 1)
+        gain = cached.hop - (entry.hop + 1)
         if (
             gain > self._config.optimization_threshold
-            and now - held.at <= link.rtt_s
+            and now - cached.at <= link.rtt_s
             and now - origin.promoted_at >= self._config.graft_timeout
             and not origin.full & link.bit
         ):
             self._swap_parent(stream, parent, link, now, effects)
 
     def _is_nearer(self, stream: Stream, link: Link, hop: int, seq: int) -> bool:
-        """Whether `link`, of our own zone, can replace a parent in another zone.
+        """Return whether same-zone `link` can replace a cross-zone parent.
 
-        It got message `seq` after `hop` links, and not from this node: otherwise it would have it
-        after more links than this node. Of two nodes with equally many, only one gives way, or each
-        would wait for the other.
+        The peer received `seq` after `hop` hops. If that is no more than our own count, its copy
+        did not come through this node. Ties are broken by key, so that two nodes never adopt each
+        other.
         """
         parent = stream.origin.parent
         if parent is None or not parent.far or link.far or link.demoted:
             return False
-        held = stream.shelf.find(seq)
+        cached = stream.shelf.find(seq)
         return (
-            held is not None
-            and held.peer == parent.peer
-            and (hop, member_key(link.peer)) < (held.hop, self._me)
+            cached is not None
+            and cached.peer == parent.peer
+            and (hop, member_key(link.peer)) < (cached.hop, self._me)
         )
 
     def _move_inside(self, origin: Origin, link: Link, now: float, effects: list[Effect]) -> None:
@@ -321,12 +314,12 @@ class Trees:
         self.prune(origin, parent, now, effects)
 
     def _ask_to_push(self, stream: Stream, link: Link, effects: list[Effect]) -> None:
-        asks = Asks(self._counters)
-        asks.add(link.peer, stream.key, None, push=True)
-        asks.send(effects)
+        batch = Asks(self._counters)
+        batch.add(link.peer, stream.key, None, push=True)
+        batch.send(effects)
 
     def become_child(self, origin: Origin, link: Link, effects: list[Effect]) -> None:
-        """`link` is the parent from now on, so this node does not push to it."""
+        """Make `link` the parent, and stop pushing to it."""
         if origin.key == self._me:
             return
         if origin.parent is not link:
@@ -338,12 +331,12 @@ class Trees:
         self.set_push(origin, link, False, effects)
 
     def forget(self, origin: Origin, effects: list[Effect]) -> None:
-        """The node forgets this origin: end all pushes."""
+        """Stop pushing `origin` on all links."""
         for link in self._links.in_set(origin.pushes):
             self.set_push(origin, link, False, effects)
 
     def drop_parent(self, link: Link) -> list[Origin]:
-        """`link` brings nothing any more. Returns the origins that it brought."""
+        """Remove `link` as a parent from all trees, and return the orphaned origins."""
         orphans: list[Origin] = []
         for origin in self._origins.values():
             if origin.challenger is link:
@@ -354,9 +347,9 @@ class Trees:
         return orphans
 
     def forget_link(self, link: Link) -> list[Origin]:
-        """`link` is down. Returns the origins that it brought.
+        """Remove a closed link from all trees, and return the orphaned origins.
 
-        No PeerDemoted follows, because that tells of a link that goes on.
+        No PeerDemoted is emitted, because that event applies only to live links.
         """
         keep = ~link.bit
         for origin in self._origins.values():
@@ -367,24 +360,24 @@ class Trees:
             origin.pruned_at.pop(link.peer, None)
         return self.drop_parent(link)
 
-    # --- prunes ---------------------------------------------------------------------------------
+    # --- pruning ----------------------------------------------------------------------------------
 
     def prune(self, origin: Origin, link: Link, now: float, effects: list[Effect]) -> None:
-        """Ask the peer of `link` to stop pushing this origin."""
+        """Send a Prune for `origin` on `link`."""
         origin.pruned_at[link.peer] = now
         self._counters.prunes_sent += 1
         effects.append(Send(link.peer, Prune((origin.key,))))
         effects.append(PruneSent(link.peer, origin.key))
 
     def _was_pruned(self, origin: Origin, link: Link, now: float) -> bool:
-        """Whether a bundle of `link` may have left before our last prune arrived there."""
-        pause_s = max(self._config.graft_timeout, 4 * link.rtt_s)
-        return now - origin.pruned_at.get(link.peer, -inf) < pause_s
+        """Return whether pushes sent before our last Prune may still be in flight."""
+        grace_s = max(self._config.graft_timeout, 4 * link.rtt_s)
+        return now - origin.pruned_at.get(link.peer, -inf) < grace_s
 
-    def on_prune(self, link: Link, message: Prune, effects: list[Effect]) -> None:
-        """The peer of `link` needs no pushes of these origins."""
+    def on_prune(self, link: Link, frame: Prune, effects: list[Effect]) -> None:
+        """Handle a Prune by making `link` lazy for the listed origins."""
         self._counters.prunes_received += 1
-        for key in message.origins:
+        for key in frame.origins:
             origin = self._origins.get(key)
             if origin is not None:
                 self.set_push(origin, link, False, effects)
@@ -392,19 +385,19 @@ class Trees:
     # --- queries --------------------------------------------------------------------------------
 
     def pushes(self, origin: MemberKey) -> tuple[NodeId, ...]:
-        """The peers to which this node pushes `origin`."""
+        """Return this node's eager peers for `origin`."""
         tree = self._origins.get(origin)
         if tree is None:
             return ()
         return tuple(link.peer for link in self._links.in_set(tree.pushes))
 
     def parent(self, origin: MemberKey) -> NodeId | None:
-        """The peer that brings `origin`."""
+        """Return this node's parent in the tree of `origin`."""
         tree = self._origins.get(origin)
         return tree.parent.peer if tree is not None and tree.parent is not None else None
 
     def all(self) -> list[Tree]:
-        """Every origin that had a message since this node started, the newest first."""
+        """Return the trees that have carried a message since startup, most recent first."""
         trees = [
             Tree(
                 key,
@@ -420,9 +413,9 @@ class Trees:
         return trees
 
     def publishers(self, now: float) -> int:
-        """How many origins, this node included, had a message within the last FRESH_S seconds.
+        """Count the origins, including this node, that published in the last RECENT_S seconds.
 
-        This looks at every known origin: call it once a second, not for every message.
+        This scans every origin, so call it about once a second rather than per message.
         """
         since = now - FRESH_S
         return sum(origin.came_at >= since for origin in self._origins.values())

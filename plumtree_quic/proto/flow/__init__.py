@@ -1,1 +1,1 @@
-"""End-to-end flow control and coverage: how far each receiver has got."""
+"""End-to-end flow control (backpressure) and coverage (which members have a message)."""

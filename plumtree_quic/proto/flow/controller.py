@@ -1,12 +1,12 @@
-"""Holds `broadcast()` back to what the living members take. No I/O.
+"""End-to-end flow control: limits `broadcast()` to the rate that live members can receive.
 
-The publisher asks down its own tree who has its oldest bundles under way (coverage.py). When
-every member of its audience has them, they are confirmed, and make room for others in the window
-(window.py). A member that lags for too long is left behind (audience.py): the publisher
-goes on without it, and looks now and then whether it keeps up again.
+The publisher queries its tree for its oldest in-flight bundles (coverage.py). Once all receivers
+have them, they are confirmed and leave the send window (window.py). A member that stays behind for
+too long is marked as lagging (receivers.py): the publisher stops waiting for it, and probes it
+periodically until it catches up.
 
-Only the application's call waits. Relays forward whatever comes, so that publishers can't wait for
-each other in a ring.
+Backpressure blocks only the application's call. Relays always forward, so publishers cannot
+deadlock each other.
 """
 
 from collections.abc import Callable, Iterable
@@ -21,27 +21,27 @@ from plumtree_quic.proto.flow.coverage import KEY_BYTES
 from plumtree_quic.proto.flow.receivers import LOOKS, Audience, Living
 from plumtree_quic.proto.flow.window import ASKED_IDS_MAX, Run, Window
 
-# A question ends after this long.
 ASK_S = 2.0
-# All publishers together ask on one link so often. Nodes of version 1.1 answer 10 questions a
-# second, those of 1.2 answer 50, and both throttle a peer that asks more than 50
-# (driver/auth/quota.py).
+# Combined query rate of all publishers on a link, keyed by `is_v1_2`. Wire version 1.1 serves 10
+# queries a second and 1.2 serves 50; both throttle a peer above 50 (driver/auth/quota.py).
 QUESTIONS_PER_S = {False: 8.0, True: 20.0}
-# After a question that some member did not answer the next one is asked no sooner than this. Where
-# no path leads to that member, the answers of all others are there at once.
+# Minimum interval after an incomplete query. If a member is unreachable, the others reply at once,
+# and the query would otherwise be repeated in a tight loop.
 ASK_AGAIN_S = 0.5
-# Members that the tree does not reach are asked over all links for so long.
+# How long to use wide (flooded) queries after the tree failed to reach a member.
 WIDE_S = 10.0
-# A member that takes less than this for half of message_cache_ttl is left behind as well.
+# A member that stays below this rate for half of message_cache_ttl is also marked as lagging.
 SLOWEST_BYTES_PER_S = 16_000
 
 
 @attrs.define(eq=False)
 class Question:
-    """Asks which members have the bundles of `run`. coverage.py passes on each answer as it comes.
+    """A coverage query for the bundles in `span`, which collects its own replies.
 
-    lane: whose window they are in; None for a look at the members that are left behind. required:
-    members whose answers are awaited. is_whole: it is about as much as the window allows.
+    Attributes:
+        lane: the window being confirmed, or None for a probe of lagging members.
+        required: key prefixes of the members that must confirm.
+        is_full_size: whether the range was not reduced after an incomplete query.
     """
 
     flow: "Flow"
@@ -56,23 +56,25 @@ class Question:
 
     @property
     def is_answered(self) -> bool:
-        """Whether every member whose answer is awaited has the bundles."""
+        """Whether every required member has confirmed."""
         return self.required <= self.took_s.keys()
 
-    def heard(self, begins: Iterable[bytes], now: float) -> None:
-        """These members have the bundles."""
-        for begin in begins:
-            self.took_s.setdefault(begin, now - self.asked_at)
+    def heard(self, prefixes: Iterable[bytes], now: float) -> None:
+        """Record the response time of the members that confirmed."""
+        for prefix in prefixes:
+            self.took_s.setdefault(prefix, now - self.asked_at)
 
     def ended(self, now: float) -> list[Effect]:
-        """No more answers will come."""
+        """Report the result to the controller."""
         return self.flow.ended(self, now)
 
 
 @attrs.define(eq=False)
 class _Asking:
-    """The questions about one window. ids_max: what the next one may be about; it halves while
-    members lack what was asked for. crawls_since: since when the members take next to nothing.
+    """Query state for one lane's window.
+
+    `ids_max` limits the next query, and halves after an incomplete one. `stalled_since` is when
+    throughput fell below BYTES_PER_S_MIN.
     """
 
     window: Window
@@ -83,36 +85,35 @@ class _Asking:
 
 
 class Flow:
-    """What this node has published and not every member has yet.
+    """Tracks unconfirmed local messages, and decides when the publisher must wait.
 
     Args:
-        members: the other members that are alive, when asked.
-        publishers: how many members publish at `now`.
-        keep_s: how long caches hold a message (`message_cache_ttl`).
-        round_trip_s: the longest round trip to a neighbour, or 0 if none is known.
+        members: returns the other live members.
+        publishers: returns the number of active publishers at a given time.
+        cache_ttl_s: the `message_cache_ttl` setting.
+        round_trip_s: returns the highest RTT to a neighbor, or 0 if unknown.
 
     Attributes:
-        is_quick: whether all neighbours answer as many questions as version 1.2 allows.
-        lacked: members that were left behind last lack some message up to this number.
-        slowest: the members that did not answer the last question, or the one that answered last.
-        questions, left_behind: how many questions were asked, and members left behind, so far.
+        is_v1_2: whether all neighbors speak wire version 1.2, with its higher query rate.
+        lagging_seq: the latest lagging members lack some message up to this sequence number.
+        slowest: the members that missed the last query, or else the last one to confirm.
+        queries_sent, lagging_total: totals since startup.
     """
 
     def __init__(
         self,
         members: Callable[[], Iterable[Living]],
         publishers: Callable[[float], int],
-        keep_s: float,
+        cache_ttl_s: float,
         round_trip_s: Callable[[], float],
     ) -> None:
         self._round_trip_s = round_trip_s
-        self.audience = Audience(members, keep_s)
+        self.audience = Audience(members, cache_ttl_s)
         self._publishers = publishers
-        # Pieces of large messages have numbers, a lane and a window of their own.
-        self._asking = {lane: _Asking(Window(keep_s)) for lane in (Lane.GOSSIP, Lane.BULK)}
+        # Chunks have their own sequence ranges, lane and window.
+        self._asking = {lane: _Asking(Window(cache_ttl_s)) for lane in (Lane.GOSSIP, Lane.BULK)}
         self._ask_at = -inf
-        # The newest bundles that all other members have. Members that were left behind are asked
-        # for these.
+        # The latest confirmed range, used to probe lagging members.
         self._newest: Run | None = None
         self.lacked = 0
         self._look_at = inf
@@ -122,146 +123,145 @@ class Flow:
         self.questions = 0
         self.left_behind = 0
 
-    # --- the publisher --------------------------------------------------------------------------
+    # --- publishing -------------------------------------------------------------------------------
 
     def sent(self, lane: Lane, first: int, last: int, size: int, now: float) -> None:
-        """A bundle of this node was pushed on `lane`."""
+        """Record a local bundle pushed on `lane`."""
         window = self._asking[lane].window
         if window.is_new:
             window.start(self._round_trip_s())
         window.sent(first, last, size, now)
 
     def has_room(self, lane: Lane = Lane.GOSSIP, more: int = 0) -> bool:
-        """Whether members take more, beside `more` bytes that wait to be pushed."""
+        """Return whether the window is open, counting `queued_bytes` not yet pushed."""
         return self._asking[lane].window.has_room(more)
 
     def window(self, lane: Lane = Lane.GOSSIP) -> Window:
-        """What is under way on `lane`."""
+        """Return the send window of `lane`."""
         return self._asking[lane].window
 
     def under_way(self) -> tuple[int, int] | None:
-        """The first and the last number of this node that some member may lack; None for none."""
-        found = [each.window.numbers for each in self._asking.values()]
-        runs = [run for run in found if run is not None]
-        return (min(run[0] for run in runs), max(run[1] for run in runs)) if runs else None
+        """Return the first and last unconfirmed sequence numbers, or None if there are none."""
+        bounds = [state.window.numbers for state in self._asking.values()]
+        spans = [span for span in bounds if span is not None]
+        return (min(span[0] for span in spans), max(span[1] for span in spans)) if spans else None
 
     # --- members --------------------------------------------------------------------------------
 
     def vanished(self, key: MemberKey) -> bool:
-        """A member is accused, dead or gone, so no question waits for it any more.
+        """Stop waiting for a suspect, dead or departed member.
 
-        Returns whether that answers a question.
+        Returns whether an open query is now complete.
         """
-        open_ones = [each.question for each in self._asking.values() if each.question is not None]
-        for question in open_ones:
-            question.required.discard(key[:KEY_BYTES])
-        return any(question.is_answered for question in open_ones)
+        open_queries = [
+            state.question for state in self._asking.values() if state.question is not None
+        ]
+        for query in open_queries:
+            query.required.discard(key[:KEY_BYTES])
+        return any(query.is_answered for query in open_queries)
 
-    # --- questions ------------------------------------------------------------------------------
+    # --- queries ----------------------------------------------------------------------------------
 
     def next_deadline(self) -> float:
-        """When `due` has a question to ask; inf for never."""
-        when = inf if self._looking else self._look_at
-        for each in self._asking.values():
-            if each.question is None:
-                when = min(when, max(self._ask_at, each.window.ask_at()))
-        return when
+        """Return when `due_queries` should next be called, or inf if idle."""
+        deadline = inf if self._looking else self._look_at
+        for state in self._asking.values():
+            if state.question is None:
+                deadline = min(deadline, max(self._ask_at, state.window.ask_at()))
+        return deadline
 
     def due(self, now: float) -> list[Question]:
-        """The questions to ask now."""
-        questions: list[Question] = []
-        for lane, each in self._asking.items():
-            if each.question is None and max(self._ask_at, each.window.ask_at()) <= now:
-                each.question = self._about(lane, each, now)
-                questions.append(each.question)
+        """Return the queries to send now."""
+        queries: list[Question] = []
+        for lane, state in self._asking.items():
+            if state.question is None and max(self._ask_at, state.window.ask_at()) <= now:
+                state.question = self._about(lane, state, now)
+                queries.append(state.question)
         if self._look_at <= now and not self._looking:
             self._looking = True
             assert self._newest is not None
-            behind = set(self.audience.behind)
-            questions.append(Question(self, None, self._newest, now, ASK_S, behind, wide=True))
-        self.questions += len(questions)
-        return questions
+            lagging = set(self.audience.behind)
+            queries.append(Question(self, None, self._newest, now, ASK_S, lagging, wide=True))
+        self.questions += len(queries)
+        return queries
 
-    def _about(self, lane: Lane, asking: _Asking, now: float) -> Question:
-        window = asking.window
+    def _about(self, lane: Lane, state: _Asking, now: float) -> Question:
+        window = state.window
         publishers = max(1, self._publishers(now))
         self._ask_at = now + publishers / QUESTIONS_PER_S[self.is_quick]
         window.share(publishers)
         return Question(
             self,
             lane,
-            window.oldest(asking.ids_max),
+            window.oldest(state.ids_max),
             now,
             ASK_S,
             self.audience.required(window.oldest_at or now),
-            wide=now < asking.wide_until,
-            is_whole=asking.ids_max == ASKED_IDS_MAX,
+            wide=now < state.wide_until,
+            is_whole=state.ids_max == ASKED_IDS_MAX,
         )
 
-    def ended(self, question: Question, now: float) -> list[Effect]:
-        """A question is answered, or its time is over."""
-        if question.lane is None:
-            return self._looked(question, now)
-        asking = self._asking[question.lane]
-        asking.question = None
-        window = asking.window
-        missing = question.required - question.took_s.keys()
-        took_s = question.took_s
-        self.slowest = set(missing or sorted(took_s, key=took_s.__getitem__)[-1:])
-        # Whether the publisher had to wait for the answer.
-        was_held = window.was_full
-        left = self._too_slow(question, missing, now) if was_held else set()
+    def ended(self, query: Question, now: float) -> list[Effect]:
+        """Update the window and the lagging members after a query completes or times out."""
+        if query.lane is None:
+            return self._looked(query, now)
+        state = self._asking[query.lane]
+        state.question = None
+        window = state.window
+        missing = query.required - query.took_s.keys()
+        elapsed_s = query.took_s
+        self.slowest = set(missing or sorted(elapsed_s, key=elapsed_s.__getitem__)[-1:])
+        was_blocked = window.was_full
+        lagging = self._too_slow(query, missing, now) if was_blocked else set()
         oldest_at = window.oldest_at
-        patience_s = self.audience.patience_s
-        if missing and question.wide and oldest_at is not None and now - oldest_at > patience_s:
-            left |= missing
-        if now - asking.crawls_since > patience_s and question.took_s:
-            asking.crawls_since = inf
-            left |= missing or {max(question.took_s, key=question.took_s.__getitem__)}
-        effects = self._leave_behind(left, question.run, now)
-        missing -= left
-        if left:
-            # The questions had become small for these members' sake.
-            asking.ids_max = ASKED_IDS_MAX
+        max_lag_s = self.audience.patience_s
+        if missing and query.wide and oldest_at is not None and now - oldest_at > max_lag_s:
+            lagging |= missing
+        if now - state.crawls_since > max_lag_s and query.took_s:
+            state.crawls_since = inf
+            lagging |= missing or {max(query.took_s, key=query.took_s.__getitem__)}
+        effects = self._leave_behind(lagging, query.run, now)
+        missing -= lagging
+        if lagging:
+            # Queries were reduced only because of these members.
+            state.ids_max = ASKED_IDS_MAX
         if missing:
-            # Half of it may be there; and the tree may not reach these members.
-            asking.wide_until = now + WIDE_S
-            self._ask_at = max(self._ask_at, question.asked_at + ASK_AGAIN_S)
-            asking.ids_max = max(1, (question.run.last - question.run.first + 1) // 2)
+            # Retry with half the range, and on all links in case the tree misses these members.
+            state.wide_until = now + WIDE_S
+            self._ask_at = max(self._ask_at, query.asked_at + ASK_AGAIN_S)
+            state.ids_max = max(1, (query.run.last - query.run.first + 1) // 2)
             window.shrink()
             return effects
-        asking.ids_max = min(ASKED_IDS_MAX, 2 * asking.ids_max)
-        window.confirm(question.run.last, question.asked_at, now)
-        self._newest = question.run
-        if window.rate >= SLOWEST_BYTES_PER_S or not was_held:
-            asking.crawls_since = inf
+        state.ids_max = min(ASKED_IDS_MAX, 2 * state.ids_max)
+        window.confirm(query.run.last, query.asked_at, now)
+        self._newest = query.run
+        if window.rate >= SLOWEST_BYTES_PER_S or not was_blocked:
+            state.crawls_since = inf
         else:
-            asking.crawls_since = min(asking.crawls_since, now)
+            state.crawls_since = min(state.crawls_since, now)
         return effects
 
-    # --- members that lag -----------------------------------------------------------------------
+    # --- lagging members --------------------------------------------------------------------------
 
-    def _too_slow(self, question: Question, missing: set[bytes], now: float) -> set[bytes]:
-        """Which members were slower than their zone for too long?"""
-        slow = self.audience.slower(question.took_s, question.required)
+    def _too_slow(self, query: Question, missing: set[bytes], now: float) -> set[bytes]:
+        """Return the members that have been slower than their zone for too long."""
+        slow = self.audience.slower(query.took_s, query.required)
         if not self.is_quick:
-            # Relays of version 1.1 answer when all behind them have, and seem as slow as they are.
+            # A 1.1 relay replies only after its subtree has, so it looks as slow as its subtree.
             slow &= missing
-        return self.audience.note_slow(
-            slow, question.asked_at, now, others_are_quick=question.is_whole
-        )
+        return self.audience.note_slow(slow, query.asked_at, now, others_are_quick=query.is_whole)
 
-    def _leave_behind(self, begins: set[bytes], run: Run, now: float) -> list[Effect]:
-        names = self.audience.leave_behind(begins)
-        if names:
-            self.left_behind += len(names)
-            self.lacked = run.last
-            self._newest = self._newest or run
+    def _leave_behind(self, prefixes: set[bytes], span: Run, now: float) -> list[Effect]:
+        node_ids = self.audience.leave_behind(prefixes)
+        if node_ids:
+            self.left_behind += len(node_ids)
+            self.lacked = span.last
+            self._newest = self._newest or span
             self._look_at = now + self.audience.patience_s / LOOKS
-        return [LeftBehind(each) for each in names]
+        return [LeftBehind(state) for state in node_ids]
 
-    def _looked(self, question: Question, now: float) -> list[Effect]:
+    def _looked(self, query: Question, now: float) -> list[Effect]:
         self._looking = False
-        back = self.audience.looked(question.took_s)
+        caught_up = self.audience.looked(query.took_s)
         self._look_at = now + self.audience.patience_s / LOOKS if self.audience.behind else inf
-        return [CaughtUp(each) for each in back]
+        return [CaughtUp(state) for state in caught_up]

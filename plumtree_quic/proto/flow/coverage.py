@@ -1,13 +1,14 @@
-"""Asks which nodes have a message. The question goes down the tree, and answers are added up.
+"""Coverage queries: find the nodes that have a message by aggregating replies up the tree.
 
-The origin asks its children, and they ask theirs. A node answers when all of its children have, or
-when its time is over. Its answer names all nodes that have the message, itself included (Segall,
-"Distributed Network Protocols", 1983: propagation of information with feedback). So an origin gets
-as many answers as it has children, not one from each node. A node that got a message by a repair
-may not be in its tree. A `wide` question therefore goes over every link, and a node that is asked a
-second time answers at once.
+The origin queries its children, which query theirs. A node replies once all its children have, or
+on timeout, and lists every node known to have the message, including itself. The origin thus gets
+replies per child, not per node. This is propagation of information with feedback (Segall,
+"Distributed Network Protocols", 1983).
 
-Answers prove nothing: a relay can name any node.
+A node that got the message as a repair may be outside the tree. A `wide` query therefore floods all
+links, and duplicates get an immediate empty reply.
+
+Replies are not authenticated end to end: a relay can list any node.
 """
 
 from collections.abc import Callable, Iterable, Sequence
@@ -21,56 +22,56 @@ from plumtree_quic.messages import Coverage, CoverageWanted, Range
 from plumtree_quic.proto.effects import Covered, Effect, Send
 from plumtree_quic.rates import TokenBucket
 
-# An answer names a node by the first bytes of its key. Among 10,000 members two begin alike with a
-# chance of 1 in 400 billion.
+# Replies identify nodes by a key prefix of this length. With 10,000 members, the chance of a
+# collision is 1 in 400 billion.
 KEY_BYTES = 8
-# How many messages one question may be about: the pieces of the largest message.
+# Maximum messages per query: the number of chunks in the largest message.
 ASKED_IDS_MAX = 4_096
-# What fits a frame.
+# Maximum key prefixes per frame.
 COVERAGE_KEYS_MAX = 4_096
-# How many questions may be open, and how many more a link may begin in a second: each costs a frame
-# on every link.
+# Limits on open queries and on each link's query rate, since a query can cost a frame on every
+# link.
 OPEN_MAX = 256
 ASKED_PER_S = 50.0
 ASKED_BURST = 100.0
-# How many names are kept for one question, and for all open questions (some 12 MB), so that no
-# child fills the memory. The largest known clusters have fewer members.
+# Limits on stored prefixes, per query and in total (about 12 MB), so that a child cannot exhaust
+# memory. Both exceed the largest known clusters.
 KEYS_OF_ONE_MAX = 16_384
 KEYS_MAX = 131_072
-# So many ended questions are remembered. A question can come again by a link that is seconds late;
-# passed on once more, it would go round for ever.
+# Finished queries to remember. A slow link can deliver a duplicate seconds later, and forwarding it
+# again would make it circulate forever.
 ENDED_MAX = 4_096
-# A child gets this part of the asker's time, so that its answer arrives within that time.
+# Fraction of the timeout passed on to children, so that their replies arrive in time.
 CHILDS_SHARE = 0.75
-# A node that does not have the message yet looks again so often, until its time is over.
+# Polling interval while this node is still waiting for the message itself.
 LOOK_EVERY_S = 0.02
-# After this part of its time a relay names the nodes that it knows of so far. Later it passes on
-# each answer as it comes, so that one silent member hides no others.
+# After this fraction of its timeout, a relay sends a partial reply and then forwards replies as
+# they arrive, so that one silent member does not hide the others.
 PAGE_SHARE = 1 / 8
 
 _Name = tuple[MemberKey, int, int, int]
-"""(origin, epoch, number, round)."""
+"""(origin, epoch, seq, round)."""
 
 
 class Tally(Protocol):
-    """Takes the answers to a question of this node as they come."""
+    """Receives the replies to a local query as they arrive."""
 
     @property
     def is_answered(self) -> bool:
-        """Whether the question may end."""
+        """Whether the query can finish early."""
 
-    def heard(self, begins: Iterable[bytes], now: float) -> None:
-        """These members have it."""
+    def heard(self, prefixes: Iterable[bytes], now: float) -> None:
+        """Record the members that have the messages."""
 
     def ended(self, now: float) -> list[Effect]:
-        """The question is over. Returns what follows from it."""
+        """Handle the end of the query, and return the resulting effects."""
 
 
 @attrs.define(eq=False)
 class Poll:
-    """The answers to one question, for a caller that looks at them later.
+    """Collects the replies to a query for a caller that polls the result.
 
-    missing: members that must have the messages, and have not said so yet.
+    `missing` holds the key prefixes of required members that have not confirmed yet.
     """
 
     missing: set[bytes]
@@ -78,27 +79,29 @@ class Poll:
 
     @property
     def is_answered(self) -> bool:
-        """Whether the question may end."""
+        """Whether every required member has confirmed."""
         return not self.missing
 
-    def heard(self, begins: Iterable[bytes], now: float) -> None:  # noqa: ARG002
-        """These members have it."""
-        self.missing.difference_update(begins)
+    def heard(self, prefixes: Iterable[bytes], now: float) -> None:  # noqa: ARG002
+        """Record the members that have the messages."""
+        self.missing.difference_update(prefixes)
 
     def ended(self, now: float) -> list[Effect]:  # noqa: ARG002
-        """The question is over."""
+        """Mark the poll as finished."""
         self.is_over = True
         return []
 
 
 @attrs.define(eq=False)
 class _Count:
-    """One question.
+    """An open query.
 
-    asker: the peer that asked, or None for this node's own. first, last: as in `CoverageWanted`.
-    past: messages that are older than a member count as if it had them. waiting: the peers that
-    have not answered yet. page_at: when to begin to pass on answers as they come; told: how many of
-    `keys` were passed on. tally: takes the answers.
+    Attributes:
+        requester: the peer that sent the query, or None if it is local.
+        include_baseline: whether messages that predate a member's join count as received.
+        flush_at: when to start forwarding replies as they arrive.
+        pending: the peers that have not finished replying.
+        forwarded: the number of `keys` already sent to the requester.
     """
 
     asker: NodeId | None
@@ -115,13 +118,12 @@ class _Count:
 
 
 class Counting:
-    """The questions that one node has asked, or has been asked.
+    """Starts, relays and replies to coverage queries.
 
     Args:
-        me: the key of this node.
-        has: whether this node has all of (origin, epoch, first, last, past); past: or does not want
-            it, because it is older than this node.
-        links: the links on which a question goes on: (origin, wide).
+        me: this node's key.
+        has: `has(origin, epoch, first, last, include_baseline)` checks for the range locally.
+        links: `links(origin, wide)` returns the peers to forward a query to.
     """
 
     def __init__(
@@ -142,86 +144,87 @@ class Counting:
     # --- inputs ---------------------------------------------------------------------------------
 
     def ask(
-        self, epoch: int, seq: int, last: int, within_s: float, now: float, *, wide: bool
+        self, epoch: int, seq: int, last: int, timeout_s: float, now: float, *, wide: bool
     ) -> tuple[int, list[Effect]]:
-        """Ask which members have a message of this node, with all its pieces.
+        """Query which members have a local message, including all of its chunks.
 
-        Returns the round that `Covered` will name.
+        Returns the round number that `Covered` will carry, and the effects.
         """
         self._round += 1
-        name = (self._me, epoch, seq, self._round)
+        query_id = (self._me, epoch, seq, self._round)
         effects: list[Effect] = []
-        wanted = CoverageWanted(*name, wide=wide, within_s=within_s, last=last)
-        self._begin(name, None, wanted, now, effects)
+        frame = CoverageWanted(*query_id, wide=wide, within_s=timeout_s, last=last)
+        self._begin(query_id, None, frame, now, effects)
         return self._round, effects
 
     def ask_for(
-        self, tally: Tally, epoch: int, run: Range, within_s: float, now: float, *, wide: bool
+        self, collector: Tally, epoch: int, span: Range, timeout_s: float, now: float, *, wide: bool
     ) -> list[Effect]:
-        """Ask which members have all messages of `run`. `tally` gets the answers as they come."""
+        """Query which members have all of `span`, and stream the replies to `collector`."""
         self._round += 1
-        first, last = run
-        # Members of wire version 1.1 look at `seq` to `last` alone.
-        name = (self._me, epoch, max(first, last - ASKED_IDS_MAX + 1), self._round)
+        first, last = span
+        # Members on wire version 1.1 check only `seq` through `last`.
+        query_id = (self._me, epoch, max(first, last - ASKED_IDS_MAX + 1), self._round)
         effects: list[Effect] = []
-        wanted = CoverageWanted(*name, wide=wide, within_s=within_s, last=last, since=first)
-        self._begin(name, None, wanted, now, effects, tally)
+        frame = CoverageWanted(*query_id, wide=wide, within_s=timeout_s, last=last, since=first)
+        self._begin(query_id, None, frame, now, effects, collector)
         return effects
 
     def look_again(self, now: float) -> list[Effect]:
-        """A member is gone whose answer was awaited, so questions may be over."""
+        """Finish any local queries that were waiting only for a departed member."""
         effects: list[Effect] = []
-        for name, count in list(self._counts.items()):
-            if count.tally is not None:
-                self._look(name, count, now, effects)
+        for query_id, query in list(self._counts.items()):
+            if query.tally is not None:
+                self._look(query_id, query, now, effects)
         return effects
 
-    def on_wanted(self, peer: NodeId, message: CoverageWanted, now: float) -> list[Effect]:
-        """A peer asks: pass the question on, and answer when the answers are here."""
-        name = (message.origin, message.epoch, message.seq, message.round)
+    def on_wanted(self, peer: NodeId, frame: CoverageWanted, now: float) -> list[Effect]:
+        """Forward a peer's query, and reply once the children have."""
+        query_id = (frame.origin, frame.epoch, frame.seq, frame.round)
         effects: list[Effect] = []
-        is_known = message.origin == self._me or name in self._counts or name in self._ended
+        is_known = frame.origin == self._me or query_id in self._counts or query_id in self._ended
         if is_known or not self._may_ask(peer, now):
-            # The peer that asked first gets this node's answer.
-            effects.append(Send(peer, Coverage(*name, b"", last=True)))
+            # Only the first requester gets this node's real reply.
+            effects.append(Send(peer, Coverage(*query_id, b"", last=True)))
         else:
-            self._begin(name, peer, message, now, effects)
+            self._begin(query_id, peer, frame, now, effects)
         return effects
 
-    def on_answer(self, peer: NodeId, message: Coverage, now: float) -> list[Effect]:
-        """A peer names nodes that have it."""
-        name = (message.origin, message.epoch, message.seq, message.round)
-        count = self._counts.get(name)
-        if count is None or peer not in count.waiting:
+    def on_answer(self, peer: NodeId, frame: Coverage, now: float) -> list[Effect]:
+        """Merge a child's reply into its query."""
+        query_id = (frame.origin, frame.epoch, frame.seq, frame.round)
+        query = self._counts.get(query_id)
+        if query is None or peer not in query.waiting:
             return []
-        begins = [
-            message.keys[at : at + KEY_BYTES] for at in range(0, len(message.keys), KEY_BYTES)
+        prefixes = [
+            frame.keys[offset : offset + KEY_BYTES]
+            for offset in range(0, len(frame.keys), KEY_BYTES)
         ]
-        if count.tally is not None:
-            count.tally.heard(begins, now)
-        for begin in begins:
-            if len(count.keys) >= KEYS_OF_ONE_MAX or self._keys >= KEYS_MAX:
+        if query.tally is not None:
+            query.tally.heard(prefixes, now)
+        for prefix in prefixes:
+            if len(query.keys) >= KEYS_OF_ONE_MAX or self._keys >= KEYS_MAX:
                 break
-            before = len(count.keys)
-            count.keys[begin] = None
-            self._keys += len(count.keys) - before
+            before = len(query.keys)
+            query.keys[prefix] = None
+            self._keys += len(query.keys) - before
         effects: list[Effect] = []
-        if message.last:
-            del count.waiting[peer]
-        if message.last or count.tally is not None or now >= count.page_at:
-            self._look(name, count, now, effects)
+        if frame.last:
+            del query.waiting[peer]
+        if frame.last or query.tally is not None or now >= query.page_at:
+            self._look(query_id, query, now, effects)
         return effects
 
     def link_down(self, peer: NodeId, now: float) -> list[Effect]:
-        """The link to `peer` is down: it will not answer, and gets no answer."""
+        """Drop the queries from `peer`, and stop waiting for its replies."""
         self._rates.pop(peer, None)
         effects: list[Effect] = []
-        for name, count in list(self._counts.items()):
-            if count.asker == peer:
-                self._end(name)
-            elif peer in count.waiting:
-                del count.waiting[peer]
-                self._look(name, count, now, effects)
+        for query_id, query in list(self._counts.items()):
+            if query.asker == peer:
+                self._end(query_id)
+            elif peer in query.waiting:
+                del query.waiting[peer]
+                self._look(query_id, query, now, effects)
         return effects
 
     @property
@@ -230,18 +233,18 @@ class Counting:
         return bool(self._counts)
 
     def next_deadline(self) -> float | None:
-        """When `advance` has work, or None."""
-        return min((count.look_at for count in self._counts.values()), default=None)
+        """Return when `advance` should next be called, or None if idle."""
+        return min((query.look_at for query in self._counts.values()), default=None)
 
     def advance(self, now: float) -> list[Effect]:
-        """Answer what is due."""
+        """Check the queries whose timers are due."""
         effects: list[Effect] = []
-        for name, count in list(self._counts.items()):
-            if count.look_at <= now:
-                self._look(name, count, now, effects)
+        for query_id, query in list(self._counts.items()):
+            if query.look_at <= now:
+                self._look(query_id, query, now, effects)
         return effects
 
-    # --- one question ---------------------------------------------------------------------------
+    # --- internals --------------------------------------------------------------------------------
 
     def _may_ask(self, peer: NodeId, now: float) -> bool:
         rate = self._rates.setdefault(peer, TokenBucket(ASKED_PER_S, ASKED_BURST))
@@ -249,72 +252,88 @@ class Counting:
 
     def _begin(
         self,
-        name: _Name,
-        asker: NodeId | None,
-        wanted: CoverageWanted,
+        query_id: _Name,
+        requester: NodeId | None,
+        frame: CoverageWanted,
         now: float,
         effects: list[Effect],
-        tally: Tally | None = None,
+        collector: Tally | None = None,
     ) -> None:
-        children = [peer for peer in self._links(name[0], wanted.wide) if peer != asker]
-        until = now + wanted.within_s
-        run = (wanted.first, wanted.last, wanted.since > 0)
-        page_at = now + PAGE_SHARE * wanted.within_s
-        count = _Count(asker, *run, page_at, until, until, dict.fromkeys(children), tally=tally)
-        self._counts[name] = count
-        on = attrs.evolve(wanted, within_s=wanted.within_s * CHILDS_SHARE)
-        effects += [Send(child, on) for child in children]
-        self._look(name, count, now, effects)
+        children = [peer for peer in self._links(query_id[0], frame.wide) if peer != requester]
+        deadline = now + frame.within_s
+        scope = (frame.first, frame.last, frame.since > 0)
+        flush_at = now + PAGE_SHARE * frame.within_s
+        query = _Count(
+            requester,
+            *scope,
+            flush_at,
+            deadline,
+            deadline,
+            dict.fromkeys(children),
+            tally=collector,
+        )
+        self._counts[query_id] = query
+        child_frame = attrs.evolve(frame, within_s=frame.within_s * CHILDS_SHARE)
+        effects += [Send(child, child_frame) for child in children]
+        self._look(query_id, query, now, effects)
 
-    def _look(self, name: _Name, count: _Count, now: float, effects: list[Effect]) -> None:
-        """Answer, if there is nothing more to wait for."""
-        origin, epoch, seq, number = name
-        has_it = origin == self._me or self._has(origin, epoch, count.first, count.last, count.past)
-        tally = count.tally
-        is_over = now >= count.until or (tally is not None and tally.is_answered)
-        if not is_over and (count.waiting or not has_it):
-            self._wait(name, count, has_it, now, effects)
+    def _look(self, query_id: _Name, query: _Count, now: float, effects: list[Effect]) -> None:
+        """Finish the query if it is complete or has timed out; otherwise keep waiting."""
+        origin, epoch, seq, round_number = query_id
+        has_message = origin == self._me or self._has(
+            origin, epoch, query.first, query.last, query.past
+        )
+        collector = query.tally
+        is_done = now >= query.until or (collector is not None and collector.is_answered)
+        if not is_done and (query.waiting or not has_message):
+            self._wait(query_id, query, has_message, now, effects)
             return
-        if count.asker is not None:
-            self._pass_on(name, count, has_it, effects, is_last=True)
-        self._end(name)
-        if tally is not None:
-            effects += tally.ended(now)
+        if query.asker is not None:
+            self._pass_on(query_id, query, has_message, effects, is_last=True)
+        self._end(query_id)
+        if collector is not None:
+            effects += collector.ended(now)
         elif origin == self._me:
-            effects.append(Covered(epoch, seq, number, tuple(count.keys)))
+            effects.append(Covered(epoch, seq, round_number, tuple(query.keys)))
 
     def _wait(
-        self, name: _Name, count: _Count, has_it: bool, now: float, effects: list[Effect]
+        self, query_id: _Name, query: _Count, has_message: bool, now: float, effects: list[Effect]
     ) -> None:
-        """Answers, or the message itself, are still to come."""
-        is_relay = count.asker is not None
-        if is_relay and now >= count.page_at:
-            self._pass_on(name, count, has_it, effects, is_last=False)
-        # An answer calls `_look` when it comes; the message does not.
-        wait_s = LOOK_EVERY_S if not has_it else inf
-        if count.waiting and (now < count.page_at or not is_relay):
+        """Send a partial reply if one is due, and schedule the next check."""
+        is_relay = query.asker is not None
+        if is_relay and now >= query.page_at:
+            self._pass_on(query_id, query, has_message, effects, is_last=False)
+        # Replies trigger `_check`, but the message's arrival has to be polled.
+        wait_s = LOOK_EVERY_S if not has_message else inf
+        if query.waiting and (now < query.page_at or not is_relay):
             wait_s = inf
-        page_at = count.page_at if is_relay and now < count.page_at else inf
-        count.look_at = min(count.until, now + wait_s, page_at)
+        flush_at = query.page_at if is_relay and now < query.page_at else inf
+        query.look_at = min(query.until, now + wait_s, flush_at)
 
     def _pass_on(
-        self, name: _Name, count: _Count, has_it: bool, effects: list[Effect], *, is_last: bool
+        self,
+        query_id: _Name,
+        query: _Count,
+        has_message: bool,
+        effects: list[Effect],
+        *,
+        is_last: bool,
     ) -> None:
-        """Name the nodes to the asker that it has not been told of."""
-        own = self._me[:KEY_BYTES]
-        if has_it and own not in count.keys:
-            count.keys[own] = None
+        """Send the requester the key prefixes that it has not received yet."""
+        local_prefix = self._me[:KEY_BYTES]
+        if has_message and local_prefix not in query.keys:
+            query.keys[local_prefix] = None
             self._keys += 1
-        keys = list(count.keys)[count.told :]
-        count.told += len(keys)
-        assert count.asker is not None
-        for at in range(0, max(len(keys), is_last), COVERAGE_KEYS_MAX):
-            some = b"".join(keys[at : at + COVERAGE_KEYS_MAX])
-            is_end = is_last and at + COVERAGE_KEYS_MAX >= len(keys)
-            effects.append(Send(count.asker, Coverage(*name, some, last=is_end)))
+        keys = list(query.keys)[query.told :]
+        query.told += len(keys)
+        assert query.asker is not None
+        for offset in range(0, max(len(keys), is_last), COVERAGE_KEYS_MAX):
+            packed = b"".join(keys[offset : offset + COVERAGE_KEYS_MAX])
+            is_final_frame = is_last and offset + COVERAGE_KEYS_MAX >= len(keys)
+            effects.append(Send(query.asker, Coverage(*query_id, packed, last=is_final_frame)))
 
-    def _end(self, name: _Name) -> None:
-        self._keys -= len(self._counts.pop(name).keys)
+    def _end(self, query_id: _Name) -> None:
+        self._keys -= len(self._counts.pop(query_id).keys)
         if len(self._ended) >= ENDED_MAX:
             del self._ended[next(iter(self._ended))]
-        self._ended[name] = None
+        self._ended[query_id] = None

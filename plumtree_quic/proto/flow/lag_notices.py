@@ -1,7 +1,7 @@
-"""Tells members that a publisher has left them behind. Knows links, and no members.
+"""Lag notices: inform members that a publisher no longer waits for them.
 
-A named member that is a neighbour is told directly. For the others the notice travels down the
-publisher's tree, as a question about coverage does, until a node has a link to them.
+A notice goes directly to affected neighbors. For other members it travels down the publisher's
+tree, like a coverage query, until it reaches a node with a link to them.
 """
 
 from collections.abc import Callable, Sequence
@@ -11,16 +11,16 @@ from plumtree_quic.messages import Behind
 from plumtree_quic.proto.effects import Effect, Send
 from plumtree_quic.proto.flow.coverage import KEY_BYTES
 
-# Of so many publishers the newest notice is remembered, so that none is passed on twice.
+# Number of publishers whose latest notice is remembered for deduplication.
 ORIGINS_MAX = 1_024
 
 
 class Notices:
-    """The notices that one node has sent, or has been sent.
+    """Sends and relays lag notices (Behind frames).
 
     Args:
-        me: the key of this node.
-        links: the links on which it pushes an origin, or all of them: (origin, all).
+        me: this node's key.
+        links: `links(origin, wide)` returns all peers if `wide`, else the origin's eager peers.
     """
 
     def __init__(self, me: MemberKey, links: Callable[[MemberKey, bool], Sequence[NodeId]]) -> None:
@@ -30,37 +30,35 @@ class Notices:
         self._newest: dict[MemberKey, tuple[int, int]] = {}
 
     def tell(self, epoch: int, seq: int, members: Sequence[NodeId]) -> list[Effect]:
-        """Tell these members that this node publishes on without them; they lack messages up to
-        `seq`.
-        """
+        """Notify `members` that they are lagging and lack messages up to `seq`."""
         self._round += 1
-        keys = b"".join(member_key(each)[:KEY_BYTES] for each in members)
+        keys = b"".join(member_key(member)[:KEY_BYTES] for member in members)
         return self._spread(Behind(self._me, epoch, seq, self._round, keys), None)
 
-    def on_behind(self, peer: NodeId, message: Behind) -> tuple[bool, list[Effect]]:
-        """A neighbour passes on a notice. Returns whether it is for this node, and what to send."""
-        number = (message.epoch, message.round)
-        if message.origin == self._me or number <= self._newest.get(message.origin, (0, 0)):
+    def on_behind(self, peer: NodeId, frame: Behind) -> tuple[bool, list[Effect]]:
+        """Relay a notice. Return whether it lists this node, and the frames to send."""
+        version = (frame.epoch, frame.round)
+        if frame.origin == self._me or version <= self._newest.get(frame.origin, (0, 0)):
             return False, []
-        self._newest.pop(message.origin, None)
+        self._newest.pop(frame.origin, None)
         if len(self._newest) >= ORIGINS_MAX:
             del self._newest[next(iter(self._newest))]
-        self._newest[message.origin] = number
-        return self._me[:KEY_BYTES] in _begins(message), self._spread(message, peer)
+        self._newest[frame.origin] = version
+        return self._me[:KEY_BYTES] in _begins(frame), self._spread(frame, peer)
 
-    def _spread(self, message: Behind, source: NodeId | None) -> list[Effect]:
-        named = _begins(message) - {self._me[:KEY_BYTES]}
-        others = [peer for peer in self._links(message.origin, True) if peer != source]
-        told = [peer for peer in others if member_key(peer)[:KEY_BYTES] in named]
-        if len(told) < len(named):
-            told += [
+    def _spread(self, frame: Behind, source: NodeId | None) -> list[Effect]:
+        lagging = _begins(frame) - {self._me[:KEY_BYTES]}
+        others = [peer for peer in self._links(frame.origin, True) if peer != source]
+        targets = [peer for peer in others if member_key(peer)[:KEY_BYTES] in lagging]
+        if len(targets) < len(lagging):
+            targets += [
                 peer
-                for peer in self._links(message.origin, False)
-                if peer != source and peer not in told
+                for peer in self._links(frame.origin, False)
+                if peer != source and peer not in targets
             ]
-        return [Send(peer, message) for peer in told]
+        return [Send(peer, frame) for peer in targets]
 
 
-def _begins(message: Behind) -> set[bytes]:
-    keys = message.keys
-    return {keys[at : at + KEY_BYTES] for at in range(0, len(keys), KEY_BYTES)}
+def _begins(frame: Behind) -> set[bytes]:
+    keys = frame.keys
+    return {keys[offset : offset + KEY_BYTES] for offset in range(0, len(keys), KEY_BYTES)}

@@ -1,10 +1,10 @@
-"""The members that a publisher waits for, and the members that it has left behind.
+"""The receivers that a publisher waits for, and the detection of lagging ones.
 
-A publisher waits for every living member that was there before the message. It leaves a member
-behind that lacks a message for half of `message_cache_ttl`, because caches do not keep it much
-longer. Within a named zone the many win sooner: there, a member is left behind as well that has
-needed more than ten times as long as half of its zone, for five seconds in a row. A member that
-keeps up at several looks in a row is waited for again.
+A publisher waits for every live member that joined before the message was sent. It marks a member
+as lagging, and stops waiting, if the member lacks a message for half of `message_cache_ttl`, since
+caches will evict it soon. In a named zone, a member is also marked after five consecutive seconds
+of being over ten times slower than the zone's median. A lagging member is reinstated once it passes
+several consecutive probes.
 """
 
 from collections.abc import Callable, Iterable
@@ -15,26 +15,25 @@ import attrs
 from plumtree_quic.ids import MemberKey, NodeId
 from plumtree_quic.proto.flow.coverage import KEY_BYTES
 
-# A member that appeared less than this before a message may hold it for older than itself.
+# A member that joined less than this long before a message may count it in its join baseline.
 NEWCOMER_S = 2.0
-# How long a member may lack a message, as a part of message_cache_ttl.
+# How long a member may lack a message, as a fraction of message_cache_ttl.
 PATIENCE = 1 / 2
-# Within a zone: by how many times a member may be slower than half of them, for how long, and how
-# many there must be. Shorter times than TOOK_S_MIN are those of the event loop, not of the member.
+# Zone outliers: the allowed multiple of the median, how long it may be exceeded, and the minimum
+# zone size. Response times below ELAPSED_S_MIN reflect event loop jitter rather than the member.
 SLOWER_MAX = 10.0
 SLOW_S_MAX = 5.0
 ZONE_MEMBERS_MIN = 3
 TOOK_S_MIN = 0.03
-# A member that was left behind must have kept up at so many looks in a row, twice as many each
-# time that it was left behind before, so that one that can't keep up does not hold the others again
-# and again.
+# Consecutive probes that a lagging member must pass. The number doubles with each relapse, so that
+# a chronically slow member cannot keep stalling the others.
 LOOKS = 3
 LOOKS_MAX = 48
 
 
 @attrs.frozen
 class Living:
-    """A member other than this node that is alive. is_suspect: it is accused of silence."""
+    """Another member that is alive or suspect."""
 
     key: MemberKey
     node_id: NodeId
@@ -45,8 +44,10 @@ class Living:
 
 @attrs.define(eq=False)
 class _Listener:
-    """since: when it appeared. slow_since: since when it is slower than its zone. good: at how many
-    looks in a row it has kept up; needed: how many it takes.
+    """Flow control state for one member.
+
+    `slow_since` is when it became an outlier in its zone. While lagging, it has passed
+    `probes_passed` of `probes_required` consecutive probes.
     """
 
     living: Living
@@ -62,136 +63,139 @@ class _Listener:
 
 
 class Audience:
-    """The members that must have a publisher's messages, by the first 8 bytes of their keys.
+    """The members that must receive a publisher's messages, indexed by key prefix.
 
     Args:
-        members: the other members that are alive, when asked.
-        keep_s: how long caches hold a message (`message_cache_ttl`).
+        members: returns the other live members.
+        cache_ttl_s: the `message_cache_ttl` setting.
     """
 
-    def __init__(self, members: Callable[[], Iterable[Living]], keep_s: float) -> None:
+    def __init__(self, members: Callable[[], Iterable[Living]], cache_ttl_s: float) -> None:
         self._members = members
-        self.patience_s = PATIENCE * keep_s
+        self.patience_s = PATIENCE * cache_ttl_s
         self._listeners: dict[bytes, _Listener] = {}
-        # The start epoch of each member, and when members appeared since the last look at all.
+        # Each member's epoch, and the join times of members added since the last refresh.
         self._epochs: dict[bytes, int] = {}
         self._new: dict[bytes, float] = {}
 
     def appeared(self, key: MemberKey, epoch: int, now: float, *, is_back: bool) -> bool:
-        """A member has a new record. is_back: it was unknown, dead or gone before.
+        """Handle a new member record, and return whether the member joined or restarted.
 
-        Returns whether it is new to the cluster, or has started again.
+        `was_absent` is true if the member was unknown, dead or had left.
         """
-        begin = key[:KEY_BYTES]
-        is_new = is_back or self._epochs.get(begin, epoch) != epoch
+        prefix = key[:KEY_BYTES]
+        is_new = is_back or self._epochs.get(prefix, epoch) != epoch
         if is_new:
-            self._new[begin] = now
-        self._epochs[begin] = epoch
+            self._new[prefix] = now
+        self._epochs[prefix] = epoch
         return is_new
 
     def gone(self, key: MemberKey) -> None:
-        """A member has died or left."""
-        begin = key[:KEY_BYTES]
-        self._epochs.pop(begin, None)
-        self._new.pop(begin, None)
-        self._listeners.pop(begin, None)
+        """Remove a member that has failed or left."""
+        prefix = key[:KEY_BYTES]
+        self._epochs.pop(prefix, None)
+        self._new.pop(prefix, None)
+        self._listeners.pop(prefix, None)
 
     def required(self, sent_at: float) -> set[bytes]:
-        """Look at all members. Returns those that must have a message sent at `sent_at`."""
-        listeners: dict[bytes, _Listener] = {}
-        for living in self._members():
-            begin = living.key[:KEY_BYTES]
-            before = self._listeners.get(begin)
-            if before is None or before.living.epoch != living.epoch:
-                before = _Listener(living, self._new.get(begin, -inf))
-            before.living = living
-            listeners[begin] = before
-        self._listeners = listeners
+        """Refresh the member list, and return the members that need a message sent at `sent_at`."""
+        receivers: dict[bytes, _Listener] = {}
+        for member in self._members():
+            prefix = member.key[:KEY_BYTES]
+            receiver = self._listeners.get(prefix)
+            if receiver is None or receiver.living.epoch != member.epoch:
+                receiver = _Listener(member, self._new.get(prefix, -inf))
+            receiver.living = member
+            receivers[prefix] = receiver
+        self._listeners = receivers
         self._new.clear()
         return {
-            begin
-            for begin, each in listeners.items()
-            if each.is_awaited and each.since <= sent_at - NEWCOMER_S
+            prefix
+            for prefix, state in receivers.items()
+            if state.is_awaited and state.since <= sent_at - NEWCOMER_S
         }
 
     def among(self, keys: Iterable[MemberKey]) -> set[bytes]:
-        """Those of these members that were waited for at the last look, however new they are."""
+        """Return the given members that the last refresh waited for, including recent joiners."""
         return {
             key[:KEY_BYTES]
             for key in keys
-            if (each := self._listeners.get(key[:KEY_BYTES])) is not None and each.is_awaited
+            if (receiver := self._listeners.get(key[:KEY_BYTES])) is not None
+            and receiver.is_awaited
         }
 
-    def names(self, begins: Iterable[bytes]) -> list[NodeId]:
-        """The names of those of these members that were alive at the last look."""
-        listeners = self._listeners
-        return sorted(listeners[each].living.node_id for each in begins if each in listeners)
+    def names(self, prefixes: Iterable[bytes]) -> list[NodeId]:
+        """Return the sorted node IDs for these prefixes, skipping unknown members."""
+        receivers = self._listeners
+        return sorted(
+            receivers[prefix].living.node_id for prefix in prefixes if prefix in receivers
+        )
 
-    # --- left behind ----------------------------------------------------------------------------
+    # --- lagging members --------------------------------------------------------------------------
 
-    def leave_behind(self, begins: Iterable[bytes]) -> list[NodeId]:
-        """Wait for these members no more. Returns their names."""
-        out: list[NodeId] = []
-        for begin in sorted(begins):
-            each = self._listeners.get(begin)
-            if each is not None and not each.is_behind:
-                each.is_behind, each.good, each.slow_since = True, 0, inf
-                out.append(each.living.node_id)
-        return out
+    def leave_behind(self, prefixes: Iterable[bytes]) -> list[NodeId]:
+        """Stop waiting for these members, and return those that were not already lagging."""
+        marked: list[NodeId] = []
+        for prefix in sorted(prefixes):
+            receiver = self._listeners.get(prefix)
+            if receiver is not None and not receiver.is_behind:
+                receiver.is_behind, receiver.good, receiver.slow_since = True, 0, inf
+                marked.append(receiver.living.node_id)
+        return marked
 
     @property
     def behind(self) -> dict[bytes, NodeId]:
-        """The members that are left behind now."""
+        """The currently lagging members, by key prefix."""
         return {
-            begin: each.living.node_id for begin, each in self._listeners.items() if each.is_behind
+            prefix: receiver.living.node_id
+            for prefix, receiver in self._listeners.items()
+            if receiver.is_behind
         }
 
-    def looked(self, found: Iterable[bytes]) -> list[NodeId]:
-        """After a look at members left behind, of which `found` have kept up. Returns those that
-        the publisher waits for again.
-        """
-        kept_up = set(found)
-        out: list[NodeId] = []
-        for begin, each in self._listeners.items():
-            if not each.is_behind:
+    def looked(self, confirmed: Iterable[bytes]) -> list[NodeId]:
+        """Record which lagging members passed a probe, and return those now reinstated."""
+        passed = set(confirmed)
+        reinstated: list[NodeId] = []
+        for prefix, receiver in self._listeners.items():
+            if not receiver.is_behind:
                 continue
-            each.good = each.good + 1 if begin in kept_up else 0
-            if each.good >= each.needed:
-                each.is_behind, each.needed = False, min(2 * each.needed, LOOKS_MAX)
-                out.append(each.living.node_id)
-        return out
+            receiver.good = receiver.good + 1 if prefix in passed else 0
+            if receiver.good >= receiver.needed:
+                receiver.is_behind, receiver.needed = False, min(2 * receiver.needed, LOOKS_MAX)
+                reinstated.append(receiver.living.node_id)
+        return reinstated
 
-    # --- slower than their zone -----------------------------------------------------------------
+    # --- zone outliers ----------------------------------------------------------------------------
 
-    def slower(self, took_s: dict[bytes, float], required: Iterable[bytes]) -> set[bytes]:
-        """The members that need more than SLOWER_MAX times as long as half of their zone.
+    def slower(self, elapsed_s: dict[bytes, float], required: Iterable[bytes]) -> set[bytes]:
+        """Return the members more than SLOWDOWN_MAX times slower than their zone's median.
 
-        took_s: how long each member needed that answered; the others did not answer.
+        Members absent from `elapsed_s` did not reply, and count as infinitely slow.
         """
         zones: dict[str, list[bytes]] = {}
-        for begin in required:
-            each = self._listeners.get(begin)
-            if each is not None and each.living.zone:
-                zones.setdefault(each.living.zone, []).append(begin)
+        for prefix in required:
+            receiver = self._listeners.get(prefix)
+            if receiver is not None and receiver.living.zone:
+                zones.setdefault(receiver.living.zone, []).append(prefix)
         slow: set[bytes] = set()
-        for begins in zones.values():
-            times = sorted(took_s.get(begin, inf) for begin in begins)
+        for prefixes in zones.values():
+            times = sorted(elapsed_s.get(prefix, inf) for prefix in prefixes)
             limit_s = SLOWER_MAX * max(times[(len(times) - 1) // 2], TOOK_S_MIN)
-            if len(begins) >= ZONE_MEMBERS_MIN:
-                slow.update(begin for begin in begins if took_s.get(begin, inf) > limit_s)
+            if len(prefixes) >= ZONE_MEMBERS_MIN:
+                slow.update(prefix for prefix in prefixes if elapsed_s.get(prefix, inf) > limit_s)
         return slow
 
     def note_slow(
-        self, slow: set[bytes], asked_at: float, now: float, *, others_are_quick: bool
+        self, slow: set[bytes], sent_at: float, now: float, *, others_are_quick: bool
     ) -> set[bytes]:
-        """These members are slower than their zone, as a question has shown that was asked at
-        `asked_at`. Returns those that have been for too long.
+        """Record one query's outliers, and return those that have been slow for too long.
 
-        others_are_quick: the others are not; False when too little was asked for to tell.
+        `reset_others` clears the other members' timers. Pass False if the query was too small to be
+        conclusive.
         """
-        for begin, each in self._listeners.items():
-            if begin in slow:
-                each.slow_since = min(each.slow_since, asked_at)
+        for prefix, receiver in self._listeners.items():
+            if prefix in slow:
+                receiver.slow_since = min(receiver.slow_since, sent_at)
             elif others_are_quick:
-                each.slow_since = inf
-        return {each for each in slow if now - self._listeners[each].slow_since >= SLOW_S_MAX}
+                receiver.slow_since = inf
+        return {prefix for prefix in slow if now - self._listeners[prefix].slow_since >= SLOW_S_MAX}

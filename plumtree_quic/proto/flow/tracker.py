@@ -1,8 +1,8 @@
-"""Finds out which members have what this node has published.
+"""Tracks which members have received this node's messages.
 
-Three things depend on that: `broadcast()` waits for slow members (flow.py), receipts say who has a
-message, and a node that ends hands on what perhaps no other member has. coverage.py asks, and
-notices.py tells members that this node publishes on without them.
+This drives backpressure in `broadcast()` (controller.py), delivery receipts, and the handoff at
+shutdown of messages that no other member may have. coverage.py runs the queries, and lag_notices.py
+notifies lagging members.
 """
 
 from collections.abc import Callable, Sequence
@@ -19,18 +19,16 @@ from plumtree_quic.proto.flow.receivers import Living
 
 
 class Published:
-    """The messages that one node publishes, and who has them.
+    """Connects flow control, coverage queries and lag notices to Plumtree.
 
     Args:
-        me: the key of this node; `epoch`: its own epoch.
-        config: see PlumtreeConfig.
-        broadcasts: pushes them.
-        members: returns the other living members; others: their number.
-        name_of: returns the member with a key, if it is known.
-        is_safe: whether (origin, epoch, first, last) is in this node's store, if it has one.
+        members: returns the other live members.
+        peer_count: returns their number.
+        node_id_of: returns the node ID for a member key, if known.
+        is_durable: returns whether (origin, epoch, first, last) is in the store, if there is one.
 
     Attributes:
-        flow: says when `broadcast()` has to wait.
+        flow: decides when `broadcast()` must wait.
     """
 
     def __init__(
@@ -38,7 +36,7 @@ class Published:
         me: MemberKey,
         epoch: int,
         config: PlumtreeConfig,
-        broadcasts: Plumtree,
+        plumtree: Plumtree,
         *,
         members: Callable[[], list[Living]],
         others: Callable[[], int],
@@ -46,7 +44,7 @@ class Published:
         is_safe: Callable[[MemberKey, int, int, int], bool],
     ) -> None:
         self._epoch = epoch
-        self._broadcasts = broadcasts
+        self._broadcasts = plumtree
         self._others = others
         self._name_of = name_of
         self._is_safe = is_safe
@@ -54,158 +52,160 @@ class Published:
         self._notices = Notices(me, self._links)
         self.flow = Flow(
             members,
-            broadcasts.trees.publishers,
+            plumtree.trees.publishers,
             config.message_cache_ttl,
-            broadcasts.links.longest_round_trip_s,
+            plumtree.links.longest_round_trip_s,
         )
-        # When a message last found no link with room, or was lost with a link; and the number up to
-        # which other members are known to have everything.
+        # When a local message last went unpushed or may have been lost with a link, and the
+        # sequence number up to which some other member is known to have everything.
         self._doubted_at: float | None = None
         self._sure_through = 0
 
-    def _has(self, origin: MemberKey, epoch: int, first: int, last: int, past: bool) -> bool:
-        """Whether this node has these messages; past: or does not want them, for they are old."""
+    def _has(
+        self, origin: MemberKey, epoch: int, first: int, last: int, include_baseline: bool
+    ) -> bool:
+        """Return whether a range is received and durable, optionally counting the join baseline."""
         streams = self._broadcasts.streams
-        has = (
+        is_received = (
             streams.seen_through(origin, epoch, first) >= last
-            if past
+            if include_baseline
             else streams.has(origin, epoch, first, last)
         )
-        return has and self._is_safe(origin, epoch, first, last)
+        return is_received and self._is_safe(origin, epoch, first, last)
 
     def _links(self, origin: MemberKey, wide: bool) -> Sequence[NodeId]:
-        """The links on which questions about `origin` go on; wide: all links."""
+        """Return the peers to forward a query to: all if `wide`, else the origin's eager peers."""
         if wide:
             return list(self._broadcasts.links.by_peer)
         return self._broadcasts.trees.pushes(origin)
 
-    # --- messages that perhaps no other member has ----------------------------------------------
+    # --- unreplicated messages --------------------------------------------------------------------
 
     def sent(self, bundle: Bundle, effects: list[Effect], now: float) -> None:
-        """`bundle` was published, with these effects."""
-        if not any(type(each) is Push for each in effects) and self._others():
+        """Record a published bundle, given the effects of broadcasting it."""
+        if not any(type(effect) is Push for effect in effects) and self._others():
             self._doubted_at = now
         lane = Lane.BULK if bundle.is_chunk else Lane.GOSSIP
         self.flow.sent(lane, bundle.first, bundle.last, len(bundle.raw), now)
 
     def doubt(self, now: float) -> None:
-        """A link broke that may have carried messages of this node."""
+        """Record the loss of a link that may have been carrying local messages."""
         self._doubted_at = now
 
     def unsure(self) -> Range | None:
-        """The first and the last of our own messages that perhaps no other member has.
+        """Return a range of local messages that may exist on no other member.
 
-        No link had room for them, so they were only announced, or their link broke. The range is no
-        longer than one question may be. None if there are none, or if all other members have joined
-        since: for them these messages are old.
+        These were only announced because all links were congested, or were lost with a link. The
+        range fits in one query. Returns None if there are none, or if all other members joined
+        later and so treat them as old.
         """
-        doubted_at = self._doubted_at
-        if doubted_at is None:
+        at_risk_at = self._doubted_at
+        if at_risk_at is None:
             return None
-        if self._others() <= self._broadcasts.sync.joined_since(doubted_at):
+        if self._others() <= self._broadcasts.sync.joined_since(at_risk_at):
             return None
-        run = self._broadcasts.streams.own_cached(self._sure_through + 1)
-        return run and (run[0], min(run[1], run[0] + ASKED_IDS_MAX - 1))
+        span = self._broadcasts.streams.own_cached(self._sure_through + 1)
+        return span and (span[0], min(span[1], span[0] + ASKED_IDS_MAX - 1))
 
     def sure(self, last: int) -> None:
-        """Some member has all that `unsure` returned, up to `last`."""
+        """Record that some member has the `unreplicated` messages up to `last`."""
         self._sure_through = last
 
-    # --- questions ------------------------------------------------------------------------------
+    # --- queries ----------------------------------------------------------------------------------
 
     def ask(
-        self, epoch: int, seq: int, last: int, within_s: float, now: float, *, wide: bool
+        self, epoch: int, seq: int, last: int, timeout_s: float, now: float, *, wide: bool
     ) -> tuple[int, list[Effect]]:
-        """Ask who has a message of this node, with all its pieces.
+        """Query which members have a local message, including all of its chunks.
 
-        Returns the round that `Covered` will name.
+        Returns the round number that `Covered` will carry, and the effects.
         """
-        return self._counting.ask(epoch, seq, last, within_s, now, wide=wide)
+        return self._counting.ask(epoch, seq, last, timeout_s, now, wide=wide)
 
-    def ask_everybody(self, within_s: float, now: float) -> tuple[Poll, list[Effect]]:
-        """Ask each member that this node waits for whether it has all that was published.
+    def ask_everybody(self, timeout_s: float, now: float) -> tuple[Poll, list[Effect]]:
+        """Query whether every required member has all published messages.
 
-        A member that has just restarted also needs what the others have confirmed without it, and
-        this node's cache may be the only one that has it.
+        A member that just restarted also needs the messages confirmed during its outage, which may
+        remain only in this node's cache.
         """
-        run = self.flow.under_way()
+        span = self.flow.under_way()
         required = self.flow.audience.required(now)
-        # Nodes of version 1.1 never confirm messages that are older than they are.
-        lacking = self._broadcasts.arrival.absences.lacking(now) if self.flow.is_quick else []
-        back = self.flow.audience.among(map(member_key, lacking))
-        if back and (cached := self._broadcasts.streams.own_cached(1)):
-            run = (cached[0], self._broadcasts.streams.own.seen.highest)
-        if run is None:
+        # Nodes on wire version 1.1 never confirm messages that predate their join.
+        recovering = self._broadcasts.arrival.absences.lacking(now) if self.flow.is_quick else []
+        restarted = self.flow.audience.among(map(member_key, recovering))
+        if restarted and (cached := self._broadcasts.streams.own_cached(1)):
+            span = (cached[0], self._broadcasts.streams.own.seen.highest)
+        if span is None:
             return Poll(set(), is_over=True), []
-        poll = Poll(required | back)
-        return poll, self._counting.ask_for(poll, self._epoch, run, within_s, now, wide=True)
+        poll = Poll(required | restarted)
+        return poll, self._counting.ask_for(poll, self._epoch, span, timeout_s, now, wide=True)
 
     def _ask_flow(self, now: float) -> list[Effect]:
         effects: list[Effect] = []
-        for question in self.flow.due(now):
-            run = (question.run.first, question.run.last)
+        for query in self.flow.due(now):
+            span = (query.run.first, query.run.last)
             effects += self._counting.ask_for(
-                question, self._epoch, run, question.within_s, now, wide=question.wide
+                query, self._epoch, span, query.within_s, now, wide=query.wide
             )
         return effects
 
     def receive(
-        self, peer: NodeId, message: CoverageWanted | Coverage | Behind, now: float
+        self, peer: NodeId, frame: CoverageWanted | Coverage | Behind, now: float
     ) -> list[Effect]:
-        """A peer asks, answers, or tells members that a publisher goes on without them."""
-        match message:
+        """Handle a coverage query, a coverage reply or a lag notice."""
+        match frame:
             case CoverageWanted():
-                return self._counting.on_wanted(peer, message, now)
+                return self._counting.on_wanted(peer, frame, now)
             case Coverage():
-                return self._tell_left(self._counting.on_answer(peer, message, now))
+                return self._tell_left(self._counting.on_answer(peer, frame, now))
             case Behind():
-                return self._on_behind(peer, message)
+                return self._on_behind(peer, frame)
 
     # --- members --------------------------------------------------------------------------------
 
     def left_behind(self) -> list[NodeId]:
-        """The members that this node publishes on without."""
+        """Return the members that this node no longer waits for."""
         return list(self.flow.audience.behind.values())
 
     def vanished(self, key: MemberKey, now: float) -> list[Effect]:
-        """A member is accused, dead or gone: no question waits for it any more."""
+        """Stop waiting for a suspect, dead or departed member."""
         if not self.flow.vanished(key):
             return []
         return self._tell_left(self._counting.look_again(now))
 
     def link_down(self, peer: NodeId, now: float) -> list[Effect]:
-        """The link to `peer` is down, so it will not answer."""
+        """Stop waiting for replies from `peer`."""
         return self._tell_left(self._counting.link_down(peer, now))
 
     def _tell_left(self, effects: list[Effect]) -> list[Effect]:
-        """Tell members that were just left behind."""
-        left = [each.node_id for each in effects if type(each) is LeftBehind]
-        if not left:
+        """Append lag notices for any MemberLagging events in `effects`."""
+        lagging = [effect.node_id for effect in effects if type(effect) is LeftBehind]
+        if not lagging:
             return effects
-        return effects + self._notices.tell(self._epoch, self.flow.lacked, left)
+        return effects + self._notices.tell(self._epoch, self.flow.lacked, lagging)
 
-    def _on_behind(self, peer: NodeId, message: Behind) -> list[Effect]:
-        is_named, effects = self._notices.on_behind(peer, message)
-        origin = self._name_of(message.origin)
-        # The notice may be wrong: this node does not lack what it has seen.
-        seen_through = self._broadcasts.streams.seen_through(message.origin, message.epoch, 1)
-        if is_named and origin is not None and seen_through < message.seq:
+    def _on_behind(self, peer: NodeId, frame: Behind) -> list[Effect]:
+        is_listed, effects = self._notices.on_behind(peer, frame)
+        origin = self._name_of(frame.origin)
+        # Ignore the notice if this node already has all the messages.
+        seen_through = self._broadcasts.streams.seen_through(frame.origin, frame.epoch, 1)
+        if is_listed and origin is not None and seen_through < frame.seq:
             effects.append(FellBehind(origin))
         return effects
 
-    # --- time -----------------------------------------------------------------------------------
+    # --- timers -----------------------------------------------------------------------------------
 
     def next_deadline(self) -> float:
-        """When `advance` has work; inf for never."""
-        when = self.flow.next_deadline()
-        answer_at = self._counting.next_deadline() if self._counting.is_counting else None
-        return when if answer_at is None else min(when, answer_at)
+        """Return when `advance` should next be called, or inf if idle."""
+        deadline = self.flow.next_deadline()
+        check_at = self._counting.next_deadline() if self._counting.is_counting else None
+        return deadline if check_at is None else min(deadline, check_at)
 
     def advance(self, now: float) -> list[Effect]:
-        """Answer and ask what is due at `now`."""
+        """Run the timers that are due at `now`."""
         effects: list[Effect] = []
-        answer_at = self._counting.next_deadline()
-        if answer_at is not None and answer_at <= now:
+        check_at = self._counting.next_deadline()
+        if check_at is not None and check_at <= now:
             effects += self._tell_left(self._counting.advance(now))
         if self.flow.next_deadline() <= now:
             effects += self._tell_left(self._ask_flow(now))

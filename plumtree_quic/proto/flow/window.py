@@ -1,8 +1,8 @@
-"""How many bytes a publisher may have under way: sent, and not yet known to be at every member.
+"""The publisher's send window: bytes in flight that not every member has confirmed.
 
-The limit is what the slowest member takes in a second, measured by what is confirmed. It starts
-small and at most doubles with each confirmation, as a congestion window does, because nobody knows
-what a new path carries. flow.py asks the members.
+The limit is one second of the slowest member's throughput, measured from confirmations. As in TCP
+slow start, it starts small and at most doubles per confirmation, because the capacity of a new path
+is unknown. controller.py sends the queries.
 """
 
 from collections import deque
@@ -10,32 +10,31 @@ from math import inf
 
 import attrs
 
-# Before anything is known of the members, as much may be under way as a new QUIC connection carries
-# in a second: its initial window for each round trip (RFC 9002, section 7.2). At 100 ms that is
-# 256 KiB; on quick paths it is more, at most START_BYTES_MAX.
+# The initial window is what a new QUIC connection carries in a second, at one initial congestion
+# window per RTT (RFC 9002, section 7.2). That is 256 KiB at 100 ms, and more on faster paths.
 START_BYTES = 256 << 10
 START_BYTES_MAX = 4 << 20
 START_BYTES_PER_ROUND_TRIP = 26_000
-# With so much under way for a quarter of the time that caches keep it, members are asked as well,
-# though the window is far from full.
+# Query even a mostly empty window if it has this many bytes in flight and the oldest has reached
+# this fraction of the cache TTL.
 ASKED_BYTES_MIN = 128 << 10
 ASK_AFTER = 1 / 4
-# One full bundle always fits.
+# Always fits one full bundle.
 LEAST_BYTES = 64 << 10
-# All publishers together fill half of the caches from which members repair their losses.
+# Shared by all publishers: half of the cache that members use for repairs.
 MOST_BYTES = 48 << 20
-# What a bundle costs in a cache beside its bytes (proto/broadcast/cache.py).
+# Per-bundle cache overhead (see proto/broadcast/cache.py).
 ENTRY_BYTES = 250
-# The limit is the traffic of so many seconds. A guess: longer than a question and its answer take
-# on a busy machine, shorter than a publisher's users want to wait behind a slow member.
+# The limit in seconds of throughput. Not tuned: longer than a query takes on a loaded machine, but
+# short enough to be an acceptable wait behind a slow member.
 AHEAD_S = 1.0
-# One question is about so many numbers at most: 20 s of the fastest publisher that was measured.
+# Maximum messages per query: 20 s at the highest measured publish rate.
 ASKED_IDS_MAX = 1 << 20
 
 
 @attrs.frozen
 class Run:
-    """Bundles that follow each other: their numbers, and when the last of them was sent."""
+    """The sequence range of consecutive bundles, and when the last one was sent."""
 
     first: int
     last: int
@@ -51,23 +50,20 @@ class _Sent:
 
 
 class Window:
-    """The bundles of one lane that are under way. `now` is monotonic seconds.
-
-    Args:
-        keep_s: how long caches hold a bundle (`message_cache_ttl`).
+    """The in-flight bundles of one lane. Times are monotonic seconds.
 
     Attributes:
-        unconfirmed: bytes under way.
-        limit: how many there may be.
-        rate: bytes a second that every member took lately; 0 before the first confirmation.
-        is_new: whether nothing was sent yet: `start` comes first.
+        unconfirmed: bytes in flight.
+        limit: maximum bytes in flight.
+        rate: recent confirmed throughput in bytes per second; 0 until the first confirmation.
+        is_new: true until `start` is called, which must precede the first bundle.
     """
 
-    def __init__(self, keep_s: float) -> None:
-        self._keep_s = keep_s
+    def __init__(self, cache_ttl_s: float) -> None:
+        self._keep_s = cache_ttl_s
         self._sent: deque[_Sent] = deque()
         self._confirmed_at = -inf
-        # Whether the publisher has met the limit since the last confirmation.
+        # Whether the window has filled up since the last confirmation.
         self.was_full = False
         self.is_new = True
         self._most = MOST_BYTES
@@ -76,16 +72,16 @@ class Window:
         self.rate = 0.0
 
     def start(self, round_trip_s: float) -> None:
-        """Before the first bundle: the longest round trip to a neighbour, or 0 if none is known."""
+        """Size the initial window from the highest neighbor RTT (0 if unknown)."""
         self.is_new = False
         if round_trip_s:
-            start = int(START_BYTES_PER_ROUND_TRIP / round_trip_s * AHEAD_S)
-            self.limit = min(max(start, START_BYTES), START_BYTES_MAX)
+            initial = int(START_BYTES_PER_ROUND_TRIP / round_trip_s * AHEAD_S)
+            self.limit = min(max(initial, START_BYTES), START_BYTES_MAX)
 
     def sent(self, first: int, last: int, size: int, now: float) -> None:
-        """A bundle of `size` bytes was pushed; its numbers are above those of all before."""
+        """Record a pushed bundle of `size` bytes. Sequence numbers must increase."""
         while self._sent and self._sent[0].at < now - self._keep_s:
-            # Caches held it for as long as a member may lag, and the window never filled.
+            # It outlived the cache TTL without the window ever filling, so stop tracking it.
             self.unconfirmed -= self._sent.popleft().size
         size += ENTRY_BYTES
         self._sent.append(_Sent(first, last, size, now))
@@ -93,76 +89,77 @@ class Window:
         self.was_full = self.was_full or self.unconfirmed >= self.limit
 
     def has_room(self, more: int = 0) -> bool:
-        """Whether the publisher may send, with `more` bytes that wait to be sent already."""
+        """Return whether the window is open, counting `queued_bytes` not yet pushed."""
         return self.unconfirmed + more < self.limit
 
     def ask_at(self) -> float:
-        """When to ask who has the oldest bundles; -inf for now, inf for never.
+        """Return when to query the oldest bundles: -inf for now, inf for never.
 
-        Little traffic needs no question: caches hold it for longer than a member may lag.
+        Light traffic needs no query, because caches hold it for longer than a member may lag.
         """
         if not self._sent:
             return inf
         if 2 * self.unconfirmed >= self.limit:
             return -inf
-        is_little = self.unconfirmed < ASKED_BYTES_MIN
-        return inf if is_little else self._sent[0].at + ASK_AFTER * self._keep_s
+        is_light = self.unconfirmed < ASKED_BYTES_MIN
+        return inf if is_light else self._sent[0].at + ASK_AFTER * self._keep_s
 
     @property
     def numbers(self) -> tuple[int, int] | None:
-        """The first and the last number under way."""
+        """The first and last sequence numbers in flight."""
         return (self._sent[0].first, self._sent[-1].last) if self._sent else None
 
     @property
     def oldest_at(self) -> float | None:
-        """When the oldest bundle under way was sent."""
+        """When the oldest in-flight bundle was sent."""
         return self._sent[0].at if self._sent else None
 
     def oldest(self, ids_max: int) -> Run:
-        """The older half of what is under way: at least one bundle, and at most `ids_max` numbers
-        in more than one. The other half keeps the links busy until the answer is here.
-        """
-        begin = end = self._sent[0]
-        # A window that has shrunk holds less than what is under way.
-        half, size = max(self.limit, self.unconfirmed) / 2, 0
-        for each in self._sent:
-            # Numbers that are skipped belong to bundles of another lane.
-            follows = each.first == end.last + 1 and each.last < begin.first + ids_max
-            if each is not begin and (not follows or size >= half):
-                break
-            end = each
-            size += each.size
-        return Run(begin.first, end.last, end.at)
+        """Return the older half of the window; the rest keeps the links busy during the query.
 
-    def confirm(self, last: int, asked_at: float, now: float) -> None:
-        """Every member has all bundles up to number `last`, as it turned out when asked."""
+        The result covers at most `ids_max` messages, but always at least one bundle.
+        """
+        start = end = self._sent[0]
+        # After a shrink, the bytes in flight can exceed the limit.
+        half, size = max(self.limit, self.unconfirmed) / 2, 0
+        for bundle in self._sent:
+            # Skipped sequence numbers belong to the other lane.
+            is_contiguous = bundle.first == end.last + 1 and bundle.last < start.first + ids_max
+            if bundle is not start and (not is_contiguous or size >= half):
+                break
+            end = bundle
+            size += bundle.size
+        return Run(start.first, end.last, end.at)
+
+    def confirm(self, last: int, queried_at: float, now: float) -> None:
+        """Release the bundles up to `last`, which all members have, and adapt the limit."""
         oldest_at = newest_at = now
         size = 0
         while self._sent and self._sent[0].last <= last:
-            each = self._sent.popleft()
-            oldest_at, newest_at = min(oldest_at, each.at), each.at
-            size += each.size
+            bundle = self._sent.popleft()
+            oldest_at, newest_at = min(oldest_at, bundle.at), bundle.at
+            size += bundle.size
         self.unconfirmed -= size
-        took_s = max(now - max(self._confirmed_at, oldest_at), 0.001)
+        elapsed_s = max(now - max(self._confirmed_at, oldest_at), 0.001)
         self._confirmed_at = now
-        self.rate = (self.rate + size / took_s) / 2 if self.rate else size / took_s
-        ahead = int(self.rate * AHEAD_S)
-        # A publisher that had room all the time asks long after the members have it.
-        if now - (newest_at if self.was_full else max(newest_at, asked_at)) > AHEAD_S:
-            # A publisher that never met the limit has not shown what the members can take.
-            self.limit = min(self.limit, max(ahead, LEAST_BYTES if self.was_full else START_BYTES))
+        self.rate = (self.rate + size / elapsed_s) / 2 if self.rate else size / elapsed_s
+        target = int(self.rate * AHEAD_S)
+        # If the window never filled, the query came long after delivery, so measure from the query.
+        if now - (newest_at if self.was_full else max(newest_at, queried_at)) > AHEAD_S:
+            # An application-limited publisher has not tested the members' capacity.
+            self.limit = min(self.limit, max(target, LEAST_BYTES if self.was_full else START_BYTES))
         else:
-            least = 0 if self.was_full else START_BYTES
-            self.limit = max(self.limit, min(max(ahead, least), 2 * self.limit, self._most))
+            minimum = 0 if self.was_full else START_BYTES
+            self.limit = max(self.limit, min(max(target, minimum), 2 * self.limit, self._most))
         self.was_full = self.unconfirmed >= self.limit
 
     def shrink(self) -> None:
-        """A question ended and some member lacks bundles: send less ahead of it."""
+        """Halve the limit, down to INITIAL_BYTES, after an incomplete query."""
         self.limit = max(min(self.limit, START_BYTES), self.limit // 2)
         self.was_full = self.was_full or not self.has_room()
 
     def share(self, publishers: int) -> None:
-        """So many members publish now, and share the room in all caches."""
+        """Cap the limit at an equal share of cache space among `publishers`."""
         self._most = max(START_BYTES, MOST_BYTES // max(1, publishers))
         self.limit = min(self.limit, self._most)
         self.was_full = self.was_full or not self.has_room()

@@ -1,7 +1,7 @@
-"""Which peer tells a joiner what was sent before it joined.
+"""A joining node's first sync: selects the peer that supplies its baseline.
 
-A joiner compares with its first link alone: all that this peer has seen is older than the joiner.
-Digests of other peers wait until then. arrival.py reads the digests.
+The node syncs on its first link only, and treats everything that peer has seen as predating the
+join. Digests from other peers are buffered until then. baseline.py interprets the digests.
 """
 
 from collections.abc import Iterable
@@ -12,104 +12,105 @@ import attrs
 from plumtree_quic.ids import MemberKey, NodeId, member_key
 from plumtree_quic.messages import Digest
 
-# How long to wait for the next page of the digest, and for all of them.
+# Timeouts for the next digest page, and for the whole digest.
 GREETING_S = 5.0
 GREETING_S_MAX = 30.0
 GREETING_PAGES_MAX = 64
-# If its first peer joins as well, and so knows nothing, a joiner waits so long to meet others.
+# How long to wait for an established member if the first peer is also joining.
 JOINERS_S = 0.5
 
 
 @attrs.define(eq=False)
 class Greeting:
-    """From the first link of a joiner until it knows what was before its time.
+    """State from a joining node's first link until its baseline is set.
 
-    is_over: it knows, or it is no joiner but comes back. floor_of: the peer that tells it. ends_at:
-    when the greeting ends in any case, or inf.
+    Attributes:
+        is_done: whether the baseline is set, or was not needed.
+        source: the peer that supplies the baseline.
+        deadline: when the first sync times out, or inf.
     """
 
     is_over: bool = False
     floor_of: NodeId | None = None
     ends_at: float = inf
-    # The peer whose digest is awaited.
     _greeter: NodeId | None = None
     _ends_by: float = inf
-    # Pages of other peers; and the first digests of peers that join as well.
+    # Buffered pages from other peers, and the first digests of peers that are also joining.
     _early: list[tuple[NodeId, Digest]] = attrs.field(factory=list)
     _joiners: dict[NodeId, list[Digest]] = attrs.field(factory=dict)
     _joiners_until: float = inf
 
     def link_up(self, peer: NodeId, now: float) -> bool:
-        """Whether to ask this new link what was sent before."""
+        """Return whether to request the baseline on this new link."""
         if self._greeter is not None or peer in self._joiners:
             return False
         self._ask(peer, now)
         return True
 
     def link_down(self, peer: NodeId, *, joined: bool) -> bool:
-        """Whether the greeting is over with this link. joined: some member has let this node in."""
+        """Return whether losing this link ends the first sync."""
         if self._greeter != peer:
             return False
         if not joined:
-            # The member that lets this node in tells it what was sent before.
+            # Not admitted yet; the member that admits this node will supply the baseline.
             self._greeter, self.ends_at = None, inf
         return joined
 
     def on_joiner(self, peer: NodeId, links: Iterable[NodeId], now: float) -> list[NodeId]:
-        """`peer` joins as well, so its digest counts only if this node meets no member soon.
+        """Handle a peer that is also joining, and return the peers to send a join sync to.
 
-        Nodes that are added to a cluster at the same time often meet one another first. Returns the
-        peers to tell that this node joins.
+        Nodes that start together often connect to each other first. Such a peer supplies the
+        baseline only if no established member connects in time.
         """
-        told: list[NodeId] = []
+        targets: list[NodeId] = []
         if peer not in self._joiners:
             self._joiners[peer] = []
-            told.append(peer)
+            targets.append(peer)
         if self._joiners_until == inf:
             self._joiners_until = now + JOINERS_S
         if self._greeter == peer:
-            other = next((each for each in links if each not in self._joiners), None)
+            other = next((candidate for candidate in links if candidate not in self._joiners), None)
             if other is None:
                 self._greeter, self.ends_at = None, self._joiners_until
             else:
                 self._ask(other, now)
-                told.append(other)
-        return told
+                targets.append(other)
+        return targets
 
     def on_digest(self, peer: NodeId, page: Digest, now: float) -> bool:
-        """Whether this page says what was sent before this node joined. If not, it waits."""
+        """Return whether `page` is part of the baseline. Other pages are buffered."""
         pages = self._joiners.get(peer)
         if pages is not None and not (pages and pages[-1].last):
             if len(pages) < GREETING_PAGES_MAX:
                 pages.append(page)
             return False
-        is_floor = peer == self._greeter
-        # Messages of other joiners are news, so the page is looked at again later.
-        if (not is_floor or self._joiners) and len(self._early) < GREETING_PAGES_MAX:
+        is_baseline = peer == self._greeter
+        # Messages from other joiners are new, so the page must be processed again later.
+        if (not is_baseline or self._joiners) and len(self._early) < GREETING_PAGES_MAX:
             self._early.append((peer, page))
-        if is_floor:
+        if is_baseline:
             self.ends_at = min(now + GREETING_S, self._ends_by)
-        return is_floor
+        return is_baseline
 
     def joiners(self) -> set[MemberKey]:
-        """The peers that join as well."""
-        return {member_key(each) for each in self._joiners}
+        """Return the keys of the peers that are also joining."""
+        return {member_key(peer) for peer in self._joiners}
 
     def end(self, *, is_told: bool) -> tuple[list[Digest], list[tuple[NodeId, Digest]]]:
-        """The greeting is over. is_told: an older member has said what was sent before.
+        """End the first sync, and return (fallback baseline pages, buffered pages by sender).
 
-        Returns the pages that count as that after all, and the pages that waited, by sender.
+        `from_member` is true if an established member supplied the baseline.
         """
         joiners, self._joiners = self._joiners, {}
-        early, self._early = self._early, []
-        floor: list[Digest] = []
+        buffered, self._early = self._early, []
+        fallback: list[Digest] = []
         if joiners and not is_told:
-            # Without an older member, the joiner that this node met first is as good as any.
+            # Without an established member, fall back to the first joiner.
             self.floor_of = next(iter(joiners))
-            floor = joiners.pop(self.floor_of)
-        early += [(peer, page) for peer, pages in joiners.items() for page in pages]
+            fallback = joiners.pop(self.floor_of)
+        buffered += [(peer, page) for peer, pages in joiners.items() for page in pages]
         self.is_over, self._greeter, self.ends_at = True, None, inf
-        return floor, early
+        return fallback, buffered
 
     def _ask(self, peer: NodeId, now: float) -> None:
         self._greeter = self.floor_of = peer

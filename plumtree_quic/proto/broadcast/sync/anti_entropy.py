@@ -1,12 +1,12 @@
-"""Anti-entropy: finds messages that neither a push nor an announcement has brought.
+"""Anti-entropy: finds messages that both eager push and IHAVE failed to deliver.
 
-The two ends of a link compare what they have **seen**, by hashes (hashes.py). Two nodes that have
-seen the same need nothing from each other, whatever their caches have dropped since. If buckets
-differ, a peer answers with rows, one for each stream in them. Rows say what the peer **holds**,
-because only that can be asked for (wants.py). An idle cluster exchanges hashes alone.
+In a sync round, one end of a link sends hashes of the messages it has **seen** (hashes.py). Nodes
+that have seen the same messages agree, whatever their caches have evicted, so an idle cluster
+exchanges only hashes. For each bucket that differs, the peer replies with one digest entry per
+stream. Entries list what the peer **holds**, because only that can be pulled (pull.py).
 
-A node that joins says so with its first hashes. Everything that its peer has seen was sent before
-it joined, so the peer also names messages that it has seen and does not hold (arrival.py).
+A joining node sets a flag in its first request. The reply then also lists messages that the peer
+has seen but no longer holds, to complete the node's baseline (join/baseline.py).
 """
 
 from collections.abc import Mapping, Sequence
@@ -26,68 +26,67 @@ from plumtree_quic.proto.broadcast.sync.hashes import SeenHashes
 from plumtree_quic.proto.effects import Effect, Send
 from plumtree_quic.rates import TokenBucket
 
-# What fits one frame.
+# Limits that keep a digest page within one frame.
 PAGE_OF_ROWS_BYTES = 60_000
 FRAME_BYTES = 64
 DIGEST_ROWS_MAX = 4_096
 DIGEST_RANGES_PER_ROW_MAX = 256
-# One comparison per link is answered in this time, and one is begun in this time at most.
+# Minimum interval per link between replies to syncs, and between on-demand syncs.
 ANSWER_EVERY_S = 0.5
 ASK_EVERY_S = 1.0
-# Comparisons that bring nothing become rarer, up to this. A guess.
+# On-demand syncs that find nothing back off up to this interval. Not tuned.
 ASK_EVERY_S_MAX = 8.0
-# Rows leave page by page: on one link after this time, and on all links together this many bytes a
-# second. A guess: 64 joiners learn of 10,000 streams within 5 s.
+# Digest pacing: the interval between pages on a link, and the byte rate across all links. Not
+# tuned; sized so that 64 joiners learn of 10,000 streams within 5 s.
 PAGE_EVERY_S = 0.02
 ROWS_BYTES_PER_S = 4_000_000.0
 ROWS_BYTES_BURST = 2_000_000.0
-# Two nodes may join at the same time. One that has seen nothing waits so long to say so. If it came
-# before the news that this one joins, the other one would take all messages for new. A guess.
+# A node that is still joining delays its empty reply to another joiner by this long. If the reply
+# overtook its own join request, the peer would treat all existing messages as new. Not tuned.
 NOTICE_S = 0.25
-# An answer to the first comparison on a link comes in a round trip. On a link that drops it, nobody
-# waits for longer than this.
+# The first sync on a link normally takes one round trip. Stop waiting for it after this long.
 ANSWER_WITHIN_S = 10.0
 
 
 def full_minutes(ms: int) -> int:
-    """Round down, so that one set of hashes does for the comparisons with most peers."""
+    """Round down to a whole minute, so that most peers can share one set of hashes."""
     return max(0, ms - ms % 60_000)
 
 
 class Stream(Protocol):
-    """The messages of one (origin, epoch)."""
+    """The view of a stream that anti-entropy needs."""
 
     @property
     def seen(self) -> Intervals:
-        """Messages that the node does not ask for."""
+        """Messages that need not be fetched."""
 
     @property
     def past(self) -> Intervals:
-        """Messages from before the node joined that it is still fetching."""
+        """Pre-join messages that are still being fetched."""
 
     def held_runs(self) -> list[Range]:
-        """Messages that it can serve, ascending."""
+        """Return the ranges that can be retransmitted, in ascending order."""
 
-    def held_since(self, at: float) -> list[Range]:
-        """Those of them that came at `at` or later, ascending."""
+    def held_since(self, since: float) -> list[Range]:
+        """Return the cached ranges received at or after `since`, in ascending order."""
 
 
 @attrs.define(eq=False)
 class _Link:
-    """The comparisons on one link.
+    """Sync state for one link.
 
-    Begun by this node: round numbers them from 1 to 31, then again. asked_at: when the last one
-    began; the next one waits ask_wait_s. has_news: the last one has brought something.
-    is_invited: the next one asks the peer to compare as well.
-
-    Begun by the peer: answers is the number of the last one. buckets: those whose rows are still to
-    be sent, the first one from `after` on. past: also name what was seen and is not held. waiting:
-    hashes that came too soon. joined_at: when the peer joined without history, or -inf. had_until:
-    an earlier start of the peer had all messages until then, or inf.
-
-    knows_oldest: the peer reads `DigestHashes.oldest_ms`. oldest_ms: the one that it sent last.
-
-    up_at: when the link came up. is_compared: the first comparison is over.
+    Attributes:
+        supports_cutoff, oldest_ms: whether the peer reads `oldest_ms`, and its latest value.
+        round: number of our last request (1 to 31, wrapping), sent at `requested_at`.
+        backoff_s: minimum delay between that request and the next.
+        made_progress: whether our last request yielded a new message.
+        request_reverse: whether our next request asks the peer to sync as well.
+        reply_round: number of the peer's last request, handled at `compared_at`.
+        buckets, cursor: buckets still to be sent, and the last stream sent from the first.
+        include_past: whether to also list messages that were seen but are not held.
+        deferred: the latest request that arrived too early.
+        joined_at: when the peer joined without history, or -inf.
+        synced_until: the time up to which the peer's previous run had all messages, or inf.
     """
 
     peer: NodeId
@@ -115,19 +114,11 @@ class _Link:
 
 @attrs.define(eq=False)
 class Sync:
-    """The comparisons of one node.
-
-    Args:
-        config: see SyncConfig.
-        rng: chooses when, and with whom, to compare.
-        streams: all streams by their keys.
-        hashes: over these streams.
-        missing: says which peers have announced a lot that is still to come.
-        counters: of the broadcast half.
+    """Starts sync rounds, and replies to those of peers.
 
     Attributes:
-        oldest_ms: this node accepts no bundles that were signed earlier.
-        knows_past: whether this node knows what was sent before it joined.
+        oldest_ms: cutoff; this node accepts no bundles signed earlier.
+        has_baseline: whether this node knows which messages predate its join.
     """
 
     _config: SyncConfig
@@ -137,8 +128,8 @@ class Sync:
     _missing: Missing
     _counters: Counters
     _links: dict[NodeId, _Link] = attrs.field(factory=dict, init=False)
-    # Links on which to begin a comparison, and when; links that still get rows, in turn; links with
-    # hashes that came too soon.
+    # Start times of scheduled syncs, links with digest pages to send (round-robin), and links with
+    # a deferred request.
     _asks: dict[NodeId, float] = attrs.field(factory=dict, init=False)
     _answering: dict[NodeId, None] = attrs.field(factory=dict, init=False)
     _waiting: dict[NodeId, None] = attrs.field(factory=dict, init=False)
@@ -152,110 +143,108 @@ class Sync:
     # --- links ----------------------------------------------------------------------------------
 
     def link_up(self, peer: NodeId, now: float, *, knows_oldest: bool) -> None:
-        """A link is up; `greet` begins its first comparison.
+        """Register a link; `start_first_sync` then sends its first request.
 
-        knows_oldest: the peer speaks wire version 1.2 or later.
+        `supports_cutoff` is true if the peer speaks wire version 1.2 or later.
         """
         self._links[peer] = _Link(peer, now, knows_oldest)
         if self._sync_at == inf:
             self._plan(now)
 
     def link_down(self, peer: NodeId) -> None:
-        """A link is down."""
+        """Discard the sync state of a closed link."""
         del self._links[peer]
         self._asks.pop(peer, None)
         self._answering.pop(peer, None)
         self._waiting.pop(peer, None)
 
     def greet(self, peer: NodeId, now: float, effects: list[Effect], *, joins: bool) -> None:
-        """Begin the first comparison on a link. joins: this node has no history."""
+        """Send a link's first request, once. Set `joins` if this node needs a baseline."""
         link = self._links[peer]
         if not link.greeted:
             link.greeted = True
             self._send_hashes(link, now, effects, joins=joins)
 
     def greet_all(self, now: float, effects: list[Effect]) -> None:
-        """Begin the first comparison on all links that still wait for it."""
+        """Send the first request on every link that has not had one."""
         for peer in self._links:
             self.greet(peer, now, effects, joins=False)
 
     def note_compared(self, peer: NodeId) -> None:
-        """`peer` has said all that it has beyond what this node has seen."""
+        """Record that `peer` has sent the last page of a digest."""
         self._links[peer].is_compared = True
 
     def is_greeting(self, now: float) -> bool:
-        """Whether the first comparison on some link is not over."""
+        """Return whether any link is still waiting for its first sync to finish."""
         return any(
             not link.is_compared and now - link.up_at < ANSWER_WITHIN_S
             for link in self._links.values()
         )
 
     def up_since(self) -> float:
-        """When the newest link came up; -inf without links."""
+        """Return when the newest link came up, or -inf if there are no links."""
         return max((link.up_at for link in self._links.values()), default=-inf)
 
-    def joined_since(self, at: float) -> int:
-        """How many peers have joined since then, without history."""
-        return sum(link.joined_at >= at for link in self._links.values())
+    def joined_since(self, since: float) -> int:
+        """Count the peers that joined without history at or after `since`."""
+        return sum(link.joined_at >= since for link in self._links.values())
 
-    def returns(self, peer: NodeId, had_until: float | None) -> None:
-        """`peer` joins without history; an earlier start of it had all messages until `had_until`.
+    def returns(self, peer: NodeId, synced_until: float | None) -> None:
+        """Record that the previous run of a joining `peer` had all messages up to `synced_until`.
 
-        So later messages are not named as older than the peer, and it asks for them afterwards.
+        Later messages are left out of its baseline, so that it pulls them afterward.
         """
-        self._links[peer].had_until = inf if had_until is None else had_until
+        self._links[peer].had_until = inf if synced_until is None else synced_until
 
     def tells_missed(self, peer: NodeId) -> bool:
-        """Whether `peer` speaks wire version 1.2, which has what `tell_missed` sends."""
+        """Return whether `peer` understands `send_missed` digests (wire version 1.2)."""
         return self._links[peer].knows_oldest
 
     def tell_missed(self, peer: NodeId, since: float, effects: list[Effect]) -> None:
-        """Name what came since the end of an earlier start of `peer`, as far as one page goes."""
+        """Send a restarted `peer` up to one page of the messages received during its outage."""
         if not self.tells_missed(peer):
             return
-        rows: list[DigestRow] = []
-        room = PAGE_OF_ROWS_BYTES
+        entries: list[DigestRow] = []
+        budget = PAGE_OF_ROWS_BYTES
         for (origin, epoch), stream in self._streams.items():
-            runs = stream.held_since(since)[-DIGEST_RANGES_PER_ROW_MAX:]
-            room -= _row_bytes(runs)
-            if room < 0 or len(rows) == DIGEST_ROWS_MAX:
+            ranges = stream.held_since(since)[-DIGEST_RANGES_PER_ROW_MAX:]
+            budget -= _row_bytes(ranges)
+            if budget < 0 or len(entries) == DIGEST_ROWS_MAX:
                 break
-            if runs and origin != member_key(peer):
-                rows.append(DigestRow(origin, epoch, tuple(runs)))
-        if rows:
-            self._counters.digest_rows_sent += len(rows)
-            self._send_digest(self._links[peer], rows, effects, last=True, past=False, answers=0)
+            if ranges and origin != member_key(peer):
+                entries.append(DigestRow(origin, epoch, tuple(ranges)))
+        if entries:
+            self._counters.digest_rows_sent += len(entries)
+            self._send_digest(self._links[peer], entries, effects, last=True, past=False, answers=0)
 
-    # --- answering the hashes of peers ----------------------------------------------------------
+    # --- replying to sync requests ----------------------------------------------------------------
 
     def on_hashes(
-        self, peer: NodeId, message: DigestHashes, now: float, effects: list[Effect]
+        self, peer: NodeId, frame: DigestHashes, now: float, effects: list[Effect]
     ) -> None:
-        """Answer hashes with the rows of the buckets that differ.
+        """Reply to a sync request with digest entries for the buckets that differ.
 
-        Of hashes that come too soon, only the newest are answered, later.
+        Requests that arrive too early are deferred, and only the latest is kept.
         """
         self._counters.digest_hashes_received += 1
         link = self._links[peer]
         if link.owes_last or now - link.compared_at < ANSWER_EVERY_S:
-            link.waiting = message
+            link.waiting = frame
             self._waiting[peer] = None
         else:
-            self._compare(link, message, now, effects)
+            self._compare(link, frame, now, effects)
 
-    def _compare(
-        self, link: _Link, message: DigestHashes, now: float, effects: list[Effect]
-    ) -> None:
+    def _compare(self, link: _Link, frame: DigestHashes, now: float, effects: list[Effect]) -> None:
         link.waiting = None
         self._waiting.pop(link.peer, None)
-        # A node that joins must learn which messages of quiet origins are older than itself.
-        link.oldest_ms, link.compared_at = 0 if message.joins else message.oldest_ms, now
-        differing = self._hashes.differing(message.hashes, link.oldest_ms)
-        if message.answer and differing:
+        # A joiner gets no cutoff, because its baseline must include idle origins.
+        link.oldest_ms, link.compared_at = 0 if frame.joins else frame.oldest_ms, now
+        differing = self._hashes.differing(frame.hashes, link.oldest_ms)
+        if frame.answer and differing:
             self._send_hashes(link, now, effects)
-        link.answers = message.round
-        link.buckets, link.after, link.past = differing, None, message.joins
-        if message.joins:
+        link.answers = frame.round
+        link.buckets, link.after, link.past = differing, None, frame.joins
+        if frame.joins:
             link.joined_at = now
             if not differing and not self.knows_past:
                 link.page_at = now + NOTICE_S
@@ -264,7 +253,7 @@ class Sync:
         self._send_rows(now, effects)
 
     def _send_rows(self, now: float, effects: list[Effect]) -> None:
-        """Send one page on each link that still gets rows, as long as there are bytes for it."""
+        """Send one page on each link with a reply in progress, subject to the rate limit."""
         self._bytes.refill(now)
         for peer in tuple(self._answering):
             if self._bytes.level <= 0:
@@ -284,20 +273,20 @@ class Sync:
     def _send_page(self, link: _Link, effects: list[Effect]) -> int:
         held: list[DigestRow] = []
         past: list[DigestRow] = []
-        room = PAGE_OF_ROWS_BYTES
-        full = False
-        while link.buckets and not full:
+        budget = PAGE_OF_ROWS_BYTES
+        is_full = False
+        while link.buckets and not is_full:
             for key in self._hashes.streams_of(link.buckets[0], link.after, link.oldest_ms):
-                rows = self._rows_of(key, link)
-                size = sum(_row_bytes(row.held) for row in rows if row is not None)
-                if size > room or len(held) + len(past) + 2 > DIGEST_ROWS_MAX:
-                    full = True
+                entries = self._rows_of(key, link)
+                size = sum(_row_bytes(entry.held) for entry in entries if entry is not None)
+                if size > budget or len(held) + len(past) + 2 > DIGEST_ROWS_MAX:
+                    is_full = True
                     break
-                room -= size
+                budget -= size
                 link.after = key
-                for row, page in zip(rows, (held, past), strict=True):
-                    if row is not None:
-                        page.append(row)
+                for entry, page in zip(entries, (held, past), strict=True):
+                    if entry is not None:
+                        page.append(entry)
             else:
                 del link.buckets[0]
                 link.after = None
@@ -310,12 +299,12 @@ class Sync:
             )
         if held or not past:
             self._send_digest(link, held, effects, last=last, past=False, answers=link.answers)
-        return PAGE_OF_ROWS_BYTES - room + FRAME_BYTES
+        return PAGE_OF_ROWS_BYTES - budget + FRAME_BYTES
 
     def _send_digest(
         self,
         link: _Link,
-        rows: list[DigestRow],
+        entries: list[DigestRow],
         effects: list[Effect],
         *,
         last: bool,
@@ -323,54 +312,56 @@ class Sync:
         answers: int,
     ) -> None:
         self._counters.digests_sent += 1
-        digest = Digest(tuple(rows), last=last, past=past, round=answers)
+        digest = Digest(tuple(entries), last=last, past=past, round=answers)
         effects.append(Send(link.peer, digest))
 
     def _rows_of(self, key: StreamKey, link: _Link) -> tuple[DigestRow | None, DigestRow | None]:
-        """What this node holds of a stream; and for a joiner, what it has seen and does not hold.
+        """Return a stream's entries: ranges held and, for a joiner, ranges seen but not held.
 
-        If a row is too short for all ranges, each comparison shows others. The lowest come first: a
-        peer with more holes than it remembers gives up the lowest, and must not lack what is below.
+        If the ranges do not fit in one entry, successive rounds rotate through them. The lowest go
+        first, because a peer at its gap limit abandons its lowest gaps.
 
-        Numbers below the first one that is held are not named: they are old for a joiner anyway.
+        Messages below the first held one are omitted; a joiner treats them as old anyway.
         """
         stream = self._streams[key]
-        held = told = stream.held_runs()
+        held = offered = stream.held_runs()
         if link.had_until < inf and key[0] != member_key(link.peer):
-            told = _without(held, stream.held_since(link.had_until))
-        parts = max(1, ceil(len(told) / DIGEST_RANGES_PER_ROW_MAX))
-        begin = (link.answers - 1) % parts * DIGEST_RANGES_PER_ROW_MAX
-        shown = told[begin : begin + DIGEST_RANGES_PER_ROW_MAX]
-        row = DigestRow(key[0], key[1], tuple(shown)) if shown else None
+            offered = _without(held, stream.held_since(link.had_until))
+        parts = max(1, ceil(len(offered) / DIGEST_RANGES_PER_ROW_MAX))
+        start = (link.answers - 1) % parts * DIGEST_RANGES_PER_ROW_MAX
+        shown = offered[start : start + DIGEST_RANGES_PER_ROW_MAX]
+        entry = DigestRow(key[0], key[1], tuple(shown)) if shown else None
         if not link.past:
-            return row, None
-        # History that this node is still fetching is older than the joiner, too.
-        gone = _without(Intervals.of(stream.seen.ranges() + stream.past.ranges()).ranges(), held)
-        if shown and gone and gone[0] == (1, shown[0][0] - 1):
-            del gone[0]
-        gone = gone[-DIGEST_RANGES_PER_ROW_MAX:]
-        return row, DigestRow(key[0], key[1], tuple(gone)) if gone else None
+            return entry, None
+        # History that this node is still fetching predates the joiner too.
+        unavailable = _without(
+            Intervals.of(stream.seen.ranges() + stream.past.ranges()).ranges(), held
+        )
+        if shown and unavailable and unavailable[0] == (1, shown[0][0] - 1):
+            del unavailable[0]
+        unavailable = unavailable[-DIGEST_RANGES_PER_ROW_MAX:]
+        return entry, DigestRow(key[0], key[1], tuple(unavailable)) if unavailable else None
 
-    # --- beginning comparisons ------------------------------------------------------------------
+    # --- starting syncs ---------------------------------------------------------------------------
 
     def ask(self, peer: NodeId, now: float, delay_s: float) -> None:
-        """Compare with `peer` soon: after `delay_s`, and once a second at most."""
+        """Schedule a sync with `peer` after `delay_s`, subject to the link's backoff."""
         if self._config.enabled:
             link = self._links[peer]
             self._asks.setdefault(peer, max(now + delay_s, link.asked_at + link.ask_wait_s))
 
     def is_asking(self) -> bool:
-        """Whether a comparison is about to begin."""
+        """Return whether an on-demand sync is scheduled."""
         return bool(self._asks)
 
     def note_news(self, peer: NodeId) -> None:
-        """The last comparison with `peer` has brought a new message."""
+        """Record that a sync with `peer` yielded a new message, and reset the backoff."""
         link = self._links[peer]
         link.has_news = True
         link.ask_wait_s = ASK_EVERY_S
 
     def has_news(self, peer: NodeId) -> bool:
-        """Whether the last comparison with `peer` has brought a new message."""
+        """Return whether the last sync with `peer` yielded a new message."""
         return self._links[peer].has_news
 
     def _send_hashes(
@@ -387,12 +378,12 @@ class Sync:
         self._counters.digest_hashes_sent += 1
         oldest_ms = 0
         if link.knows_oldest and not joins:
-            # The peer may have forgotten more, if it keeps messages for a shorter time.
-            past_ms = int(1000 * (now - link.compared_at)) if link.oldest_ms else 0
-            oldest_ms = max(self.oldest_ms, full_minutes(link.oldest_ms + past_ms))
+            # A peer with a shorter retention may have expired more origins.
+            elapsed_ms = int(1000 * (now - link.compared_at)) if link.oldest_ms else 0
+            oldest_ms = max(self.oldest_ms, full_minutes(link.oldest_ms + elapsed_ms))
         hashes = self._hashes.all(oldest_ms)
-        message = DigestHashes(hashes, link.round, answer, joins, oldest_ms)
-        effects.append(Send(link.peer, message))
+        frame = DigestHashes(hashes, link.round, answer, joins, oldest_ms)
+        effects.append(Send(link.peer, frame))
 
     def _fire_asks(self, now: float, delay_s: float, effects: list[Effect]) -> None:
         for peer, due in list(self._asks.items()):
@@ -410,35 +401,37 @@ class Sync:
 
     def _plan(self, now: float) -> None:
         if self._config.enabled:
-            # Spread, so that nodes that started together do not compare together.
+            # Jitter keeps nodes that started together from syncing in lockstep.
             self._sync_at = now + self._config.sync_interval * self._rng.uniform(0.75, 1.25)
 
-    # --- time -----------------------------------------------------------------------------------
+    # --- timers -----------------------------------------------------------------------------------
 
     def next_deadline(self) -> float:
-        """When `advance` has work, or inf."""
+        """Return when `advance` should next be called, or inf if idle."""
         deadline = self._sync_at
         if self._asks:
             deadline = min(deadline, *self._asks.values())
         if self._waiting:
-            # Rows that are still to be sent come first.
+            # A deferred request also waits for the reply in progress.
             links = [self._links[peer] for peer in self._waiting]
             deadline = min(
-                deadline, *(x.compared_at + ANSWER_EVERY_S for x in links if not x.owes_last), inf
+                deadline,
+                *(link.compared_at + ANSWER_EVERY_S for link in links if not link.owes_last),
+                inf,
             )
         if self._answering:
             soonest = min(self._links[peer].page_at for peer in self._answering)
             if self._bytes.at is not None and self._bytes.level <= 0:
-                # One byte more than none, because rounding could leave it at none.
+                # Aim for one token rather than zero, to allow for rounding.
                 refilled = self._bytes.at + (1.0 - self._bytes.level) / self._bytes.rate
                 soonest = max(soonest, refilled)
             deadline = min(deadline, soonest)
         return deadline
 
     def advance(self, now: float, delay_s: float, effects: list[Effect]) -> None:
-        """Do what is due at `now`.
+        """Run the timers that are due at `now`.
 
-        delay_s: how long to wait for a peer that has announced a lot that is still to come.
+        Syncs with a peer that has many announced messages outstanding are postponed by `delay_s`.
         """
         if self._waiting:
             for peer in tuple(self._waiting):
@@ -458,11 +451,11 @@ class Sync:
 
 
 def _without(ranges: list[Range], others: list[Range]) -> list[Range]:
-    """What of `ranges` is in none of `others`; both ascend."""
-    held = Intervals.of(others)
-    return [part for run in ranges for part in held.missing(*run)]
+    """Subtract `others` from `ranges`. Both must be sorted."""
+    excluded = Intervals.of(others)
+    return [part for span in ranges for part in excluded.missing(*span)]
 
 
-def _row_bytes(runs: Sequence[Range]) -> int:
-    """How much a row takes at most: 23 bytes name its origin, and 16 a range."""
-    return 26 + 16 * len(runs)
+def _row_bytes(ranges: Sequence[Range]) -> int:
+    """Return an upper bound on an entry's encoded size: its header plus 16 bytes per range."""
+    return 26 + 16 * len(ranges)
