@@ -42,8 +42,10 @@ StreamKey = tuple[MemberKey, int]
 READERS_MAX = 64
 """Maximum readers (durable subscriptions) per user."""
 ACKED_RUNS_MAX = 4_096
-"""Maximum disjoint ranges in a reader's acknowledgments. Beyond it, the store closes the gaps that
-can no longer be filled: those below both the oldest stored bundle and the last acknowledgment.
+"""Maximum disjoint ranges in a reader's acknowledgments.
+
+Beyond it, the store closes the gaps that can no longer be filled: those below both the oldest
+stored bundle and the last acknowledgment.
 """
 READER_NAME_BYTES_MAX = 255
 # Longer retention periods, including infinity, are clamped to 100 years.
@@ -173,7 +175,7 @@ class MessageStore(Protocol):
             return SqliteStore(path, retention_s=3600) if path else MemoryStore()
 
 
-        keeper = Node(quic, listen="127.0.0.1:0", store=make_store("messages.db"))
+        new_node = Node(quic, listen="127.0.0.1:0", store=make_store("messages.db"))
 
     Attributes:
         durable: whether stored messages survive a process restart.
@@ -300,7 +302,7 @@ def check_retention(value: object) -> float:
 
 
 def check_reader(name: str, others: int) -> None:
-    """Raise StoreError if `name` is invalid or `others` existing readers reach the limit."""
+    """Raise StoreError if `name` is invalid or the reader count `others` is at the limit."""
     # isprintable() also excludes lone surrogates, which cannot be encoded.
     if not name or not name.isprintable() or len(name.encode()) > READER_NAME_BYTES_MAX:
         raise StoreError(

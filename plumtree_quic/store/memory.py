@@ -57,7 +57,7 @@ class MemoryStore:
         self.messages_max = check_count("messages_max", messages_max, 0, "messages")
         self.bytes_max = check_count("bytes_max", bytes_max, 0, "bytes")
         self._order: deque[Kept] = deque()
-        # Offsets of the bundles in `_order`, preceded by `_skip` evicted ones.
+        # Offsets of the bundles in `_order`, preceded by `_evicted_prefix` evicted ones.
         self._ats: list[int] = []
         self._skip = 0
         # Offsets of bundles from expired streams that are still in `_order`.
@@ -73,7 +73,7 @@ class MemoryStore:
         self._joined = False
         self._on_commit: Callable[[Committed], None] | None = None
 
-    # --- lifecycle --------------------------------------------------------------------------------
+    # --- lifecycle ------------------------------------------------------------------------------
 
     def open(self, decode: Decode, now_ms: int) -> Recovered:  # noqa: ARG002
         """Return the state left by a previous node that used this object, as in tests."""
@@ -102,7 +102,7 @@ class MemoryStore:
         """Detach the callback. There is nothing to flush."""
         self._on_commit = None
 
-    # --- writes -----------------------------------------------------------------------------------
+    # --- writes ---------------------------------------------------------------------------------
 
     def put(
         self,
@@ -116,12 +116,12 @@ class MemoryStore:
     ) -> tuple[int, int]:
         """Store a bundle, evicting the oldest ones if a limit is exceeded."""
         key = (bundle.origin, bundle.epoch)
-        at, self.head = self.head, self.head + bundle.count
+        offset, self.head = self.head, self.head + bundle.count
         self._mark(key, bundle.first, bundle.last)
         floor = self._floors.get(key)
         if floor is not None:
             floor.remove(bundle.first, bundle.last)
-        stored = Kept(at, bundle, hop, origin, history)
+        stored = Kept(offset, bundle, hop, origin, history)
         if chain:
             self._chains.setdefault(bundle.key_id, tuple(chain))
         index = self._shelves.get(key)
@@ -129,12 +129,12 @@ class MemoryStore:
             index = self._shelves[key] = Shelf()
         index.put(stored)
         self._order.append(stored)
-        self._ats.append(at)
+        self._ats.append(offset)
         self._signed[bundle.key_id] += 1
         self._messages += bundle.count
         self._bytes += len(bundle.raw) + ENTRY_BYTES
         self._shrink(now_ms)
-        return self._ticket(), at
+        return self._ticket(), offset
 
     def see(self, key: StreamKey, first: int, last: int) -> int:
         """Mark messages as seen."""
@@ -173,8 +173,7 @@ class MemoryStore:
             acked.add(max(first, start), last)
         if len(acked) > ACKED_RUNS_MAX:
             readable = self._order[0].at if self._order else self.head
-            # Stop at the last acknowledgment, so that later evictions are still reported to the
-            # reader.
+            # Later offsets stay unacknowledged, so that the reader is notified if they are evicted.
             end = min(readable - 1, acked.highest)
             if end >= start:
                 acked.add(start, end)
@@ -231,7 +230,7 @@ class MemoryStore:
             "store_unacked_evicted": self._unacked,
         }
 
-    # --- internals --------------------------------------------------------------------------------
+    # --- internals ------------------------------------------------------------------------------
 
     def _ticket(self) -> int:
         self._tickets += 1

@@ -30,7 +30,7 @@ def key_of(store: MessageStore, name: str, uid: int | None) -> str:
         return name
     if not getattr(store, "isolates_users", False):
         raise StoreError(
-            f'uid {uid} cannot use ack="manual": {type(store).__name__} does not isolate durable'
+            f'uid {uid} cannot use ack="manual": {type(store).__name__} does not isolate durable '
             "subscriptions by user; subscribe as the node's user, or give the node a "
             "SqliteStore or MemoryStore"
         )

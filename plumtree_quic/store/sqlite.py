@@ -154,8 +154,7 @@ class SqliteStore:
         self._synchronous = synchronous
         self._connect = connect
         self._lock: int | None = None
-        # The file's (device, inode), and any permanent failure that a successful write must not
-        # clear.
+        # The file's (device, inode), and any permanent error, which later writes must not clear.
         self._inode = (0, 0)
         self._damage = ""
         # Reader positions as callers see them. The writer's copy lags by one commit.
@@ -188,7 +187,7 @@ class SqliteStore:
             for suffix in ("", "-wal", "-shm", ".lock")
         )
 
-    # --- lifecycle --------------------------------------------------------------------------------
+    # --- lifecycle ------------------------------------------------------------------------------
 
     def open(self, decode: Decode, now_ms: int) -> Recovered:
         """Lock and verify the file, recover its state and start the threads.
@@ -288,14 +287,14 @@ class SqliteStore:
         if self._reader.is_alive() or self._writer.is_alive():
             # The threads may still be writing, so keep the lock.
             logger.error(
-                "store %s: the disk is not responding; the file stays locked until this process exits",
+                "store %s: the disk is not responding; the file stays locked until process exit",
                 self._path,
                 extra={"event": "store.stuck"},
             )
             return
         os.close(lock)
 
-    # --- writes -----------------------------------------------------------------------------------
+    # --- writes ---------------------------------------------------------------------------------
 
     def put(
         self,
@@ -308,12 +307,12 @@ class SqliteStore:
         history: bool = False,
     ) -> tuple[int, int]:
         """Queue a bundle for writing."""
-        at, self.head = self.head, self.head + bundle.count
-        stored, certificates = Kept(at, bundle, hop, origin, history), tuple(chain)
+        offset, self.head = self.head, self.head + bundle.count
+        stored, certificates = Kept(offset, bundle, hop, origin, history), tuple(chain)
         ticket = self._queue(
             lambda writer: writer.put(stored, certificates, now_ms), len(bundle.raw)
         )
-        return ticket, at
+        return ticket, offset
 
     def mark_joined(self) -> int:
         """Record that this node has joined a cluster."""
@@ -407,7 +406,7 @@ class SqliteStore:
             "store_waiting": self._waiting,
         }
 
-    # --- thread coordination ----------------------------------------------------------------------
+    # --- thread coordination --------------------------------------------------------------------
 
     def _queue(self, operation: Operation, raw_bytes: int = 0) -> int:
         """Queue an operation for the writer, and return its ticket. Thread-safe."""
@@ -448,7 +447,7 @@ class SqliteStore:
             )
             logger.exception("%s", self.failing, extra={"event": "store.failing"})
 
-    # --- writer thread ----------------------------------------------------------------------------
+    # --- writer thread --------------------------------------------------------------------------
 
     def _write(self, writer: Book, db: sqlite3.Connection) -> None:
         while (batch := self._next_batch()) is not None:
@@ -535,7 +534,7 @@ class SqliteStore:
         self._commit_errors += 1
         waiting, reason = self._waiting, reason_of(error)
         self.failing = (
-            f"store {self._path} cannot be written: {reason}; {waiting} changes are queued and"
+            f"store {self._path} cannot be written: {reason}; {waiting} changes are queued and "
             "retried every second; check whether the disk is full or failing"
         )
         if self._tell_failing.due():
@@ -576,7 +575,7 @@ class SqliteStore:
             extra={"event": "store.unwritten", "bundles": puts},
         )
 
-    # --- reader thread ----------------------------------------------------------------------------
+    # --- reader thread --------------------------------------------------------------------------
 
     def _serve(self, db: sqlite3.Connection, decode: Decode) -> None:
         while (request := self._reads.get()) is not None and self._close_by is None:
@@ -603,8 +602,7 @@ class SqliteStore:
     def _read_page(self, db: sqlite3.Connection, decode: Decode, request: _Read) -> Page:
         bundles: list[Kept] = []
         size = 0
-        # Always close the cursor, because an unfinished read keeps the write-ahead log from
-        # resetting.
+        # Always close the cursor: an unfinished read prevents the write-ahead log from resetting.
         with closing(db.execute(request.statement, request.arguments)) as rows:
             for *columns, node_id in rows:
                 stored = _restore(columns, node_id, decode)

@@ -122,7 +122,7 @@ def explain(path: Path, error: Exception) -> StoreError:
     return unusable(
         path,
         f"the file cannot be opened: {reason_of(error)}",
-        "check its permissions and whether the disk is full or failing, or" + MOVE_AWAY,
+        "check its permissions and whether the disk is full or failing, or " + MOVE_AWAY,
     )
 
 
@@ -365,7 +365,7 @@ def checksum(*fields: int | bytes) -> int:
 
 @attrs.frozen
 class Row:
-    """A row of the `bundles` table, in column order and without `crc`."""
+    """A row of the `bundles` table, in column order and without `crc`. Column `at` is `offset`."""
 
     at: int
     origin: bytes

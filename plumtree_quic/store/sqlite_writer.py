@@ -1,4 +1,4 @@
-"""The SqliteStore write path: applies each batch of operations in one transaction, and evicts.
+"""The SqliteStore write path: one transaction per batch of operations, plus eviction.
 
 This runs on the writer thread. Sizes, streams and readers are cached in memory, and reloaded from
 the file after a failed transaction so that the two never diverge.
@@ -155,13 +155,13 @@ class Book:
         self._origins: set[bytes] = set()
         self._chained: set[bytes] = set()
         self._signed: Counter[bytes] = Counter()
-        # The prefetched oldest rows, in order. Empty does not mean that the table is.
+        # The oldest rows, prefetched in order and refilled on demand.
         self._oldest: deque[_Brief] = deque()
         # All rows below this offset are deleted, or will be by the current transaction.
         self._cut = 0
         self._draft = _Draft()
 
-    # --- recovery ---------------------------------------------------------------------------------
+    # --- recovery -------------------------------------------------------------------------------
 
     def recover(self, now_ms: int) -> tuple[Recovered, Outcome]:
         """Verify every row, delete corrupt and expired bundles, and return the remaining state.
@@ -186,9 +186,9 @@ class Book:
         self._stale = True
         result = self.apply([lambda writer: writer.expire(now_ms)], 0)
         held = self._held()
-        for key, ranges in held.items():
+        for key, intervals in held.items():
             seen = self._streams[key].seen if key in self._streams else Intervals()
-            if not all(seen.covers(first, last) for first, last in ranges.ranges()):
+            if not all(seen.covers(first, last) for first, last in intervals.ranges()):
                 raise unusable(
                     self._path,
                     "the file is damaged: stored bundles are not marked as seen",
@@ -289,7 +289,7 @@ class Book:
     # --- transactions ---------------------------------------------------------------------------
 
     def apply(self, operations: Sequence["Operation"], ticket: int) -> Outcome:
-        """Apply `operations` in one transaction. `ticket` is the ticket of the last one.
+        """Apply `operations` in one transaction. `ticket` identifies the last of them.
 
         After a failure, it is safe to retry with the same arguments.
 
@@ -381,7 +381,7 @@ class Book:
             Sizes(self._bundles, self._messages, self._bytes),
         )
 
-    # --- operations (only valid inside `apply`) ---------------------------------------------------
+    # --- operations (only valid inside `apply`) -------------------------------------------------
 
     def put(self, stored: Kept, chain: tuple[bytes, ...], now_ms: int) -> None:
         """Store a bundle, mark it as seen and enforce the limits."""
@@ -483,8 +483,7 @@ class Book:
         if len(acked) > ACKED_RUNS_MAX:
             oldest = self._find_oldest()
             readable = oldest.at if oldest is not None else self.head
-            # Stop at the last acknowledgment, so that later evictions are still reported to the
-            # reader.
+            # Later offsets stay unacknowledged, so that the reader is notified if they are evicted.
             end = min(readable - 1, acked.highest)
             if end >= start:
                 acked.add(start, end)

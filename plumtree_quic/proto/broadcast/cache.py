@@ -20,9 +20,10 @@ ENTRY_BYTES = 250
 
 @attrs.frozen(eq=False, weakref_slot=False)
 class Held:
-    """An encoded bundle. Repairs are rare, and a small bundle takes 10% more memory decoded.
+    """A bundle in encoded form, which uses about 10% less memory for small messages.
 
-    `peer` is the neighbor that pushed it, or None for local bundles and repairs.
+    It is decoded only for repairs, which are rare. `peer` is the neighbor that pushed it, or None
+    if it was published locally or arrived as a repair.
     """
 
     raw: bytes = attrs.field(repr=False)

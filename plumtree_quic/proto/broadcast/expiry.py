@@ -8,10 +8,10 @@ bundles signed at or before that time count as seen.
 Deduplication therefore does not depend on clocks, which only affect how soon origins expire. If
 clocks agree within a minute, the floor rejects only messages that are too old anyway.
 
-Instance names are free, so one identity could create unlimited origins. If an identity has too many
-departed instances, the oldest expire early under a per-identity floor, which leaves other
-identities unaffected. That floor is dropped once the global floor reaches it, as happens when the
-remaining, newer instances expire.
+Instance names are arbitrary, so one identity could create unlimited origins. If an identity has too
+many departed instances, the oldest expire early under a per-identity floor, which leaves other
+identities unaffected. That floor is dropped once the global floor reaches it, which happens when
+the remaining, newer instances expire.
 """
 
 from collections.abc import Callable

@@ -57,7 +57,7 @@ class Grafting:
     # Recently repaired bundles, with the time each was first announced.
     _repaired: dict[tuple[StreamKey, int], float] = attrs.field(factory=dict, init=False)
 
-    # --- graft timing -----------------------------------------------------------------------------
+    # --- graft timing ---------------------------------------------------------------------------
 
     def wait_until(self, key: MemberKey, announcer: NodeId, since: float, now: float) -> float:
         """Return when to graft a range announced at `since`; never earlier than `now`.
@@ -134,7 +134,7 @@ class Grafting:
         if self._repaired:
             self.note_lag(link, self._repaired.pop((key, first), None), now)
 
-    # --- sending grafts ---------------------------------------------------------------------------
+    # --- sending grafts -------------------------------------------------------------------------
 
     def ask_due(self, now: float, effects: list[Effect], batch: Asks | None = None) -> None:
         """Graft every range that is due, along with any requests already in `batch`."""
@@ -193,7 +193,7 @@ class Grafting:
         return False
 
     def _best_announcer(self, gap: Gap) -> Link | None:
-        """Rank by fewest grafts, not demoted, same zone, fewest failures, latency, then order."""
+        """Pick the announcer to graft, preferring untried, same-zone, reliable, fast peers."""
         best: Link | None = None
         best_rank = (0, False, False, 0, 0.0)
         for peer in gap.announcers:
@@ -259,7 +259,7 @@ class Grafting:
         if self._wants.has_any(link.peer):
             self.ask_for_rows(link, now, effects)
 
-    # --- grafting a new parent --------------------------------------------------------------------
+    # --- grafting a new parent ------------------------------------------------------------------
 
     def _may_ask_to_push(self, gap: Gap, origin: Origin | None, link: Link, now: float) -> bool:
         """Return whether this graft should also ask `link` to become the parent.

@@ -151,7 +151,7 @@ class Announcer:
         """Drop the IHAVEs queued for a closed stream."""
         self._owed.forget(pending)
 
-    # --- timers -----------------------------------------------------------------------------------
+    # --- timers ---------------------------------------------------------------------------------
 
     def next_deadline(self) -> float:
         """Return when `pop_due` should next be called, or inf if idle."""

@@ -28,10 +28,10 @@ class Holes:
     """Scans all streams every `interval_s` while messages arrive, and once more afterward.
 
     Attributes:
-        interval_s: also the age at which a gap counts as lost.
+        interval_s: the scan interval, and the age at which a gap counts as lost.
         check_at: time of the next scan, or inf.
-        is_joining: if set, the next scan ignores existing gaps, which predate this node or which
-            its peers have too.
+        is_joining: whether the next scan should ignore existing gaps. Those found right after a
+            join either predate this node or are shared by its peers.
     """
 
     after_s: float

@@ -18,8 +18,7 @@ StreamKey = tuple[MemberKey, int]
 ANNOUNCED_IDS_MAX = 1_000
 # Sentinel hop count for a range learned from a digest.
 DIGEST = -1
-# Cap on the retry backoff, so that all retries happen while peers still cache the message. Not
-# tuned.
+# Cap on the retry backoff (not tuned), so that retries end before peers evict the message.
 WAIT_S_MAX = 4.0
 # BUSY rejections arrive one by one. Waiting a few event loop iterations lets their ranges be
 # retried in a single graft. Not tuned.
@@ -118,7 +117,7 @@ class Missing:
             result.append((first, last))
         return result
 
-    # --- updates ----------------------------------------------------------------------------------
+    # --- updates --------------------------------------------------------------------------------
 
     def announce(
         self, key: StreamKey, span: Range, peer: NodeId, *, hop: int, due: float, now: float
@@ -290,7 +289,7 @@ class Missing:
         for gap in self.by_stream.pop(key, ()):
             self._close(gap)
 
-    # --- timers -----------------------------------------------------------------------------------
+    # --- timers ---------------------------------------------------------------------------------
 
     def schedule(self, gap: Gap, due: float) -> None:
         """Set the timer of `gap`, replacing any earlier setting."""
@@ -316,7 +315,7 @@ class Missing:
                 expired.append(gap)
         return expired
 
-    # --- internals --------------------------------------------------------------------------------
+    # --- internals ------------------------------------------------------------------------------
 
     def _push(self, gap: Gap) -> None:
         self._order += 1

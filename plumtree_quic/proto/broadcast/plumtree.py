@@ -128,7 +128,7 @@ class Plumtree:
     def link_up(
         self, peer: NodeId, now: float, *, zone: str = "", knows_oldest: bool = False
     ) -> list[Effect]:
-        """Add a link and schedule its first sync. See `AntiEntropy.link_up` for `supports_cutoff`."""
+        """Add a link and start its first sync. See also `AntiEntropy.link_up`."""
         effects: list[Effect] = self.link_down(peer, now) if peer in self.links.by_peer else []
         link = self.links.add(peer, zone, now)
         self._choose_soon_links()
@@ -269,8 +269,8 @@ class Plumtree:
     ) -> list[Effect]:
         """Mark a bundle as seen without delivering or forwarding it.
 
-        Set `is_expired` if it may duplicate an expired message, rather than being rejected by the
-        application.
+        Set `is_expired` for a possible duplicate of an expired message. Otherwise the bundle counts
+        as rejected by the application.
         """
         link = self.links.by_peer.get(peer)
         bundle = frame.bundle
@@ -382,8 +382,8 @@ class Plumtree:
         if not seen.overlaps(first, last):
             return True
         if stream.claimed and stream.is_only_claimed(first, last):
-            # A push is always new, even from the peer that supplied the baseline: a later digest
-            # can overtake it in transit.
+            # Trust a push over the baseline, even from the peer that supplied the baseline: its
+            # digest may have overtaken the push in transit.
             return pushed or not self.arrival.claimed(stream, link.peer, first, last)
         cached = stream.shelf.find(first)
         if seen.covers(first, last) and (
@@ -533,7 +533,7 @@ class Plumtree:
             self._announcer.settle(stream.owed, link.bit, bundle.first, bundle.last)
         self.trees.note_second(stream, link, frame.hop - 1, bundle.last, now, effects)
 
-    # --- lazy push --------------------------------------------------------------------------------
+    # --- lazy push ------------------------------------------------------------------------------
 
     def _announce(self, ihaves: Frames, effects: list[Effect]) -> None:
         """Send each link its announcements in as few IHAVE frames as possible."""
@@ -591,7 +591,7 @@ class Plumtree:
         self.counters.announcements_clipped += 1
         self.sync.ask(link.peer, now, self._config.graft_timeout)
 
-    # --- timers -----------------------------------------------------------------------------------
+    # --- timers ---------------------------------------------------------------------------------
 
     def next_deadline(self) -> float | None:
         """Return when `advance` should next be called, or None if idle."""

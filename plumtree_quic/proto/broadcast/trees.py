@@ -173,7 +173,7 @@ class Trees:
         for origin in self._origins.values():
             origin.heard_at = -inf
 
-    # --- parent selection -------------------------------------------------------------------------
+    # --- parent selection -----------------------------------------------------------------------
 
     def note_first(self, origin: Origin, link: Link, now: float, effects: list[Effect]) -> None:
         """Update the parent or the challenger after `link` pushed a new bundle."""
@@ -195,9 +195,9 @@ class Trees:
                 origin.streak = 0
             origin.streak += 1
             # A same-zone link replaces a cross-zone parent immediately.
-            enters_zone = origin.parent.far and not link.far
+            is_closer = origin.parent.far and not link.far
             if origin.streak < PARENT_STREAK and (
-                not enters_zone or self._was_pruned(origin, link, now)
+                not is_closer or self._was_pruned(origin, link, now)
             ):
                 return
         self.become_child(origin, link, effects)
@@ -229,9 +229,9 @@ class Trees:
     ) -> None:
         """Make `peer` the parent if its IHAVE beat the parent's push by a sufficient `lead_s`.
 
-        This cannot form a cycle, because the new parent had the bundle before its child. IHAVEs are
-        unauthenticated hints, so peers with unanswered grafts are excluded, and the rule applies
-        only to the few bundles during which a tree converges.
+        This cannot form a cycle, because the new parent had the bundle before its child. An IHAVE
+        is only a claim, so peers with unanswered grafts are excluded, and the rule applies only to
+        the few bundles during which a tree converges.
         """
         origin = stream.origin
         parent, link = origin.parent, self._links.by_peer.get(peer)
@@ -360,7 +360,7 @@ class Trees:
             origin.pruned_at.pop(link.peer, None)
         return self.drop_parent(link)
 
-    # --- pruning ----------------------------------------------------------------------------------
+    # --- pruning --------------------------------------------------------------------------------
 
     def prune(self, origin: Origin, link: Link, now: float, effects: list[Effect]) -> None:
         """Send a Prune for `origin` on `link`."""

@@ -41,7 +41,7 @@ class Question:
     Attributes:
         lane: the window being confirmed, or None for a probe of lagging members.
         required: key prefixes of the members that must confirm.
-        is_full_size: whether the range was not reduced after an incomplete query.
+        is_full_size: false if the range was reduced after an incomplete query.
     """
 
     flow: "Flow"
@@ -95,7 +95,7 @@ class Flow:
 
     Attributes:
         is_v1_2: whether all neighbors speak wire version 1.2, with its higher query rate.
-        lagging_seq: the latest lagging members lack some message up to this sequence number.
+        lagging_seq: upper bound on the messages missed by the members last marked as lagging.
         slowest: the members that missed the last query, or else the last one to confirm.
         queries_sent, lagging_total: totals since startup.
     """
@@ -123,7 +123,7 @@ class Flow:
         self.questions = 0
         self.left_behind = 0
 
-    # --- publishing -------------------------------------------------------------------------------
+    # --- publishing -----------------------------------------------------------------------------
 
     def sent(self, lane: Lane, first: int, last: int, size: int, now: float) -> None:
         """Record a local bundle pushed on `lane`."""
@@ -160,7 +160,7 @@ class Flow:
             query.required.discard(key[:KEY_BYTES])
         return any(query.is_answered for query in open_queries)
 
-    # --- queries ----------------------------------------------------------------------------------
+    # --- queries --------------------------------------------------------------------------------
 
     def next_deadline(self) -> float:
         """Return when `due_queries` should next be called, or inf if idle."""
@@ -241,7 +241,7 @@ class Flow:
             state.crawls_since = min(state.crawls_since, now)
         return effects
 
-    # --- lagging members --------------------------------------------------------------------------
+    # --- lagging members ------------------------------------------------------------------------
 
     def _too_slow(self, query: Question, missing: set[bytes], now: float) -> set[bytes]:
         """Return the members that have been slower than their zone for too long."""
@@ -258,10 +258,10 @@ class Flow:
             self.lacked = span.last
             self._newest = self._newest or span
             self._look_at = now + self.audience.patience_s / LOOKS
-        return [LeftBehind(state) for state in node_ids]
+        return [LeftBehind(node_id) for node_id in node_ids]
 
     def _looked(self, query: Question, now: float) -> list[Effect]:
         self._looking = False
         caught_up = self.audience.looked(query.took_s)
         self._look_at = now + self.audience.patience_s / LOOKS if self.audience.behind else inf
-        return [CaughtUp(state) for state in caught_up]
+        return [CaughtUp(node_id) for node_id in caught_up]

@@ -29,8 +29,7 @@ KEY_BYTES = 8
 ASKED_IDS_MAX = 4_096
 # Maximum key prefixes per frame.
 COVERAGE_KEYS_MAX = 4_096
-# Limits on open queries and on each link's query rate, since a query can cost a frame on every
-# link.
+# Limits on open queries and on each link's query rate. A query can cost a frame on every link.
 OPEN_MAX = 256
 ASKED_PER_S = 50.0
 ASKED_BURST = 100.0
@@ -229,7 +228,7 @@ class Counting:
 
     @property
     def is_counting(self) -> bool:
-        """Whether any question is open."""
+        """Whether any query is open."""
         return bool(self._counts)
 
     def next_deadline(self) -> float | None:
@@ -244,7 +243,7 @@ class Counting:
                 self._look(query_id, query, now, effects)
         return effects
 
-    # --- internals --------------------------------------------------------------------------------
+    # --- internals ------------------------------------------------------------------------------
 
     def _may_ask(self, peer: NodeId, now: float) -> bool:
         rate = self._rates.setdefault(peer, TokenBucket(ASKED_PER_S, ASKED_BURST))

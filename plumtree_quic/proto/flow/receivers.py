@@ -15,7 +15,7 @@ import attrs
 from plumtree_quic.ids import MemberKey, NodeId
 from plumtree_quic.proto.flow.coverage import KEY_BYTES
 
-# A member that joined less than this long before a message may count it in its join baseline.
+# A member that joined this shortly before a message may treat it as predating the join.
 NEWCOMER_S = 2.0
 # How long a member may lack a message, as a fraction of message_cache_ttl.
 PATIENCE = 1 / 2
@@ -116,7 +116,7 @@ class Audience:
         }
 
     def among(self, keys: Iterable[MemberKey]) -> set[bytes]:
-        """Return the given members that the last refresh waited for, including recent joiners."""
+        """Filter `keys` to the members that the publisher waits for, including recent joiners."""
         return {
             key[:KEY_BYTES]
             for key in keys
@@ -131,7 +131,7 @@ class Audience:
             receivers[prefix].living.node_id for prefix in prefixes if prefix in receivers
         )
 
-    # --- lagging members --------------------------------------------------------------------------
+    # --- lagging members ------------------------------------------------------------------------
 
     def leave_behind(self, prefixes: Iterable[bytes]) -> list[NodeId]:
         """Stop waiting for these members, and return those that were not already lagging."""
@@ -165,7 +165,7 @@ class Audience:
                 reinstated.append(receiver.living.node_id)
         return reinstated
 
-    # --- zone outliers ----------------------------------------------------------------------------
+    # --- zone outliers --------------------------------------------------------------------------
 
     def slower(self, elapsed_s: dict[bytes, float], required: Iterable[bytes]) -> set[bytes]:
         """Return the members more than SLOWDOWN_MAX times slower than their zone's median.

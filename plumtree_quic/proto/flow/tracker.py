@@ -79,7 +79,7 @@ class Published:
             return list(self._broadcasts.links.by_peer)
         return self._broadcasts.trees.pushes(origin)
 
-    # --- unreplicated messages --------------------------------------------------------------------
+    # --- unreplicated messages ------------------------------------------------------------------
 
     def sent(self, bundle: Bundle, effects: list[Effect], now: float) -> None:
         """Record a published bundle, given the effects of broadcasting it."""
@@ -99,10 +99,10 @@ class Published:
         range fits in one query. Returns None if there are none, or if all other members joined
         later and so treat them as old.
         """
-        at_risk_at = self._doubted_at
-        if at_risk_at is None:
+        at_risk_since = self._doubted_at
+        if at_risk_since is None:
             return None
-        if self._others() <= self._broadcasts.sync.joined_since(at_risk_at):
+        if self._others() <= self._broadcasts.sync.joined_since(at_risk_since):
             return None
         span = self._broadcasts.streams.own_cached(self._sure_through + 1)
         return span and (span[0], min(span[1], span[0] + ASKED_IDS_MAX - 1))
@@ -111,7 +111,7 @@ class Published:
         """Record that some member has the `unreplicated` messages up to `last`."""
         self._sure_through = last
 
-    # --- queries ----------------------------------------------------------------------------------
+    # --- queries --------------------------------------------------------------------------------
 
     def ask(
         self, epoch: int, seq: int, last: int, timeout_s: float, now: float, *, wide: bool
@@ -193,7 +193,7 @@ class Published:
             effects.append(FellBehind(origin))
         return effects
 
-    # --- timers -----------------------------------------------------------------------------------
+    # --- timers ---------------------------------------------------------------------------------
 
     def next_deadline(self) -> float:
         """Return when `advance` should next be called, or inf if idle."""

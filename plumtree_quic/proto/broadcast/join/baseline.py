@@ -1,8 +1,9 @@
 """The join baseline: messages that predate a node's join and are not delivered as new.
 
 A node that joins without a store asks its first neighbor which messages that peer has seen, and
-marks them as seen too. Because this trusts a single peer, a message is removed from the baseline if
-any link later announces or pushes it. An application can also request the baseline as history.
+marks them as seen too. The store persists this baseline as each stream's floor. Because it rests on
+a single peer, a message is removed from the baseline if any link later announces or pushes it. An
+application can also request the baseline's messages as history.
 
 If the node is restarting and its first neighbor started during the outage, that neighbor cannot
 know what the node missed. The node's former neighbors report those messages instead.
@@ -58,7 +59,7 @@ class Arrival:
 
     @property
     def is_over(self) -> bool:
-        """Whether the baseline is known, so that every other message should be fetched."""
+        """Whether the baseline is known, so that all other messages should be fetched."""
         return self._greeting.is_over
 
     @property
@@ -113,7 +114,7 @@ class Arrival:
         self._greeting.is_over = self._sync.knows_past = True
         self._holes.joins = False
 
-    # --- sync frames ------------------------------------------------------------------------------
+    # --- sync frames ----------------------------------------------------------------------------
 
     def on_hashes(self, link: Link, frame: DigestHashes, now: float, effects: list[Effect]) -> None:
         """Handle a sync request, which may come from a joining peer."""
@@ -224,7 +225,7 @@ class Arrival:
                     self._unclaim(stream, *span, effects)
         self._sync.ask(link.peer, now, 0.0)
 
-    # --- baseline corrections ---------------------------------------------------------------------
+    # --- baseline corrections -------------------------------------------------------------------
 
     def claimed(self, stream: Stream, peer: NodeId, first: int, last: int) -> bool:
         """Return whether `peer` supplied the baseline and the whole range counts as seen."""
@@ -255,7 +256,7 @@ class Arrival:
         self._hashes.touch(stream.key)
         effects.append(FloorMoved(*stream.key, tuple(stream.claimed.ranges())))
 
-    # --- history ----------------------------------------------------------------------------------
+    # --- history --------------------------------------------------------------------------------
 
     def want_past(self, now: float) -> list[Effect]:
         """Fetch the pre-join messages that peers still hold, to be delivered as history."""

@@ -1,7 +1,7 @@
 """A joining node's first sync: selects the peer that supplies its baseline.
 
 The node syncs on its first link only, and treats everything that peer has seen as predating the
-join. Digests from other peers are buffered until then. baseline.py interprets the digests.
+join. Other peers' digests are buffered until that sync ends. baseline.py interprets the digests.
 """
 
 from collections.abc import Iterable
@@ -57,7 +57,7 @@ class Greeting:
         return joined
 
     def on_joiner(self, peer: NodeId, links: Iterable[NodeId], now: float) -> list[NodeId]:
-        """Handle a peer that is also joining, and return the peers to send a join sync to.
+        """Handle a peer that is also joining, and return the peers to request a baseline from.
 
         Nodes that start together often connect to each other first. Such a peer supplies the
         baseline only if no established member connects in time.

@@ -17,7 +17,7 @@ FETCHING_S = 10.0
 
 @attrs.frozen
 class _Absence:
-    """The peer had every message up to `synced_until`; an estimate if the link gave no sign."""
+    """The time up to which a stopped peer had all messages, observed or estimated."""
 
     had_all_until: float
     is_guess: bool = False
@@ -25,7 +25,7 @@ class _Absence:
 
 @attrs.define(eq=False)
 class Absences:
-    """Remembers up to what time each stopped peer had received all messages.
+    """Tracks the outages of peers that stopped or recently restarted.
 
     Attributes:
         ttl_s: how long to remember an outage; equal to the cache TTL.

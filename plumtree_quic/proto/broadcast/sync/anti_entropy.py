@@ -42,7 +42,7 @@ PAGE_EVERY_S = 0.02
 ROWS_BYTES_PER_S = 4_000_000.0
 ROWS_BYTES_BURST = 2_000_000.0
 # A node that is still joining delays its empty reply to another joiner by this long. If the reply
-# overtook its own join request, the peer would treat all existing messages as new. Not tuned.
+# overtook this node's own join request, the peer would treat all old messages as new. Not tuned.
 NOTICE_S = 0.25
 # The first sync on a link normally takes one round trip. Stop waiting for it after this long.
 ANSWER_WITHIN_S = 10.0
@@ -82,7 +82,7 @@ class _Link:
         made_progress: whether our last request yielded a new message.
         request_reverse: whether our next request asks the peer to sync as well.
         reply_round: number of the peer's last request, handled at `compared_at`.
-        buckets, cursor: buckets still to be sent, and the last stream sent from the first.
+        buckets, cursor: the buckets left to send, and the position within the first one.
         include_past: whether to also list messages that were seen but are not held.
         deferred: the latest request that arrived too early.
         joined_at: when the peer joined without history, or -inf.
@@ -217,7 +217,7 @@ class Sync:
             self._counters.digest_rows_sent += len(entries)
             self._send_digest(self._links[peer], entries, effects, last=True, past=False, answers=0)
 
-    # --- replying to sync requests ----------------------------------------------------------------
+    # --- replying to sync requests --------------------------------------------------------------
 
     def on_hashes(
         self, peer: NodeId, frame: DigestHashes, now: float, effects: list[Effect]
@@ -342,7 +342,7 @@ class Sync:
         unavailable = unavailable[-DIGEST_RANGES_PER_ROW_MAX:]
         return entry, DigestRow(key[0], key[1], tuple(unavailable)) if unavailable else None
 
-    # --- starting syncs ---------------------------------------------------------------------------
+    # --- starting syncs -------------------------------------------------------------------------
 
     def ask(self, peer: NodeId, now: float, delay_s: float) -> None:
         """Schedule a sync with `peer` after `delay_s`, subject to the link's backoff."""
@@ -404,7 +404,7 @@ class Sync:
             # Jitter keeps nodes that started together from syncing in lockstep.
             self._sync_at = now + self._config.sync_interval * self._rng.uniform(0.75, 1.25)
 
-    # --- timers -----------------------------------------------------------------------------------
+    # --- timers ---------------------------------------------------------------------------------
 
     def next_deadline(self) -> float:
         """Return when `advance` should next be called, or inf if idle."""

@@ -84,8 +84,8 @@ class SeenHashes:
                 del self._hashes[next(iter(self._hashes))]
             hashes = self._hashes[oldest_ms] = _Hashes([None] * BUCKETS)
         if hashes.joined is None:
-            for bucket, known in enumerate(hashes.buckets):
-                if known is None:
+            for bucket, bucket_hash in enumerate(hashes.buckets):
+                if bucket_hash is None:
                     hashes.buckets[bucket] = self._hash_of(bucket, oldest_ms)
             hashes.joined = b"".join(cast(list[bytes], hashes.buckets))
         return hashes.joined

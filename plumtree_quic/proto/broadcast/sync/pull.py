@@ -10,8 +10,8 @@ from the lowest gap would let one permanently lost message stall catch-up.
 
 Digest entries are only hints. A range that the peer reports as gone is excluded for the lifetime of
 the link. After FAILURES_MAX consecutive failed requests, the peer is skipped with exponential
-backoff; if it serves other streams, only the failing entry is. A malicious peer, a slow one and one
-that lost its messages thus each cost only an occasional request.
+backoff. If it still serves other streams, only the failing entry is skipped. A malicious or slow
+peer, or one that lost its messages, thus costs only an occasional request.
 """
 
 from collections.abc import Mapping
@@ -164,9 +164,9 @@ class Rests:
         self.ids = ids
         # A page can exceed the full size while ranges are gone.
         cost_s = self.cost_s * min(1.0, ids / full_page_ids)
-        debounce_s = cost_s + min(pause_factor * cost_s, REST_S_MAX)
-        self.s_per_id = debounce_s / ids
-        return now + debounce_s
+        interval_s = cost_s + min(pause_factor * cost_s, REST_S_MAX)
+        self.s_per_id = interval_s / ids
+        return now + interval_s
 
 
 @attrs.define(eq=False)
@@ -199,7 +199,7 @@ class Wants:
         """Discard the pull state of a closed link."""
         del self._links[peer]
 
-    # --- digest entries ---------------------------------------------------------------------------
+    # --- digest entries -------------------------------------------------------------------------
 
     def add(self, peer: NodeId, entry: DigestRow, now: float) -> None:
         """Add the unseen ranges of a digest entry to the peer's backlog."""
@@ -322,7 +322,7 @@ class Wants:
             result += unseen
         return result
 
-    # --- replies ----------------------------------------------------------------------------------
+    # --- replies --------------------------------------------------------------------------------
 
     def served_at(self, peer: NodeId) -> float:
         """Return when `peer` last served a request."""
@@ -374,7 +374,7 @@ class Wants:
             self._distrust(link, now)
 
     def unanswered(self, peer: NodeId, key: StreamKey, requested_at: float, now: float) -> None:
-        """Count a timed-out request against the peer, or only the entry if the peer served others."""
+        """Count a timeout against the peer, or against one entry if it served other streams."""
         link = self._links[peer]
         debounce_s = max(PAGE_TIMEOUT_S, self._config.graft_timeout)
         if link.served_at < requested_at:
