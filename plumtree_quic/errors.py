@@ -145,7 +145,7 @@ class CredentialsError(ConfigError):
 
 
 class LocalProtocolError(PlumtreeError):
-    """The API was misused, or a subscription lost messages (for example, by reading too slowly)."""
+    """The API was misused, or a subscription lost messages, such as by being read too slowly."""
 
 
 class MessageTooLarge(LocalProtocolError):
@@ -175,7 +175,7 @@ class WireError(RemoteProtocolError):
 
 
 class IdentityError(PlumtreeError):
-    """This node rejected a peer's identity, or vice versa. API calls raise only IdentityConflict."""
+    """This node and a peer do not trust each other. API calls raise only IdentityConflict."""
 
 
 class IdentityConflict(IdentityError):

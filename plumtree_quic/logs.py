@@ -30,9 +30,8 @@ __all__ = [
     "log_uncaught",
 ]
 
-# Lines per event type and window, in total and per peer. These are estimates: starting a 100-node
-# cluster stays below them, and at 300 bytes per line, a constantly repeating event logs 50 MB a
-# day.
+# Lines per event type and window, in total and per peer. Estimates: starting a 100-node cluster
+# stays below them, and at 300 bytes per line, an endlessly repeating event logs 50 MB a day.
 LINES_MAX = 120
 LINES_PER_PEER_MAX = 10
 WINDOW_S = 60.0
@@ -193,7 +192,6 @@ def _event_of(record: logging.LogRecord) -> str:
 
 
 def _fields_of(record: logging.LogRecord) -> dict[str, object]:
-    """Return the record's `extra` fields and the IDs of the current span."""
     fields: dict[str, object] = {**_current_span()}
     for name, value in vars(record).items():
         if name not in _KNOWN and name not in fields:

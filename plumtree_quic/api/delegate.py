@@ -36,11 +36,10 @@ class ClusterEvent:
 class Delegate:
     """Base class for application callbacks. Override the methods you need.
 
-    Callbacks run on the node's event loop, so they must be synchronous and must not block. Move
-    slow work to a task or thread, and serve slow requests with `Node.handler` instead of
-    `on_request`. `Node` rejects a delegate with an `async def` callback, and detects most
-    misspelled names. An `Exception` in a callback is logged and counted, and the node keeps
-    running.
+    Callbacks run on the node's event loop and must not block. Move slow work to a task or thread,
+    and serve slow requests with `Node.handler` instead of `on_request`. `Node` rejects `async def`
+    callbacks and most misspelled names. An `Exception` in a callback is logged and counted, and the
+    node keeps running.
 
     Example::
 
@@ -59,7 +58,7 @@ class Delegate:
         """A new member joined, or one that had failed or left came back."""
 
     def on_member_left(self, node_id: NodeId) -> None:
-        """A member left the cluster, or was evicted because its identity exceeds `max_instances`."""
+        """A member left, or was evicted because its identity exceeds `max_instances`."""
 
     def on_member_failed(self, node_id: NodeId) -> None:
         """A suspected member did not refute the suspicion in time."""
@@ -71,7 +70,7 @@ class Delegate:
         """
 
     def on_member_suspected(self, node_id: NodeId) -> None:
-        """A member is not responding and is suspected of having failed. It may still refute this."""
+        """A member is unresponsive and suspected of having failed. It may still refute this."""
 
     def on_member_left_behind(self, node_id: NodeId) -> None:
         """A member has lagged for too long, so `broadcast()` no longer waits for it."""
@@ -89,7 +88,7 @@ class Delegate:
         """This peer became a lazy peer: this node now only announces messages to it (IHAVE)."""
 
     def on_graft_sent(self, node_id: NodeId) -> None:
-        """This node sent a GRAFT, asking this peer for missing messages or to push an origin's."""
+        """This node sent a GRAFT, asking this peer for missing messages or for eager push."""
 
     def on_prune_sent(self, node_id: NodeId) -> None:
         """This node sent a PRUNE, asking this peer to stop pushing an origin's messages."""

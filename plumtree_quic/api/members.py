@@ -81,11 +81,9 @@ class Branch:
     """This node's position in one origin's broadcast tree.
 
     Attributes:
-        parent: the peer that this node expects the messages from. None if there is no such peer, or
-            if this node is the origin.
+        parent: the peer expected to push the messages; None at the origin or if there is none.
         children: the peers that this node pushes the messages to.
-        hops: the hop count of the last accepted live (not replayed) message. 0 if this node is the
-            origin.
+        hops: the hop count of the last accepted live (not replayed) message; 0 at the origin.
         age_s: seconds since that message arrived.
 
     Example::

@@ -86,9 +86,7 @@ class Wanted:
         if name is not None or is_manual:
             name = check_text_type("name", name)
         if is_manual and not name:
-            raise ConfigError(
-                f'name={name!r}: ack="manual" requires a name to store its position under'
-            )
+            raise ConfigError(f'name={name!r}: ack="manual" requires a non-empty name')
         since_ms = _since_ms(since)
         is_stored = since_ms is not None or is_manual or when_full == "wait"
         if when_full is None:
@@ -100,15 +98,11 @@ class Wanted:
             )
         is_ordered = check_choice("order", order, ("unordered", "fifo")) == "fifo"
         if is_ordered and when_full not in ("wait", "disconnect"):
-            raise ConfigError(
-                f'when_full={when_full!r}: order="fifo" cannot drop messages silently'
-            )
+            raise ConfigError(f'when_full={when_full!r}: order="fifo" cannot drop messages')
         if on_gap is not None:
             check_function("on_gap", on_gap)
             if is_ordered:
-                raise ConfigError(
-                    'on_gap cannot be used with order="fifo", which yields a Gap instead'
-                )
+                raise ConfigError('on_gap cannot be used with order="fifo", which yields a Gap')
         if gap_timeout is not None:
             if not is_ordered:
                 raise ConfigError('gap_timeout requires order="fifo"')
@@ -187,9 +181,7 @@ def _since_ms(since: object) -> int | None:
                 "datetime.datetime.now(datetime.UTC), or a Unix timestamp"
             )
         since = since.timestamp()
-    expected = (
-        "a Unix timestamp in seconds (0 or more) or a timezone-aware datetime, not in the future"
-    )
+    expected = "Unix time in seconds (0 or more) or a timezone-aware datetime, not in the future"
     seconds = check_number("since", since, expected)
     # Allow a day of clock skew. Anything later is a mistake, such as a value in milliseconds.
     if seconds >= time.time() + 86_400:

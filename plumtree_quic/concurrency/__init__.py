@@ -1,1 +1,1 @@
-"""Threads, forks, background tasks, and calls into user code."""
+"""Concurrency helpers: threads, fork safety and calls into user code."""

@@ -62,20 +62,12 @@ def discard(result: object) -> None:
 def check_function(label: str, function: object, *arguments: str) -> bool:
     """Validate a user function, and return whether it is an `async def`.
 
-    Args:
-        label: describes the function in error messages.
-        arguments: the names of the arguments that it will be called with.
-
-    Raises:
-        ConfigError: the function cannot be called that way.
+    Raises ConfigError, prefixed with `label`, if it cannot be called with the named `arguments`.
     """
     if not callable(function):
         raise ConfigError(f"{label} is {quote(function)}: must be a function")
-    candidates = (function, getattr(function, "__call__", None))  # noqa: B004 - inspected, not a callable() test
-    if any(
-        inspect.isgeneratorfunction(candidate) or inspect.isasyncgenfunction(candidate)
-        for candidate in candidates
-    ):
+    candidates = (function, getattr(function, "__call__", None))  # noqa: B004
+    if any(inspect.isgeneratorfunction(fn) or inspect.isasyncgenfunction(fn) for fn in candidates):
         raise ConfigError(f"{label} contains `yield`, so calling it does nothing: use `return`")
     try:
         inspect.signature(function).bind(*arguments)

@@ -4,11 +4,7 @@ import asyncio
 
 
 class Waiters:
-    """A set of coroutines that wait for a change and then recheck their condition.
-
-    Attributes:
-        futures: one per waiting coroutine.
-    """
+    """Coroutines that wait for a change and then recheck their condition."""
 
     def __init__(self) -> None:
         self.futures: list[asyncio.Future[None]] = []

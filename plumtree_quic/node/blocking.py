@@ -72,7 +72,6 @@ def _offer(method: Any, call: "Callable[[BlockingNode, functools.partial[Any]], 
 def _waits(
     method: Callable[Concatenate[Node, _P], Coroutine[Any, Any, _T]],
 ) -> "Callable[Concatenate[BlockingNode, _P], _T]":
-    """Wrap an `async` method so that it blocks the calling thread."""
     wrapper: Callable[Concatenate[BlockingNode, _P], _T] = _offer(
         method, lambda node, bound: node._wait(bound())
     )
@@ -123,7 +122,6 @@ def _registers(
 def _iterates(
     method: Callable[Concatenate[Node, _P], AsyncIterator[_T]],
 ) -> "Callable[Concatenate[BlockingNode, _P], Iterator[_T]]":
-    """Wrap a method that returns an async iterator, so that it returns a regular iterator."""
 
     def iterate(node: "BlockingNode", bound: "functools.partial[Any]") -> Iterator[_T]:
         items = node._wait(_call(bound))
@@ -140,7 +138,6 @@ def _listed(value: object) -> object:
 def _sends(
     method: Callable[Concatenate[Node, _P], Coroutine[Any, Any, Receipt]],
 ) -> "Callable[Concatenate[BlockingNode, _P], BlockingReceipt]":
-    """Wrap a broadcast method, so that it returns a BlockingReceipt."""
 
     def send(node: "BlockingNode", bound: "functools.partial[Any]") -> BlockingReceipt:
         # Consume iterators here, because a generator may depend on the caller's thread.
@@ -155,7 +152,6 @@ def _sends(
 def _subscribes(
     method: Callable[Concatenate[Node, _P], "_Reader[_T]"],
 ) -> "Callable[Concatenate[BlockingNode, _P], BlockingSubscription[_T]]":
-    """Wrap `subscribe`, so that it returns a BlockingSubscription."""
 
     def subscribe(
         node: "BlockingNode", bound: "functools.partial[Any]"
@@ -179,7 +175,6 @@ def _subscribes(
 def _takes(
     constructor: Callable[Concatenate[Any, _P], None],
 ) -> Callable[[Callable[..., None]], "Callable[Concatenate[BlockingNode, _P], None]"]:
-    """Return a decorator that gives a constructor the signature of `constructor`."""
     return functools.wraps(constructor)
 
 
@@ -201,8 +196,6 @@ class _Wait(Protocol):
 
 
 class _Reader(Protocol[_Item_co]):
-    """The subscription interface that `BlockingSubscription` wraps."""
-
     dropped: int
 
     @property
@@ -407,8 +400,7 @@ class BlockingNode(NotPicklable):
         """Wrap an existing `node` for use from other threads, as `Node.blocking` does.
 
         Args:
-            loop: the event loop on which `start` starts the node, or None if the application starts
-                it.
+            loop: the loop on which `start` runs the node, or None if the application starts it.
         """
         instance = cls._of(node)
         instance._is_own, instance._loop = False, loop

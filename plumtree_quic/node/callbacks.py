@@ -61,7 +61,7 @@ class Callbacks:
             self._note_error(name, args)
 
     def accepts(self, message: Message) -> bool:
-        """Return whether `Delegate.validate` accepts the message."""
+        """Return whether the delegate accepts the message."""
         try:
             verdict = self._run("validate", message)
             if verdict is not True and verdict is not False:
@@ -120,7 +120,6 @@ def check_reply(reply: object, bytes_max: int) -> bytes:
 
 
 def _overrides(delegate: Delegate | None, name: str) -> bool:
-    """Return whether the delegate overrides this method, on its class or on the instance."""
     if delegate is None:
         return False
     return getattr(getattr(delegate, name), "__func__", None) is not getattr(Delegate, name)
@@ -130,7 +129,6 @@ def _overrides(delegate: Delegate | None, name: str) -> bool:
 
 
 def _check(delegate: object) -> None:
-    """Raise ConfigError if a method cannot be called or would never be called."""
     if isinstance(delegate, type):
         raise ConfigError(
             f"delegate is the class {delegate.__name__}: pass an instance, {delegate.__name__}()"
@@ -165,7 +163,7 @@ def _check(delegate: object) -> None:
 def _check_method(label: str, name: str, method: object) -> None:
     if not callable(method):
         raise ConfigError(f"{label} is {quote(method)}: must be a method")
-    if _is_async(method) or _is_async(getattr(method, "__call__", None)):  # noqa: B004 - inspected, not a callable() test
+    if _is_async(method) or _is_async(getattr(method, "__call__", None)):  # noqa: B004
         hint = {
             "on_request": "return the reply as bytes",
             "validate": "return True or False",

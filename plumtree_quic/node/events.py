@@ -65,11 +65,7 @@ _LOGGED = {
 
 
 class Events:
-    """A node's event dispatcher.
-
-    Raises:
-        ConfigError: the `security_log` file cannot be written.
-    """
+    """A node's event dispatcher. Raises ConfigError if `security_log` cannot be written."""
 
     def __init__(self, callbacks: Callbacks, security_log: Path | None) -> None:
         self._callbacks = callbacks

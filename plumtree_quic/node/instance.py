@@ -94,9 +94,8 @@ def is_taken(error: LinkError) -> bool:
 def open_next(listen: Address, advertise: str | None) -> tuple[socket.socket, str | None]:
     """Bind the first free port, and return the socket and the address to advertise.
 
-    If `advertise` has the same port as `listen`, the port is stripped, and the driver later appends
-    the bound one. A different port implies port forwarding to the `listen` port, so no other is
-    tried.
+    If `advertise` has the same port as `listen`, it is stripped, and the driver appends the bound
+    one. A different port implies forwarding to the `listen` port, so no other is tried.
 
     Raises:
         LinkError: see `InstanceSlot.acquire`.

@@ -77,8 +77,8 @@ class Joining:
             if error:
                 hint = f" (last error: {error})"
             raise JoinError(
-                f"no seed responded within {timeout_s:g} s ({len(others)} tried): "
-                f"{', '.join(others[:5])}{hint}; retrying in the background"
+                f"could not join through {', '.join(others[:5])} within {timeout_s:g} s "
+                f"({len(others)} seeds tried){hint}; retrying in the background"
             )
         finally:
             self._status.has_joined = True
@@ -103,13 +103,13 @@ class Joining:
     def _dial(self, seeds: Collection[str]) -> list[str]:
         """Start dialing these seeds, and return them without the node's own address."""
         driver = self._driver()
-        others = [each for each in dict.fromkeys(seeds) if each != driver.author.address]
+        others = [address for address in dict.fromkeys(seeds) if address != driver.author.address]
         driver.dialler.own_seeds.update(set(seeds).difference(others))
         if others:
             driver.dialler.dial_seeds(others)
         # An application may keep calling `join` with new addresses, so evict the oldest.
         configured = set(self._seeds)
-        joined = [each for each in driver.dialler.seeds if each not in configured]
+        joined = [address for address in driver.dialler.seeds if address not in configured]
         for seed in joined[:-SEEDS_MAX]:
             driver.dialler.drop_seed(seed)
         return others
@@ -139,8 +139,7 @@ class Joining:
     async def settle(self) -> None:
         """Wait until a seed responds, or all have been unresponsive for SEED_TIMEOUT_S.
 
-        The timeout starts once name resolution has finished for all seeds. Dialing continues after
-        it expires.
+        The timeout starts once all seed names are resolved. Dialing continues afterward.
         """
         others = self._others()
         deadline = time.monotonic() + VAIN_S
@@ -176,7 +175,6 @@ class Joining:
         return not driver.counters.links_up and not own_addresses.issuperset(driver.dialler.seeds)
 
     def _others(self) -> list[str]:
-        """Return the configured seeds, excluding this node."""
         driver = self._driver()
         own_addresses = {driver.author.address, *driver.dialler.own_seeds}
         return [seed for seed in dict.fromkeys(self._seeds) if seed not in own_addresses]
@@ -208,14 +206,14 @@ class Joining:
             silent = [seed for seed in others if not driver.core.seeds.reached([seed])]
             if silent:
                 errors = driver.dialler.seed_errors
-                descriptions = [
+                details = [
                     _with_reason(seed, errors.get(seed)) for seed in silent[:SILENT_NAMED_MAX]
                 ]
                 logger.warning(
                     "no response from %d of %d seeds: %s",
                     len(silent),
                     len(others),
-                    "; ".join(descriptions),
+                    "; ".join(details),
                     extra={"event": "seeds.silent", "seeds": len(silent)},
                 )
         elif others and not driver.dialler.seeds and not self._status.peer_count():
@@ -228,7 +226,6 @@ class Joining:
 
 
 def _with_reason(seed: str, error: PlumtreeError | None) -> str:
-    """Format a seed with its error, without repeating an address that the error includes."""
     if error is None:
         return seed
     return str(error) if seed in str(error) else f"{seed} ({error})"

@@ -1,7 +1,6 @@
 """The node lifecycle: builds and starts the components, and dispatches driver events to them.
 
-`Node` validates arguments and delegates to these components. The shutdown sequence is in
-shutdown.py.
+`Node` validates arguments and delegates to these components. shutdown.py stops them.
 """
 
 import asyncio
@@ -223,8 +222,8 @@ class Life:
         lifecycle.name(self.instance)
         # The application's own lifespan may register the same functions before each start.
         replaced = [key for key, _ in self._registered_next]
-        stored = [entry for entry in self._registered if entry[0] not in replaced]
-        for key, add in (*stored, *self._registered_next):
+        retained = [entry for entry in self._registered if entry[0] not in replaced]
+        for key, add in (*retained, *self._registered_next):
             lifecycle.register(key, add)
         return lifecycle
 
@@ -494,7 +493,6 @@ class Life:
         return self._reading_crls
 
     def _look_at_files(self) -> None:
-        """Reload the certificates, CRLs and policy if they have changed."""
         self._tell_security(self._renewal.look(self.driver()))
         self._note_certificate()
 
@@ -534,7 +532,6 @@ class Life:
         return (*self.handlers.troubles(now), *self.subscribers.troubles(now), *crashes)
 
     def _miss(self) -> None:
-        """Notify all subscriptions that they may have missed messages."""
         if self.parts is not None:
             self.parts.delivery.readers.miss()
 
@@ -628,12 +625,10 @@ class Life:
         return self._callbacks.accepts_all(bundle, origin)
 
     def _epoch_raised(self, epoch: int) -> None:
-        """Persist the driver's new epoch for the next start."""
         if self.place.state_dir is not None:
             self.place.state_dir.raise_epoch(epoch)
 
     def _superseded(self, other: Superseded) -> None:
-        """Stop this node because another process has taken over its ID."""
         if self.conflict is not None or self.state == "closed":
             return
         epoch, address, me = other.epoch, other.address, self.node_id

@@ -18,9 +18,10 @@ from plumtree_quic.rates import TokenBucket
 
 SPREAD_EVERY_S = 10.0
 SPREAD_BURST = 20
-"""The rate limit for new records. Member data and handler names have separate budgets, so frequent
-data updates never delay a handler. A day's records, including refutations, must stay below
-INCARNATION_STEP_MAX.
+"""The sustained rate and burst size for new records.
+
+Member data and handler names have separate budgets, so frequent data updates never delay a handler.
+A day's records, including refutations, must stay below INCARNATION_STEP_MAX.
 """
 # Changes within this interval share a record, so that a quick series does not exhaust the burst.
 SPREAD_GAP_S = 0.25
@@ -53,8 +54,7 @@ class Profile:
         """Merge `data` into the member data, removing keys whose value is None.
 
         Raises:
-            ConfigError: a value is not JSON serializable, or the data is too large. Nothing
-                changes.
+            ConfigError: the data is too large or not JSON serializable. Nothing changes.
         """
         data = {**wire.read_data(self.said.meta), **data}
         meta = wire.pack_data({name: value for name, value in data.items() if value is not None})
@@ -98,7 +98,6 @@ class Profile:
             self._planned = loop.call_later(max(0.0, wait_s), self._spread)
 
     def _budget(self, now: float) -> TokenBucket:
-        """Return the fullest budget among the changed fields."""
         budgets = [self._budgets[name] for name in sorted(self._changed)]
         for budget in budgets:
             budget.refill(now)

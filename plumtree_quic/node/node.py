@@ -258,9 +258,7 @@ class Node(NotPicklable):
         Raises:
             ConfigError: see `from_env`.
         """
-        node_settings = check_instance(
-            "settings", settings, Settings, "the result of Settings.read()"
-        ).node
+        local = check_instance("settings", settings, Settings, "the result of Settings.read()").node
         from plumtree_quic.security.credentials import QuicConfig
 
         quic = QuicConfig.from_settings(settings)
@@ -270,19 +268,19 @@ class Node(NotPicklable):
         node = cls(
             quic,
             settings.config,
-            listen=node_settings.listen,
-            advertise=node_settings.advertise,
+            listen=local.listen,
+            advertise=local.advertise,
             delegate=delegate,
-            policy=node_settings.policy,
-            security_log=node_settings.security_log,
-            state_dir=node_settings.state_dir,
+            policy=local.policy,
+            security_log=local.security_log,
+            state_dir=local.state_dir,
             tracer=tracer,
         )
         # Set after construction: a subclass constructor may lack these arguments or set its own.
         if not node._life.seeds:
-            node._life.seeds, node._life.joins_itself = node_settings.seeds, join
+            node._life.seeds, node._life.joins_itself = local.seeds, join
         if node._life.instance is None:
-            node._life.name(node_settings.instance)
+            node._life.name(local.instance)
         node._service.settings = settings
         return node
 
@@ -324,8 +322,7 @@ class Node(NotPicklable):
         Raises:
             LocalProtocolError: called outside the main thread or inside a running event loop. See
                 also `start`.
-            IdentityConflict: the cluster knows a later start of this node ID, usually by another
-                process.
+            IdentityConflict: the cluster knows of a newer process with this node's ID.
             ConfigError, LinkError, StoreError: see `start`.
         """
         run(self, self._life, self._service, main)
@@ -546,9 +543,9 @@ class Node(NotPicklable):
         """Publish several messages to one topic, in order. Faster than repeated `broadcast` calls.
 
         All payloads are validated before the first is sent, and `headers` apply to each of them.
-        The call waits in the same cases as `broadcast`. If it is interrupted, only the first
-        messages may have been sent; `TimedOut` reports how many. The receipt carries the ID of the
-        first message, and its `covered` method waits for all of them.
+        The call waits in the same cases as `broadcast`. If it is interrupted, part of the batch may
+        have been sent; `TimedOut` reports how much. The receipt carries the ID of the first
+        message, and its `covered` method waits for all of them.
 
         Raises:
             ConfigError: `payloads` is empty. See also `broadcast`.
@@ -742,7 +739,7 @@ class Node(NotPicklable):
         def add(function: _S) -> _S:
             key = (name_of(function), options.topic)
             self._life.register(
-                key, lambda lifecycle: lifecycle.add_subscriber(options, function, on_gap)
+                key, lambda target: target.add_subscriber(options, function, on_gap)
             )
             return function
 
@@ -826,9 +823,7 @@ class Node(NotPicklable):
             request = self._life.requests.read(payload, handler, headers, timeout)
             return await self._life.requests.request(target, request)
         if headers:
-            raise ConfigError(
-                "headers require a handler: Delegate.on_request does not receive them"
-            )
+            raise ConfigError("headers require a handler: Delegate.on_request cannot read them")
         timeout_s = check_timeout(timeout)
         payload = check_bytes("payload", payload)
         try:
@@ -966,9 +961,7 @@ class Node(NotPicklable):
         return self._handle(name, concurrency, function)
 
     def _handle(self, name: str, concurrency: int, function: _F) -> _F:
-        self._life.register(
-            name, lambda lifecycle: lifecycle.handlers.add(name, function, concurrency)
-        )
+        self._life.register(name, lambda target: target.handlers.add(name, function, concurrency))
         return function
 
     @property
@@ -985,10 +978,9 @@ class Node(NotPicklable):
     async def describe(self, /, **data: Any) -> None:
         """Update this node's metadata, which other members see in `Member.data`.
 
-        Omitted keys are unchanged, and a value of None removes its key. The metadata is limited to
-        512 bytes of JSON, or less with very large certificates. Updates reach other members within
-        a second. After a burst of 20 updates, the node sends only the latest values, once every 10
-        s.
+        Omitted keys are unchanged, and None removes a key. The metadata is limited to 512 bytes of
+        JSON, or less with very large certificates. Updates reach other members within a second.
+        After a burst of 20 updates, the node sends only the latest values, once every 10 s.
 
         You can call this before `start`. If the metadata then turns out not to fit alongside the
         certificates, the node logs a warning and starts without it.
@@ -997,7 +989,7 @@ class Node(NotPicklable):
             ConfigError: a value is not JSON serializable, or the metadata is too large.
             NodeClosed: the node has been shut down.
         """
-        self._life.register(set(data), lambda lifecycle: lifecycle.profile.describe(data))
+        self._life.register(set(data), lambda target: target.profile.describe(data))
 
     # --- queries --------------------------------------------------------------------------------
 
@@ -1039,8 +1031,8 @@ class Node(NotPicklable):
     def tree(self) -> list[Branch]:
         """Return this node's position in each origin's broadcast tree, most recently active first.
 
-        An origin is listed from the first live (not replayed) message accepted from it until its
-        state expires. This node's own tree appears once it has sent a message.
+        A tree is listed once the node has accepted a live (not replayed) message from its origin,
+        and until that origin expires. This node's own tree appears once it has sent a message.
         """
         return self._life.running().status.tree()
 
@@ -1130,7 +1122,7 @@ def wait_for_clients(node: Node, finish: Callable[[], bool]) -> None:
 
 
 def abort(node: Node) -> None:
-    """Close the node immediately, as in a crash."""
+    """Start closing the node immediately, as in a crash."""
     node._life.abort()
 
 

@@ -33,7 +33,6 @@ EXPIRING_SHARE = 0.25
 
 
 def _check_room(driver: Driver, credentials: Credentials) -> None:
-    """Raise ConfigError if these certificates do not fit in the node's membership record."""
     if driver.keys.signer is not None:
         driver.author.record_with(Said(), signer=Signer(credentials))
 
@@ -69,7 +68,7 @@ class Renewal:
         self._expiry_told: set[int] = set()
         self._stale: tuple[str, ...] = ()
         self._crl_warnings: set[str] = set()
-        # The state of the files at the last poll, and when they were last rejected.
+        # The file state seen at the last poll, and the state that was last rejected.
         self._seen: object = None
         self._refused: object = None
         self._policy_seen = ("", "")

@@ -83,7 +83,7 @@ class Shutdown:
     _is_flushed: bool = False
     _is_aborted: bool = False
     _is_interrupted: bool = False
-    # User calls that are waiting for the shutdown, each with the time to stop waiting for it.
+    # User calls that are waiting for the shutdown, and when the shutdown stops waiting for each.
     _callers: list[tuple[Call, float]] = attrs.field(factory=list)
 
     # --- entry points ---------------------------------------------------------------------------
@@ -154,7 +154,7 @@ class Shutdown:
     # --- the steps ------------------------------------------------------------------------------
 
     async def _leave(self) -> None:
-        await asyncio.sleep(0)  # An eager task would run in the middle of its caller.
+        await asyncio.sleep(0)  # Yield first, or an eager task would run inside its caller.
         await self._finish_handlers()
         await self._finish_subscribers()
         self._is_flushed = await self._flush(
@@ -274,8 +274,7 @@ class Shutdown:
                 self._end_waiting_calls()
                 lifecycle.links_closed.set()
                 try:
-                    # Wait for cancelled functions to clean up, and for threads, which cannot be
-                    # cancelled.
+                    # Wait for cancelled functions to clean up. Threads cannot be cancelled.
                     if not self._is_interrupted:
                         await _poll(self._busy, deadline)
                     self._log_unfinished()
@@ -288,7 +287,6 @@ class Shutdown:
                     lifecycle.closed.set()
 
     def _end_waiting_calls(self) -> None:
-        """End all subscriptions and fail all pending calls."""
         lifecycle = self._life
         self._driver.ledger.give_up()
         self._delivery.end(lifecycle.conflict)
@@ -318,7 +316,7 @@ class Shutdown:
 
     def _is_waited_for(self, call: Call | None) -> bool:
         now = time.monotonic()
-        return not any(caller is call and since <= now for caller, since in self._callers)
+        return not any(caller is call and exempt_at <= now for caller, exempt_at in self._callers)
 
     def _busy_handlers(self) -> bool:
         return any(map(self._is_waited_for, self._life.handlers.calls()))
@@ -346,7 +344,6 @@ class Shutdown:
     # --- accepted broadcasts --------------------------------------------------------------------
 
     def _queued_before_join(self) -> int:
-        """Return the number of broadcasts buffered until the node joins."""
         join_buffer = self._life.broadcaster.early
         return 0 if join_buffer is None else join_buffer.waiting
 

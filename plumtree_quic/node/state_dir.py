@@ -80,8 +80,7 @@ class StateDir:
     # --- multiple instances -----------------------------------------------------------------------
 
     def take(self, configured_port: int, port: int) -> "tuple[StateDir, int | None]":
-        """Claim a directory for one of several processes that share this one; return it and its
-        lock.
+        """Claim this instance's part of a shared directory, and return it with its lock.
 
         The process bound to `configured_port` uses this directory itself. A process on another port
         uses a subdirectory named after that port, so it finds its files again after a restart. If
@@ -195,7 +194,7 @@ class StateDir:
                 )
 
     def read_peers(self) -> list[KnownPeer]:
-        """Return the known peers. If the file is unusable, log a warning and return an empty list."""
+        """Return the known peers, or log a warning and return [] if the file is unusable."""
         try:
             self._kept = self._parse(_read(self._peers, FILE_BYTES_MAX))
             return self._kept
@@ -242,7 +241,6 @@ class StateDir:
         return [peer for peer in peers if peer is not None]
 
     def _parse_peer(self, value: object) -> KnownPeer | None:
-        """Parse one entry. Return None if it is malformed or from another trust domain."""
         match value:
             case [str(text), [*addresses]]:
                 pass
@@ -264,10 +262,7 @@ class _Unusable(Exception):
 
 def read_epoch(directory: Path) -> int | None:
     """Return the epoch of the last start, or None if there was none. Raises ConfigError."""
-    path, fix = (
-        directory / _EPOCH_FILE,
-        "make sure that the system clock is correct, then delete it",
-    )
+    path, fix = directory / _EPOCH_FILE, "check the system clock, then delete the file"
     try:
         text = _read(path, EPOCH_BYTES_MAX).strip()
     except FileNotFoundError:

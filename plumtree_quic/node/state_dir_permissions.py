@@ -43,8 +43,8 @@ def writable_by_others(directory: Path) -> Iterator[str]:
             continue
         yield (
             f"other users can {'write to' if path == real else 'replace'} the state directory "
-            f"{directory}: {path} (mode {stat.S_IMODE(info.st_mode):04o}) {reason}; run `{fix}`, or "
-            "choose another directory"
+            f"{directory}: {path} (mode {stat.S_IMODE(info.st_mode):04o}) {reason}; run `{fix}`, "
+            "or choose another directory"
         )
 
 
@@ -77,7 +77,7 @@ def _is_safe_parent(path: Path, info: os.stat_result) -> bool:
 
 
 def _is_private_group(gid: int) -> bool:
-    """Return whether `gid` is our user private group. Systems with these default to umask 002."""
+    """Return whether `gid` is this user's private group. Such systems default to umask 002."""
     try:
         user, group = pwd.getpwuid(os.geteuid()), grp.getgrgid(gid)
     except KeyError:

@@ -90,7 +90,7 @@ class Status:
             timestamps.jump(float(str(fields["by_s"])), time.monotonic())
 
     def look(self) -> None:
-        """Sample the counters that `health` and `readiness` compare over time. Call once a second."""
+        """Sample the counters that `health` and `readiness` track. Call once a second."""
         now = time.monotonic()
         self._recent.look(self._recent_counters(), now)
         self._company.look(self._living_links(), now)
@@ -179,8 +179,7 @@ class Status:
     def seeds(self) -> set[NodeId]:
         """See `Node.seeds`."""
         driver = self._driver
-        # Match by address, since known seeds are not dialed. A seed may also advertise its
-        # hostname.
+        # Match by address, since known seeds are not dialed. Seeds may also advertise hostnames.
         addresses = {address for resolved in driver.dialler.places.values() for address in resolved}
         addresses.update(driver.dialler.seeds)
         seed_ids = {
@@ -212,7 +211,6 @@ class Status:
         return reasons
 
     def _alone(self, gone: Collection[str]) -> list[str]:
-        """Return the reasons why this node knows no live member."""
         driver, lost = self._driver, self._now_lost()
         reasons: list[str] = []
         seeds = set(driver.dialler.seeds) - driver.dialler.own_seeds
@@ -251,8 +249,7 @@ class Status:
     def _members_behind(self) -> tuple[NodeId, ...]:
         """Return the live members that `broadcast` no longer waits for.
 
-        Dead members are filtered out here, because flow control only drops them on later
-        broadcasts.
+        Flow control only drops dead members on later broadcasts, so they are filtered out here.
         """
         core = self._driver.core
         behind = core.published.left_behind()
@@ -276,8 +273,8 @@ class Status:
         tree, table = driver.core.broadcasts, driver.core.table
         lost, timestamps = self._now_lost(), self._delivery.timestamps
         deltas, window_s = self._recent.growth(self._recent_counters(), now)
-        cached, new = tree.cache_messages(), deltas["messages"]
-        cached_s = cached * window_s / new if new else float("inf")
+        cached, new_messages = tree.cache_messages(), deltas["messages"]
+        cached_s = cached * window_s / new_messages if new_messages else float("inf")
         if tree.cache_bytes_share() < 1.0:
             cached_s = max(cached_s, REPAIR_S)
         leaf = self._quic.credentials.leaf

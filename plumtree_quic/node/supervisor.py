@@ -50,7 +50,7 @@ class Supervised:
             self._restart = None
 
     def hurry(self) -> None:
-        """Restart without delay after any cancellation, because a shutdown is waiting for the task."""
+        """From now on, restart immediately if cancelled, because a shutdown is waiting."""
         self._is_urgent = True
         if self._restart is not None:
             self._restart.cancel()

@@ -42,9 +42,8 @@ if TYPE_CHECKING:
 
 logger = logging.getLogger("plumtree_quic")
 
-# Publishers control sampling, but every node pays for it: a span costs as much as ten messages.
-# Spans over this limit are skipped and counted in the next span's `plumtree.spans_left_out`. Not
-# tuned.
+# Publishers control sampling, but every node pays: a span costs as much as ten messages. Spans over
+# this untuned limit are skipped, and counted in the next span's `plumtree.spans_left_out`.
 SPANS_PER_SECOND_MAX = 500
 # How long to wait for the collector at process exit.
 FLUSH_S = 2.0
@@ -208,7 +207,6 @@ def _packed(context: SpanContext) -> bytes:
 
 
 def _remote(context: bytes) -> SpanContext:
-    """Unpack the context of a span in another process."""
     return SpanContext(
         int.from_bytes(context[:16], "big"),
         int.from_bytes(context[16:24], "big"),

@@ -40,11 +40,11 @@ class Authorization:
         """Raise NotAllowed unless `may_serve`."""
         policy = self._renewal.policy
         if policy.private_handlers and not policy.may_serve(member, handler):
-            service = (
+            subject = (
                 f"handler {handler!r}" if handler else "direct messages (the empty handler name)"
             )
             raise NotAllowed(
-                f"{policy.name} does not allow {member} to serve {service}; nothing was sent"
+                f"{policy.name} does not allow {member} to serve {subject}; nothing was sent"
             )
 
     def note_on(self, handler: str) -> str:

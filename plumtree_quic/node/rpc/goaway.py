@@ -1,4 +1,4 @@
-"""GOAWAY: tells callers that this node is draining, and tracks peers that are.
+"""GOAWAY: notifies callers that this node is draining, and tracks which peers are draining.
 
 A call that is in flight when a link closes may or may not have run, so it cannot fail over. A
 stopping node therefore sends GOAWAY, and the peer responds with GOAWAY_ACK after its last call on

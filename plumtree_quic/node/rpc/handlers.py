@@ -335,7 +335,6 @@ class Handlers:
             self._place(job)
 
     def _place(self, job: _Job) -> None:
-        """Start the job if a slot is free, or else queue it."""
         if job.handler.is_full:
             if not job.handler.waiting:
                 job.handler.crowded_at = time.monotonic()
@@ -344,14 +343,12 @@ class Handlers:
             self._begin(job)
 
     def _collect(self, job: _Job, size: int) -> None:
-        """Start receiving the pieces of a large request."""
         job.collecting = transfer = self._post.collect(job.request.origin, False, job.seq, size)
         assert transfer is not None  # `receive` has already ruled out a duplicate.
         job.handler.arriving.add(job)
         transfer.payload.add_done_callback(lambda payload: self._on_payload(job, payload))
 
     def _on_payload(self, job: _Job, future: asyncio.Future[bytes | None]) -> None:
-        """Handle the completion or failure of a large request's transfer."""
         payload = future.result()
         if job.asker.is_gone:
             return
@@ -363,7 +360,6 @@ class Handlers:
         self._place(job)
 
     def _release(self, job: _Job) -> None:
-        """Release the memory reserved for a large request."""
         if job.collecting is not None:
             self._post.release(job.collecting)
             job.collecting = None
@@ -384,20 +380,18 @@ class Handlers:
         future.add_done_callback(partial(self._on_outcome, job, context))
 
     def _reject(self, job: _Job, reason: Refusal) -> None:
-        """Reject a request whose handler has not started."""
         self._forget(job)
         job.asker.is_gone = True
         self._release(job)
         self._refuse(job.request.origin, job.seq, reason)
 
     def _on_outcome(self, job: _Job, context: Context, future: asyncio.Future[Outcome]) -> None:
-        """Send the response after the handler has returned or raised."""
         result, error = (None, asyncio.CancelledError()) if future.cancelled() else future.result()
         if is_awaitable(result):
             if not (job.asker.is_gone or isinstance(future, asyncio.Task)):
                 job.work = task = job.handler.call_async(context, lambda: result)
                 task.add_done_callback(partial(self._on_outcome, job, context))
-                # in case it is cancelled before starting
+                # Close the coroutine in case the task is cancelled before it starts.
                 task.add_done_callback(lambda _: discard(result))
                 return
             discard(result)
@@ -422,8 +416,7 @@ class Handlers:
             self._answer(job, response)
             self._free(job)
         else:
-            # Hold the slot until the response is sent, which bounds the number of pending
-            # responses.
+            # Hold the slot until the response is sent, to bound the pending responses.
             job.work = asyncio.get_running_loop().create_task(
                 self._answer_later(job, response, is_large=is_large)
             )
@@ -439,7 +432,7 @@ class Handlers:
                 self._answer(job, response)
 
     def _is_remote(self, job: _Job, size: int) -> bool:
-        """Return whether the caller is remote. Raises MessageTooLarge if it lacks piece support."""
+        """Return whether to send a large reply in pieces. Raises if the caller lacks support."""
         caller = job.request.origin
         if not self._post.has_feature(caller, Feature.PIECES):
             raise MessageTooLarge(
@@ -467,7 +460,6 @@ class Handlers:
         )
 
     def _free(self, job: _Job) -> None:
-        """Release the job's slot and start queued jobs."""
         job.timer.cancel()
         job.handler.running.remove(job)
         job.handler.overdue.discard(job)
@@ -504,7 +496,6 @@ class Handlers:
             job.work.cancel()
 
     def _forget(self, job: _Job) -> None:
-        """Remove a request from the pending table and stop its timer."""
         job.timer.cancel()
         del self._jobs[job.request.origin, job.seq]
 

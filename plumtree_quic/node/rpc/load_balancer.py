@@ -1,8 +1,7 @@
 """RPC load balancing: picks the better of two random members.
 
-Two choices spread requests almost as evenly as knowing every member's load, and they keep callers
-with the same information from herding onto one member (Mitzenmacher 2001, "The Power of Two
-Choices").
+This spreads requests almost as evenly as knowing every member's load, and keeps callers from
+herding onto one member (Mitzenmacher 2001, "The Power of Two Choices").
 """
 
 from collections.abc import Callable, Sequence
@@ -87,7 +86,7 @@ class Balance:
     def end(
         self, member: NodeId, handler: str, latency_s: float | None, now: float, *, failed: bool
     ) -> None:
-        """Record the end of a request. Pass `latency_s=None` if it says nothing about the member."""
+        """Record the end of a request. `latency_s` is None if there is no useful sample."""
         stats = self._records.get((member, handler))
         if stats is None:
             return  # The member was removed while the request was in flight.

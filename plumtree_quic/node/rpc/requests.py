@@ -131,7 +131,6 @@ class Requests:
     async def _ask_large(
         self, target: NodeId, call: wire.Call, deadline: float, timeout_error: TimedOut
     ) -> Direct:
-        """Send a large call in pieces, and wait for its response."""
         if not self._post.has_feature(target, Feature.PIECES):
             raise MessageTooLarge(
                 f"payload of {len(call.payload)} bytes: {target} runs an older version, which "
@@ -187,7 +186,6 @@ class Requests:
         return True
 
     def _collect(self, peer: NodeId, response: Direct, future: "asyncio.Future[Direct]") -> None:
-        """Start receiving the pieces of a large reply."""
         seq, (size, _) = response.seq, wire.read_large(response.payload)
         if size > self._payload_bytes_max:
             self._post.answer(peer, Direct(DirectKind.REPLY_REFUSED, seq, b""))
