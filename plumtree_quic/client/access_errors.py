@@ -1,4 +1,4 @@
-"""Says why the sockets of a node are closed to this process, and what to do about it."""
+"""Explains why this process may not connect to a node's socket, and how to fix that."""
 
 import grp
 import os
@@ -12,30 +12,28 @@ from plumtree_quic.system import ADD_TO_GROUP
 def why_closed(path: Path) -> str:
     """Explain a PermissionError for `path`, a socket in a state directory."""
     user = _name_of_user(os.geteuid())
-    closed, needed = _closed_at(path)
-    if closed not in (path, path.parent):
-        return f"{closed} is closed to {user}, and the node's state directory is in it"
+    denied, mode_bit = _closed_at(path)
+    if denied not in (path, path.parent):
+        return f"user {user} cannot access {denied}, which contains the node's state directory"
     try:
-        info = closed.stat()
-    except OSError as error:  # the node has just ended
-        return f"no node answers at {path} ({error.strerror})"
-    if info.st_mode & (needed << 3):
+        info = denied.stat()
+    except OSError as error:  # the node has just exited
+        return f"no node is listening at {path} ({error.strerror})"
+    if info.st_mode & (mode_bit << 3):
         group = _name_of_group(info.st_gid)
-        add = ADD_TO_GROUP.format(group=group, user=user)
+        command = ADD_TO_GROUP.format(group=group, user=user)
         return (
-            f"this node is for the group {group}: add this user with `{add}`, "
-            "and try again in a new session"
+            f"this node is restricted to group {group}: add this user with `{command}`,"
+            "then log in again and retry"
         )
     return (
-        f"the node at {path.parent} is for the user {_name_of_user(info.st_uid)} alone: start it "
-        "with --socket-group to let a group use it"
+        f"the node at {path.parent} is restricted to user {_name_of_user(info.st_uid)}: start it"
+        "with --socket-group to give a group access"
     )
 
 
 def _closed_at(path: Path) -> tuple[Path, int]:
-    """Return the first part of a path that is closed, and the bits of its mode that would open
-    it.
-    """
+    """Return the first inaccessible path component, and the mode bit ("other") that it lacks."""
     effective = os.access in os.supports_effective_ids
     for parent in reversed(path.absolute().parents):
         if not os.access(parent, os.X_OK, effective_ids=effective):

@@ -1,4 +1,4 @@
-"""Checks the arguments of clients without loading much in the usual case."""
+"""Validates client arguments, with fast paths that avoid slow imports in the common case."""
 
 from collections.abc import Iterable, Mapping
 from typing import Any
@@ -10,10 +10,10 @@ _FOREVER_S = 1e9
 
 
 def seconds(timeout: object) -> float:
-    """Check a timeout. Raises ConfigError."""
+    """Return a timeout in seconds. Raises ConfigError if it is invalid."""
     if isinstance(timeout, int | float) and 0 <= timeout < _FOREVER_S and timeout is not True:
         return timeout
-    # This takes time to load, and most programs do without.
+    # Imported lazily: it is slow to load, and most clients never need it.
     from plumtree_quic.config.arguments import check_timeout
 
     checked = check_timeout(timeout)
@@ -21,7 +21,7 @@ def seconds(timeout: object) -> float:
 
 
 def payload_of(payload: object) -> bytes:
-    """Check a payload. Raises ConfigError."""
+    """Return a payload as bytes. Raises ConfigError if it is invalid."""
     if type(payload) is bytes:
         return payload
     from plumtree_quic.config.arguments import check_bytes
@@ -30,16 +30,16 @@ def payload_of(payload: object) -> bytes:
 
 
 def topic_of(topic: object) -> str:
-    """Check a topic. Raises ConfigError."""
+    """Return a topic as a string. Raises ConfigError if it is invalid."""
     if type(topic) is str:
-        return topic  # the node checks the rest
+        return topic  # the node validates the contents
     from plumtree_quic.config.arguments import check_topic
 
     return check_topic(topic)
 
 
 def headers_of(headers: Mapping[str, str] | None) -> dict[str, str] | None:
-    """Return headers as JSON takes them. Raises ConfigError."""
+    """Return headers as a JSON-serializable dict. Raises ConfigError if they are invalid."""
     if headers is None:
         return None
     from plumtree_quic import wire
@@ -49,7 +49,7 @@ def headers_of(headers: Mapping[str, str] | None) -> dict[str, str] | None:
 
 
 def ids_of(among: Any) -> list[str] | None:
-    """Return the ids of members. Raises ConfigError."""
+    """Return the node IDs in `among`. Raises ConfigError if it is not a collection."""
     if among is None:
         return None
     if isinstance(among, str | bytes) or not isinstance(among, Iterable):
@@ -57,17 +57,17 @@ def ids_of(among: Any) -> list[str] | None:
             f"among is {quote(among)}: must be a list of members, like client.members(identity=...)"
         )
     members: Iterable[Any] = among
-    return [getattr(each, "node_id", each) for each in members]
+    return [getattr(member, "node_id", member) for member in members]
 
 
 def check_on_gap(on_gap: object, *, in_thread: bool) -> None:
-    """Check a function that is told of gaps. Raises ConfigError.
+    """Validate an `on_gap` callback. Raises ConfigError.
 
-    in_thread: whether it is called in a thread, which can await nothing.
+    `in_thread` means that it will be called from a thread, so it cannot be a coroutine function.
     """
     if on_gap is None:
         return
     from plumtree_quic.concurrency.user_code import check_function
 
     if check_function("on_gap", on_gap) and in_thread:
-        raise ConfigError("on_gap is an `async def`: a thread needs a `def`")
+        raise ConfigError("on_gap is an `async def`, but it runs in a thread: use a plain `def`")

@@ -1,4 +1,4 @@
-"""Calls the subscribers of an `AsyncClient`: an `async def` in a task, a `def` in a thread."""
+"""Runs the subscribers of an `AsyncClient`: an `async def` in a task, a `def` in a thread."""
 
 import asyncio
 import contextvars
@@ -19,7 +19,7 @@ from plumtree_quic.errors import PlumtreeError
 
 logger = logging.getLogger("plumtree_quic")
 
-# A thread gets so many messages at once, because a switch to it takes as long as many short calls.
+# Messages go to a thread in batches, because a thread switch costs as much as many short calls.
 _BATCH = 256
 
 _caller: contextvars.ContextVar["SubscriberTask | None"] = contextvars.ContextVar(
@@ -28,9 +28,9 @@ _caller: contextvars.ContextVar["SubscriberTask | None"] = contextvars.ContextVa
 
 
 class SubscriberTask:
-    """Calls one function with each message, on the running event loop, until `stop`.
+    """Runs one subscriber on the current event loop until `stop` is called.
 
-    connect: returns the client's connection.
+    `connect` returns the client's current connection.
     """
 
     def __init__(self, subscriber: Subscriber, connect: Callable[[], Connection]) -> None:
@@ -47,14 +47,14 @@ class SubscriberTask:
         self.task = self._loop.create_task(self._supervise(), context=self._context.copy())
 
     def stop(self) -> None:
-        """Start no further call. A running one continues, and `task` ends after it."""
+        """Stop making new calls. `task` ends once the call in progress has returned."""
         self._is_stopped = True
         if not self._is_calling:
             self.task.cancel()
 
     @property
     def is_caller(self) -> bool:
-        """Whether the current code runs on behalf of this subscriber."""
+        """Whether the calling code is running inside this subscriber."""
         return _caller.get() is self
 
     async def _supervise(self) -> None:
@@ -73,7 +73,7 @@ class SubscriberTask:
                         "%s failed; restarting it", name, extra={"event": "client.error"}
                     )
                     if thread is not None:
-                        # It could not start. `_batch` keeps the messages for the next one.
+                        # The thread failed to start. `_batch` keeps its messages for the next one.
                         thread.shutdown()
                         thread = Workers(1, name)
                 await asyncio.sleep(hosts.RETRY_S)
@@ -97,7 +97,7 @@ class SubscriberTask:
             if thread is None:
                 await self._call_async(feed.pop())
             else:
-                # Durable messages stay in the feed, which discards them with their link.
+                # Leave durable messages in the feed, which drops them if their session closes.
                 size = 1 if feed.wanted.name else _BATCH
                 while feed.pending and len(batch) < size:
                     batch.append(feed.pop())
@@ -109,7 +109,7 @@ class SubscriberTask:
         async def call() -> BaseException | None:
             return await error_of(self._subscriber.call(message))
 
-        # A task for each call isolates its context, and its cancellations.
+        # A task per call isolates the call's context variables and cancellations.
         task = self._loop.create_task(call(), context=self._context.copy())
         try:
             await asyncio.wait([task])
@@ -125,11 +125,11 @@ class SubscriberTask:
     def _call_in_thread(self, message: Message | None) -> None:
         if message is not None and message._acknowledge is not None:
             message = with_blocking_ack(message, self._wait, lambda: running_loop() is self._loop)
-        if (work := self._subscriber.call(message)) is not None:
+        if (awaitable := self._subscriber.call(message)) is not None:
             try:
-                self._subscriber.report(message, self._wait(error_of(work)))
-            except CancelledError as error:  # it has cancelled its own task
+                self._subscriber.report(message, self._wait(error_of(awaitable)))
+            except CancelledError as error:  # the subscriber canceled its own task
                 self._subscriber.report(message, error)
 
-    def _wait(self, work: Coroutine[Any, Any, Any]) -> Any:
-        return asyncio.run_coroutine_threadsafe(work, self._loop).result()
+    def _wait(self, awaitable: Coroutine[Any, Any, Any]) -> Any:
+        return asyncio.run_coroutine_threadsafe(awaitable, self._loop).result()

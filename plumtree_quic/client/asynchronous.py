@@ -1,4 +1,4 @@
-"""AsyncClient: a program's way to the node of its host, for one event loop."""
+"""`AsyncClient`: the asyncio client for a node on the same host."""
 
 import asyncio
 import contextlib
@@ -34,7 +34,7 @@ if TYPE_CHECKING:
 
 logger = logging.getLogger("plumtree_quic")
 
-# An event loop refers to its tasks weakly.
+# Strong references to the reconnect tasks; an event loop holds only weak ones.
 _keepers: dict[asyncio.Task[None], Connection] = {}
 
 _T = TypeVar("_T")
@@ -42,11 +42,12 @@ _S = TypeVar("_S", bound="Callable[[Message], object]")
 
 
 class AsyncClient:
-    """A `Client` for asyncio, with the same arguments and errors. Use it in one loop at a time.
+    """The asyncio version of `Client`, with the same arguments and errors.
 
-    It can be made at import. It calls functions of `subscriber` from its first use until `close`,
-    which gives a running call 5 s and then cancels an `async def`. A subscription begins with its
-    `async with`, or with the first read.
+    It can be created at import time, and used from one event loop at a time. Subscribers run from
+    the client's first use until `close`, which gives a call in progress 5 s to finish and then
+    cancels it if it is an `async def`. A subscription starts when its `async with` block is
+    entered, or on the first read.
 
     Example::
 
@@ -68,8 +69,8 @@ class AsyncClient:
         self._tasks: dict[Subscriber, SubscriberTask] = {}
 
     async def __aenter__(self) -> Self:
-        for each in self._subscribers:
-            each.context = contextvars.copy_context()
+        for subscriber in self._subscribers:
+            subscriber.context = contextvars.copy_context()
         self._use()
         self._start_subscribers()
         return self
@@ -83,55 +84,68 @@ class AsyncClient:
         await self.close()
 
     async def close(self) -> None:
-        """End all subscriptions and the connection. The next call makes a new one."""
-        connection, keeping, tasks, self._tasks = self._connection, self._keeping, self._tasks, {}
-        if connection is None or keeping is None:
+        """Close all subscriptions and the connection. The next call reconnects."""
+        connection, reconnect_task, tasks, self._tasks = (
+            self._connection,
+            self._keeping,
+            self._tasks,
+            {},
+        )
+        if connection is None or reconnect_task is None:
             return
         if not self._is_here():
-            # Its event loop has ended, or runs in another thread.
+            # The connection's event loop has stopped, or is running in another thread.
             self._connection = None
-            is_running = keeping.get_loop().is_running() or connection.driver.is_inherited
+            is_running = reconnect_task.get_loop().is_running() or connection.driver.is_inherited
             connection.driver.call_soon(connection.abort) if is_running else connection.abort()
             return
-        for each in tasks.values():
-            each.stop()
-        others = {each.task: key for key, each in tasks.items() if not each.is_caller}
+        for runner in tasks.values():
+            runner.stop()
+        pending = {
+            runner.task: subscriber for subscriber, runner in tasks.items() if not runner.is_caller
+        }
         try:
-            if others:
-                for task in (await asyncio.wait(others, timeout=hosts.WORK_S))[1]:
-                    text = "%s did not finish in time; cancelling it"
-                    logger.info(text, others[task].name, extra={"event": "subscriber.unfinished"})
+            if pending:
+                for task in (await asyncio.wait(pending, timeout=hosts.WORK_S))[1]:
+                    text = "%s did not finish in time; canceling it"
+                    logger.info(text, pending[task].name, extra={"event": "subscriber.unfinished"})
             await connection.close()
         finally:
             connection.abort()
-            for task in others:
+            for task in pending:
                 task.cancel()
-        await asyncio.wait([keeping, *others])
+        await asyncio.wait([reconnect_task, *pending])
 
     @contextlib.asynccontextmanager
     async def lifespan(self, app: object) -> AsyncIterator[None]:  # noqa: ARG002
-        """Use the client as long as a web application runs: ``FastAPI(lifespan=client.lifespan)``,
-        or Starlette's. Litestar takes ``lifespan=[client.lifespan]``.
+        """Keep the client open for the lifetime of an ASGI application.
+
+        Pass ``lifespan=client.lifespan`` to FastAPI or Starlette, or ``lifespan=[client.lifespan]``
+        to Litestar.
         """
         async with self:
             yield
 
     def _is_here(self) -> bool:
-        """Whether the latest connection belongs to this process and event loop."""
+        """Return whether the latest connection belongs to this process and event loop."""
         connection = self._connection
         is_ours = connection is not None and not connection.driver.is_inherited
         return is_ours and self._loop is running_loop()
 
     def _use(self) -> Connection:
-        """Return the connection for the running event loop."""
-        connection, is_here = self._connection, self._is_here()
-        if connection is not None and is_here and connection.is_open:
+        """Return the connection for the running event loop, creating it if necessary."""
+        connection, is_current = self._connection, self._is_here()
+        if connection is not None and is_current and connection.is_open:
             return connection
-        # Only `asyncio.run` cancels the tasks of a loop that ends.
+        # Clean up after abandoned loops: only `asyncio.run` cancels a loop's tasks on exit.
         for task, other in tuple(_keepers.items()):
             loop = task.get_loop()
-            is_left = loop.is_closed() or (other is connection and not loop.is_running())
-            if is_left and _keepers.pop(task, None) is not None and not other.driver.is_inherited:
+            is_abandoned = loop.is_closed() or (other is connection and not loop.is_running())
+            if (
+                is_abandoned
+                and _keepers.pop(task, None) is not None
+                and not other.driver.is_inherited
+            ):
                 other.disconnect()
         driver = AsyncioDriver()
         connection = Connection(self._directory, self._timeout_s, driver, connection)
@@ -139,21 +153,23 @@ class AsyncClient:
         self._keeping = driver.loop.create_task(_keep(connection), context=contextvars.Context())
         _keepers[self._keeping] = connection
         self._keeping.add_done_callback(lambda task: _keepers.pop(task, None))
-        # `asyncio.run` cancels the task when it ends.
+        # `asyncio.run` cancels the task on exit.
         self._keeping.add_done_callback(lambda _: connection.disconnect())
-        if not is_here:
+        if not is_current:
             self._tasks = {}
-        if not is_here or self._tasks:
+        if not is_current or self._tasks:
             self._start_subscribers()
         return connection
 
     def _start_subscribers(self) -> None:
-        for each in self._subscribers:
-            if each not in self._tasks or self._tasks[each].task.done():
-                self._tasks[each] = SubscriberTask(each, self._use)
+        for subscriber in self._subscribers:
+            if subscriber not in self._tasks or self._tasks[subscriber].task.done():
+                self._tasks[subscriber] = SubscriberTask(subscriber, self._use)
 
-    async def _do(self, work: calls.Work[_T], timeout: float | None = None) -> _T:  # noqa: ASYNC109
-        return await work(self._use(), self._timeout_s if timeout is None else seconds(timeout))
+    async def _do(self, operation: calls.Work[_T], timeout: float | None = None) -> _T:  # noqa: ASYNC109
+        return await operation(
+            self._use(), self._timeout_s if timeout is None else seconds(timeout)
+        )
 
     # --- messages -------------------------------------------------------------------------------
 
@@ -166,10 +182,11 @@ class AsyncClient:
         timeout: float | None = None,  # noqa: ASYNC109
         trace: str | None = None,
     ) -> ClientReceipt:
-        """Send `payload` to every member. See `Node.broadcast`.
+        """Publish `payload` to every member. See `Node.broadcast`.
 
-        For the node that the client uses it is an own message: `Node.subscribe` returns it there
-        only with own=True. The node does not see the current span of this program, so pass `trace`.
+        The local node treats the message as its own, so `Node.subscribe` on that node receives it
+        only with own=True. The node cannot see this process's current span, so pass `trace` to
+        propagate it.
         """
         sent = await self._do(calls.broadcast(payload, topic, headers, trace), timeout)
         return ClientReceipt(*sent)
@@ -183,14 +200,14 @@ class AsyncClient:
         timeout: float | None = None,  # noqa: ASYNC109
         trace: str | None = None,
     ) -> ClientReceipt:
-        """Send many messages of one topic, in this order. This costs less than many calls of
-        `broadcast`.
+        """Publish several messages to one topic, in order, more cheaply than with `broadcast`.
 
-        The size of all is checked before the first one is sent. If the call ends early, some of the
-        first messages may be on their way; the error says what is known. The receipt has the id of
-        the first message, and its `covered` waits for all. That raises LocalProtocolError if they
-        took more than 1,024 calls to the node; a call has up to 64 KiB or 1,024 messages, or one
-        larger message.
+        All sizes are checked before anything is sent. If the call fails partway, the first messages
+        may already have been sent; the error says what is known.
+
+        The receipt has the first message's ID, and its `covered` waits for all of the messages.
+        `covered` raises LocalProtocolError if sending took more than 1,024 calls to the node. Each
+        call carries up to 64 KiB or 1,024 messages, or a single larger message.
         """
         sent = await self._do(calls.broadcast_many(payloads, topic, headers, trace), timeout)
         return ClientReceipt(*sent)
@@ -209,31 +226,28 @@ class AsyncClient:
         name: str = "default",
         on_gap: OnGap | None = None,
     ) -> AsyncSubscription:
-        """Receive the messages of `topic`. The arguments are those of `Node.subscribe` without
-        `gap_timeout`, but:
+        """Subscribe to `topic`.
 
-        own: also receive what this client broadcasts. Messages of others on the same node come in
-        any case. Its earlier ones can come, too, with `since`, with ack="manual", or after the
-        client has connected anew.
+        Takes the same arguments as `Node.subscribe`, except for `gap_timeout`. The differences are
+        listed below.
 
-        buffer, buffer_bytes: they count in this program. The node holds 16,384 messages or 8 MiB
-        for it, so a larger burst can lose messages. With a store, when_full="wait" prevents that if
-        all subscriptions of the client have it. It ignores both arguments.
-
-        order: with "fifo", `on_gap` is called in place of a `Gap`.
-
-        when_full: with "wait", the subscription goes on if the store has deleted unread messages,
-        as after a lost connection.
-
-        since: it counts once, not again after a restart of the node.
-
-        name: if several nodes share the state directory, each remembers its own names.
-
-        on_gap: also called when a new connection follows a lost one. Without it, a lost connection
-        is only logged.
+        Args:
+            own: also receive this client's broadcasts. Broadcasts from others on the same node are
+                always received. This client's earlier broadcasts may also be received with `since`,
+                with ack="manual", or after a reconnect.
+            buffer, buffer_bytes: limit the buffer in this process. The node buffers 16,384 messages
+                or 8 MiB for the client, so a larger burst can lose messages. If the node has a
+                store, using when_full="wait" on all of the client's subscriptions prevents that;
+                "wait" ignores both limits.
+            order: with "fifo", `on_gap` is called instead of yielding a `Gap`.
+            when_full: with "wait", the subscription continues if the store evicts unread messages,
+                as it does after a lost connection.
+            since: applies only once, not again after the node restarts.
+            name: nodes that share a state directory each keep their own durable subscriptions.
+            on_gap: also called after a reconnect. Without it, a lost connection is only logged.
         """
         check_on_gap(on_gap, in_thread=False)
-        wanted = Wanted.read(
+        options = Wanted.read(
             topic=topic,
             own=own,
             buffer=buffer,
@@ -244,7 +258,7 @@ class AsyncClient:
             ack=ack,
             name=name,
         )
-        return AsyncSubscription(self._use, Feed(wanted, goes_on=on_gap is not None), on_gap)
+        return AsyncSubscription(self._use, Feed(options, goes_on=on_gap is not None), on_gap)
 
     @overload
     def subscriber(
@@ -285,26 +299,25 @@ class AsyncClient:
         name: str = "default",
         on_gap: OnGap | None = None,
     ) -> _S | Callable[[_S], _S]:
-        """Call this function with the messages of `topic`, one at a time.
+        """Register a function to be called with each message on `topic`, one at a time.
 
         ::
 
             @client.subscriber("prices.*", own=True, on_gap=cache.clear)
-            async def forget(message):
+            async def invalidate(message):
                 cache.pop(message.payload, None)
 
-        For a method, write `client.subscriber("prices.*", self.forget)`.
+        To register a method, call `client.subscriber("prices.*", self.invalidate)`.
 
-        It is called from the first use of the client on, or from the begin of its `async with` or
-        `lifespan`, until `close`. An `async def` runs on the event loop, a `def` in a thread. What
-        it raises is logged, and the next message follows. Each call gets its own copy of the
-        context variables at `async with`, or at the registration if that comes later.
+        The subscriber runs from the client's first use (or the start of its `async with` block or
+        `lifespan`) until `close`. An `async def` runs on the event loop, and a `def` runs in a
+        thread. Exceptions are logged, and processing continues with the next message. Each call
+        gets its own copy of the context variables, captured on entering `async with` or at
+        registration, whichever is later.
 
-        own, order, since, ack, name: as for `subscribe`.
-
-        on_gap: as for `subscribe`, and also called at the beginning.
-
-        If the node refuses the subscription, the log says why, and the client tries again.
+        `own`, `order`, `since`, `ack`, `name` and `on_gap` work as in `subscribe`, except that
+        `on_gap` is also called once at the start. If the node rejects the subscription, the client
+        logs the reason and retries.
         """
         check_decorated("client", topic)
         options = {"own": own, "order": order, "since": since, "ack": ack, "name": name}
@@ -329,7 +342,7 @@ class AsyncClient:
         handler: str = "",
         headers: Mapping[str, str] | None = None,
     ) -> bytes:
-        """Ask one member, and return its reply. See `Node.request`."""
+        """Send an RPC request to one member and return its reply. See `Node.request`."""
         return await self._do(calls.request(node_id, payload, handler, headers), timeout)
 
     async def request_any(
@@ -341,9 +354,9 @@ class AsyncClient:
         timeout: float | None = None,  # noqa: ASYNC109
         headers: Mapping[str, str] | None = None,
     ) -> bytes:
-        """Ask one living member that has `handler`, and return its reply. See `Node.request_any`.
+        """Send a request to any live member that has `handler`, and return its reply.
 
-        The node of this host may answer, too.
+        The local node may handle it too. See `Node.request_any`.
         """
         return await self._do(calls.request_any(payload, handler, among, headers), timeout)
 
@@ -356,7 +369,7 @@ class AsyncClient:
         timeout: float | None = None,  # noqa: ASYNC109
         headers: Mapping[str, str] | None = None,
     ) -> "Reply":
-        """Like `request_any`, but return a `Reply`, whose `origin` is the member that answered."""
+        """Like `request_any`, but return a `Reply` whose `origin` is the member that replied."""
         return await self._do(calls.request_any_reply(payload, handler, among, headers), timeout)
 
     def request_all(
@@ -368,14 +381,14 @@ class AsyncClient:
         timeout: float | None = None,
         headers: Mapping[str, str] | None = None,
     ) -> "AsyncIterator[Reply]":
-        """Ask every living member that has `handler`, or all of `among`. See `Node.request_all`.
+        """Send a request to all live members that have `handler`, or to all of `among`.
 
         ::
 
             async for reply in client.request_all(b"", handler="version"):
                 print(reply.origin, reply.error or reply.payload)
 
-        The node of this host may answer, too.
+        The local node may reply too. See `Node.request_all`.
         """
         timeout_s = self._timeout_s if timeout is None else seconds(timeout)
         return self._replies(calls.Replies(payload, handler, among, headers), timeout_s)
@@ -389,16 +402,16 @@ class AsyncClient:
             replies.cancel()
 
     async def members(self, *, identity: "NodeId | str | None" = None) -> "list[Member]":
-        """Return all members that the node knows. See `Node.members`."""
+        """Return all members known to the node. See `Node.members`."""
         return await self._do(calls.members(identity))
 
     async def health(self) -> "Health":
-        """Return how the node judges itself. See `Node.health`."""
+        """Return the node's health. See `Node.health`."""
         return await self._do(calls.health())
 
 
 async def _keep(connection: Connection) -> None:
-    """Run `Connection.keep`, and restart it if it fails."""
+    """Run `Connection.keep_connected`, restarting it if it fails."""
     while connection.is_open:
         try:
             await connection.keep()

@@ -11,7 +11,7 @@ from plumtree_quic.client.session import Link, Waiters
 
 
 class AsyncioDriver(Driver):
-    """A driver for the running event loop."""
+    """Performs a client's socket I/O on the running event loop."""
 
     def __init__(self) -> None:
         super().__init__()
@@ -19,18 +19,18 @@ class AsyncioDriver(Driver):
         self._tasks: set[asyncio.Task[None]] = set()
 
     def now(self) -> float:
-        """See `Driver`."""
+        """Return the event loop's time."""
         return self.loop.time()
 
-    async def wait(self, waiters: Waiters, end_by: float) -> None:
-        """See `Driver`."""
+    async def wait(self, waiters: Waiters, deadline: float) -> None:
+        """Wait until woken through `waiters`, or until `deadline`."""
         woken = self.loop.create_future()
 
         def wake() -> None:
             if not woken.done() and not self.loop.is_closed():
                 woken.set_result(None)
 
-        timer = None if end_by == math.inf else self.loop.call_at(end_by, wake)
+        timer = None if deadline == math.inf else self.loop.call_at(deadline, wake)
         waiters.add(wake)
         try:
             await woken
@@ -40,7 +40,7 @@ class AsyncioDriver(Driver):
                 timer.cancel()
 
     def execute(self, start: Callable[[], Coroutine[Any, Any, None]]) -> Awaitable[None]:
-        """See `Driver`."""
+        """Run the coroutine returned by `start` in a new task."""
         task = self.loop.create_task(start())
         self._tasks.add(task)
         task.add_done_callback(self._tasks.discard)
@@ -48,40 +48,40 @@ class AsyncioDriver(Driver):
         return task
 
     def call_soon(self, function: Callable[[], object]) -> None:
-        """See `Driver`."""
+        """Schedule `function` on the event loop."""
         if not self.is_inherited:
             with contextlib.suppress(RuntimeError):  # the loop is closed
                 self.loop.call_soon_threadsafe(function)
 
     def log(self, write: Callable[[], object]) -> None:
-        """See `Driver`."""
+        """Call `write` immediately."""
         write()
 
-    def flush_soon(self, link: Link) -> None:
-        """See `Driver`."""
+    def flush_soon(self, session: Link) -> None:
+        """Flush `session` on the next event loop iteration."""
         if not self.is_inherited and not self.loop.is_closed():
-            self.loop.call_soon(self._flush, link)
+            self.loop.call_soon(self._flush, session)
 
-    def _flush(self, link: Link, is_watched: bool = False) -> None:
-        if link not in self.sockets:
+    def _flush(self, session: Link, has_writer: bool = False) -> None:
+        if session not in self.sockets:
             return
-        self.flush(link)
-        if link.outgoing:
-            self.loop.add_writer(self.sockets[link].fileno(), self._flush, link, True)
-        elif is_watched and link.is_open:
-            self.loop.remove_writer(self.sockets[link].fileno())
+        self.flush(session)
+        if session.outgoing:
+            self.loop.add_writer(self.sockets[session].fileno(), self._flush, session, True)
+        elif has_writer and session.is_open:
+            self.loop.remove_writer(self.sockets[session].fileno())
 
-    def connect(self, link: Link) -> None:
-        """See `Driver`."""
-        super().connect(link)
-        self.loop.add_reader(self.sockets[link].fileno(), self._read, link)
+    def connect(self, session: Link) -> None:
+        """Open the session's socket and watch it for input."""
+        super().connect(session)
+        self.loop.add_reader(self.sockets[session].fileno(), self._read, session)
 
-    def _read(self, link: Link) -> None:
-        if link in self.sockets:
-            self.read(link)
+    def _read(self, session: Link) -> None:
+        if session in self.sockets:
+            self.read(session)
 
-    def disconnect(self, link: Link) -> None:
-        """See `Driver`."""
-        self.loop.remove_reader(self.sockets[link].fileno())
-        self.loop.remove_writer(self.sockets[link].fileno())
-        super().disconnect(link)
+    def disconnect(self, session: Link) -> None:
+        """Stop watching the session's socket and close it."""
+        self.loop.remove_reader(self.sockets[session].fileno())
+        self.loop.remove_writer(self.sockets[session].fileno())
+        super().disconnect(session)

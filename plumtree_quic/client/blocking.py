@@ -1,6 +1,6 @@
-"""Client: a program's way to the node of its host, for every thread and without asyncio.
+"""`Client`: the thread-safe, blocking client for a node on the same host.
 
-To import it costs next to nothing. What it needs is loaded when the first one is created.
+Importing this module is cheap. Its dependencies are loaded when the first client is created.
 """
 
 import os
@@ -32,11 +32,11 @@ _S = TypeVar("_S", bound="Callable[[Message], object]")
 
 
 class Client:
-    """Publish, subscribe and ask through a node of this host that has an `AdminServer` and a state
-    directory, as `plumtree-quic node --state-dir DIR` has.
+    """Publishes, subscribes and sends RPC requests through a node on the same host.
 
-    It connects at its first use, and again after a restart of the node and after `fork()`. So it
-    can be made at import, and every thread can use it. It can make requests, but not answer them.
+    The node needs an `AdminServer` and a state directory; `plumtree-quic node --state-dir DIR` has
+    both. The client connects on first use, and reconnects after a node restart or a `fork()`, so it
+    can be created at import time. It is thread-safe. It can send requests but cannot serve them.
 
     Example::
 
@@ -45,19 +45,19 @@ class Client:
         print(receipt.id)
 
     Args:
-        state_dir: the state directory of the node; by default PLUMTREE_STATE_DIR. If several nodes
-            share it, the client uses one of them, and another one when that ends.
-        timeout: for methods that are given none.
+        state_dir: the node's state directory; defaults to $PLUMTREE_STATE_DIR. If several nodes
+            share it, the client picks one and fails over to another when that one stops.
+        timeout: the default timeout for all methods, in seconds.
 
-    Methods raise what those of `Node` raise, and:
+    Methods raise the same errors as their `Node` counterparts, and also:
 
-        LinkError: no node took the call in time, or its socket is closed to this user; nothing was
-            sent.
-        ReplyLost: the connection to the node, or to the member that was asked, ended first. The
-            call may have been carried out, or a part of it.
-        TimedOut: no answer came in time. The call may have been carried out.
-        NotAllowed: this user lacks the right to the call.
-        LocalProtocolError: the client has 32 subscriptions already, or had a moment ago.
+        LinkError: no node accepted the call in time, or this user may not access the socket.
+            Nothing was sent.
+        ReplyLost: the connection to the node, or to the target member, was lost. The call may have
+            been executed in whole or in part.
+        TimedOut: no response arrived in time. The call may have been executed.
+        NotAllowed: this user does not have permission to make the call.
+        LocalProtocolError: the client already has 32 subscriptions, or did until very recently.
     """
 
     def __init__(
@@ -67,42 +67,42 @@ class Client:
 
         self._calls, self._receipt = calls, receipts.BlockingClientReceipt
         self._new_connection = thread_connection.ThreadConnection
-        # By process id. `setdefault` needs no lock, which a fork or a signal could strand.
+        # Keyed by process ID. `setdefault` avoids a lock, which a fork or signal could leave held.
         self._connections: dict[int, ThreadConnection] = {}
         self._previous: ThreadConnection | None = None
         self._directory = directory_of(state_dir)
         self._timeout_s = timeout
         self._subscribers: list[Subscriber] = []
         self._spare: Client | None = None
-        # How often `close` was called: subscriptions that a child has inherited end by it.
+        # Incremented by `close`, which is how subscriptions inherited by a child learn of it.
         self.closes = 0
         weakref.finalize(self, _abort, self._connections).atexit = False
 
     def _use(self) -> "ThreadConnection":
-        """Return the connection of this process."""
+        """Return this process's connection, creating it if necessary."""
         connection = self._connections.get(os.getpid()) or self._connect()
         if hosts.unstarted:
             hosts.retry_unstarted()
         if not connection.driver.is_in_step:
             return connection
-        # A signal handler or finalizer has interrupted this thread while it used the connection.
+        # A signal handler or finalizer interrupted this thread while it was using the connection.
         self._spare = self._spare or Client(self._directory, timeout=self._timeout_s)
         return self._spare._use()
 
     def _connect(self) -> "ThreadConnection":
-        process = os.getpid()
-        for other in [each for each in list(self._connections) if each != process]:
-            if (inherited := self._connections.pop(other, None)) is not None:
+        pid = os.getpid()
+        for other_pid in [key for key in list(self._connections) if key != pid]:
+            if (inherited := self._connections.pop(other_pid, None)) is not None:
                 inherited.driver.disown()
-        made = self._new_connection(self._directory, seconds(self._timeout_s), self._previous)
-        connection = self._previous = self._connections.setdefault(process, made)
+        created = self._new_connection(self._directory, seconds(self._timeout_s), self._previous)
+        connection = self._previous = self._connections.setdefault(pid, created)
         hosts.check_process()
         return connection
 
-    def _do(self, work: "Work[_T]", timeout: float | None = None) -> _T:
+    def _do(self, operation: "Work[_T]", timeout: float | None = None) -> _T:
         connection = self._use()
         timeout_s = connection.timeout_s if timeout is None else seconds(timeout)
-        return connection.driver.run(work(connection, timeout_s))
+        return connection.driver.run(operation(connection, timeout_s))
 
     def __enter__(self) -> Self:
         return self
@@ -116,17 +116,17 @@ class Client:
         self.close()
 
     def close(self) -> None:
-        """End all subscriptions and the connection. The next call makes a new one.
+        """Close all subscriptions and the connection. The next call reconnects.
 
-        A running call of a subscriber gets 5 s to finish, and can still publish and acknowledge.
-        No further call starts. A subscriber or a signal handler can call this, too.
+        A subscriber call in progress gets 5 s to finish, during which it can still publish and
+        acknowledge. No new calls start. This is safe to call from a subscriber or a signal handler.
         """
         hosts.in_children.discard(self._start_subscribers)
         self._subscribers = []
         if (connection := self._connections.get(os.getpid())) is not None:
             workers, connection.subscribers = tuple(connection.subscribers.values()), {}
-            for each in workers:
-                each.stop()
+            for worker in workers:
+                worker.stop()
             try:
                 if not connection.driver.is_in_step:
                     hosts.join(workers)
@@ -150,13 +150,14 @@ class Client:
         timeout: float | None = None,
         trace: str | None = None,
     ) -> "BlockingClientReceipt":
-        """Send `payload` to every member. See `Node.broadcast`.
+        """Publish `payload` to every member. See `Node.broadcast`.
 
-        For the node that the client uses it is an own message: `Node.subscribe` returns it there
-        only with own=True. The node does not see the current span of this program, so pass `trace`.
+        The local node treats the message as its own, so `Node.subscribe` on that node receives it
+        only with own=True. The node cannot see this process's current span, so pass `trace` to
+        propagate it.
         """
-        work = self._calls.broadcast(payload, topic, headers, trace)
-        return self._receipt(self, self._do(work, timeout))
+        operation = self._calls.broadcast(payload, topic, headers, trace)
+        return self._receipt(self, self._do(operation, timeout))
 
     def broadcast_many(
         self,
@@ -167,17 +168,17 @@ class Client:
         timeout: float | None = None,
         trace: str | None = None,
     ) -> "BlockingClientReceipt":
-        """Send many messages of one topic, in this order. This costs less than many calls of
-        `broadcast`.
+        """Publish several messages to one topic, in order, more cheaply than with `broadcast`.
 
-        The size of all is checked before the first one is sent. If the call ends early, some of the
-        first messages may be on their way; the error says what is known. The receipt has the id of
-        the first message, and its `covered` waits for all. That raises LocalProtocolError if they
-        took more than 1,024 calls to the node; a call has up to 64 KiB or 1,024 messages, or one
-        larger message.
+        All sizes are checked before anything is sent. If the call fails partway, the first messages
+        may already have been sent; the error says what is known.
+
+        The receipt has the first message's ID, and its `covered` waits for all of the messages.
+        `covered` raises LocalProtocolError if sending took more than 1,024 calls to the node. Each
+        call carries up to 64 KiB or 1,024 messages, or a single larger message.
         """
-        work = self._calls.broadcast_many(payloads, topic, headers, trace)
-        return self._receipt(self, self._do(work, timeout))
+        operation = self._calls.broadcast_many(payloads, topic, headers, trace)
+        return self._receipt(self, self._do(operation, timeout))
 
     def subscribe(
         self,
@@ -193,34 +194,32 @@ class Client:
         name: str = "default",
         on_gap: Callable[[], object] | None = None,
     ) -> "ClientSubscription":
-        """Receive the messages of `topic`. The arguments are those of `Node.subscribe` without
-        `gap_timeout`, but:
+        """Subscribe to `topic`.
 
-        own: also receive what this client broadcasts. Messages of others on the same node come in
-        any case. Its earlier ones can come, too, with `since`, with ack="manual", or after the
-        client has connected anew.
+        Takes the same arguments as `Node.subscribe`, except for `gap_timeout`. The differences are
+        listed below.
 
-        buffer, buffer_bytes: they count in this program. The node holds 16,384 messages or 8 MiB
-        for it, so a larger burst can lose messages. With a store, when_full="wait" prevents that if
-        all subscriptions of the client have it. It ignores both arguments.
-
-        order: with "fifo", `on_gap` is called in place of a `Gap`.
-
-        when_full: with "wait", the subscription goes on if the store has deleted unread messages,
-        as after a lost connection.
-
-        since: it counts once, not again after a restart of the node.
-
-        name: if several nodes share the state directory, each remembers its own names.
-
-        on_gap: also called when a new connection follows a lost one, and in a forked child. Without
-        it, a lost connection is only logged.
+        Args:
+            own: also receive this client's broadcasts. Broadcasts from others on the same node are
+                always received. This client's earlier broadcasts may also be received with `since`,
+                with ack="manual", or after a reconnect.
+            buffer, buffer_bytes: limit the buffer in this process. The node buffers 16,384 messages
+                or 8 MiB for the client, so a larger burst can lose messages. If the node has a
+                store, using when_full="wait" on all of the client's subscriptions prevents that;
+                "wait" ignores both limits.
+            order: with "fifo", `on_gap` is called instead of yielding a `Gap`.
+            when_full: with "wait", the subscription continues if the store evicts unread messages,
+                as it does after a lost connection.
+            since: applies only once, not again after the node restarts.
+            name: nodes that share a state directory each keep their own durable subscriptions.
+            on_gap: also called after a reconnect, and in a forked child. Without it, a lost
+                connection is only logged.
         """
         from plumtree_quic.api.subscribe import Wanted
         from plumtree_quic.client.subscriptions import ClientSubscription
 
         check_on_gap(on_gap, in_thread=True)
-        wanted = Wanted.read(
+        options = Wanted.read(
             topic=topic,
             own=own,
             buffer=buffer,
@@ -231,7 +230,7 @@ class Client:
             ack=ack,
             name=name,
         )
-        return ClientSubscription(self, wanted, on_gap)
+        return ClientSubscription(self, options, on_gap)
 
     @overload
     def subscriber(
@@ -272,28 +271,27 @@ class Client:
         name: str = "default",
         on_gap: Callable[[], object] | None = None,
     ) -> _S | Callable[[_S], _S]:
-        """Subscribe to `topic` in the background, and call this function with each message until
-        `close`.
+        """Register a function to be called with each message on `topic` until `close`.
 
         ::
 
             @client.subscriber("prices.*", own=True, on_gap=cache.clear)
-            def forget(message):
+            def invalidate(message):
                 cache.pop(message.payload, None)
 
-        For a method, write `client.subscriber("prices.*", self.forget)`.
+        To register a method, call `client.subscriber("prices.*", self.invalidate)`.
 
-        It runs in a thread of its own and gets one message at a time. What it raises is logged, and
-        the next message follows. Each call gets its own copy of the context variables at the
-        registration. If the process forks, parent and child both call it (under uWSGI, only the
-        workers); with ack="manual", a node gives its messages to one of them at a time. A fork
-        waits up to 5 s for the function.
+        The function runs in its own background thread and receives one message at a time.
+        Exceptions are logged, and processing continues with the next message. Each call gets its
+        own copy of the context variables, captured at registration.
 
-        own, order, since, ack, name: as for `subscribe`.
+        After a fork, both parent and child run the subscriber (under uWSGI, only the workers do).
+        With ack="manual", the node delivers to only one of them at a time. A fork waits up to 5 s
+        for a call in progress.
 
-        on_gap: as for `subscribe`, and also called at the beginning.
-
-        If the node refuses the subscription, the log says why, and the client tries again.
+        `own`, `order`, `since`, `ack`, `name` and `on_gap` work as in `subscribe`, except that
+        `on_gap` is also called once at the start. If the node rejects the subscription, the client
+        logs the reason and retries.
         """
         from plumtree_quic.client.subscribers import Subscriber
         from plumtree_quic.concurrency.user_code import check_decorated
@@ -304,7 +302,8 @@ class Client:
         def add(function: _S) -> _S:
             subscriber = Subscriber(topic, function, on_gap, **options)
             hosts.check_threads()
-            # The master would keep the name from its workers. Under gevent it processes nothing.
+            # Gunicorn's master would lock its workers out of a durable subscription, and under
+            # gevent it would never process the messages itself.
             if ack != "manual" or not hosts.is_gunicorn_preloading():
                 self._start(subscriber, can_raise=True)
             self._subscribers.append(subscriber)
@@ -314,8 +313,8 @@ class Client:
         return add if function is None else add(function)
 
     def _start_subscribers(self) -> None:
-        for each in tuple(self._subscribers):
-            self._start(each, can_raise=False)
+        for subscriber in tuple(self._subscribers):
+            self._start(subscriber, can_raise=False)
 
     def _start(self, subscriber: "Subscriber", *, can_raise: bool) -> None:
         from plumtree_quic.client.thread_subscribers import SubscriberThread
@@ -335,7 +334,7 @@ class Client:
         handler: str = "",
         headers: Mapping[str, str] | None = None,
     ) -> bytes:
-        """Ask one member, and return its reply. See `Node.request`."""
+        """Send an RPC request to one member and return its reply. See `Node.request`."""
         return self._do(self._calls.request(node_id, payload, handler, headers), timeout)
 
     def request_any(
@@ -347,9 +346,9 @@ class Client:
         timeout: float | None = None,
         headers: Mapping[str, str] | None = None,
     ) -> bytes:
-        """Ask one living member that has `handler`, and return its reply. See `Node.request_any`.
+        """Send a request to any live member that has `handler`, and return its reply.
 
-        The node of this host may answer, too.
+        The local node may handle it too. See `Node.request_any`.
         """
         return self._do(self._calls.request_any(payload, handler, among, headers), timeout)
 
@@ -362,7 +361,7 @@ class Client:
         timeout: float | None = None,
         headers: Mapping[str, str] | None = None,
     ) -> "Reply":
-        """Like `request_any`, but return a `Reply`, whose `origin` is the member that answered."""
+        """Like `request_any`, but return a `Reply` whose `origin` is the member that replied."""
         return self._do(self._calls.request_any_reply(payload, handler, among, headers), timeout)
 
     def request_all(
@@ -374,14 +373,14 @@ class Client:
         timeout: float | None = None,
         headers: Mapping[str, str] | None = None,
     ) -> "Iterator[Reply]":
-        """Ask every living member that has `handler`, or all of `among`. See `Node.request_all`.
+        """Send a request to all live members that have `handler`, or to all of `among`.
 
         ::
 
             for reply in client.request_all(b"", handler="version"):
                 print(reply.origin, reply.error or reply.payload)
 
-        The node of this host may answer, too.
+        The local node may reply too. See `Node.request_all`.
         """
         timeout_s = seconds(self._timeout_s if timeout is None else timeout)
         return self._replies(self._calls.Replies(payload, handler, among, headers), timeout_s)
@@ -395,15 +394,15 @@ class Client:
             connection.driver.call_soon(replies.cancel)
 
     def members(self, *, identity: "NodeId | str | None" = None) -> "list[Member]":
-        """Return all members that the node knows. See `Node.members`."""
+        """Return all members known to the node. See `Node.members`."""
         return self._do(self._calls.members(identity))
 
     def health(self) -> "Health":
-        """Return how the node judges itself. See `Node.health`."""
+        """Return the node's health. See `Node.health`."""
         return self._do(self._calls.health())
 
 
 def _abort(connections: "dict[int, ThreadConnection]") -> None:
     """Disconnect a client that was garbage collected."""
-    for each in connections.values():
-        each.driver.call_soon(each.abort)
+    for connection in connections.values():
+        connection.driver.call_soon(connection.abort)

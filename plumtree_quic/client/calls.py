@@ -1,7 +1,7 @@
-"""The calls of both clients: their fields, and how to read their answers.
+"""The operations shared by both clients: builds their requests and parses the responses.
 
-Each function checks its arguments in the caller's thread, and returns the work for a `Connection`.
-Imports that take long are local, because many programs only publish.
+Each function validates its arguments in the caller's thread and returns an `Operation` to run on a
+`Connection`. Slow imports are deferred, because many clients only publish.
 """
 
 import base64
@@ -26,18 +26,18 @@ _T = TypeVar("_T")
 _Headers = Mapping[str, str] | None
 
 Work = Callable[[Connection, float], Coroutine[Any, Any, _T]]
-"""Takes the connection and the timeout."""
+"""An async function that takes the connection and a timeout."""
 Sent = tuple[MessageId, Connection, dict[Link, list[int]]]
-"""The id of the first message, and the numbers of the calls that sent all of them."""
+"""The first message's ID, the connection, and the publish call numbers of each session."""
 
 
-def _work(fields: dict[str, Any], payload: Any, read: Callable[..., _T]) -> Work[_T]:
+def _work(fields: dict[str, Any], payload: Any, parse: Callable[..., _T]) -> Work[_T]:
     checked = payload_of(payload)
 
-    async def work(connection: Connection, timeout_s: float) -> _T:
-        return read(*(await connection.call(fields, checked, timeout_s)).answer)
+    async def operation(connection: Connection, timeout_s: float) -> _T:
+        return parse(*(await connection.call(fields, checked, timeout_s)).answer)
 
-    return work
+    return operation
 
 
 def _publish(topic: str, headers: _Headers, trace: str | None) -> dict[str, Any]:
@@ -50,19 +50,19 @@ def _publish(topic: str, headers: _Headers, trace: str | None) -> dict[str, Any]
 
 
 def _id_of(call: Call) -> MessageId:
-    answer = call.answer[0]
-    return MessageId(NodeId(answer["origin"]), answer["epoch"], answer["seq"])
+    response = call.answer[0]
+    return MessageId(NodeId(response["origin"]), response["epoch"], response["seq"])
 
 
 def broadcast(payload: object, topic: str, headers: _Headers, trace: str | None) -> Work[Sent]:
     """See `Client.broadcast`."""
     fields, checked = _publish(topic, headers, trace), payload_of(payload)
 
-    async def work(connection: Connection, timeout_s: float) -> Sent:
+    async def operation(connection: Connection, timeout_s: float) -> Sent:
         call = await connection.call(fields, checked, timeout_s)
         return _id_of(call), connection, {call.link: [call.number]}
 
-    return work
+    return operation
 
 
 def broadcast_many(
@@ -74,56 +74,58 @@ def broadcast_many(
     checked: Sequence[bytes] = check_payloads(payloads)
     fields = _publish(topic, headers, trace)
 
-    async def work(connection: Connection, timeout_s: float) -> Sent:
-        end_by = connection.driver.now() + timeout_s
-        (await connection.reach(end_by)).check_size(max(map(len, checked)))
+    async def operation(connection: Connection, timeout_s: float) -> Sent:
+        deadline = connection.driver.now() + timeout_s
+        (await connection.reach(deadline)).check_size(max(map(len, checked)))
         first, sent = None, 0
         numbers: dict[Link, list[int]] = {}
-        for some in parts_of(checked):
-            left_s = max(0.0, end_by - connection.driver.now())
-            fields["sizes"] = [len(each) for each in some]
+        for batch in parts_of(checked):
+            remaining_s = max(0.0, deadline - connection.driver.now())
+            fields["sizes"] = [len(payload) for payload in batch]
             try:
-                call = await connection.call(fields, b"".join(some), left_s)
+                call = await connection.call(fields, b"".join(batch), remaining_s)
             except PlumtreeError as error:
                 if not sent:
                     raise
                 raise after_some(error, sent, len(checked))
-            sent += len(some)
+            sent += len(batch)
             numbers.setdefault(call.link, []).append(call.number)
             first = first or _id_of(call)
         assert first is not None
         return first, connection, numbers
 
-    return work
+    return operation
 
 
 def covered(numbers: dict[Link, list[int]], enough: float) -> "Work[Coverage]":
-    """See `ClientReceipt.covered`. Only the link that sent a message can ask about it."""
+    """See `ClientReceipt.covered`. Only the session that sent a message can query it."""
     from plumtree_quic.api.results import Coverage
 
-    wanted = {"op": "covered", "count" if isinstance(enough, int) else "part": enough}
+    fields = {"op": "covered", "count" if isinstance(enough, int) else "part": enough}
 
-    async def work(connection: Connection, timeout_s: float) -> Coverage:
-        end_by = connection.driver.now() + timeout_s
+    async def operation(connection: Connection, timeout_s: float) -> Coverage:
+        deadline = connection.driver.now() + timeout_s
         counts: list[int] = []
         missing: list[NodeId] = []
-        for link, sent in numbers.items():
-            left_s = max(0.0, round(end_by - connection.driver.now(), 3))
-            call = link.start(wanted | {"publish": sent[0], "through": sent[-1], "timeout": left_s})
+        for session, sent in numbers.items():
+            remaining_s = max(0.0, round(deadline - connection.driver.now(), 3))
+            call = session.start(
+                fields | {"publish": sent[0], "through": sent[-1], "timeout": remaining_s}
+            )
             try:
-                answer, rest = (await connection.finish(call, end_by)).answer
+                response, body = (await connection.finish(call, deadline)).answer
             except (LinkError, ReplyLost):
-                if link.is_open:
+                if session.is_open:
                     raise
-                # Their texts would speak of this call, and not of the message.
+                # The original error would describe this query rather than the message.
                 raise ReplyLost(
-                    "the node that took the message has ended, and no other one can tell"
+                    "the node that accepted the message has stopped, so its coverage is unknown"
                 )
-            counts.append(answer["count"])
-            missing += map(NodeId, json.loads(rest))
+            counts.append(response["count"])
+            missing += map(NodeId, json.loads(body))
         return Coverage(min(counts), tuple(dict.fromkeys(missing)))
 
-    return work
+    return operation
 
 
 def request(node_id: object, payload: object, handler: str, headers: _Headers) -> Work[bytes]:
@@ -149,11 +151,13 @@ def request_any_reply(
 ) -> Work[Reply]:
     """See `Client.request_any_reply`."""
     fields = _to_handler("request_any_reply", handler, among, headers)
-    return _work(fields, payload, lambda about, reply: Reply(NodeId(about["origin"]), None, reply))
+    return _work(
+        fields, payload, lambda header, reply: Reply(NodeId(header["origin"]), None, reply)
+    )
 
 
 class Replies:
-    """One `request_all`. The first `next` sends it."""
+    """The replies to one `request_all`. The first call to `next` sends the request."""
 
     def __init__(self, payload: object, handler: str, among: object, headers: _Headers) -> None:
         self._fields = _to_handler("request_all", handler, among, headers)
@@ -169,12 +173,12 @@ class Replies:
         if not (await connection.finish(self._call, self._end_by)).items:
             return None
         fields, payload = self._call.items.popleft()
-        about = fields["reply"]
-        error = None if about["error"] is None else read_error(about["error"])
-        return Reply(NodeId(about["origin"]), error, payload)
+        header = fields["reply"]
+        error = None if header["error"] is None else read_error(header["error"])
+        return Reply(NodeId(header["origin"]), error, payload)
 
     def cancel(self) -> None:
-        """Wait for no more replies."""
+        """Stop waiting for replies."""
         if self._call is not None:
             self._call.link.cancel(self._call)
 
@@ -184,30 +188,30 @@ def members(identity: str | None) -> "Work[list[Member]]":
     from plumtree_quic.api.members import Member
     from plumtree_quic.messages import MemberState
 
-    def read(_answer: object, found: bytes) -> list[Member]:
+    def parse(_response: object, body: bytes) -> list[Member]:
         return [
             Member(
-                node_id=NodeId(each["node_id"]),
-                state=MemberState[each["state"].upper()],
-                addresses=tuple(each["addresses"]),
-                epoch=each["epoch"],
-                incarnation=each["incarnation"],
-                zone=each["zone"],
-                meta=base64.b64decode(each["meta"]),
-                handlers=tuple(each["handlers"]),
-                policy_digest=each.get("policy_digest", ""),
+                node_id=NodeId(member["node_id"]),
+                state=MemberState[member["state"].upper()],
+                addresses=tuple(member["addresses"]),
+                epoch=member["epoch"],
+                incarnation=member["incarnation"],
+                zone=member["zone"],
+                meta=base64.b64decode(member["meta"]),
+                handlers=tuple(member["handlers"]),
+                policy_digest=member.get("policy_digest", ""),
             )
-            for each in json.loads(found)
+            for member in json.loads(body)
         ]
 
-    return _work({"op": "members", "identity": identity}, b"", read)
+    return _work({"op": "members", "identity": identity}, b"", parse)
 
 
 def health() -> "Work[Health]":
     """See `Client.health`."""
     from plumtree_quic.observe.health import Health, HealthStatus
 
-    def read(answer: dict[str, Any], reasons: bytes) -> Health:
-        return Health(HealthStatus(answer["status"]), tuple(json.loads(reasons)))
+    def parse(response: dict[str, Any], reasons: bytes) -> Health:
+        return Health(HealthStatus(response["status"]), tuple(json.loads(reasons)))
 
-    return _work({"op": "health"}, b"", read)
+    return _work({"op": "health"}, b"", parse)

@@ -1,4 +1,4 @@
-"""Makes the messages that a program gets from the frames of its node."""
+"""Builds `Message` objects from the frames that a client receives."""
 
 import time
 from collections.abc import Awaitable, Callable
@@ -15,25 +15,22 @@ class _Draft(Draft, Message):
 
 
 def read_message(
-    about: dict[str, Any], payload: bytes, acknowledge: Callable[[], Awaitable[None]] | None
+    fields: dict[str, Any], payload: bytes, acknowledge: Callable[[], Awaitable[None]] | None
 ) -> Message:
-    """Return a message.
-
-    about: its fields. acknowledge: what its `ack` calls, if it can be acknowledged.
-    """
-    made: Any = _Draft()
-    made.origin = NodeId(about["origin"])
-    made.epoch = about["epoch"]
-    made.seq = about["seq"]
-    made.topic = about["topic"]
-    made.payload = payload
-    made.hops = about["hops"]
-    made.received_at = time.monotonic()
-    made.redelivered = about.get("redelivered", False)
-    made.trace = about.get("trace")
-    headers = about.get("headers")
-    made._headers = wire.pack_headers(headers) if headers else b""
-    made._acknowledge = acknowledge
-    made.__class__ = Message
-    message: Message = made
+    """Build a message from a frame. `acknowledge` implements its `ack`, if it needs one."""
+    draft: Any = _Draft()
+    draft.origin = NodeId(fields["origin"])
+    draft.epoch = fields["epoch"]
+    draft.seq = fields["seq"]
+    draft.topic = fields["topic"]
+    draft.payload = payload
+    draft.hops = fields["hops"]
+    draft.received_at = time.monotonic()
+    draft.redelivered = fields.get("redelivered", False)
+    draft.trace = fields.get("trace")
+    headers = fields.get("headers")
+    draft._headers = wire.pack_headers(headers) if headers else b""
+    draft._acknowledge = acknowledge
+    draft.__class__ = Message
+    message: Message = draft
     return message

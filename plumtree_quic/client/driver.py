@@ -1,10 +1,10 @@
-"""Moves bytes between sockets and links. Subclasses add the waiting: on asyncio, or in threads.
+"""Socket I/O for client sessions. Subclasses implement waiting, with asyncio or with threads.
 
-The coroutines of a client await nothing but `Driver.wait`, and only one of them runs at a time. So
-the same code serves both clients.
+A client's coroutines await only `ClientDriver.wait`, and only one of them runs at a time, so the
+blocking and asyncio clients share the same code.
 """
 
-# Not `socket`, which gevent replaces with a class that belongs to one thread.
+# Not `socket`, which gevent replaces with a class that is bound to one thread.
 import _socket
 import os
 from abc import ABC, abstractmethod
@@ -15,7 +15,7 @@ from plumtree_quic.client.frames import RECV_BYTES
 from plumtree_quic.client.session import Link, Waiters
 from plumtree_quic.concurrency.fork import watch
 
-# A host may have restored the default action of SIGPIPE.
+# The host application may have restored the default SIGPIPE action.
 _SEND_FLAGS = getattr(_socket, "MSG_NOSIGNAL", 0)
 
 
@@ -23,7 +23,7 @@ class Driver(ABC):
     """Owns the non-blocking sockets of one client in one process.
 
     Attributes:
-        is_inherited: this is a copy in a forked child, which must not touch the sockets.
+        is_inherited: whether this is a forked child's copy, which must not use the sockets.
     """
 
     def __init__(self) -> None:
@@ -38,11 +38,11 @@ class Driver(ABC):
 
     @abstractmethod
     def now(self) -> float:
-        """Return the time for deadlines."""
+        """Return the current time on the clock used for deadlines."""
 
     @abstractmethod
-    def wait(self, waiters: Waiters, end_by: float) -> Awaitable[None]:
-        """Wait until `waiters` are woken, or until `end_by`. It may also return earlier."""
+    def wait(self, waiters: Waiters, deadline: float) -> Awaitable[None]:
+        """Wait until woken through `waiters`, or until `deadline`. May wake up spuriously."""
 
     @abstractmethod
     def execute(self, start: Callable[[], Coroutine[Any, Any, None]]) -> Awaitable[None]:
@@ -50,59 +50,59 @@ class Driver(ABC):
 
     @abstractmethod
     def call_soon(self, function: Callable[[], object]) -> None:
-        """Call a function of the client. This is safe in any thread, and in a finalizer."""
+        """Schedule `function` under the client's control. Safe from any thread or a finalizer."""
 
     @abstractmethod
     def log(self, write: Callable[[], object]) -> None:
-        """Call `write` at a point where a logging handler can use the client."""
+        """Call `write` at a point where a logging handler can safely use the client."""
 
     @abstractmethod
-    def flush_soon(self, link: Link) -> None:
-        """Send the output of `link` after the current step."""
+    def flush_soon(self, session: Link) -> None:
+        """Flush the session's output after the current step."""
 
-    def connect(self, link: Link) -> None:
-        """Open the socket of `link`. A Unix socket connects at once, or raises OSError."""
-        connection = _socket.socket(_socket.AF_UNIX)
+    def connect(self, session: Link) -> None:
+        """Open the session's socket. A Unix socket connects immediately or raises OSError."""
+        sock = _socket.socket(_socket.AF_UNIX)
         try:
-            connection.setblocking(False)
-            connection.connect(os.fspath(link.path))
+            sock.setblocking(False)
+            sock.connect(os.fspath(session.path))
         except BaseException:
-            connection.close()
+            sock.close()
             raise
-        self.sockets[link] = connection
-        self.flush_soon(link)
+        self.sockets[session] = sock
+        self.flush_soon(session)
 
-    def disconnect(self, link: Link) -> None:
-        """Close the socket of `link`."""
-        self.sockets.pop(link).close()
+    def disconnect(self, session: Link) -> None:
+        """Close the session's socket."""
+        self.sockets.pop(session).close()
 
-    def read(self, link: Link) -> bool:
-        """Pass available bytes to `link`. Return whether there were any."""
+    def read(self, session: Link) -> bool:
+        """Pass any available bytes to `session`, and return whether there were any."""
         try:
-            data = self.sockets[link].recv(RECV_BYTES) if link.is_open else b""
+            data = self.sockets[session].recv(RECV_BYTES) if session.is_open else b""
         except BlockingIOError:
             return False
         except ConnectionError:
             data = b""
         if data:
-            link.receive(data)
-        elif link.is_open:
-            link.close("the other side has closed the connection")
+            session.receive(data)
+        elif session.is_open:
+            session.close("connection closed by peer")
         return bool(data)
 
-    def flush(self, link: Link) -> None:
-        """Send as much output of `link` as the socket accepts."""
+    def flush(self, session: Link) -> None:
+        """Send as much of the session's output as the socket accepts."""
         try:
-            while link.outgoing:
-                link.note_sent(self.sockets[link].send(link.outgoing, _SEND_FLAGS))
+            while session.outgoing:
+                session.note_sent(self.sockets[session].send(session.outgoing, _SEND_FLAGS))
         except BlockingIOError:
             pass
         except OSError as error:
             if error.errno is None:
-                raise  # from a signal handler
-            while self.read(link):
-                pass  # the node's last answers
-            link.close(str(error.strerror))
+                raise  # raised by a signal handler
+            while self.read(session):
+                pass  # drain the node's final responses
+            session.close(str(error.strerror))
 
     def _all_sockets(self) -> list[_socket.socket]:
         return list(self.sockets.values())
@@ -110,11 +110,11 @@ class Driver(ABC):
     def disown(self) -> None:
         """Close a forked child's copies of the sockets. The parent's stay open."""
         self.is_inherited = True
-        for each in self._all_sockets():
+        for sock in self._all_sockets():
             try:  # not `suppress`: module globals are gone when the interpreter exits
-                each.close()
+                sock.close()
             except OSError:
-                pass  # the host may have closed all files
+                pass  # the host application may have closed all file descriptors
         self.sockets.clear()
 
     __del__ = disown

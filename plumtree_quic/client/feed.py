@@ -1,4 +1,4 @@
-"""The messages of one subscription that wait in a program until it reads them."""
+"""The client-side buffer of one subscription, with its overflow policy and flow control."""
 
 from collections import deque
 from collections.abc import Awaitable, Callable, Sequence
@@ -19,98 +19,96 @@ if TYPE_CHECKING:
     from plumtree_quic.api.subscribe import Wanted
 
 OnGap = Callable[[], Awaitable[object]] | Callable[[], object]
-"""Called where messages may be missing."""
+"""Called at each point where messages may have been missed."""
 
 WINDOW_BYTES = 1 << 20
-"""So much of a subscription that loses nothing may wait here. The node keeps the rest."""
+"""The flow-control window of a store-backed subscription. The node holds back the rest."""
 MESSAGE_BYTES = 100
-"""What a message counts beside its payload. docs/clients.md names it."""
+"""What each message counts against the window on top of its payload; see docs/clients.md."""
 
 
 class Feed:
-    """A queue between the connection and the program.
+    """The message queue between a connection and the application.
 
     Args:
-        wanted: the arguments of the subscription.
-        goes_on: whether the program is told of a gap, and so can go on after an overflow.
-        begins_with_gap: whether messages may be missing before the first one.
+        options: the subscription's options.
+        reports_gaps: whether the application has an `on_gap`, and so can survive an overflow.
+        starts_with_gap: whether messages may have been missed before the first one.
 
     Attributes:
-        dropped: how many messages had no room.
-        unsubscribe: lets the node end the subscription.
-        confirm: lets the node send so many bytes more.
-        log: calls a function that logs.
-        has_begun: whether a node has ever accepted the subscription.
+        dropped: the number of messages dropped because the buffer was full.
+        unsubscribe: cancels the subscription on the node.
+        grant_credit: allows the node to send this many more bytes.
+        log: runs a logging function at a safe point.
+        has_started: whether a node has ever accepted the subscription.
     """
 
-    def __init__(self, wanted: "Wanted", *, goes_on: bool, begins_with_gap: bool = False) -> None:
+    def __init__(self, options: "Wanted", *, goes_on: bool, begins_with_gap: bool = False) -> None:
         self.dropped = 0
         self.unsubscribe: Callable[[], None] = _do_nothing
         self.confirm: Callable[[int], None] = _do_nothing
         self.log: Callable[[Callable[[], object]], object] = lambda write: write()
         self.has_begun = False
         self.waiters: Waiters = set()
-        self._wanted = wanted
-        self._since_ms = wanted.since_ms
+        self._wanted = options
+        self._since_ms = options.since_ms
         self._goes_on = goes_on
-        # None stands for a gap.
+        # A None entry marks a gap.
         self._queue: deque[Message | None] = deque()
         self._bytes = 0
         self._unconfirmed = 0
         self._error: PlumtreeError | None = None
         self._is_closed = False
         self._is_interrupted = begins_with_gap
-        self._drops = DropLog(wanted.topic)
+        self._drops = DropLog(options.topic)
 
     def fields(self) -> dict[str, Any]:
-        """Return the fields of the call that makes the subscription."""
-        wanted = self._wanted
-        fields: dict[str, Any] = {"own": wanted.own, "topics": None}
-        if wanted.topic is not None:
-            topics = [wanted.topic] if isinstance(wanted.topic, str) else wanted.topic
-            fields["topics"] = [each for each in topics if not isinstance(each, Topic)]
-            fields["literal_topics"] = [each for each in topics if isinstance(each, Topic)]
-        if wanted.is_ordered:
+        """Return the fields of the `subscribe` call."""
+        options = self._wanted
+        fields: dict[str, Any] = {"own": options.own, "topics": None}
+        if options.topic is not None:
+            topics = [options.topic] if isinstance(options.topic, str) else options.topic
+            fields["topics"] = [topic for topic in topics if not isinstance(topic, Topic)]
+            fields["literal_topics"] = [topic for topic in topics if isinstance(topic, Topic)]
+        if options.is_ordered:
             fields["order"] = "fifo"
         elif self._goes_on:
             fields["gaps"] = True
-        if wanted.name:
-            fields |= {"ack": "manual", "name": wanted.name}
+        if options.name:
+            fields |= {"ack": "manual", "name": options.name}
         if self._since_ms is not None:
             fields["since"] = self._since_ms / 1000
-        if wanted.is_stored:
+        if options.is_stored:
             fields["window"] = WINDOW_BYTES
         return fields
 
     @property
     def wanted(self) -> "Wanted":
-        """The arguments for a subscription that follows this one, without a `since` that is used
-        up.
-        """
+        """The options for resubscribing, without `since` once it has been applied."""
         return attrs.evolve(self._wanted, since_ms=self._since_ms)
 
     @property
     def pending(self) -> int:
-        """How many messages wait for the program."""
+        """The number of queued messages and gaps."""
         return len(self._queue)
 
     @property
     def is_open(self) -> bool:
-        """Whether more messages may come."""
+        """Whether more messages may arrive."""
         return not self._is_closed
 
-    def take_frames(self, frames: deque[Frame], ack_of: Callable[[int], Any]) -> None:
-        """Remove `frames`, and add their messages and gaps. ack_of: makes the `ack` of a place."""
+    def take_frames(self, frames: deque[Frame], make_ack: Callable[[int], Any]) -> None:
+        """Drain `frames` into the queue. `make_ack` builds a message's `ack` from its cursor."""
         messages = []
         while frames:
             fields, payload = frames.popleft()
-            about = fields.get("message")
-            ack = ack_of(about["place"]) if about and "place" in about else None
-            messages.append(read_message(about, payload, ack) if about else None)
+            header = fields.get("message")
+            ack = make_ack(header["place"]) if header and "place" in header else None
+            messages.append(read_message(header, payload, ack) if header else None)
         self.take(messages)
 
     def take(self, messages: "Sequence[Message | None]") -> None:
-        """Add messages, and None for a gap."""
+        """Queue messages; None marks a gap."""
         if self._is_closed:
             return
         self.resume()
@@ -127,21 +125,21 @@ class Feed:
         wake(self.waiters)
 
     def _has_room(self, size: int) -> bool:
-        wanted = self._wanted
+        options = self._wanted
         return (
             not self._queue
-            or wanted.is_stored
-            or (len(self._queue) < wanted.buffer and self._bytes + size <= wanted.buffer_bytes)
+            or options.is_stored
+            or (len(self._queue) < options.buffer and self._bytes + size <= options.buffer_bytes)
         )
 
     def _overflow(self, message: "Message") -> bool:
-        """Do what `when_full` says. Return whether the subscription goes on."""
-        how, size = self._wanted.when_full, len(message.payload)
-        if how == "drop_newest":
+        """Apply the `when_full` policy, and return whether the subscription is still open."""
+        policy, size = self._wanted.when_full, len(message.payload)
+        if policy == "drop_newest":
             self.dropped += 1
             self._add_gap()
             self._tell_dropped()
-        elif how == "drop_oldest":
+        elif policy == "drop_oldest":
             while not self._has_room(size):
                 self._drop_first()
             if self._goes_on and (not self._queue or self._queue[0] is not None):
@@ -150,8 +148,8 @@ class Feed:
             self._bytes += size
             self._tell_dropped()
         elif self._goes_on:
-            # All of them are old news to a program that reads its data anew at the gap.
-            self.dropped += 1 + sum(each is not None for each in self._queue)
+            # The application reloads its state in `on_gap`, so the queued messages are obsolete.
+            self.dropped += 1 + sum(item is not None for item in self._queue)
             self._queue.clear()
             self._bytes = 0
             self._add_gap()
@@ -159,9 +157,9 @@ class Feed:
             self.dropped += 1
             self.end(
                 LocalProtocolError(
-                    f"this subscription fell more than {self._wanted.buffer} messages, or "
-                    f"{self._wanted.buffer_bytes} bytes, behind and was ended; read faster, "
-                    "subscribe with a larger buffer= or buffer_bytes=, or pass on_gap= to go on"
+                    f"this subscription was closed because it fell more than {self._wanted.buffer} "
+                    f"messages or {self._wanted.buffer_bytes} bytes behind; read faster, subscribe "
+                    "with a larger buffer= or buffer_bytes=, or pass on_gap= to continue"
                 )
             )
         return self.is_open
@@ -177,21 +175,22 @@ class Feed:
 
     def discard(self, is_stale: "Callable[[Message], bool]") -> None:
         """Remove queued messages that the node will redeliver."""
-        self._queue = deque(each for each in self._queue if each is None or not is_stale(each))
-        self._bytes = sum(len(each.payload) for each in self._queue if each is not None)
+        self._queue = deque(item for item in self._queue if item is None or not is_stale(item))
+        self._bytes = sum(len(item.payload) for item in self._queue if item is not None)
 
     def interrupt(self) -> None:
-        """Note that the connection has ended."""
+        """Record that the session was lost."""
         self.unsubscribe = self.confirm = _do_nothing
         self._unconfirmed = 0
         self._is_interrupted = True
 
     def resume(self) -> None:
-        """Note that the node has the subscription, and that messages may be missing before this.
+        """Record that the node accepted the subscription, and queue a gap if it was interrupted.
 
-        Not earlier: what the program reads anew at a gap must not be older than the subscription.
+        The gap must not be reported earlier, or the state that `on_gap` reloads could predate the
+        subscription.
         """
-        # What `since` asked for has been read, or is lost.
+        # The history requested with `since` has been either read or lost.
         self._since_ms, self.has_begun = None, True
         if self._is_interrupted:
             self._is_interrupted = False
@@ -203,20 +202,20 @@ class Feed:
             self._queue.append(None)
 
     def end(self, error: PlumtreeError | None = None) -> None:
-        """Take no more messages. The program can still read those that are here."""
+        """Stop accepting messages. Those already queued can still be read."""
         if not self._is_closed:
             self._is_closed, self._error = True, error
             self.unsubscribe()
             wake(self.waiters)
 
     def is_over(self) -> bool:
-        """Whether nothing more will come. Raises the error that ended the subscription."""
+        """Return whether the feed is closed, or raise the error that closed it."""
         if self._error is not None:
             raise self._error.with_traceback(None)
         return self._is_closed
 
     def pop(self) -> "Message | None":
-        """Remove the next message, or None for a gap."""
+        """Remove and return the next message, or None for a gap."""
         message = self._queue.popleft()
         if message is None:
             return None
@@ -231,4 +230,4 @@ class Feed:
 
 
 def _do_nothing(_: int = 0) -> None:
-    """There is no connection."""
+    """Placeholder callback for when there is no session."""

@@ -1,8 +1,6 @@
-"""The frames between a node and the programs on its host; docs/clients.md describes them.
+"""Framing for the Unix socket between a node and its local clients (docs/clients.md).
 
-A frame is the number of its bytes (4 bytes, big-endian), one line of JSON, and any bytes after it.
-
-Divides the messages of `broadcast_many` among calls.
+A frame is a 4-byte big-endian length, a header of one line of JSON, and an optional binary body.
 """
 
 import contextlib
@@ -26,27 +24,27 @@ from plumtree_quic.system import SOCKET_PATH_BYTES_MAX
 VERSION = 1
 SOCKET_NAME = "node.sock"
 LINE_BYTES_MAX = 65_536
-"""Bytes of a line that a node reads: enough for the ids of a thousand members."""
+"""The longest header that a node accepts: enough for the IDs of a thousand members."""
 READ_BYTES = 256 << 10
-"""So much is read at once."""
+"""The size of one read from an asyncio stream."""
 RECV_BYTES = 64 << 10
-"""The size of one `recv`. A larger buffer comes from mmap, which costs more than a small call."""
+"""The size of one `recv`. A larger buffer is allocated with mmap, which dominates a small call."""
 WAITING_BYTES_MAX = 64 << 10
-"""A frame waits while more bytes than this wait in the writer."""
+"""The write buffer's high-water mark: above it, further frames wait."""
 LARGE_BYTES = 1 << 20
-"""Longer frames count against a budget that the programs of a node share."""
+"""Longer frames count against a memory budget shared by all of a node's clients."""
 _SIZE_BYTES = 4
 
-# `json.dumps` makes an encoder for each call, and `json.loads` guesses the encoding.
+# `json.dumps` creates an encoder on every call, and `json.loads` detects the encoding.
 _to_json = json.JSONEncoder(separators=(",", ":")).encode
 _from_json = json.JSONDecoder().decode
 
 Frame = tuple[dict[str, Any], bytes]
-"""The JSON object of a frame, and the bytes after it."""
+"""A frame's JSON header and binary body."""
 
 
 def socket_of(state_dir: str | os.PathLike[str]) -> Path:
-    """Return the path of the socket in `state_dir`. Raises ConfigError if it is too long."""
+    """Return the socket path in `state_dir`. Raises ConfigError if it is too long."""
     path = Path(state_dir) / SOCKET_NAME
     if not _fits(path):
         raise ConfigError(
@@ -57,41 +55,38 @@ def socket_of(state_dir: str | os.PathLike[str]) -> Path:
 
 
 def sockets_in(state_dir: str | os.PathLike[str]) -> list[Path]:
-    """Return the sockets of all nodes that share `state_dir`. Some of the nodes may have ended."""
+    """Return the sockets of all nodes that share `state_dir`, including stale ones."""
     shared: list[Path] = []
-    with contextlib.suppress(OSError):  # the directory may vanish meanwhile
-        shared += [each for each in Path(state_dir).glob(f"*/{SOCKET_NAME}") if _fits(each)]
-    own = socket_of(state_dir)
-    return [own, *shared] if os.path.exists(own) or not shared else shared
+    with contextlib.suppress(OSError):  # the directory may be removed concurrently
+        shared += [path for path in Path(state_dir).glob(f"*/{SOCKET_NAME}") if _fits(path)]
+    default = socket_of(state_dir)
+    return [default, *shared] if os.path.exists(default) or not shared else shared
 
 
 def _fits(path: Path) -> bool:
     return len(os.fsencode(path)) <= SOCKET_PATH_BYTES_MAX
 
 
-def pack(fields: Mapping[str, Any], rest: bytes = b"") -> bytes:
-    """Return a frame."""
-    line = _to_json(fields).encode()
-    return b"%b%b\n%b" % ((len(line) + 1 + len(rest)).to_bytes(4, "big"), line, rest)
+def pack(fields: Mapping[str, Any], body: bytes = b"") -> bytes:
+    """Encode a frame."""
+    header = _to_json(fields).encode()
+    return b"%b%b\n%b" % ((len(header) + 1 + len(body)).to_bytes(4, "big"), header, body)
 
 
 class FrameParser:
-    """Splits a stream of bytes into frames.
-
-    Args:
-        rest_bytes_max, line_bytes_max: how long the two parts of a frame may be.
+    """Splits a byte stream into frames.
 
     Attributes:
-        last_size: the size of the latest frame.
+        last_size: the size of the most recent frame.
     """
 
     last_size = 0
 
-    def __init__(self, rest_bytes_max: int, line_bytes_max: int = LINE_BYTES_MAX) -> None:
-        self.rest_bytes_max = rest_bytes_max
-        self._line_bytes_max = line_bytes_max
+    def __init__(self, body_bytes_max: int, header_bytes_max: int = LINE_BYTES_MAX) -> None:
+        self.rest_bytes_max = body_bytes_max
+        self._line_bytes_max = header_bytes_max
         self._buffer = bytearray()
-        # Where the next frame begins.
+        # Where the next frame starts in the buffer.
         self._at = 0
 
     def feed(self, data: bytes) -> None:
@@ -107,71 +102,71 @@ class FrameParser:
         return size
 
     def next_here(self) -> Frame | None:
-        """Return the next frame if all of it is here. Raises ValueError for a malformed one."""
-        buffer, at = self._buffer, self._at + _SIZE_BYTES
-        if len(buffer) < at:
+        """Return the next frame, or None if it is incomplete. Raises ValueError if malformed."""
+        buffer, start = self._buffer, self._at + _SIZE_BYTES
+        if len(buffer) < start:
             return None
         size = self._size_here()
-        if len(buffer) < at + size:
+        if len(buffer) < start + size:
             return None
-        end = buffer.find(b"\n", at, at + min(size, self._line_bytes_max))
+        end = buffer.find(b"\n", start, start + min(size, self._line_bytes_max))
         if end < 0:
-            raise ValueError("a frame begins with one line of JSON")
-        if at + size - end - 1 > self.rest_bytes_max:
-            raise ValueError("the bytes after the line of a frame are too many")
-        self._at, self.last_size = at + size, size
+            raise ValueError("a frame must start with one line of JSON")
+        if start + size - end - 1 > self.rest_bytes_max:
+            raise ValueError("the frame's body is too long")
+        self._at, self.last_size = start + size, size
         try:
-            fields = _from_json(buffer[at:end].decode())
+            fields = _from_json(buffer[start:end].decode())
         except RecursionError:
-            raise ValueError("the JSON of a frame is nested too deeply")
+            raise ValueError("the frame's JSON header is nested too deeply")
         if not isinstance(fields, dict):
-            raise ValueError("the JSON of a frame is an object")
-        rest = bytes(memoryview(buffer)[end + 1 : self._at])
+            raise ValueError("the frame's JSON header must be an object")
+        body = bytes(memoryview(buffer)[end + 1 : self._at])
         if self._at == len(buffer):
-            # A large frame would stay in memory until the next one comes.
+            # Free a large frame now rather than when the next one arrives.
             buffer.clear()
             self._at = 0
-        return fields, rest
+        return fields, body
 
 
 class FrameReader(FrameParser):
-    """Reads frames from a stream, and takes from the system all that is there at once."""
+    """Reads frames from an asyncio stream, in large reads to save system calls."""
 
     def __init__(
         self,
         reader: "asyncio.StreamReader",
-        rest_bytes_max: int,
-        line_bytes_max: int = LINE_BYTES_MAX,
+        body_bytes_max: int,
+        header_bytes_max: int = LINE_BYTES_MAX,
     ) -> None:
-        super().__init__(rest_bytes_max, line_bytes_max)
+        super().__init__(body_bytes_max, header_bytes_max)
         self._reader = reader
 
     async def next(self) -> Frame:
         """Return the next frame.
 
         Raises:
-            EOFError: the other side has closed the connection.
-            ValueError: this is no frame, or its line or the rest are too long.
+            EOFError: the peer closed the connection.
+            ValueError: the frame is malformed, or its header or body is too long.
         """
         while (frame := self.next_here()) is None:
             await self._read()
         return frame
 
     async def next_size(self) -> int:
-        """Return the size of the next frame. Raises as `next`, but does not wait for the frame."""
+        """Return the next frame's size without waiting for all of it. Raises like `next`."""
         while len(self._buffer) < self._at + _SIZE_BYTES:
             await self._read()
         return self._size_here()
 
     async def _read(self) -> None:
-        read = await self._reader.read(READ_BYTES)
-        if not read:
-            raise EOFError("the other side has closed the connection")
-        self.feed(read)
+        data = await self._reader.read(READ_BYTES)
+        if not data:
+            raise EOFError("connection closed by peer")
+        self.feed(data)
 
 
 class FrameWriter:
-    """Writes frames, and gives the system those of one turn of the event loop at once."""
+    """Writes frames, coalescing those of one event loop iteration into a single write."""
 
     def __init__(self, writer: "asyncio.StreamWriter") -> None:
         import asyncio
@@ -184,53 +179,53 @@ class FrameWriter:
 
     @property
     def is_closed(self) -> bool:
-        """Whether the connection has ended."""
+        """Whether the connection is closed or closing."""
         return self._transport.is_closing()
 
     @property
     def has_room(self) -> bool:
-        """Whether the other side has read most of it. Raises ConnectionError if it has gone."""
+        """Whether the buffer is within its high-water mark. Raises ConnectionError if closed."""
         if self._transport.is_closing():
             raise ConnectionResetError
         return self._bytes + self._transport.get_write_buffer_size() <= WAITING_BYTES_MAX
 
     async def room(self) -> None:
-        """Wait until there is room. Raises as `has_room`."""
+        """Wait until `is_writable`. Raises ConnectionError if the connection is closed."""
         while not self.has_room:
             self.flush()
             await self._writer.drain()
 
     async def send(self, frame: bytes) -> None:
-        """Write a frame as soon as there is room. Raises as `has_room`."""
+        """Wait until `is_writable`, then write a frame."""
         if not self.has_room:
             await self.room()
         self.write(frame)
 
     def write(self, frame: bytes) -> None:
-        """Write a frame now."""
+        """Buffer a frame, ignoring backpressure."""
         if not self._frames:
             self._loop.call_soon(self.flush)
         self._frames.append(frame)
         self._bytes += len(frame)
 
     def flush(self) -> None:
-        """Give the system the frames now, instead of at the next turn of the event loop."""
+        """Write the buffered frames now instead of on the next event loop iteration."""
         frames, self._frames, self._bytes = self._frames, [], 0
         if frames and not self._transport.is_closing():
             self._writer.write(frames[0] if len(frames) == 1 else b"".join(frames))
 
     def close(self) -> None:
-        """Write what is left, and close the connection."""
+        """Flush, then close the connection."""
         self.flush()
         self._writer.close()
 
     def abort(self) -> None:
-        """Close the connection at once."""
+        """Close the connection immediately, discarding buffered frames."""
         self._transport.abort()
 
 
 def pack_error(error: Exception) -> list[Any]:
-    """Return an error as the name of its class, and the arguments for another one like it."""
+    """Serialize an error as its class name followed by its constructor arguments."""
     if hasattr(errors, type(error).__name__):
         return [type(error).__name__, *error.__reduce__()[1]]
     names = [kind.__name__ for kind in type(error).__mro__ if hasattr(errors, kind.__name__)]
@@ -238,36 +233,38 @@ def pack_error(error: Exception) -> list[Any]:
 
 
 def read_error(packed: list[Any]) -> PlumtreeError:
-    """Return the error that `pack_error` has packed."""
+    """Rebuild an error serialized by `pack_error`."""
     name, *arguments = packed
     kind = getattr(errors, str(name), None)
     if isinstance(kind, type) and issubclass(kind, PlumtreeError):
         try:
             # JSON has no tuples.
-            return kind(*(tuple(each) if isinstance(each, list) else each for each in arguments))
-        except TypeError:  # a later version gives it other arguments
+            return kind(
+                *(tuple(value) if isinstance(value, list) else value for value in arguments)
+            )
+        except TypeError:  # a newer version may use different arguments
             pass
     return PlumtreeError(" ".join(map(str, arguments)))
 
 
 CALL_BYTES = 64 << 10
-"""The payloads of one call. The node sends so much in one bundle: more would only cost memory."""
+"""The payload limit of one publish call. It fills one bundle, so more would only cost memory."""
 _COUNT = 1_024
 
 
 def parts_of(payloads: Sequence[bytes]) -> Iterator[Sequence[bytes]]:
-    """Return the payloads of one call after the other."""
+    """Split the payloads of `broadcast_many` into batches, one per call."""
     first = size = 0
-    for at, payload in enumerate(payloads):
+    for index, payload in enumerate(payloads):
         size += len(payload)
-        if at > first and (size > CALL_BYTES or at - first == _COUNT):
-            yield payloads[first:at]
-            first, size = at, len(payload)
+        if index > first and (size > CALL_BYTES or index - first == _COUNT):
+            yield payloads[first:index]
+            first, size = index, len(payload)
     yield payloads[first:]
 
 
 def after_some(error: PlumtreeError, sent: int, count: int) -> PlumtreeError:
-    """Return the error of a later call, which says that others were sent before."""
-    text = f"{sent} of {count} messages were sent before this: {error}"
-    # A LinkError would say that nothing was sent.
+    """Wrap the error from a later batch to say how many messages had already been sent."""
+    text = f"{sent} of {count} messages were sent before this error: {error}"
+    # A LinkError would imply that nothing was sent.
     return ReplyLost(text) if isinstance(error, LinkError) else type(error)(text)

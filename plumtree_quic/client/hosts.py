@@ -1,9 +1,9 @@
-"""Adapts the threads of blocking clients to their host process: forks, exit, gevent and uWSGI."""
+"""Manages the blocking client's background threads across fork and exit, gevent and uWSGI."""
 
 import _thread
 import atexit
 
-# Fork hooks run in reverse order. Ours must run before this one locks all thread pools.
+# Fork hooks run in reverse order. Ours must run before this module's hook locks all thread pools.
 import concurrent.futures.thread  # noqa: F401
 import contextlib
 import logging
@@ -22,20 +22,20 @@ from plumtree_quic.errors import ConfigError
 logger = logging.getLogger("plumtree_quic")
 
 WORK_S = 5.0
-"""How long a running subscriber may delay a fork, `close`, or the exit of the process."""
+"""How long a running subscriber may delay a fork, `close`, or process exit."""
 RETRY_S = 1.0
-"""The pause before a failed subscription or thread is retried."""
+"""The delay before retrying a failed subscription or thread."""
 
 in_children: set[Callable[[], object]] = set()
-"""The functions that start a client's subscribers in a forked child."""
+"""Callbacks that start each client's subscribers in a forked child."""
 unstarted: set["Worker"] = set()
-"""Workers whose thread could not start. Each call of a client retries them."""
+"""Workers whose thread failed to start. Every client call retries them."""
 
 current_worker: ContextVar["Worker | None"] = ContextVar("current_worker", default=None)
-"""The worker on whose behalf the current code runs."""
+"""The worker that the current code is running in."""
 
 _workers: set["Worker"] = set()
-# The workers and other threads that are forking or exiting. No worker runs while there is one.
+# The workers and other threads that are forking or exiting. Workers run only while this is empty.
 _pausing: set[object] = set()
 _process = os.getpid()
 _is_uwsgi_worker = False
@@ -43,20 +43,20 @@ _is_uwsgi_worker = False
 
 class _Thread(threading.Thread):
     def _delete(self) -> None:
-        # If gevent has patched the process since the start, this thread has another ident now.
+        # The thread's ident changes if gevent patched the process after the thread started.
         with contextlib.suppress(KeyError):
             super()._delete()  # type: ignore[misc]
 
 
 class Worker:
-    """Repeats `step` in a daemon thread, until `stop`.
+    """Calls `step` repeatedly in a daemon thread until `stop`.
 
-    The thread ends before a fork, and a new one starts after it. So the child inherits no lock that
-    a subscriber was holding, and Python does not warn about forking with threads.
+    The thread exits before a fork and is restarted afterward, so the child inherits no lock held by
+    a subscriber, and Python does not warn about forking a multithreaded process.
 
     Args:
-        step: gets this worker, and must return soon after it `is_interrupted`.
-        wake: makes a waiting `step` check that.
+        step: receives this worker, and must return promptly once `is_interrupted` is true.
+        wake: wakes a blocked `step` so that it checks `is_interrupted`.
     """
 
     def __init__(
@@ -66,16 +66,16 @@ class Worker:
         self._step = step
         self._wake = wake
         self._thread: threading.Thread | None = None
-        # Holds an item while no thread runs. A fork or a signal could strand a lock.
+        # Holds a token while no thread is running. A fork or signal could leave a real lock held.
         self._idle = [True]
         _workers.add(self)
 
     def is_interrupted(self) -> bool:
-        """Whether the thread has to end."""
+        """Return whether the thread must exit."""
         return bool(_pausing) or self not in _workers
 
     def start(self) -> None:
-        """Start the thread unless it runs. Raises RuntimeError at the system's thread limit."""
+        """Start the thread if it is not running. Raises RuntimeError at the thread limit."""
         if self.is_interrupted() or is_uwsgi_loading():
             return
         try:
@@ -90,19 +90,19 @@ class Worker:
             raise
 
     def start_or_retry(self) -> None:
-        """Start the thread, or log why not and add this worker to `unstarted`."""
+        """Start the thread. On failure, log the error and add this worker to `unstarted`."""
         try:
             self.start()
         except RuntimeError as error:
             if self not in unstarted:
                 unstarted.add(self)
-                text = "cannot start the thread of %s: %s; retrying at each call of the client"
+                text = "cannot start the thread of %s: %s; retrying on the next client call"
                 logger.error(text, self.name, error, extra={"event": "client.error"})
         else:
             unstarted.discard(self)
 
     def stop(self) -> None:
-        """End the thread after its current step."""
+        """Stop the thread after its current step."""
         _workers.discard(self)
         self._wake()
 
@@ -123,27 +123,27 @@ class Worker:
 
 
 def retry_unstarted() -> None:
-    """Try again to start the threads of `unstarted`."""
-    for each in tuple(unstarted):
-        each.start_or_retry()
+    """Retry starting the workers in `unstarted`."""
+    for worker in tuple(unstarted):
+        worker.start_or_retry()
 
 
 def join(workers: Collection[Worker]) -> None:
-    """Give interrupted workers WORK_S to end. Skip those that are waiting here themselves."""
-    end_by = time.monotonic() + WORK_S
-    for each in workers:
-        each._wake()
-    for each in workers:
+    """Wait up to JOIN_TIMEOUT_S for interrupted workers, except those that are waiting here too."""
+    deadline = time.monotonic() + WORK_S
+    for worker in workers:
+        worker._wake()
+    for worker in workers:
         # `Thread.join` cannot wait for a native thread once gevent has patched the process.
-        while not each._idle and each is not current_worker.get() and each not in _pausing:
-            if time.monotonic() >= end_by:
+        while not worker._idle and worker is not current_worker.get() and worker not in _pausing:
+            if time.monotonic() >= deadline:
                 text = "%s did not finish in time; continuing without it"
-                logger.warning(text, each.name, extra={"event": "subscriber.unfinished"})
+                logger.warning(text, worker.name, extra={"event": "subscriber.unfinished"})
                 break
             time.sleep(0.001)
-        if each._idle and each._thread is not None and not has_greenlets():
-            with contextlib.suppress(RuntimeError):  # it could not start
-                each._thread.join(max(0.0, end_by - time.monotonic()))
+        if worker._idle and worker._thread is not None and not has_greenlets():
+            with contextlib.suppress(RuntimeError):  # the thread never started
+                worker._thread.join(max(0.0, deadline - time.monotonic()))
 
 
 def has_greenlets() -> bool:
@@ -161,7 +161,7 @@ def _pause() -> None:
 
 def _after_fork(function: Callable[[], object]) -> None:
     if has_greenlets():
-        # Starting a thread switches greenlets, which must wait until gevent has finished its fork.
+        # Starting a thread switches greenlets, which is unsafe until gevent's fork has completed.
         _thread.start_new_thread(function, ())
     else:
         function()
@@ -169,8 +169,8 @@ def _after_fork(function: Callable[[], object]) -> None:
 
 def _resume() -> None:
     _pausing.discard(current_worker.get() or _thread.get_ident())
-    for each in tuple(_workers):
-        _after_fork(each.start_or_retry)
+    for worker in tuple(_workers):
+        _after_fork(worker.start_or_retry)
 
 
 def check_process() -> None:
@@ -185,8 +185,8 @@ def check_process() -> None:
 
 
 def _start_subscribers() -> None:
-    for each in tuple(in_children):
-        _after_fork(each)
+    for callback in tuple(in_children):
+        _after_fork(callback)
 
 
 def is_gunicorn_preloading() -> bool:
@@ -207,7 +207,7 @@ def _uwsgi() -> Any:
 
 
 def is_uwsgi_loading() -> bool:
-    """Whether uWSGI has yet to fork its workers. They would hang if a thread ran at that time."""
+    """Whether uWSGI has yet to fork its workers, which would hang if a thread were running."""
     uwsgi = _uwsgi()
     if uwsgi is None or _is_uwsgi_worker:
         return False
@@ -215,7 +215,7 @@ def is_uwsgi_loading() -> bool:
 
 
 def check_threads() -> None:
-    """Raise ConfigError if the host would never run a subscriber's thread."""
+    """Raise ConfigError if the server would never run a subscriber's thread."""
     uwsgi = _uwsgi()
     if uwsgi is not None and not getattr(uwsgi, "has_threads", False) and not has_greenlets():
         raise ConfigError(

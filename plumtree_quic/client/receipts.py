@@ -1,4 +1,4 @@
-"""What a client's broadcast returns: the message's id, and a way to wait until members have it."""
+"""Client broadcast receipts: the message ID, and a way to wait for delivery confirmations."""
 
 from typing import TYPE_CHECKING
 
@@ -17,9 +17,10 @@ if TYPE_CHECKING:
 
 @attrs.frozen
 class ClientReceipt:
-    """A node has accepted a broadcast of this program.
+    """Confirms that the node accepted a broadcast from an `AsyncClient`.
 
-    id: the id of the message; for `broadcast_many` that of the first one.
+    Attributes:
+        id: the message's ID; for `broadcast_many`, the first message's.
     """
 
     id: MessageId
@@ -31,36 +32,37 @@ class ClientReceipt:
         enough: int | float = 1.0,
         timeout: float = 10.0,  # noqa: ASYNC109
     ) -> "Coverage":
-        """Wait until enough members have the message, as `Receipt.covered` does.
+        """Wait until enough members confirm the message. See `Receipt.covered`.
 
         Raises:
-            NotCovered: fewer members had it after `timeout` seconds; `missing` names the others.
-            ReplyLost: the connection that sent the message has ended, and no other one can tell.
-            LocalProtocolError: this client has made 1,024 later calls that broadcast.
-                A large `broadcast_many` makes several.
+            NotCovered: too few members confirmed within `timeout` seconds; see its `missing`.
+            ReplyLost: the connection that sent the message was lost, so its coverage is unknown.
+            LocalProtocolError: the client has since made 1,024 more publish calls. A large
+                `broadcast_many` counts as several.
         """
         return await calls.covered(self._numbers, enough)(self._connection, seconds(timeout))
 
 
 class BlockingClientReceipt:
-    """A node has accepted a broadcast of this program.
+    """Confirms that the node accepted a broadcast from a `Client`.
 
-    id: the id of the message; for `broadcast_many` that of the first one.
+    Attributes:
+        id: the message's ID; for `broadcast_many`, the first message's.
     """
 
     def __init__(self, client: object, sent: calls.Sent) -> None:
         self.id, self._connection, self._numbers = sent
-        self._client = client  # a client that is garbage collected disconnects
+        self._client = client  # keeps the client from being garbage collected and disconnecting
 
     def covered(self, enough: int | float = 1.0, timeout: float = 10.0) -> "Coverage":
-        """Wait until enough members have the message, as `Receipt.covered` does.
+        """Wait until enough members confirm the message. See `Receipt.covered`.
 
         Raises:
-            NotCovered: fewer members had it after `timeout` seconds; `missing` names the others.
-            ReplyLost: the connection that sent the message has ended, and no other one can tell.
-            LocalProtocolError: this client has made 1,024 later calls that broadcast.
-                A large `broadcast_many` makes several.
+            NotCovered: too few members confirmed within `timeout` seconds; see its `missing`.
+            ReplyLost: the connection that sent the message was lost, so its coverage is unknown.
+            LocalProtocolError: the client has since made 1,024 more publish calls. A large
+                `broadcast_many` counts as several.
         """
-        work, driver = calls.covered(self._numbers, enough), self._connection.driver
+        operation, driver = calls.covered(self._numbers, enough), self._connection.driver
         assert isinstance(driver, ThreadDriver)
-        return driver.run(work(self._connection, seconds(timeout)))
+        return driver.run(operation(self._connection, seconds(timeout)))

@@ -1,4 +1,4 @@
-"""The client's side of the socket protocol, for one connection. It is sans-I/O."""
+"""The client side of the Unix socket protocol for one session with a node, without I/O."""
 
 from collections import defaultdict, deque
 from collections.abc import Callable
@@ -17,21 +17,21 @@ from plumtree_quic.client.frames import (
 )
 from plumtree_quic.errors import ConfigError, LinkError, MessageTooLarge, PlumtreeError, ReplyLost
 
-# No frame of a node is longer. Lists of members may be longer than any message.
+# The largest body that a node sends. A member list can be larger than any message.
 _REST_BYTES_MAX = 256 << 20
-# The limits of nodes before 0.3.0, which do not announce them.
+# The limits of nodes older than 0.3.0, which do not announce them.
 _CALLS_MAX, _CALL_BYTES_MAX = 64, 4 << 20
-# At its limits a node stops reading, even `ack` and `cancel`. So each kind of call that can take
-# long gets a share of these limits, and further calls of that kind wait here.
+# At its limits a node stops reading everything, including `ack` and `cancel`. Each kind of
+# long-running call therefore gets only a share of the limits, and excess calls queue here.
 _SHARES = {"request": 0.75, "publish": 0.2}
 _KINDS = {"publish": "publish", "covered": "request"} | dict.fromkeys(
     ("request", "request_any", "request_any_reply", "request_all"), "request"
 )
-# The node limits large calls separately: so many of each kind, of so many bytes together.
+# The node limits large calls separately: (calls, total bytes) of each kind.
 _LARGE_MAX = 12, 24 << 20
 
 Waiters = set[Callable[[], object]]
-"""The functions that wake the tasks or threads that wait for something."""
+"""Callbacks that wake blocked tasks or threads."""
 
 
 def wake(waiters: Waiters) -> None:
@@ -41,27 +41,27 @@ def wake(waiters: Waiters) -> None:
 
 
 class Later(LinkError):
-    """Nothing was sent, or the node is leaving: retry the call on a new connection."""
+    """The call never started and can be retried on a new session: unsent, or the node is leaving."""
 
 
 class Call:
     """One call to the node.
 
     Attributes:
-        answer, error: the outcome, once `is_done`.
-        items: the frames with messages, gaps or replies that have not been handled.
-        on_change: called when the call is done, and when there are new `items`.
+        response, error: the outcome, once `is_done`.
+        items: unprocessed message, gap and reply frames.
+        on_change: called when the call completes, and when new `items` arrive.
     """
 
     answer: Frame
     error: PlumtreeError | None = None
     is_done = False
     on_change: Callable[["Call"], None] | None = None
-    # Where its frame ends in the stream to the node; 0 while the call waits for a slot.
+    # Where this call's frame ends in the output stream; 0 while the call is waiting for a slot.
     sent_through = 0
 
-    def __init__(self, link: "Link", number: int, fields: dict[str, Any], frame: bytes) -> None:
-        self.link = link
+    def __init__(self, session: "Link", number: int, fields: dict[str, Any], frame: bytes) -> None:
+        self.link = session
         self.number = number
         self.op: str = fields["op"]
         self.group = _KINDS.get(self.op, ""), len(frame) > LARGE_BYTES, str(fields.get("handler"))
@@ -71,14 +71,14 @@ class Call:
         self.waiters: Waiters = set()
 
     def notify(self) -> None:
-        """Report a change."""
+        """Call `on_change` and wake the waiters."""
         if self.on_change is not None:
             self.on_change(self)
         wake(self.waiters)
 
 
 class _Group:
-    """Calls of one kind, size class and handler: how many are at the node, and those that wait."""
+    """In-flight totals and queued calls for one combination of kind, size class and handler."""
 
     def __init__(self) -> None:
         self.calls = self.bytes = 0
@@ -86,16 +86,16 @@ class _Group:
 
 
 class Link:
-    """Turns calls into `outgoing` bytes, and received bytes into the outcomes of calls.
+    """Encodes calls into `outgoing` bytes, and decodes received bytes into their outcomes.
 
     Args:
         path: the node's socket.
-        on_output: called when `outgoing` is no longer empty.
-        on_change: called when the node has sent its hello, and when the link has closed.
+        on_output: called when `outgoing` becomes non-empty.
+        on_change: called when the node's hello arrives, and when the session closes.
 
     Attributes:
         is_leaving: the node rejects new calls, but still serves subscriptions and acks.
-        reason: why the link has closed.
+        reason: why the session closed.
     """
 
     def __init__(
@@ -114,10 +114,10 @@ class Link:
         self._groups: defaultdict[tuple[str, bool, str], _Group] = defaultdict(_Group)
 
     def check_size(self, size: int) -> None:
-        """Raise MessageTooLarge for a payload that the node does not accept."""
+        """Raise MessageTooLarge if the node would reject a payload of this size."""
         if size > self._payload_bytes_max:
             raise MessageTooLarge(
-                f"payload of {size} bytes is above max_message_size of the node "
+                f"payload of {size} bytes exceeds the node's max_message_size "
                 f"({self._payload_bytes_max}): split it or raise the limit"
             )
 
@@ -129,7 +129,7 @@ class Link:
         try:
             frame = pack({"number": self._number, **fields}, payload)
         except TypeError as error:
-            raise ConfigError(f"an argument has a wrong type: {error}")
+            raise ConfigError(f"an argument has the wrong type: {error}")
         if len(frame) - len(payload) > LINE_BYTES_MAX:
             raise ConfigError(
                 f"the topics and other arguments are too long: nothing was sent; the limit is "
@@ -145,7 +145,7 @@ class Link:
         return call
 
     def _admit(self) -> None:
-        """Send the waiting calls, as far as the node has slots for them."""
+        """Send queued calls while the node has slots for them."""
         for group in self._groups.values():
             while group.waiting and self._has_slot(group, call := group.waiting[0]):
                 group.calls += 1
@@ -153,13 +153,13 @@ class Link:
                 self._write(group.waiting.popleft().frame)
                 call.frame, call.sent_through = b"", self._sent + len(self.outgoing)
 
-    def _has_slot(self, own: _Group, call: Call) -> bool:
+    def _has_slot(self, own_group: _Group, call: Call) -> bool:
         kind, is_large, _ = call.group
         if not kind:
             return True
         calls_max, bytes_max = _LARGE_MAX if is_large else self._limits[kind]
-        # Its own calls count half as much again. So a slow handler leaves slots for the others.
-        calls, size = own.calls / 2, own.bytes / 2
+        # A group's own calls count 1.5 times, so a slow handler leaves slots for the others.
+        calls, size = own_group.calls / 2, own_group.bytes / 2
         for key, group in self._groups.items():
             if key[:2] == (kind, is_large):
                 calls, size = calls + group.calls, size + group.bytes
@@ -167,16 +167,16 @@ class Link:
         return fits and len(self.outgoing) <= WAITING_BYTES_MAX
 
     def cancel(self, call: Call, error: PlumtreeError | None = None) -> None:
-        """Cancel a call or a subscription, unless it has ended."""
+        """Cancel a call or subscription. Does nothing if it has already finished."""
         if self.calls.pop(call.number, None) is None:
             return
         call.on_change = None
         if call.sent_through:
             self._write(pack({"op": "cancel", "number": call.number}))
-        self._finish(call, error or ReplyLost("the call was cancelled; it may have run"))
+        self._finish(call, error or ReplyLost("the call was canceled; it may have run"))
 
     def confirm(self, call: Call, size: int) -> None:
-        """Let the node send `size` more bytes of a subscription."""
+        """Allow the node to send `size` more bytes on a subscription."""
         self._write(pack({"op": "read", "number": call.number, "bytes": size}))
 
     def _write(self, frame: bytes) -> None:
@@ -186,14 +186,14 @@ class Link:
             self.outgoing += frame
 
     def note_sent(self, size: int) -> None:
-        """The socket has accepted the first `size` bytes of `outgoing`."""
+        """Record that the socket accepted the first `size` bytes of `outgoing`."""
         del self.outgoing[:size]
         self._sent += size
         self._admit()
 
     def receive(self, data: bytes) -> None:
         """Handle bytes from the node."""
-        streams: set[Call] = set()
+        updated: set[Call] = set()
         self._frames.feed(data)
         try:
             while self.is_open and (frame := self._frames.next_here()) is not None:
@@ -201,28 +201,32 @@ class Link:
                 if not self.has_hello:
                     self._take_hello(fields)
                 elif (call := self.calls.get(fields["number"])) is None:
-                    continue  # it was cancelled
+                    continue  # the call was canceled
                 elif "message" in fields or "gap" in fields or "reply" in fields:
                     call.items.append(frame)
-                    streams.add(call)
+                    updated.add(call)
                 else:
                     self._take_outcome(call, *frame)
-            for call in streams:
+            for call in updated:
                 call.notify()
         except (ValueError, KeyError, TypeError) as error:
             self.close(str(error))
 
     def _take_hello(self, fields: dict[str, Any]) -> None:
         if fields.get("version") != VERSION:
-            raise ValueError(f"it speaks version {fields.get('version')}, and not {VERSION}")
+            raise ValueError(
+                f"the node uses protocol version {fields.get('version')}, not {VERSION}"
+            )
         self._payload_bytes_max = fields["payload_bytes_max"]
         calls_max = fields.get("calls_max", _CALLS_MAX)
         bytes_max = fields.get("call_bytes_max", _CALL_BYTES_MAX)
-        self._limits = {kind: (calls_max * x, bytes_max * x) for kind, x in _SHARES.items()}
+        self._limits = {
+            kind: (calls_max * share, bytes_max * share) for kind, share in _SHARES.items()
+        }
         self.has_hello = True
         self._on_change(self)
 
-    def _take_outcome(self, call: Call, fields: dict[str, Any], rest: bytes) -> None:
+    def _take_outcome(self, call: Call, fields: dict[str, Any], body: bytes) -> None:
         error: PlumtreeError | None = None
         if fields.get("later"):
             self.is_leaving = True
@@ -230,7 +234,7 @@ class Link:
         elif "error" in fields:
             error = read_error(fields["error"])
         else:
-            call.answer = fields["answer"], rest
+            call.answer = fields["answer"], body
         if error is not None or call.op != "subscribe":
             del self.calls[call.number]
         self._finish(call, error)
@@ -252,20 +256,23 @@ class Link:
         call.notify()
 
     def close(self, reason: str, *, is_exact: bool = True) -> None:
-        """Close the link, and fail its calls.
+        """Close the session and fail its calls.
 
-        is_exact: whether `note_sent` has seen all bytes that were sent.
+        Pass `knows_bytes_sent=False` if `on_sent` may have missed a write. Every call then fails as
+        one that may have run.
         """
         self.is_open, self.reason = False, reason
-        lost = f"the node at {self.path} ended during this call, and may have carried it out"
+        error_text = (
+            f"the node at {self.path} disconnected during this call, and may have executed it"
+        )
         for call in tuple(self.calls.values()):
             # A node ignores an incomplete frame.
             may_have_run = 0 < call.sent_through <= self._sent or not is_exact
-            self._finish(call, ReplyLost(lost) if may_have_run else self._unsent())
+            self._finish(call, ReplyLost(error_text) if may_have_run else self._unsent())
         self.calls.clear()
         self._groups.clear()
         self.outgoing = bytearray()
         self._on_change(self)
 
     def _unsent(self) -> Later:
-        return Later(f"the connection to {self.path} has ended ({self.reason}); nothing was sent")
+        return Later(f"the connection to {self.path} was closed ({self.reason}); nothing was sent")

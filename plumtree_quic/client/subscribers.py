@@ -1,4 +1,4 @@
-"""The functions that a program registers with `subscriber`, and what both clients do with them."""
+"""Subscriber callbacks: the validation, invocation and error logging shared by both clients."""
 
 import contextvars
 import inspect
@@ -16,16 +16,16 @@ from plumtree_quic.errors import PlumtreeError
 
 logger = logging.getLogger("plumtree_quic")
 
-# The log says at most this often that a function gets no messages.
+# Minimum interval between log messages about a failed subscription.
 _LOG_EVERY_S = 60.0
 
 
 class Subscriber:
-    """A registered function. Raises ConfigError for wrong arguments.
+    """A function registered with `subscriber`. Raises ConfigError for invalid arguments.
 
     Attributes:
-        is_async: whether it is an `async def`.
-        context: each call runs in a copy of it.
+        is_async: whether the function is an `async def`.
+        context: each call runs in a copy of this context.
     """
 
     def __init__(self, topic: object, function: Any, on_gap: OnGap | None, **options: Any) -> None:
@@ -41,13 +41,13 @@ class Subscriber:
         self._logged_at = -math.inf
 
     def new_feed(self) -> Feed:
-        """Return the feed for the next subscription. `since` applies only until one has begun."""
-        wanted = self._wanted if self._feed is None else self._feed.wanted
-        self._feed = Feed(wanted, goes_on=self._on_gap is not None, begins_with_gap=True)
+        """Return a feed for the next subscription. `since` applies only until one has started."""
+        options = self._wanted if self._feed is None else self._feed.wanted
+        self._feed = Feed(options, goes_on=self._on_gap is not None, begins_with_gap=True)
         return self._feed
 
     def call(self, message: Message | None) -> Awaitable[object] | None:
-        """Call the function, or `on_gap` for None. Return its result if that must be awaited."""
+        """Call the function, or `on_gap` if `message` is None. Return any awaitable result."""
         try:
             if message is not None:
                 result = self._function(message)
@@ -59,18 +59,18 @@ class Subscriber:
             return None
 
     def report(self, message: Message | None, error: BaseException | None) -> None:
-        """Log what the function has raised, if anything."""
+        """Log the error that the function raised, if any."""
         if error is not None:
             logger.error(
                 "%s raised on %s; continuing",
                 self.name,
-                "a gap" if message is None else f"a message of topic {message.topic!r}",
+                "a gap" if message is None else f"a message with topic {message.topic!r}",
                 exc_info=error,
                 extra={"event": "subscriber.error"},
             )
 
     def report_end(self, error: PlumtreeError) -> None:
-        """Log why the node has ended or rejected the subscription."""
+        """Log why the node closed or rejected the subscription."""
         now = time.monotonic()
         if now - self._logged_at >= _LOG_EVERY_S:
             self._logged_at = now
@@ -82,11 +82,11 @@ class Subscriber:
             )
 
 
-async def error_of(work: Awaitable[object] | None) -> BaseException | None:
-    """Await `work`, and return what it raises. SystemExit would otherwise stop the event loop."""
+async def error_of(awaitable: Awaitable[object] | None) -> BaseException | None:
+    """Await `awaitable` and return its exception, so that SystemExit cannot stop the event loop."""
     try:
-        if work is not None:
-            await work
+        if awaitable is not None:
+            await awaitable
     except BaseException as error:
         return error
     return None

@@ -1,4 +1,4 @@
-"""What a program reads: the messages that reach the node of its host."""
+"""Client subscriptions: async and blocking iterators over the local node's messages."""
 
 import inspect
 import math
@@ -21,10 +21,10 @@ if TYPE_CHECKING:
 
 
 class AsyncSubscription:
-    """The messages that reach the node of this host: ``async for message in subscription``.
+    """An async iterator over messages from the local node: ``async for message in subscription``.
 
-    Use it with `async with`: inside the block, the node has the subscription, and no later message
-    is missed. The subscription goes on when the node has restarted.
+    Use it with `async with`. Once the block is entered, the node has accepted the subscription and
+    no later message is missed. The subscription survives node restarts.
     """
 
     def __init__(self, connect: Callable[[], Connection], feed: Feed, on_gap: OnGap | None) -> None:
@@ -38,7 +38,7 @@ class AsyncSubscription:
         return self
 
     async def _begin(self) -> Connection:
-        """Subscribe, and again if the client has moved to another event loop."""
+        """Subscribe, or resubscribe if the client has moved to another event loop."""
         if (connection := self._connect()) is not self._connection:
             self._connection = connection
             weakref.finalize(self, connection.end_soon, self._feed).atexit = False
@@ -66,21 +66,21 @@ class AsyncSubscription:
             if (message := feed.pop()) is not None:
                 return message
             assert self._on_gap is not None
-            if inspect.isawaitable(done := self._on_gap()):
-                await done
+            if inspect.isawaitable(result := self._on_gap()):
+                await result
 
     @property
     def dropped(self) -> int:
-        """How many messages were dropped because the buffer was full."""
+        """The number of messages dropped because the buffer was full."""
         return self._feed.dropped
 
     @property
     def pending(self) -> int:
-        """How many messages are in the buffer."""
+        """The number of messages in the buffer."""
         return self._feed.pending
 
     def close(self) -> None:
-        """Receive nothing more. The program can still read what is queued."""
+        """Stop receiving messages. Those already buffered can still be read."""
         if self._connection is not None:
             self._connection.end(self._feed)
         self._feed.end()
@@ -93,21 +93,21 @@ class _Client(Protocol):
 
 
 class ClientSubscription:
-    """The messages that reach the node of this host: ``for message in subscription``.
+    """A blocking iterator over messages from the local node: ``for message in subscription``.
 
-    It goes on when the node has restarted. A forked child can read it, too, and gets the messages
-    that come after its first call. It ends with its `with` block, with `close`, or when your
-    program no longer holds it.
+    The subscription survives node restarts. A forked child can read from it too, and receives the
+    messages that arrive after its first read. It closes at the end of its `with` block, on `close`,
+    or when it is garbage collected.
     """
 
     def __init__(
-        self, client: _Client, wanted: Wanted, on_gap: Callable[[], object] | None
+        self, client: _Client, options: Wanted, on_gap: Callable[[], object] | None
     ) -> None:
         self._client = client
         self._on_gap = on_gap
-        # Differs from `client.closes` once this subscription or its client was closed.
+        # Differs from `client.close_count` once this subscription or its client has been closed.
         self._closes: int | None = client.closes
-        self._begin(Feed(wanted, goes_on=on_gap is not None))
+        self._begin(Feed(options, goes_on=on_gap is not None))
 
     def _begin(self, feed: Feed) -> None:
         connection = self._client._use()
@@ -121,29 +121,29 @@ class ClientSubscription:
 
     @property
     def dropped(self) -> int:
-        """How many messages were dropped because the buffer was full."""
+        """The number of messages dropped because the buffer was full."""
         return self._feed.dropped
 
     @property
     def pending(self) -> int:
-        """How many messages are in the buffer."""
+        """The number of messages in the buffer."""
         return self._feed.pending
 
     def get(self, timeout: float | None = None) -> "Message":
         """Return the next message.
 
         Raises:
-            TimedOut: none came within `timeout` seconds.
-            NodeClosed: the subscription has ended, and all its messages are read.
-            LocalProtocolError: it was ended because the program read too slowly.
+            TimedOut: no message arrived within `timeout` seconds.
+            NodeClosed: the subscription is closed and all of its messages have been read.
+            LocalProtocolError: the subscription was closed because it fell too far behind.
         """
         message = self._next(math.inf if timeout is None else seconds(timeout))
         if message is None:
-            raise NodeClosed("this subscription has ended, and all its messages are read")
+            raise NodeClosed("this subscription is closed and all of its messages have been read")
         return message
 
     def close(self) -> None:
-        """Receive nothing more. The program can still read what is queued."""
+        """Stop receiving messages. Those already buffered can still be read."""
         self._closes = None
         if self._process == os.getpid():
             self._connection.end_soon(self._feed)
@@ -169,18 +169,18 @@ class ClientSubscription:
         return message
 
     def _next(self, timeout_s: float) -> "Message | None":
-        """Return the next message, or None at the end. `on_gap` runs in the thread that reads."""
+        """Return the next message, or None once closed. `on_gap` runs in the calling thread."""
         if self._process != os.getpid():
-            # The parent reads the older messages.
-            goes_on = self._on_gap is not None
-            self._begin(Feed(self._feed.wanted, goes_on=goes_on, begins_with_gap=True))
-        end_by = time.monotonic() + timeout_s
+            # This is a forked child. Earlier messages belong to the parent.
+            reports_gaps = self._on_gap is not None
+            self._begin(Feed(self._feed.wanted, goes_on=reports_gaps, begins_with_gap=True))
+        deadline = time.monotonic() + timeout_s
         while True:
             has_item, message = self._connection.driver.run(
-                self._connection.next(self._feed, end_by)
+                self._connection.next(self._feed, deadline)
             )
             if not has_item and self._feed.is_open:
-                raise TimedOut(f"no message came within {timeout_s:g} s")
+                raise TimedOut(f"no message arrived within {timeout_s:g} s")
             if not has_item or message is not None:
                 return message
             assert self._on_gap is not None

@@ -1,4 +1,4 @@
-"""The connection of a blocking `Client` in one process, and its background reader."""
+"""The per-process connection of a blocking `Client`, and its background reader thread."""
 
 import contextlib
 from typing import TYPE_CHECKING
@@ -13,7 +13,7 @@ if TYPE_CHECKING:
 
 
 class ThreadConnection(Connection):
-    """A connection that any thread can use.
+    """A thread-safe connection.
 
     Attributes:
         subscribers: the worker of each subscriber.
@@ -27,7 +27,7 @@ class ThreadConnection(Connection):
         self._reader: Worker | None = None
 
     def keep_reading(self) -> None:
-        """Start the thread that fills the feeds while the program does something else."""
+        """Start the background thread that fills the feeds while the application is busy."""
         self.driver.call_soon(self._make_reader)
         if self._reader is not None:
             self._reader.start_or_retry()
@@ -41,10 +41,10 @@ class ThreadConnection(Connection):
             self.driver.run(self.keep(), worker.is_interrupted)
             worker.stop()
 
-    async def next(self, feed: "Feed", end_by: float) -> "tuple[bool, Message | None]":
-        """Return whether `feed` had an item by `end_by`, and the item. Raises its error."""
+    async def next(self, feed: "Feed", deadline: float) -> "tuple[bool, Message | None]":
+        """Return (has_item, item), waiting until `deadline`. Raises the error that closed `feed`."""
         if not feed.pending:
-            await self.wait_for(feed, end_by)
+            await self.wait_for(feed, deadline)
         if feed.pending:
             return True, feed.pop()
         feed.is_over()

@@ -1,7 +1,8 @@
 """Runs the connection of a blocking `Client` in the threads or greenlets that call it.
 
-A caller runs its coroutine step by step under one lock, and waits without the lock. One waiting
-caller polls the sockets for all; the others sleep until they are woken (leader/followers).
+Each caller runs its coroutine one step at a time under a shared lock, which it releases to wait.
+One waiting caller polls the sockets for all of them, while the others sleep until woken (the
+leader/followers pattern).
 """
 
 import _socket
@@ -21,17 +22,17 @@ from plumtree_quic.errors import LocalProtocolError, PlumtreeError
 
 _T = TypeVar("_T")
 
-# A signal handler can suspend the leader for any time, so followers also read at intervals: the
-# handler itself, other callers with a deadline, and those without one.
+# A signal handler can suspend the leader indefinitely, so followers poll too. These are the
+# intervals for the handler itself, for callers with a deadline, and for callers without one.
 _HANDLER_S, _FOLLOWER_S, _IDLE_S = 0.001, 0.05, 1.0
 
 
 class Interrupted(Exception):
-    """`ThreadDriver.run` has ended a call because its `is_interrupted` said so."""
+    """`ThreadDriver.run` aborted a call because `is_interrupted` returned True."""
 
 
 class _Sleeper:
-    """A caller that waits: the leader with `poll`, a follower on `lock`."""
+    """A waiting caller. The leader blocks in `poll`, and a follower blocks on `lock`."""
 
     poll: "select.poll | None" = None
     alarm: _socket.socket
@@ -50,7 +51,7 @@ class _Sleeper:
             self.ready = dict(self.poll.poll(timeout_s * 1000))
 
     def __call__(self) -> None:
-        """Wake it."""
+        """Wake the caller."""
         if self.is_woken:
             return
         self.is_woken = True
@@ -62,10 +63,11 @@ class _Sleeper:
 
 
 class ThreadDriver(Driver):
-    """A driver for any number of threads and greenlets, which has no thread of its own.
+    """A driver that runs in its callers' threads or greenlets, and has no thread of its own.
 
-    It looks up `select.poll` and `_thread.allocate_lock` for each wait, so it cooperates with
-    gevent whenever that patches them. No greenlet switches while it holds the native lock.
+    It looks up `select.poll` and `_thread.allocate_lock` on every wait, so it cooperates with
+    gevent no matter when gevent patches them. A greenlet never switches while it holds the native
+    lock.
     """
 
     def __init__(self) -> None:
@@ -75,23 +77,24 @@ class ThreadDriver(Driver):
         self._followers: dict[_Sleeper, None] = {}
         self._soon: deque[Callable[[], object]] = deque()
         self._logs: deque[Callable[[], object]] = deque()
-        # Sockets that the leader may still poll. Their numbers must not be reused before it wakes.
+        # The leader may still be polling these sockets. Don't free their descriptors until it
+        # wakes.
         self._closing: list[_socket.socket] = []
-        # A pair of sockets that wakes the leader.
+        # A socket pair used to wake the leader.
         self._alarm: tuple[_socket.socket, ...] = ()
         self._has_changed = False
 
     @property
     def is_in_step(self) -> bool:
-        """Whether the caller is a signal handler or finalizer that has interrupted a step."""
+        """Whether the caller is a signal handler or finalizer that interrupted a step."""
         return bool(self._lock._is_owned())
 
     def run(
-        self, work: Coroutine[Any, Any, _T], is_interrupted: Callable[[], bool] | None = None
+        self, coroutine: Coroutine[Any, Any, _T], is_interrupted: Callable[[], bool] | None = None
     ) -> _T:
-        """Run `work` in this thread. An exception during a wait, like Ctrl-C, cancels it."""
+        """Run `coroutine` in this thread. An exception while waiting, such as Ctrl-C, cancels it."""
         if self.is_inherited or self._lock._is_owned():
-            work.close()
+            coroutine.close()
             raise self._unusable()
         sleeper = None
         try:
@@ -106,7 +109,7 @@ class ThreadDriver(Driver):
                         if sleeper is not None:
                             self._resume(sleeper)
                             self._read_all(sleeper)
-                        waiters, end_by = work.send(None)
+                        waiters, deadline = coroutine.send(None)
                     except StopIteration as done:
                         self._settle()
                         return done.value  # type: ignore[no-any-return]
@@ -116,7 +119,7 @@ class ThreadDriver(Driver):
                         self._reset()
                         raise
                     sleeper = _Sleeper(waiters)
-                    timeout_s = self._suspend(sleeper, end_by)
+                    timeout_s = self._suspend(sleeper, deadline)
                 if is_interrupted is not None and is_interrupted():
                     raise Interrupted
                 sleeper.sleep(timeout_s)
@@ -127,7 +130,7 @@ class ThreadDriver(Driver):
                 with self._lock:
                     if sleeper is not None:
                         self._resume(sleeper)
-                    work.close()
+                    coroutine.close()
                     self._settle()
             raise
         finally:
@@ -138,18 +141,16 @@ class ThreadDriver(Driver):
     def _unusable(self) -> LocalProtocolError:
         if self.is_inherited:
             return LocalProtocolError("cannot use the parent's connection after fork()")
-        return LocalProtocolError(
-            "a signal handler cannot wait here: it has interrupted the client"
-        )
+        return LocalProtocolError("cannot block in a signal handler that interrupted the client")
 
-    def _suspend(self, sleeper: _Sleeper, end_by: float) -> float:
-        """Make the caller the leader or a follower. Return how long it may sleep."""
+    def _suspend(self, sleeper: _Sleeper, deadline: float) -> float:
+        """Make the caller the leader or a follower, and return how long it may sleep."""
         leader = self._leader
         if leader is None:
             if not self._alarm:
                 self._alarm = _socket.socketpair()
-                for each in self._alarm:
-                    each.setblocking(False)
+                for wakeup_socket in self._alarm:
+                    wakeup_socket.setblocking(False)
             sleeper.poll, sleeper.alarm = select.poll(), self._alarm[1]
         else:
             sleeper.lock = _thread.allocate_lock()
@@ -157,19 +158,19 @@ class ThreadDriver(Driver):
             self._followers[sleeper] = None
         sleeper.waiters.add(sleeper)
         self._settle(will_lead=leader is None)
-        longest_s = _IDLE_S
+        interval_s = _IDLE_S
         if sleeper.poll is not None:
             self._leader = sleeper
             sleeper.poll.register(self._alarm[0].fileno(), select.POLLIN)
-            for link, connection in self.sockets.items():
-                events = select.POLLIN | select.POLLOUT if link.outgoing else select.POLLIN
-                sleeper.poll.register(connection.fileno(), events)
+            for session, sock in self.sockets.items():
+                events = select.POLLIN | select.POLLOUT if session.outgoing else select.POLLIN
+                sleeper.poll.register(sock.fileno(), events)
         elif leader is not None and leader.thread == sleeper.thread:
-            longest_s = _HANDLER_S
-        elif end_by < math.inf:
-            longest_s = min(_IDLE_S, _FOLLOWER_S * len(self._followers))
-        # Logs are written between two waits, because their handlers may need the leader.
-        return 0.0 if self._logs else max(0.0, min(longest_s, end_by - time.monotonic()))
+            interval_s = _HANDLER_S
+        elif deadline < math.inf:
+            interval_s = min(_IDLE_S, _FOLLOWER_S * len(self._followers))
+        # Logs are written between waits, because a logging handler may need to become the leader.
+        return 0.0 if self._logs else max(0.0, min(interval_s, deadline - time.monotonic()))
 
     def _resume(self, sleeper: _Sleeper) -> None:
         sleeper.waiters.discard(sleeper)
@@ -178,23 +179,23 @@ class ThreadDriver(Driver):
             self._leader = None
 
     def _read_all(self, sleeper: _Sleeper) -> None:
-        # Only the next leader may take a wakeup that is meant for it.
+        # While there is a leader, a pending wakeup is meant for it and must not be consumed.
         if self._leader is None and self._alarm and self._alarm[0].fileno() in sleeper.ready:
             with contextlib.suppress(BlockingIOError):
                 self._alarm[0].recv(4096)
         if sleeper.ready or not sleeper.is_woken:
-            for link in tuple(self.sockets):
-                self.read(link)
+            for session in tuple(self.sockets):
+                self.read(session)
 
     def _settle(self, *, will_lead: bool = False) -> None:
-        """End a step: send its output, and see that a leader polls for the callers that wait."""
+        """Finish a step: flush output, and ensure that a leader is polling for any waiters."""
         try:
             while self._soon:
                 self._soon.popleft()()
-            for link in tuple(self.sockets):
-                if link.outgoing:
-                    self.flush(link)
-                    self._has_changed |= bool(link.outgoing)
+            for session in tuple(self.sockets):
+                if session.outgoing:
+                    self.flush(session)
+                    self._has_changed |= bool(session.outgoing)
         except BaseException:
             self._reset()
             raise
@@ -211,15 +212,15 @@ class ThreadDriver(Driver):
         self._has_changed = False
 
     def _reset(self) -> None:
-        """Close all links. An exception from a signal handler may have left them in any state."""
-        for link in tuple(self.sockets):
-            link.close("the client was interrupted", is_exact=False)
+        """Close all sessions, which an exception from a signal handler may have left inconsistent."""
+        for session in tuple(self.sockets):
+            session.close("the client was interrupted", is_exact=False)
 
     def _write_logs(self) -> None:
         while self._logs:
             try:
                 write = self._logs.popleft()
-            except IndexError:  # another thread was faster
+            except IndexError:  # another thread emptied the queue first
                 return
             write()
 
@@ -228,32 +229,32 @@ class ThreadDriver(Driver):
 
         def wake() -> None:
             self._has_changed = True
-            for each in tuple(self._followers):
-                each()
+            for follower in tuple(self._followers):
+                follower()
 
         self.call_soon(wake)
 
     def now(self) -> float:
-        """See `Driver`."""
+        """Return the monotonic time."""
         return time.monotonic()
 
     @types.coroutine
-    def wait(self, waiters: Waiters, end_by: float) -> Generator[Any, None, None]:
-        """See `Driver`."""
-        yield waiters, end_by
+    def wait(self, waiters: Waiters, deadline: float) -> Generator[Any, None, None]:
+        """Yield to `run`, which blocks until woken through `waiters` or until `deadline`."""
+        yield waiters, deadline
 
     def execute(self, start: Callable[[], Coroutine[Any, Any, None]]) -> Awaitable[None]:
-        """See `Driver`. It blocks until the coroutine is done."""
+        """Run the coroutine returned by `start`, blocking until it is done."""
         from plumtree_quic.api.message import AlreadyDone
 
-        async def work() -> None:
+        async def main() -> None:
             await start()
 
-        self.run(work())
+        self.run(main())
         return AlreadyDone()
 
     def call_soon(self, function: Callable[[], object]) -> None:
-        """See `Driver`. The function runs at once, unless the caller has interrupted a step."""
+        """Run `function` now, or after the current step if this call interrupted one."""
         if self.is_inherited:
             return
         self._soon.append(function)
@@ -262,23 +263,23 @@ class ThreadDriver(Driver):
                 self._settle()
 
     def log(self, write: Callable[[], object]) -> None:
-        """See `Driver`."""
+        """Defer `write` until the lock has been released."""
         self._logs.append(write)
 
-    def flush_soon(self, link: Link) -> None:
-        """See `Driver`. Every step ends with a flush."""
+    def flush_soon(self, session: Link) -> None:
+        """Do nothing: every step ends with a flush."""
 
-    def connect(self, link: Link) -> None:
-        """See `Driver`."""
+    def connect(self, session: Link) -> None:
+        """Open the session's socket, and have the leader poll it."""
         self._has_changed = True
-        super().connect(link)
+        super().connect(session)
 
-    def disconnect(self, link: Link) -> None:
-        """See `Driver`."""
+    def disconnect(self, session: Link) -> None:
+        """Shut down the session's socket. It is closed once no leader is polling it."""
         self._has_changed = True
         with contextlib.suppress(OSError):
-            self.sockets[link].shutdown(_socket.SHUT_RDWR)
-        self._closing.append(self.sockets.pop(link))
+            self.sockets[session].shutdown(_socket.SHUT_RDWR)
+        self._closing.append(self.sockets.pop(session))
 
     def _all_sockets(self) -> list[_socket.socket]:
         return [*self.sockets.values(), *self._alarm, *self._closing]

@@ -1,4 +1,4 @@
-"""Calls the subscribers of a blocking `Client`, each in a thread of its own."""
+"""Runs the subscribers of a blocking `Client`, each in its own thread."""
 
 import contextvars
 import math
@@ -17,7 +17,7 @@ from plumtree_quic.errors import PlumtreeError
 
 
 class SubscriberThread:
-    """Calls one function with each message, in a thread of its own."""
+    """Runs one subscriber in a dedicated thread."""
 
     def __init__(self, connection: ThreadConnection, subscriber: Subscriber) -> None:
         self._connection = connection
@@ -29,15 +29,15 @@ class SubscriberThread:
         self._context.run(hosts.current_worker.set, self._worker)
 
     def start(self, *, can_raise: bool) -> None:
-        """Start the thread, unless another one serves this subscriber.
+        """Start the thread, unless this subscriber already has one.
 
-        can_raise: whether to raise RuntimeError at the thread limit, instead of retrying later.
+        At the thread limit, raise RuntimeError if `can_raise`, and otherwise retry later.
         """
         connection, worker = self._connection, self._worker
         if connection.subscribers.setdefault(self._subscriber, worker) is not worker:
             worker.stop()
             return
-        # Now, so that the node subscribes before it handles the program's next call.
+        # Subscribe now, so that the node sees the subscription before the client's next call.
         connection.driver.call_soon(partial(connection.follow, self._feed))
         try:
             worker.start() if can_raise else worker.start_or_retry()
@@ -70,23 +70,23 @@ class SubscriberThread:
         return await self._connection.next(self._feed, math.inf)
 
     def _call(self, message: Message | None) -> None:
-        if (work := self._subscriber.call(message)) is not None:
-            self._subscriber.report(message, _run_async(work))
+        if (awaitable := self._subscriber.call(message)) is not None:
+            self._subscriber.report(message, _run_async(awaitable))
 
 
-def _run_async(work: Awaitable[object]) -> BaseException | None:
-    """Await `work` on a new event loop. Return what it raises."""
+def _run_async(awaitable: Awaitable[object]) -> BaseException | None:
+    """Run `awaitable` on a new event loop, and return the exception that it raises, if any."""
     import asyncio
 
     context = contextvars.copy_context()
 
     def run() -> BaseException | None:
-        return context.run(asyncio.run, error_of(work))
+        return context.run(asyncio.run, error_of(awaitable))
 
     try:
         if hosts.has_greenlets() and "gevent" in sys.modules:
-            # In a greenlet, the loop would count as running for all other greenlets.
+            # In a greenlet, the loop would appear to be running in all other greenlets too.
             return sys.modules["gevent"].get_hub().threadpool.apply(run)  # type: ignore[no-any-return]
         return run()
-    except BaseException as error:  # the function has cancelled its task, or stopped the loop
+    except BaseException as error:  # the subscriber canceled its task or stopped the loop
         return error

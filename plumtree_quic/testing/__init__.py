@@ -1,11 +1,11 @@
-"""Clusters for tests of your own service: real nodes, whose network fails when you say so.
+"""Test helpers for applications: clusters of real nodes with network fault injection.
 
 ::
 
     async with cluster(3) as net:
         a, b, c = net
         with net.partition(a):
-            await b.broadcast(b"a does not hear this")
+            await b.broadcast(b"a does not receive this")
         await net.converged()
 
 The library never imports this package.
@@ -22,7 +22,7 @@ if TYPE_CHECKING:
 
 __all__ = ["BlockingNet", "Fault", "Net", "cluster", "fake_nodes", "run_in_virtual_time"]
 
-# Loaded at the first use, because pytest loads the plugin in this package in every run.
+# Imported lazily, because pytest loads this package's plugin on every run.
 _HOME = {
     "BlockingNet": "plumtree_quic.testing.clusters",
     "Fault": "plumtree_quic.testing.faults",
@@ -32,7 +32,7 @@ _HOME = {
     "run_in_virtual_time": "plumtree_quic.testing.virtual_time",
 }
 
-if not TYPE_CHECKING:  # a type checker would take any name for exported
+if not TYPE_CHECKING:  # otherwise a type checker would accept any attribute name
 
     def __getattr__(name: str) -> Any:
         if name not in _HOME:

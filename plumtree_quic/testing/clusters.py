@@ -1,4 +1,4 @@
-"""`cluster`: real nodes on 127.0.0.1, with throw-away certificates and a network that can fail."""
+"""`cluster`: real nodes on 127.0.0.1, with throwaway certificates and fault injection."""
 
 import asyncio
 import time
@@ -35,18 +35,18 @@ LOOK_EVERY_S = 0.01
 NODES_MAX = 26
 
 
-def _name_of(who: _Who) -> str:
-    if isinstance(who, Node | BlockingNode):
-        return who.id.name
-    if not isinstance(who, str):
-        raise refuse("member", who, "a node, its id, or its name")
-    return NodeId.parse(who).name if "://" in who else who
+def _name_of(member: _Who) -> str:
+    if isinstance(member, Node | BlockingNode):
+        return member.id.name
+    if not isinstance(member, str):
+        raise refuse("member", member, "a node, its id, or its name")
+    return NodeId.parse(member).name if "://" in member else member
 
 
 class _Lab:
-    """What the nodes of one cluster share: the CA, the relay and the faults.
+    """The state shared by a cluster's nodes: the CA, the relay and the faults.
 
-    nodes: those that run in this process, by name.
+    `nodes` holds the nodes that run in this process, by name.
     """
 
     def __init__(self, config: PlumtreeConfig | None) -> None:
@@ -64,7 +64,7 @@ class _Lab:
         self._ends: set[asyncio.Future[None]] = set()
 
     def call(self, function: Callable[[], _T]) -> _T:
-        """Call `function` on the event loop of the cluster, from any thread."""
+        """Call `function` on the cluster's event loop, from any thread."""
         if running_loop() is self.loop:
             return function()
 
@@ -80,17 +80,17 @@ class _Lab:
         delegate: Delegate | None = None,
         store: MessageStore | None = None,
     ) -> Node:
-        """Make a node. It may have the name of one that has ended."""
-        former = self.nodes.get(name)
-        if former is not None and loop_of(former) is not None:
-            raise ConfigError(f"{name!r} runs in this cluster: crash it, or take another name")
+        """Create a node. It may reuse the name of one that has stopped."""
+        existing = self.nodes.get(name)
+        if existing is not None and loop_of(existing) is not None:
+            raise ConfigError(f"{name!r} is already running: crash it first or use another name")
         cert, key = self._ca.issue_pem(name)
-        place, seeds = self._place(name)
+        addresses, seeds = self._place(name)
         node = self.nodes[name] = Node(
             QuicConfig.from_pem(cert=cert, key=key, ca=self._ca.pem),
             config or self.config or PlumtreeConfig.lan(),
-            listen=place.listen,
-            advertise=place.advertise,
+            listen=addresses.listen,
+            advertise=addresses.advertise,
             seeds=seeds,
             delegate=delegate,
             store=store,
@@ -98,7 +98,7 @@ class _Lab:
         return node
 
     def make_env(self, name: str) -> dict[str, str]:
-        """Return the settings of a service that makes its node itself."""
+        """Return the environment variables for a service that creates its own node."""
         cert, key = self._ca.issue_pem(name)
         if self._files is None:
             self._files = TemporaryDirectory(prefix="plumtree-quic-")
@@ -113,41 +113,45 @@ class _Lab:
             path.touch(mode=0o600)
             path.write_bytes(content)
             environ[f"PLUMTREE_{variable}"] = str(path)
-        place, seeds = self._place(name)
+        addresses, seeds = self._place(name)
         return environ | {
-            "PLUMTREE_LISTEN": place.listen,
-            "PLUMTREE_ADVERTISE_ADDR": place.advertise,
+            "PLUMTREE_LISTEN": addresses.listen,
+            "PLUMTREE_ADVERTISE_ADDR": addresses.advertise,
             "PLUMTREE_SEEDS": ",".join(seeds),
         }
 
     def _place(self, name: str) -> tuple[Place | SimulatedPlace, list[str]]:
-        gone = {name, *self.relay.crashed()}
-        seeds = [address for each, address in self.relay.addresses.items() if each not in gone]
+        excluded = {name, *self.relay.crashed()}
+        seeds = [
+            address for other, address in self.relay.addresses.items() if other not in excluded
+        ]
         return self.relay.add(name), seeds
 
     def names(self, members: Sequence[_Who]) -> frozenset[str]:
         """Return the names of these members."""
-        known, found = self.relay.addresses, frozenset(map(_name_of, members))
-        for unknown in found.difference(known):
-            raise ConfigError(f"{unknown!r} is not in this cluster: it has {', '.join(known)}")
-        return found
+        known, names = self.relay.addresses, frozenset(map(_name_of, members))
+        for unknown in names.difference(known):
+            raise ConfigError(
+                f"{unknown!r} is not in this cluster, whose members are {', '.join(known)}"
+            )
+        return names
 
     def crash(self, name: str) -> None:
-        """End a node without a word to the others."""
+        """Stop a node without notifying the others."""
         self.relay.cut_off(name)
         node = self.nodes.pop(name, None)
         if node is not None:
             abort(node)
-            end = self.loop.create_task(node.shutdown())
-            self._ends.add(end)
+            task = self.loop.create_task(node.shutdown())
+            self._ends.add(task)
 
     async def converge(self, timeout: float) -> None:  # noqa: ASYNC109
         """See `Net.converged`."""
-        within_s = check_timeout(timeout)
-        deadline = inf if within_s is None else time.monotonic() + within_s
-        while found := self._differences():
+        timeout_s = check_timeout(timeout)
+        deadline = inf if timeout_s is None else time.monotonic() + timeout_s
+        while differences := self._differences():
             if time.monotonic() >= deadline:
-                raise TimedOut(f"the cluster has not converged: {'; '.join(found)}")
+                raise TimedOut(f"the cluster has not converged: {'; '.join(differences)}")
             await asyncio.sleep(LOOK_EVERY_S)
 
     def _differences(self) -> list[str]:
@@ -155,10 +159,10 @@ class _Lab:
         return in_members(nodes, self.relay.crashed()) or in_records(nodes) or in_messages(nodes)
 
     async def close(self) -> None:
-        """End all nodes at once, and free everything."""
+        """Shut down all nodes concurrently and release all resources."""
         try:
-            ends = [node.shutdown() for node in self.nodes.values()]
-            await asyncio.gather(*ends, *self._ends)
+            shutdowns = [node.shutdown() for node in self.nodes.values()]
+            await asyncio.gather(*shutdowns, *self._ends)
         finally:
             self.relay.close()
             if self._files is not None:
@@ -166,16 +170,16 @@ class _Lab:
 
 
 class _Net(Sequence[_N], Generic[_N]):
-    """The nodes of a cluster, and their network: ``a, b, c = net``.
+    """A cluster's nodes and their network: ``a, b, c = net``.
 
-    Methods take members as nodes, as ids, or by the names that `node` and `env` were given. The
-    first nodes are called "a", "b", "c" and so on. Every thread may call the methods.
+    Methods accept a member as a node, an ID, or a name (as passed to `node` or `env`). The initial
+    nodes are named "a", "b", "c" and so on. All methods are thread-safe.
     """
 
-    def __init__(self, lab: _Lab, face: Callable[[Node], _N]) -> None:
-        self._lab = lab
-        self._face = face
-        self._first = [face(node) for node in lab.nodes.values()]
+    def __init__(self, harness: _Lab, wrap: Callable[[Node], _N]) -> None:
+        self._lab = harness
+        self._face = wrap
+        self._first = [wrap(node) for node in harness.nodes.values()]
 
     @overload
     def __getitem__(self, index: int) -> _N: ...
@@ -188,32 +192,30 @@ class _Net(Sequence[_N], Generic[_N]):
         return len(self._first)
 
     def partition(self, *members: _Who) -> Fault:
-        """Let these members reach each other and nobody else. Two calls can make three islands."""
+        """Partition these members from the rest. Two calls can create a three-way partition."""
         if not members:
-            raise ConfigError(
-                "partition() separates the members that it is given: name one or more"
-            )
+            raise ConfigError("partition() needs at least one member to separate from the rest")
         return self._lab.faults.begin(self._lab.names(members), separates=True)
 
     def lose(self, share: float, *members: _Who) -> Fault:
-        """Lose this share (0.0 to 1.0) of the packets to and from these members, or of all."""
-        right = "a share from 0.0 to 1.0"
-        loss = check_number("share", share, right)
+        """Drop a fraction (0.0 to 1.0) of the packets to and from these members (default: all)."""
+        expected = "a fraction from 0.0 to 1.0"
+        loss = check_number("share", share, expected)
         if loss > 1.0:
-            raise refuse("share", share, right)
+            raise refuse("share", share, expected)
         return self._lab.faults.begin(self._lab.names(members) or None, loss=loss)
 
     def delay(self, seconds: float, *members: _Who) -> Fault:
-        """Delay packets to and from these members, or all packets, by so many seconds."""
+        """Add `seconds` of latency to packets to and from these members (default: all)."""
         delay_s = check_number("seconds", seconds, "seconds, 0 or more")
         return self._lab.faults.begin(self._lab.names(members) or None, delay_s=delay_s)
 
     def crash(self, member: _Who) -> None:
-        """End a node without a goodbye: to the others, this looks like kill -9. `node(name)` makes
-        its successor. If that takes the same file for its store, call `wait_closed` on `member`
-        first.
+        """Stop a node abruptly. To the other members, this looks like kill -9.
 
-        Of a service that uses `env`, this ends only the network. End the service yourself.
+        Use `node(name)` to create a replacement. If it uses the same store file, call `wait_closed`
+        on `member` first. For a service configured with `env`, this only disconnects its network;
+        stop the service yourself.
         """
         (name,) = self._lab.names([member])
         self._lab.call(lambda: self._lab.crash(name))
@@ -226,53 +228,63 @@ class _Net(Sequence[_N], Generic[_N]):
         delegate: Delegate | None = None,
         store: MessageStore | None = None,
     ) -> _N:
-        """Make one more member, which is not started yet: ``async with net.node("d") as d``."""
+        """Create another member without starting it: ``async with net.node("d") as d``."""
         return self._face(
             self._lab.call(lambda: self._lab.make_node(name, config, delegate, store))
         )
 
     def env(self, name: str) -> dict[str, str]:
-        """Return the PLUMTREE_ variables for a service that makes its own node, here or in another
-        process: ``Node.from_env(net.env("shop"), join=True)``. Faults reach it by its name. The
-        variables do not include the cluster's `config`.
+        """Return the PLUMTREE_* variables for a service that creates its own node.
+
+        The service can run in this process or another: ``Node.from_env(net.env("shop"),
+        join=True)``. Use `name` to apply faults to it. The variables do not include the cluster's
+        `config`.
         """
         return self._lab.call(lambda: self._lab.make_env(name))
 
 
 class Net(_Net[Node]):
-    """The cluster of ``async with cluster(3) as net``."""
+    """The cluster returned by ``async with cluster(3) as net``."""
 
     async def converged(self, timeout: float = 30.0) -> None:  # noqa: ASYNC109
-        """Wait until the nodes of `cluster` and `node` agree who is alive, know each other's
-        handlers, lack no message that was sent after they were ready and that one of them still
-        keeps, and until their subscribers (`Node.subscriber`) have returned. It does not wait for
-        older messages that a subscriber reads from a store, or for those that `order="fifo"` holds
-        back. Nodes that a service made with `env` are not asked.
+        """Wait until the cluster has converged.
 
-        With each preset, others need 5 to 20 s to notice a crash. If half of the nodes or more have
-        crashed, this can take several minutes: pass a longer `timeout`, or start successors first.
+        The cluster has converged when its nodes:
+
+        - agree on which members are alive, and know each other's handlers;
+        - have every message that was sent after they became ready and that some node still retains;
+        - have no subscriber (`Node.subscriber`) with work left to do.
+
+        This does not wait for history that a subscriber reads from a store, or for messages held
+        back by `order="fifo"`. Nodes created through `env` are not checked.
+
+        Detecting a crash takes 5 to 20 s with any preset. If half or more of the nodes have
+        crashed, it can take several minutes: pass a longer `timeout`, or start replacements first.
 
         Raises:
-            TimedOut: they did not within `timeout` seconds.
+            TimedOut: the cluster did not converge within `timeout` seconds.
         """
         await self._lab.converge(timeout)
 
 
 class BlockingNet(_Net[BlockingNode]):
-    """The cluster of ``with cluster(3) as net``."""
+    """The cluster returned by ``with cluster(3) as net``."""
 
     def converged(self, timeout: float = 30.0) -> None:
-        """Wait as `Net.converged` does."""
+        """Wait until the cluster has converged. See `Net.converged`."""
         wait_for(self._lab.loop, self._lab.converge(timeout))
 
 
 class cluster:  # noqa: N801 - it is used like a function
-    """A cluster of `count` nodes (at most 26), which have joined each other.
+    """A context manager that runs a converged cluster of `count` nodes (at most 26).
 
-    ``async with cluster(3) as net`` gives `Node`s, ``with cluster(3) as net`` `BlockingNode`s. They
-    are on 127.0.0.1, need no certificates, and end with the block.
+    ``async with cluster(3) as net`` provides `Node`s, and ``with cluster(3) as net`` provides
+    `BlockingNode`s. The nodes listen on 127.0.0.1, need no certificates, and are shut down when the
+    block exits.
 
-    config: the settings of the nodes; `PlumtreeConfig.lan()` by default.
+    Args:
+        count: the number of nodes.
+        config: the nodes' settings; defaults to `PlumtreeConfig.lan()`.
     """
 
     _lab: _Lab
@@ -285,17 +297,17 @@ class cluster:  # noqa: N801 - it is used like a function
         self._config = config
 
     async def __aenter__(self) -> Net:
-        self._lab = lab = _Lab(self._config)
+        self._lab = harness = _Lab(self._config)
         try:
             for number in range(self._count):
-                node = lab.make_node(chr(ord("a") + number))
+                node = harness.make_node(chr(ord("a") + number))
                 await node.start()
                 skip_greeting(node)
-            await lab.converge(START_WITHIN_S)
+            await harness.converge(START_WITHIN_S)
         except BaseException:
-            await lab.close()
+            await harness.close()
             raise
-        return Net(lab, lambda node: node)
+        return Net(harness, lambda node: node)
 
     async def __aexit__(
         self,

@@ -1,4 +1,4 @@
-"""Compares the nodes of a test: have they converged?"""
+"""Convergence checks for test clusters. Each returns a list of the remaining differences."""
 
 from collections.abc import Collection
 
@@ -13,9 +13,10 @@ from plumtree_quic.node.node import (
 
 
 def skip_greeting(node: Node) -> None:
-    """Let `node`, which has just started, ask nobody which messages are older than itself.
+    """Make a freshly started node skip asking its peers which messages predate it.
 
-    Nodes that start together wait half a second for an answer, and here no message is older.
+    Nodes that start together would wait half a second for that baseline, and a new test cluster has
+    no earlier messages.
     """
     driver = driver_of(node)
     assert driver is not None
@@ -23,63 +24,69 @@ def skip_greeting(node: Node) -> None:
 
 
 def in_members(nodes: Collection[Node], crashed: Collection[str]) -> list[str]:
-    """Say which nodes do not see all members, see one of these that have crashed, or lack links."""
+    """List the nodes that are missing members or links, or still see a crashed member as alive."""
     seen = {
-        node: {each.node_id for each in node.members() if each.state is MemberState.ALIVE}
+        node: {member.node_id for member in node.members() if member.state is MemberState.ALIVE}
         for node in nodes
     }
-    everybody = {node.id for node in nodes}.union(*seen.values())
-    found = []
+    expected = {node.id for node in nodes}.union(*seen.values())
+    differences = []
     for node, members in seen.items():
-        ghosts = sorted(each.name for each in members if each.name in crashed)
-        if ghosts:
-            found.append(f"{node.id.name} has not noticed the crash of {', '.join(ghosts)}")
-        if lacking := everybody - members:
-            names = ", ".join(sorted(each.name for each in lacking))
-            found.append(f"{node.id.name} does not see {names}")
-        found += [f"{node.id.name}: {reason}" for reason in unsettled_but_for(node, crashed)]
-    return found
+        undetected = sorted(member.name for member in members if member.name in crashed)
+        if undetected:
+            differences.append(
+                f"{node.id.name} has not detected the crash of {', '.join(undetected)}"
+            )
+        if missing := expected - members:
+            names = ", ".join(sorted(member.name for member in missing))
+            differences.append(f"{node.id.name} does not see {names}")
+        differences += [f"{node.id.name}: {reason}" for reason in unsettled_but_for(node, crashed)]
+    return differences
 
 
 def in_records(nodes: Collection[Node]) -> list[str]:
-    """Say which nodes do not know yet what others have said about themselves."""
-    said = {node.id: driver.author.said for node in nodes if (driver := driver_of(node))}
+    """List the nodes that have not yet received another node's metadata and handlers."""
+    announced = {node.id: driver.author.said for node in nodes if (driver := driver_of(node))}
     return [
-        f"{node.id.name} does not know the handlers of {each.node_id.name}"
+        f"{node.id.name} does not know the handlers of {member.node_id.name}"
         for node in nodes
-        for each in node.members()
-        if each.node_id in said
-        and (each.meta, each.handlers) != (said[each.node_id].meta, said[each.node_id].handlers)
+        for member in node.members()
+        if member.node_id in announced
+        and (member.meta, member.handlers)
+        != (announced[member.node_id].meta, announced[member.node_id].handlers)
     ]
 
 
 def in_messages(nodes: Collection[Node]) -> list[str]:
-    """Say which nodes still send, store or handle messages, or lack some that others have."""
-    found, hashes = [], set()
+    """List the nodes that are still sending, storing or processing messages, or missing some."""
+    differences, hashes = [], set()
     for node in nodes:
         driver = driver_of(node)
-        assert driver is not None  # its node runs
-        ledger = driver.ledger
+        assert driver is not None  # the node is running
+        persistence = driver.ledger
         if driver.publisher.unsent() or keeps_early(node):
-            found.append(f"{node.id.name} has messages to send")
-        if not ledger.is_safe(ledger.last_waiting):
-            found.append(f"the store of {node.id.name} has messages to write")
-        found += [f"{each} of {node.id.name} has not returned" for each in busy_subscribers(node)]
+            differences.append(f"{node.id.name} has messages to send")
+        if not persistence.is_safe(persistence.last_waiting):
+            differences.append(f"the store of {node.id.name} has messages to write")
+        differences += [
+            f"{subscriber} of {node.id.name} has not returned"
+            for subscriber in busy_subscribers(node)
+        ]
         if len(nodes) > 1 and not driver.core.broadcasts.arrival.is_over:
-            found.append(f"{node.id.name} still asks which messages are older than itself")
+            differences.append(f"{node.id.name} is still waiting for its join baseline")
         hashes.add(driver.core.broadcasts.seen_hashes)
     if len(hashes) > 1 and _is_any_to_come(nodes):
-        found.append("some nodes lack messages that others have")
-    return found
+        differences.append("some nodes are missing messages that others have")
+    return differences
 
 
 def _is_any_to_come(nodes: Collection[Node]) -> bool:
-    """Whether a node lacks a message that another one still keeps. Older ones are lost."""
+    """Return whether a node is missing a message that another still retains and could repair."""
     streams = [driver.core.broadcasts.streams for node in nodes if (driver := driver_of(node))]
     return any(
-        key not in others.by_key or not others.by_key[key].seen.covers(*run)
-        for own in streams
-        for key, stream in own.by_key.items()
-        for run in stream.held_runs()
-        for others in streams
+        key not in other.by_key or not other.by_key[key].seen.covers(*seqs)
+        for holder in streams
+        for key, stream in holder.by_key.items()
+        for seqs in stream.held_runs()
+        for other in streams
     )

@@ -1,4 +1,4 @@
-"""`fake_nodes`: nodes for unit tests, which hand each other their messages at once."""
+"""`fake_nodes`: in-memory nodes for unit tests, with immediate message delivery."""
 
 import asyncio
 import time
@@ -21,23 +21,23 @@ from plumtree_quic.testing.sim_transport import World
 
 NODES_MAX = 26
 SETTLED_WITHIN_S = 10.0
-"""A broadcast waits this long for subscribers."""
-# The first looks follow each other at once, the others so much later.
+"""How long a broadcast waits for subscribers."""
+# Poll this many times without sleeping, then at POLL_INTERVAL_S.
 LOOKS_AT_ONCE = 100
 LOOK_EVERY_S = 0.001
 NO_WEATHER = Weather(latency_s=(0.0, 0.0), jitter_s=0.0)
 
 
 def fake_nodes(count: int = 2) -> list[Node]:
-    """Return `count` nodes for unit tests, which have started and know each other.
+    """Return `count` started, connected nodes for unit tests.
 
-    They have no sockets, and need no certificates. When `broadcast` returns, the functions of
-    `Node.subscriber` have returned on all nodes, too; after 10 s it raises TimedOut. A broadcast of
-    a subscriber or a handler does not wait for that. The nodes are called "a", "b", "c" and so on,
-    and need no `shutdown`.
+    The nodes are named "a", "b", "c" and so on. They use no sockets, and need no certificates and
+    no `shutdown`. `broadcast` returns only after the subscribers (`Node.subscriber`) on all nodes
+    have processed the message, or raises TimedOut after 10 s. A broadcast from inside a subscriber
+    or handler does not wait.
 
     Raises:
-        LocalProtocolError: no event loop runs here.
+        LocalProtocolError: no event loop is running in this thread.
     """
     if check_count("count", count, 0, "nodes") > NODES_MAX:
         raise refuse("count", count, f"at most {NODES_MAX} nodes")
@@ -47,27 +47,27 @@ def fake_nodes(count: int = 2) -> list[Node]:
             "asyncio.run(test())"
         )
     world, nodes = World(0, NO_WEATHER), list[Node]()
-    before = make_driver.set(world.make_driver)
+    token = make_driver.set(world.make_driver)
     try:
         for number in range(count):
             _start(chr(ord("a") + number), world, nodes)
     finally:
-        make_driver.reset(before)
+        make_driver.reset(token)
     return nodes
 
 
 def _start(name: str, world: World, others: list[Node]) -> None:
-    """Start a node, link it with the others, and add it to them."""
+    """Start a node, connect it to `others`, and append it to that list."""
     node = Node(_credentials(name), PlumtreeConfig.lan(), listen="127.0.0.1:0")
     try:
-        # Without a store it awaits nothing.
+        # Without a store, `start` never suspends.
         node.start().send(None)
     except StopIteration:
         pass
     driver = driver_of(node)
     assert driver is not None
     driver.publisher.skip_forming()
-    driver.dialler.dial_seeds([each.address for each in others])
+    driver.dialler.dial_seeds([other.address for other in others])
     world.clock.run_ready()
     skip_greeting(node)
     others.append(node)
@@ -96,7 +96,7 @@ async def _wait_for_records(nodes: Sequence[Node]) -> None:
 
 async def _wait_for_subscribers(nodes: Sequence[Node]) -> None:
     """Wait until all nodes have the same messages, and their subscribers have returned."""
-    if current_call.get() is None:  # else the subscriber that broadcasts would wait for itself
+    if current_call.get() is None:  # a subscriber that broadcasts would wait for itself
         await _wait_while(lambda: in_messages(_running(nodes)), "the message was sent, but")
 
 
@@ -104,11 +104,11 @@ def _running(nodes: Sequence[Node]) -> list[Node]:
     return [node for node in nodes if loop_of(node) is not None]
 
 
-async def _wait_while(find: Callable[[], Sequence[str]], said: str) -> None:
-    """Wait until `find` returns nothing any more. Raise TimedOut if that takes too long."""
-    deadline, looks = time.monotonic() + SETTLED_WITHIN_S, 0
-    while found := find():
+async def _wait_while(check: Callable[[], Sequence[str]], error_prefix: str) -> None:
+    """Wait until `check` reports no differences, or raise TimedOut."""
+    deadline, polls = time.monotonic() + SETTLED_WITHIN_S, 0
+    while differences := check():
         if time.monotonic() >= deadline:
-            raise TimedOut(f"{said} {'; '.join(found)}")
-        looks += 1
-        await asyncio.sleep(0 if looks < LOOKS_AT_ONCE else LOOK_EVERY_S)
+            raise TimedOut(f"{error_prefix} {'; '.join(differences)}")
+        polls += 1
+        await asyncio.sleep(0 if polls < LOOKS_AT_ONCE else LOOK_EVERY_S)

@@ -1,4 +1,4 @@
-"""Faults of a test's network: they decide which packets arrive, and how late."""
+"""Network faults for tests: partitions, packet loss and delay."""
 
 from collections.abc import Callable, Collection
 from random import Random
@@ -10,9 +10,10 @@ import attrs
 
 @attrs.define(eq=False)
 class Fault:
-    """One fault. It ends with its `with` block, with `heal`, or with the cluster.
+    """A network fault, which takes effect as soon as it is created.
 
-    It works from the call on that returned it. Every thread may begin and end faults.
+    It lasts until its `with` block exits, `heal` is called, or the cluster stops. Faults can be
+    created and healed from any thread.
     """
 
     _faults: "Faults"
@@ -22,7 +23,7 @@ class Fault:
     _delay_s: float = 0.0
 
     def heal(self) -> None:
-        """End this fault. A second call does nothing."""
+        """End this fault. Calling this again has no effect."""
         self._faults.end(self)
 
     def __enter__(self) -> Self:
@@ -37,23 +38,21 @@ class Fault:
         self.heal()
 
     def path(self, source: str, target: str) -> tuple[float, float]:
-        """Return which share of packets this fault loses on this path, and how long it delays the
-        others, in seconds.
-        """
+        """Return the (loss rate, delay in seconds) that this fault adds to a path."""
         if self._members is not None:
-            is_from, is_to = source in self._members, target in self._members
-            if self._separates and is_from != is_to:
+            has_source, has_target = source in self._members, target in self._members
+            if self._separates and has_source != has_target:
                 return 1.0, 0.0
-            if not (is_from or is_to):
+            if not (has_source or has_target):
                 return 0.0, 0.0
         return self._loss, self._delay_s
 
 
 class Faults:
-    """The faults of one network.
+    """The active faults of one network.
 
     Attributes:
-        changed: called after a fault has begun or ended, in the thread of that call.
+        on_change: called after a fault is added or removed, in the calling thread.
     """
 
     def __init__(self) -> None:
@@ -69,10 +68,10 @@ class Faults:
         loss: float = 0.0,
         delay_s: float = 0.0,
     ) -> Fault:
-        """Begin a fault of these members, or of all, those to come included.
+        """Add a fault that affects `members`, or all present and future members if None.
 
-        separates: they reach each other and nobody else. loss: the share of packets to and from
-        them that is lost. delay_s: how much longer these packets take.
+        `is_partition` isolates the members from the rest. `loss` (a fraction) and `delay_s` apply
+        to packets to and from them.
         """
         fault = Fault(self, members, separates, loss, delay_s)
         self._active = (*self._active, fault)
@@ -80,20 +79,20 @@ class Faults:
         return fault
 
     def end(self, fault: Fault) -> None:
-        """End this fault, if it has not ended."""
-        self._active = tuple(each for each in self._active if each is not fault)
+        """Remove a fault if it is still active."""
+        self._active = tuple(other for other in self._active if other is not fault)
         self.changed()
 
     def path(self, source: str, target: str) -> tuple[float, float]:
-        """Return which share of packets is lost on this path, and how late the others are."""
-        arriving, delay_s = 1.0, 0.0
+        """Return the combined (loss rate, delay in seconds) of all faults on a path."""
+        delivery_rate, delay_s = 1.0, 0.0
         for fault in self._active:
-            loss, more_s = fault.path(source, target)
-            arriving *= 1.0 - loss
-            delay_s += more_s
-        return 1.0 - arriving, delay_s
+            loss, extra_s = fault.path(source, target)
+            delivery_rate *= 1.0 - loss
+            delay_s += extra_s
+        return 1.0 - delivery_rate, delay_s
 
     def delay_of(self, source: str, target: str) -> float | None:
-        """Return how long to delay a packet, in seconds. None: it is lost."""
+        """Return a packet's delay in seconds, or None if it should be dropped."""
         loss, delay_s = self.path(source, target)
         return None if self._rng.random() < loss else delay_s

@@ -1,6 +1,6 @@
-"""The fixture `plumtree_net` for pytest, which loads this module in every run.
+"""The pytest plugin, which provides the `plumtree_net` fixture.
 
-So it imports nothing else of this package before a test names the fixture.
+Pytest loads this module on every run, so other imports are deferred until a test uses the fixture.
 """
 
 from collections.abc import Iterator
@@ -14,7 +14,7 @@ if TYPE_CHECKING:
 
 @pytest.fixture
 def plumtree_net() -> "Iterator[BlockingNet]":
-    """A cluster of one `BlockingNode`, anew for each test; `plumtree_net.node("b")` makes more."""
+    """A fresh cluster of one `BlockingNode` per test. Add more with `plumtree_net.node("b")`."""
     from plumtree_quic.testing import cluster
 
     with cluster(1) as net:

@@ -1,7 +1,8 @@
-"""A UDP relay on 127.0.0.1 between the nodes of a test, which carries out the faults.
+"""A UDP relay on 127.0.0.1 that injects faults between the nodes of a test.
 
-Each node has an address here, which it advertises. What node A sends to the address of B reaches B
-from the address of A. So nodes see only these addresses, and every packet passes the relay.
+Each node advertises a proxy address owned by the relay. A packet that node A sends to B's proxy
+address is forwarded to B from A's proxy address, so nodes see only proxy addresses and all traffic
+passes through the relay.
 """
 
 import asyncio
@@ -18,31 +19,30 @@ HOST = "127.0.0.1"
 DATAGRAMS_PER_WAKE_UP = 64
 DATAGRAM_BYTES = 65_535
 BUFFER_BYTES = 1 << 20
-# The system gives ports from 32,768 on to programs that ask for any. A port below stays free until
-# its node starts.
+# Ephemeral ports start at 32,768, so a port below that stays free until its node starts.
 PORTS = range(20_000, 32_768)
 
 
 @attrs.frozen
 class Place:
-    """The addresses of one node: where it listens, and the one that the others dial."""
+    """A node's real address, and the proxy socket whose address it advertises."""
 
     real: Address
     shown: socket.socket
 
     @property
     def listen(self) -> str:
-        """Where the node listens, "host:port"."""
+        """The "host:port" that the node listens on."""
         return join_address(*self.real)
 
     @property
     def advertise(self) -> str:
-        """The address that the others dial, "host:port"."""
+        """The "host:port" that other nodes dial."""
         return join_address(*self.shown.getsockname())
 
 
 class Relay:
-    """Relays packets on the event loop that runs when it is made."""
+    """Relays packets on the event loop that was running when it was created."""
 
     def __init__(self, faults: Faults) -> None:
         self._faults = faults
@@ -51,49 +51,49 @@ class Relay:
         self._names: dict[Address, str] = {}
 
     def add(self, name: str) -> Place:
-        """Give the node `name` a place. A successor of a node takes over the address of that."""
-        former = self._places.get(name)
-        if former is None:
-            shown = socket.socket(socket.AF_INET, socket.SOCK_DGRAM)
-            shown.setblocking(False)
+        """Allocate addresses for a node. A replacement node keeps its predecessor's proxy."""
+        previous = self._places.get(name)
+        if previous is None:
+            proxy = socket.socket(socket.AF_INET, socket.SOCK_DGRAM)
+            proxy.setblocking(False)
             for option in (socket.SO_RCVBUF, socket.SO_SNDBUF):
-                shown.setsockopt(socket.SOL_SOCKET, option, BUFFER_BYTES)
-            shown.bind((HOST, 0))
-            self._loop.add_reader(shown.fileno(), self._on_readable, name, shown)
+                proxy.setsockopt(socket.SOL_SOCKET, option, BUFFER_BYTES)
+            proxy.bind((HOST, 0))
+            self._loop.add_reader(proxy.fileno(), self._on_readable, name, proxy)
         else:
             self.cut_off(name)
-            shown = former.shown
-        place = self._places[name] = Place((HOST, _free_port()), shown)
-        self._names[place.real] = name
-        return place
+            proxy = previous.shown
+        node = self._places[name] = Place((HOST, _free_port()), proxy)
+        self._names[node.real] = name
+        return node
 
     def cut_off(self, name: str) -> None:
-        """Carry nothing more for this process; a successor may take its place."""
+        """Stop relaying for a node. A replacement can be added under the same name."""
         self._names.pop(self._places[name].real, None)
 
     def crashed(self) -> set[str]:
-        """Return the names of the nodes that were cut off and have no successor."""
-        return {name for name, place in self._places.items() if place.real not in self._names}
+        """Return the names of the nodes that were disconnected and not replaced."""
+        return {name for name, node in self._places.items() if node.real not in self._names}
 
     @property
     def addresses(self) -> dict[str, str]:
-        """The address that others dial, by the node's name."""
-        return {name: place.advertise for name, place in self._places.items()}
+        """The advertised address of each node, by name."""
+        return {name: node.advertise for name, node in self._places.items()}
 
     def close(self) -> None:
-        """Free the addresses. Packets that are delayed are lost."""
-        for place in self._places.values():
-            self._loop.remove_reader(place.shown.fileno())
-            place.shown.close()
+        """Close the proxy sockets. Delayed packets are dropped."""
+        for node in self._places.values():
+            self._loop.remove_reader(node.shown.fileno())
+            node.shown.close()
         self._names.clear()
 
-    def _on_readable(self, target: str, shown: socket.socket) -> None:
+    def _on_readable(self, target: str, proxy: socket.socket) -> None:
         for _ in range(DATAGRAMS_PER_WAKE_UP):
             try:
-                data, address = shown.recvfrom(DATAGRAM_BYTES)
+                data, address = proxy.recvfrom(DATAGRAM_BYTES)
             except (BlockingIOError, InterruptedError):
                 return
-            except OSError:  # an ICMP error for an earlier packet: its receiver has ended
+            except OSError:  # ICMP error for an earlier packet whose receiver has stopped
                 continue
             source = self._names.get(address)
             if source is None:
@@ -105,11 +105,11 @@ class Relay:
                 self._send(source, target, data)
 
     def _send(self, source: str, target: str, data: bytes) -> None:
-        place = self._places[target]
-        if place.real in self._names:
-            # A full or closed port loses packets, as any network does.
+        node = self._places[target]
+        if node.real in self._names:
+            # A full or closed port drops the packet, as on a real network.
             with contextlib.suppress(OSError):
-                self._places[source].shown.sendto(data, place.real)
+                self._places[source].shown.sendto(data, node.real)
 
 
 def _free_port() -> int:

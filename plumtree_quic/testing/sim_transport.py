@@ -1,7 +1,7 @@
-"""Simulated machines for the nodes of a test. They have no sockets, and links cost no encryption.
+"""A simulated transport for test nodes, with no sockets and no encryption.
 
-The nodes are real, down to their drivers. The links are those of the simulator (sim/endpoint.py),
-on the event loop of the test.
+The nodes and their drivers are real. Their links come from the simulator (sim/endpoint.py) and run
+on the test's event loop.
 """
 
 import asyncio
@@ -39,21 +39,21 @@ HANDSHAKE_S = NetSettings().handshake_s
 
 @attrs.define(eq=False)
 class _Call:
-    """A callback that is still to run."""
+    """A scheduled callback."""
 
     callback: Callable[..., object]
     args: tuple[Any, ...]
     is_cancelled: bool = False
 
     def cancel(self) -> None:
-        """Drop the callback."""
+        """Cancel the callback."""
         self.is_cancelled = True
 
 
 class Clock:
-    """The time of an event loop. It can also run at once what is due.
+    """Wraps an event loop so that ready callbacks can also be run synchronously.
 
-    It is the loop of the drivers, and the clock of their network.
+    It serves as the drivers' loop and as the simulated network's clock.
     """
 
     def __init__(self, loop: asyncio.AbstractEventLoop) -> None:
@@ -85,11 +85,11 @@ class Clock:
             self._loop.call_at(when, action, *args)
 
     def after(self, seconds: float, action: Callable[..., None], *args: Any) -> None:
-        """Call `action(*args)` in so many seconds."""
+        """Call `action(*args)` after a delay."""
         self.at(self.time() + seconds, action, *args)
 
     def run_ready(self) -> None:
-        """Run everything that is due now, and what follows from it at once."""
+        """Run all ready callbacks, including any that they schedule to run immediately."""
         while self._ready:
             call = self._ready.popleft()
             if not call.is_cancelled:
@@ -97,7 +97,7 @@ class Clock:
 
 
 class _Lookup(Lookup):
-    """Knows one name. A thread that asks the system would not know the time of the test."""
+    """Resolves only "localhost". The system resolver's thread would not follow virtual time."""
 
     def find(
         self,
@@ -108,15 +108,17 @@ class _Lookup(Lookup):
         urgent: bool = False,  # noqa: ARG002
     ) -> None:
         host, _, port = name.rpartition(":")
-        found: Found = LinkError(f"{name}: simulated nodes have addresses, and no names")
+        result: Found = LinkError(
+            f"{name}: simulated nodes cannot resolve host names; use an IP address"
+        )
         if host == "localhost":
-            found = [(HOST, int(port))]
-        self._loop.call_soon(then, found)
+            result = [(HOST, int(port))]
+        self._loop.call_soon(then, result)
 
 
 @attrs.define(eq=False)
 class _Socket:
-    """An address of the simulated network. Links give their frames to that network."""
+    """A bound address on the simulated network. Links bypass it and send frames directly."""
 
     _world: "World"
     address: Address
@@ -138,9 +140,9 @@ class _Socket:
 
 @attrs.define(eq=False)
 class _Process:
-    """The machine of one node, as its endpoint sees it.
+    """One node's simulated process, as seen by its endpoint.
 
-    window: how many bytes of a lane may be on their way. is_cut_off: whether its network has ended.
+    `window` is the limit on a lane's bytes in flight.
     """
 
     world: "World"
@@ -165,10 +167,10 @@ class _Process:
         end.send(message)
 
     def heard(self, end: End, message: Message) -> None:
-        """Do nothing: nobody keeps a journal."""
+        """Do nothing: tests keep no journal."""
 
     def spend(self) -> None:
-        """Do nothing: work takes no time."""
+        """Do nothing: processing takes no time."""
 
     def read_soon(self) -> None:
         self.world.clock.call_soon(self.endpoint.read)
@@ -180,11 +182,11 @@ class _Process:
         self.socket.on_datagrams([])
 
     def links_changed(self) -> None:
-        """Do nothing: nobody counts them."""
+        """Do nothing: link changes are not counted."""
 
 
 class _Path(Network):
-    """The path of one link, with the faults that hit it now."""
+    """The network path of one link, with the currently active faults applied."""
 
     link: Link | None = None
 
@@ -197,15 +199,15 @@ class _Path(Network):
 
     @property
     def is_needed(self) -> bool:
-        """Whether its link is up at one end."""
+        """Whether the link is up at either end."""
         return self.link is not None and (self.link.end.up or self.link.end.other.up)
 
     def adapt(self) -> None:
-        """Let the faults count that are active now."""
+        """Apply the currently active faults."""
         one, other = self._ends
         loss, delay_s = self._world.path(one, other)
-        calm = self._world.weather
-        self.weather = attrs.evolve(calm, loss=0.0 if loss >= 1.0 else loss)
+        base_conditions = self._world.weather
+        self.weather = attrs.evolve(base_conditions, loss=0.0 if loss >= 1.0 else loss)
         self.partition(*(((one.id,), (other.id,)) if loss >= 1.0 else ()))
         latency_s = self._latency_s + delay_s
         self._ways = dict.fromkeys(self._ways, (latency_s, latency_s))
@@ -215,50 +217,50 @@ class _Path(Network):
 
 
 class World:
-    """A network with simulated machines, on the event loop that runs now.
+    """A simulated network and its processes, on the running event loop.
 
     Args:
-        seed: for all random numbers.
-        weather: the state of the network without faults.
+        seed: seeds all random number generators.
+        conditions: the network conditions in the absence of faults.
 
     Attributes:
-        sockets: the address of each process that listens.
-        clock: the time of the event loop.
+        sockets: the bound sockets, by address.
+        clock: wraps the event loop.
     """
 
-    def __init__(self, seed: object, weather: Weather) -> None:
+    def __init__(self, seed: object, conditions: Weather) -> None:
         self.clock = Clock(asyncio.get_running_loop())
         self.seed = seed
-        self.weather = weather
+        self.weather = conditions
         self.sockets: dict[Address, _Socket] = {}
         self._authority = Authority(0)
         self._paths: list[_Path] = []
         self._counted = 0
         self._port = FIRST_PORT
-        # The name of the node at each address, and the faults of its cluster.
+        # Maps each address to its node's name and its cluster's faults.
         self._places: dict[Address, tuple[str, Faults]] = {}
         self._cut_off: set[Address] = set()
 
     def count(self) -> int:
-        """Return a number that differs each time."""
+        """Return the next value of a counter."""
         self._counted += 1
         return self._counted
 
     def new_address(self) -> Address:
-        """Return an address where nobody listens."""
+        """Return an unused address."""
         self._port += 1
         return HOST, self._port
 
     # --- faults ---------------------------------------------------------------------------------
 
     def add_place(self, address: Address, name: str, faults: Faults) -> None:
-        """Let `faults` hit the node at `address` by its name."""
+        """Register the node at `address`, so that `faults` can target it by name."""
         self._places[address] = name, faults
         self._cut_off.discard(address)
         faults.changed = self.adapt
 
     def cut_off(self, address: Address) -> None:
-        """End the process at `address` as a power cut does."""
+        """Kill the process at `address`, as in a power failure."""
         self._cut_off.add(address)
         socket = self.sockets.pop(address, None)
         if socket is not None and socket.process is not None:
@@ -266,19 +268,19 @@ class World:
         self.adapt()
 
     def adapt(self) -> None:
-        """Let the faults count that are active now."""
-        self._paths = [each for each in self._paths if each.is_needed]
-        for each in self._paths:
-            each.adapt()
+        """Apply the currently active faults to all paths."""
+        self._paths = [path for path in self._paths if path.is_needed]
+        for path in self._paths:
+            path.adapt()
 
     def path(self, one: _Process, other: _Process) -> tuple[float, float]:
-        """Return which share of packets is lost between two processes, and how late others are."""
+        """Return the (loss rate, delay in seconds) between two processes."""
         if one.is_cut_off or other.is_cut_off:
             return 1.0, 0.0
-        there, back = (self._places.get(each.socket.address) for each in (one, other))
-        if there is None or back is None or there[1] is not back[1]:
+        source, target = (self._places.get(process.socket.address) for process in (one, other))
+        if source is None or target is None or source[1] is not target[1]:
             return 0.0, 0.0
-        return there[1].path(there[0], back[0])
+        return source[1].path(source[0], target[0])
 
     # --- processes ------------------------------------------------------------------------------
 
@@ -290,10 +292,10 @@ class World:
         store: MessageStore | None = None,
         **settings: Any,
     ) -> Driver:
-        """Make the driver of a node, with the arguments of `Driver`."""
+        """Create a node's driver. Takes the same arguments as `Driver`."""
         if isinstance(store, SqliteStore):
             raise ConfigError(
-                "a SqliteStore writes in real time: give simulated nodes MemoryStores"
+                "a SqliteStore writes in real time: use a MemoryStore for simulated nodes"
             )
         key = self._authority.issue(keys.node_id)
         ring = SimRing(self._authority, key, wall_ms, accepted_age_s(config, store))
@@ -303,12 +305,12 @@ class World:
             sockets.append(self._bind((host, port), on_datagrams))
             return sockets[0]
 
-        def make_endpoint(*args: Any, me: NodeId, **asked: Any) -> Endpoint:
+        def make_endpoint(*args: Any, me: NodeId, **kwargs: Any) -> Endpoint:
             socket = sockets[0]
-            is_cut_off = socket.address in self._cut_off
-            process = _Process(self, me, key, socket, config.lane_window, is_cut_off)
+            is_disconnected = socket.address in self._cut_off
+            process = _Process(self, me, key, socket, config.lane_window, is_disconnected)
             socket.process = process
-            process.endpoint = Endpoint(process, socket.address, self.clock.time, *args, **asked)
+            process.endpoint = Endpoint(process, socket.address, self.clock.time, *args, **kwargs)
             return process.endpoint
 
         settings |= {"make_endpoint": make_endpoint, "store": store}
@@ -319,28 +321,28 @@ class World:
             rng=Random(f"{self.seed} {keys.node_id} {self.count()}"),
             make_lookup=_Lookup,
         )
-        # Packets are not simulated, so no engine is looked for.
+        # Packets are not simulated, so skip engine detection.
         config = attrs.evolve(config, engine="aioquic")
         return Driver(Keys(keys.node_id, key, ring), config, **settings)
 
     def _bind(self, address: Address, on_datagrams: OnDatagrams) -> _Socket:
         host, port = address
-        address = host or "0.0.0.0", port or self.new_address()[1]  # noqa: S104 - as real ones do
+        address = host or "0.0.0.0", port or self.new_address()[1]  # noqa: S104 - like a real socket
         if address in self.sockets:
             raise LinkError(f"{join_address(*address)} is in use by another simulated node")
         socket = self.sockets[address] = _Socket(self, address, on_datagrams)
         return socket
 
     def _at(self, address: Address) -> _Process | None:
-        """Return the process that others reach at `address`."""
+        """Return the process that is listening on `address`, if any."""
         port = address[1]
-        for each in (address, ("0.0.0.0", port), ("::", port)):  # noqa: S104
-            if each in self.sockets:
-                return self.sockets[each].process
+        for candidate in (address, ("0.0.0.0", port), ("::", port)):  # noqa: S104
+            if candidate in self.sockets:
+                return self.sockets[candidate].process
         return None
 
     def dial(self, process: _Process, link: Link) -> None:
-        """Try one handshake."""
+        """Attempt one handshake."""
         other = self._at(link.address)
         path = None if other is None else _Path(self, process, other)
         if path is None or other is None or not path.whole:
@@ -356,7 +358,7 @@ class World:
             self.clock.after(HANDSHAKE_S, self._fail, process, link)
             return
         process.endpoint.greet(link, other.endpoint, path, process.window)
-        if hasattr(link, "end"):  # else the two had a link before
+        if hasattr(link, "end"):  # otherwise the two already had a link
             path.link = link
             self._paths.append(path)
 
@@ -366,7 +368,7 @@ class World:
 
 
 class SimulatedRelay:
-    """The simulated network of one cluster, with the methods of `plumtree_quic.testing.relay`."""
+    """The simulated counterpart of `relay.Relay`, for one cluster."""
 
     def __init__(self, world: World, faults: Faults) -> None:
         self._world = world
@@ -375,41 +377,41 @@ class SimulatedRelay:
         self._cut_off: set[str] = set()
 
     def add(self, name: str) -> "SimulatedPlace":
-        """Give the node `name` a place. A successor of a node takes over the address of that."""
-        place = self._places.get(name)
-        if place is None:
-            place = self._places[name] = SimulatedPlace(join_address(*self._world.new_address()))
+        """Allocate an address for a node. A replacement node keeps its predecessor's."""
+        node = self._places.get(name)
+        if node is None:
+            node = self._places[name] = SimulatedPlace(join_address(*self._world.new_address()))
         else:
             self.cut_off(name)
-        self._world.add_place(parse_address(place.listen), name, self._faults)
+        self._world.add_place(parse_address(node.listen), name, self._faults)
         self._cut_off.discard(name)
-        return place
+        return node
 
     def cut_off(self, name: str) -> None:
-        """Carry nothing more for this process; a successor may take its place."""
+        """Disconnect a node. A replacement can be added under the same name."""
         self._cut_off.add(name)
         self._world.cut_off(parse_address(self._places[name].listen))
 
     def crashed(self) -> set[str]:
-        """Return the names of the nodes that were cut off and have no successor."""
+        """Return the names of the nodes that were disconnected and not replaced."""
         return set(self._cut_off)
 
     @property
     def addresses(self) -> dict[str, str]:
-        """The address that others dial, by the node's name."""
-        return {name: place.advertise for name, place in self._places.items()}
+        """The advertised address of each node, by name."""
+        return {name: node.advertise for name, node in self._places.items()}
 
     def close(self) -> None:
-        """Do nothing: nothing is open."""
+        """Do nothing: there are no sockets to close."""
 
 
 @attrs.frozen
 class SimulatedPlace:
-    """The address of one node, where it listens and others dial it."""
+    """A simulated node's address, used for both listening and advertising."""
 
     listen: str
 
     @property
     def advertise(self) -> str:
-        """The address that the others dial, "host:port"."""
+        """The "host:port" that other nodes dial."""
         return self.listen

@@ -1,4 +1,4 @@
-"""Functions in threads, of which a loop in virtual time hears in the same order each time."""
+"""Makes a virtual-time loop receive callbacks from executor threads in a deterministic order."""
 
 import asyncio
 import threading
@@ -10,19 +10,22 @@ import attrs
 
 _T = TypeVar("_T")
 
-# The real time that a thread may take before the loop goes on without it. After that, the order of
-# what both do is that of the machine.
+# How long, in real time, the loop waits for a thread before continuing without it. From then on,
+# the order is up to the OS scheduler.
 PATIENCE_S = 1.0
-# The real time after which a function in a thread counts as stuck.
+# How long, in real time, before a job is considered stuck.
 THREAD_S = 60.0
 
 
 @attrs.define(eq=False)
 class Work:
-    """A function in a thread.
+    """A function that runs in an executor thread.
 
-    said: its name. awaited: the tasks of the loop that it waits for. has_ended: it has returned.
-    is_slow: the loop does not wait for it while there is something else to do.
+    Attributes:
+        label: the function's name.
+        awaited: the event loop tasks that the function is blocked on.
+        is_done: whether the function has returned.
+        is_slow: whether the loop waits for the function only when it has nothing else to do.
     """
 
     said: str
@@ -33,7 +36,7 @@ class Work:
 
 @attrs.frozen
 class _Call:
-    """What a thread wants the loop to call. is_result: the work of the thread is over."""
+    """A callback that a thread scheduled on the loop. `is_result` marks a job's completion."""
 
     handle: asyncio.Handle
     work: Work | None
@@ -41,7 +44,7 @@ class _Call:
 
 
 class Here(threading.local):
-    """What this thread works on, and for which loop."""
+    """The job that this thread is running, and the loop that it belongs to."""
 
     loop: asyncio.AbstractEventLoop | None = None
     work: Work | None = None
@@ -52,65 +55,67 @@ here = Here()
 
 @attrs.define(eq=False)
 class Works:
-    """The threads of one loop.
+    """Tracks one loop's executor jobs.
 
     Attributes:
-        waits: whether the loop waits in `take`.
+        is_collecting: whether the loop is blocked in `collect`.
     """
 
     waits: bool = False
-    # In the order in which they began.
+    # In order of submission.
     _works: dict[Work, None] = attrs.field(factory=dict)
     _calls: "SimpleQueue[_Call]" = attrs.field(factory=SimpleQueue)
-    # No function begins before the loop knows its future.
+    # Keeps a job from starting before the loop has its future.
     _beginning: threading.RLock = attrs.field(factory=threading.RLock)
 
-    def begin(self, work: Work, submit: Callable[[], "asyncio.Future[_T]"]) -> "asyncio.Future[_T]":
-        """Let `submit` give the work to a thread, which calls `run`."""
+    def begin(self, job: Work, submit: Callable[[], "asyncio.Future[_T]"]) -> "asyncio.Future[_T]":
+        """Track a job, and call `submit` to hand it to a thread, which must call `run`."""
         with self._beginning:
             future = submit()
-            self._works[work] = None
-        # Nobody waits for a function whose caller was cancelled.
-        future.add_done_callback(lambda _: self._works.pop(work, None))
+            self._works[job] = None
+        # Stop waiting for a job whose caller was canceled.
+        future.add_done_callback(lambda _: self._works.pop(job, None))
         return future
 
     def run(
-        self, loop: asyncio.AbstractEventLoop, work: Work, func: Callable[..., _T], *args: Any
+        self, loop: asyncio.AbstractEventLoop, job: Work, func: Callable[..., _T], *args: Any
     ) -> _T:
-        """Call the function, in its thread."""
+        """Run a job's function. Called in the executor thread."""
         with self._beginning:
-            here.loop, here.work = loop, work
+            here.loop, here.work = loop, job
         try:
             return func(*args)
         finally:
-            # The next thing that this thread does is to tell the loop its result.
-            here.loop, work.has_ended = None, True
+            # This thread's next callback will deliver the job's result.
+            here.loop, job.has_ended = None, True
 
     def note(self, handle: asyncio.Handle) -> None:
-        """A thread wants the loop to call this."""
-        work = here.work
-        self._calls.put(_Call(handle, work, is_result=work is not None and work.has_ended))
+        """Queue a callback from a thread."""
+        job = here.work
+        self._calls.put(_Call(handle, job, is_result=job is not None and job.has_ended))
 
     def busy(self) -> list[Work]:
-        """Return what works now, without what waits for the loop."""
-        return [each for each in self._works if not each.awaited]
+        """Return the running jobs, except those that are blocked on the loop."""
+        return [job for job in self._works if not job.awaited]
 
     def take(self, *, is_idle: bool) -> list[asyncio.Handle]:
-        """Wait until each thread that works has told the loop something, and return all of that.
+        """Wait for a callback from each running job, and return the callbacks in job order.
 
-        is_idle: the loop has nothing else to do, so also wait for slow ones.
+        If `is_idle`, the loop has nothing else to do, so wait for slow jobs too.
         """
-        order = {work: number for number, work in enumerate(self._works)}
-        awaited: set[Work | None] = {each for each in self.busy() if not each.is_slow}
+        order = {job: number for number, job in enumerate(self._works)}
+        awaited: set[Work | None] = {
+            pending_job for pending_job in self.busy() if not pending_job.is_slow
+        }
         calls: list[_Call] = []
         self.waits = True
         try:
             while awaited and (call := self._next(PATIENCE_S)):
                 calls.append(call)
                 awaited.discard(call.work)
-            for each in awaited:
-                if each is not None:
-                    each.is_slow = True
+            for pending_job in awaited:
+                if pending_job is not None:
+                    pending_job.is_slow = True
             if is_idle and not calls and self.busy() and (call := self._next(THREAD_S)):
                 calls.append(call)
         finally:

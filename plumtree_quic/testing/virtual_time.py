@@ -25,15 +25,15 @@ from plumtree_quic.testing.threads import THREAD_S, Work, Works, here
 
 _T = TypeVar("_T")
 
-# A turn of the loop takes this long, so that time also passes for a test that polls.
+# Each loop iteration advances the clock by this much, so time also passes for a test that polls.
 TURN_S = 1e-5
-# A test that polls for so many turns waits for something that never comes.
+# A test that polls for this many consecutive iterations is considered stuck.
 TURNS_MAX = 1_000_000
-# A test that was cancelled has so much virtual time to end its nodes.
+# The virtual time that a canceled test gets to shut down its nodes.
 END_WITHIN_S = 60.0
-# That of a quiet local network.
+# An idle LAN.
 WEATHER = Weather(latency_s=(0.0002, 0.0008), jitter_s=0.0001)
-# What a clock that jumps would break.
+# Event loop methods that do real I/O, which cannot work in virtual time.
 _REFUSED = (
     "add_reader",
     "connect_read_pipe",
@@ -53,7 +53,7 @@ _REFUSED = (
 
 
 class _Selector(selectors.DefaultSelector):
-    """Waits for threads alone. Instead of any other wait, the clock jumps."""
+    """Blocks only for threads. Any other wait advances the clock instead."""
 
     loop: "VirtualLoop"
 
@@ -63,25 +63,24 @@ class _Selector(selectors.DefaultSelector):
         if loop.hear_threads(is_idle=is_idle) or ready:
             return ready
         if is_idle and (busy := loop.works.busy()):
-            said = ", ".join(each.said for each in busy)
-            loop.give_up(f"{said} has not returned from its thread for {THREAD_S:g} real seconds")
+            labels = ", ".join(job.said for job in busy)
+            loop.give_up(f"{labels} has been running in a thread for {THREAD_S:g} s of real time")
         else:
             loop.pass_time(timeout)
         return ready
 
 
 class VirtualLoop(asyncio.SelectorEventLoop):
-    """An event loop with a clock of its own.
+    """An event loop with a virtual clock.
 
-    Functions in threads take no virtual time: the clock stands still until they return, or until
-    they wait for the loop.
+    Executor jobs take no virtual time: the clock stops until they return or block on the loop.
 
     Attributes:
-        now: the monotonic time.
-        works: its threads.
-        world: the simulated network of the nodes on this loop.
-        main: the test.
-        reason: why the test was cancelled; "" if it was not.
+        now: the virtual monotonic time.
+        jobs: tracks the executor jobs.
+        world: the simulated network for the nodes on this loop.
+        main: the test's task.
+        reason: why the test was canceled, or "" if it was not.
     """
 
     world: World
@@ -95,7 +94,7 @@ class VirtualLoop(asyncio.SelectorEventLoop):
         self._turns = 0
         self.works = Works()
         self._thread = threading.get_ident()
-        # The thread that has called the function which runs now.
+        # The job that scheduled the currently running callback.
         self._asking: Work | None = None
         selector = _Selector()
         selector.loop = self
@@ -108,33 +107,33 @@ class VirtualLoop(asyncio.SelectorEventLoop):
         return self.now
 
     def pass_time(self, timeout: float | None) -> None:
-        """Let the time pass for which the loop would wait."""
+        """Advance the clock by the time that the loop would have waited."""
         if timeout == 0:
             self._turns += 1
             self.now += TURN_S
             if self._turns > TURNS_MAX:
-                self.give_up("it looks again and again for something that never comes")
+                self.give_up("it keeps polling for something that never happens")
             return
         self._turns = 0
         if timeout is None:
-            self.give_up("it waits, and nothing is left that could happen")
+            self.give_up("it is deadlocked, with no timers or threads left to wake it")
         elif self.now + timeout > self._ends_at:
-            self.give_up(f"it still waits after {self._timeout_s:g} s of virtual time")
+            self.give_up(f"it is still waiting after {self._timeout_s:g} s of virtual time")
         else:
             self.now += timeout
 
     def give_up(self, reason: str) -> None:
-        """Cancel the test, so that its traceback shows where it waits."""
+        """Cancel the test, so that its traceback shows where it is stuck."""
         if self.reason or self.main is None:
-            raise TimedOut(f"the test does not end: {reason}")
-        self.reason = f"the test does not end: {reason}"
+            raise TimedOut(f"the test is stuck: {reason}")
+        self.reason = f"the test is stuck: {reason}"
         self._ends_at, self._turns = self.now + END_WITHIN_S, 0
         self.main.cancel()
 
     # --- threads --------------------------------------------------------------------------------
 
     def hear_threads(self, *, is_idle: bool) -> bool:
-        """Take over what threads want the loop to call. Return whether there was something."""
+        """Schedule the callbacks queued by threads, and return whether there were any."""
         calls = self.works.take(is_idle=is_idle)
         self._ready.extend(calls)  # type: ignore[attr-defined]
         return bool(calls)
@@ -142,20 +141,20 @@ class VirtualLoop(asyncio.SelectorEventLoop):
     def run_in_executor(  # type: ignore[override]
         self, executor: Executor | None, func: Callable[..., _T], *args: Any
     ) -> "asyncio.Future[_T]":
-        """As asyncio's. The clock stands still meanwhile."""
-        work = Work(_name_work(func, args))
-        run = partial(self.works.run, self, work, func)
-        return self.works.begin(work, partial(super().run_in_executor, executor, run, *args))
+        """Run `func` in a thread, with the clock stopped."""
+        job = Work(_name_work(func, args))
+        run = partial(self.works.run, self, job, func)
+        return self.works.begin(job, partial(super().run_in_executor, executor, run, *args))
 
     async def shutdown_default_executor(self, *timeout: Any) -> None:
-        """As asyncio's."""
-        ending = asyncio.ensure_future(super().shutdown_default_executor(*timeout))
-        await self.works.begin(Work("the default executor", is_slow=True), lambda: ending)
+        """Shut down the default executor, tracking the shutdown as a slow job."""
+        shutdown = asyncio.ensure_future(super().shutdown_default_executor(*timeout))
+        await self.works.begin(Work("the default executor", is_slow=True), lambda: shutdown)
 
     def call_soon_threadsafe(  # type: ignore[override]
         self, callback: Callable[..., object], *args: Any, context: Context | None = None
     ) -> asyncio.Handle:
-        """As asyncio's. The thread counts as waiting for the tasks that `callback` makes."""
+        """Schedule `callback`. The calling job counts as blocked on any tasks that it creates."""
         if threading.get_ident() == self._thread and not self.works.waits:
             return super().call_soon_threadsafe(callback, *args, context=context)
         if self.is_closed():
@@ -166,16 +165,16 @@ class VirtualLoop(asyncio.SelectorEventLoop):
         self.works.note(handle)
         return handle
 
-    def _call_for(self, work: Work, callback: Callable[..., object], *args: Any) -> None:
-        self._asking = work
+    def _call_for(self, job: Work, callback: Callable[..., object], *args: Any) -> None:
+        self._asking = job
         try:
             callback(*args)
         finally:
             self._asking = None
 
-    def create_task(self, *args: Any, **named: Any) -> asyncio.Task[Any]:
-        """As asyncio's."""
-        task = super().create_task(*args, **named)
+    def create_task(self, *args: Any, **kwargs: Any) -> asyncio.Task[Any]:
+        """Create a task, and record the job that is blocked on it, if any."""
+        task = super().create_task(*args, **kwargs)
         if self._asking is not None:
             self._asking.awaited.add(task)
             task.add_done_callback(self._asking.awaited.discard)
@@ -183,67 +182,71 @@ class VirtualLoop(asyncio.SelectorEventLoop):
 
 
 def _name_work(func: Callable[..., object], args: Sequence[object]) -> str:
-    """Name the function of the application that a thread is to call."""
-    for each in (*getattr(func, "args", ()), *args):
-        if inspect.isroutine(each):
-            return name_of(each)
-        if said := getattr(each, "said", ""):  # a subscriber of a node
-            return str(said)
+    """Return the name of the application function that a job will call."""
+    for argument in (*getattr(func, "args", ()), *args):
+        if inspect.isroutine(argument):
+            return name_of(argument)
+        if label := getattr(argument, "said", ""):  # a node's subscriber
+            return str(label)
     return name_of(func)
 
 
 def _refuse_io(name: str, *_: object, **__: object) -> NoReturn:
     raise LocalProtocolError(
-        f"{name}: sockets and processes do not know the virtual time: use asyncio.run for this test"
+        f"{name}: sockets and subprocesses cannot run in virtual time; use asyncio.run instead"
     )
 
 
 def run_in_virtual_time(
     main: Coroutine[Any, Any, _T], *, seed: int = 0, timeout: float | None = 7200.0
 ) -> _T:
-    """Run a test as asyncio.run does, on an event loop whose clock jumps instead of waiting.
+    """Like `asyncio.run`, but on an event loop whose clock jumps ahead instead of waiting.
 
-    The same seed gives the same run, but for the date, the epochs in ids, and what threads do at
-    the same time. Each `Node` that starts in `main` has a simulated network, also those of
-    `cluster`; a `BlockingNode` cannot join them. A node with `instance` still binds its port, and
-    needs a `listen` of its own. Certificates and cluster names are not simulated.
-    `time.monotonic()`, `time.time()` and `time.sleep()` use the virtual time; `datetime.now()`,
-    names imported from `time` before, and a `threading.Thread` of yours do not. The loop does not
-    wait for such a thread: use `asyncio.to_thread`. `def` subscribers and handlers run in threads
-    as always; what they compute takes no virtual time.
+    Runs with the same seed are identical, except for the date, the epochs in IDs, and the
+    interleaving of concurrent threads.
 
-    seed: for the network, the nodes and the module `random`.
-    timeout: for how many virtual seconds the loop may wait in all; None: no limit, so a test with
-    nodes may never end.
+    Every `Node` started in `main`, including those from `cluster`, uses a simulated network, which
+    a `BlockingNode` cannot join. A node with `instance` set still binds its port, so it needs its
+    own `listen` address. Certificates and cluster names are not simulated.
+
+    `time.monotonic()`, `time.time()` and `time.sleep()` use virtual time. `datetime.now()`, names
+    already imported from `time`, and your own `threading.Thread`s do not. The loop does not wait
+    for such threads, so use `asyncio.to_thread` instead. `def` subscribers and handlers run in
+    threads as usual, and their computation takes no virtual time.
+
+    Args:
+        main: the test coroutine.
+        seed: seeds the network, the nodes and the `random` module.
+        timeout: the limit on total virtual time, in seconds. With None there is no limit, and a
+            test that runs nodes may never finish.
 
     Raises:
-        TimedOut: `main` awaits something that never comes, or awaits for longer than `timeout`. The
-            traceback shows where. Or a thread works for 60 real seconds, or the loop turns a
-            million times without waiting.
-        LocalProtocolError: an event loop runs already, or `main` opens a socket or a process with
-            asyncio.
+        TimedOut: `main` deadlocked or exceeded `timeout` (the traceback shows where), a thread ran
+            for 60 s of real time, or the loop ran a million iterations without waiting.
+        LocalProtocolError: an event loop is already running, or `main` opened a socket or
+            subprocess through asyncio.
     """
     if not asyncio.iscoroutine(main):
-        raise refuse("main", main, "a coroutine, like test() of an `async def test`")
+        raise refuse("main", main, "a coroutine, such as test() for an `async def test`")
     try:
         if running_loop() is not None:
             raise LocalProtocolError(
-                "run_in_virtual_time makes an event loop, and one runs here already: call it from "
-                "a `def`"
+                "run_in_virtual_time creates its own event loop, but one is already running: call "
+                "it from a plain `def`"
             )
         if not isinstance(seed, int):
-            raise refuse("seed", seed, "a whole number")
+            raise refuse("seed", seed, "an integer")
         timeout_s = check_timeout(timeout)
     except BaseException:
         main.close()
         raise
-    loop, before = VirtualLoop(inf if timeout_s is None else timeout_s), random.getstate()
+    loop, random_state = VirtualLoop(inf if timeout_s is None else timeout_s), random.getstate()
     random.seed(seed)
     try:
         with _clocks_of(loop), asyncio.Runner(loop_factory=lambda: loop) as runner:
             return _run(runner, loop, main, seed)
     finally:
-        random.setstate(before)
+        random.setstate(random_state)
 
 
 def _run(runner: asyncio.Runner, loop: VirtualLoop, main: Coroutine[Any, Any, _T], seed: int) -> _T:
@@ -268,9 +271,9 @@ def _run(runner: asyncio.Runner, loop: VirtualLoop, main: Coroutine[Any, Any, _T
 
 @contextlib.contextmanager
 def _clocks_of(loop: VirtualLoop) -> Iterator[None]:
-    """Let the module `time` tell this thread the time of `loop`, and the threads that it starts."""
-    # A whole second, so that rounding is the same in each run.
-    ahead_s = int(time.time()) - loop.now
+    """Patch the `time` module to use the loop's clock in this thread and its executor jobs."""
+    # A whole number of seconds, so that rounding is the same in every run.
+    wall_offset_s = int(time.time()) - loop.now
     sleep = time.sleep
 
     def clock(real: Callable[[], _T], virtual: Callable[[], _T]) -> Callable[[], _T]:
@@ -280,7 +283,7 @@ def _clocks_of(loop: VirtualLoop) -> Iterator[None]:
         if here.loop is None:
             sleep(seconds)
         elif here.work is None:
-            sleep(min(seconds, 0))  # raises for what is no time
+            sleep(min(seconds, 0))  # raises for an invalid duration
             loop.now += seconds
         else:
             asyncio.run_coroutine_threadsafe(asyncio.sleep(seconds), loop).result()
@@ -289,15 +292,15 @@ def _clocks_of(loop: VirtualLoop) -> Iterator[None]:
         "monotonic": clock(time.monotonic, loop.time),
         "monotonic_ns": clock(time.monotonic_ns, lambda: int(loop.now * 1e9)),
         "perf_counter": clock(time.perf_counter, loop.time),
-        "time": clock(time.time, lambda: loop.now + ahead_s),
-        "time_ns": clock(time.time_ns, lambda: int((loop.now + ahead_s) * 1e9)),
+        "time": clock(time.time, lambda: loop.now + wall_offset_s),
+        "time_ns": clock(time.time_ns, lambda: int((loop.now + wall_offset_s) * 1e9)),
         "sleep": sleep_virtually,
     }
-    before = {name: getattr(time, name) for name in clocks}
+    originals = {name: getattr(time, name) for name in clocks}
     here.loop = loop
     vars(time).update(clocks)
     try:
         yield
     finally:
-        vars(time).update(before)
+        vars(time).update(originals)
         here.loop = None

@@ -1,8 +1,8 @@
-"""Notices when this node was away for so long that messages may have passed it by.
+"""Detects when this node was offline or partitioned long enough to have missed messages.
 
-Its peers keep messages for a while, so a short absence costs nothing. After a longer one, later
-messages of a publisher show what is missing. A quiet publisher sends none, so an application that
-keeps a copy of something has to hear of the absence itself.
+Peers cache recent messages, so a short absence loses nothing. After a longer one, a publisher's
+next message reveals the gap. An idle publisher sends no next message, so an application that caches
+state must be notified of the absence itself.
 """
 
 import attrs
@@ -19,32 +19,32 @@ from plumtree_quic.proto.effects import (
     MemberUpdated,
 )
 
-# Peers keep every message for 15 s (REPAIR_S in proto/broadcast/plumtree.py). A silent member is
-# suspected within 5 s.
+# Peers cache every message for 15 s (REPAIR_S in proto/broadcast/plumtree.py), and it takes up to 5
+# s to suspect an unresponsive member.
 AWAY_S = 10.0
-# The node remembers so many silent members, to notice that one returns. When more are silent, one
-# of these will return, too.
+# Maximum number of suspected members, and of failed ones, to track. When a larger partition heals,
+# one of the tracked members will return along with the rest.
 SILENT_MAX = 1_024
 
 
 @attrs.define(eq=False)
 class Away:
-    """What one node knows of its absences.
+    """Infers this node's absences from membership events.
 
     Args:
-        away_s: a shorter absence costs no message.
+        threshold_s: the shortest absence that can lose messages.
     """
 
     _away_s: float = AWAY_S
     _has_joined: bool = False
     _failed: set[NodeId] = attrs.field(factory=set)
-    # Since when members have been suspected.
+    # When each member was first suspected.
     _suspected: dict[NodeId, float] = attrs.field(factory=dict)
 
     def note(self, effect: Effect, now: float, *, is_greeted: bool) -> bool:
-        """Something happened in the cluster. Return whether messages may be missing.
+        """Handle a protocol event, and return whether messages may have been missed.
 
-        is_greeted: whether this node gets all that is broadcast from now on.
+        `has_baseline` is true once this node receives every new broadcast.
         """
         match effect:
             case Greeted() | FellBehind():
@@ -54,9 +54,9 @@ class Away:
                 if len(self._suspected) < SILENT_MAX:
                     self._suspected.setdefault(node_id, now)
             case MemberUpdated(record):
-                # The cut was between the two, and too short for a verdict.
-                since = self._suspected.pop(record.node_id, now)
-                return now - since >= self._away_s
+                # The partition healed before the member was declared dead.
+                suspected_at = self._suspected.pop(record.node_id, now)
+                return now - suspected_at >= self._away_s
             case MemberFailed(node_id):
                 self._suspected.pop(node_id, None)
                 if len(self._failed) < SILENT_MAX:
@@ -65,14 +65,14 @@ class Away:
                 self._suspected.pop(node_id, None)
                 self._failed.discard(node_id)
             case MemberJoined(record):
-                # After a restart with a store, the node is greeted from the start.
-                is_first = is_greeted and not self._has_joined
-                if record.node_id in self._failed or is_first:
+                # A node that restarts from its store has a baseline already: no BaselineSet fires.
+                is_first_join = is_greeted and not self._has_joined
+                if record.node_id in self._failed or is_first_join:
                     self._failed.discard(record.node_id)
                     self._has_joined = True
                     return True
         return False
 
     def is_long(self, seconds: float) -> bool:
-        """Whether messages may be missing after the node stood still for so long."""
+        """Return whether a stall of this length may have lost messages."""
         return seconds >= self._away_s

@@ -1,7 +1,7 @@
-"""Remembers across a restart where the shutdown has cut off subscribers without ack="manual".
+"""Saves the store offset at which a shutdown interrupted the non-durable subscribers.
 
-A stopping node still stores messages, and its peers never send those again. Without the bookmark,
-these subscribers would not get them.
+A node keeps storing messages while it shuts down, and peers never resend them. The bookmark lets
+subscribers without ack="manual" receive those messages after the restart.
 """
 
 import contextlib
@@ -10,18 +10,18 @@ from plumtree_quic.errors import StoreError
 from plumtree_quic.store.contract import MessageStore
 
 NAME = "plumtree-quic:shutdown"
-"""The bookmark is a durable reader of this name."""
+"""The bookmark is stored as a durable subscription with this name."""
 
 
-def set_bookmark(store: MessageStore, at: int) -> None:
-    """Remember the arrival number `at`, if the store has messages from there on."""
-    if at < store.head:
-        with contextlib.suppress(StoreError):  # all names are taken
-            store.reader(NAME, at)
+def set_bookmark(store: MessageStore, offset: int) -> None:
+    """Save `offset` if the store has messages at or after it."""
+    if offset < store.head:
+        with contextlib.suppress(StoreError):  # too many durable subscriptions
+            store.reader(NAME, offset)
 
 
 def take_bookmark(store: MessageStore) -> int | None:
-    """Return the bookmark of the last shutdown, if there is one, and delete it."""
+    """Delete and return the last shutdown's bookmark, or return None if there is none."""
     try:
         state = store.reader(NAME)
     except StoreError:

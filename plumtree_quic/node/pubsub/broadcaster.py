@@ -1,4 +1,4 @@
-"""Accepts what the application broadcasts: checks it, and waits until it may leave."""
+"""The publish path: validates the application's broadcasts and applies backpressure."""
 
 import asyncio
 import contextlib
@@ -25,28 +25,28 @@ if TYPE_CHECKING:
 
 _T = TypeVar("_T")
 Numbered = Callable[[int, int], None]
-"""Gets the first and the last number of messages that leave."""
+"""Called with the first and last sequence numbers assigned to a batch of messages."""
 
-# At most this many topics are remembered as checked.
+# Size of the cache of validated topics.
 TOPICS_KEPT_MAX = 1_024
 
 
 @attrs.define(eq=False)
 class Broadcaster:
-    """Accepts the broadcasts of one node.
+    """Validates a node's broadcasts and passes them to its publisher.
 
     Args:
-        me: the node.
-        message_bytes_max: the setting `max_message_size`.
-        spans: makes spans of messages that belong to a trace; or None.
-        accepting: returns the driver, or raises when the node takes no broadcasts.
-        running: returns the driver, or raises when the node does not run.
+        me: the local node.
+        message_bytes_max: the `max_message_size` setting.
+        spans: creates tracing spans; None if tracing is off.
+        accepting_driver: returns the driver, or raises if the node is not accepting broadcasts.
+        running_driver: returns the driver, or raises if the node is not running.
 
     Attributes:
         store: the node's store, once it is open.
-        early: keeps broadcasts while the node joins its seeds; or None.
-        settle: awaited before a broadcast returns, in unit tests; or None.
-        why_refused: why others would refuse what the node signs now, or "".
+        join_buffer: buffers broadcasts while the node is joining.
+        after_send: a test hook, awaited before a broadcast returns.
+        reject_reason: why peers would reject this node's signatures, or "" if they would not.
     """
 
     me: NodeId
@@ -58,7 +58,7 @@ class Broadcaster:
     early: Early | None = None
     settle: Callable[[], Awaitable[None]] | None = None
     why_refused: str = ""
-    # Valid topics under which this policy lets the node publish.
+    # Validated topics that `_policy` allows this node to publish to.
     _topics: set[str] = attrs.field(factory=set)
     _policy: Policy | None = None
 
@@ -69,12 +69,11 @@ class Broadcaster:
         timeout: object,
         trace: str | None,
         headers: object,
-        numbered: Numbered | None = None,
+        on_sequenced: Numbered | None = None,
     ) -> Awaitable[Receipt]:
-        """Check the arguments of `Node.broadcast`. Await the result to send `payloads`.
+        """Validate the arguments of `Node.broadcast`, and return an awaitable that sends.
 
-        numbered: called with the first and the last number of each run of the messages, before any
-            subscription gets them.
+        `on_sequenced` is called for each batch before any subscription receives it.
         """
         if type(topic) is not str or topic not in self._topics:
             topic = check_topic(topic)
@@ -82,7 +81,7 @@ class Broadcaster:
         context = wire.pack_trace(check_text_type("trace", trace)) if trace else b""
         packed = wire.pack_headers(headers) if headers is not None else b""
         send = self._send if self._spans is None else self._send_traced
-        return send(payloads, topic, context, packed, timeout_s, numbered)
+        return send(payloads, topic, context, packed, timeout_s, on_sequenced)
 
     async def _send_traced(
         self,
@@ -91,15 +90,17 @@ class Broadcaster:
         trace: bytes,
         headers: bytes,
         timeout_s: float | None,
-        numbered: Numbered | None,
+        on_sequenced: Numbered | None,
     ) -> Receipt:
-        """As `_send`, within a span if the trace is sampled."""
+        """Like `_send`, but inside a span if the trace is sampled."""
         assert self._spans is not None
         trace = trace or self._spans.current()
         if not (trace and trace[-1] & wire.TRACE_SAMPLED):
-            return await self._send(payloads, topic, trace, headers, timeout_s, numbered)
+            return await self._send(payloads, topic, trace, headers, timeout_s, on_sequenced)
         with self._spans.publish(trace, topic, payloads) as published:
-            sending = self._send(payloads, topic, published.context, headers, timeout_s, numbered)
+            sending = self._send(
+                payloads, topic, published.context, headers, timeout_s, on_sequenced
+            )
             receipt = await sending
             published.note(receipt.id)
             return receipt
@@ -111,53 +112,55 @@ class Broadcaster:
         trace: bytes,
         headers: bytes,
         timeout_s: float | None,
-        numbered: Numbered | None,
+        on_sequenced: Numbered | None,
     ) -> Receipt:
         driver = self._accepting()
         self._check_sendable(driver, payloads, topic)
         deadline = None if timeout_s is None else time.monotonic() + timeout_s
         if self.early is not None:
             is_durable = self.store is not None and self.store.durable
-            kept = None if is_durable else self.early.keep(payloads, topic, trace, headers)
-            if kept is not None:
-                if numbered is not None:
-                    numbered(kept.id.seq, kept.id.seq + len(payloads) - 1)
-                return kept
-            said = "no seed has answered yet; nothing was sent"
-            await _in_time(driver, self.early.is_over.wait(), deadline, said, "seeds")
+            receipt = None if is_durable else self.early.keep(payloads, topic, trace, headers)
+            if receipt is not None:
+                if on_sequenced is not None:
+                    on_sequenced(receipt.id.seq, receipt.id.seq + len(payloads) - 1)
+                return receipt
+            error_text = "no seed has responded yet; nothing was sent"
+            await _in_time(driver, self.early.is_over.wait(), deadline, error_text, "seeds")
             self._accepting()
-        at = first = last = accepted = 0
-        while at < len(payloads):
-            if len(payloads[at]) > wire.PAYLOAD_BYTES_MAX:
-                others = _others(at, len(payloads))
+        index = first = last = last_accepted = 0
+        while index < len(payloads):
+            if len(payloads[index]) > wire.PAYLOAD_BYTES_MAX:
+                progress = _others(index, len(payloads))
                 sending = self._send_large(
-                    payloads[at], topic, trace, headers, deadline, others, numbered
+                    payloads[index], topic, trace, headers, deadline, progress, on_sequenced
                 )
                 seq, last = await sending
                 first = first or seq
-                at += 1
+                index += 1
                 continue
             if not driver.publisher.has_room:
-                said = "there was no room" + (_others(at, len(payloads)) or "; nothing was sent")
-                await _in_time(driver, driver.publisher.wait_for_room(), deadline, said)
+                error_text = "the send buffer stayed full" + (
+                    _others(index, len(payloads)) or "; nothing was sent"
+                )
+                await _in_time(driver, driver.publisher.wait_for_room(), deadline, error_text)
                 self._accepting()
-            some = payloads[at : at + wire.BUNDLE_MESSAGES_MAX]
-            last, taken, full = driver.publisher.accept(topic, some, trace, headers)
-            first, accepted = first or last - taken + 1, last
-            if numbered is not None:
-                numbered(last - taken + 1, last)
-            at += taken
-            if full:
+            batch = payloads[index : index + wire.BUNDLE_MESSAGES_MAX]
+            last, count, is_full = driver.publisher.accept(topic, batch, trace, headers)
+            first, last_accepted = first or last - count + 1, last
+            if on_sequenced is not None:
+                on_sequenced(last - count + 1, last)
+            index += count
+            if is_full:
                 await asyncio.sleep(0)
-                if at < len(payloads):
+                if index < len(payloads):
                     self._accepting()
-        if accepted and self.store is not None and self.store.durable:
-            said = f"message {last} is on its way, and not yet in the store"
+        if last_accepted and self.store is not None and self.store.durable:
+            error_text = f"message {last} is being sent but is not yet stored"
             if first != last:
-                said = f"messages {first} to {last} are on their way, and not all in the store"
-            safe = driver.publisher.wait_until_safe(accepted)
-            if not await _in_time(driver, safe, deadline, said, "store"):
-                self._raise_ended("the node was shut down before the broadcast was in its store")
+                error_text = f"messages {first} to {last} are being sent but are not all stored yet"
+            stored = driver.publisher.wait_until_safe(last_accepted)
+            if not await _in_time(driver, stored, deadline, error_text, "store"):
+                self._raise_ended("the node was shut down before the broadcast was stored")
         driver.publisher.stall.since = math.inf
         if self.settle is not None:
             await self.settle()
@@ -170,31 +173,31 @@ class Broadcaster:
         trace: bytes,
         headers: bytes,
         deadline: float | None,
-        others: str,
-        numbered: Numbered | None,
+        progress: str,
+        on_sequenced: Numbered | None,
     ) -> tuple[int, int]:
-        """Send a message that takes several bundles; return its first and its last number."""
+        """Send a chunked message, and return its first and last sequence numbers."""
         driver = self._accepting()
-        said = f"another large message is being sent; nothing was sent of this one{others}"
-        await _in_time(driver, driver.publisher.wait_for_large(), deadline, said)
+        error_text = f"another large message is still being sent; this one was not sent{progress}"
+        await _in_time(driver, driver.publisher.wait_for_large(), deadline, error_text)
         driver = self._accepting()
         driver.measures.message_size.observe(len(payload))
         seq, last, done = driver.publisher.accept_large(topic, payload, trace, headers)
-        if numbered is not None:
-            numbered(seq, last)
-        said = f"message {seq} is on its way, and not all of it has left{others}"
-        # The message has numbers now, so it is sent even if this call is cancelled.
-        if not await _in_time(driver, asyncio.shield(done), deadline, said):
-            self._raise_ended("the node was shut down before all of the broadcast was sent")
+        if on_sequenced is not None:
+            on_sequenced(seq, last)
+        error_text = f"message {seq} is still being sent{progress}"
+        # The message already has sequence numbers, so it is sent even if this call is canceled.
+        if not await _in_time(driver, asyncio.shield(done), deadline, error_text):
+            self._raise_ended("the node was shut down before the broadcast was fully sent")
         return seq, last
 
     def _check_sendable(self, driver: Driver, payloads: Sequence[bytes], topic: str) -> None:
-        """Raise when the certificate, the store, the policy or a limit forbids this broadcast."""
+        """Raise if the certificate, store, policy or size limit rules out this broadcast."""
         if self.why_refused:
             raise NotAllowed(self.why_refused)
         if self.store is not None and self.store.failing:
             raise StoreError(
-                f"nothing is accepted while it could not be kept: {self.store.failing}"
+                f"publishing is disabled: cannot write to the store: {self.store.failing}"
             )
         policy = driver.admission.policy
         if policy is not self._policy:
@@ -202,23 +205,23 @@ class Broadcaster:
         if topic not in self._topics:
             if not policy.may_publish(self.me, (topic,)):
                 raise NotAllowed(
-                    f"{policy.name} does not let {self.me} publish under topic {topic!r}; "
-                    "others would refuse it"
+                    f"{policy.name} does not allow {self.me} to publish to topic {topic!r}; "
+                    "peers would reject the message"
                 )
             if len(self._topics) >= TOPICS_KEPT_MAX:
                 self._topics.clear()
             self._topics.add(topic)
         size = len(payloads[0]) if len(payloads) == 1 else max(map(len, payloads))
         if size > self._message_bytes_max:
-            is_highest = self._message_bytes_max >= wire.MESSAGE_BYTES_MAX
-            fix = "split it" if is_highest else "split it or raise the limit (67,108,864 at most)"
+            is_at_maximum = self._message_bytes_max >= wire.MESSAGE_BYTES_MAX
+            hint = "split it" if is_at_maximum else "split it or raise the limit (up to 67,108,864)"
             raise MessageTooLarge(
-                f"payload of {size} bytes is above max_message_size "
-                f"({self._message_bytes_max}); {fix}"
+                f"payload of {size} bytes exceeds max_message_size "
+                f"({self._message_bytes_max}); {hint}"
             )
 
     def _raise_ended(self, text: str) -> NoReturn:
-        """Raise the IdentityConflict that ended the node, or NodeClosed with this text."""
+        """Raise the IdentityConflict that stopped the node, if any, or else NodeClosed."""
         with contextlib.suppress(NodeClosed):
             self._running()
         raise NodeClosed(text)
@@ -226,24 +229,26 @@ class Broadcaster:
 
 async def _in_time(
     driver: Driver,
-    waiting: Awaitable[_T],
+    awaitable: Awaitable[_T],
     deadline: float | None,
-    said: str,
+    error_text: str,
     cause: Bottleneck | None = None,
 ) -> _T:
-    """Await `waiting` until `deadline` (monotonic), then raise TimedOut with the text `said`."""
+    """Await `awaitable`, raising TimedOut with `error_text` at the monotonic `deadline`."""
     publisher, now = driver.publisher, time.monotonic()
-    left_s = None if deadline is None else deadline - now
+    remaining_s = None if deadline is None else deadline - now
     publisher.stall.begin_wait(cause or publisher.bottleneck(), now)
     try:
-        async with asyncio.timeout(left_s):
-            return await waiting
+        async with asyncio.timeout(remaining_s):
+            return await awaitable
     except TimeoutError:
-        raise TimedOut(said)
+        raise TimedOut(error_text)
     finally:
         publisher.stall.end_wait(time.monotonic())
 
 
-def _others(at: int, count: int) -> str:
-    """Say which messages of `broadcast_many` were sent when it ends at number `at` of `count`."""
-    return f"; of {count} messages {at} left before, and none behind it" if count > 1 else ""
+def _others(sent: int, count: int) -> str:
+    """Describe how far `broadcast_many` got, as a suffix for an error message."""
+    return (
+        f"; the first {sent} of {count} messages were sent, and no later ones" if count > 1 else ""
+    )

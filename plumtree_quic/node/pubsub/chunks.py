@@ -1,13 +1,13 @@
-"""Keeps the pieces of large messages until all have come.
+"""The reassembly buffer: holds the chunks of large messages until they are complete.
 
-A message that is too large for one bundle travels as a run of bundles. Each has its own number and
-signature, and travels, is stored and is repaired like any other bundle. Pieces come in any order.
-The first one that arrives says how long its run is. If a later one contradicts it, the message is
-given up.
+A message too large for one bundle is split into chunks. Each chunk is a bundle with its own
+sequence number and signature, and is forwarded, stored and repaired like any other. Chunks arrive
+in any order. The first to arrive sets the chunk count, and the message is dropped if a later chunk
+conflicts with it.
 
-Memory is bounded for each origin, for each link and for the node. So an origin or a peer that
-leaves messages incomplete uses up no more than its own share. Above a bound the oldest message is
-given up. Reads no clock.
+Memory is bounded per origin, per link and per node, so an origin or peer that never completes its
+messages exhausts only its own share. When a limit is exceeded, the oldest message is evicted. The
+caller supplies the time.
 """
 
 from collections import OrderedDict
@@ -20,40 +20,38 @@ import attrs
 from plumtree_quic.ids import MemberKey, NodeId
 from plumtree_quic.messages import LINK_MESSAGES_MAX, NODE_MESSAGES_MAX, Bundle
 
-# How many messages of the largest size may be incomplete at a time: of one origin, by one link, and
-# in all. An origin sends one after the other, but may begin the next while the last is repaired.
+# The per-origin limit, in maximum-size messages. An origin sends large messages one at a time, but
+# may start the next while the previous one is being repaired.
 ORIGIN_MESSAGES_MAX = 2
-# With small limits, all members together may still begin this much, and one of them a quarter of
-# it: after a cut, the pieces of several messages come at once.
+# The minimum buffer size when `max_message_size` is small; one origin may use a quarter of it.
+# After a partition heals, the chunks of several messages arrive at once.
 ROOM_BYTES = 64 << 20
-# Memory that a piece needs beside its bytes.
+# Memory overhead per chunk.
 ENTRY_BYTES = 600
-# Later pieces are ignored for at most this many messages that were given up. A guess.
+# How many dropped messages to remember so that their late chunks are ignored. A rough estimate.
 GIVEN_UP_MAX = 1_024
 
 _T = TypeVar("_T")
 RunKey = tuple[MemberKey, int, int]
-"""(origin, epoch, number of the first piece)."""
+"""(origin, epoch, sequence number of the first chunk)."""
 
 
 class Reason(Enum):
-    """Why a message was given up."""
+    """Why an incomplete message was dropped. The values appear in counter names."""
 
     MEMORY = "memory"
-    """There was no more room."""
+    """A memory limit was exceeded."""
     TIME = "time"
-    """No piece has come for so long that no member has the others any more."""
+    """No chunk has arrived for so long that no member still has the missing ones."""
     PAST = "past"
-    """The missing pieces will not come: they are older than this node, were refused, or were
-    deleted.
-    """
+    """The missing chunks predate this node, were rejected, or were evicted."""
     LIE = "lie"
-    """The pieces contradict one another."""
+    """The chunks conflict with each other."""
 
 
 @attrs.frozen
 class Whole(Generic[_T]):
-    """A complete message. pieces: what was given to `Chunks.put` for each, in order."""
+    """A complete message. `chunks` has the values passed to `ChunkBuffer.put`, in order."""
 
     first: int
     last: int
@@ -62,10 +60,7 @@ class Whole(Generic[_T]):
 
 @attrs.frozen
 class Dropped(Generic[_T]):
-    """A message that was given up: `first` to `last` of (origin, epoch).
-
-    pieces: those that had come.
-    """
+    """A dropped message's sequence range, and the chunks that had arrived."""
 
     origin: MemberKey
     epoch: int
@@ -77,7 +72,7 @@ class Dropped(Generic[_T]):
 
 @attrs.define
 class ChunksCounters:
-    """How many messages became complete since the start, and how many were given up, by reason."""
+    """Cumulative counts of reassembled messages, and of dropped messages by reason."""
 
     chunks_joined: int = 0
     chunks_dropped_memory: int = 0
@@ -88,7 +83,7 @@ class ChunksCounters:
 
 @attrs.define(eq=False)
 class _Run(Generic[_T]):
-    """An incomplete message. by_link: how many bytes of it each link has brought."""
+    """An incomplete message. `by_link` counts the bytes received over each link."""
 
     key: RunKey
     count: int
@@ -109,25 +104,24 @@ class _Run(Generic[_T]):
 
 @attrs.define(eq=False)
 class Chunks(Generic[_T]):
-    """The incomplete messages.
+    """A bounded buffer of incomplete messages.
 
     Args:
-        message_bytes_max: the size of the largest message. The bounds are multiples of it.
-        hold_s: a message is given up when no piece of it has come for this long.
-        counters: counts what becomes of messages; other sets of pieces may share it.
-        room_bytes: the bounds for a link and for the node are not lower than this, and that for an
-            origin not lower than a quarter of it.
+        message_bytes_max: the maximum message size. The memory limits are multiples of it.
+        timeout_s: drop a message after this long without a new chunk.
+        counters: may be shared with other buffers.
+        min_capacity_bytes: a lower bound on the per-link and per-node limits. A quarter of it is
+            the lower bound on the per-origin limit.
 
     Attributes:
-        message_bytes_max: as given.
-        bytes: how much memory the pieces need.
+        bytes: the memory used by buffered chunks.
     """
 
     message_bytes_max: int
     _hold_s: float
     counters: ChunksCounters = attrs.field(factory=ChunksCounters)
     _room_bytes: int = 0
-    # In the order in which they began.
+    # Oldest first.
     _runs: OrderedDict[RunKey, _Run[_T]] = attrs.field(factory=OrderedDict)
     _of_stream: dict[tuple[MemberKey, int], dict[int, _Run[_T]]] = attrs.field(factory=dict)
     _by_origin: dict[MemberKey, int] = attrs.field(factory=dict)
@@ -137,131 +131,136 @@ class Chunks(Generic[_T]):
     bytes: int = 0
 
     def __len__(self) -> int:
-        """Return how many incomplete messages there are."""
+        """Return the number of incomplete messages."""
         return len(self._runs)
 
     def put(
-        self, bundle: Bundle, piece: _T, now: float, link: NodeId | None = None
+        self, bundle: Bundle, chunk: _T, now: float, link: NodeId | None = None
     ) -> Whole[_T] | None:
-        """Add a piece that was verified and has not come before. `piece` stands for it.
+        """Add a new, verified chunk, and return its message if it is now complete.
 
-        Returns the message if this was its last missing piece. Then call `take_dropped`, because
-        other messages may have been given up.
+        `chunk` is the value to store for `bundle`. Call `pop_dropped` afterward, because adding a
+        chunk can drop other messages.
         """
         first, last = bundle.run
         key = (bundle.origin, bundle.epoch, first)
         if key in self._given_up:
             return None
-        run = self._runs.get(key)
-        if run is None:
+        partial = self._runs.get(key)
+        if partial is None:
             if self._contradicts(bundle.origin, bundle.epoch, first, last):
                 self._give_up_key(key)
                 return None
-            run = self._open(key, bundle, now)
-        elif (run.count, run.total, run.topic) != (
+            partial = self._open(key, bundle, now)
+        elif (partial.count, partial.total, partial.topic) != (
             bundle.chunk_count,
             bundle.chunk_bytes,
             bundle.topics[0],
         ):
-            # Each number is used once, so no other piece can take the place of this one.
-            self._drop(run, Reason.LIE)
+            # Sequence numbers are never reused, so no valid chunk can replace this one.
+            self._drop(partial, Reason.LIE)
             return None
-        if bundle.chunk_index in run.pieces:
+        if bundle.chunk_index in partial.pieces:
             return None
-        run.touched_at = now
-        run.pieces[bundle.chunk_index] = piece
-        self._charge(run, len(bundle.raw) + ENTRY_BYTES, link)
-        if len(run.pieces) == run.count:
-            self._close(run)
+        partial.touched_at = now
+        partial.pieces[bundle.chunk_index] = chunk
+        self._charge(partial, len(bundle.raw) + ENTRY_BYTES, link)
+        if len(partial.pieces) == partial.count:
+            self._close(partial)
             self.counters.chunks_joined += 1
-            return Whole(first, run.last, tuple(run.pieces[at] for at in range(run.count)))
-        self._shrink(run, link)
+            return Whole(
+                first, partial.last, tuple(partial.pieces[index] for index in range(partial.count))
+            )
+        self._shrink(partial, link)
         return None
 
     def note(self, bundle: Bundle) -> None:
-        """Note a bundle that is no piece. A message that claims its numbers is given up."""
+        """Drop incomplete messages whose sequence numbers overlap this unchunked bundle."""
         stream = self._of_stream.get((bundle.origin, bundle.epoch))
         if stream is not None:
             self._contradicts(bundle.origin, bundle.epoch, bundle.first, bundle.last)
 
     def expire(self, now: float) -> None:
-        """Give up messages of which no piece has come for `hold_s`. Call this now and then."""
-        for run in [each for each in self._runs.values() if each.touched_at + self._hold_s <= now]:
-            self._drop(run, Reason.TIME)
+        """Drop messages that have had no new chunk for `timeout_s`. Call this periodically."""
+        for partial in [
+            other for other in self._runs.values() if other.touched_at + self._hold_s <= now
+        ]:
+            self._drop(partial, Reason.TIME)
 
     def settle(self, seen: Callable[[MemberKey, int, int], int]) -> None:
-        """Give up messages whose missing pieces will not come. Call this only when all delivered
-        bundles have been put here.
+        """Drop messages whose missing chunks will never arrive.
 
-        seen: `SeenThrough` of fifo.py.
+        Call this only after every delivered chunk has been added. `seen` is a `fifo.SeenThrough`.
         """
-        for run in list(self._runs.values()):
-            if seen(*run.key) >= run.last:
-                self._drop(run, Reason.PAST)
+        for partial in list(self._runs.values()):
+            if seen(*partial.key) >= partial.last:
+                self._drop(partial, Reason.PAST)
 
     def take_dropped(self) -> list[Dropped[_T]]:
-        """Return the messages that were given up since the last call."""
+        """Return the messages dropped since the last call."""
         dropped, self._dropped = self._dropped, []
         return dropped
 
     def pieces(self) -> list[_T]:
-        """Return all pieces, for a subscription that begins now."""
-        return [piece for run in self._runs.values() for piece in run.pieces.values()]
+        """Return all buffered chunks, to initialize a new subscription."""
+        return [chunk for partial in self._runs.values() for chunk in partial.pieces.values()]
 
     def begin(self, origin: MemberKey, epoch: int, seq: int) -> int:
-        """Return where a subscription begins: at `seq`, or at the incomplete message before it."""
-        for run in self._of_stream.get((origin, epoch), {}).values():
-            if run.key[2] < seq <= run.last + 1:
-                return run.key[2]
+        """Return where a subscription starts: at `seq`, or at an incomplete message just before it."""
+        for partial in self._of_stream.get((origin, epoch), {}).values():
+            if partial.key[2] < seq <= partial.last + 1:
+                return partial.key[2]
         return seq
 
     def has(self, origin: MemberKey, epoch: int) -> bool:
-        """Whether there is an incomplete message of (origin, epoch)."""
+        """Return whether this stream has an incomplete message."""
         return (origin, epoch) in self._of_stream
 
     def clip(self, origin: MemberKey, epoch: int, seq: int, end: int) -> int:
-        """Return the last number of `seq` to `end` before the first incomplete message."""
+        """Truncate the range `seq` to `end` before the first incomplete message; return its end."""
         stream = self._of_stream.get((origin, epoch))
         if stream is None:
             return end
-        for run in stream.values():
-            if run.key[2] <= end and run.last >= seq:
-                end = max(run.key[2], seq) - 1
+        for partial in stream.values():
+            if partial.key[2] <= end and partial.last >= seq:
+                end = max(partial.key[2], seq) - 1
         return end
 
-    # --- inside ---------------------------------------------------------------------------------
+    # --- internals --------------------------------------------------------------------------------
 
     def _contradicts(self, origin: MemberKey, epoch: int, first: int, last: int) -> bool:
-        """Give up all messages that claim a number of `first` to `last`. Return whether there were
-        any.
-        """
+        """Drop messages that overlap `first` to `last`, and return whether there were any."""
         stream = self._of_stream.get((origin, epoch))
         if stream is None:
             return False
-        runs = [run for run in stream.values() if run.key[2] <= last and run.last >= first]
-        for run in runs:
-            self._drop(run, Reason.LIE)
-        return bool(runs)
+        overlapping = [
+            partial
+            for partial in stream.values()
+            if partial.key[2] <= last and partial.last >= first
+        ]
+        for partial in overlapping:
+            self._drop(partial, Reason.LIE)
+        return bool(overlapping)
 
     def _open(self, key: RunKey, bundle: Bundle, now: float) -> _Run[_T]:
-        run: _Run[_T] = _Run(
+        partial: _Run[_T] = _Run(
             key, bundle.chunk_count, bundle.chunk_bytes, bundle.topics[0], touched_at=now
         )
-        self._runs[key] = run
-        self._of_stream.setdefault(key[:2], {})[key[2]] = run
-        return run
+        self._runs[key] = partial
+        self._of_stream.setdefault(key[:2], {})[key[2]] = partial
+        return partial
 
-    def _charge(self, run: _Run[_T], size: int, link: NodeId | None) -> None:
-        run.bytes += size
+    def _charge(self, partial: _Run[_T], size: int, link: NodeId | None) -> None:
+        partial.bytes += size
         self.bytes += size
-        self._by_origin[run.key[0]] = self._by_origin.get(run.key[0], 0) + size
+        self._by_origin[partial.key[0]] = self._by_origin.get(partial.key[0], 0) + size
         if link is not None:
-            run.by_link[link] = run.by_link.get(link, 0) + size
+            partial.by_link[link] = partial.by_link.get(link, 0) + size
             self._by_link[link] = self._by_link.get(link, 0) + size
 
-    def _shrink(self, run: _Run[_T], link: NodeId | None) -> None:
-        """Give up the oldest messages of the origin or link that is above its bound."""
-        unit, origin = self.message_bytes_max, run.key[0]
+    def _shrink(self, partial: _Run[_T], link: NodeId | None) -> None:
+        """Evict the oldest messages until the origin, link and node are within their limits."""
+        unit, origin = self.message_bytes_max, partial.key[0]
         link_bytes_max = max(LINK_MESSAGES_MAX * unit, self._room_bytes)
         node_bytes_max = max(NODE_MESSAGES_MAX * unit, self._room_bytes)
         origin_bytes_max = max(ORIGIN_MESSAGES_MAX * unit, self._room_bytes // 4)
@@ -269,20 +268,20 @@ class Chunks(Generic[_T]):
             self._drop_oldest_of(origin)
         while link is not None and self._by_link.get(link, 0) > link_bytes_max:
             self._drop(
-                next(each for each in self._runs.values() if link in each.by_link), Reason.MEMORY
+                next(other for other in self._runs.values() if link in other.by_link), Reason.MEMORY
             )
         while self.bytes > node_bytes_max:
             self._drop_oldest_of(max(self._by_origin, key=self._by_origin.__getitem__))
 
     def _drop_oldest_of(self, origin: MemberKey) -> None:
         self._drop(
-            next(each for each in self._runs.values() if each.key[0] == origin), Reason.MEMORY
+            next(other for other in self._runs.values() if other.key[0] == origin), Reason.MEMORY
         )
 
-    def _drop(self, run: _Run[_T], reason: Reason) -> None:
-        self._close(run)
-        self._give_up_key(run.key)
-        self._dropped.append(run.dropped(reason))
+    def _drop(self, partial: _Run[_T], reason: Reason) -> None:
+        self._close(partial)
+        self._give_up_key(partial.key)
+        self._dropped.append(partial.dropped(reason))
         name = f"chunks_dropped_{reason.value}"
         setattr(self.counters, name, getattr(self.counters, name) + 1)
 
@@ -291,15 +290,15 @@ class Chunks(Generic[_T]):
         if len(self._given_up) > GIVEN_UP_MAX:
             self._given_up.popitem(last=False)
 
-    def _close(self, run: _Run[_T]) -> None:
-        del self._runs[run.key]
-        stream = self._of_stream[run.key[:2]]
-        del stream[run.key[2]]
+    def _close(self, partial: _Run[_T]) -> None:
+        del self._runs[partial.key]
+        stream = self._of_stream[partial.key[:2]]
+        del stream[partial.key[2]]
         if not stream:
-            del self._of_stream[run.key[:2]]
-        self.bytes -= run.bytes
-        _less(self._by_origin, run.key[0], run.bytes)
-        for link, size in run.by_link.items():
+            del self._of_stream[partial.key[:2]]
+        self.bytes -= partial.bytes
+        _less(self._by_origin, partial.key[0], partial.bytes)
+        for link, size in partial.by_link.items():
             _less(self._by_link, link, size)
 
 

@@ -1,7 +1,7 @@
-"""Hands what a node receives to its subscriptions and to the application's delegate.
+"""Delivers received messages to subscriptions and to the application's delegate.
 
-Most subscriptions get messages as they arrive. A subscription that is behind, or that wants older
-messages, reads them from the store instead; `catchup.py` does that for it.
+Live subscriptions receive messages as they arrive. Store-backed subscriptions read from the store
+when they lag or request history; see catchup.py.
 """
 
 import asyncio
@@ -36,27 +36,27 @@ from plumtree_quic.observe.windows import WINDOW_S
 from plumtree_quic.store.contract import Kept, MessageStore, Recovered
 from plumtree_quic.store.names import key_of
 
-# How often ordered subscriptions look whether a missing message is still to come: far shorter than
-# their timeouts, far longer than a turn of the event loop.
+# How often ordered subscriptions recheck whether a missing message can still arrive. Much shorter
+# than their timeouts, and much longer than an event loop iteration.
 SETTLE_EVERY_S = 0.05
 
 
 class Delivery:
-    """Delivers messages on one running node.
+    """Delivers the messages of one running node.
 
     Args:
-        me: the node.
-        config: its settings.
+        me: the local node.
+        config: the node's settings.
         callbacks: the application's delegate.
-        driver: has started.
-        store: is open; or None.
-        recovered: what the store held at the start.
-        check: raises when the node has ended.
+        driver: the running driver.
+        store: the open store, if there is one.
+        recovered: what the store contained at startup.
+        check_running: raises if the node has stopped.
 
     Attributes:
-        readers: the open subscriptions.
-        delivered: how many messages of others arrived in bundles, without large ones.
-        timestamps: says by how much clocks of other members are off.
+        subscriptions: the open subscriptions.
+        delivered: the number of messages received from other nodes, excluding large ones.
+        timestamps: estimates the clock skew of other members.
     """
 
     def __init__(
@@ -67,26 +67,34 @@ class Delivery:
         driver: Driver,
         store: MessageStore | None,
         recovered: Recovered,
-        check: Callable[[], object],
+        check_running: Callable[[], object],
     ) -> None:
         self._me = me
         self._config = config
         self._callbacks = callbacks
         self._driver = driver
         self._store = store
-        self._check = check
+        self._check = check_running
         self._started_at = time.monotonic()
-        # Arrival numbers of the store: the first one since the start, and the next to be delivered.
+        # Store offsets: the first one written since startup, and the next one to deliver.
         self._head = self._next_at = store.head if store is not None else 1
         self.readers = Readers(asyncio.get_running_loop())
-        # Other nodes may serve missing pieces for as long as they keep bundles.
-        hold_s = max(config.message_cache_ttl, store.retention_s if store is not None else 0.0)
+        # Peers can retransmit missing chunks for as long as they retain bundles.
+        chunk_timeout_s = max(
+            config.message_cache_ttl, store.retention_s if store is not None else 0.0
+        )
         self._large = Assembly(
-            me, config.max_message_size, hold_s, self.readers, callbacks, driver, self._settle_soon
+            me,
+            config.max_message_size,
+            chunk_timeout_s,
+            self.readers,
+            callbacks,
+            driver,
+            self._settle_soon,
         )
         if store is not None:
-            former = frozenset(each.key for each in recovered.streams)
-            self._large.recover(store, former, self._head)
+            streams = frozenset(stream.key for stream in recovered.streams)
+            self._large.recover(store, streams, self._head)
         self._bookmark = take_bookmark(store) if store is not None and store.head > 1 else None
         self._signers = StoredSigners(driver.keys.check_stored, driver.offences)
         self.delivered = self._oversized = 0
@@ -95,132 +103,132 @@ class Delivery:
 
     # --- messages -------------------------------------------------------------------------------
 
-    def deliver(self, kept: Kept) -> None:
-        """Hand over a bundle. Raises WireError when it is malformed."""
-        bundle = kept.bundle
-        if kept.at:
-            self._next_at = kept.next_at
-        is_own = kept.origin == self._me
-        # A large message counts when it is whole; an old one is put together by its readers alone.
-        if not is_own and (not bundle.is_chunk or (kept.history and bundle.chunk_index == 0)):
+    def deliver(self, stored: Kept) -> None:
+        """Deliver a bundle's messages. Raises WireError if it is malformed."""
+        bundle = stored.bundle
+        if stored.at:
+            self._next_at = stored.next_at
+        is_own = stored.origin == self._me
+        # The reassembler counts large messages, except for history, which bypasses it.
+        if not is_own and (not bundle.is_chunk or (stored.history and bundle.chunk_index == 0)):
             self.delivered += bundle.count
-        for catching in self.readers.catching:
-            catching.offer(kept)
-        if kept.history:
-            # Only subscriptions that read from the store want messages from before the start.
+        for catch_up in self.readers.catching:
+            catch_up.offer(stored)
+        if stored.history:
+            # Only store-backed subscriptions receive history.
             return
         if bundle.is_chunk:
             before = self._large.delivered
-            self._large.take(kept)
-            self._measure(kept, self._large.delivered - before)
+            self._large.take(stored)
+            self._measure(stored, self._large.delivered - before)
             return
         if not is_own:
-            self._measure(kept, bundle.count)
+            self._measure(stored, bundle.count)
         self._large.note(bundle)
-        readers = self.readers.live(bundle.topics, is_own)
-        hears = self._callbacks.hears and not is_own
-        # A message that is too large is counted here, also for those who read the store later.
-        may_lose = bundle.body_bytes > self._config.max_message_size
-        if not (readers or hears or may_lose):
+        subscriptions = self.readers.live(bundle.topics, is_own)
+        notify_delegate = self._callbacks.hears and not is_own
+        # Oversized messages are counted here, even if only store-backed subscriptions read them.
+        may_be_oversized = bundle.body_bytes > self._config.max_message_size
+        if not (subscriptions or notify_delegate or may_be_oversized):
             return
-        messages = self._open(kept)
+        messages = self._open(stored)
         if not is_own:
             self._oversized += bundle.count - len(messages)
             self.delivered -= bundle.count - len(messages)
         now = time.monotonic()
-        for reader in readers:
-            reader.take(kept, messages, now)
-        if hears:
+        for subscription in subscriptions:
+            subscription.take(stored, messages, now)
+        if notify_delegate:
             for message in messages:
                 self._callbacks.call("on_deliver", message)
         self._settle_soon()
 
-    def _measure(self, kept: Kept, count: int) -> None:
-        """Note how long `count` messages took from their origin to this node."""
+    def _measure(self, stored: Kept, count: int) -> None:
+        """Record the delivery latency and hop count of `count` messages."""
         if not count:
             return
-        late_s = time.time() - kept.bundle.signed_at / 1000
+        latency_s = time.time() - stored.bundle.signed_at / 1000
         now = time.monotonic()
-        self.timestamps.arrive(kept.origin, late_s, now)
-        # Signatures have whole milliseconds.
-        if late_s <= now - self._started_at + 0.001:
+        self.timestamps.arrive(stored.origin, latency_s, now)
+        # Signature timestamps have millisecond resolution.
+        if latency_s <= now - self._started_at + 0.001:
             measures = self._driver.measures
-            measures.delivery_latency.observe(late_s if late_s > 0.0 else 0.0, count)
-            measures.message_hops.observe(kept.hop, count)
+            measures.delivery_latency.observe(latency_s if latency_s > 0.0 else 0.0, count)
+            measures.message_hops.observe(stored.hop, count)
 
-    def _open(self, kept: Kept) -> list[Message]:
-        """Return the messages of a bundle, without those above `max_message_size`."""
-        messages = open_messages(kept.bundle, kept.origin, kept.hop, time.monotonic())
+    def _open(self, stored: Kept) -> list[Message]:
+        """Decode a bundle, omitting messages larger than `max_message_size`."""
+        messages = open_messages(stored.bundle, stored.origin, stored.hop, time.monotonic())
         limit = self._config.max_message_size
-        if kept.bundle.body_bytes > limit:
-            messages = [each for each in messages if len(each.payload) <= limit]
+        if stored.bundle.body_bytes > limit:
+            messages = [message for message in messages if len(message.payload) <= limit]
         return messages
 
-    def _open_stored(self, kept: Kept) -> list[Message]:
-        """As `_open`; a malformed bundle in the store is reported, and has no messages."""
+    def _open_stored(self, stored: Kept) -> list[Message]:
+        """Like `_decode`, but report a malformed bundle and return no messages."""
         try:
-            return self._open(kept)
+            return self._open(stored)
         except WireError as error:
-            self._driver.offences.malformed(kept.bundle.origin, str(error), time.monotonic())
+            self._driver.offences.malformed(stored.bundle.origin, str(error), time.monotonic())
             return []
 
     # --- subscriptions --------------------------------------------------------------------------
 
-    def resume(self, wanted: Wanted) -> Reader:
-        """Open the subscription of a subscriber at the start, from where the shutdown cut it."""
-        if self._bookmark is None or wanted.is_stored:
-            return self.subscribe(wanted)
-        stored = attrs.evolve(wanted, is_stored=True, when_full="wait")
-        return self.subscribe(stored, self._bookmark)
+    def resume(self, options: Wanted) -> Reader:
+        """Open a subscriber's subscription at startup, resuming from the shutdown bookmark."""
+        if self._bookmark is None or options.is_stored:
+            return self.subscribe(options)
+        store_backed = attrs.evolve(options, is_stored=True, when_full="wait")
+        return self.subscribe(store_backed, self._bookmark)
 
-    def position(self, reader: Reader) -> int:
-        """Return the arrival number of the first message that `reader` has not got."""
-        feeding = self.readers.feeding(reader)
-        return self._next_at if feeding is None else feeding.next_at
+    def position(self, subscription: Reader) -> int:
+        """Return the offset of the first message that `subscription` has not received."""
+        catch_up = self.readers.feeding(subscription)
+        return self._next_at if catch_up is None else catch_up.next_at
 
-    def subscribe(self, wanted: Wanted, start_at: int | None = None) -> Reader:
-        """Open a subscription. start_at: an earlier arrival number, for one that reads the store.
+    def subscribe(self, options: Wanted, start_offset: int | None = None) -> Reader:
+        """Open a subscription. A store-backed one can start at an earlier `start_offset`.
 
         Raises:
-            ConfigError, LocalProtocolError, StoreError: as `Node.subscribe`.
+            ConfigError, LocalProtocolError, StoreError: see `Node.subscribe`.
         """
-        check_store(wanted, has_store=self._store is not None)
+        check_store(options, has_store=self._store is not None)
         key = ""
-        if self._store is not None and wanted.name:
-            key = key_of(self._store, wanted.name, wanted.uid)
+        if self._store is not None and options.name:
+            key = key_of(self._store, options.name, options.uid)
         if key and self.readers.has_name(key):
             raise LocalProtocolError(
-                f"a subscription named {wanted.name!r} is open; close it, or take another name"
+                f"a subscription named {options.name!r} is already open; close it or use another name"
             )
-        reader: Reader
-        if wanted.is_ordered:
-            reader = self._new_ordered(wanted)
+        subscription: Reader
+        if options.is_ordered:
+            subscription = self._new_ordered(options)
         else:
-            topic, own, buffer = wanted.topic, wanted.own, wanted.buffer
-            when_full, buffer_bytes = wanted.when_full, wanted.buffer_bytes
-            end = self.readers.end
-            reader = Subscription(end, topic, own, buffer, when_full, buffer_bytes)
-            reader.on_gap = wanted.on_gap
-        self.readers.add(reader, wanted.uid)
-        if self._store is not None and wanted.is_stored:
-            self._catch_up(self._store, reader, wanted, key, start_at or self._next_at)
-        return reader
+            topic, own, buffer = options.topic, options.own, options.buffer
+            when_full, buffer_bytes = options.when_full, options.buffer_bytes
+            on_close = self.readers.end
+            subscription = Subscription(on_close, topic, own, buffer, when_full, buffer_bytes)
+            subscription.on_gap = options.on_gap
+        self.readers.add(subscription, options.uid)
+        if self._store is not None and options.is_stored:
+            self._catch_up(self._store, subscription, options, key, start_offset or self._next_at)
+        return subscription
 
-    def _new_ordered(self, wanted: Wanted) -> OrderedSubscription:
-        config, hold_s = self._config, wanted.gap_timeout_s
+    def _new_ordered(self, options: Wanted) -> OrderedSubscription:
+        config, timeout_s = self._config, options.gap_timeout_s
         ordered = OrderedSubscription(
             self.readers.end,
-            wanted.topic,
-            wanted.own,
-            wanted.buffer,
-            gap_timeout_s=config.message_cache_ttl if hold_s is None else hold_s,
+            options.topic,
+            options.own,
+            options.buffer,
+            gap_timeout_s=config.message_cache_ttl if timeout_s is None else timeout_s,
             quiet_s=2 * config.graft_timeout + config.ihave_interval,
-            when_full=wanted.when_full,
-            buffer_bytes=wanted.buffer_bytes,
+            when_full=options.when_full,
+            buffer_bytes=options.buffer_bytes,
         )
         streams, now = self._driver.core.broadcasts.streams, time.monotonic()
-        if wanted.is_stored:
-            # The store may hold a bundle of a newer epoch before the last one of an older epoch.
+        if options.is_stored:
+            # A newer epoch's bundle may be stored ahead of an older epoch's last one.
             for key, epoch in streams.oldest_epochs():
                 ordered.begin(key, epoch, None, now)
         else:
@@ -229,32 +237,37 @@ class Delivery:
         return ordered
 
     def _catch_up(
-        self, store: MessageStore, reader: Reader, wanted: Wanted, name: str, start_at: int
+        self,
+        store: MessageStore,
+        subscription: Reader,
+        options: Wanted,
+        name: str,
+        start_offset: int,
     ) -> None:
-        """Let this subscription read from the store whenever it is behind. name: its key there."""
-        since_ms = wanted.since_ms
-        place = Place(start_at if since_ms is None else 1, since_ms, self._next_at)
+        """Attach a `CatchUp` to a subscription. `name` is its key in the store, if it is durable."""
+        since_ms = options.since_ms
+        cursor = Place(start_offset if since_ms is None else 1, since_ms, self._next_at)
         if name:
             try:
                 state = store.reader(name, None if since_ms is None else 1)
             except StoreError:
-                reader.close()
+                subscription.close()
                 raise
-            had_below = self.readers.handed_to.get(name, 1)
-            place = Place(
+            delivered_below = self.readers.handed_to.get(name, 1)
+            cursor = Place(
                 state.start,
                 since_ms,
-                # `since` leaves out no message that this name has had and not acknowledged.
+                # `since` never skips a message that was delivered but not acknowledged.
                 self._next_at if state.is_new else state.start,
                 name,
                 Intervals.of(state.acked),
-                max(self._head, had_below),
-                had_below,
+                max(self._head, delivered_below),
+                delivered_below,
             )
-        catching = CatchUp(
+        catch_up = CatchUp(
             store,
-            reader,
-            place,
+            subscription,
+            cursor,
             me=self._me,
             handed_at=lambda: self._next_at,
             read=self._open_stored,
@@ -267,21 +280,21 @@ class Delivery:
             taken=self._settle_soon,
             signers=self._signers,
         )
-        self.readers.feed(reader, catching)
+        self.readers.feed(subscription, catch_up)
         if since_ms is not None:
             self._driver.want_past()
         else:
-            catching.begin_with(self._large.chunks.pieces())
-        catching.pull()
+            catch_up.begin_with(self._large.chunks.pieces())
+        catch_up.pull()
 
     def forget(self, name: str, uid: int | None) -> None:
-        """Let the store forget how far this name has acknowledged.
+        """Delete a durable subscription's state from the store.
 
         Raises:
-            ConfigError, LocalProtocolError: as `Node.forget_reader`.
+            ConfigError, LocalProtocolError: see `Node.forget_reader`.
         """
         if self._store is None:
-            raise ConfigError("this node has no store, and so no readers that it remembers")
+            raise ConfigError("this node has no store, so it has no durable subscriptions")
         key = key_of(self._store, name, uid)
         if self.readers.has_name(key):
             raise LocalProtocolError(f"a subscription named {name!r} is open; close it first")
@@ -289,46 +302,49 @@ class Delivery:
         self.readers.handed_to.pop(key, None)
 
     def _settle_soon(self) -> None:
-        """Look again soon, if an ordered subscription waits for a message that may never come. Not
-        at once, because the message may be on its way to the subscription.
+        """Schedule `release_ordered` if an ordered subscription is waiting for a message.
+
+        The check is delayed because the message may already be on its way to the subscription.
         """
-        if self._settling is None and any(each.is_waiting for each in self.readers.ordered()):
+        if self._settling is None and any(
+            subscription.is_waiting for subscription in self.readers.ordered()
+        ):
             loop = asyncio.get_running_loop()
             self._settling = loop.call_later(SETTLE_EVERY_S, self.settle)
 
     def settle(self) -> None:
-        """Let ordered subscriptions hand over what waits for nothing any more."""
+        """Release held-back messages that no longer need to wait."""
         self._settling, now = None, time.monotonic()
-        for each in self.readers.ordered():
-            feeding = self.readers.feeding(each)
-            if feeding is None or feeding.is_live:
-                settle_order(self._driver, each, (feeding or self._large).chunks, now)
+        for subscription in self.readers.ordered():
+            catch_up = self.readers.feeding(subscription)
+            if catch_up is None or catch_up.is_live:
+                settle_order(self._driver, subscription, (catch_up or self._large).chunks, now)
         self._settle_soon()
 
-    # --- once a second, and at the end ----------------------------------------------------------
+    # --- periodic work and shutdown ---------------------------------------------------------------
 
     def pull(self) -> None:
-        """Read from the store again: its disk may have failed before, and work now."""
-        self._settle_soon()  # Restarts the timer if `settle` has raised.
-        for catching in self.readers.catching:
-            catching.pull()
+        """Retry store reads, in case the disk has recovered from a failure."""
+        self._settle_soon()  # restarts the timer if `release_ordered` raised
+        for catch_up in self.readers.catching:
+            catch_up.pull()
 
     def give_up_large(self) -> None:
-        """Give up large messages that will not become complete."""
+        """Drop large messages that can no longer complete."""
         self._large.give_up()
 
     def end(self, error: PlumtreeError | None) -> None:
-        """End all subscriptions, with `error` if there is one, when what they hold is read."""
+        """Close all subscriptions, or fail them with `error`. Buffered messages stay readable."""
         if self._settling is not None:
             self._settling.cancel()
-        for reader in self.readers:
+        for subscription in self.readers:
             if error is not None:
-                reader.fail(error)
+                subscription.fail(error)
             else:
-                reader.close()
+                subscription.close()
 
     def stats(self) -> dict[str, int]:
-        """Return counters since the start."""
+        """Return cumulative counters."""
         return {
             "messages_delivered": self.delivered + self._large.delivered,
             "messages_oversized": self._oversized + self._large.oversized,
@@ -338,22 +354,19 @@ class Delivery:
 
 
 def settle_order(
-    driver: Driver, reader: OrderedSubscription, chunks: Chunks[Kept], now: float
+    driver: Driver, subscription: OrderedSubscription, chunks: Chunks[Kept], now: float
 ) -> None:
-    """Let an ordered subscription release the messages that no longer wait for an earlier one.
-
-    `chunks` holds the incomplete large messages that the subscription has yet to receive.
-    """
-    ledger, arrival = driver.ledger, driver.core.broadcasts.arrival
+    """Release the held-back messages of one ordered subscription that no longer need to wait."""
+    persistence, baseline = driver.ledger, driver.core.broadcasts.arrival
 
     def seen(origin: MemberKey, epoch: int, seq: int) -> int:
-        return chunks.clip(origin, epoch, seq, ledger.seen_through(origin, epoch, seq))
+        return chunks.clip(origin, epoch, seq, persistence.seen_through(origin, epoch, seq))
 
     def awaited(origin: MemberKey, epoch: int, before: int | None) -> bool:
         return (
-            ledger.is_pending((origin, epoch))
+            persistence.is_pending((origin, epoch))
             or chunks.has(origin, epoch)
-            or arrival.awaits(origin, epoch, before, now)
+            or baseline.awaits(origin, epoch, before, now)
         )
 
-    reader.settle(seen, awaited, now, whole=arrival.is_over)
+    subscription.settle(seen, awaited, now, whole=baseline.is_over)

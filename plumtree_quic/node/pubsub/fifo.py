@@ -1,14 +1,14 @@
-"""Puts the messages of each origin into the order in which it sent them, for one subscription.
+"""Per-origin FIFO ordering for one subscription, implemented with a hold-back queue.
 
-Bundles arrive out of order. `HoldBack` keeps a bundle until all earlier ones have arrived, will not
-come (because they were refused, or sent before this node joined), or are given up after a timeout.
-For messages that are given up the subscription gets a `Hole` at their place. If they arrive later,
-they are dropped.
+Bundles arrive out of order. Each is held back until every earlier one has arrived, is known not to
+be coming (it was rejected, or sent before this node joined), or has timed out. The subscription
+receives a `MissingRange` in place of timed-out messages, which are dropped if they arrive later.
 
-Each start of an origin begins a new epoch. The messages of an epoch wait until the epoch before is
-complete. The first bundle of an epoch says where the one before ended. An origin that does not
-remember its last epoch cannot say this; then that epoch counts as complete when nothing of it has
-come for a while. Reads no clock.
+An origin starts a new epoch each time it restarts, and an epoch is held back until the previous one
+is complete. An epoch's first bundle states where the previous epoch ended. If the origin does not
+remember that, the previous epoch is considered complete after a quiet period.
+
+The caller supplies the time.
 """
 
 from bisect import bisect_left
@@ -24,15 +24,18 @@ from plumtree_quic.messages import Range
 _T = TypeVar("_T")
 
 SeenThrough = Callable[[MemberKey, int, int], int]
-"""(origin, epoch, seq): the end of the run of messages from `seq` on that this node has seen, or
-`seq` - 1. Seen messages that have not reached the subscription will not come."""
+"""Given (origin, epoch, seq), returns the end of the contiguous range from `seq` that this node has
+seen.
+
+Returns `seq` - 1 if there is none. A seen message that has not reached the subscription never will.
+"""
 IsAwaited = Callable[[MemberKey, int, int | None], bool]
-"""(origin, epoch, before): whether messages below `before` were announced and have not come."""
+"""Given (origin, epoch, before), returns whether an announced message below `before` is missing."""
 
 
 @attrs.frozen
 class Hole:
-    """Messages `first` to `last` of (origin, epoch) did not come in time."""
+    """Messages `first` through `last` of a stream did not arrive in time."""
 
     origin: MemberKey
     epoch: int
@@ -42,7 +45,7 @@ class Hole:
 
 @attrs.frozen
 class _Moment:
-    """The arguments of one call of `HoldBack.settle`."""
+    """The arguments of one `HoldBackQueue.release_ready` call."""
 
     seen: SeenThrough
     awaited: IsAwaited
@@ -52,13 +55,16 @@ class _Moment:
 
 @attrs.define(eq=False)
 class _Stream(Generic[_T]):
-    """One epoch of an origin.
+    """One epoch of one origin.
 
-    next_seq: the number that comes next; None while the beginning is unknown. held: the ranges that
-    wait, by their first number: (last number, items). firsts: the keys of `held`, ascending.
-    blocked_at: since when the first of them has waited. touched_at: when the last bundle came.
-    told: the numbers for which the subscription got a hole. previous: the epoch before this one and
-    its last number, if the first bundle has named them.
+    Attributes:
+        updated_at: when the latest bundle arrived.
+        next_seq: the next sequence number to deliver; None while the start is unknown.
+        held: the held-back ranges, as {first sequence number: (last sequence number, items)}.
+        starts: the keys of `held`, sorted.
+        blocked_at: when the first held-back range started waiting.
+        reported: the sequence numbers already reported as missing.
+        previous: the previous epoch and its last sequence number, if the first bundle stated them.
     """
 
     touched_at: float
@@ -72,11 +78,14 @@ class _Stream(Generic[_T]):
 
 @attrs.define(eq=False)
 class _Origin(Generic[_T]):
-    """One origin.
+    """The ordering state of one origin.
 
-    current: the epoch whose turn it is. begun: whether the subscription has got anything of it.
-    load: how many items and ranges are held back. bytes: what these items weigh. is_gone: forget it
-    when nothing of it is held back.
+    Attributes:
+        current: the epoch being delivered.
+        has_started: whether anything from this origin has been delivered.
+        entries: the number of held-back items plus ranges.
+        bytes: the total size of the held-back items.
+        is_gone: whether to remove this origin once nothing is held back.
     """
 
     current: int
@@ -89,23 +98,23 @@ class _Origin(Generic[_T]):
 
 @attrs.define(eq=False)
 class HoldBack(Generic[_T]):
-    """Holds back what comes before its turn.
+    """Holds back out-of-order messages until they can be delivered in order.
 
     Args:
-        hold_s: how long a missing message may hold up later ones.
-        quiet_s: when nothing has come for this long, and no message is known to be missing, an
-            epoch counts as complete, and a stream whose beginning is unknown begins with what came
-            first.
-        items_max: how many items and ranges may be held back. Above this, the origin that holds
-            most loses its first missing messages at once. So an origin that leaves out numbers on
-            purpose causes no gaps for others.
-        bytes_max: as `items_max`, for the weight of the items.
-        weigh: returns the weight of an item.
+        gap_timeout_s: how long a missing message may block later ones.
+        quiet_s: the quiet period. If nothing arrives for this long and no message is known to be
+            missing, an epoch is considered complete, and a stream whose start is unknown starts at
+            its lowest held-back message.
+        items_max: the limit on held-back items plus ranges. When it is exceeded, the origin that
+            holds the most skips its first gap immediately, so an origin that omits sequence numbers
+            on purpose cannot cause gaps for others.
+        bytes_max: the same limit for the total size of the items.
+        size_of: returns an item's size.
 
     Attributes:
-        held: how many items wait.
-        late: how many messages came too late for their place.
-        forgotten: origins that were forgotten since the caller last emptied this list.
+        held: the number of held-back items.
+        late: the number of messages that arrived too late to be delivered in order.
+        removed: the origins removed since the caller last emptied this list.
     """
 
     _hold_s: float
@@ -114,7 +123,7 @@ class HoldBack(Generic[_T]):
     _bytes_max: int = 1 << 62
     _weigh: Callable[[_T], int] = lambda _: 0
     _origins: dict[MemberKey, _Origin[_T]] = attrs.field(factory=dict)
-    # Origins of which something is held back.
+    # The origins that have held-back ranges.
     _waiting: dict[MemberKey, None] = attrs.field(factory=dict)
     _load: int = 0
     _bytes: int = 0
@@ -124,13 +133,11 @@ class HoldBack(Generic[_T]):
 
     @property
     def is_waiting(self) -> bool:
-        """Whether a bundle waits for its turn, with or without items for this subscription."""
+        """Whether any bundle is held back, even one with no items for this subscription."""
         return bool(self._waiting)
 
     def begin(self, origin: MemberKey, epoch: int, next_seq: int | None, now: float) -> None:
-        """Begin with message `next_seq` of this epoch. None: the beginning is still unknown. Older
-        messages and epochs are not for this subscription.
-        """
+        """Start an origin at `next_seq` of `epoch` (None if unknown), ignoring anything older."""
         stream: _Stream[_T] = _Stream(now, next_seq)
         self._origins[origin] = _Origin(epoch, next_seq is not None, {epoch: stream})
 
@@ -144,118 +151,119 @@ class HoldBack(Generic[_T]):
         now: float,
         previous: Range | None = None,
     ) -> list[_T | Hole]:
-        """Add messages `first` to `last`. Return what is next in order.
+        """Add messages `first` through `last`, and return the items that are now deliverable.
 
-        items: those of them that this subscription wants. previous: the epoch before this one, and
-        its last number, if the bundle names them.
+        `items` are the messages that match the subscription. `previous` is the previous epoch and
+        its last sequence number, if the bundle states them.
         """
-        known = self._origins.get(origin)
-        if known is None:
-            known = self._origins[origin] = _Origin(epoch)
-        known.is_gone = False
-        if epoch < known.current and not known.begun:
-            known.current = epoch
-        if epoch < known.current:
+        state = self._origins.get(origin)
+        if state is None:
+            state = self._origins[origin] = _Origin(epoch)
+        state.is_gone = False
+        if epoch < state.current and not state.begun:
+            state.current = epoch
+        if epoch < state.current:
             self.late += last - first + 1
             return [Hole(origin, epoch, first, last)]
-        stream = known.epochs.get(epoch)
+        stream = state.epochs.get(epoch)
         if stream is None:
-            stream = known.epochs[epoch] = _Stream(now)
+            stream = state.epochs[epoch] = _Stream(now)
         stream.touched_at = now
         if stream.next_seq is not None and first < stream.next_seq:
             self.late += last - first + 1
-            # The subscription has no hole for it yet if it was taken for older than this node.
+            # No gap has been reported yet if the range was assumed to predate this node.
             return [] if stream.told.covers(first, last) else [Hole(origin, epoch, first, last)]
         if first == 1:
             stream.next_seq = 1
-            self._note_previous(known, epoch, stream, previous, now)
+            self._note_previous(state, epoch, stream, previous, now)
         out: list[_T | Hole] = []
-        if epoch == known.current and stream.next_seq == first and not stream.firsts:
+        if epoch == state.current and stream.next_seq == first and not stream.firsts:
             stream.next_seq = last + 1
-            known.begun = True
+            state.begun = True
             out += items
         else:
-            if not self._hold(known, stream, first, last, items, now):
+            if not self._hold(state, stream, first, last, items, now):
                 return out
             self._waiting[origin] = None
-            if epoch == known.current:
-                self._release(known, stream, now, out)
-        while self._may_follow(known):
-            self._next_epoch(origin, known, now, out)
+            if epoch == state.current:
+                self._release(state, stream, now, out)
+        while self._may_follow(state):
+            self._next_epoch(origin, state, now, out)
         self._tidy(origin)
         while self._load > self._items_max:
-            most = max(self._waiting, key=lambda each: self._origins[each].load)
-            out += self._give_up(most, now)
+            largest = max(self._waiting, key=lambda key: self._origins[key].load)
+            out += self._give_up(largest, now)
         while self._bytes > self._bytes_max:
-            most = max(self._waiting, key=lambda each: self._origins[each].bytes)
-            out += self._give_up(most, now)
+            largest = max(self._waiting, key=lambda key: self._origins[key].bytes)
+            out += self._give_up(largest, now)
         return out
 
     def _hold(
         self,
-        known: _Origin[_T],
+        state: _Origin[_T],
         stream: _Stream[_T],
         first: int,
         last: int,
         items: Sequence[_T],
         now: float,
     ) -> bool:
-        """Hold a range back. Return False if its origin has used one of the numbers before."""
-        at = bisect_left(stream.firsts, first)
-        if (at and stream.held[stream.firsts[at - 1]][0] >= first) or (
-            at < len(stream.firsts) and stream.firsts[at] <= last
+        """Hold back a range. Return False if it overlaps one that is already held."""
+        index = bisect_left(stream.firsts, first)
+        if (index and stream.held[stream.firsts[index - 1]][0] >= first) or (
+            index < len(stream.firsts) and stream.firsts[index] <= last
         ):
             self.late += last - first + 1
             return False
         if not stream.firsts:
             stream.blocked_at = now
         stream.held[first] = (last, items)
-        stream.firsts.insert(at, first)
-        self._count(known, items, 1)
+        stream.firsts.insert(index, first)
+        self._count(state, items, 1)
         return True
 
-    def _count(self, known: _Origin[_T], items: Sequence[_T], sign: int) -> None:
-        """Count a range that is held back (sign 1), or no longer (-1)."""
-        load, size = sign * (len(items) + 1), sign * sum(map(self._weigh, items))
+    def _count(self, state: _Origin[_T], items: Sequence[_T], sign: int) -> None:
+        """Update the totals for a range that is added (`sign` 1) or released (-1)."""
+        entries, size = sign * (len(items) + 1), sign * sum(map(self._weigh, items))
         self.held += sign * len(items)
-        self._load += load
-        known.load += load
+        self._load += entries
+        state.load += entries
         self._bytes += size
-        known.bytes += size
+        state.bytes += size
 
     def note_progress(self, origin: MemberKey, epoch: int, first: int, now: float) -> None:
-        """A piece of the message that begins at `first` has come: wait for it as long again."""
-        known = self._origins.get(origin)
-        stream = known.epochs.get(epoch) if known is not None else None
+        """Restart the gap timeout because a chunk of the message starting at `first` arrived."""
+        state = self._origins.get(origin)
+        stream = state.epochs.get(epoch) if state is not None else None
         if stream is not None and stream.next_seq in (None, first):
             stream.blocked_at = now
 
     def settle(
         self, seen: SeenThrough, awaited: IsAwaited, now: float, *, whole: bool = False
     ) -> list[_T | Hole]:
-        """Return what needs to wait no longer. Call this now and then while `is_waiting`, and only
-        when all delivered bundles have been put here.
+        """Return the items that no longer need to wait.
 
-        whole: messages from before this node's time count as seen, so each stream begins at 1.
+        Call this periodically while `is_waiting`, but only after every delivered bundle has been
+        added. `has_baseline` means that messages predating this node count as seen, so every stream
+        starts at 1.
         """
         out: list[_T | Hole] = []
-        at = _Moment(seen, awaited, now, whole)
+        context = _Moment(seen, awaited, now, whole)
         for origin in tuple(self._waiting):
-            known = self._origins[origin]
-            while self._step(origin, known, at, out):
+            state = self._origins[origin]
+            while self._step(origin, state, context, out):
                 pass
             self._tidy(origin)
         return out
 
     def forget(self, origin: MemberKey) -> None:
-        """Forget an origin that is gone, as soon as nothing of it is held back."""
-        known = self._origins.get(origin)
-        if known is not None:
-            known.is_gone = True
+        """Remove a departed origin as soon as it has nothing held back."""
+        state = self._origins.get(origin)
+        if state is not None:
+            state.is_gone = True
             self._tidy(origin)
 
     def flush(self, now: float) -> list[_T | Hole]:
-        """Return all that is held back, with holes for what is missing."""
+        """Release everything that is held back, with a `MissingRange` for each gap."""
         out: list[_T | Hole] = []
         while self._waiting:
             out += self._give_up(next(iter(self._waiting)), now)
@@ -264,105 +272,107 @@ class HoldBack(Generic[_T]):
     # --- one origin -----------------------------------------------------------------------------
 
     def _step(
-        self, origin: MemberKey, known: _Origin[_T], at: _Moment, out: list[_T | Hole]
+        self, origin: MemberKey, state: _Origin[_T], context: _Moment, out: list[_T | Hole]
     ) -> bool:
-        """Go one step towards the first range that waits. Return False when it must still wait."""
-        epoch = known.current
-        stream = known.epochs[epoch]
+        """Advance toward the first held-back range. Return False if it is still blocked."""
+        epoch = state.current
+        stream = state.epochs[epoch]
         if not stream.firsts:
-            return self._step_to_next_epoch(origin, known, at, out)
+            return self._step_to_next_epoch(origin, state, context, out)
         lowest = stream.firsts[0]
-        blocked = at.now - stream.blocked_at
+        blocked_s = context.now - stream.blocked_at
         if stream.next_seq is None:
-            end = at.seen(origin, epoch, 1)
-            if end >= 1 or at.whole:
+            end = context.seen(origin, epoch, 1)
+            if end >= 1 or context.whole:
                 stream.next_seq = min(end + 1, lowest)
-            elif blocked >= self._quiet_s and not at.awaited(origin, epoch, lowest):
+            elif blocked_s >= self._quiet_s and not context.awaited(origin, epoch, lowest):
                 # No peer has announced earlier messages, so the stream begins here.
                 stream.next_seq = lowest
-            elif blocked >= self._hold_s:
+            elif blocked_s >= self._hold_s:
                 self._skip(origin, epoch, stream, 1, out)
             else:
                 return False
         else:
-            end = at.seen(origin, epoch, stream.next_seq)
+            end = context.seen(origin, epoch, stream.next_seq)
             if end >= stream.next_seq:
-                # They were refused, or are older than this node.
+                # These messages were rejected, or predate this node.
                 stream.next_seq = min(end + 1, lowest)
-            elif blocked >= self._hold_s:
+            elif blocked_s >= self._hold_s:
                 self._skip(origin, epoch, stream, stream.next_seq, out)
             else:
                 return False
-        self._release(known, stream, at.now, out)
+        self._release(state, stream, context.now, out)
         return True
 
     def _step_to_next_epoch(
-        self, origin: MemberKey, known: _Origin[_T], at: _Moment, out: list[_T | Hole]
+        self, origin: MemberKey, state: _Origin[_T], context: _Moment, out: list[_T | Hole]
     ) -> bool:
-        """Go on to the next epoch, if the current one is complete. Nothing of it is held back."""
-        newer = _newer(known)
+        """Move to the next epoch if the current one, which has nothing held back, is complete."""
+        newer = _newer(state)
         if newer is None:
             return False
-        epoch, stream, after = known.current, known.epochs[known.current], known.epochs[newer]
-        if not self._may_follow(known) and at.now - after.blocked_at < self._hold_s:
+        epoch, stream, next_stream = state.current, state.epochs[state.current], state.epochs[newer]
+        if not self._may_follow(state) and context.now - next_stream.blocked_at < self._hold_s:
             next_seq = stream.next_seq or 1
-            end = at.seen(origin, epoch, next_seq)
+            end = context.seen(origin, epoch, next_seq)
             if end >= next_seq:
-                # They were refused, or are older than this node.
+                # These messages were rejected, or predate this node.
                 stream.next_seq = end + 1
                 return True
-            if after.previous is not None or not after.firsts:
+            if next_stream.previous is not None or not next_stream.firsts:
                 return False
-            if at.whole and after.firsts[0] > 1 and at.seen(origin, newer, 1) == 0:
-                # The epoch's first bundle is still to come, and may say where this epoch ends.
+            if context.whole and next_stream.firsts[0] > 1 and context.seen(origin, newer, 1) == 0:
+                # The new epoch's first bundle has yet to arrive, and may state where this one ends.
                 return False
-            if at.now - stream.touched_at < self._quiet_s or at.awaited(origin, epoch, None):
+            if context.now - stream.touched_at < self._quiet_s or context.awaited(
+                origin, epoch, None
+            ):
                 return False
-        return self._next_epoch(origin, known, at.now, out)
+        return self._next_epoch(origin, state, context.now, out)
 
     def _note_previous(
         self,
-        known: _Origin[_T],
+        state: _Origin[_T],
         epoch: int,
         stream: _Stream[_T],
         previous: Range | None,
         now: float,
     ) -> None:
-        """Note which epoch this one follows. If that is unknown so far, wait for its messages."""
+        """Record which epoch precedes this one, and wait for its messages if it is new to us."""
         stream.previous = previous
-        if previous is None or previous[0] in known.epochs or previous[0] >= epoch:
+        if previous is None or previous[0] in state.epochs or previous[0] >= epoch:
             return
-        if previous[0] > known.current or not known.begun:
-            known.epochs[previous[0]] = _Stream(now, blocked_at=now)
-            known.current = min(known.current, previous[0])
+        if previous[0] > state.current or not state.begun:
+            state.epochs[previous[0]] = _Stream(now, blocked_at=now)
+            state.current = min(state.current, previous[0])
 
-    def _may_follow(self, known: _Origin[_T]) -> bool:
-        """Whether the current epoch is complete, as the first bundle of the next one tells."""
-        newer = _newer(known)
-        stream = known.epochs.get(known.current)
+    def _may_follow(self, state: _Origin[_T]) -> bool:
+        """Return whether the next epoch's first bundle shows that the current one is complete."""
+        newer = _newer(state)
+        stream = state.epochs.get(state.current)
         if newer is None or stream is None or stream.firsts:
             return False
-        previous = known.epochs[newer].previous
-        if previous is None or previous[0] > known.current:
+        previous = state.epochs[newer].previous
+        if previous is None or previous[0] > state.current:
             return False
-        return previous[0] < known.current or (stream.next_seq or 1) > previous[1]
+        return previous[0] < state.current or (stream.next_seq or 1) > previous[1]
 
     def _next_epoch(
-        self, origin: MemberKey, known: _Origin[_T], now: float, out: list[_T | Hole]
+        self, origin: MemberKey, state: _Origin[_T], now: float, out: list[_T | Hole]
     ) -> bool:
-        newer = _newer(known)
+        newer = _newer(state)
         if newer is None:
             return False
-        former = known.epochs.pop(known.current)
-        previous = known.epochs[newer].previous
-        next_seq = former.next_seq or 1
-        if previous is not None and previous[0] == known.current and next_seq <= previous[1]:
-            out.append(Hole(origin, known.current, next_seq, previous[1]))
-        known.current = newer
-        known.begun = True
-        stream = known.epochs[known.current]
+        finished = state.epochs.pop(state.current)
+        previous = state.epochs[newer].previous
+        next_seq = finished.next_seq or 1
+        if previous is not None and previous[0] == state.current and next_seq <= previous[1]:
+            out.append(Hole(origin, state.current, next_seq, previous[1]))
+        state.current = newer
+        state.begun = True
+        stream = state.epochs[state.current]
         stream.blocked_at = now
-        self._release(known, stream, now, out)
+        self._release(state, stream, now, out)
         return True
 
     def _skip(
@@ -374,42 +384,42 @@ class HoldBack(Generic[_T]):
         stream.next_seq = lowest
 
     def _release(
-        self, known: _Origin[_T], stream: _Stream[_T], now: float, out: list[_T | Hole]
+        self, state: _Origin[_T], stream: _Stream[_T], now: float, out: list[_T | Hole]
     ) -> None:
-        """Add to `out` the range that is next, and all that follow it without a hole."""
+        """Move the contiguous ranges starting at `next_seq` to `out`."""
         while stream.firsts and stream.firsts[0] == stream.next_seq:
             last, items = stream.held.pop(stream.firsts.pop(0))
-            known.begun = True
+            state.begun = True
             stream.next_seq = last + 1
             stream.blocked_at = now
-            self._count(known, items, -1)
+            self._count(state, items, -1)
             out += items
 
     def _give_up(self, origin: MemberKey, now: float) -> list[_T | Hole]:
-        """Stop waiting for the first missing messages of `origin`. Return what they held up."""
+        """Skip the first gap of `origin`, and return the items that it was blocking."""
         out: list[_T | Hole] = []
-        known = self._origins[origin]
-        while not known.epochs[known.current].firsts:
-            if not self._next_epoch(origin, known, now, out):
+        state = self._origins[origin]
+        while not state.epochs[state.current].firsts:
+            if not self._next_epoch(origin, state, now, out):
                 break
-        stream = known.epochs[known.current]
+        stream = state.epochs[state.current]
         if stream.firsts:
             first = stream.next_seq if stream.next_seq is not None else 1
             if first < stream.firsts[0]:
-                self._skip(origin, known.current, stream, first, out)
-            self._release(known, stream, now, out)
+                self._skip(origin, state.current, stream, first, out)
+            self._release(state, stream, now, out)
         self._tidy(origin)
         return out
 
     def _tidy(self, origin: MemberKey) -> None:
-        known = self._origins[origin]
-        if not any(stream.firsts for stream in known.epochs.values()):
+        state = self._origins[origin]
+        if not any(stream.firsts for stream in state.epochs.values()):
             self._waiting.pop(origin, None)
-            if known.is_gone:
+            if state.is_gone:
                 del self._origins[origin]
                 self.forgotten.append(origin)
 
 
-def _newer(known: _Origin[_T]) -> int | None:
-    """Return the known epoch that follows the current one, or None."""
-    return min((epoch for epoch in known.epochs if epoch > known.current), default=None)
+def _newer(state: _Origin[_T]) -> int | None:
+    """Return the first known epoch after the current one, or None."""
+    return min((epoch for epoch in state.epochs if epoch > state.current), default=None)

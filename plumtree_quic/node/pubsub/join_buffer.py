@@ -1,4 +1,4 @@
-"""Keeps what the application broadcasts before the node has joined, and sends it afterwards."""
+"""Buffers broadcasts until the node has joined the cluster, then sends them."""
 
 import asyncio
 from collections import deque
@@ -23,17 +23,18 @@ class _Kept:
 
 @attrs.define(eq=False)
 class Early:
-    """The early broadcasts of one node.
+    """Holds the broadcasts that a node accepts before it has joined.
 
-    Members that a node meets later may take its former messages for old ones, and not ask for them.
+    If they were sent right away, members discovered later could treat them as history and never
+    request them.
 
     Args:
-        me: the node.
-        messages_max: how many messages are kept. Later ones wait until `is_over`.
-        running: returns the driver, or raises when the node does not run.
+        me: the local node.
+        messages_max: the buffer's capacity. Further broadcasts wait for `done`.
+        running_driver: returns the driver, or raises if the node is not running.
 
     Attributes:
-        is_over: set when the last of them has left, or never will.
+        done: set once the buffer has been flushed or abandoned.
     """
 
     _me: NodeId
@@ -47,8 +48,9 @@ class Early:
     def keep(
         self, payloads: Sequence[bytes], topic: str, trace: bytes, headers: bytes
     ) -> Receipt | None:
-        """Keep these messages. Return None if they have to wait: there are too many, or one of them
-        takes more than one bundle.
+        """Buffer messages and return their receipt, or None if the caller must wait for `done`.
+
+        The caller must wait if the buffer is full or being flushed, or if a payload needs chunking.
         """
         first, last = self._count + 1, self._count + len(payloads)
         if (
@@ -59,33 +61,35 @@ class Early:
             return None
         self._count = last
         epoch = self._running().author.epoch
-        # The node numbers its messages from 1, and sends no others before these.
+        # Sequence numbers start at 1, and nothing is sent ahead of the buffered messages.
         receipt = receipt_of(self._me, epoch, first, last, self._running)
         self._kept.append(_Kept(payloads, topic, trace, headers, receipt))
         return receipt
 
     @property
     def waiting(self) -> int:
-        """How many messages have yet to leave."""
-        return sum(len(each.payloads) for each in self._kept)
+        """The number of buffered messages."""
+        return sum(len(entry.payloads) for entry in self._kept)
 
     async def send(self) -> None:
-        """Send all of them, in order."""
+        """Send all buffered messages in order."""
         self._is_sending = True
         while self._kept:
             await self._send(self._kept[0])
             self._kept.popleft()
 
-    async def _send(self, kept: _Kept) -> None:
-        driver, at = self._running(), 0
-        # The epoch may have risen when the node met members that knew it.
-        renumber(kept.receipt, driver.author.epoch)
-        while at < len(kept.payloads):
+    async def _send(self, entry: _Kept) -> None:
+        driver, index = self._running(), 0
+        # The epoch may have increased if a member remembered an earlier run of this node.
+        renumber(entry.receipt, driver.author.epoch)
+        while index < len(entry.payloads):
             if not driver.publisher.has_room:
                 await driver.publisher.wait_for_room()
                 self._running()
-            some = kept.payloads[at : at + wire.BUNDLE_MESSAGES_MAX]
-            _, taken, full = driver.publisher.accept(kept.topic, some, kept.trace, kept.headers)
-            at += taken
-            if full:
+            batch = entry.payloads[index : index + wire.BUNDLE_MESSAGES_MAX]
+            _, count, is_full = driver.publisher.accept(
+                entry.topic, batch, entry.trace, entry.headers
+            )
+            index += count
+            if is_full:
                 await asyncio.sleep(0)

@@ -1,8 +1,7 @@
-"""Puts large messages together for the subscriptions of one node.
+"""Reassembles large (chunked) messages for a node's subscriptions.
 
-`readers/chunks.py` keeps the pieces and bounds their memory. Subscriptions that get messages as
-they arrive share one set of pieces, which is here. A subscription that reads from the store has a
-set of its own, in `readers/catchup.py`; it uses `message_of` and `fetch` of this file.
+Live subscriptions share the `ChunkBuffer` kept here. Each store-backed subscription has its own, in
+catchup.py, and uses only `assemble` and `fetch_chunks` from this module.
 """
 
 import time
@@ -26,21 +25,21 @@ from plumtree_quic.store.contract import Kept, MessageStore, Page, StreamKey
 
 @attrs.define(eq=False)
 class Assembly:
-    """The large messages of one node.
+    """Reassembles and delivers one node's large messages.
 
     Args:
-        me: the node.
-        message_bytes_max: larger messages are not put together.
-        hold_s: a message is given up when no piece of it has come for this long.
-        readers: the open subscriptions.
-        callbacks: the application, which judges messages and gets them.
-        driver: told which origins send malformed pieces.
-        taken: called when subscriptions have got something.
+        me: the local node.
+        message_bytes_max: larger messages are discarded.
+        timeout_s: drop an incomplete message after this long without a new chunk.
+        subscriptions: the open subscriptions.
+        callbacks: the application's delegate, which validates and receives messages.
+        driver: penalizes origins that send malformed chunks.
+        on_delivered: called after subscriptions have received something.
 
     Attributes:
-        chunks: the pieces for subscriptions that get messages as they arrive.
-        delivered: how many large messages of others were complete.
-        oversized: how many were larger than `message_bytes_max`.
+        chunks: the buffer shared by live subscriptions.
+        delivered: the number of large messages reassembled from other nodes.
+        oversized: the number of messages larger than `message_bytes_max`.
     """
 
     _me: NodeId
@@ -50,66 +49,66 @@ class Assembly:
     _callbacks: Callbacks
     _driver: Driver
     _taken: Callable[[], None]
-    # Of all subscriptions.
+    # Shared by all chunk buffers.
     _counters: ChunksCounters = attrs.field(factory=ChunksCounters)
     chunks: Chunks[Kept] = attrs.field(init=False)
     delivered: int = 0
     oversized: int = 0
-    # Messages that the application refused.
+    # Messages rejected by the application.
     _refused: int = 0
-    # What `recover` was told.
+    # Set by `recover`.
     _store: MessageStore | None = None
     _former: frozenset[StreamKey] = frozenset()
     _head: int = 1
-    # How many times the store is being asked for the pieces of each message.
+    # The number of store reads in progress for each message.
     _fetching: Counter[tuple[MemberKey, int, int]] = attrs.field(factory=Counter)
 
     def __attrs_post_init__(self) -> None:
         self.chunks = self.new_chunks()
 
-    def recover(self, store: MessageStore, former: frozenset[StreamKey], head: int) -> None:
-        """Look for pieces in the store, too.
+    def recover(self, store: MessageStore, streams: frozenset[StreamKey], head: int) -> None:
+        """Enable loading chunks that were stored before the last restart.
 
-        former: the streams of which the store may have pieces from before the last start. head: the
-        first arrival number since then.
+        `streams` are the streams that may have such chunks, and `head` is the first offset written
+        since the restart.
         """
-        self._store, self._former, self._head = store, former, head
+        self._store, self._former, self._head = store, streams, head
 
     def new_chunks(self) -> Chunks[Kept]:
-        """Return an empty set of pieces, for a subscription that reads from the store."""
+        """Return an empty chunk buffer for a store-backed subscription."""
         return Chunks(self._message_bytes_max, self._hold_s, self._counters, ROOM_BYTES)
 
     # --- inputs ---------------------------------------------------------------------------------
 
     def note(self, bundle: Bundle) -> None:
-        """Note a bundle that is no piece: a large message that claims its numbers is a lie."""
+        """Drop incomplete messages whose sequence numbers overlap this unchunked bundle."""
         if len(self.chunks):
             self.chunks.note(bundle)
             self._tell_dropped()
 
-    def take(self, kept: Kept) -> None:
-        """Add a piece. If it was the last one, hand the message over."""
-        bundle, now = kept.bundle, time.monotonic()
-        is_own = kept.origin == self._me
-        readers = self._readers.live(bundle.topics, is_own)
+    def take(self, stored: Kept) -> None:
+        """Buffer a chunk, and deliver its message if it is now complete."""
+        bundle, now = stored.bundle, time.monotonic()
+        is_own = stored.origin == self._me
+        subscriptions = self._readers.live(bundle.topics, is_own)
         if bundle.chunk_bytes > self._message_bytes_max:
             self.oversized += not is_own and bundle.chunk_index == 0
-            for reader in readers:
-                reader.take(kept, [], now)
+            for subscription in subscriptions:
+                subscription.take(stored, [], now)
             return
-        if is_own and not readers:
+        if is_own and not subscriptions:
             return
         before = len(self.chunks)
-        whole = self.chunks.put(bundle, kept, now, kept.link)
+        complete = self.chunks.put(bundle, stored, now, stored.link)
         if len(self.chunks) > before:
-            self.fetch(kept, self.take)
-        for reader in readers:
-            reader.note_progress(kept, now)
+            self.fetch(stored, self.take)
+        for subscription in subscriptions:
+            subscription.note_progress(stored, now)
         self._tell_dropped()
-        if whole is not None:
-            messages = self.message_of(whole.pieces)
-            for reader in readers:
-                reader.take(whole.pieces[0], messages, now, whole.last)
+        if complete is not None:
+            messages = self.message_of(complete.pieces)
+            for subscription in subscriptions:
+                subscription.take(complete.pieces[0], messages, now, complete.last)
             if not is_own:
                 self.delivered += len(messages)
                 for message in messages:
@@ -117,7 +116,7 @@ class Assembly:
         self._taken()
 
     def give_up(self) -> None:
-        """Give up messages that will not become complete. Call it once a second."""
+        """Drop messages that can no longer complete. Call this once a second."""
         now = time.monotonic()
 
         def seen(origin: MemberKey, epoch: int, seq: int) -> int:
@@ -128,29 +127,28 @@ class Assembly:
         self.chunks.settle(seen)
         self.chunks.expire(now)
         self._tell_dropped()
-        for each in self._readers.catching:
-            each.settle_chunks(seen, now)
+        for catch_up in self._readers.catching:
+            catch_up.settle_chunks(seen, now)
 
-    def fetch(self, kept: Kept, take: Callable[[Kept], None]) -> None:
-        """Read the other pieces from the store, if some came before the last restart.
+    def fetch(self, stored: Kept, on_chunk: Callable[[Kept], None]) -> None:
+        """Call `on_chunk` with each chunk of a message that was stored before the last restart.
 
-        kept: the first piece of its message that a subscription gets. take: called with each of the
-        others.
+        `stored` is the first chunk of that message to reach the subscription.
         """
-        store, bundle = self._store, kept.bundle
+        store, bundle = self._store, stored.bundle
         key = (bundle.origin, bundle.epoch)
-        if store is None or key not in self._former or kept.at < self._head:
+        if store is None or key not in self._former or stored.at < self._head:
             return
         first, last = bundle.run
 
         def on_page(page: Page) -> None:
-            at = last
-            for each in page.kept:
-                at = each.bundle.last
-                if each.at < self._head and each.bundle.is_chunk and not each.history:
-                    take(each)
-            if page.more and page.kept and at < last:
-                store.read(key, at + 1, last, PAGE_BYTES, on_page)
+            last_read = last
+            for chunk in page.kept:
+                last_read = chunk.bundle.last
+                if chunk.at < self._head and chunk.bundle.is_chunk and not chunk.history:
+                    on_chunk(chunk)
+            if page.more and page.kept and last_read < last:
+                store.read(key, last_read + 1, last, PAGE_BYTES, on_page)
             else:
                 self._fetching[*key, first] -= 1
                 if not self._fetching[*key, first]:
@@ -161,27 +159,27 @@ class Assembly:
 
     # --- outputs --------------------------------------------------------------------------------
 
-    def message_of(self, pieces: Sequence[Kept]) -> list[Message]:
-        """Return the message of these pieces; none when they are malformed, or when the application
-        refuses it.
-        """
-        first, origin = pieces[0].bundle, pieces[0].origin
+    def message_of(self, chunks: Sequence[Kept]) -> list[Message]:
+        """Return the reassembled message in a list that is empty if it is malformed or rejected."""
+        first, origin = chunks[0].bundle, chunks[0].origin
         try:
-            payload = b"".join(wire.open_piece(each.bundle) for each in pieces)
+            payload = b"".join(wire.open_piece(chunk.bundle) for chunk in chunks)
         except WireError as error:
             self._driver.offences.malformed(first.origin, str(error), time.monotonic())
             return []
-        hops, at = max(each.hop for each in pieces), time.monotonic()
-        message = Message(origin, first.epoch, first.first, first.topics[0], payload, hops, at)
+        hops, received_at = max(chunk.hop for chunk in chunks), time.monotonic()
+        message = Message(
+            origin, first.epoch, first.first, first.topics[0], payload, hops, received_at
+        )
         annotate([message], first)
-        judges = self._callbacks.judges and origin != self._me
-        if judges and not self._callbacks.accepts(message):
+        must_validate = self._callbacks.judges and origin != self._me
+        if must_validate and not self._callbacks.accepts(message):
             self._refused += 1
             return []
         return [message]
 
     def stats(self) -> dict[str, int]:
-        """Return counters over all subscriptions since the start."""
+        """Return cumulative counters for all subscriptions."""
         return {
             **attrs.asdict(self._counters),
             "chunks_held": len(self.chunks),
@@ -189,16 +187,16 @@ class Assembly:
             "chunks_refused": self._refused,
         }
 
-    # --- inside ---------------------------------------------------------------------------------
+    # --- internals --------------------------------------------------------------------------------
 
     def _tell_dropped(self) -> None:
-        """Tell ordered subscriptions which messages were given up, and the driver who has lied."""
+        """Report dropped messages to ordered subscriptions, and penalize conflicting chunks."""
         for dropped in self.chunks.take_dropped():
             if not dropped.pieces:
                 continue
             origin, topics = dropped.pieces[0].origin, dropped.pieces[0].bundle.topics
             if dropped.reason is Reason.LIE:
-                what = "pieces of a message that contradict one another"
-                self._driver.admission.lied(origin, what, time.monotonic())
-            for reader in self._readers.live(topics, origin == self._me):
-                reader.lose(origin, dropped, time.monotonic())
+                violation = "conflicting chunks of a message"
+                self._driver.admission.lied(origin, violation, time.monotonic())
+            for subscription in self._readers.live(topics, origin == self._me):
+                subscription.lose(origin, dropped, time.monotonic())

@@ -1,6 +1,6 @@
-"""What a broadcast returns: the message's id, and a way to wait until enough members have it.
+"""Broadcast receipts: the message ID, and a way to wait for delivery confirmations (coverage).
 
-proto/flow/coverage.py asks the members and counts them.
+The coverage protocol itself is in proto/flow/coverage.py.
 """
 
 import asyncio
@@ -23,24 +23,24 @@ from plumtree_quic.messages import MemberState
 if TYPE_CHECKING:
     from plumtree_quic.driver.driver import Driver
 
-# How long members may take to answer whether they have a message, and the pause before the next
-# question.
+# The timeout for one round of coverage queries, and the delay between rounds.
 ROUND_S = 2.0
 PAUSE_S = 0.1
 
 
 @attrs.frozen
 class Receipt(NotPicklable):
-    """A broadcast was accepted, and has its number.
+    """Confirms that a broadcast was accepted and assigned a sequence number.
 
-    id: the id of the message; for `broadcast_many` that of the first one. Its epoch can still rise
-    while the node joins its seeds.
+    Attributes:
+        id: the message's ID; for `broadcast_many`, the first message's. Its epoch can still
+            increase while the node is joining.
     """
 
     id: MessageId
-    # The last number: a large message has several, and so have many messages.
+    # The last sequence number. Large messages and `broadcast_many` use more than one.
     _last: int = attrs.field(eq=False, repr=False)
-    # Returns the node's driver, or raises when the node has ended.
+    # Returns the node's driver, or raises if the node has stopped.
     _running: "Callable[[], Driver]" = attrs.field(eq=False, repr=False)
 
     async def covered(
@@ -48,84 +48,97 @@ class Receipt(NotPicklable):
         enough: int | float = 1.0,
         timeout: float = 10.0,  # noqa: ASYNC109
     ) -> Coverage:
-        """Wait until enough other members have this message, or all those of `broadcast_many`.
+        """Wait until enough other members confirm the message (or the whole `broadcast_many`).
 
-        enough: how many members (an int), or which part of the living ones (a float up to 1.0). If
-        no other member is alive, a part can be reached without any. Call this soon: it also waits
-        for members that join after the message, and these may never get it. Members that have
-        refused it by `validate`, or for its topic or size, count too. A member that has accepted it
-        has it on its disk, if its store is there. If it may relay, it can pass the message on while
-        it keeps it. With the default `sign`, that holds after the end of this node, too.
+        Call this soon after broadcasting: it also waits for members that joined after the message
+        was sent, and they may never receive it.
+
+        A member also counts if it rejected the message in `validate`, or for its topic or size. A
+        member that accepted it has written it to disk if it has a durable store. If that member may
+        relay, it can forward the message for as long as it retains it; with the default `sign`
+        setting, even after this node has stopped.
+
+        Args:
+            enough: a number of members (an int), or a fraction of the live members (a float up to
+                1.0). Any fraction is satisfied if no other member is alive.
+            timeout: how long to wait, in seconds.
 
         Raises:
-            NotCovered: fewer members had confirmed it after `timeout` seconds; `missing` names the
-                others. A member confirms about 50 calls a second, so send many messages with
-                `broadcast_many`.
+            NotCovered: too few members confirmed within `timeout`; its `missing` attribute lists
+                the rest. A member confirms about 50 calls per second, so use `broadcast_many` for
+                high message rates.
             ConfigError: an argument is out of range.
             NodeClosed: the node was shut down.
         """
         return await self._covered(self._last, enough, timeout)
 
     async def _covered(self, last: int, enough: int | float, timeout: float) -> Coverage:  # noqa: ASYNC109
-        """Wait for the messages from this one to number `last`."""
+        """Wait for coverage of the messages from this one through sequence number `last`."""
         from plumtree_quic.proto.flow.coverage import ASKED_IDS_MAX, KEY_BYTES
 
-        count, part = _split(enough)
-        within_s = check_timeout(timeout)
+        count, fraction = _split(enough)
+        timeout_s = check_timeout(timeout)
         self._running()
-        message = self.id
-        deadline = math.inf if within_s is None else time.monotonic() + within_s
-        # A question covers ASKED_IDS_MAX messages. For the first number of each: who has them.
-        having: dict[int, set[bytes]] = {
-            first: set() for first in range(message.seq, last + 1, ASKED_IDS_MAX)
+        message_id = self.id
+        deadline = math.inf if timeout_s is None else time.monotonic() + timeout_s
+        # One query covers a limited range. Maps the start of each range to the key prefixes of the
+        # members that confirmed it.
+        confirmed_by: dict[int, set[bytes]] = {
+            first: set() for first in range(message_id.seq, last + 1, ASKED_IDS_MAX)
         }
-        last_of = {first: min(first + ASKED_IDS_MAX - 1, last) for first in having}
-        # The first bytes of the keys of all other members; None until the first round is over.
+        range_ends = {first: min(first + ASKED_IDS_MAX - 1, last) for first in confirmed_by}
+        # The key prefixes of all other members; None until the first round completes.
         others: set[bytes] | None = None
         wide = False
         while True:
             round_s = max(0.001, min(deadline - time.monotonic(), ROUND_S))
-            lacked = [
-                first for first, begins in having.items() if others is None or not others <= begins
+            unconfirmed = [
+                first
+                for first, prefixes in confirmed_by.items()
+                if others is None or not others <= prefixes
             ]
             await asyncio.gather(
                 *(
-                    self._ask(each, last_of[each], having[each], round_s, wide=wide)
-                    for each in lacked
+                    self._ask(each, range_ends[each], confirmed_by[each], round_s, wide=wide)
+                    for each in unconfirmed
                 )
             )
             alive = [
                 record.node_id
                 for record, state in self._running().core.table.members()
                 if state in (MemberState.ALIVE, MemberState.SUSPECT)
-                and record.node_id != message.origin
+                and record.node_id != message_id.origin
             ]
             others = {member_key(each)[:KEY_BYTES] for each in alive}
-            found = set.intersection(*having.values())
-            missing = tuple(each for each in alive if member_key(each)[:KEY_BYTES] not in found)
+            confirmed = set.intersection(*confirmed_by.values())
+            missing = tuple(each for each in alive if member_key(each)[:KEY_BYTES] not in confirmed)
             coverage = Coverage(len(alive) - len(missing), missing)
-            # A node that joins its seeds keeps messages until then.
-            has_left = last <= self._running().publisher.last_seq
-            if has_left and coverage.count >= max(count, round(part * len(alive), 6)):
+            # The messages may still be in the join buffer.
+            is_sent = last <= self._running().publisher.last_seq
+            if is_sent and coverage.count >= max(count, round(fraction * len(alive), 6)):
                 return coverage
             if time.monotonic() >= deadline:
-                who = f"missing: {', '.join(missing[:5])}" if missing else "no more are alive"
+                detail = (
+                    f"missing: {', '.join(missing[:5])}"
+                    if missing
+                    else "no other members are alive"
+                )
                 raise NotCovered(
-                    f"{coverage.count} of {len(alive)} others had message {message} after "
-                    f"{timeout:g} s; {who}",
+                    f"{coverage.count} of {len(alive)} other members confirmed message {message_id} within "
+                    f"{timeout:g} s; {detail}",
                     missing,
                 )
-            # A member that got the message by a repair may not be on the tree, so ask on all links.
+            # A member that got the message through repair may be off the tree, so query all links.
             wide = True
             await asyncio.sleep(min(PAUSE_S, max(0.0, deadline - time.monotonic())))
 
     async def _ask(
-        self, first: int, last: int, begins: set[bytes], within_s: float, *, wide: bool
+        self, first: int, last: int, prefixes: set[bytes], timeout_s: float, *, wide: bool
     ) -> None:
-        """Add to `begins` the members that have the messages from `first` to `last`."""
+        """Add to `prefixes` the members that have messages `first` through `last`."""
         driver = self._running()
-        begins.update(
-            await driver.farewell.ask_who_has(self.id.epoch, first, last, within_s, wide=wide)
+        prefixes.update(
+            await driver.farewell.ask_who_has(self.id.epoch, first, last, timeout_s, wide=wide)
         )
 
 
@@ -138,38 +151,39 @@ class _Draft(Draft, Receipt):
 
 
 def receipt_of(
-    origin: NodeId, epoch: int, first: int, last: int, running: "Callable[[], Driver]"
+    origin: NodeId, epoch: int, first: int, last: int, running_driver: "Callable[[], Driver]"
 ) -> Receipt:
-    """Return the receipt of messages `first` to `last`."""
-    name: Any = _DraftId()
-    name.origin = origin
-    name.epoch = epoch
-    name.seq = first
-    name.__class__ = MessageId
-    made: Any = _Draft()
-    made.id = name
-    made._last = last
-    made._running = running
-    made.__class__ = Receipt
-    receipt: Receipt = made
+    """Return a receipt for messages `first` through `last`."""
+    message_id: Any = _DraftId()
+    message_id.origin = origin
+    message_id.epoch = epoch
+    message_id.seq = first
+    message_id.__class__ = MessageId
+    draft: Any = _Draft()
+    draft.id = message_id
+    draft._last = last
+    draft._running = running_driver
+    draft.__class__ = Receipt
+    receipt: Receipt = draft
     return receipt
 
 
 def _split(enough: object) -> tuple[int, float]:
-    """Return how many members must have the message, and which part of them. One of them is 0."""
-    right = "a whole number from 1, or a part above 0.0 and up to 1.0"
-    number = check_number("enough", enough, right)
+    """Parse `enough` into (member count, fraction of members), one of which is 0."""
+    expected = "a positive integer, or a fraction above 0.0 and up to 1.0"
+    number = check_number("enough", enough, expected)
     if isinstance(enough, Integral):
         if number >= 1:
             return int(number), 0.0
     elif 0.0 < number <= 1.0:
         return 0, number
-    raise refuse("enough", enough, right)
+    raise refuse("enough", enough, expected)
 
 
 def renumber(receipt: Receipt, epoch: int) -> None:
-    """Give a receipt the epoch under which its messages leave. Ids are keys, so the old one stays
-    as it is for whoever holds it.
+    """Update a receipt to the epoch in which its messages are actually sent.
+
+    The ID is replaced rather than mutated, because the caller may be using it as a dict key.
     """
     if receipt.id.epoch != epoch:
         object.__setattr__(receipt, "id", attrs.evolve(receipt.id, epoch=epoch))
@@ -178,6 +192,6 @@ def renumber(receipt: Receipt, epoch: int) -> None:
 def covered_through(
     one: Receipt, other: Receipt, enough: int | float, timeout_s: float
 ) -> Awaitable[Coverage]:
-    """Wait as `Receipt.covered` does, for the messages of both and all between them."""
-    first = min(one, other, key=lambda each: each.id.seq)
+    """Like `Receipt.covered`, for both receipts' messages and every message in between."""
+    first = min(one, other, key=lambda receipt: receipt.id.seq)
     return first._covered(max(one._last, other._last), enough, timeout_s)

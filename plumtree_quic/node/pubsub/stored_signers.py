@@ -1,7 +1,4 @@
-"""Checks the signer of a stored bundle again before a subscription gets its messages.
-
-The signer may have been revoked, or removed from the policy, since the bundle arrived.
-"""
+"""Revalidates the signer of a stored bundle before its messages are delivered."""
 
 from collections.abc import Callable
 
@@ -20,30 +17,33 @@ class StoredSigners:
 
     Args:
         check: returns the current status of a bundle's signer.
-        offences: counts and logs what a subscription does not get.
+        penalties: counts and logs withheld messages.
     """
 
     _check: Callable[[Bundle, NodeId], Result]
     _offences: Offences
 
-    def is_undecided(self, kept: Kept) -> bool:
-        """Whether its signer is rejected only for lack of a current CRL, which may yet come."""
-        result = self._check(kept.bundle, kept.origin)
+    def is_undecided(self, stored: Kept) -> bool:
+        """Return whether the signer is rejected only because no current CRL is available yet."""
+        result = self._check(stored.bundle, stored.origin)
         return result.is_rejected and result.status is Status.UNKNOWN
 
-    def is_rejected(self, kept: Kept) -> bool:
-        """Whether its messages must not be delivered."""
-        return self._check(kept.bundle, kept.origin).is_rejected
+    def is_rejected(self, stored: Kept) -> bool:
+        """Return whether the bundle's messages must be withheld."""
+        return self._check(stored.bundle, stored.origin).is_rejected
 
-    def note_waiting(self, kept: Kept) -> None:
-        """Report that a subscription waits at this bundle."""
-        self._offences.stored_waiting(kept.origin, self._check(kept.bundle, kept.origin).reason)
+    def note_waiting(self, stored: Kept) -> None:
+        """Report that a subscription is blocked on this bundle."""
+        self._offences.stored_waiting(
+            stored.origin, self._check(stored.bundle, stored.origin).reason
+        )
 
-    def withhold(self, kept: Kept, count: int) -> bool:
-        """Report that `count` of its messages are not delivered. Return whether that is final, so
-        that a durable subscription should acknowledge them.
+    def withhold(self, stored: Kept, count: int) -> bool:
+        """Report `count` withheld messages, and return whether the rejection is permanent.
+
+        If it is, a durable subscription should acknowledge them.
         """
-        result = self._check(kept.bundle, kept.origin)
+        result = self._check(stored.bundle, stored.origin)
         if count:
-            self._offences.stored_revoked(kept.origin, count, result.reason.partition("; ")[0])
+            self._offences.stored_revoked(stored.origin, count, result.reason.partition("; ")[0])
         return result.status is Status.REVOKED

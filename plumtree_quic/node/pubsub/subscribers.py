@@ -1,7 +1,7 @@
-"""Calls functions of the application with each message, for as long as the node runs.
+"""Runs subscribers: the callbacks registered with `Node.subscriber`.
 
-Each function has a subscription of its own and gets one message at a time. When messages may be
-missing, its `on_gap` is called, never at the same time as the function itself.
+Each subscriber has its own subscription and receives one message at a time. Its `on_gap` callback
+is called when messages may have been missed, and never runs concurrently with the subscriber.
 """
 
 import asyncio
@@ -43,13 +43,13 @@ from plumtree_quic.proto.effects import Effect
 
 logger = logging.getLogger("plumtree_quic")
 
-# A function that never waits lets the event loop go on after this time.
+# Yield to the event loop at least this often if a subscriber never awaits.
 TURN_S = 0.01
-# A thread gets so many messages at once, because a switch to it takes as long as many short calls.
+# Messages go to a thread in batches, because a thread switch costs as much as many short calls.
 BATCH_MAX = 256
-# A subscription that cannot be opened again is tried again after this time.
+# The delay between attempts to reopen a subscription.
 AGAIN_S = 1.0
-# Losses of the whole node. A subscription that loses messages by itself ends with an error.
+# Node-wide losses. A loss that affects a single subscription fails it with an error instead.
 MISSED = frozenset(
     {
         "tree_ids_lost",
@@ -61,26 +61,26 @@ MISSED = frozenset(
 )
 
 Function = Callable[[Message], object]
-"""What gets the messages: a `def` or an `async def`."""
+"""A subscriber callback, either `def` or `async def`."""
 
 
 @attrs.define(eq=False)
 class _Subscriber:
-    """A registered function.
+    """A registered subscriber.
 
     Attributes:
-        said: the function's name and topics, for the log.
-        wanted: the arguments of its subscription.
-        thread: runs `function` and `on_gap`; None: they run on the loop, because `function` is an
-            `async def`. So the two never touch the same data from two threads.
-        turn: held while one of them runs.
-        missed: set while `on_gap` has to be called.
-        lately: how the function has worked.
-        reader: its subscription, from the start of the node on.
-        batch: what was taken from the subscription, and not yet passed to the function.
-        context: that of the call which runs now.
-        tasks: read the messages, and wait for gaps.
-        is_stopped: whether no more calls may begin. The thread reads it, too.
+        label: the function's name and topics, for log messages.
+        options: the subscription's options.
+        thread: runs both `function` and `on_gap`, so that they can share data safely. None if
+            `function` is an `async def`, in which case both run on the event loop.
+        health: tracks recent errors and slow calls.
+        lock: held while `function` or `on_gap` runs.
+        gap_pending: set while a call to `on_gap` is due.
+        subscription: None until the node starts.
+        batch: items read from the subscription but not yet passed to `function`.
+        context: the context of the call in progress.
+        tasks: the task that reads messages, and the one that waits for gaps.
+        is_stopped: whether new calls are blocked. Also read from `thread`.
     """
 
     said: str
@@ -99,33 +99,33 @@ class _Subscriber:
 
     @property
     def backlog(self) -> int:
-        """How many messages wait for the function."""
+        """The number of messages waiting to be processed."""
         return len(self.batch) + (0 if self.reader is None else self.reader.pending)
 
     @property
     def call(self) -> Call | None:
-        """The call that runs now."""
+        """The call in progress, if any."""
         context = self.context
         return None if context is None else context[current_call]
 
     @property
     def is_busy(self) -> bool:
-        """Whether the function runs, or has to be called."""
+        """Whether a call is in progress or due."""
         if self.turn.locked() or self.context is not None:
             return True
-        is_owed_gap = self.on_gap is not None and self.missed.is_set()
-        return not self.is_stopped and (self.backlog > 0 or is_owed_gap)
+        is_gap_due = self.on_gap is not None and self.missed.is_set()
+        return not self.is_stopped and (self.backlog > 0 or is_gap_due)
 
 
 @attrs.define(eq=False)
 class Subscribers:
-    """The subscribers of one node.
+    """Runs one node's subscribers.
 
     Args:
-        subscribe: opens a subscription. Raises when the node does not run.
-        callbacks: counts the errors of the application's functions, and has their context.
-        miss_others: tells the application's own subscriptions that messages may be missing.
-        away: notices long absences of the node.
+        subscribe: opens a subscription, or raises if the node is not running.
+        callbacks: counts errors in application code, and provides the context that it runs in.
+        on_gap: signals a possible gap to the subscriptions opened with `Node.subscribe`.
+        absence: detects when the node has been offline for too long.
     """
 
     _subscribe: Callable[[Wanted], Reader]
@@ -138,304 +138,326 @@ class Subscribers:
     def __len__(self) -> int:
         return len(self._all)
 
-    def add(self, wanted: Wanted, function: Function, on_gap: OnGap | None) -> None:
-        """Register a function. Raises ConfigError as `Node.subscriber`."""
+    def add(self, options: Wanted, function: Function, on_gap: OnGap | None) -> None:
+        """Register a subscriber. Raises ConfigError; see `Node.subscriber`."""
         is_async = check_function("subscriber", function, "message")
         if on_gap is not None:
             check_function("on_gap", on_gap)
         name = name_of(function)
-        said = f"{name} ({told_topics(wanted.topic)})"
+        label = f"{name} ({told_topics(options.topic)})"
         thread = None if is_async else Workers(1, f"subscriber {name}")
-        each = _Subscriber(said, wanted, function, on_gap, thread, Work(f"subscriber {said}"))
+        subscriber = _Subscriber(
+            label, options, function, on_gap, thread, Work(f"subscriber {label}")
+        )
         if self._is_open:
-            self._begin(each, self._subscribe)
-        self._all.append(each)
+            self._begin(subscriber, self._subscribe)
+        self._all.append(subscriber)
 
     def busy(self) -> list[str]:
-        """Name the functions that have not returned from all messages that came so far."""
-        return [each.said for each in self._all if each.is_busy]
+        """Return the labels of the subscribers that still have work to do."""
+        return [subscriber.said for subscriber in self._all if subscriber.is_busy]
 
     def troubles(self, now: float) -> list[Trouble]:
-        """Return what is wrong with each function, for `Node.health`. Any thread may ask."""
-        found = []
-        for each in list(self._all):
-            found.append(each.lately.look(now, others_wait=each.backlog > 0))
-            found += [task.trouble(now) for task in each.tasks]
-        return [trouble for trouble in found if trouble is not None]
+        """Return the subscribers' health issues for `Node.health`. Thread-safe."""
+        issues = []
+        for subscriber in list(self._all):
+            issues.append(subscriber.lately.look(now, others_wait=subscriber.backlog > 0))
+            issues += [task.trouble(now) for task in subscriber.tasks]
+        return [issue for issue in issues if issue is not None]
 
     def begin(self, resume: Callable[[Wanted], Reader] | None = None) -> None:
-        """The node runs: open all subscriptions, with `resume` if that is given."""
+        """Open every subscriber's subscription at startup, using `resume` if it is given."""
         self._is_open = True
-        for each in self._all:
-            self._begin(each, resume or self._subscribe)
+        for subscriber in self._all:
+            self._begin(subscriber, resume or self._subscribe)
 
-    def _begin(self, each: _Subscriber, subscribe: Callable[[Wanted], Reader]) -> None:
-        each.reader = subscribe(each.wanted)
-        name, context = f"subscriber {each.said}", self._callbacks.context
-        each.tasks.append(Supervised(name, partial(self._read, each), context))
-        if each.on_gap is not None:
-            each.tasks.append(Supervised(name, partial(self._watch, each), context))
+    def _begin(self, subscriber: _Subscriber, subscribe: Callable[[Wanted], Reader]) -> None:
+        subscriber.reader = subscribe(subscriber.wanted)
+        name, context = f"subscriber {subscriber.said}", self._callbacks.context
+        subscriber.tasks.append(Supervised(name, partial(self._read, subscriber), context))
+        if subscriber.on_gap is not None:
+            subscriber.tasks.append(Supervised(name, partial(self._watch, subscriber), context))
 
-    # --- shutdown (the order is in shutdown.py) -------------------------------------------------
+    # --- shutdown (see shutdown.py for the sequence) ----------------------------------------------
 
     def hurry(self) -> None:
-        """A shutdown begins. The end of the event loop may have cancelled the tasks."""
-        for each in self._all:
-            for task in each.tasks:
+        """Prepare for shutdown by restarting tasks that a stopping event loop has canceled."""
+        for subscriber in self._all:
+            for task in subscriber.tasks:
                 task.hurry()
 
     def transient(self) -> list[Reader]:
-        """Return the subscriptions that keep no position in the store."""
-        return [each.reader for each in self._all if each.reader and not each.wanted.name]
+        """Return the non-durable subscriptions."""
+        return [
+            subscriber.reader
+            for subscriber in self._all
+            if subscriber.reader and not subscriber.wanted.name
+        ]
 
     def close(self) -> None:
-        """Queue no more messages."""
+        """Stop queuing messages."""
         self._is_open = False
-        for each in self._all:
-            if each.reader is not None:
-                close_durable(each.reader) if each.wanted.name else each.reader.close()
+        for subscriber in self._all:
+            if subscriber.reader is not None:
+                close_durable(
+                    subscriber.reader
+                ) if subscriber.wanted.name else subscriber.reader.close()
 
     def calls(self) -> Iterator[Call | None]:
-        """Yield the call of each busy subscriber; None for one that is between two calls."""
-        return (each.call for each in self._all if each.is_busy)
+        """Yield each busy subscriber's current call, or None if it is between calls."""
+        return (subscriber.call for subscriber in self._all if subscriber.is_busy)
 
     def stop(self) -> None:
-        """Start no more calls."""
+        """Stop making new calls."""
         self.close()
-        for each in self._all:
-            if each.backlog and not each.is_stopped:
+        for subscriber in self._all:
+            if subscriber.backlog and not subscriber.is_stopped:
                 logger.warning(
                     "the node is stopping, and subscriber %s has not processed %d queued "
                     "messages; %s",
-                    each.said,
-                    each.backlog,
-                    "they stay in the store" if each.wanted.name else "they are dropped",
+                    subscriber.said,
+                    subscriber.backlog,
+                    "they stay in the store" if subscriber.wanted.name else "they are dropped",
                     extra={"event": "subscriber.unfinished"},
                 )
-            each.is_stopped = True
+            subscriber.is_stopped = True
 
     def cancel(self, spared: Collection[Call] = ()) -> None:
-        """Cancel the running calls except for `spared`, and end the tasks and threads."""
+        """Cancel all running calls except `spared`, and stop the tasks and threads."""
         self.stop()
-        for each in self._all:
-            each.missed.set()  # ends the task that waits for gaps
-            if each.thread is not None:
-                each.thread.shutdown()
-            if (call := each.call) in spared:
+        for subscriber in self._all:
+            subscriber.missed.set()  # lets `_watch_gaps` exit
+            if subscriber.thread is not None:
+                subscriber.thread.shutdown()
+            if (call := subscriber.call) in spared:
                 continue
-            for task in each.tasks:
+            for task in subscriber.tasks:
                 task.cancel()
             if call is not None:
                 logger.warning(
                     "subscriber %s had not finished when the node closed",
-                    each.said,
+                    subscriber.said,
                     extra={"event": "subscriber.unfinished"},
                 )
 
     # --- messages -------------------------------------------------------------------------------
 
-    async def _read(self, each: _Subscriber) -> None:
-        """Call the function with each message until the node stops."""
+    async def _read(self, subscriber: _Subscriber) -> None:
+        """Process messages until the node stops, reopening the subscription if it fails."""
         with contextlib.suppress(NodeClosed, IdentityConflict):
             while True:
                 try:
-                    await self._read_one(each)
+                    await self._read_one(subscriber)
                     return
                 except IdentityConflict:
                     raise
                 except PlumtreeError as error:
                     logger.warning(
                         "subscriber %s has missed messages; continuing: %s",
-                        each.said,
+                        subscriber.said,
                         error,
                         extra={"event": "subscriber.behind"},
                     )
-                # What `since` asked for has been read or is lost.
-                each.wanted = attrs.evolve(each.wanted, since_ms=None)
-                each.reader = await self._reopen(each.wanted)
-                each.missed.set()
+                # The history requested with `since` has been either read or lost.
+                subscriber.wanted = attrs.evolve(subscriber.wanted, since_ms=None)
+                subscriber.reader = await self._reopen(subscriber.wanted)
+                subscriber.missed.set()
 
-    async def _reopen(self, wanted: Wanted) -> Reader:
+    async def _reopen(self, options: Wanted) -> Reader:
         while self._is_open:
             try:
-                return self._subscribe(wanted)
+                return self._subscribe(options)
             except (NodeClosed, IdentityConflict):
                 raise
             except PlumtreeError:
                 await asyncio.sleep(AGAIN_S)
         raise NodeClosed("the node is stopping")
 
-    async def _read_one(self, each: _Subscriber) -> None:
-        """Read a subscription to its end."""
-        reader, batch = each.reader, each.batch
-        assert reader is not None
-        turn_ends_at = time.monotonic() + TURN_S
-        while not each.is_stopped:
+    async def _read_one(self, subscriber: _Subscriber) -> None:
+        """Process messages until the subscription ends."""
+        subscription, batch = subscriber.reader, subscriber.batch
+        assert subscription is not None
+        yield_at = time.monotonic() + TURN_S
+        while not subscriber.is_stopped:
             if not batch:
                 try:
-                    batch.append(await anext(reader))
+                    batch.append(await anext(subscription))
                 except StopAsyncIteration:
                     return
-                while each.thread is not None and reader.pending and len(batch) < BATCH_MAX:
-                    batch.append(await anext(reader))
-            await self._take(each)
-            if time.monotonic() >= turn_ends_at:
+                while (
+                    subscriber.thread is not None
+                    and subscription.pending
+                    and len(batch) < BATCH_MAX
+                ):
+                    batch.append(await anext(subscription))
+            await self._take(subscriber)
+            if time.monotonic() >= yield_at:
                 await asyncio.sleep(0)
-                turn_ends_at = time.monotonic() + TURN_S
+                yield_at = time.monotonic() + TURN_S
 
-    async def _take(self, each: _Subscriber) -> None:
-        """Call the function with the next message, or a thread with the next ones."""
-        first = each.batch[0]
+    async def _take(self, subscriber: _Subscriber) -> None:
+        """Process the next item, or a batch of items if the subscriber runs in a thread."""
+        first = subscriber.batch[0]
         if isinstance(first, Gap):
-            each.batch.popleft()
-            each.missed.set()
-        if isinstance(first, Gap) or each.missed.is_set():
-            await self._tell_gap(each)
+            subscriber.batch.popleft()
+            subscriber.missed.set()
+        if isinstance(first, Gap) or subscriber.missed.is_set():
+            await self._tell_gap(subscriber)
             return
-        async with each.turn:
-            if each.is_stopped:
+        async with subscriber.turn:
+            if subscriber.is_stopped:
                 return
-            if each.thread is None:
-                each.batch.popleft()
-                each.lately.began_at = time.monotonic()
-                outcome, last = _call(each, self._callbacks.context, each.function, first), first
+            if subscriber.thread is None:
+                subscriber.batch.popleft()
+                subscriber.lately.began_at = time.monotonic()
+                outcome, last = (
+                    _call(subscriber, self._callbacks.context, subscriber.function, first),
+                    first,
+                )
             else:
                 loop, context = asyncio.get_running_loop(), self._callbacks.context
                 outcome, last = await loop.run_in_executor(
-                    each.thread, _work, each, context, first, loop
+                    subscriber.thread, _work, subscriber, context, first, loop
                 )
-            await self._note(each, outcome, last)
+            await self._note(subscriber, outcome, last)
 
-    async def _note(self, each: _Subscriber, outcome: Outcome, at: Message | None) -> None:
-        """Await the result of a call if it is awaitable, and log its error.
+    async def _note(
+        self, subscriber: _Subscriber, outcome: Outcome, message: Message | None
+    ) -> None:
+        """Await a call's result if it is awaitable, and log any error.
 
-        at: the message with which it was called; None for `on_gap`.
+        `message` is the call's argument, or None for a call to `on_gap`.
         """
         result, error = outcome
-        if each.context is not None and is_awaitable(result):
-            blocked = partial(self._note_blocked, each)
-            _, error = await Steps(cast("Awaitable[object]", result), each.context, blocked)
-        each.context = each.lately.began_at = None
+        if subscriber.context is not None and is_awaitable(result):
+            on_blocked = partial(self._note_blocked, subscriber)
+            _, error = await Steps(
+                cast("Awaitable[object]", result), subscriber.context, on_blocked
+            )
+        subscriber.context = subscriber.lately.began_at = None
         task = asyncio.current_task()
         if task is not None and task.cancelling():
             if isinstance(error, asyncio.CancelledError):
-                if not each.is_stopped:
+                if not subscriber.is_stopped:
                     logger.warning(
-                        "a call of subscriber %s was cancelled by code outside the node",
-                        each.said,
+                        "a call of subscriber %s was canceled by code outside the node",
+                        subscriber.said,
                         extra={"event": "subscriber.unfinished"},
                     )
                 raise error
             await _uncancel(task)
         if error is None:
-            if at is not None:
-                each.lately.note_success()
+            if message is not None:
+                subscriber.lately.note_success()
             return
         self._callbacks.errors += 1
-        each.lately.note_error(error, time.monotonic())
+        subscriber.lately.note_error(error, time.monotonic())
         logger.error(
             "subscriber %s raised on %s; continuing",
-            each.said,
-            f"a message of topic {at.topic!r}" if at is not None else "a gap",
+            subscriber.said,
+            f"a message with topic {message.topic!r}" if message is not None else "a gap",
             exc_info=error,
             extra={"event": "subscriber.error"},
         )
 
-    def _note_blocked(self, each: _Subscriber, took_s: float) -> None:
-        each.lately.note_blocked(took_s, time.monotonic())
+    def _note_blocked(self, subscriber: _Subscriber, duration_s: float) -> None:
+        subscriber.lately.note_blocked(duration_s, time.monotonic())
         logger.warning(
-            "subscriber %s blocked the event loop for %.1f s, and with it the whole node: write it "
-            "as `def`, which runs in a thread",
-            each.said,
-            took_s,
+            "subscriber %s blocked the event loop, and the whole node, for %.1f s; define it"
+            "with `def` so that it runs in a thread",
+            subscriber.said,
+            duration_s,
             extra={"event": "subscriber.blocking"},
         )
 
     # --- gaps -----------------------------------------------------------------------------------
 
-    async def _watch(self, each: _Subscriber) -> None:
-        """Call `on_gap` also while no message comes."""
-        while not each.is_stopped:
-            await each.missed.wait()
-            await self._tell_gap(each)
+    async def _watch(self, subscriber: _Subscriber) -> None:
+        """Call `on_gap` even when no messages are arriving."""
+        while not subscriber.is_stopped:
+            await subscriber.missed.wait()
+            await self._tell_gap(subscriber)
 
-    async def _tell_gap(self, each: _Subscriber) -> None:
-        async with each.turn:
-            if each.is_stopped or not each.missed.is_set():
+    async def _tell_gap(self, subscriber: _Subscriber) -> None:
+        async with subscriber.turn:
+            if subscriber.is_stopped or not subscriber.missed.is_set():
                 return
-            if each.on_gap is None:
-                each.missed.clear()
+            if subscriber.on_gap is None:
+                subscriber.missed.clear()
                 return
-            call_on_gap = partial(_call, each, self._callbacks.context, each.on_gap)
-            if each.thread is None:
-                each.missed.clear()
+            call_on_gap = partial(_call, subscriber, self._callbacks.context, subscriber.on_gap)
+            if subscriber.thread is None:
+                subscriber.missed.clear()
                 outcome = call_on_gap()
             else:
-                # This raises if no thread can be started, and the gap is still owed then.
-                calling = asyncio.get_running_loop().run_in_executor(each.thread, call_on_gap)
-                each.missed.clear()
-                outcome = await calling
-            await self._note(each, outcome, None)
+                # This raises if the thread cannot start, in which case the gap stays pending.
+                future = asyncio.get_running_loop().run_in_executor(subscriber.thread, call_on_gap)
+                subscriber.missed.clear()
+                outcome = await future
+            await self._note(subscriber, outcome, None)
 
     def _miss(self) -> None:
-        """Messages may be missing in all subscriptions."""
-        for each in self._all:
-            each.missed.set()
+        """Signal a possible gap to every subscriber and subscription."""
+        for subscriber in self._all:
+            subscriber.missed.set()
         self._miss_others()
 
     def note_losses(self, losses: Collection[Loss]) -> None:
-        """The node has counted these losses."""
-        if any(each.reason in MISSED for each in losses):
+        """Signal a gap if any of these losses affects the whole node."""
+        if any(loss.reason in MISSED for loss in losses):
             self._miss()
 
     def note(self, effect: Effect, *, is_greeted: bool) -> None:
-        """Something happened in the cluster.
+        """Signal a gap if this protocol event means that messages may have been missed.
 
-        is_greeted: whether this node gets all that is broadcast from now on.
+        `has_baseline` is true once this node receives every new broadcast.
         """
         if self._away.note(effect, time.monotonic(), is_greeted=is_greeted):
             self._miss()
 
     def note_pause(self, seconds: float) -> None:
-        """The process stood still, or was cut off from everybody, for so long."""
+        """Signal a gap if the process was stalled or isolated long enough to miss messages."""
         if self._away.is_long(seconds):
             self._miss()
 
 
 def _call(
-    each: _Subscriber, context: Context, function: Callable[..., object], *arguments: object
+    subscriber: _Subscriber, context: Context, function: Callable[..., object], *arguments: object
 ) -> Outcome:
-    """Call a function of `each`. If it returns an awaitable, `each.context` stays set for that."""
-    each.context = isolate(context)
-    outcome = call(each.context, function, *arguments)
+    """Call `function`. If it returns an awaitable, leave `subscriber.context` set to run it."""
+    subscriber.context = isolate(context)
+    outcome = call(subscriber.context, function, *arguments)
     if not is_awaitable(outcome[0]):
-        each.context = None
+        subscriber.context = None
     return outcome
 
 
 def _work(
-    each: _Subscriber, context: Context, message: Message, loop: asyncio.AbstractEventLoop
+    subscriber: _Subscriber, context: Context, message: Message, loop: asyncio.AbstractEventLoop
 ) -> tuple[Outcome, Message]:
-    """Call the function in its thread with one message after the other. Return the last outcome,
-    and its message.
+    """Process the batch in the subscriber's thread; return the last outcome and its message.
 
-    Returns early at a gap, and for an outcome that the loop has to look at.
+    Stops early at a gap, or at an outcome that the event loop must handle.
     """
     outcome: Outcome = (None, None)
-    batch = each.batch
-    while batch and isinstance(batch[0], Message) and not (each.missed.is_set() or each.is_stopped):
+    batch = subscriber.batch
+    while (
+        batch
+        and isinstance(batch[0], Message)
+        and not (subscriber.missed.is_set() or subscriber.is_stopped)
+    ):
         message = cast(Message, batch.popleft())
-        each.lately.began_at = time.monotonic()
-        given = _for_thread(message, loop) if each.wanted.name else message
-        outcome = _call(each, context, each.function, given)
-        if outcome[1] is not None or each.context is not None:
+        subscriber.lately.began_at = time.monotonic()
+        argument = _for_thread(message, loop) if subscriber.wanted.name else message
+        outcome = _call(subscriber, context, subscriber.function, argument)
+        if outcome[1] is not None or subscriber.context is not None:
             break
-        each.lately.note_success()
+        subscriber.lately.note_success()
     return outcome, message
 
 
 async def _uncancel(task: asyncio.Task[object]) -> None:
-    """Withdraw cancellations that a call has left on the task, as TaskGroup does in Python 3.11."""
+    """Clear cancellation requests that a call left on the task, as Python 3.11's TaskGroup does."""
     with contextlib.suppress(asyncio.CancelledError):
         await asyncio.sleep(0)
     while task.uncancel():
@@ -443,11 +465,11 @@ async def _uncancel(task: asyncio.Task[object]) -> None:
 
 
 def _for_thread(message: Message, loop: asyncio.AbstractEventLoop) -> Message:
-    """Return a copy of this message that a thread can acknowledge."""
+    """Return a copy of `message` that can be acknowledged from a worker thread."""
 
     def acknowledge(ack: Callable[[], Awaitable[None]]) -> Awaitable[None]:
         if running_loop() is loop:
-            return ack()  # in a coroutine that the function has returned
+            return ack()  # called from a coroutine that the subscriber returned
         loop.call_soon_threadsafe(ack)
         return AlreadyDone()
 

@@ -1,4 +1,4 @@
-"""Subscriptions: queues of messages between a node and the application that iterates over them."""
+"""Subscriptions: bounded message queues that the application reads with `async for`."""
 
 import asyncio
 import inspect
@@ -32,42 +32,42 @@ _T = TypeVar("_T")
 
 
 class AtGap(Exception):
-    """Messages may be missing at this place of a subscription."""
+    """Messages may have been missed at this point in a subscription."""
 
 
 def raise_at_gap() -> None:
-    """Raise AtGap in the task that reads. An `on_gap` for code that reads for somebody else."""
+    """An `on_gap` callback that raises in the reading task, for code that forwards messages."""
     raise AtGap
 
 
 def _weight(item: object) -> int:
-    """Return how many bytes of the buffer this takes."""
+    """Return how many bytes `item` counts against the buffer limit."""
     return len(item.payload) if isinstance(item, Message) else 0
 
 
 class _Reader(NotPicklable, Generic[_T]):
-    """A queue that an application reads with `async for`.
+    """A queue that the application reads with `async for`.
 
-    The node does not keep it alive, but `_waiters`, which refers to the tasks that wait. So a
-    subscription ends by itself when the application has dropped it and no task waits for it.
+    The node keeps only `_waiters` alive, which references the waiting tasks. A subscription
+    therefore closes itself once the application has dropped it and no task is waiting on it.
     """
 
     def __init__(
         self,
-        end: Callable[[object], None],
+        on_close: Callable[[object], None],
         topic: str | tuple[str, ...] | None,
         own: bool,
         buffer: int,
         when_full: WhenFull = "disconnect",
         buffer_bytes: int = SUBSCRIPTION_BYTES_MAX,
     ) -> None:
-        self._end = end
+        self._end = on_close
         self._buffer = buffer
         self._buffer_bytes = buffer_bytes
         self._when_full = when_full
         self._drops = DropLog(topic)
         self.dropped = 0
-        # None: messages may be missing at this place (`Subscription.on_gap`).
+        # A None entry marks a possible gap; see `Subscription.on_gap`.
         self._queue: deque[Any] = deque()
         self._bytes = 0
         self._waiters = Waiters()
@@ -75,7 +75,7 @@ class _Reader(NotPicklable, Generic[_T]):
         self._closed = False
         self._error: str | PlumtreeError = ""
         self._on_dropped: Callable[[object], None] | None = None
-        # Set if the store feeds this subscription: called when half of the buffer is free again.
+        # Set only for store-backed subscriptions. Called when the buffer is at most half full.
         self.on_room: Callable[[], None] | None = None
         self.topic = topic
         self.own = own
@@ -96,30 +96,32 @@ class _Reader(NotPicklable, Generic[_T]):
         if self._on_dropped is not None and self.is_open:
             self._on_dropped(self)
 
-    def attach(self, on_dropped: Callable[[object], None]) -> Waiters:
-        """Return the tasks that wait here, for the node to keep alive.
+    def attach(self, on_collected: Callable[[object], None]) -> Waiters:
+        """Set the finalizer, and return the waiting tasks for the node to keep alive.
 
-        on_dropped: called when Python collects this subscription, on any thread.
+        `on_collected` is called, from any thread, when the subscription is garbage collected.
         """
-        self._on_dropped = on_dropped
+        self._on_dropped = on_collected
         return self._waiters
 
     @property
     def pending(self) -> int:
-        """How many messages, and gaps, are in the buffer."""
+        """The number of messages and gaps in the buffer."""
         return len(self._queue)
 
     def unread(self, since: float) -> float:
-        """Return how full the buffer is, 0 to 1, if its oldest message came before `since`
-        (monotonic seconds). Otherwise, and when messages were dropped, which is reported anyway, 0.
+        """Return how full the buffer is, from 0 to 1, if its oldest message predates `since`.
+
+        `since` is a monotonic time. Returns 0 otherwise, and also once messages have been dropped,
+        which is reported separately.
         """
-        oldest = next((each for each in self._queue if isinstance(each, Message)), None)
+        oldest = next((item for item in self._queue if isinstance(item, Message)), None)
         if oldest is None or oldest.received_at >= since or self.dropped:
             return 0.0
         return min(1.0, max(len(self._queue) / self._buffer, self._bytes / self._buffer_bytes))
 
     def close(self) -> None:
-        """Receive nothing more. The application can still read what is queued."""
+        """Stop receiving messages. Those already buffered can still be read."""
         self._stop()
 
     def _stop(self) -> None:
@@ -134,8 +136,8 @@ class _Reader(NotPicklable, Generic[_T]):
         while not self._queue:
             if self._overflowed:
                 raise LocalProtocolError(
-                    f"this subscription fell more than {self._buffer} messages, or "
-                    f"{self._buffer_bytes} bytes, behind and was ended; read faster or subscribe "
+                    f"this subscription was closed because it fell more than {self._buffer} messages"
+                    f"or {self._buffer_bytes} bytes behind; read faster or subscribe "
                     "with a larger buffer= or buffer_bytes="
                 )
             if isinstance(self._error, PlumtreeError):
@@ -147,7 +149,7 @@ class _Reader(NotPicklable, Generic[_T]):
             await self._waiters.wait()
         item: _T = self._queue.popleft()
         if isinstance(item, Message):
-            # As `_weight` says, which would cost one more call for each message.
+            # Inlines `_size_of` to save a call per message.
             self._bytes -= len(item.payload)
         elif item is None:
             await self._tell_gap()
@@ -161,14 +163,14 @@ class _Reader(NotPicklable, Generic[_T]):
         return item
 
     async def _tell_gap(self) -> None:
-        """Tell the application that messages may be missing here. Only `Subscription` does that."""
+        """Handle a gap marker. Only `Subscription` queues them."""
 
     def _push(self, item: _T) -> None:
         self._queue.append(item)
         self._bytes += _weight(item)
 
     def has_room(self, count: int, size: int = 0) -> bool:
-        """Whether `count` messages of together `size` bytes fit. An empty buffer takes anything."""
+        """Return whether `count` messages totaling `size` bytes fit. Always true when empty."""
         pending = self.pending
         return not pending or (
             pending + count <= self._buffer and self._bytes + size <= self._buffer_bytes
@@ -176,21 +178,21 @@ class _Reader(NotPicklable, Generic[_T]):
 
     @property
     def is_fed(self) -> bool:
-        """Whether this subscription reads from the store, and gets nothing as it arrives."""
+        """Whether this subscription is fed by a `CatchUp` instead of live delivery."""
         return self.on_room is not None
 
     @property
     def is_waiting(self) -> bool:
-        """Whether messages are held back for missing ones, which may never come."""
+        """Whether messages are being held back until missing ones arrive."""
         return False
 
     @property
     def is_open(self) -> bool:
-        """Whether this subscription takes more messages."""
+        """Whether this subscription still accepts messages."""
         return not (self._closed or self._overflowed or self._error)
 
     def fail(self, error: str | PlumtreeError) -> None:
-        """End with this error when the application has read what is queued."""
+        """Close the subscription, and raise `error` once the buffered messages have been read."""
         if self.is_open:
             self._error = error
             self._end(self)
@@ -198,7 +200,7 @@ class _Reader(NotPicklable, Generic[_T]):
 
     @property
     def patterns(self) -> tuple[str, ...]:
-        """The topics and patterns that this subscription takes."""
+        """The subscribed topics and patterns."""
         if self.topic is None:
             return ("**",)
         return (self.topic,) if isinstance(self.topic, str) else self.topic
@@ -211,22 +213,22 @@ class _Reader(NotPicklable, Generic[_T]):
         return tree
 
     def wants(self, topic: str) -> bool:
-        """Whether this subscription takes messages of this topic."""
+        """Return whether `topic` matches this subscription."""
         return self.topic is None or bool(self._tree.find(topic))
 
     def _wanted(self, messages: Sequence[Message]) -> Sequence[Message]:
         if self.topic is None:
             return messages
         find = self._tree.find
-        return [each for each in messages if find(each.topic)]
+        return [message for message in messages if find(message.topic)]
 
     @property
     def overflowed(self) -> bool:
-        """Whether this subscription was ended because it fell too far behind."""
+        """Whether this subscription was closed because it fell too far behind."""
         return self._overflowed
 
     def put(self, item: _T) -> None:
-        """Queue an item. If the buffer is full, do what `when_full` says."""
+        """Queue an item, applying the `when_full` policy if the buffer is full."""
         if not self.is_open:
             return
         if self._when_full == "wait" or self.has_room(1, _weight(item)):
@@ -236,7 +238,7 @@ class _Reader(NotPicklable, Generic[_T]):
         self._waiters.wake()
 
     def put_all(self, items: Sequence[_T]) -> None:
-        """Queue these items; at once if all fit."""
+        """Queue several items, in a single step if they all fit."""
         if not (items and self.is_open):
             return
         count = len(self._queue) + len(items)
@@ -254,7 +256,7 @@ class _Reader(NotPicklable, Generic[_T]):
             self._overflowed = True
             self._end(self)
             logger.error(
-                "a subscription fell %d messages behind and was ended",
+                "a subscription fell %d messages behind and was closed",
                 len(self._queue),
                 extra={"event": "subscription.overflow", "topic": self.topic},
             )
@@ -273,10 +275,10 @@ class _Reader(NotPicklable, Generic[_T]):
 
 
 class Subscription(_Reader[Message]):
-    """The messages of some topics, or of all, as an async iterator.
+    """An async iterator over the messages of some or all topics.
 
-    If the application reads too slowly, the iteration ends with a LocalProtocolError by default:
-    see `when_full` of `Node.subscribe`.
+    By default, iteration raises LocalProtocolError if the application reads too slowly. See the
+    `when_full` argument of `Node.subscribe`.
 
     Example::
 
@@ -289,16 +291,16 @@ class Subscription(_Reader[Message]):
     """
 
     on_gap: OnGap | None = None
-    """Called by the iteration where messages may be missing. None in the queue stands for that."""
+    """Called during iteration at each point where messages may have been missed."""
     _gaps = 0
 
     @property
     def pending(self) -> int:
-        """How many messages are in the buffer."""
+        """The number of messages in the buffer."""
         return len(self._queue) - self._gaps
 
     def miss(self) -> None:
-        """Messages may be missing here: behind those that wait, and before the next one."""
+        """Queue a gap marker after the buffered messages."""
         if (
             self.on_gap is not None
             and self.is_open
@@ -306,8 +308,8 @@ class Subscription(_Reader[Message]):
         ):
             self._add_gap(self._queue.append)
 
-    def _add_gap(self, put: Callable[[Any], None]) -> None:
-        put(None)
+    def _add_gap(self, insert: Callable[[Any], None]) -> None:
+        insert(None)
         self._gaps += 1
         self._waiters.wake()
 
@@ -319,7 +321,7 @@ class Subscription(_Reader[Message]):
             if inspect.isawaitable(result):
                 await result
         except asyncio.CancelledError:
-            # The application stopped to wait, as after a time-out. It has not read its data anew.
+            # The wait was canceled, by a timeout for example, before `on_gap` finished reloading.
             self._add_gap(self._queue.appendleft)
             raise
 
@@ -334,7 +336,7 @@ class Subscription(_Reader[Message]):
         if self.on_gap is None:
             super()._on_full(item)
         elif self._when_full == "disconnect":
-            # All that waits is old news to an application that reads its data anew.
+            # The application reloads its state in `on_gap`, so the buffered messages are obsolete.
             while self._queue:
                 self._drop_first()
             self.dropped += 1
@@ -349,29 +351,28 @@ class Subscription(_Reader[Message]):
 
     def take(
         self,
-        kept: Kept,  # noqa: ARG002
+        stored: Kept,  # noqa: ARG002
         messages: Sequence[Message],
         now: float,  # noqa: ARG002
         last: int = 0,  # noqa: ARG002
     ) -> None:
-        """Take the messages of a bundle."""
+        """Queue the matching messages of a bundle."""
         self.put_all(self._wanted(messages))
 
-    def note_progress(self, kept: Kept, now: float) -> None:
-        """Ignore that a piece of a large message has come: no order depends on it here."""
+    def note_progress(self, stored: Kept, now: float) -> None:
+        """Do nothing: only ordered subscriptions track chunks."""
 
     def lose(self, origin: NodeId, dropped: Dropped[Kept], now: float) -> None:
-        """Ignore that a large message was given up: this subscription gets no gaps."""
+        """Do nothing: only ordered subscriptions report a dropped large message."""
 
 
 class OrderedSubscription(_Reader[Message | Gap]):
-    """As `Subscription`, with the messages of each origin in the order in which it sent them.
+    """Like `Subscription`, but delivers each origin's messages in the order they were sent (FIFO).
 
-    Messages that come before their turn wait for missing ones as long as `gap_timeout` and the
-    buffer allow. Then the iteration returns a `Gap` in the place of the missing ones. The messages
-    that waited then count against the buffer. Origins do not wait for one another. When an origin
-    was restarted, its new messages follow the old ones, of which the last may be missing without a
-    `Gap`.
+    Out-of-order messages are held back for as long as `gap_timeout` and the buffer size allow.
+    After that, iteration yields a `Gap` in place of the missing messages, and the released messages
+    count against the buffer. Origins never block one another. After an origin restarts, its new
+    messages follow its old ones; the last of the old ones may be missing without a `Gap`.
 
     Example::
 
@@ -398,8 +399,8 @@ class OrderedSubscription(_Reader[Message | Gap]):
     ) -> None:
         super().__init__(end, topic, own, buffer, when_full, buffer_bytes)
         if when_full == "wait":
-            # A message that is late in the store is late each time that the store is read. With a
-            # small buffer it would be a gap every time.
+            # A message that was stored out of order is out of order on every read, so with a small
+            # buffer it would always become a gap.
             buffer = max(buffer, SUBSCRIPTION_MESSAGES_MAX)
             buffer_bytes = max(buffer_bytes, SUBSCRIPTION_BYTES_MAX)
         self._held: HoldBack[Message | Hole] = HoldBack(
@@ -415,100 +416,102 @@ class OrderedSubscription(_Reader[Message | Gap]):
 
     @property
     def held(self) -> int:
-        """How many messages came before their turn and wait for others."""
+        """The number of out-of-order messages being held back."""
         return self._held.held
 
     @property
     def late(self) -> int:
-        """How many messages, of any topic, came too late for their place. A large one counts once
-        for each of its pieces.
+        """The number of messages, on any topic, that arrived too late to be delivered in order.
+
+        A large message counts once per chunk.
         """
         return self._held.late
 
     @property
     def is_waiting(self) -> bool:
-        """Whether `settle` may have something to do."""
+        """Whether `release_ready` may have work to do."""
         return self._held.is_waiting
 
     def begin(self, key: MemberKey, epoch: int, next_seq: int | None, now: float) -> None:
-        """Begin with message `next_seq` of (key, epoch); see `HoldBack.begin`."""
+        """Start an origin at `next_seq` of `epoch`; see `HoldBackQueue.start_at`."""
         self._held.begin(key, epoch, next_seq, now)
 
-    def take(self, kept: Kept, messages: Sequence[Message], now: float, last: int = 0) -> None:
-        """Take the messages of a bundle, and hand over what is next in order.
+    def take(self, stored: Kept, messages: Sequence[Message], now: float, last: int = 0) -> None:
+        """Add a bundle's messages, and queue those that are now in order.
 
-        last: if `kept` is the first piece of a large message, the number of the last piece.
+        For a large message, `stored` is its first chunk and `last` is its last sequence number.
         """
-        bundle = kept.bundle
+        bundle = stored.bundle
         self._now = now
-        self._names[bundle.origin] = kept.origin
-        wanted = self._wanted(messages)
+        self._names[bundle.origin] = stored.origin
+        matching = self._wanted(messages)
         out = self._held.put(
             bundle.origin,
             bundle.epoch,
             bundle.first,
             max(last, bundle.last),
-            wanted,
+            matching,
             now,
             bundle.previous,
         )
         self._hand_over(out)
 
-    def note_progress(self, kept: Kept, now: float) -> None:
-        """A piece of a large message has come: wait for the rest as long again."""
-        bundle = kept.bundle
+    def note_progress(self, stored: Kept, now: float) -> None:
+        """Restart the gap timeout because a chunk of a large message arrived."""
+        bundle = stored.bundle
         self._held.note_progress(bundle.origin, bundle.epoch, bundle.run[0], now)
 
     def lose(self, origin: NodeId, dropped: Dropped[Kept], now: float) -> None:
-        """A large message was given up: put a gap in its place."""
+        """Queue a gap in place of a large message that was dropped."""
         self._now = now
         key, epoch, first, last = dropped.origin, dropped.epoch, dropped.first, dropped.last
         self._names[key] = origin
-        hole: Sequence[Message | Hole] = [Hole(key, epoch, first, last)]
-        self._hand_over(self._held.put(key, epoch, first, last, hole, now))
+        missing: Sequence[Message | Hole] = [Hole(key, epoch, first, last)]
+        self._hand_over(self._held.put(key, epoch, first, last, missing, now))
 
     def forget(self, origin: MemberKey) -> None:
-        """Forget an origin that is gone, as soon as nothing of it is held back."""
+        """Remove a departed origin as soon as it has nothing held back."""
         self._held.forget(origin)
         self._hand_over(())
 
     def settle(self, seen: SeenThrough, awaited: IsAwaited, now: float, *, whole: bool) -> None:
-        """Hand over what needs to wait no longer; see `HoldBack.settle`."""
+        """Queue the messages that no longer need to wait; see `HoldBackQueue.release_ready`."""
         self._now = now
         self._hand_over(self._held.settle(seen, awaited, now, whole=whole))
 
     def close(self) -> None:
-        """Receive nothing more. The application can still read what is queued and, unless the
-        buffer has overflowed, what was held back.
+        """Stop receiving messages.
+
+        Buffered messages can still be read, as can held-back ones unless the buffer has overflowed.
         """
         if not self._closed:
             self._hand_over_rest()
         super().close()
 
     def fail(self, error: str | PlumtreeError) -> None:
-        """End with this error when the application has read what is queued or was held back."""
+        """Close, and raise `error` once the buffered and held-back messages have been read."""
         if self.is_open:
             self._hand_over_rest()
         super().fail(error)
 
     def _hand_over_rest(self) -> None:
-        """Queue all that is held back. It takes no more memory there, so it need not fit."""
+        """Queue everything held back. This uses no extra memory, so the limits do not apply."""
         self._when_full = "wait"
         self._hand_over(self._held.flush(self._now))
 
     def _hand_over(self, items: Iterable[Message | Hole]) -> None:
-        self.put_all([self._gap_of(each) if isinstance(each, Hole) else each for each in items])
+        self.put_all([self._gap_of(item) if isinstance(item, Hole) else item for item in items])
         while self._held.forgotten:
             self._names.pop(self._held.forgotten.pop(), None)
 
-    def _gap_of(self, hole: Hole) -> Gap:
+    def _gap_of(self, missing: Hole) -> Gap:
         self.gaps += 1
-        return Gap(self._names[hole.origin], hole.epoch, hole.first, hole.last)
+        return Gap(self._names[missing.origin], missing.epoch, missing.first, missing.last)
 
 
 Reader = Subscription | OrderedSubscription
 
 
-def close_durable(reader: Reader) -> None:
-    """Close a durable subscription. What it holds back for the order stays in the store."""
-    reader._stop()
+def close_durable(subscription: Reader) -> None:
+    """Close a durable subscription, leaving its held-back messages in the store."""
+    subscription._stop()
