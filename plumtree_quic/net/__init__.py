@@ -1,1 +1,1 @@
-"""Authenticated links with lanes and datagrams over one UDP socket."""
+"""QUIC transport: mutually authenticated links to peers over one UDP socket."""

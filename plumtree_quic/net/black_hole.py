@@ -1,7 +1,8 @@
-"""Relief: replaces a link whose large packets do not arrive any more by one with small packets.
+"""MTU black hole recovery: replaces a link whose large packets no longer arrive.
 
-The packet core in Rust cannot go back to small packets. A peer that stood still or was out of reach
-looks the same, so the stuck link is asked once more before it ends.
+The qh3 engine cannot reduce its packet size, so a second link is dialed with small packets. A
+stalled or unreachable peer looks the same as a black hole, so the stuck link gets one more probe
+before it is closed.
 """
 
 from collections.abc import Callable
@@ -12,49 +13,48 @@ import attrs
 from plumtree_quic.ids import NodeId
 from plumtree_quic.net.link import CloseCode, Link, LinkState
 
-# Wait this long between two attempts to relieve one link.
+# Minimum interval between replacement dials for the same link.
 AGAIN_S = 5.0
-# A stuck link must answer within this time once its peer is known to live.
+# How long a stuck link has to respond once the peer is known to be reachable.
 PATIENCE_S = 0.3
 
 
 @attrs.define(eq=False)
 class Relief:
-    """Dials links beside stuck ones, and decides which of the two stays.
+    """Dials replacements for stuck links and decides which of the two to keep.
 
-    `now` is monotonic seconds.
+    `now` is monotonic time in seconds.
 
     Args:
-        touched: the links that have something to send.
-        avoid_large_packets: notes that later links with a peer begin with small packets.
+        dirty: the endpoint's set of links with data to send.
+        avoid_large_packets: makes later links to a peer start with small packets.
     """
 
     _touched: dict[Link, None]
     _avoid_large_packets: Callable[[NodeId, float], None]
-    # The stuck link, by the link that was dialled beside it.
+    # Maps each replacement to its stuck link.
     _stuck: WeakKeyDictionary[Link, Link] = attrs.field(factory=WeakKeyDictionary)
-    # When another link may be dialled beside a stuck one.
+    # When the next replacement may be dialed for each stuck link.
     _again_at: WeakKeyDictionary[Link, float] = attrs.field(factory=WeakKeyDictionary)
 
     def __contains__(self, link: Link) -> bool:
         return link in self._stuck
 
     def begin(self, stuck: Link, dial: Callable[..., Link], now: float) -> None:
-        """Let `Endpoint.dial` make a link with small packets beside `stuck`."""
+        """Dial a replacement for `stuck` that uses small packets. `dial` is `Endpoint.dial`."""
         if now >= self._again_at.get(stuck, now):
             self._again_at[stuck] = now + AGAIN_S
             link = dial(stuck.address, stuck.peer, now, is_small=True)
             self._stuck[link] = stuck
 
     def may_take_over(
-        self, link: Link, end: Callable[[Link, int, str, float], None], now: float
+        self, link: Link, close_link: Callable[[Link, int, str, float], None], now: float
     ) -> bool:
-        """Return whether `link`, whose peer has greeted, takes the place of its stuck link.
+        """Return whether `link`, which has reached the peer, replaces its stuck link.
 
-        The hello shows that the peer is in reach. So the stuck link gets one more probe, and ends
-        if that is not answered. What it held is lost. `judge_at` says when to ask again.
-
-        end: closes a link with a code and a reason, and tells that it has ended.
+        The peer is evidently reachable, so the stuck link is probed once more, and the caller must
+        call again at `link.recheck_at`. If the probe is still unacknowledged, the stuck link is
+        closed with `close_link` and its queued data is lost.
         """
         stuck = self._stuck[link]
         if stuck.state is LinkState.UP and not stuck.engine.is_stuck:
@@ -69,5 +69,5 @@ class Relief:
         del self._stuck[link]
         link.judge_at = float("inf")
         self._avoid_large_packets(link.peer, now)
-        end(stuck, CloseCode.GOING_AWAY, "large packets do not arrive", now)
+        close_link(stuck, CloseCode.GOING_AWAY, "large packets do not arrive", now)
         return True

@@ -1,4 +1,4 @@
-"""Connector: makes links, whichever end dials, each with the engine that suits its path."""
+"""Creates outgoing and incoming links, each with the packet engine that suits its path."""
 
 from collections.abc import Callable
 
@@ -16,14 +16,13 @@ from plumtree_quic.net.settings import NetSettings
 
 @attrs.define(eq=False)
 class Connector:
-    """Makes the links of one endpoint.
+    """Creates the links of one endpoint.
 
     Args:
-        settings: limits and timers.
-        policy: returns what a handshake demands of the peer, whose identity is its argument, or
-            None when any is accepted.
+        settings: transport limits and timeouts.
+        policy: returns the handshake policy for an expected identity (None for any).
         record: returns this node's own record.
-        yours: returns the newest record that this node has of a peer.
+        peer_record: returns the latest known record of a peer.
     """
 
     _settings: NetSettings
@@ -37,8 +36,8 @@ class Connector:
         settings = self._settings
         self._engine_settings = EngineSettings(
             idle_timeout_s=settings.idle_s,
-            # Half as much again as a lane may use: QUIC raises its limit in steps of half a window,
-            # and the limit must not stop a sender before its credit does.
+            # 1.5 times the lane window: QUIC raises its limit in steps of half a window, and it
+            # must not block a sender that still has lane credit.
             stream_window_bytes=3 * max(settings.lane_window, 256 * 1024) // 2,
             link_window_bytes=max(4 * settings.lane_window, 1024 * 1024),
             only_looks=settings.only_looks,
@@ -51,13 +50,13 @@ class Connector:
     def dial(
         self, address: Address, expected: NodeId | None, now: float, *, is_small: bool = False
     ) -> Link:
-        """Begin a handshake with `address`.
+        """Start a handshake with `address`.
 
         Args:
-            address: where to dial.
-            expected: the only identity to accept there; None accepts any.
-            now: monotonic seconds.
-            is_small: whether large packets are known to get lost on the way there.
+            address: the address to dial.
+            expected: the expected identity, or None to accept any.
+            now: monotonic time in seconds.
+            small_packets: whether the path is known to drop large packets.
         """
         policy = self._policy(expected)
         choose = self._chooser(now, expected, is_small=is_small)
@@ -68,28 +67,28 @@ class Connector:
     def accept(
         self,
         address: Address,
-        first_cid: bytes,
+        original_cid: bytes,
         retry_cid: bytes,
         now: float,
         *,
         trip_s: float,
         packet_bytes: int,
     ) -> Link:
-        """Make the accepting end for a dialler whose address is proved.
+        """Create the server side of a link for a dialer whose address has been validated.
 
         Args:
-            address: the dialler's.
-            first_cid: the connection ID to which the dialler sent its first packet.
-            retry_cid: the one that this node's Retry gave it.
-            now: monotonic seconds.
-            trip_s: the round trip of the Retry.
-            packet_bytes: the size of the packet that the Retry answered.
+            address: the dialer's address.
+            original_cid: the Destination Connection ID of the dialer's first Initial packet.
+            retry_cid: the Source Connection ID of this node's Retry packet.
+            now: monotonic time in seconds.
+            rtt_s: the RTT measured by the Retry.
+            packet_bytes: the size of the datagram that triggered the Retry.
         """
         policy = self._policy(None)
         engine = engines.accept(
             policy,
             settings=self._engine_settings,
-            original_destination_cid=first_cid,
+            original_destination_cid=original_cid,
             retry_source_cid=retry_cid,
             choose=self._chooser(now, trip_s=trip_s, packet_bytes=packet_bytes),
         )
@@ -104,37 +103,34 @@ class Connector:
         trip_s: float = 0.0,
         packet_bytes: int = 0,
     ) -> Choose | None:
-        """Return what chooses the engine after the handshake; None leaves it to aioquic.
+        """Return the callback that selects the engine after the handshake, or None for aioquic.
 
-        Args:
-            now: monotonic seconds.
-            expected: the only peer to accept; None if any is accepted.
-            is_small: whether large packets are known to get lost.
-            trip_s: a round trip that was measured before the handshake.
-            packet_bytes: the size of a packet that arrived before the handshake.
+        `rtt_s` and `packet_bytes` are measurements from the Retry exchange, or 0 if unknown.
         """
-        carriers = self._carriers
-        if carriers is None:
+        selector = self._carriers
+        if selector is None:
             return None
 
-        def choose(peer: NodeId, shaken_s: float, passes: int, is_new: bool) -> Carriage:
-            # The handshake proves only an identity, which several processes may have.
+        def choose(
+            peer: NodeId, handshake_rtt_s: float, confirmed_bytes: int, speaks_wire_1_2: bool
+        ) -> Carriage:
+            # The handshake only proves an identity, which several processes may share.
             peer = expected or peer
             record = self._yours(peer)
-            is_near = record is None or record.zone == self._record().zone
-            return carriers.choose(
+            same_zone = record is None or record.zone == self._record().zone
+            return selector.choose(
                 peer,
-                trip_s=max(shaken_s, trip_s),
-                passes=min(max(passes, packet_bytes), self._settings.packet_bytes),
-                is_near=is_near,
+                trip_s=max(handshake_rtt_s, trip_s),
+                passes=min(max(confirmed_bytes, packet_bytes), self._settings.packet_bytes),
+                is_near=same_zone,
                 is_small=is_small,
-                is_new=is_new,
+                is_new=speaks_wire_1_2,
                 now=now,
             )
 
         return choose
 
     def avoid_large_packets(self, peer: NodeId, now: float) -> None:
-        """Note that large packets stopped arriving at `peer`; later links begin with small ones."""
+        """Make later links to `peer` start with small packets, after an MTU black hole."""
         if self._carriers is not None:
             self._carriers.note_small_path(peer, now)

@@ -1,8 +1,9 @@
-"""Endpoint: all links of one node over one UDP address.
+"""The QUIC endpoint: all the links of one node, multiplexed on one UDP address.
 
-It has no socket and no clock: callers bring packets and `now`, and take packets and events. No
-exception of a connection gets out of it. Others decide: pairs.py which link to keep, wishes.py when
-to dial, trust.py whom to believe.
+The endpoint is sans-I/O: the caller supplies packets and the current time, and collects packets and
+events. An exception in a connection drops that connection and does not propagate. `PeerLinks`
+chooses among a peer's links, `Reconnector` schedules dials, and `Revalidator` rechecks
+certificates.
 """
 
 import datetime
@@ -36,37 +37,34 @@ from plumtree_quic.security.credentials import Credentials
 
 logger = logging.getLogger("plumtree_quic")
 
-# How many internal errors the log gets with their tracebacks. Counters have the rest.
+# Internal errors beyond this number are counted but not logged.
 TRACEBACKS_MAX = 10
-# The events of a link wait until `Pairs` has chosen between it and an older one. Above this number
-# all of them are passed on.
+# A link's events are held until `PeerLinks` has chosen between it and an older link. If more than
+# this many accumulate, all of them are released.
 UNDECIDED_EVENTS_MAX = 64
 _PAYLOAD = itemgetter(0)
 
 
 class Endpoint:
-    """Routes packets and events between the driver and links.
+    """Routes packets and events between the driver and the links.
 
     Args:
-        credentials: returns this node's credentials; each handshake asks for them.
-        settings: limits and timers.
-        me: the node's name; None for the identity of its certificate.
-        show: returns what a peer of release 0.1.0 can read of a message.
-        rng: for back-off and jitter.
-        record: returns this node's own record, for hello.
-        yours: returns the newest record that this node has of a peer, for hello.
-        wanted: whether this node wants a link with a peer that it was not told to `want`.
-        features: what this node does, for hello.
-        judge_hello: returns a hello without the parts that the peer has not proved, and why the
-            peer's record is refused, or an empty string.
+        credentials: returns this node's current credentials; called for every handshake.
+        settings: transport limits and timeouts.
+        me: this node's ID. Defaults to the identity in its certificate.
+        legacy_filter: converts a frame for a 0.1.0 peer, or returns None to drop it.
+        rng: source of randomness for backoff and jitter.
+        record: returns this node's own record, for the Hello.
+        peer_record: returns the latest known record of a peer, for the Hello.
+        is_wanted: whether this node wants a link to a peer not passed to `maintain_link`.
+        features: this node's feature flags, for the Hello.
+        validate_hello: returns the Hello with unverified parts removed, and the reason for
+            rejecting the peer's record (empty if it is accepted).
         admit: the admission policy.
-        is_revoked: whether a path of certificates or an identity is revoked.
-        wall: the wall clock. Only certificates are judged by it.
-        meets_self: whether another process with this node's identity gets a link, so that the
+        is_revoked: whether a certificate path or an identity is revoked.
+        wall_clock: returns the current time; used only for certificate validity.
+        allow_own_identity: whether to accept another process with this node's identity, so that the
             driver can compare the two records.
-
-    Attributes:
-        counters: what happened since the start.
     """
 
     def __init__(
@@ -90,7 +88,7 @@ class Endpoint:
         self._settings = settings
         self._by_cid: dict[bytes, Link] = {}
         self._links: dict[Link, None] = {}
-        # Links that have something to send. `Pairs` adds to it, so it stays the same object.
+        # Links with data to send. Shared with `PeerLinks`, so never rebind it.
         self._touched: dict[Link, None] = {}
         self._fed: dict[Link, None] = {}
         self._fed_at = 0.0
@@ -104,62 +102,64 @@ class Endpoint:
         self._show = show
         self._trust = Trust(me, credentials, rng, wall, admit, is_revoked, meets_self)
         self._connector = Connector(settings, self._trust.policy, record, yours)
-        tell = self._events.append
-        self._refusals = Refusals(me, credentials, settings.handshake_s, self.counters, tell)
+        emit = self._events.append
+        self._refusals = Refusals(me, credentials, settings.handshake_s, self.counters, emit)
         self._strangers = Strangers(settings, self.counters, self._refusals.note_limit)
         self._wishes = Wishes(me, settings, rng, wanted)
-        wants, note_up = self._wishes.wants, self._trust.note_up
-        self._pairs = Pairs(me, self.counters, wants, tell, self._touched, note_up)
-        # For short: each packet needs them.
+        wants_link, on_link_up = self._wishes.wants, self._trust.note_up
+        self._pairs = Pairs(me, self.counters, wants_link, emit, self._touched, on_link_up)
+        # Cached here because every packet needs them.
         self._pair_of = self._pairs.by_peer
         self._taken_bytes = settings.taken_bytes
         self._relief = Relief(self._touched, self._connector.avoid_large_packets)
-        self._greeter = Greeter(credentials, settings, features, record, yours, wants, judge_hello)
-        # Bytes that links which are gone had sent and received, by lane.
+        self._greeter = Greeter(
+            credentials, settings, features, record, yours, wants_link, judge_hello
+        )
+        # Bytes (sent, received) per lane by links that no longer exist.
         self._traffic = dict.fromkeys(Lane, (0, 0))
 
     # --- links ----------------------------------------------------------------------------------
 
     def link(self, peer: NodeId) -> Link | None:
-        """Return the link on which to send to `peer`, or None. Messages leave with `transmit`."""
-        pair = self._pair_of.get(peer)
-        if pair is None:
+        """Return the active link to `peer`, or None. Frames queued on it are sent by `transmit`."""
+        group = self._pair_of.get(peer)
+        if group is None:
             return None
-        self._touched[pair.up] = None
-        return pair.up
+        self._touched[group.up] = None
+        return group.up
 
     def links(self) -> list[Link]:
-        """Return the link in use with each peer."""
-        return [pair.up for pair in self._pair_of.values()]
+        """Return the active link to each peer."""
+        return [group.up for group in self._pair_of.values()]
 
     def stats(self) -> dict[str, int]:
-        """Return the counters, failed handshakes by reason, and bytes by lane.
+        """Return the counters, failed handshakes by reason, and frame bytes by lane.
 
-        The bytes are those of frames: sent and received since the start, and waiting now.
+        Bytes sent and received are cumulative; the backlog is the current value.
         """
         stats = {**attrs.asdict(self.counters), "links": len(self._links)}
         stats |= {f"refused_{reason}": count for reason, count in self._refusals.counts.items()}
-        living = [link.traffic() for link in self._links]
+        live = [link.traffic() for link in self._links]
         for lane, (sent, received) in self._traffic.items():
             name = f"lane_{lane.name.lower()}"
-            stats[f"{name}_sent"] = sent + sum(each[lane][0] for each in living)
-            stats[f"{name}_received"] = received + sum(each[lane][1] for each in living)
-            stats[f"{name}_backlog"] = sum(each[lane][2] for each in living)
+            stats[f"{name}_sent"] = sent + sum(traffic[lane][0] for traffic in live)
+            stats[f"{name}_received"] = received + sum(traffic[lane][1] for traffic in live)
+            stats[f"{name}_backlog"] = sum(traffic[lane][2] for traffic in live)
         return stats
 
     def dial(
         self, address: Address, peer: NodeId | None, now: float, *, is_small: bool = False
     ) -> Link:
-        """Dial `address` once.
+        """Make a single connection attempt to `address`.
 
         Args:
-            address: where to dial.
-            peer: the only identity to accept there; None accepts any.
-            now: monotonic seconds.
-            is_small: whether large packets are known to get lost on the way there.
+            address: the address to dial.
+            peer: the expected identity, or None to accept any.
+            now: monotonic time in seconds.
+            small_packets: whether the path is known to drop large packets.
         """
         self._look_at_clock(now)
-        # The address may be a ReturnAddress of an older link, whose local address may be gone.
+        # Strip a ReturnAddress from an older link: its local address may no longer exist.
         address = (address[0], address[1])
         link = self._connector.dial(address, peer, now, is_small=is_small)
         self.counters.dialled += 1
@@ -167,65 +167,65 @@ class Endpoint:
         return link
 
     def want(self, peer: NodeId, addresses: Sequence[Address], now: float) -> None:
-        """Keep a link with `peer` from now on: dial while there is none."""
+        """Keep a link to `peer` open, redialing whenever there is none."""
         if self._closing or not addresses:
             return
-        pair = self._pair_of.get(peer)
-        is_new = self._wishes.add(peer, addresses, now, is_linked=pair is not None)
-        if is_new and pair is not None:
-            pair.up.tell_wanted(True)
-            self._touched[pair.up] = None
+        group = self._pair_of.get(peer)
+        is_new = self._wishes.add(peer, addresses, now, is_linked=group is not None)
+        if is_new and group is not None:
+            group.up.tell_wanted(True)
+            self._touched[group.up] = None
 
     def unwant(self, peer: NodeId, now: float) -> None:
-        """Stop keeping a link with `peer`. Its link is closed unless the peer wants it."""
-        dialling = self._wishes.remove(peer)
-        if dialling is not None:
-            # Marked as ended, so that the driver hears of no failed dial.
-            dialling.close(CloseCode.GOING_AWAY, "not wanted", now)
-            dialling.ended = True
-            self._touched[dialling] = None
-        pair = self._pair_of.get(peer)
-        if pair is None:
+        """Stop maintaining a link to `peer`, and close it unless the peer still wants it."""
+        pending_dial = self._wishes.remove(peer)
+        if pending_dial is not None:
+            # Mark it as ended so that no DialFailed is reported.
+            pending_dial.close(CloseCode.GOING_AWAY, "not wanted", now)
+            pending_dial.ended = True
+            self._touched[pending_dial] = None
+        group = self._pair_of.get(peer)
+        if group is None:
             return
-        if pair.up.peer_wants:
-            pair.up.tell_wanted(False)
-            self._touched[pair.up] = None
+        if group.up.peer_wants:
+            group.up.tell_wanted(False)
+            self._touched[group.up] = None
         else:
-            self._close_pair(pair, CloseCode.GOING_AWAY, "not wanted", now)
+            self._close_pair(group, CloseCode.GOING_AWAY, "not wanted", now)
 
     def replace(self, peer: NodeId, now: float) -> bool:
-        """Dial a second link with `peer` that takes the place of the first. False if there is none.
+        """Dial a replacement for the link to `peer`. Return False if there is no link.
 
-        The first stays in use until the second is up, and then delivers what it holds. If the dial
-        fails, the first stays.
+        The old link stays active until the new one is up, and then drains. If the dial fails, the
+        old link remains.
         """
-        pair = self._pair_of.get(peer)
-        if pair is None or self._closing:
+        group = self._pair_of.get(peer)
+        if group is None or self._closing:
             return False
-        self.dial(pair.up.address, peer, now).replaces = pair.up.link_id
+        self.dial(group.up.address, peer, now).replaces = group.up.link_id
         return True
 
     def use_credentials(self, now: float) -> None:
-        """Replace the links that were made under older credentials, a few at a time.
+        """Gradually replace the links that were established with older credentials.
 
-        A link whose peer's certificate no longer leads to our anchors is replaced, too, because the
-        peer may have a new certificate. It is cut if that does not help in time.
+        Links whose peer certificate no longer chains to a trust anchor are replaced too, since the
+        peer may have a new certificate. They are closed if no replacement succeeds in time.
         """
         self.judge_links(now)
         self._trust.use_credentials(self.links(), now)
 
     def judge_links(self, now: float) -> None:
-        """Cut the links that revocations or the policy forbid now.
+        """Close the links that are now revoked or denied by the admission policy.
 
-        The driver does not get what they brought since the last `poll`.
+        Frames they received since the last `poll` are discarded.
         """
         for link in tuple(self._links):
             if link.proved is None or link.state in (LinkState.CLOSING, LinkState.CLOSED):
                 continue
-            verdict = self._trust.judge(link)
-            if verdict is None:
+            violation = self._trust.judge(link)
+            if violation is None:
                 continue
-            kind, code, reason = verdict
+            kind, code, reason = violation
             self._tell_security(kind, peer=link.proved, address=join_address(*link.address))
             self._events[:] = [
                 event
@@ -235,9 +235,9 @@ class Endpoint:
             self._end(link, code, reason, now)
 
     def _look_at_clock(self, now: float) -> None:
-        """After a jump of the wall clock, cut links whose certificates have expired by it.
+        """If the wall clock has jumped, close the links whose certificates are now expired.
 
-        A clock that was set back cuts no links.
+        Setting the clock back closes no links.
         """
         jump = self._trust.look_at_clock(now)
         if jump is None:
@@ -251,21 +251,21 @@ class Endpoint:
         self.judge_links(now)
 
     def _replace_outdated(self, now: float) -> None:
-        """Dial replacements for outdated links, and cut those that had their time."""
-        running = sum(
+        """Dial replacements for outdated links, and close those whose grace period is over."""
+        in_progress = sum(
             bool(link.replaces) and link.state in (LinkState.DIALLING, LinkState.GREETING)
             for link in self._links
         )
-        to_replace, to_cut = self._trust.due(self.links(), running, now)
-        for link in to_cut:
+        to_replace, to_close = self._trust.due(self.links(), in_progress, now)
+        for link in to_close:
             self._tell_security("link.untrusted", peer=link.peer)
-            pair = self._pair_of[link.peer]
-            self._close_pair(pair, CloseCode.CERT_REVOKED, "certificate trusted no more", now)
+            group = self._pair_of[link.peer]
+            self._close_pair(group, CloseCode.CERT_REVOKED, "certificate trusted no more", now)
         for link in to_replace:
             self.replace(link.peer, now)
 
     def close(self, now: float, code: int, reason: str) -> None:
-        """Close every link, and make no more. `closed` says when all have told their peers."""
+        """Close every link and stop creating new ones. Check `closed` for completion."""
         self._closing = True
         self._wishes.clear()
         for link in tuple(self._links):
@@ -274,7 +274,7 @@ class Endpoint:
 
     @property
     def closed(self) -> bool:
-        """Whether every link has told its peer that it closes."""
+        """Whether every link has sent its CONNECTION_CLOSE."""
         return self._closing and all(
             link.state in (LinkState.CLOSING, LinkState.CLOSED) and not link.engine.close_is_due
             for link in self._links
@@ -283,85 +283,85 @@ class Endpoint:
     # --- datagrams ------------------------------------------------------------------------------
 
     def receive_all(self, datagrams: list[tuple[Any, Address]], now: float) -> None:
-        """Take UDP payloads that came together. Never raises, whatever they contain."""
+        """Process a list of UDP payloads. Never raises, whatever they contain."""
         for data, address in datagrams:
             if type(data) is bytes:
                 self.receive(data, address, now)
             elif not self._feed_run(data, address, now):
-                for each in data.cut():
-                    self.receive(each, address, now)
+                for datagram in data.cut():
+                    self.receive(datagram, address, now)
 
-    def _feed_run(self, run: Run, address: Address, now: float) -> bool:
-        """Give packets that came as one buffer to their link. False if they must be cut first."""
-        data = run.data
+    def _feed_run(self, batch: Run, address: Address, now: float) -> bool:
+        """Pass a GRO batch to its link. Return False if it must be split up instead."""
+        data = batch.data
         link = self._by_cid.get(data[1:9])
         if (
             link is None
             or link.state is not LinkState.UP
             or link.address != address
             or data[0] & 0xC0 != 0x40
-            or run.size > self._taken_bytes
+            or batch.size > self._taken_bytes
         ):
             return False
         self._touched[link] = self._fed[link] = None
         self._fed_at = now
         try:
-            # Packets that the engine took before it stopped are duplicates when they come again.
-            if not link.engine.receive_run(data, run.size, now):
+            # If the engine stops partway, it discards the repeated packets as duplicates.
+            if not link.engine.receive_run(data, batch.size, now):
                 return False
         except Exception:
             self._hard_drop(link, now)
-        self.counters.datagrams_in += -(-len(data) // run.size)
+        self.counters.datagrams_in += -(-len(data) // batch.size)
         self.counters.bytes_in += len(data)
         return True
 
     def receive(self, data: bytes, address: Address, now: float) -> None:
-        """Take one UDP payload. Never raises, whatever it contains."""
+        """Process one UDP payload. Never raises, whatever it contains."""
         self.counters.datagrams_in += 1
         self.counters.bytes_in += len(data)
-        verdict = look(data, self._taken_bytes)
-        if verdict.shape is Shape.DROP:
+        header = look(data, self._taken_bytes)
+        if header.shape is Shape.DROP:
             self.counters.filtered += 1
             return
-        link = self._by_cid.get(verdict.destination_cid)
+        link = self._by_cid.get(header.destination_cid)
         if link is not None:
-            if link.dialled or verdict.shape is not Shape.RETRY:
+            if link.dialled or header.shape is not Shape.RETRY:
                 self._feed(link, data, address, now)
             return
-        if verdict.shape is Shape.INITIAL and not self._closing:
+        if header.shape is Shape.INITIAL and not self._closing:
             try:
-                self._on_stranger(verdict, data, address, now)
+                self._on_stranger(header, data, address, now)
             except Exception:
                 self._note_error()
         else:
             self.counters.filtered += 1
 
-    def _on_stranger(self, verdict: Verdict, data: bytes, address: Address, now: float) -> None:
-        if len(verdict.destination_cid) < 8:
+    def _on_stranger(self, header: Verdict, data: bytes, address: Address, now: float) -> None:
+        if len(header.destination_cid) < 8:
             self.counters.filtered += 1
             return
-        if not verdict.token:
-            retry = self._strangers.make_retry(verdict, address, len(data), now)
+        if not header.token:
+            retry = self._strangers.make_retry(header, address, len(data), now)
             if retry is not None:
                 self._outgoing.append((retry, address))
             return
-        admitted = self._strangers.admit(verdict, address, len(self._links), now)
+        admitted = self._strangers.admit(header, address, len(self._links), now)
         if admitted is None:
             return
-        first_cid, trip_s, packet_bytes = admitted
+        original_cid, rtt_s, packet_bytes = admitted
         self._look_at_clock(now)
         link = self._connector.accept(
             address,
-            first_cid,
-            verdict.destination_cid,
+            original_cid,
+            header.destination_cid,
             now,
-            trip_s=trip_s,
+            trip_s=rtt_s,
             packet_bytes=packet_bytes,
         )
         self.counters.accepted += 1
         self._adopt(link)
-        self._by_cid[verdict.destination_cid] = link
-        link.connection_ids.add(verdict.destination_cid)
+        self._by_cid[header.destination_cid] = link
+        link.connection_ids.add(header.destination_cid)
         self._feed(link, data, address, now)
 
     def _adopt(self, link: Link) -> None:
@@ -385,27 +385,27 @@ class Endpoint:
             self._hard_drop(link, now)
             return
         if link.state is LinkState.UP:
-            # Many datagrams come at once, and `_take_fed` takes their events together.
+            # Datagrams arrive in bursts, so `_process_received` handles their events together.
             self._fed[link] = None
             self._fed_at = now
         else:
             self._take(link, now)
 
     def _take_fed(self) -> None:
-        fed, self._fed = self._fed, {}
-        for link in fed:
+        links, self._fed = self._fed, {}
+        for link in links:
             if link in self._links:
                 self._take(link, self._fed_at)
 
     def transmit(self, now: float) -> list[tuple[bytes, Address]]:
-        """Return the packets that links have to send, each with its address."""
+        """Return the outgoing packets of all links, each with its destination address."""
         self._take_fed()
         out, self._outgoing = self._outgoing, []
         arm = self._timers.arm
         while self._touched:
-            touched = [*self._touched]
+            dirty = [*self._touched]
             self._touched.clear()
-            for link in touched:
+            for link in dirty:
                 if link not in self._links:
                     continue
                 try:
@@ -418,17 +418,17 @@ class Endpoint:
                 except Exception:
                     self._hard_drop(link, now)
                     continue
-                pair = self._pair_of.get(link.peer) if link.is_settled else None
-                if pair is None or pair.contenders:
+                group = self._pair_of.get(link.peer) if link.is_settled else None
+                if group is None or group.contenders:
                     self._take(link, now)
         self.counters.datagrams_out += len(out)
         self.counters.bytes_out += sum(map(len, map(_PAYLOAD, out)))
         return out
 
-    # --- time -----------------------------------------------------------------------------------
+    # --- timers -----------------------------------------------------------------------------------
 
     def next_deadline(self) -> float | None:
-        """When `advance` has work, or None."""
+        """Return the time at which `advance` must next be called, or None."""
         deadline = self._timers.next_deadline()
         for other in (self._wishes.next_dial_at, self._trust.next_deadline()):
             if other is not None and (deadline is None or other < deadline):
@@ -436,11 +436,11 @@ class Endpoint:
         return deadline
 
     def settle_timers(self) -> None:
-        """Make `next_deadline` exact. Without this it may be too early."""
+        """Make `next_deadline` exact. Without this call it may be too early."""
         self._timers.settle()
 
     def advance(self, now: float) -> None:
-        """Do everything that is due at `now`."""
+        """Handle all timers that are due at `now`."""
         self._take_fed()
         self._look_at_clock(now)
         self._timers.settle()
@@ -449,7 +449,7 @@ class Endpoint:
             try:
                 link.advance(now)
                 if link.engine.is_stuck and self._is_in_use(link) and not self._settings.loopback:
-                    # Loopback takes packets of any size.
+                    # Loopback has no MTU black holes.
                     self._relief.begin(link, self.dial, now)
                 if link.judge_at <= now:
                     (self._on_hello if link.hello is not None else self._on_shaken)(link, now)
@@ -460,14 +460,14 @@ class Endpoint:
         dial_at = self._wishes.next_dial_at
         if dial_at is not None and dial_at <= now:
             self._wishes.dial_due(self.dial, self._pair_of, now)
-        trust_at = self._trust.next_deadline()
-        if trust_at is not None and trust_at <= now and not self._closing:
+        revalidate_at = self._trust.next_deadline()
+        if revalidate_at is not None and revalidate_at <= now and not self._closing:
             self._replace_outdated(now)
 
-    # --- events of links ------------------------------------------------------------------------
+    # --- link events ------------------------------------------------------------------------------
 
     def poll(self) -> list[Event]:
-        """Return the events since the last call."""
+        """Return and clear the pending events."""
         self._take_fed()
         events = self._events[:]
         self._events.clear()
@@ -479,18 +479,18 @@ class Endpoint:
         return bool(self._events)
 
     def _take(self, link: Link, now: float) -> None:
-        """Take the events of a link. Before its peer is accepted, none gets to the driver."""
+        """Process a link's events. None reaches the driver until the peer is accepted."""
         try:
-            events, greeted, shaken = link.take_events(now)
-            if shaken and link.state is LinkState.GREETING:
+            events, hello_received, handshake_done = link.take_events(now)
+            if handshake_done and link.state is LinkState.GREETING:
                 self._on_shaken(link, now)
             self._refresh_cids(link)
-            if greeted:
+            if hello_received:
                 self._on_hello(link, now)
         except Exception:
             self._hard_drop(link, now)
             return
-        pair = self._pair_of.get(link.peer) if link.greeted else None
+        group = self._pair_of.get(link.peer) if link.greeted else None
         if link.state in (LinkState.UP, LinkState.DRAINING) or link.announced:
             if link.announced or len(link.undecided) + len(events) > UNDECIDED_EVENTS_MAX:
                 self._events += link.take_undecided()
@@ -500,17 +500,19 @@ class Endpoint:
             if link.peer_wants_changed:
                 link.peer_wants_changed = False
                 self._on_wanted(link, now)
-        if pair is not None:
-            if pair.up is link:
+        if group is not None:
+            if group.up is link:
                 self._events += link.writable()
-            if pair.contenders:
-                self._pairs.choose(pair, now)
+            if group.contenders:
+                self._pairs.choose(group, now)
         if link.state in (LinkState.CLOSING, LinkState.CLOSED):
             self._on_ended(link, now)
 
     def _on_shaken(self, link: Link, now: float) -> None:
-        """The handshake is complete. The dialler says hello first, so that the other hello can say
-        what this node knows of that very process. With older peers the acceptor is first.
+        """Start the Hello exchange.
+
+        The dialer goes first, so that the acceptor's Hello can include its record of that specific
+        process. With peers older than wire version 1.2, the acceptor goes first.
         """
         if not link.engine.reads_names:
             if not self._is_plain:
@@ -531,13 +533,13 @@ class Endpoint:
                 self._by_cid[cid] = link
         if len(known) > len(current) + 2:
             live = set(current)
-            for cid in [each for each in known if each not in live]:
+            for cid in [old_cid for old_cid in known if old_cid not in live]:
                 known.discard(cid)
                 if self._by_cid.get(cid) is link:
                     del self._by_cid[cid]
 
     def _on_hello(self, link: Link, now: float) -> None:
-        """Use `link` if its peer's hello is acceptable."""
+        """Establish `link` if the peer's Hello is valid."""
         if not self._greeter.accept(link, now):
             return
         if link in self._relief and not self._relief.may_take_over(link, self._end, now):
@@ -553,21 +555,21 @@ class Endpoint:
     def _on_wanted(self, link: Link, now: float) -> None:
         peer = link.peer
         if not link.peer_wants and peer not in self._wishes:
-            pair = self._pair_of.get(peer)
-            if pair is not None and pair.up is link:
-                self._close_pair(pair, CloseCode.GOING_AWAY, "not wanted", now)
+            group = self._pair_of.get(peer)
+            if group is not None and group.up is link:
+                self._close_pair(group, CloseCode.GOING_AWAY, "not wanted", now)
 
     def _is_in_use(self, link: Link) -> bool:
         return link.state is LinkState.UP and self._pair_of[link.peer].up is link
 
     def _end(self, link: Link, code: int, reason: str, now: float) -> None:
-        """Close a link, and tell that it has ended."""
+        """Close a link and report that it has ended."""
         link.close(code, reason, now)
         self._touched[link] = None
         self._on_ended(link, now)
 
-    def _close_pair(self, pair: Pair, code: int, reason: str, now: float) -> None:
-        links = pair.links()
+    def _close_pair(self, group: Pair, code: int, reason: str, now: float) -> None:
+        links = group.links()
         for link in links:
             link.close(code, reason, now)
             self._touched[link] = None
@@ -575,7 +577,7 @@ class Endpoint:
             self._on_ended(link, now)
 
     def _on_ended(self, link: Link, now: float) -> None:
-        """Tell once that a link has ended, and forget it when it is closed."""
+        """Report the end of a link once, and remove the link when it is fully closed."""
         if link.state is LinkState.CLOSED:
             self._forget(link)
         if link.ended:
@@ -615,11 +617,11 @@ class Endpoint:
         try:
             link.release()
         except Exception:
-            # The link may have ended because it raises.
+            # The link may have been dropped because its engine raises.
             self._note_error()
 
     def _hard_drop(self, link: Link, now: float) -> None:
-        """End a link that raised an exception, without calling its engine."""
+        """Drop a link that raised an exception, without attempting to close it cleanly."""
         self._note_error()
         link.state = LinkState.CLOSED
         link.close_reason = link.close_reason or "internal error"

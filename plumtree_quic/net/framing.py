@@ -1,7 +1,7 @@
-"""Framing: cuts the bytes of a lane into frames, and puts frames into bytes.
+"""Length-prefixed framing for lanes, the prioritized QUIC streams of a link.
 
-A lane's stream begins with one byte, the lane's number. Frames follow: ``varint length | body``.
-`wire` knows what a body says.
+Each stream starts with a one-byte lane number, followed by frames: ``varint length | body``. The
+`wire` package encodes and decodes the bodies.
 """
 
 from collections import deque
@@ -22,36 +22,36 @@ FRAME_BYTES_MAX_OF: dict[Lane, int] = {
     Lane.DIRECT: FRAME_BYTES_MAX,
     Lane.BULK: FRAME_BYTES_MAX,
 }
-"""The largest body of a frame, by lane. A longer one is refused as soon as its length is read."""
+"""Maximum frame body size per lane. A longer frame is rejected as soon as its length is read."""
 
 
 def frame(parts: tuple[bytes, ...]) -> tuple[bytes, ...]:
-    """Return the parts of a body with its length in front."""
+    """Return the parts of a frame body, prefixed with their total length."""
     if len(parts) == 1:
         return (varint(len(parts[0])) + parts[0],)
     first = parts[0]
     return (varint(sum(map(len, parts))) + first, *parts[1:])
 
 
-def take(parts: deque[bytes], queued: int, room: int) -> bytes:
-    """Take up to `room` bytes from the front of `parts`, which hold `queued` bytes."""
-    if queued <= room:
+def take(parts: deque[bytes], queued: int, limit: int) -> bytes:
+    """Pop up to `limit` bytes from the front of `parts`, whose total size is `queued`."""
+    if queued <= limit:
         data = parts[0] if len(parts) == 1 else b"".join(parts)
         parts.clear()
         return data
-    taken = []
-    while room:
+    popped = []
+    while limit:
         part = parts.popleft()
-        if len(part) > room:
-            parts.appendleft(part[room:])
-            part = part[:room]
-        taken.append(part)
-        room -= len(part)
-    return b"".join(taken)
+        if len(part) > limit:
+            parts.appendleft(part[limit:])
+            part = part[:limit]
+        popped.append(part)
+        limit -= len(part)
+    return b"".join(popped)
 
 
 class FrameReader:
-    """Cuts the bytes of one lane into frame bodies. Keeps at most one incomplete frame."""
+    """Splits a lane's byte stream into frame bodies, buffering at most one incomplete frame."""
 
     def __init__(self, frame_bytes_max: int) -> None:
         self._max = frame_bytes_max
@@ -59,18 +59,18 @@ class FrameReader:
 
     @property
     def buffered(self) -> int:
-        """Bytes of the incomplete frame."""
+        """The number of bytes buffered for the incomplete frame."""
         return len(self._buffer)
 
     def clear(self) -> None:
-        """Drop the incomplete frame."""
+        """Discard the incomplete frame."""
         self._buffer = bytearray()
 
     def feed(self, data: bytes) -> list[tuple[bytes, int]]:
-        """Take the next bytes. Return complete bodies, each with the size of its frame.
+        """Consume `data` and return (body, total frame size) for each frame it completes.
 
         Raises:
-            WireError: a frame is longer than the lane allows, or empty.
+            WireError: a frame is empty or exceeds the lane's limit.
         """
         if self._buffer:
             self._buffer += data
@@ -79,21 +79,21 @@ class FrameReader:
             data = bytes(self._buffer)
             self._buffer.clear()
         bodies: list[tuple[bytes, int]] = []
-        at, end = 0, len(data)
-        while at < end:
-            size_bytes = 1 << (data[at] >> 6)
-            start = at + size_bytes
+        offset, end = 0, len(data)
+        while offset < end:
+            size_bytes = 1 << (data[offset] >> 6)
+            start = offset + size_bytes
             if start > end:
                 break
-            size = int.from_bytes(data[at:start], "big") & ((1 << (8 * size_bytes - 2)) - 1)
+            size = int.from_bytes(data[offset:start], "big") & ((1 << (8 * size_bytes - 2)) - 1)
             if not 0 < size <= self._max:
                 raise WireError("a frame's length is out of range")
             if start + size > end:
                 break
             bodies.append((data[start : start + size], size_bytes + size))
-            at = start + size
-        if at < end:
-            self._buffer += data[at:]
+            offset = start + size
+        if offset < end:
+            self._buffer += data[offset:]
         return bodies
 
     def _complete(self, buffer: bytearray) -> bool:

@@ -1,4 +1,4 @@
-"""Hello: what this node says first on a new link, and whether it accepts the peer's answer."""
+"""The Hello exchange: builds the first frame of a new link and validates the peer's."""
 
 import os
 from collections.abc import Callable
@@ -15,17 +15,17 @@ from plumtree_quic.security.credentials import Credentials
 
 @attrs.define(eq=False)
 class Greeter:
-    """Makes and judges hellos.
+    """Builds and validates Hello frames.
 
     Args:
-        credentials: returns this node's credentials; both ends must name the same cluster.
-        settings: limits and timers.
-        features: what this node does; a peer must sign its messages if this node does.
+        credentials: returns this node's credentials. Both sides must have the same cluster name.
+        settings: transport limits and timeouts.
+        features: this node's feature flags. Both sides must agree on message signing.
         record: returns this node's own record.
-        yours: returns the newest record that this node has of a peer.
-        wants: whether this node wants a link with a peer.
-        judge: returns a hello without the parts that the peer has not proved, and why the peer's
-            record is refused, or an empty string.
+        peer_record: returns the latest known record of a peer.
+        is_wanted: whether this node wants a link to a peer.
+        validate: returns the Hello with unverified parts removed, and the reason for rejecting the
+            peer's record (empty if it is accepted).
     """
 
     _credentials: Callable[[], Credentials]
@@ -37,7 +37,7 @@ class Greeter:
     _judge: Callable[[Hello, float], tuple[Hello, str]] | None
 
     def make(self, link: Link) -> Hello:
-        """Return this node's hello for `link`."""
+        """Return this node's Hello for `link`."""
         versions, peer = self._settings.versions, link.policy.expected or link.peer
         return Hello(
             major=versions.lowest,
@@ -54,38 +54,38 @@ class Greeter:
         )
 
     def accept(self, link: Link, now: float) -> bool:
-        """Judge the peer's hello, and remove from it what the peer has not proved.
+        """Validate the peer's Hello and strip its unverified parts.
 
-        Closes `link` and returns False if the two nodes do not fit together.
+        Closes `link` and returns False if the peer is rejected.
         """
         hello = link.hello
         assert hello is not None
-        ours = self._settings.versions
-        version = ours.common(hello.versions)
+        supported = self._settings.versions
+        version = supported.common(hello.versions)
         if version is None:
-            # Only 32 bytes of it reach the peer.
-            reason = f"wire {ours} here, {hello.versions} there"
+            # The reason is truncated to 32 bytes on the wire.
+            reason = f"wire {supported} here, {hello.versions} there"
             link.close(CloseCode.VERSION, reason, now)
             return False
         link.version = version
         if hello.cluster != self._credentials().cluster:
             link.close(CloseCode.WRONG_CLUSTER, "another cluster", now)
             return False
-        name, expected = hello.record.node_id, link.policy.expected
-        if name.identity != link.engine.peer_id:
+        peer, expected = hello.record.node_id, link.policy.expected
+        if peer.identity != link.engine.peer_id:
             link.close(CloseCode.IDENTITY_MISMATCH, "record of another identity", now)
             return False
-        if expected is not None and name != expected:
+        if expected is not None and peer != expected:
             link.close(CloseCode.IDENTITY_MISMATCH, "another process is here", now)
             return False
-        link.name_peer(name)
+        link.name_peer(peer)
         if (hello.features ^ self._features) & Feature.UNSIGNED:
             link.close(CloseCode.VERSION, SIGN_DIFFERS, now)
             return False
         if self._judge is not None:
-            hello, refusal = self._judge(hello, now)
-            if refusal:
-                link.close(CloseCode.IDENTITY_MISMATCH, f"record is {refusal}", now)
+            hello, rejection = self._judge(hello, now)
+            if rejection:
+                link.close(CloseCode.IDENTITY_MISMATCH, f"record is {rejection}", now)
                 return False
             link.hello = hello
         return True

@@ -1,11 +1,10 @@
-"""What an endpoint tells its driver: events, and counters. Values only.
+"""The transport interface used by the driver: protocols, events and counters.
 
-What a driver asks of a link, an endpoint and a socket.
-
-`Link`, `Endpoint` and `UdpSocket` answer it with QUIC; the simulator brings its own.
+A link is a QUIC connection to one peer, and a lane is one of its prioritized streams. `Link`,
+`Endpoint` and `UdpSocket` implement the protocols; the simulator has its own implementations.
 """
 
-# ruff: noqa: D102 - those three describe their members.
+# ruff: noqa: D102 - the members are documented on the implementing classes.
 from collections.abc import Callable, Collection, Sequence
 from random import Random
 from typing import Any, Protocol
@@ -21,28 +20,28 @@ from plumtree_quic.net.engine import PathStats
 from plumtree_quic.net.settings import NetSettings
 
 OnDatagrams = Callable[[list[tuple[Any, Address]]], None]
-"""Gives what a socket has read to the driver, which passes it to `receive_all` of its endpoint and
-looks at everything that is due. An empty list is a call to look.
+"""Driver callback for the datagrams read from a socket. The driver passes them to
+`Endpoint.receive_all` and then runs any work that is due. An empty list only wakes it up.
 """
 
 
 class EngineFace(Protocol):
-    """What a driver asks of the connection below a link."""
+    """The part of a link's packet engine that the driver uses."""
 
     @property
     def name(self) -> str:
-        """Which packet engine it is."""
+        """The name of the packet engine."""
 
     @property
     def key_exchange(self) -> str:
-        """The TLS group that the handshake negotiated."""
+        """The negotiated TLS key exchange group."""
 
     def acknowledge_now(self) -> None:
-        """Acknowledge what has arrived with the next packet, without the usual delay."""
+        """Send an ACK with the next packet instead of delaying it."""
 
 
 class LinkFace(Protocol):
-    """A connection to one peer. `Link` describes the members. context: free for the driver."""
+    """A connection to one peer; see `Link`. `context` is reserved for the driver's own state."""
 
     context: object
 
@@ -77,7 +76,7 @@ class LinkFace(Protocol):
 
 
 class EndpointFace(Protocol):
-    """All links of one node. `Endpoint` describes the members."""
+    """All the links of one node; see `Endpoint`."""
 
     @property
     def closed(self) -> bool: ...
@@ -102,7 +101,7 @@ class EndpointFace(Protocol):
 
 
 class MakeEndpoint(Protocol):
-    """Makes a node's endpoint. `Endpoint` describes the arguments."""
+    """Creates a node's endpoint; see `Endpoint` for the arguments."""
 
     def __call__(
         self,
@@ -122,7 +121,7 @@ class MakeEndpoint(Protocol):
 
 
 class SocketFace(Protocol):
-    """A bound socket. `UdpSocket` describes the members."""
+    """A bound UDP socket; see `UdpSocket`."""
 
     joins: bool
 
@@ -135,12 +134,12 @@ class SocketFace(Protocol):
 
 
 OpenSocket = Callable[[str, int, OnDatagrams], SocketFace]
-"""Binds (host, port)."""
+"""Returns a socket bound to the given host and port."""
 
 
 @attrs.frozen
 class LinkUp:
-    """A peer that had no link has one. dialled_address: where this node dialled it, if it did."""
+    """A peer has connected. `dialed_address` is None if the peer was the dialer."""
 
     link: "LinkFace"
     peer: NodeId
@@ -150,7 +149,7 @@ class LinkUp:
 
 @attrs.frozen
 class LinkReplaced:
-    """Messages to `peer` go to `link` from now on. The older link delivers what it holds."""
+    """`link` has replaced the previous link to `peer`, which is now draining."""
 
     link: "LinkFace"
     peer: NodeId
@@ -159,7 +158,7 @@ class LinkReplaced:
 
 @attrs.frozen
 class LinkDown:
-    """The peer has no link any more. Messages on their way may be lost."""
+    """The peer has disconnected. Frames in flight may have been lost."""
 
     link: "LinkFace"
     peer: NodeId
@@ -170,15 +169,15 @@ class LinkDown:
 
 @attrs.frozen
 class DialFailed:
-    """A dial failed.
+    """An outgoing connection attempt failed.
 
     Attributes:
-        address: where this node dialled.
-        peer: the identity that it dialled, or None for any.
-        error: what went wrong, and what to do.
-        refused: whether the peer rejected this node's certificate.
-        turned_down: whether a node answered, and one end rejects the other's certificate, cluster
-            or version.
+        address: the address that was dialed.
+        peer: the expected identity, or None if any was acceptable.
+        error: the cause, with a hint on how to fix it.
+        cert_rejected: whether the peer rejected this node's certificate.
+        incompatible: whether a node responded, but one side rejected the other's certificate,
+            cluster name or wire version.
     """
 
     address: tuple[str, int]
@@ -190,7 +189,7 @@ class DialFailed:
 
 @attrs.frozen
 class Received:
-    """A message. Those of one lane come in the order in which they were sent."""
+    """A frame arrived. Frames on the same lane arrive in the order they were sent."""
 
     link: "LinkFace"
     peer: NodeId
@@ -199,7 +198,7 @@ class Received:
 
 @attrs.frozen
 class DatagramReceived:
-    """A probe or its echo, which may come in any order, or never."""
+    """A probe or its ack arrived. Datagrams may be reordered or lost."""
 
     link: "LinkFace"
     peer: NodeId
@@ -208,7 +207,7 @@ class DatagramReceived:
 
 @attrs.frozen
 class Writable:
-    """A lane that had no room has half of its window again."""
+    """A blocked lane is writable again: at least half of its window is free."""
 
     link: "LinkFace"
     peer: NodeId
@@ -217,7 +216,7 @@ class Writable:
 
 @attrs.frozen
 class Fresh:
-    """The peer has acknowledged something new. Told at most ten times a second."""
+    """Liveness signal: the peer acknowledged new packets. Emitted at most ten times per second."""
 
     link: "LinkFace"
     peer: NodeId
@@ -225,7 +224,7 @@ class Fresh:
 
 @attrs.frozen
 class SecurityEvent:
-    """A line for the security log. Text from peers in `fields` is escaped and cut."""
+    """An entry for the security log. Peer-supplied text in `fields` is escaped and truncated."""
 
     kind: str
     fields: dict[str, object]
@@ -246,21 +245,21 @@ Event = (
 
 @attrs.define
 class Counters:
-    """What happened at one UDP address since the endpoint began."""
+    """Cumulative counters of one endpoint. The field names are keys of `stats()`."""
 
     datagrams_in: int = 0
     datagrams_out: int = 0
     bytes_in: int = 0
     bytes_out: int = 0
-    filtered: int = 0
-    retries: int = 0
+    filtered: int = 0  # datagrams dropped before they reached a connection
+    retries: int = 0  # Retry packets sent
     bad_tokens: int = 0
-    over_budget: int = 0
+    over_budget: int = 0  # incoming connections refused by a limit
     accepted: int = 0
     dialled: int = 0
-    rejected: int = 0
-    greeted: int = 0
-    moved: int = 0
-    hard_dropped: int = 0
+    rejected: int = 0  # peers that failed our certificate check
+    greeted: int = 0  # completed Hello exchanges
+    moved: int = 0  # peer address changes
+    hard_dropped: int = 0  # internal errors
     replaced: int = 0
-    links_over_pair: int = 0
+    links_over_pair: int = 0  # links closed by the per-peer limit

@@ -1,7 +1,7 @@
-"""Lanes: the streams of a link, most urgent first, with credit for each.
+"""Lanes: the prioritized streams of a link, with credit-based flow control.
 
-Each end opens one stream for each lane, and sends frames on it. The receiver says with `Credit` how
-many bytes it has consumed. So a slow receiver stops the sender.
+Each side sends frames on one unidirectional QUIC stream per lane. The receiver reports the bytes it
+has consumed in `Credit` frames, so a slow receiver applies backpressure to the sender.
 """
 
 from collections import deque
@@ -15,30 +15,31 @@ from plumtree_quic.messages import LANE_OF, Credit, Hello, Lane, Message
 from plumtree_quic.net.engine import Engine
 from plumtree_quic.net.framing import FRAME_BYTES_MAX_OF, FrameReader, frame, take
 
-# Two of the largest frames and more: credit comes at half of it, and a frame that is not complete
-# must fit into the other half.
+# Slightly more than two maximum-size frames: credit is granted after half a window, and an
+# incomplete frame must fit in the other half.
 SMALL_LANE_WINDOW = 139_264
-# Each end chooses its window and does not tell it, so credit comes at half of the smallest one.
+# Window sizes are not negotiated, so credit is granted after half of the smallest window.
 CREDIT_STEP_BYTES = SMALL_LANE_WINDOW // 2
-# The largest window, whatever is configured: less than what the engine keeps of a stream.
+# Cap on the configured window; below the engine's per-stream buffer limit.
 WINDOW_BYTES_MAX = 2 << 20
 CONTROL_BACKLOG_BYTES_MAX = 1 << 20
 BACKLOG_BYTES_MAX = 4 << 20
-# With 64 KiB of handshake this keeps a half-open connection below 192 KiB. An honest peer sends far
-# less: what leaves before its hello is acknowledged fits into an initial congestion window.
+# Limit on data received before the Hello. With 64 KiB of handshake data, this bounds a half-open
+# connection at 192 KiB. A well-behaved peer sends at most an initial congestion window before its
+# Hello is acknowledged.
 EARLY_BYTES_MAX = 131_072
 
 
 @attrs.define
 class _SendingLane:
-    """A stream that this end writes.
+    """The state of one outgoing stream.
 
     Attributes:
-        queue: parts of frames that the engine does not have yet.
-        queued: their bytes.
-        sent: bytes that the engine has got since the link began.
-        consumed: how many of these the peer has consumed, as its credit says.
-        starved: whether somebody waits for room.
+        queue: frame parts not yet passed to the engine.
+        queued: the total size of `queue`.
+        sent: cumulative bytes passed to the engine.
+        consumed: how many of those the peer has reported as consumed.
+        blocked: whether a sender is waiting for credit.
     """
 
     lane: Lane
@@ -56,13 +57,13 @@ class _SendingLane:
 
 
 class SendingLanes:
-    """Queues frames, and gives them to the engine within the peer's credit.
+    """Queues frames and passes them to the engine as the peer's credit allows.
 
     Attributes:
-        engine: gets the frames; another one takes over when the handshake is complete.
-        is_starved: whether somebody waits for room on a lane.
-        queued: bytes on all lanes that the engine does not have yet.
-        over_limit: what the peer makes this node keep too much of, or an empty string.
+        engine: the packet engine; replaced when the handshake completes.
+        is_blocked: whether any lane is blocked.
+        queued: bytes on all lanes not yet passed to the engine.
+        over_limit: the name of the buffer limit that was exceeded, or an empty string.
     """
 
     def __init__(self, engine: Engine, lane_window: int, *, dialled: bool) -> None:
@@ -79,13 +80,13 @@ class SendingLanes:
             )
             for lane in Lane
         ]
-        self._in_flight_max = CONTROL_BACKLOG_BYTES_MAX + sum(each.window for each in self._lanes)
+        self._in_flight_max = CONTROL_BACKLOG_BYTES_MAX + sum(out.window for out in self._lanes)
         self.is_starved = False
         self.queued = 0
         self.over_limit = ""
 
     def open(self) -> None:
-        """Open the streams. The first byte of each names its lane."""
+        """Open the streams by writing the lane number as the first byte of each."""
         for out in self._lanes:
             self.engine.send_stream_data(out.stream_id, bytes((out.lane,)))
 
@@ -103,7 +104,7 @@ class SendingLanes:
             self.over_limit = "control backlog"
 
     def write(self) -> None:
-        """Give queued frames to the engine, most urgent lane first."""
+        """Pass queued frames to the engine, highest priority first."""
         for out in self._lanes:
             if out.queue:
                 self._write_lane(out)
@@ -112,89 +113,89 @@ class SendingLanes:
         if unacknowledged > CONTROL_BACKLOG_BYTES_MAX:
             self.over_limit = "control backlog"
         elif self.engine.unacknowledged_bytes() > self._in_flight_max:
-            # The peer gave credit for bytes that it never acknowledged.
+            # The peer granted credit for bytes that it never acknowledged.
             self.over_limit = "unacknowledged"
 
     def _write_lane(self, out: _SendingLane) -> None:
-        # The control lane needs no credit, because credit itself travels on it.
-        room = out.window - (out.sent - out.consumed)
+        # The control lane is exempt from flow control because it carries the Credit frames.
+        capacity = out.window - (out.sent - out.consumed)
         if out.lane is Lane.CONTROL:
-            room = out.queued
-        if room < out.queued:
+            capacity = out.queued
+        if capacity < out.queued:
             out.starved = self.is_starved = True
-            if room <= 0:
+            if capacity <= 0:
                 return
-        data = take(out.queue, out.queued, room)
+        data = take(out.queue, out.queued, capacity)
         out.queued -= len(data)
         self.queued -= len(data)
         out.sent += len(data)
         self.engine.send_stream_data(out.stream_id, data)
 
     def take_credit(self, credit: Credit) -> bool:
-        """Note what the peer has consumed. Returns whether that was news.
+        """Apply a Credit frame. Return whether it advanced any lane.
 
         Raises:
-            WireError: the peer has consumed less than before, or more than was sent.
+            WireError: a consumed count went backward or exceeds the bytes sent.
         """
-        is_news = False
+        advanced = False
         for lane, consumed in credit.consumed:
             out = self._lanes[lane]
             if not out.consumed <= consumed <= out.sent:
                 raise WireError("credit for bytes never sent")
-            is_news |= consumed > out.consumed
+            advanced |= consumed > out.consumed
             out.consumed = consumed
-        return is_news
+        return advanced
 
     def room(self, lane: Lane) -> int:
-        """Bytes that may be queued on `lane` now without waiting for credit; may be negative."""
+        """Return the bytes that `lane` can accept without waiting for credit; may be negative."""
         out = self._lanes[lane]
-        room = out.room
-        if room <= 0:
+        capacity = out.room
+        if capacity <= 0:
             out.starved = self.is_starved = True
-        return room
+        return capacity
 
     def backlog(self, lane: Lane) -> int:
-        """Bytes that are queued on `lane` and that the engine does not have yet."""
+        """Return the bytes queued on `lane` but not yet passed to the engine."""
         return self._lanes[lane].queued
 
     def progress(self, lane: Lane) -> int:
-        """A number that grows while the peer acknowledges or consumes bytes of `lane`."""
+        """Return a counter that grows as the peer acknowledges or consumes bytes of `lane`."""
         out = self._lanes[lane]
         return out.consumed + self.engine.acknowledged_bytes(out.stream_id)
 
     def written(self, lane: Lane) -> int:
-        """Bytes that were queued on `lane` since the link began."""
+        """Return the cumulative bytes written to `lane`, including those still queued."""
         out = self._lanes[lane]
         return out.queued + out.sent
 
     def acknowledged(self, lane: Lane) -> int:
-        """How many of them the peer has acknowledged."""
-        # The first byte of the stream names the lane.
+        """Return the cumulative bytes of `lane` that the peer has acknowledged."""
+        # Exclude the lane number at the start of the stream.
         return max(0, self.engine.acknowledged_bytes(self._lanes[lane].stream_id) - 1)
 
     def unacknowledged(self) -> int:
-        """Bytes on all lanes that the peer has not acknowledged yet."""
+        """Return the bytes on all lanes that the peer has not yet acknowledged."""
         return self.queued + self.engine.unacknowledged_bytes()
 
     def is_drained(self) -> bool:
-        """Whether the peer has everything but what is queued on the control lane."""
+        """Whether everything is acknowledged, apart from frames still queued on the control lane."""
         return (
             self.queued == self._lanes[Lane.CONTROL].queued
             and not self.engine.unacknowledged_bytes()
         )
 
     def traffic(self) -> Iterable[tuple[Lane, int, int]]:
-        """Each lane with its bytes that were sent, and that wait."""
+        """Return (lane, bytes sent, bytes queued) for each lane."""
         return [(out.lane, out.sent, out.queued) for out in self._lanes]
 
     def inherit(self, older: "SendingLanes") -> None:
-        """Let those that wait for room on another link's lanes wait for room here."""
-        for out, before in zip(self._lanes, older._lanes, strict=True):
-            out.starved = before.starved
+        """Take over the senders that are blocked on `older`."""
+        for out, old in zip(self._lanes, older._lanes, strict=True):
+            out.starved = old.starved
         self.is_starved = older.is_starved
 
     def writable(self) -> list[Lane]:
-        """Return the lanes that had no room, and have half of their window now."""
+        """Unblock and return the blocked lanes that now have half of their window free."""
         lanes = []
         for out in self._lanes:
             if out.starved and out.room >= out.window // 2:
@@ -204,19 +205,19 @@ class SendingLanes:
         return lanes
 
     def clear(self) -> None:
-        """Drop what is queued."""
+        """Discard all queued frames."""
         for out in self._lanes:
             out.queue.clear()
 
 
 @attrs.define
 class _ReceivingLane:
-    """A stream that the peer writes.
+    """The state of one incoming stream.
 
     Attributes:
-        consumed: bytes of complete frames since the link began.
-        granted: the last `consumed` that the peer was told.
-        held: whether the peer gets no credit for now.
+        consumed: cumulative bytes of complete frames.
+        granted: the value of `consumed` last reported to the peer.
+        held: whether credit is being withheld.
     """
 
     lane: Lane
@@ -227,11 +228,11 @@ class _ReceivingLane:
 
 
 class ReceivingLanes:
-    """Turns the peer's streams into messages, and says what credit the peer has earned.
+    """Decodes the peer's streams into frames and grants credit for them.
 
     Attributes:
-        is_greeted: whether the peer's hello has come. Bytes of other lanes wait for it, because
-            streams overtake one another.
+        hello_received: whether the peer's Hello has arrived. Until then, data on other lanes is
+            buffered, because QUIC does not order data across streams.
     """
 
     def __init__(self, *, dialled: bool) -> None:
@@ -239,17 +240,17 @@ class ReceivingLanes:
         self._stream_kind = 3 if dialled else 2
         self._lanes: dict[int, _ReceivingLane] = {}
         self._held: dict[Lane, bool] = {}
-        # Whether a lane may have consumed enough to tell.
+        # True if a Credit frame may be due on some lane.
         self._is_credit_due = False
         self._early: dict[int, bytearray] = {}
         self._early_bytes = 0
         self.is_greeted = False
 
     def read(self, stream_id: int, data: bytes) -> Iterator[tuple[Lane, Message]]:
-        """Yield the messages that `data` completes.
+        """Yield the frames that `data` completes.
 
         Raises:
-            WireError: the peer broke a rule. Messages before that have been yielded.
+            WireError: the peer violated the protocol. Earlier frames have already been yielded.
         """
         if not data:
             return
@@ -271,9 +272,9 @@ class ReceivingLanes:
             yield lane, message
         if lane is Lane.CONTROL:
             if self.is_greeted and self._early:
-                early, self._early = self._early, {}
-                for early_id, early_data in early.items():
-                    yield from self.read(early_id, bytes(early_data))
+                buffered, self._early = self._early, {}
+                for buffered_id, buffered_data in buffered.items():
+                    yield from self.read(buffered_id, bytes(buffered_data))
         elif entry.consumed + entry.reader.buffered - entry.granted > WINDOW_BYTES_MAX:
             raise WireError("more than the credit allows")
 
@@ -284,7 +285,7 @@ class ReceivingLanes:
             lane = Lane(data[0])
         except ValueError:
             raise WireError("an unknown lane")
-        if any(each.lane is lane for each in self._lanes.values()):
+        if any(other.lane is lane for other in self._lanes.values()):
             raise WireError("a lane was opened twice")
         entry = _ReceivingLane(
             lane, FrameReader(FRAME_BYTES_MAX_OF[lane]), held=self._held.get(lane, False)
@@ -293,7 +294,7 @@ class ReceivingLanes:
         return entry, data[1:]
 
     def hold(self, lane: Lane, held: bool) -> None:
-        """While held, the peer gets no more credit for `lane`."""
+        """Stop granting credit for `lane` if `held` is true; otherwise resume."""
         for entry in self._lanes.values():
             if entry.lane is lane:
                 entry.held = held
@@ -301,7 +302,7 @@ class ReceivingLanes:
         self._is_credit_due = True
 
     def take_credit(self) -> Credit | None:
-        """Return the credit to send, once it is worth a frame."""
+        """Return the next Credit frame to send, or None if too little has been consumed."""
         if not self._is_credit_due:
             return None
         self._is_credit_due = False
@@ -319,11 +320,11 @@ class ReceivingLanes:
         return Credit(tuple((entry.lane, entry.consumed) for entry in due))
 
     def received(self) -> dict[Lane, int]:
-        """Bytes of complete frames since the link began, by lane."""
+        """Return the cumulative bytes of complete frames per lane."""
         return {entry.lane: entry.consumed for entry in self._lanes.values()}
 
     def clear(self) -> None:
-        """Drop incomplete frames."""
+        """Discard incomplete frames."""
         self._early.clear()
         for entry in self._lanes.values():
             entry.reader.clear()

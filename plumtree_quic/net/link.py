@@ -1,15 +1,16 @@
-"""Link: one authenticated connection, from the dial to the last packet.
+"""A link: one mutually authenticated QUIC connection to a peer.
 
-A link turns what its engine reports into messages, and messages into streams and datagrams. It has
-no socket and no clock. `Pairs` decides which of several links with a peer is used.
+A link decodes its engine's events into frames, and sends frames as datagrams or on lanes (one QUIC
+stream per priority). It does no I/O and reads no clock. If a peer has several links, `PeerLinks`
+chooses the active one.
 
-Life of a link::
+States::
 
-    DIALLING --> GREETING --> UP --> DRAINING --> CLOSING --> CLOSED
-        \\____________\\_________\\__________________/^
+    DIALING --> AWAITING_HELLO --> UP --> DRAINING --> CLOSING --> CLOSED
+        \\______________\\____________\\___________________/^
 
-The dialler's handshake is over before the acceptor has judged it. So a link is up only when the
-other end's hello has come, and until then it sends nothing but its own hello.
+The dialer completes the handshake before the acceptor has verified its certificate. A link is
+therefore up only once the peer's Hello has arrived, and until then it sends only its own Hello.
 """
 
 import contextlib
@@ -45,15 +46,14 @@ from plumtree_quic.net.settings import NetSettings
 from plumtree_quic.security.signatures import key_id_of
 
 DATAGRAMS_MAX = 256
-# Credit and farewells that say nothing new. No honest peer sends one.
+# Limit on Credit and Goodbye frames that change nothing. A well-behaved peer sends none.
 IDLE_FRAMES_MAX = 64
 FRESH_EVERY_S = 0.1
-# How long a link has to show that its peer lives, when a newer link wants its place. Longer on slow
-# paths.
+# Minimum timeout of the liveness check that runs when a newer link could replace this one.
 PROOF_OF_LIFE_S = 1.0
-# The PING that asks for it.
+# Identifies the PING of a liveness check.
 _PROOF_UID = 7
-# A timer that fires later than this says nothing about the peer.
+# A timer that fires this late indicates a local stall, not an unresponsive peer.
 STOOD_STILL_S = 0.2
 
 
@@ -73,10 +73,10 @@ class CloseCode:
 
 
 class LinkState(Enum):
-    """Where a link is in its life."""
+    """The lifecycle state of a link."""
 
-    DIALLING = "dialling"
-    GREETING = "greeting"
+    DIALLING = "dialing"
+    GREETING = "awaiting_hello"
     UP = "up"
     DRAINING = "draining"
     CLOSING = "closing"
@@ -95,36 +95,37 @@ _MOVES: dict[LinkState, tuple[LinkState, ...]] = {
 
 @attrs.define(eq=False, slots=False, repr=False)
 class Link:
-    """One connection with one peer. `now` is monotonic seconds.
+    """One connection to one peer. `now` is monotonic time in seconds.
 
     Attributes:
-        address: where its packets go.
-        alert: the TLS alert with which the peer refused the handshake, or None.
-        announced: whether events go to the driver at once.
-        close_code, close_reason, closed_by_peer: how it ended.
-        connection_ids: those under which the endpoint knows it.
-        context: free for the driver.
-        dialled: whether this node dialled.
-        ended: whether the endpoint has dealt with its end.
-        first_host: the peer's host when the link began.
-        greeted: whether it was ever up.
-        hello: the peer's hello, once it has come.
-        judge_at: when the endpoint must look at `hello` again; `Relief` sets it.
-        link_id: names the link in this node's hello.
-        peer_wants: whether the peer wants a link with this node.
-        peer_wants_changed: whether `peer_wants` came again since the endpoint looked.
-        policy: what the handshake demanded of the peer, with this node's credentials of that time.
-        proved_alive, failed_to_answer: what came of `ask_for_life`.
-        replaces: the `link_id` of the link whose place this one takes.
-        timer: when its timer fires; `Timers` sets it.
-        show: returns what the peer can read of a message, or None if nothing is left. None for
-            peers that read everything.
-        told_wanted: whether this node has told the peer that it wants a link.
-        undecided: events from before the endpoint chose between this link and an older one.
-        version: the wire version of the link, (major, minor); set when greeted.
+        address: the peer's current address.
+        advertised_wanted: whether this node has told the peer that it wants a link.
+        alert: the TLS alert with which the peer rejected the handshake, or None.
+        announced: whether events go straight to the driver instead of `held_events`.
+        close_code, close_reason, closed_by_peer: how the link ended.
+        connection_ids: the IDs that the endpoint routes to this link.
+        context: reserved for the driver's own state.
+        dialed: whether this node is the dialer.
+        ended: whether the endpoint has handled the end of the link.
+        held_events: events buffered until the endpoint chooses between this link and an older one.
+        hello: the peer's Hello, once received.
+        initial_host: the peer's host when the link was created.
+        legacy_filter: converts a frame for a 0.1.0 peer, or returns None to drop it. Unset for
+            newer peers.
+        link_id: identifies the link in this node's Hello.
+        liveness_confirmed, liveness_timed_out: the result of `check_liveness`.
+        policy: the handshake policy, including the credentials this node had at the time.
+        recheck_at: when the endpoint must resume a paused Hello exchange; set by
+            `BlackHoleDetector`.
+        replaces: the `link_id` of the link that this one replaces.
+        timer: when the link's timer fires; set by `Timers`.
+        version: the negotiated wire version, (major, minor).
+        wanted_by_peer: whether the peer wants a link to this node.
+        wanted_by_peer_changed: whether the endpoint has yet to handle a new LinkWanted frame.
+        was_established: whether the link ever reached the UP state.
 
-    `room`, `backlog`, `progress`, `written`, `acknowledged` and `unacknowledged` are methods of
-    `SendingLanes`, and `hold` is one of `ReceivingLanes`.
+    `send_capacity`, `backlog`, `progress`, `written`, `acknowledged` and `unacknowledged` delegate
+    to `SendingLanes`, and `withhold_credit` delegates to `ReceivingLanes`.
     """
 
     engine: Engine
@@ -185,49 +186,50 @@ class Link:
         self.unacknowledged = sending.unacknowledged
         self.hold = self._receiving.hold
 
-    # --- what the driver uses -------------------------------------------------------------------
+    # --- used by the driver -----------------------------------------------------------------------
 
     @property
     def peer(self) -> NodeId:
-        """The identity that the peer has proved."""
+        """The peer's authenticated node ID."""
         assert self._peer is not None
         return self._peer
 
     @property
     def proved(self) -> NodeId | None:
-        """What the peer has proved of its name: before its hello the identity alone, if that."""
+        """The peer's node ID: only its identity before its Hello, and None before the handshake."""
         return self._peer or self.engine.peer_id
 
     @property
     def features(self) -> int:
-        """What the peer can do: its `messages.Feature`."""
+        """The peer's `messages.Feature` flags."""
         return 0 if self.hello is None else self.hello.features
 
     @property
     def key_id(self) -> bytes:
-        """Names the certificate that the peer has proved."""
+        """The key ID of the peer's certificate."""
         return key_id_of(self.engine.peer_certificates[0].public_bytes(Encoding.DER))
 
-    def name_peer(self, name: NodeId) -> None:
-        """The peer has said which process of its identity it is."""
-        self._peer = name
+    def name_peer(self, node_id: NodeId) -> None:
+        """Set the peer's full node ID, including the instance name from its Hello."""
+        self._peer = node_id
 
     def send(self, message: Message) -> None:
-        """Queue `message` on its lane. After the link has ended this does nothing.
+        """Queue `message` on its lane. Does nothing once the link has ended.
 
-        A peer that takes nothing can make this node keep 4 MiB, of which 1 MiB control frames. Then
-        the next flush closes the link with LIMIT_EXCEEDED, and no more is queued until then.
+        At most 4 MiB are queued for a peer that does not read, including at most 1 MiB of control
+        frames. Beyond that, frames are dropped and the next flush closes the link with
+        LIMIT_EXCEEDED.
         """
         if self.state in (LinkState.UP, LinkState.DRAINING) and not self._sending.over_limit:
             if self.show is not None:
-                shown = self.show(message)
-                if shown is None:
+                filtered = self.show(message)
+                if filtered is None:
                     return
-                message = shown
+                message = filtered
             self._sending.add(message)
 
     def send_datagram(self, message: Ping | Ack, expires_at: float) -> None:
-        """Queue a probe or its echo. It is dropped if it has not left by `expires_at`."""
+        """Queue a probe or its ack. It is dropped if it has not been sent by `expires_at`."""
         if self.state is not LinkState.UP:
             return
         data = wire.encode((self.show and self.show(message)) or message)
@@ -236,7 +238,7 @@ class Link:
         self._datagrams.append((expires_at, data))
 
     def traffic(self) -> dict[Lane, tuple[int, int, int]]:
-        """Frame bytes of each lane that were sent, that were received, and that wait."""
+        """Return the frame bytes (sent, received, queued) of each lane."""
         received = self._receiving.received()
         return {
             lane: (sent, received.get(lane, 0), queued)
@@ -245,32 +247,32 @@ class Link:
 
     @property
     def fresh_at(self) -> float:
-        """When an acknowledgement last advanced, as in `path`."""
+        """When the peer last acknowledged new packets."""
         return self.engine.fresh_at
 
     def path(self) -> PathStats:
-        """What the engine knows of the path."""
+        """Return the engine's path statistics."""
         return self.engine.path()
 
     def close(self, code: int, reason: str, now: float) -> None:
-        """Close at once with an application close code."""
+        """Close immediately with an application close code."""
         if self.state in (LinkState.CLOSING, LinkState.CLOSED):
             return
         self.close_code, self.close_reason = code, reason
         self.engine.close(error_code=code, reason_phrase=reason)
         self._become_closing(now)
 
-    # --- what the endpoint uses -----------------------------------------------------------------
+    # --- used by the endpoint ---------------------------------------------------------------------
 
     def greet(self, hello: Hello) -> None:
-        """Send this node's hello, before anything else."""
+        """Open the lanes and send this node's Hello as the first frame."""
         self.link_id = hello.link_id
         self.told_wanted = hello.wanted
         self._sending.open()
         self._sending.add(hello)
 
     def become_up(self, now: float) -> None:
-        """The endpoint has accepted the peer's hello."""
+        """Enter the UP state after the peer's Hello has been accepted."""
         self._move(LinkState.UP)
         self.greeted = True
         self._deadline = float("inf")
@@ -281,18 +283,18 @@ class Link:
         self._packet_size.begin(largest, self.address[0], now)
 
     def tell_wanted(self, wanted: bool) -> None:
-        """Tell the peer whether this node wants a link with it."""
+        """Tell the peer whether this node wants a link to it."""
         self.told_wanted = wanted
         self.send(Wanted(wanted))
 
     def drain(self, now: float) -> None:
-        """Send nothing new. Close when the peer has everything, or after `drain_s`."""
+        """Close gracefully: once all queued data is acknowledged, or after `drain_s`."""
         if self.state is LinkState.UP:
             self._move(LinkState.DRAINING)
             self._deadline = now + self._settings.drain_s
 
     def close_if_expired(self, now: float) -> None:
-        """Close if one of the two certificates has expired by the wall clock."""
+        """Close the link if either side's certificate has expired."""
         if self.state not in (LinkState.UP, LinkState.DRAINING):
             return
         self._watch_expiry(now)
@@ -300,33 +302,32 @@ class Link:
             self.close(CloseCode.CERT_EXPIRED, "certificate expired", now)
 
     def ask_for_life(self, now: float) -> None:
-        """Ping the peer; `proved_alive` or `failed_to_answer` is set when that is decided.
+        """Ping the peer, and later set `liveness_confirmed` or `liveness_timed_out`.
 
-        The answer may take three probe time-outs of the path. Before the first round trip was
-        measured it may take as long as a handshake, because on a slow path all of a handshake's
-        packets count as lost.
+        The timeout is three PTOs (probe timeouts). Without an RTT sample it is the handshake
+        timeout, because on a slow path every handshake packet is declared lost.
         """
         if self._proof_due is None:
             path = self.engine.path()
-            patience_s = 3 * path.pto_s if path.rtt_s else self._settings.handshake_s
-            self._proof_due = now + max(PROOF_OF_LIFE_S, patience_s)
+            timeout_s = 3 * path.pto_s if path.rtt_s else self._settings.handshake_s
+            self._proof_due = now + max(PROOF_OF_LIFE_S, timeout_s)
             self._proof_asked_at = now
             self.proved_alive = self.failed_to_answer = False
             self.engine.ping(_PROOF_UID)
 
     def inherit(self, older: "Link") -> None:
-        """Let those that wait for room on `older` wait for room here."""
+        """Take over the senders that are blocked on `older`."""
         self._sending.inherit(older._sending)
-        # Requests that still wait for credit on `older` would be lost when it closes.
+        # Otherwise requests still waiting for credit on `older` would be lost when it closes.
         older.hold(Lane.DIRECT, False)
 
     def take_undecided(self) -> list[Event]:
-        """Return the events that were kept until the endpoint chose this link or another."""
-        undecided, self.undecided = self.undecided, []
-        return undecided
+        """Return and clear `held_events`."""
+        events, self.undecided = self.undecided, []
+        return events
 
     def release(self) -> None:
-        """Free what a closed link used. Its counts and its peer stay known."""
+        """Free the resources of a closed link. Its counters and peer ID remain available."""
         self.engine.release()
         self._sending.clear()
         self._receiving.clear()
@@ -336,19 +337,20 @@ class Link:
     # --- packets --------------------------------------------------------------------------------
 
     def receive(self, data: bytes, address: Address, now: float) -> None:
-        """Take one UDP datagram."""
+        """Process one UDP datagram."""
         self.engine.receive_datagram(data, address, now)
         if address != self.address and self.engine.get_peer_address() == address:
             self.address = address
 
     def take_events(self, now: float) -> tuple[list[Event], bool, bool]:
-        """Return events for the driver, whether the hello came, and whether the handshake ended.
+        """Process the engine's events, closing the link on a protocol violation.
 
-        Closes the link if the peer broke a rule.
+        Returns the events for the driver, whether the peer's Hello just arrived, and whether the
+        handshake just completed.
         """
         events: list[Event] = []
-        was_greeted = self.hello is not None
-        shaken = False
+        had_hello = self.hello is not None
+        handshake_done = False
         engine = self.engine
         while (event := engine.next_event()) is not None:
             if isinstance(event, ConnectionTerminated):
@@ -356,7 +358,7 @@ class Link:
                 if self.state is not LinkState.CLOSED:
                     self._move(LinkState.CLOSED)
             elif self.state in (LinkState.CLOSING, LinkState.CLOSED):
-                # The peer broke a rule, or was replaced: what came after that is dropped.
+                # Ignore anything that arrives after a protocol violation or a replacement.
                 continue
             elif isinstance(event, StreamDataReceived):
                 try:
@@ -368,7 +370,7 @@ class Link:
             elif isinstance(event, PingAcknowledged):
                 self._on_ping_acknowledged(event.uid)
             elif isinstance(event, HandshakeCompleted):
-                shaken = True
+                handshake_done = True
                 engine = event.engine
                 self.engine = self._sending.engine = self._packet_size.engine = engine
                 self._peer = engine.peer_id
@@ -378,32 +380,34 @@ class Link:
             elif isinstance(event, StreamReset):
                 self.close(CloseCode.PROTOCOL_ERROR, "a lane was reset", now)
         if engine.ended and self.state not in (LinkState.CLOSING, LinkState.CLOSED):
-            # The reason is known now; the event comes when the closing period is over.
+            # The reason is already known, but the event only follows the closing period.
             if engine.close_event is not None:
                 self._note_close(engine.close_event)
             self._become_closing(now)
         if self.state in (LinkState.UP, LinkState.DRAINING):
             self._take_fresh(events, now)
-        # A peer that breaks a rule right after its hello is not greeted any more.
-        greeted = self.hello is not None and not was_greeted and self.state is LinkState.GREETING
-        return events, greeted, shaken
+        # Ignore the Hello if a protocol violation right after it has closed the link.
+        hello_received = (
+            self.hello is not None and not had_hello and self.state is LinkState.GREETING
+        )
+        return events, hello_received, handshake_done
 
     def _take_fresh(self, events: list[Event], now: float) -> None:
-        """Note new acknowledgements. Other packets may be replayed, and prove no life."""
-        fresh = self.engine.fresh_at
-        self._heard_at = max(self._heard_at, fresh)
-        if self._proof_due is not None and fresh > self._proof_asked_at:
+        """Treat new ACKs as proof of liveness. Other packets could be replays."""
+        acked_at = self.engine.fresh_at
+        self._heard_at = max(self._heard_at, acked_at)
+        if self._proof_due is not None and acked_at > self._proof_asked_at:
             self._note_alive()
         if (
             self.state is LinkState.UP
-            and fresh > self._fresh_seen
+            and acked_at > self._fresh_seen
             and now - self._fresh_told_at >= FRESH_EVERY_S
         ):
-            self._fresh_seen, self._fresh_told_at = fresh, now
+            self._fresh_seen, self._fresh_told_at = acked_at, now
             events.append(Fresh(self, self.peer))
 
     def flush(self, now: float) -> None:
-        """Give queued frames to the engine, most urgent lane first, within credit."""
+        """Pass queued frames to the engine in priority order, as far as credit allows."""
         if self.state not in (LinkState.UP, LinkState.DRAINING, LinkState.GREETING):
             return
         sending = self._sending
@@ -437,7 +441,7 @@ class Link:
 
     @property
     def datagrams_waiting(self) -> bool:
-        """Whether the engine can take another datagram after the next transmit."""
+        """Whether a datagram is queued and the engine can accept it."""
         return (
             bool(self._datagrams)
             and self.state is LinkState.UP
@@ -445,35 +449,35 @@ class Link:
         )
 
     def writable(self) -> list[Event]:
-        """Return an event for each lane that had no room, and has room again."""
+        """Return a Writable event for each blocked lane that is writable again."""
         if not self._sending.is_starved:
             return []
         return [Writable(self, self.peer, lane) for lane in self._sending.writable()]
 
     @property
     def is_settled(self) -> bool:
-        """Whether sending has changed nothing that the endpoint must look at."""
+        """Whether the link is up and unblocked, so that sending cannot have produced events."""
         return self.state is LinkState.UP and not self.engine.ended and not self._sending.is_starved
 
-    # --- time -----------------------------------------------------------------------------------
+    # --- timers -----------------------------------------------------------------------------------
 
     def next_deadline(self) -> float:
-        """When `advance` has work."""
+        """Return the time at which `advance` must next be called."""
         deadline = self.engine.get_timer()
         due = min(self._deadline, self.judge_at)
         if deadline is not None:
             due = min(due, deadline)
         if self.state in (LinkState.UP, LinkState.DRAINING):
-            heard_at, settings = self._heard_at, self._settings
-            ping_at = max(heard_at + settings.ping_s, self._pinged_until)
-            due = min(due, ping_at, heard_at + settings.idle_s, self._packet_size.probe_at)
+            last_seen_at, settings = self._heard_at, self._settings
+            ping_at = max(last_seen_at + settings.ping_s, self._pinged_until)
+            due = min(due, ping_at, last_seen_at + settings.idle_s, self._packet_size.probe_at)
             due = min(due, self._expires_at)
         if self._proof_due is not None:
             due = min(due, self._proof_due)
         return due
 
     def advance(self, now: float) -> None:
-        """Do everything that is due."""
+        """Handle all timers that are due."""
         timer = self.engine.get_timer()
         if timer is not None and timer <= now:
             self.engine.handle_timer(now)
@@ -482,7 +486,7 @@ class Link:
             if late_s < STOOD_STILL_S:
                 self.failed_to_answer = not self.proved_alive
             else:
-                # This process stood still, and perhaps so did the peer's.
+                # This process stalled, and the peer may have too. Repeat the check.
                 self.ask_for_life(now)
         if self._deadline <= now:
             self._fire_deadline(now)
@@ -514,13 +518,13 @@ class Link:
                 self._become_closing(now)
 
     def _watch_expiry(self, now: float) -> None:
-        """Set the end of the link to the end of the certificate that expires first."""
+        """Schedule the link to close when the first of the two certificates expires."""
         theirs, ours = self.engine.peer_not_after, self.policy.credentials.leaf.not_valid_after_utc
         assert theirs is not None
         remaining = (min(theirs, ours) - self.policy.wall()).total_seconds()
         self._expires_at = now + max(0.0, remaining)
 
-    # --- what the peer sends --------------------------------------------------------------------
+    # --- incoming frames --------------------------------------------------------------------------
 
     def _on_stream(self, event: StreamDataReceived, events: list[Event]) -> None:
         if event.end_stream:
@@ -528,14 +532,14 @@ class Link:
         peer = self.peer
         for lane, message in self._receiving.read(event.stream_id, event.data):
             if lane is Lane.BULK:
-                # The sender waits for it with the next piece.
+                # The sender waits for this ACK before it sends the next piece.
                 self.engine.acknowledge_now()
             elif lane is Lane.CONTROL and self._on_control(message):
                 continue
             events.append(Received(self, peer, message))
 
     def _on_control(self, message: Message) -> bool:
-        """Take a frame that is meant for the link itself. True if the driver need not see it."""
+        """Handle a link-level frame. Return True if it should not be passed to the driver."""
         if isinstance(message, Hello):
             if self.hello is not None:
                 raise WireError("a second hello")
@@ -560,7 +564,7 @@ class Link:
         return False
 
     def _note_idle_frame(self) -> None:
-        """Bound the frames that say nothing, because the driver's quota does not see them."""
+        """Enforce a limit on redundant frames, which never reach the driver's quota."""
         self._idle_frames += 1
         if self._idle_frames > IDLE_FRAMES_MAX:
             raise WireError("frames that say nothing")
@@ -568,7 +572,7 @@ class Link:
     def _on_datagram(self, data: bytes, events: list[Event]) -> None:
         if self.hello is None or self.state not in (LinkState.UP, LinkState.DRAINING):
             return
-        # Newer minor versions may have types that this one does not know.
+        # Newer minor versions may send datagram types that this one does not know.
         with contextlib.suppress(WireError):
             message = wire.decode_datagram(data)
             if message is not None:
@@ -584,7 +588,7 @@ class Link:
         self.proved_alive = True
         self._proof_due = None
 
-    # --- the end --------------------------------------------------------------------------------
+    # --- closing ----------------------------------------------------------------------------------
 
     def _move(self, state: LinkState) -> None:
         assert state in _MOVES[self.state], (self.state, state)
@@ -597,21 +601,21 @@ class Link:
         self._deadline = now + self._settings.close_s
 
     def _note_close(self, event: ConnectionTerminated) -> None:
-        """Remember which end closed the link first, and why."""
+        """Record which side closed the link first, and why."""
         if self._close_noted:
             return
         self._close_noted = True
         code = event.error_code
-        ours = self.state is LinkState.CLOSING or self.engine.close_is_due
+        closed_locally = self.state is LinkState.CLOSING or self.engine.close_is_due
         if not self.close_code:
             self.close_code = code
             self.close_reason = self.close_reason or event.reason_phrase
-            self.closed_by_peer = not ours and self.engine.failure is None
-        if 0x100 <= code < 0x200 and not ours:
+            self.closed_by_peer = not closed_locally and self.engine.failure is None
+        if 0x100 <= code < 0x200 and not closed_locally:
             self.alert = code - 0x100
 
     def _finish_draining(self, now: float) -> None:
-        """Say goodbye when the peer has everything, and close when it has said so, too."""
+        """Send Goodbye once all data is acknowledged, and close after the peer's Goodbye."""
         if not self._sending.is_drained():
             return
         if not self._goodbye_sent:

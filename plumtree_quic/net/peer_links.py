@@ -1,7 +1,7 @@
-"""Pairs: which link to a peer is used when there are several.
+"""Duplicate link resolution: chooses the active link when a peer has several.
 
-Two nodes have several links with each other for a while when both dial at once, when a peer
-restarts, and when one link replaces another. Both ends must choose the same link.
+Two nodes briefly have several links after a simultaneous dial, after a restart, and while one link
+replaces another. Both sides must choose the same one.
 """
 
 from collections.abc import Callable
@@ -13,19 +13,19 @@ from plumtree_quic.net.interface import Counters, Event, LinkDown, LinkReplaced,
 from plumtree_quic.net.link import CloseCode, Link, LinkState
 
 PAIR_LINKS_MAX = 32
-"""Links with one peer beside the one in use. Links that replace another one do not count. A DNS
-name with many addresses can lead to one node, which then gets 16 dials at once.
+"""Limit on a peer's links in addition to the active one. Replacement links are exempt. A DNS name
+with many addresses can resolve to a single node, which then receives 16 dials at once.
 """
 
 
 @attrs.define
 class Pair:
-    """The links with one peer.
+    """The links to one peer.
 
     Attributes:
-        up: the link in use.
-        contenders: newer links that may take the place of `up`.
-        draining: links that were replaced and still deliver what they hold.
+        active: the link in use.
+        candidates: newer links that may replace `active`.
+        draining: replaced links that are still delivering their queued frames.
     """
 
     up: Link
@@ -33,24 +33,24 @@ class Pair:
     draining: list[Link] = attrs.field(factory=list)
 
     def links(self) -> list[Link]:
-        """All of them, the one in use first."""
+        """Return all the links, starting with the active one."""
         return [self.up, *self.contenders, *self.draining]
 
 
 @attrs.define(eq=False)
 class Pairs:
-    """Keeps one link in use for each peer.
+    """Maintains one active link per peer.
 
     Args:
-        me: this node's identity.
-        counters: takes replaced links, and links above `PAIR_LINKS_MAX`.
-        wants: whether this node wants a link with a peer.
-        tell: takes events for the driver.
-        touched: the links that have something to send.
-        note_up: is called with each link that comes into use, and the time.
+        me: this node's ID.
+        counters: counts replaced links and links over `PEER_LINKS_MAX`.
+        is_wanted: whether this node wants a link to a peer.
+        emit: receives events for the driver.
+        dirty: the endpoint's set of links with data to send.
+        on_link_up: called with each link that becomes active, and the current time.
 
     Attributes:
-        by_peer: the pair of each peer that has a link.
+        by_peer: the links of each connected peer.
     """
 
     _me: NodeId
@@ -62,67 +62,67 @@ class Pairs:
     by_peer: dict[NodeId, Pair] = attrs.field(factory=dict)
 
     def add(self, link: Link, now: float) -> None:
-        """Take a link whose peer has greeted, and choose between it and others of its pair.
+        """Add a newly established link, and resolve any conflict with the active one.
 
-        - A newer epoch wins at once, because the peer has restarted.
-        - A link that names another one in `replaces` replaces it.
-        - With equal epochs the older link is pinged first. If it does not answer within a second,
-          the newer one wins. If it answers, the dials have crossed, and `_rank` decides.
+        - A newer epoch wins immediately, because the peer has restarted.
+        - A link whose `replaces` names the active link replaces it.
+        - Otherwise the active link is pinged. If the liveness check times out, the new link wins.
+          If it succeeds, this was a simultaneous dial and `_rank` breaks the tie.
         """
-        pair = self.by_peer.get(link.peer)
-        if pair is None:
+        group = self.by_peer.get(link.peer)
+        if group is None:
             self._use_first(link, now)
             return
-        older, hello = pair.up, link.hello
+        older, hello = group.up, link.hello
         assert older.hello is not None
         assert hello is not None
         old_epoch, new_epoch = older.hello.record.epoch, hello.record.epoch
         replaces = link.replaces or hello.replaces
         if new_epoch > old_epoch:
-            for each in pair.links():
-                each.close(CloseCode.DUPLICATE_LINK, "peer restarted", now)
-                self._touched[each] = None
+            for stale in group.links():
+                stale.close(CloseCode.DUPLICATE_LINK, "peer restarted", now)
+                self._touched[stale] = None
             self._tell(
                 LinkDown(older, link.peer, CloseCode.DUPLICATE_LINK, "peer restarted", False)
             )
             self._use_first(link, now)
         elif new_epoch < old_epoch:
-            # Not closed at once: this node's hello is on its way. It shows the older process that a
-            # newer one has its name.
+            # Drain instead of closing, so that our Hello still arrives. It tells the old process
+            # that a newer one has taken over its node ID.
             link.drain(now)
             self._touched[link] = None
         elif replaces and replaces in (older.link_id, older.hello.link_id):
-            self._replace(pair, link, now)
-        elif len(pair.links()) > PAIR_LINKS_MAX:
-            # One identity must not use up the links that other peers need.
+            self._replace(group, link, now)
+        elif len(group.links()) > PAIR_LINKS_MAX:
+            # Keep one identity from exhausting the endpoint's link limit.
             self._counters.links_over_pair += 1
             link.close(CloseCode.OVERLOADED, "too many links", now)
         else:
-            pair.contenders.append(link)
+            group.contenders.append(link)
             older.ask_for_life(now)
             self._touched[older] = None
 
-    def choose(self, pair: Pair, now: float) -> None:
-        """Choose between the link in use and its contenders, once it has answered or failed to."""
-        if pair.up.state is not LinkState.UP or pair.up.failed_to_answer:
-            self._fail_over(pair, now)
+    def choose(self, group: Pair, now: float) -> None:
+        """Choose between the active link and its candidates once the liveness check has a result."""
+        if group.up.state is not LinkState.UP or group.up.failed_to_answer:
+            self._fail_over(group, now)
             return
-        if not pair.up.proved_alive:
+        if not group.up.proved_alive:
             return
-        contenders, pair.contenders = pair.contenders, []
-        for link in contenders:
+        candidates, group.contenders = group.contenders, []
+        for link in candidates:
             if link.state is not LinkState.UP:
                 continue
-            if self._rank(link) < self._rank(pair.up):
-                self._replace(pair, link, now)
+            if self._rank(link) < self._rank(group.up):
+                self._replace(group, link, now)
             else:
                 link.drain(now)
                 self._release_events(link)
-                pair.draining.append(link)
+                group.draining.append(link)
                 self._touched[link] = None
 
     def remove(self, link: Link, now: float) -> bool:
-        """Forget a link that has ended. Returns whether its peer has no link any more."""
+        """Remove a link that has ended. Return True if this disconnects the peer."""
         pair = self.by_peer.get(link.peer)
         if pair is None:
             return False
@@ -132,7 +132,7 @@ class Pairs:
                 return False
         if pair.up is not link:
             return False
-        if any(each.state is LinkState.UP for each in pair.contenders):
+        if any(candidate.state is LinkState.UP for candidate in pair.contenders):
             self._fail_over(pair, now)
             return False
         del self.by_peer[link.peer]
@@ -145,10 +145,10 @@ class Pairs:
         return True
 
     def _rank(self, link: Link) -> tuple[bool, bytes]:
-        """Of two links whose dials crossed, the one with the smaller rank stays.
+        """Return the tie-breaker for a simultaneous dial. The link with the lower rank wins.
 
-        That is the one that the smaller NodeId dialled. Of two that one node dialled, it is the one
-        with the smaller `link_id` of the dialler. Both ends compute the same.
+        The link dialed by the smaller NodeId ranks lower; if one node dialed both, the dialer's
+        `link_id` decides. Both sides compute the same rank.
         """
         assert link.hello is not None
         if link.dialled:
@@ -156,17 +156,17 @@ class Pairs:
         return (link.peer > self._me, link.hello.link_id)
 
     def _use_first(self, link: Link, now: float) -> None:
-        """Use `link` for a peer that has no other link."""
+        """Activate `link` for a peer that has no other link."""
         self.by_peer[link.peer] = Pair(link)
         self._tell_up(link, now)
 
-    def _replace(self, pair: Pair, link: Link, now: float) -> None:
-        """Use `link` from now on; the older link delivers what it holds."""
-        older, pair.up = pair.up, link
-        if link in pair.contenders:
-            pair.contenders.remove(link)
+    def _replace(self, group: Pair, link: Link, now: float) -> None:
+        """Activate `link` and drain the previous one."""
+        older, group.up = group.up, link
+        if link in group.contenders:
+            group.contenders.remove(link)
         older.drain(now)
-        pair.draining.append(older)
+        group.draining.append(older)
         link.inherit(older)
         self._counters.replaced += 1
         self._touched[older] = None
@@ -175,28 +175,30 @@ class Pairs:
         self._tell(LinkReplaced(link, link.peer, link.hello))
         self._release_events(link)
         self._note_up(link, now)
-        wants = self._wants(link.peer)
-        if wants != link.told_wanted:
-            # That changed after our hello, and the peer was told on the older link.
-            link.tell_wanted(wants)
-        if pair.contenders:
+        is_wanted = self._wants(link.peer)
+        if is_wanted != link.told_wanted:
+            # The value changed after our Hello, and the update went out on the old link.
+            link.tell_wanted(is_wanted)
+        if group.contenders:
             link.ask_for_life(now)
 
-    def _fail_over(self, pair: Pair, now: float) -> None:
-        """Use a contender because the link in use is gone or silent.
+    def _fail_over(self, group: Pair, now: float) -> None:
+        """Promote a candidate because the active link is closed or unresponsive.
 
-        What the older link held is lost, so the driver is told of a lost peer and a new one.
+        Data queued on the old link is lost, so the driver sees LinkDown followed by LinkUp.
         """
-        older = pair.up
-        link = next((each for each in pair.contenders if each.state is LinkState.UP), None)
+        older = group.up
+        link = next(
+            (candidate for candidate in group.contenders if candidate.state is LinkState.UP), None
+        )
         if link is None:
             return
-        pair.contenders.remove(link)
-        pair.up = link
+        group.contenders.remove(link)
+        group.up = link
         if older.state is LinkState.UP:
             older.close(CloseCode.DUPLICATE_LINK, "silent", now)
             self._touched[older] = None
-        # Whoever closed it: for the driver this node has chosen another link.
+        # Reported as a local close, whichever side closed it: this node chose another link.
         self._tell(LinkDown(older, link.peer, older.close_code, older.close_reason, False))
         self._tell_up(link, now)
 
@@ -207,7 +209,7 @@ class Pairs:
         self._note_up(link, now)
 
     def _release_events(self, link: Link) -> None:
-        """Tell what `link` brought before it was chosen; from now on its events pass at once."""
+        """Emit the events that `link` was holding, and stop holding new ones."""
         link.announced = True
         for event in link.take_undecided():
             self._tell(event)

@@ -1,28 +1,28 @@
-"""Packet size: finds the largest packet that a link's path carries, by probes (RFC 8899)."""
+"""Path MTU discovery by probing (DPLPMTUD, RFC 8899)."""
 
 from plumtree_quic.net.engine import HANDSHAKE_PACKET_BYTES, Engine
 
 PACKET_PROBES = 2
 LARGE_LOSSES_MAX = 3
-# Waits between attempts to raise the packet size. The last one repeats. After a fall-back only the
+# Delays between probe attempts; the last one repeats. After a fallback to the base size, only the
 # last two are used (RFC 8899, section 5.1.1, PMTU_RAISE_TIMER).
 PROBE_AGAIN_S = (1.0, 5.0, 30.0, 600.0)
-# Common paths that do not carry the largest packet: Ethernet, overlays in clouds (1,450 and 1,460),
-# tunnels (1,400 and 1,420). In bytes, with the headers of IP and UDP.
+# Common path MTUs, including IP and UDP headers: Ethernet, cloud overlay networks (1,450 and 1,460)
+# and tunnels (1,400 and 1,420).
 PATH_BYTES = (1_500, 1_450, 1_400)
 IPV4_HEADER_BYTES, IPV6_HEADER_BYTES, UDP_HEADER_BYTES = 20, 40, 8
-# A probe's PING id tells its size. Ids below this belong to the link.
+# A probe's PING ID encodes its size. Lower IDs are reserved for the link.
 _FIRST_UID = 1_000
 
 
 class PacketSize:
-    """Raises the packet size of one connection, and lowers it when large packets get lost.
+    """Raises the packet size of one connection, and lowers it when large packets are lost.
 
-    `now` is monotonic seconds.
+    `now` is monotonic time in seconds.
 
     Attributes:
-        engine: sends the packets; another one takes over when the handshake is complete.
-        in_use: bytes of the largest packet that the engine sends now.
+        engine: the packet engine; replaced when the handshake completes.
+        current_size: the current maximum packet size (PLPMTU), in bytes.
         probe_at: when to call `probe` next.
     """
 
@@ -32,26 +32,26 @@ class PacketSize:
         self.probe_at = float("inf")
         self._largest = 0
         self._attempts = 0
-        # PING ids that the peer has not acknowledged.
+        # IDs of unacknowledged probes.
         self._waiting: set[int] = set()
         self._losses_before = 0
 
     def begin(self, largest: int, host: str, now: float) -> None:
-        """Look for packets of up to `largest` bytes, which both ends take."""
+        """Start the search. `largest` is the maximum packet size that both sides accept."""
         self._largest = largest
         if largest > HANDSHAKE_PACKET_BYTES:
             self.probe(host, now)
 
     def probe(self, host: str, now: float) -> None:
-        """Ask whether the largest packet arrives at `host`.
+        """Probe the path to `host` with the maximum packet size.
 
-        Later attempts also ask for the sizes that common paths carry, above the one in use.
+        Later attempts also probe the common MTUs above the current size.
         """
         sizes = [self._largest]
         if self._attempts:
             ip_bytes = IPV6_HEADER_BYTES if ":" in host else IPV4_HEADER_BYTES
             headers = UDP_HEADER_BYTES + ip_bytes
-            sizes += [each - headers for each in PATH_BYTES if each - headers < self._largest]
+            sizes += [mtu - headers for mtu in PATH_BYTES if mtu - headers < self._largest]
         self.probe_at = now + PROBE_AGAIN_S[min(self._attempts, len(PROBE_AGAIN_S) - 1)]
         self._attempts += 1
         self._waiting.clear()
@@ -62,7 +62,7 @@ class PacketSize:
                     self.engine.probe_packet_size(size, uid)
 
     def on_acknowledged(self, uid: int) -> None:
-        """The peer has acknowledged the PING `uid`. A size is used once all its probes arrived."""
+        """Handle the ACK of PING `uid`. A size is confirmed once all its probes are acknowledged."""
         if uid not in self._waiting:
             return
         self._waiting.discard(uid)
@@ -76,7 +76,7 @@ class PacketSize:
                 self._attempts = 0
 
     def watch_losses(self, now: float) -> None:
-        """Go back to small packets after several large ones in a row were lost."""
+        """Fall back to the base packet size after several consecutive losses of large packets."""
         losses = self.engine.large_losses
         self._losses_before = min(self._losses_before, losses)
         if losses - self._losses_before >= LARGE_LOSSES_MAX:
@@ -87,6 +87,6 @@ class PacketSize:
 
 
 def _uids_of(size: int) -> range:
-    """The PING ids of the probes of one size."""
+    """Return the PING IDs of the probes for `size`."""
     first = _FIRST_UID + size * PACKET_PROBES
     return range(first, first + PACKET_PROBES)

@@ -1,4 +1,4 @@
-"""Wishes: the peers with which this node wants links, and when to dial each of them again."""
+"""Reconnects to the peers that this node wants links to, with exponential backoff and jitter."""
 
 from collections.abc import Callable, Container, Sequence
 from random import Random
@@ -12,20 +12,20 @@ from plumtree_quic.net.rejections import is_refusal, rejects_us
 from plumtree_quic.net.settings import NetSettings
 
 FIRST_REDIAL_S = (0.05, 0.5)
-# Both ends of a lost link want it back. The larger NodeId waits longer, so that dials rarely cross.
+# Both sides redial a lost link. The larger NodeId waits longer, to avoid simultaneous dials.
 LARGER_WAITS_S = (0.5, 1.0)
 LARGER_WAITS_AT_FIRST_S = (0.05, 0.15)
 
 
 @attrs.define
 class Wish:
-    """A peer with which this node wants a link.
+    """A peer to stay connected to.
 
     Attributes:
-        addresses: where the peer can be reached; dials try them in turn.
-        failures: dials that failed since the last link.
+        addresses: the peer's addresses, tried round-robin.
+        failures: failed dials since the last working link.
         dial_at: when to dial next.
-        dialling: the link that is being dialled.
+        pending_dial: the link being dialed, if any.
     """
 
     addresses: tuple[Address, ...]
@@ -36,16 +36,16 @@ class Wish:
 
 @attrs.define(eq=False)
 class Wishes:
-    """Knows the wanted peers and their next dials. `now` is monotonic seconds.
+    """Tracks the desired links and schedules their dials. `now` is monotonic time in seconds.
 
     Args:
-        me: this node's identity.
-        settings: limits and timers.
-        rng: for back-off and jitter.
-        wanted: whether this node wants a link with a peer for which it has no wish.
+        me: this node's ID.
+        settings: transport limits and timeouts.
+        rng: source of randomness for backoff and jitter.
+        is_wanted: whether this node wants a link to a peer that was not passed to `add`.
 
     Attributes:
-        next_dial_at: no wanted peer must be dialled before; None when no dial is planned.
+        next_dial_at: no dial is due before this time; None if none is scheduled.
     """
 
     _me: NodeId
@@ -59,99 +59,99 @@ class Wishes:
         return peer in self._wishes
 
     def wants(self, peer: NodeId) -> bool:
-        """Whether this node wants a link with `peer`."""
+        """Whether this node wants a link to `peer`."""
         return peer in self._wishes or self._wanted(peer)
 
     def add(
         self, peer: NodeId, addresses: Sequence[Address], now: float, *, is_linked: bool
     ) -> bool:
-        """Want a link with `peer`, or note its new addresses. Returns whether the wish is new."""
-        wish = self._wishes.get(peer)
-        if wish is not None:
-            wish.addresses = tuple(addresses)
+        """Maintain a link to `peer`, or update its addresses. Return True if the peer is new."""
+        desired = self._wishes.get(peer)
+        if desired is not None:
+            desired.addresses = tuple(addresses)
             return False
-        wish = self._wishes[peer] = Wish(tuple(addresses))
+        desired = self._wishes[peer] = Wish(tuple(addresses))
         if not is_linked:
-            # Both ends learn of each other at the same time.
+            # Both sides usually discover each other at the same time.
             is_larger = self._me > peer
-            wait_s = self._rng.uniform(*LARGER_WAITS_AT_FIRST_S) if is_larger else 0.0
-            self._plan_dial(wish, now + wait_s)
+            delay_s = self._rng.uniform(*LARGER_WAITS_AT_FIRST_S) if is_larger else 0.0
+            self._plan_dial(desired, now + delay_s)
         return True
 
     def remove(self, peer: NodeId) -> Link | None:
-        """Want no link with `peer` any more. Returns the link that is being dialled, if any."""
-        wish = self._wishes.pop(peer, None)
-        return None if wish is None else wish.dialling
+        """Stop maintaining a link to `peer`. Return the dial in progress, if any."""
+        desired = self._wishes.pop(peer, None)
+        return None if desired is None else desired.dialling
 
     def clear(self) -> None:
-        """Want no links any more."""
+        """Stop maintaining all links."""
         self._wishes.clear()
         self.next_dial_at = None
 
     def dial_due(
         self,
         dial: Callable[[Address, NodeId, float], Link],
-        linked: Container[NodeId],
+        connected: Container[NodeId],
         now: float,
     ) -> None:
-        """Call `dial` for the wanted peers whose time has come and that are not in `linked`."""
-        following = None
-        for peer, wish in self._wishes.items():
-            if wish.dialling is not None or peer in linked:
-                # The next dial is planned when that dial or link ends.
+        """Call `dial` for each peer that is due and not in `connected`."""
+        earliest = None
+        for peer, desired in self._wishes.items():
+            if desired.dialling is not None or peer in connected:
+                # The next dial is scheduled when that dial or link ends.
                 continue
-            if wish.dial_at <= now:
-                address = wish.addresses[wish.failures % len(wish.addresses)]
-                wish.dialling = dial(address, peer, now)
-            elif following is None or wish.dial_at < following:
-                following = wish.dial_at
-        # Set last, so that a dial that raised is tried again.
-        self.next_dial_at = following
+            if desired.dial_at <= now:
+                address = desired.addresses[desired.failures % len(desired.addresses)]
+                desired.dialling = dial(address, peer, now)
+            elif earliest is None or desired.dial_at < earliest:
+                earliest = desired.dial_at
+        # Set last, so that a dial that raises is retried.
+        self.next_dial_at = earliest
 
     def note_up(self, link: Link) -> None:
-        """`link` is up; it may be the one that was dialled for a wish."""
-        wish = self._wishes.get(link.peer)
-        if wish is not None and wish.dialling is link:
-            wish.dialling = None
+        """Clear the peer's pending dial if it was `link`."""
+        desired = self._wishes.get(link.peer)
+        if desired is not None and desired.dialling is link:
+            desired.dialling = None
 
     def note_down(self, link: Link, now: float) -> None:
-        """The peer of `link` has no link any more: plan a dial if it is wanted."""
-        wish = self._wishes.get(link.peer)
-        if wish is None:
+        """Schedule a redial if the peer that disconnected is still wanted."""
+        desired = self._wishes.get(link.peer)
+        if desired is None:
             return
         if is_refusal(link.close_code):
-            # The dialler's end of a link is up before the other end has judged the greeting.
-            wait_s = self._back_off(wish)
+            # The dialer's side comes up before the acceptor has validated its Hello.
+            delay_s = self._back_off(desired)
         else:
-            wish.failures = 0
-            wait_s = self._rng.uniform(*FIRST_REDIAL_S)
-        self._plan_redial(link.peer, wish, wait_s, now)
+            desired.failures = 0
+            delay_s = self._rng.uniform(*FIRST_REDIAL_S)
+        self._plan_redial(link.peer, desired, delay_s, now)
 
     def note_failed_dial(self, link: Link, now: float) -> None:
-        """A dial failed: plan the next one if it was made for a wish."""
+        """Schedule the next attempt if `link` was a dial started by this class."""
         peer = link.policy.expected
-        wish = self._wishes.get(peer) if peer is not None else None
-        if peer is None or wish is None or wish.dialling is not link:
+        desired = self._wishes.get(peer) if peer is not None else None
+        if peer is None or desired is None or desired.dialling is not link:
             return
-        wish.dialling = None
-        wait_s = self._back_off(wish)
+        desired.dialling = None
+        delay_s = self._back_off(desired)
         if rejects_us(link):
-            wait_s = max(wait_s, self._settings.refused_floor_s)
-        self._plan_redial(peer, wish, wait_s, now)
+            delay_s = max(delay_s, self._settings.refused_floor_s)
+        self._plan_redial(peer, desired, delay_s, now)
 
-    def _back_off(self, wish: Wish) -> float:
-        """Return the wait after a failure: exponential, with full jitter and a lower bound."""
-        first, largest = self._settings.redial_s
-        wait_s = self._rng.uniform(0.0, min(largest, first * 2 ** min(wish.failures, 16)))
-        wish.failures += 1
-        return max(wait_s, FIRST_REDIAL_S[0])
+    def _back_off(self, desired: Wish) -> float:
+        """Return the delay after a failure: exponential, with full jitter and a lower bound."""
+        initial_s, max_s = self._settings.redial_s
+        delay_s = self._rng.uniform(0.0, min(max_s, initial_s * 2 ** min(desired.failures, 16)))
+        desired.failures += 1
+        return max(delay_s, FIRST_REDIAL_S[0])
 
-    def _plan_redial(self, peer: NodeId, wish: Wish, wait_s: float, now: float) -> None:
+    def _plan_redial(self, peer: NodeId, desired: Wish, delay_s: float, now: float) -> None:
         if self._me > peer:
-            wait_s += self._rng.uniform(*LARGER_WAITS_S)
-        self._plan_dial(wish, now + wait_s)
+            delay_s += self._rng.uniform(*LARGER_WAITS_S)
+        self._plan_dial(desired, now + delay_s)
 
-    def _plan_dial(self, wish: Wish, at: float) -> None:
-        wish.dial_at = at
-        if self.next_dial_at is None or at < self.next_dial_at:
-            self.next_dial_at = at
+    def _plan_dial(self, desired: Wish, dial_at: float) -> None:
+        desired.dial_at = dial_at
+        if self.next_dial_at is None or dial_at < self.next_dial_at:
+            self.next_dial_at = dial_at

@@ -1,7 +1,7 @@
-"""Refusals: counts failed handshakes by reason, and tells the log and the application why.
+"""Counts failed handshakes by reason and explains them to the log and the application.
 
-Strangers can cause refusals at will. So the security log gets at most ten lines a minute of each
-kind, and the counters have the rest.
+Unauthenticated peers can trigger rejections at will, so the security log is limited to ten lines
+per minute for each kind of event. The counters are not limited.
 """
 
 from collections.abc import Callable
@@ -20,13 +20,13 @@ from plumtree_quic.security.identity import CHECKS, OWN_IDENTITY, UNREADABLE_KEY
 
 LINES_PER_MINUTE = 10
 SIGN_DIFFERS = "one side signs, the other not"
-"""The close reason when one node signs its messages and the other does not."""
+"""The close reason when only one of two nodes signs its messages."""
 TOO_MANY_INSTANCES = "too many instances"
-"""The close reason when the peer's identity has more instances than a node accepts."""
+"""The close reason when the peer's identity exceeds the instance limit."""
 
-# TLS alerts with which a peer rejects our certificate. Dialling again soon does not help.
+# TLS alerts that mean the peer rejected our certificate. Redialing soon will not help.
 _ALERTS_ABOUT_US = frozenset((*range(42, 50), 116))
-# Close codes of nodes that can never have a link with each other as they are configured.
+# Close codes that mean the two nodes cannot connect until their configuration changes.
 _MISFITS = frozenset(
     (
         CloseCode.CERT_EXPIRED,
@@ -36,13 +36,13 @@ _MISFITS = frozenset(
         CloseCode.VERSION,
     )
 )
-# Close codes after which a dial at once would end in the same way.
+# Close codes after which an immediate redial would fail in the same way.
 _REFUSALS = _MISFITS | {
     CloseCode.PROTOCOL_ERROR,
     CloseCode.LIMIT_EXCEEDED,
     CloseCode.OVERLOADED,
 }
-# The steps of the identity check.
+# The rejection reason for each step of the certificate check.
 _REFUSED_AT = {
     1: "malformed",
     2: "protocol",
@@ -65,26 +65,25 @@ _REFUSED_BY_HELLO = {
     CloseCode.OVERLOADED: "overloaded",
 }
 REFUSAL_REASONS = (*_REFUSED_AT.values(), *_REFUSED_BY_HELLO.values(), "by_peer")
-"""Why a handshake fails. "by_peer": the other end refused it; all others: this node did.
-`Endpoint.stats` counts each as refused_REASON.
+"""The reasons for a failed handshake. "by_peer" means that the peer rejected this node; all others
+are local rejections. `Endpoint.stats` reports each as refused_REASON.
 """
-# The names of alerts, by number.
 _ALERTS = {number: name.lower() for name, number in vars(Alert).items() if name.isupper()}
 
 
 @attrs.define(eq=False)
 class Refusals:
-    """Counts and explains handshakes that failed.
+    """Counts and explains failed handshakes.
 
     Args:
-        me: this node's name.
+        me: this node's ID.
         credentials: returns this node's credentials.
-        handshake_s: how long a dial waits for an answer.
-        counters: `rejected` counts the handshakes that this node's own check refused.
-        tell: takes events for the driver.
+        handshake_s: the handshake timeout.
+        counters: `rejected` counts the peers that failed our certificate check.
+        emit: receives events for the driver.
 
     Attributes:
-        counts: failed handshakes, by reason.
+        counts: failed handshakes by reason.
     """
 
     _me: NodeId
@@ -92,22 +91,22 @@ class Refusals:
     _handshake_s: float
     _counters: Counters
     _tell: Callable[[Event], None]
-    # When the log got its last lines, by kind.
+    # Times of recent log lines, by event kind.
     _told: dict[str, list[float]] = attrs.field(factory=dict)
     counts: dict[str, int] = attrs.field(factory=lambda: dict.fromkeys(REFUSAL_REASONS, 0))
 
     def note(self, link: Link, now: float) -> None:
-        """Count `link`, which ended before both sides had greeted, and tell the security log."""
+        """Count and log a link that ended before the Hello exchange completed."""
         failure = link.engine.failure
         if failure is not None:
             self._counters.rejected += 1
             self.counts[_REFUSED_AT[failure.step]] += 1
-            # Limited by itself, so that refusals of strangers never hide a copied key.
+            # Rate limited separately, so that other rejections cannot hide a copied key.
             if failure.reason == OWN_IDENTITY:
                 self._tell_conflict(link, now)
             if self._may_tell("handshake.rejected", now):
-                told = {"step": failure.step, "alert": failure.alert, "reason": failure.reason}
-                self._tell_rejection(link, told | {"detail": _escape(failure.detail)})
+                fields = {"step": failure.step, "alert": failure.alert, "reason": failure.reason}
+                self._tell_rejection(link, fields | {"detail": _escape(failure.detail)})
         elif link.close_code in _REFUSED_BY_HELLO and not link.closed_by_peer:
             self.counts[_REFUSED_BY_HELLO[link.close_code]] += 1
             if self._may_tell("handshake.rejected", now):
@@ -115,11 +114,11 @@ class Refusals:
         elif link.alert is not None or link.close_code in _REFUSED_BY_HELLO:
             self.counts["by_peer"] += 1
             if link.alert is not None and link.engine.peer_id == self._me:
-                # An older version, which accepts no link with its own identity.
+                # An older release, which rejects any peer with its own identity.
                 self._tell_conflict(link, now)
 
     def note_limit(self, address: Address, limit: str, now: float) -> None:
-        """Tell the security log that `address` gets no connection because of `limit`."""
+        """Log that a connection from `address` was refused because of `limit`."""
         if self._may_tell("limit.hit", now):
             self._tell(
                 SecurityEvent("limit.hit", {"address": join_address(*address), "what": limit})
@@ -130,9 +129,9 @@ class Refusals:
             address = join_address(*link.address)
             self._tell(SecurityEvent("identity.conflict", {"address": address}))
 
-    def _tell_rejection(self, link: Link, told: dict[str, object]) -> None:
+    def _tell_rejection(self, link: Link, details: dict[str, object]) -> None:
         fields = {
-            **told,
+            **details,
             "address": join_address(*link.address),
             "dialled": link.dialled,
             **_describe(link.engine.peer_certificates),
@@ -140,120 +139,125 @@ class Refusals:
         self._tell(SecurityEvent("handshake.rejected", fields))
 
     def _may_tell(self, kind: str, now: float) -> bool:
-        """Whether the log gets another line of this kind; counts it."""
-        told = self._told[kind] = [at for at in self._told.get(kind, ()) if at > now - 60.0]
-        if len(told) >= LINES_PER_MINUTE:
+        """Return whether the rate limit allows another line of this kind, and count it if so."""
+        recent = self._told[kind] = [
+            logged_at for logged_at in self._told.get(kind, ()) if logged_at > now - 60.0
+        ]
+        if len(recent) >= LINES_PER_MINUTE:
             return False
-        told.append(now)
+        recent.append(now)
         return True
 
     def dial_failed(self, link: Link) -> DialFailed:
-        """Return the event for a dial that failed."""
+        """Return the DialFailed event for `link`."""
         expected, error = link.policy.expected, self._explain(link)
         return DialFailed(link.address, expected, error, rejects_us(link), _never_fits(link))
 
     def _explain(self, link: Link) -> PlumtreeError:
-        """Say why a dial failed, and what to do about it."""
-        where = join_address(*link.address)
+        """Return an error that says why a dial failed and how to fix it."""
+        address = join_address(*link.address)
         failure = link.engine.failure
         if failure is not None:
-            fix = next((each.fix for each in CHECKS if each.step == failure.step), "")
+            hint = next((check.fix for check in CHECKS if check.step == failure.step), "")
             if failure.reason == OWN_IDENTITY:
-                fix = "give every node a certificate of its own"
+                hint = "give every node its own certificate"
             elif failure.reason == UNREADABLE_KEY:
-                fix = "upgrade it, or use a P-256 key"
+                hint = "upgrade the peer, or use a P-256 key"
             return IdentityError(
-                f"we refused {where} at step {failure.step} of the check: {failure.reason} ({fix})"
+                f"rejected {address} at step {failure.step} of the certificate check: "
+                f"{failure.reason} ({hint})"
             )
         if link.alert is not None and link.engine.peer_id == self._me:
             return IdentityError(
-                f"{where} runs under our own identity, and refused us: give every node a "
-                "certificate of its own"
+                f"{address} rejected this node because both use the same identity; give every "
+                "node its own certificate"
             )
         if link.alert is not None and self._me.instance and not link.engine.reads_names:
             return IdentityError(
-                f"{where} refused us with TLS alert {link.alert}: it cannot read the names of "
-                "instances; upgrade the older node"
+                f"{address} rejected this node with TLS alert {link.alert}: it does not support "
+                "instance names; upgrade the older node"
             )
         if link.alert is not None:
             return IdentityError(
-                f"{where} refused us with TLS alert {link.alert} "
+                f"{address} rejected this node with TLS alert {link.alert} "
                 f"({_ALERTS.get(link.alert, 'unknown')}); "
                 "compare the two certificates with `plumtree-quic certs inspect`"
             )
         match link.close_code:
             case CloseCode.WRONG_CLUSTER:
                 return IdentityError(
-                    f"{where} belongs to another cluster than {self._credentials().cluster!r}; "
-                    "give both the same cluster name"
+                    f"{address} is not in cluster {self._credentials().cluster!r}; "
+                    "give both nodes the same cluster name"
                 )
             case CloseCode.VERSION:
                 if link.close_reason == SIGN_DIFFERS:
-                    return LinkError(f"{where}: {SIGN_DIFFERS}; give all nodes the same `sign`")
-                return LinkError(f"{where}: {link.close_reason}; upgrade the older node")
+                    return LinkError(f"{address}: {SIGN_DIFFERS}; give all nodes the same `sign`")
+                return LinkError(f"{address}: {link.close_reason}; upgrade the older node")
             case CloseCode.OVERLOADED if link.close_reason == TOO_MANY_INSTANCES:
                 return LinkError(
-                    f"{where} accepts no more instances of our identity; raise max_instances on "
-                    "all nodes, or start fewer"
+                    f"{address} has reached its instance limit for this node's identity; raise "
+                    "max_instances on all nodes, or run fewer instances"
                 )
             case CloseCode.IDENTITY_MISMATCH if link.closed_by_peer:
-                # Only the beginning of a long reason arrives.
+                # Close reasons are truncated on the wire.
                 return IdentityError(
-                    f"{where} refused us ({link.close_reason}...); look at its policy, its "
-                    "revocation lists and its clock"
+                    f"{address} rejected this node ({link.close_reason}...); check its policy, "
+                    "revocation lists and clock"
                 )
             case CloseCode.IDENTITY_MISMATCH:
                 return IdentityError(
-                    f"we refused the greeting of {where}: {link.close_reason}; look at our policy "
-                    "and revocation lists, and at the clocks of both machines"
+                    f"rejected the Hello from {address}: {link.close_reason}; check this node's "
+                    "policy and revocation lists, and the clocks of both machines"
                 )
             case 0:
                 return LinkError(
-                    f"no answer from {where} within {self._handshake_s:g} s: nothing "
-                    "listens there, or UDP does not pass"
+                    f"no answer from {address} within {self._handshake_s:g} s: nothing is "
+                    "listening there, or UDP is blocked"
                 )
-        return LinkError(f"{where} closed the link: code {link.close_code:#x} {link.close_reason}")
+        return LinkError(
+            f"{address} closed the link: code {link.close_code:#x} {link.close_reason}"
+        )
 
 
 def rejects_us(link: Link) -> bool:
-    """Whether the peer's alert rejected our certificate."""
+    """Whether the peer rejected our certificate with a TLS alert."""
     return link.alert in _ALERTS_ABOUT_US
 
 
 def is_refusal(code: int) -> bool:
-    """Whether a link that ended with this close code would end so again if dialled at once."""
+    """Whether an immediate redial would fail with the same close code."""
     return code in _REFUSALS
 
 
 def _never_fits(link: Link) -> bool:
-    """Whether a node answered, and one end rejects the other until an operator acts."""
+    """Whether a node responded, but the two cannot connect until an operator intervenes."""
     failure = link.engine.failure
     if failure is not None:
-        # A node that dialled its own address has met nobody.
+        # A node that dialed its own address has not reached a peer.
         return failure.reason != OWN_IDENTITY
-    is_surplus = link.close_reason == TOO_MANY_INSTANCES
-    return link.alert is not None or link.close_code in _MISFITS or is_surplus
+    too_many_instances = link.close_reason == TOO_MANY_INSTANCES
+    return link.alert is not None or link.close_code in _MISFITS or too_many_instances
 
 
 def _describe(certificates: tuple[x509.Certificate, ...]) -> dict[str, object]:
-    """What a certificate that nobody has verified says of its holder, for the log."""
+    """Return log fields that describe the subject of an unverified certificate."""
     if not certificates:
         return {}
     leaf = certificates[0]
-    described: dict[str, object] = {
+    fields: dict[str, object] = {
         "leaf_sha256": leaf.fingerprint(hashes.SHA256()).hex(),
         "not_after": leaf.not_valid_after_utc.isoformat(),
     }
     try:
-        described["subject"] = _escape(leaf.subject.rfc4514_string())
-        described["issuer"] = _escape(leaf.issuer.rfc4514_string())
+        fields["subject"] = _escape(leaf.subject.rfc4514_string())
+        fields["issuer"] = _escape(leaf.issuer.rfc4514_string())
         names = leaf.extensions.get_extension_for_class(x509.SubjectAlternativeName).value
         uris = names.get_values_for_type(x509.UniformResourceIdentifier)
-        described["identities"] = _escape(" ".join(uris))
+        fields["identities"] = _escape(" ".join(uris))
     except (ValueError, x509.ExtensionNotFound, x509.DuplicateExtension):
-        # Fields that do not parse are left out; the fingerprint identifies the certificate.
+        # Omit fields that cannot be parsed; the fingerprint still identifies the certificate.
         pass
-    return described
+    return fields
 
 
 def _escape(text: str) -> str:

@@ -1,8 +1,8 @@
-"""Trust: judges links again when credentials, policies or the wall clock change.
+"""Revalidates established links when credentials, policies or the wall clock change.
 
-A link lasts for weeks. Meanwhile certificates are renewed, revoked or replaced by those of another
-CA, and a machine's clock is corrected. A link that was made under older credentials is replaced by
-a new one while it goes on carrying frames, a few links at a time.
+A link can last for weeks, during which certificates are renewed, revoked or moved to another CA,
+and clocks are corrected. Links established with older credentials are replaced a few at a time, and
+keep carrying traffic until then.
 """
 
 import datetime
@@ -20,26 +20,26 @@ from plumtree_quic.security.credentials import Credentials
 from plumtree_quic.security.identity import CheckFailed, check_chain
 
 CUT_AFTER_S = 10.0
-"""A link whose peer's certificate no longer leads to our anchors is cut after this long, unless it
-was replaced. A guess.
+"""Grace period for replacing a link whose peer certificate no longer chains to a trust anchor.
+After that the link is closed. The value is an estimate.
 """
-# The share of all links that may be replaced at one time; one link always may.
+# The fraction of links that may be replaced concurrently (at least one).
 AT_A_TIME = 0.05
-# When both ends renew their certificates together, the larger NodeId waits for the smaller one.
+# If both sides renew their certificates at once, the larger NodeId lets the smaller dial first.
 LARGER_WAITS_S = (0.5, 1.0)
 LOOK_AGAIN_S = 0.05
 RETRY_S = (1.0, 30.0)
 
 JUMP_S = 60.0
-"""A clock that moves by up to this much was corrected by a time service. Certificates are judged to
-the minute anyway.
+"""Smaller clock steps are treated as routine time synchronization. Certificate validity is only
+enforced to the minute anyway.
 """
 LOOK_AT_CLOCK_EVERY_S = 1.0
 
 
 @attrs.define
 class _Replacement:
-    """When to dial the link that replaces an outdated one, and when to cut the outdated one."""
+    """When to dial the replacement for an outdated link, and when to give up and close it."""
 
     dial_at: float
     cut_at: float | None
@@ -48,17 +48,17 @@ class _Replacement:
 
 @attrs.define(eq=False)
 class Trust:
-    """Says which links would not be made now, and which have to be replaced.
+    """Decides which established links must be closed or replaced.
 
-    `now` is monotonic seconds.
+    `now` is monotonic time in seconds.
 
     Args:
-        credentials: returns this node's credentials of now.
-        rng: for waits.
-        wall: the wall clock.
+        credentials: returns this node's current credentials.
+        rng: source of randomness for jitter.
+        wall_clock: returns the current time.
         admit: the admission policy.
-        is_revoked: whether a path of certificates or an identity is revoked.
-        meets_self: whether a peer with this node's own identity is accepted.
+        is_revoked: whether a certificate path or an identity is revoked.
+        allow_own_identity: whether to accept a peer with this node's own identity.
     """
 
     _me: NodeId
@@ -69,14 +69,11 @@ class Trust:
     _is_revoked: IsRevoked | None
     _meets_self: bool
     _outdated: dict[NodeId, _Replacement] = attrs.field(factory=dict)
-    # What the two clocks said at the last look.
+    # The monotonic and wall clock readings at the last check.
     _clocks: tuple[float, datetime.datetime] | None = None
 
     def policy(self, expected: NodeId | None) -> HandshakePolicy:
-        """Return what a handshake that begins now demands of the peer.
-
-        expected: the only identity to accept; None accepts any.
-        """
+        """Return the policy for a new handshake with `expected`, or with any peer if None."""
         return HandshakePolicy(
             self._credentials(),
             expected,
@@ -89,18 +86,18 @@ class Trust:
     # --- the wall clock -------------------------------------------------------------------------
 
     def look_at_clock(self, now: float) -> SecurityEvent | None:
-        """Return an event if the wall clock jumped since the last look, which it tells once.
+        """Return an event if the wall clock has jumped since the last check.
 
-        Looks at the clock once a second at most.
+        The clock is read at most once per second.
         """
-        before = self._clocks
-        if before is not None and now < before[0] + LOOK_AT_CLOCK_EVERY_S:
+        previous = self._clocks
+        if previous is not None and now < previous[0] + LOOK_AT_CLOCK_EVERY_S:
             return None
         wall = self._wall()
         self._clocks = now, wall
-        if before is None:
+        if previous is None:
             return None
-        jumped_s = (wall - before[1]).total_seconds() - (now - before[0])
+        jumped_s = (wall - previous[1]).total_seconds() - (now - previous[0])
         if abs(jumped_s) <= JUMP_S:
             return None
         return SecurityEvent("clock.jump", {"by_s": round(jumped_s), "now": wall.isoformat()})
@@ -108,7 +105,7 @@ class Trust:
     # --- certificates and policies --------------------------------------------------------------
 
     def judge(self, link: Link) -> tuple[str, int, str] | None:
-        """Return why `link` must be cut, or None: an event's kind, a close code and its reason."""
+        """Return (event kind, close code, reason) if `link` must be closed, otherwise None."""
         peer = link.proved
         assert peer is not None
         if self._is_revoked is not None and self._is_revoked(self._path_of(link), peer):
@@ -118,15 +115,14 @@ class Trust:
         return None
 
     def is_outdated(self, link: Link) -> bool:
-        """Whether a link made now would have other credentials, or would not be trusted."""
+        """Whether our credentials have changed or the peer's certificate is no longer trusted."""
         return self._is_older(link) or self._find_path(link) is None
 
     def _is_older(self, link: Link) -> bool:
-        """Whether our credentials have changed since `link` began."""
         return link.policy.credentials.link_generation != self._credentials().link_generation
 
     def _path_of(self, link: Link) -> Sequence[x509.Certificate]:
-        """The peer's certificates, with our anchor when they lead to one."""
+        """Return the peer's certificates, including our trust anchor if they chain to one."""
         return self._find_path(link) or link.engine.peer_certificates
 
     def _find_path(self, link: Link) -> Sequence[x509.Certificate] | None:
@@ -141,64 +137,66 @@ class Trust:
     # --- replacing outdated links ---------------------------------------------------------------
 
     def use_credentials(self, links: Iterable[Link], now: float) -> None:
-        """Plan to replace those of `links` that are outdated, since our credentials changed."""
+        """Schedule replacements for the outdated links among `links`."""
         for link in links:
             if self.is_outdated(link):
                 self._plan(link, now)
 
     def note_up(self, link: Link, now: float) -> None:
-        """Plan to replace `link` if our credentials changed while it was being made."""
+        """Schedule a replacement if our credentials changed while `link` was being established."""
         if self._is_older(link):
             self._plan(link, now)
 
     def _plan(self, link: Link, now: float) -> None:
         peer = link.peer
-        wait_s = self._rng.uniform(*LARGER_WAITS_S) if self._me > peer else 0.0
-        cut_at = now + CUT_AFTER_S if self._find_path(link) is None else None
-        before = self._outdated.get(peer)
-        if cut_at is not None and before is not None and before.cut_at is not None:
-            # Another change of credentials does not give the link more time.
-            cut_at = before.cut_at
-        self._outdated[peer] = _Replacement(now + wait_s, cut_at)
+        delay_s = self._rng.uniform(*LARGER_WAITS_S) if self._me > peer else 0.0
+        close_at = now + CUT_AFTER_S if self._find_path(link) is None else None
+        previous = self._outdated.get(peer)
+        if close_at is not None and previous is not None and previous.cut_at is not None:
+            # Another change of credentials does not extend the grace period.
+            close_at = previous.cut_at
+        self._outdated[peer] = _Replacement(now + delay_s, close_at)
 
     def next_deadline(self) -> float | None:
-        """When `due` has something to return, or None."""
+        """Return the time at which `due` must next be called, or None."""
         if not self._outdated:
-            # The endpoint asks in each turn of the loop, and credentials change once in weeks.
+            # Fast path: this runs on every loop iteration, and credentials rarely change.
             return None
         return min(
-            each.dial_at if each.cut_at is None else min(each.dial_at, each.cut_at)
-            for each in self._outdated.values()
+            plan.dial_at if plan.cut_at is None else min(plan.dial_at, plan.cut_at)
+            for plan in self._outdated.values()
         )
 
-    def due(self, links: Sequence[Link], running: int, now: float) -> tuple[list[Link], list[Link]]:
-        """Return the links to replace now, and the links to cut now.
+    def due(
+        self, links: Sequence[Link], in_progress: int, now: float
+    ) -> tuple[list[Link], list[Link]]:
+        """Return the links to replace now and the links to close now.
 
         Args:
-            links: the link in use to each peer.
-            running: how many replacements are being dialled.
-            now: monotonic seconds.
+            links: the active link to each peer.
+            in_progress: the number of replacements being dialed.
+            now: monotonic time in seconds.
         """
         to_replace: list[Link] = []
-        to_cut: list[Link] = []
-        at_most = max(1, int(len(links) * AT_A_TIME))
+        to_close: list[Link] = []
+        limit = max(1, int(len(links) * AT_A_TIME))
         by_peer = {link.peer: link for link in links}
         for peer, plan in tuple(self._outdated.items()):
-            is_over = plan.cut_at is not None and plan.cut_at <= now
-            if plan.dial_at > now and not is_over:
+            is_expired = plan.cut_at is not None and plan.cut_at <= now
+            if plan.dial_at > now and not is_expired:
                 continue
             link = by_peer.get(peer)
             if link is None or not self.is_outdated(link):
                 del self._outdated[peer]
-            elif is_over:
+            elif is_expired:
                 del self._outdated[peer]
-                to_cut.append(link)
-            elif running + len(to_replace) >= at_most:
+                to_close.append(link)
+            elif in_progress + len(to_replace) >= limit:
                 plan.dial_at = now + LOOK_AGAIN_S
             else:
                 to_replace.append(link)
-                first, largest = RETRY_S
-                wait_s = min(largest, first * 2.0**plan.tries) * self._rng.uniform(1.0, 1.5)
-                plan.dial_at = now + wait_s
+                initial_s, max_s = RETRY_S
+                delay_s = min(max_s, initial_s * 2.0**plan.tries) * self._rng.uniform(1.0, 1.5)
+                plan.dial_at = now + delay_s
                 plan.tries += 1
-        return to_replace, to_cut
+        return to_replace, to_close

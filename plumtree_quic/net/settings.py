@@ -1,42 +1,42 @@
-"""NetSettings: limits and timers of links."""
+"""Transport limits and timeouts."""
 
 import attrs
 
 from plumtree_quic import wire
 from plumtree_quic.messages import Versions
 
-# The largest UDP payload between nodes on loopback.
+# Maximum UDP payload between nodes on loopback.
 LOOPBACK_BYTES = 16_000
 
 
 @attrs.frozen(kw_only=True)
 class NetSettings:
-    """Limits of one endpoint. Times in seconds, sizes in bytes.
+    """Settings of one endpoint. Times are in seconds and sizes in bytes.
 
     Attributes:
-        lane_window: how many bytes may be sent and not consumed yet on the gossip, sync, direct and
-            bulk lane. At least 139,264 (two of the largest frames); above 2 MiB it counts as 2 MiB.
-            The ends of a link need not agree on it.
-        loopback: whether the socket is on a loopback address, where large packets pass.
-        handshake_s: a dial must have its handshake done by then.
-        welcome_s: the peer's hello must come this long after the handshake.
-        close_s: how long a link that closes still answers late packets.
-        idle_s: a link is down when nothing new came for this long.
-        ping_s: a link pings its peer when nothing new came for this long.
-        drain_s: how long a link that was replaced may take to deliver what it holds.
-        half_open_max: connections of strangers that have not greeted. One address may hold half of
-            them, but on loopback all, because all nodes share one address there.
-        links_per_address_max: connections that one address may open. Unlimited on loopback.
-        links_max: connections above which no stranger gets one.
-        datagram_bytes_max: the largest UDP payload to send and take. None takes the default: 1,452
-            (an Ethernet frame with IPv6 headers), and 16,000 on loopback.
-        engine: which engine carries packets after a handshake: "aioquic", "qh3" (its core in Rust),
-            or "auto" (that core on short paths within a zone).
-        redial_s: the first and the largest wait between dials of a wanted peer.
-        refused_floor_s: wait at least this long after a peer rejected this node's certificate.
-        versions: the wire versions that this node speaks.
-        only_looks: dial peers to see their hello, and say none.
-        rate_limits: whether strangers get a limited number of handshakes a second.
+        lane_window: flow control window of the gossip, sync, direct and bulk lanes. At least
+            139,264 (two maximum-size frames) and capped at 2 MiB. The two sides of a link may use
+            different values.
+        loopback: whether the socket is bound to a loopback address, which allows large packets.
+        handshake_s: timeout for the QUIC handshake.
+        hello_timeout_s: timeout for the peer's Hello, measured from the end of the handshake.
+        close_s: how long a closing link still responds to late packets.
+        idle_s: a link is closed after this long without a new acknowledgment.
+        ping_s: a keepalive PING is sent after this long without a new acknowledgment.
+        drain_s: how long a replaced link may take to deliver its queued frames.
+        half_open_max: limit on incoming connections that have not completed the Hello exchange. One
+            address may use half of them, or all of them on loopback, where nodes share an address.
+        links_per_address_max: limit on incoming connections per address, except on loopback.
+        links_max: incoming connections are refused once the endpoint has this many.
+        datagram_bytes_max: the largest UDP payload to send or accept. With None, the endpoint sends
+            up to 1,452 (an Ethernet frame minus IPv6 and UDP headers), or 16,000 on loopback.
+        engine: the packet engine used after the handshake: "aioquic", "qh3" (its Rust core), or
+            "auto" (qh3 on low-latency paths within a zone).
+        redial_s: the initial and maximum reconnect backoff.
+        rejected_backoff_s: the minimum backoff after a peer rejected this node's certificate.
+        versions: the wire versions this node supports.
+        inspect_only: dial peers only to read their Hello, without sending one.
+        rate_limits: whether incoming handshakes are rate limited.
     """
 
     lane_window: int = 262_144
@@ -67,7 +67,9 @@ class NetSettings:
 
     @property
     def taken_bytes(self) -> int:
-        """The largest UDP payload to take. A node on loopback sends large ones at once, also to one
-        that listens on all addresses.
+        """The largest UDP payload to accept.
+
+        The default is the loopback size, because a node on loopback sends large packets without
+        probing, even to a node that listens on all addresses.
         """
         return self.datagram_bytes_max or LOOPBACK_BYTES

@@ -1,4 +1,4 @@
-"""Timers: when the links of an endpoint next have something to do."""
+"""A timer heap for the links of an endpoint."""
 
 import heapq
 
@@ -6,19 +6,19 @@ from plumtree_quic.net.link import Link
 
 
 class Timers:
-    """One timer for each link. It never fires late, and may fire early.
+    """One timer per link. A timer may fire early, but never late.
 
-    The deadline of a link moves on with each packet. Moving its timer as often would cost more than
-    `settle`, which moves a timer only when it is the next to fire.
+    Every packet pushes a link's deadline back. Updating the heap that often would be expensive, so
+    `reschedule` updates a timer lazily, when it is the next to fire.
     """
 
     def __init__(self) -> None:
         self._heap: list[tuple[float, int, Link]] = []
-        # Keeps links with the same deadline in the order in which they were set.
+        # Tie-breaker: timers with equal deadlines fire in the order they were set.
         self._number = 0
 
     def arm(self, link: Link) -> None:
-        """Make sure that the timer of `link` fires at its deadline or before."""
+        """Ensure that the timer of `link` fires no later than its deadline."""
         due = link.next_deadline()
         if link.timer is not None and link.timer <= due:
             return
@@ -27,18 +27,18 @@ class Timers:
         heapq.heappush(self._heap, (due, self._number, link))
 
     def next_deadline(self) -> float | None:
-        """When the next timer fires, or None."""
+        """Return the time at which the next timer fires, or None."""
         heap = self._heap
         while heap:
             due, _, link = heap[0]
             if link.timer == due:
                 return due
-            # The link has ended, or has an earlier timer.
+            # Stale entry: the link has ended or has an earlier timer.
             heapq.heappop(heap)
         return None
 
     def settle(self) -> None:
-        """Move timers that would fire too early, until the next one is exact."""
+        """Postpone timers that would fire early, until the first one in the heap is exact."""
         heap = self._heap
         while heap:
             due, _, link = heap[0]
@@ -46,18 +46,18 @@ class Timers:
                 heapq.heappop(heap)
                 continue
             try:
-                later = link.next_deadline()
+                deadline = link.next_deadline()
             except Exception:
-                # The link fails again when its timer fires, and the endpoint drops it then.
+                # The link will raise again when its timer fires, and the endpoint will drop it.
                 return
-            if later <= due:
+            if deadline <= due:
                 return
-            link.timer = later
+            link.timer = deadline
             self._number += 1
-            heapq.heapreplace(heap, (later, self._number, link))
+            heapq.heapreplace(heap, (deadline, self._number, link))
 
     def pop(self, now: float) -> Link | None:
-        """Return a link whose timer has fired by `now`, or None. It has no timer after that."""
+        """Return a link whose timer is due at `now` and clear that timer, or return None."""
         heap = self._heap
         while heap and heap[0][0] <= now:
             due, _, link = heapq.heappop(heap)

@@ -1,7 +1,7 @@
-"""UdpSocket: reads and writes the datagrams of one address on the running event loop.
+"""A non-blocking UDP socket on the running event loop, with batched reads and GSO/GRO on Linux.
 
-It reads up to 64 datagrams at each wake-up and passes them on together. asyncio's own datagram
-protocol calls back for each packet, which costs three times as much CPU.
+It reads up to 64 datagrams per wakeup and delivers them together. asyncio's datagram protocol makes
+one callback per packet, which costs three times as much CPU.
 """
 
 import asyncio
@@ -37,81 +37,81 @@ _RETURN_ADDRESSES_CACHED = 1_024
 # Linux's limits for UDP_SEGMENT.
 SEGMENTS_MAX = 64
 SEGMENTED_BYTES_MAX = 65_000
-# Errors of a kernel that cannot cut a run for this path: the device makes no checksums, or the
-# path takes smaller packets.
+# Errors that mean GSO is unavailable on this path: the device has no checksum offload, or the
+# segments exceed the MTU.
 _NO_SEGMENTS = (errno.EINVAL, errno.EIO, errno.EMSGSIZE)
-# All but OSError are raised for texts that are no addresses.
+# The exceptions other than OSError are raised for malformed addresses.
 _UNSENDABLE = (OSError, ValueError, TypeError, OverflowError)
 
 
 @attrs.define
 class Run:
-    """Datagrams of one sender that the kernel has joined.
+    """Datagrams from one sender that the kernel has coalesced (GRO).
 
-    Each has `size` bytes, but the last one may be shorter.
+    Each is `segment_size` bytes long, except that the last may be shorter.
     """
 
     data: bytes
     size: int
 
     def cut(self) -> list[bytes]:
-        """Return the datagrams."""
+        """Return the individual datagrams."""
         data, size = self.data, self.size
-        return [data[at : at + size] for at in range(0, len(data), size)]
+        return [data[offset : offset + size] for offset in range(0, len(data), size)]
 
 
 class ReturnAddress(tuple[str, int]):
-    """A sender's address that also knows which of our addresses the sender used.
+    """A sender's address, together with the local address that it sent to.
 
-    Datagrams for it leave from that address, because a dialer drops replies from any other (RFC
-    9000, section 9). It equals the plain address, so links keep it and return it without knowing.
+    Replies must come from that local address, because a dialer drops packets from any other (RFC
+    9000, section 9). Instances compare equal to the plain tuple, so links need no special handling.
 
-    source: the control messages that set the source address.
+    Attributes:
+        source: the control messages that set the source address.
     """
 
     source: tuple[Ancillary, ...]
 
 
 class UdpSocket:
-    """A bound UDP socket of the running loop.
+    """A bound UDP socket, registered with the running event loop.
 
     Attributes:
-        joins: whether to pass on datagrams that came together as a `Run`.
-        dropped: datagrams that could not be sent.
+        delivers_batches: whether to deliver coalesced datagrams as one `DatagramBatch`.
+        dropped: the number of datagrams that could not be sent.
     """
 
-    def __init__(self, bound: socket.socket, on_datagrams: OnDatagrams) -> None:
-        self._socket = bound
+    def __init__(self, sock: socket.socket, on_datagrams: OnDatagrams) -> None:
+        self._socket = sock
         self._on_datagrams = on_datagrams
         self._loop = asyncio.get_running_loop()
         self._unsent: deque[tuple[bytes, Address, tuple[Ancillary, ...]]] = deque()
-        self._is_ipv6 = bound.family is socket.AF_INET6
-        # All datagrams are read into this buffer and copied out of it. A buffer for each, cut to
-        # its length, would leave holes in the heap: a tenth of what a full cache takes.
+        self._is_ipv6 = sock.family is socket.AF_INET6
+        # Every datagram is read into this buffer and then copied. Allocating and shrinking a buffer
+        # per datagram would fragment the heap, wasting a tenth of the size of a full cache.
         self._room = memoryview(bytearray(_DATAGRAM_BYTES))
         self.dropped = 0
         self.joins = False
-        # Linux sends and reads many datagrams with one system call (udp(7)). On other systems, and
-        # on paths that refuse it, each datagram needs its own.
-        self._segments = system.enable_segmentation(bound)
+        # With GSO and GRO, Linux transfers many datagrams per system call (udp(7)). Other systems,
+        # and paths without GSO support, need one call per datagram.
+        self._segments = system.enable_segmentation(sock)
         self._is_wildcard = ipaddress.ip_address(self.address[0]).is_unspecified
         if self._is_wildcard:
-            system.report_destinations(bound)
-        self._loop.add_reader(bound.fileno(), self._on_readable)
+            system.report_destinations(sock)
+        self._loop.add_reader(sock.fileno(), self._on_readable)
 
     @classmethod
     def bind(cls, host: str, port: int, on_datagrams: OnDatagrams) -> "UdpSocket":
         """Bind a socket.
 
         Args:
-            host: an IP address; empty for all interfaces, IPv4 and IPv6.
-            port: 0 for a free one.
-            on_datagrams: gets what the socket reads: each datagram as bytes, or several as a `Run`
-                if the socket `joins`.
+            host: an IP address, or empty for all IPv4 and IPv6 interfaces.
+            port: the port, or 0 for an ephemeral one.
+            on_datagrams: receives the incoming datagrams, each as bytes, or several as a
+                `DatagramBatch` if `delivers_batches` is set.
 
         Raises:
-            LinkError: the address is taken, of another machine, or not allowed. The message says
-                what to do.
+            LinkError: the address is in use, is not local, or requires privileges.
         """
         return cls(open_socket(host, port), on_datagrams)
 
@@ -126,12 +126,14 @@ class UdpSocket:
         return ipaddress.ip_address(self.address[0]).is_loopback
 
     def send(self, datagrams: list[tuple[bytes, Address]]) -> None:
-        """Send `datagrams`. Up to 1,024 wait while the kernel is busy; more are dropped."""
+        """Send `datagrams`. If the socket would block, up to 1,024 are queued and the rest dropped."""
         if not self._is_wildcard:
             self._send(datagrams, ())
             return
-        for source, some in groupby(datagrams, lambda each: getattr(each[1], "source", ())):
-            self._send(list(some), source)
+        for source, group in groupby(
+            datagrams, lambda datagram: getattr(datagram[1], "source", ())
+        ):
+            self._send(list(group), source)
 
     def _send(self, datagrams: list[tuple[bytes, Address]], source: tuple[Ancillary, ...]) -> None:
         if self._is_ipv6:
@@ -139,63 +141,63 @@ class UdpSocket:
         if self._unsent:
             self._keep(datagrams, source)
             return
-        number, count, singly_to = 0, len(datagrams), 0
-        while number < count:
-            run = self._run_from(datagrams, number) if number >= singly_to else 1
+        index, count, unbatched_until = 0, len(datagrams), 0
+        while index < count:
+            batch_size = self._run_from(datagrams, index) if index >= unbatched_until else 1
             try:
-                if run > 1:
-                    self._send_run(datagrams[number : number + run], source)
+                if batch_size > 1:
+                    self._send_run(datagrams[index : index + batch_size], source)
                 elif source:
-                    data, address = datagrams[number]
+                    data, address = datagrams[index]
                     self._socket.sendmsg((data,), source, 0, address)
                 else:
-                    self._socket.sendto(*datagrams[number])
+                    self._socket.sendto(*datagrams[index])
             except (BlockingIOError, InterruptedError):
-                self._keep(datagrams[number:], source)
+                self._keep(datagrams[index:], source)
                 self._loop.add_writer(self._socket.fileno(), self._on_writable)
                 return
             except _UNSENDABLE as error:
-                if run > 1 and isinstance(error, OSError) and error.errno in _NO_SEGMENTS:
-                    # Only for this run, so that one peer's path does not slow down the others.
-                    singly_to = number + run
+                if batch_size > 1 and isinstance(error, OSError) and error.errno in _NO_SEGMENTS:
+                    # Fall back for this batch only, so that one path does not slow down the others.
+                    unbatched_until = index + batch_size
                     continue
-                # Unreachable, refused or too large for the path: QUIC treats it as lost.
-                self.dropped += run
-            number += run
+                # Unreachable, refused or too large for the path. QUIC treats this as packet loss.
+                self.dropped += batch_size
+            index += batch_size
 
-    def _run_from(self, datagrams: list[tuple[bytes, Address]], number: int) -> int:
-        """Count the datagrams from `number` on that the kernel can cut from one buffer.
+    def _run_from(self, datagrams: list[tuple[bytes, Address]], index: int) -> int:
+        """Return how many datagrams, starting at `index`, can be sent in one GSO call.
 
-        They have one address and one size, but the last one may be shorter.
+        They must share one address and one size, except that the last may be shorter.
         """
         if not self._segments:
             return 1
-        data, address = datagrams[number]
+        data, address = datagrams[index]
         size = len(data)
-        end = number + min(SEGMENTS_MAX, SEGMENTED_BYTES_MAX // (size or 1))
-        run = 1
-        for data, other in datagrams[number + 1 : end]:
+        end = index + min(SEGMENTS_MAX, SEGMENTED_BYTES_MAX // (size or 1))
+        count = 1
+        for data, other in datagrams[index + 1 : end]:
             if len(data) != size or other != address:
-                return run + (len(data) < size and other == address)
-            run += 1
-        return run
+                return count + (len(data) < size and other == address)
+            count += 1
+        return count
 
-    def _send_run(self, run: list[tuple[bytes, Address]], source: tuple[Ancillary, ...]) -> None:
-        data, address = run[0]
+    def _send_run(self, batch: list[tuple[bytes, Address]], source: tuple[Ancillary, ...]) -> None:
+        data, address = batch[0]
         segment = (socket.IPPROTO_UDP, system.UDP_SEGMENT, struct.pack("=H", len(data)))
-        self._socket.sendmsg([each for each, _ in run], (segment, *source), 0, address)
+        self._socket.sendmsg([payload for payload, _ in batch], (segment, *source), 0, address)
 
     def close(self) -> None:
-        """Free the address."""
+        """Close the socket."""
         if self._socket.fileno() != -1:
             self._loop.remove_reader(self._socket.fileno())
             self._loop.remove_writer(self._socket.fileno())
             self._socket.close()
 
     def _keep(self, datagrams: list[tuple[bytes, Address]], source: tuple[Ancillary, ...]) -> None:
-        room = UNSENT_MAX - len(self._unsent)
-        self._unsent.extend((data, address, source) for data, address in datagrams[:room])
-        self.dropped += max(0, len(datagrams) - room)
+        capacity = UNSENT_MAX - len(self._unsent)
+        self._unsent.extend((data, address, source) for data, address in datagrams[:capacity])
+        self.dropped += max(0, len(datagrams) - capacity)
 
     def _on_writable(self) -> None:
         while self._unsent:
@@ -211,21 +213,21 @@ class UdpSocket:
 
     def _on_readable(self) -> None:
         received: list[tuple[Any, Address]] = []
-        receive, room = self._socket.recvmsg_into, self._room
+        receive, buffer = self._socket.recvmsg_into, self._room
         count = 0
         while count < DATAGRAMS_PER_WAKE_UP:
             count += 1
             try:
-                total, ancillary, _flags, address = receive((room,), _ANCILLARY_BYTES)
+                total, ancillary, _flags, address = receive((buffer,), _ANCILLARY_BYTES)
             except (BlockingIOError, InterruptedError):
                 break
             except OSError:
-                # An ICMP error for an earlier send, which anybody can forge.
+                # An ICMP error for an earlier send. These are easily spoofed, so ignore it.
                 continue
             size, destination = total, None
             for message in ancillary:
                 if message[0] == socket.IPPROTO_UDP:
-                    # The kernel has joined datagrams of one sender, and says the size of each.
+                    # GRO: the kernel has coalesced datagrams and reports their segment size.
                     size = int.from_bytes(message[2], sys.byteorder) or size
                 else:
                     destination = message
@@ -234,70 +236,70 @@ class UdpSocket:
             elif len(address) != 2:
                 address = _canonical(address)
             if size >= total:
-                received.append((bytes(room[:total]), address))
+                received.append((bytes(buffer[:total]), address))
                 continue
-            run = Run(bytes(room[:total]), size)
+            batch = Run(bytes(buffer[:total]), size)
             count += total // size
             if self.joins:
-                received.append((run, address))
+                received.append((batch, address))
             else:
-                received += [(each, address) for each in run.cut()]
+                received += [(datagram, address) for datagram in batch.cut()]
         if received:
             self._on_datagrams(received)
 
 
 def open_socket(host: str, port: int) -> socket.socket:
-    """Return a socket as `UdpSocket.bind` needs it. Raises LinkError as that does."""
-    # "::" takes IPv4, too, if the machine has both.
+    """Return a configured, bound socket. Raises LinkError like `UdpSocket.bind`."""
+    # On a dual-stack host, "::" also accepts IPv4.
     host = host or ("::" if socket.has_dualstack_ipv6() else "0.0.0.0")  # noqa: S104
     family = socket.AF_INET6 if ":" in host else socket.AF_INET
-    bound = socket.socket(family, socket.SOCK_DGRAM)
+    sock = socket.socket(family, socket.SOCK_DGRAM)
     try:
-        bound.setblocking(False)
+        sock.setblocking(False)
         for option in (socket.SO_RCVBUF, socket.SO_SNDBUF):
-            # If the system's limit is lower, its default stays.
+            # If the system limit is lower, keep the default size.
             with contextlib.suppress(OSError):
-                bound.setsockopt(socket.SOL_SOCKET, option, BUFFER_BYTES)
+                sock.setsockopt(socket.SOL_SOCKET, option, BUFFER_BYTES)
         if family is socket.AF_INET6:
-            # So that "::" takes IPv4, too, whatever the system's default is.
+            # Accept IPv4 on "::" regardless of the system default.
             with contextlib.suppress(OSError):
-                bound.setsockopt(socket.IPPROTO_IPV6, socket.IPV6_V6ONLY, 0)
-        system.forbid_fragments(bound)
-        bound.bind((host, port))
+                sock.setsockopt(socket.IPPROTO_IPV6, socket.IPV6_V6ONLY, 0)
+        system.forbid_fragments(sock)
+        sock.bind((host, port))
     except OSError as error:
-        bound.close()
+        sock.close()
         raise LinkError(_explain(error, host, port))
     except (ValueError, TypeError, OverflowError):
-        bound.close()
-        raise LinkError(f"{host!a}:{port} is not an address; give an IP address to listen on")
-    return bound
+        sock.close()
+        raise LinkError(f"{host!a}:{port} is not a valid address; give an IP address to listen on")
+    return sock
 
 
 def leads_to(address: Address, bound: Address) -> bool:
-    """Whether datagrams for `address` reach the socket of this machine that is bound to `bound`.
+    """Whether datagrams sent to `address` would reach a local socket bound to `bound`.
 
-    Both addresses are numeric. Never raises.
+    Both addresses must be numeric. Never raises.
     """
-    (host, port), (own, own_port) = address, bound
-    if port != own_port:
+    (host, port), (bound_host, bound_port) = address, bound
+    if port != bound_port:
         return False
-    if own != "::" and (own != "0.0.0.0" or ":" in host):  # noqa: S104 - compared with
-        return host == own
-    there = ipaddress.ip_address(host)
-    if there.is_loopback or there.is_unspecified:
+    if bound_host != "::" and (bound_host != "0.0.0.0" or ":" in host):  # noqa: S104 - only compared, never bound
+        return host == bound_host
+    target = ipaddress.ip_address(host)
+    if target.is_loopback or target.is_unspecified:
         return True
-    family = socket.AF_INET6 if there.version == 6 else socket.AF_INET
+    family = socket.AF_INET6 if target.version == 6 else socket.AF_INET
     try:
-        with socket.socket(family, socket.SOCK_DGRAM) as out:
-            # This sends nothing. A machine reaches its own address from that same address.
-            out.connect(address)
-            return str(out.getsockname()[0]) == host.partition("%")[0]
+        with socket.socket(family, socket.SOCK_DGRAM) as sock:
+            # connect() sends nothing. For a local address, the source equals the destination.
+            sock.connect(address)
+            return str(sock.getsockname()[0]) == host.partition("%")[0]
     except OSError:
         return False
 
 
 def _canonical(name: tuple[str, int, int, int] | tuple[str, int]) -> Address:
-    """Return the one form of an address: IPv4 as IPv4, and link-local IPv6 with its interface."""
+    """Normalize an address: unmap IPv4-mapped addresses, and add the scope ID to link-local ones."""
     host, port = name[0], name[1]
     if host.startswith(MAPPED) and "." in host:
         return (host[len(MAPPED) :], port)
@@ -318,24 +320,25 @@ def _as_ipv6(address: Address) -> Address:
 
 
 def _explain(error: OSError, host: str, port: int) -> str:
-    where = join_address(host, port)
+    address = join_address(host, port)
     match error.errno:
         case errno.EADDRINUSE:
             return (
-                f"{where} is in use by another process; stop that one, or listen on another port "
-                "(port 0 takes a free one)"
+                f"{address} is in use by another process; stop that process, or listen on another "
+                "port (port 0 picks a free one)"
             )
         case errno.EADDRNOTAVAIL:
-            return f"{where} is not an address of this machine; listen on one that is"
+            return f"{address} is not an address of this machine; listen on a local address"
         case errno.EACCES:
-            return f"{where} needs more rights: ports below 1024 are reserved; choose a larger one"
-    return f"{where} cannot be bound: {error.strerror or error}; give an IP address to listen on"
+            return f"no permission to bind {address}: ports below 1024 are privileged; use a higher one"
+    return f"cannot bind {address}: {error.strerror or error}; give an IP address to listen on"
 
 
 def loopback_bytes(address: Address) -> int:
-    """Return the largest UDP payload to send from this loopback address. Some machines give their
-    loopback interface the MTU of an Ethernet.
+    """Return the largest UDP payload to send from this loopback address.
+
+    Some hosts configure the loopback interface with an Ethernet-sized MTU.
     """
     header_bytes = IPV6_HEADER_BYTES if ":" in address[0] else IPV4_HEADER_BYTES
-    fits = system.loopback_payload_max(address, header_bytes + UDP_HEADER_BYTES)
-    return max(HANDSHAKE_PACKET_BYTES, min(fits or LOOPBACK_BYTES, LOOPBACK_BYTES))
+    payload_max = system.loopback_payload_max(address, header_bytes + UDP_HEADER_BYTES)
+    return max(HANDSHAKE_PACKET_BYTES, min(payload_max or LOOPBACK_BYTES, LOOPBACK_BYTES))

@@ -1,9 +1,7 @@
-"""Strangers: which hosts may open a connection, and how many of them at a time.
+"""Admission control for incoming connections: address validation, connection and rate limits.
 
-A host first proves with a Retry token that it receives packets at its address. Nothing is kept of
-a host that has not.
-
-How often strangers may make this node answer or build a connection.
+A client must first validate its address by returning a Retry token. No state is kept for it until
+then.
 """
 
 import os
@@ -28,9 +26,9 @@ ADDRESSES_MAX = 4_096
 
 
 class AcceptBudget:
-    """Limits answers and handshakes, for all strangers and for each address.
+    """Rate limits Retry packets and handshakes, both overall and per address.
 
-    The table of addresses is bounded: the address that was unseen for longest goes first.
+    The per-address table is bounded by LRU eviction.
     """
 
     def __init__(self) -> None:
@@ -39,11 +37,11 @@ class AcceptBudget:
         self._addresses: OrderedDict[str, TokenBucket] = OrderedDict()
 
     def may_retry(self, now: float) -> bool:
-        """Whether one more Retry may be sent. No address pays for it, because it may be forged."""
+        """Whether another Retry may be sent. Not charged to the address, which may be spoofed."""
         return self._retries.take(now)
 
     def may_accept(self, host: str, now: float) -> bool:
-        """Whether `host`, which has proved its address, gets one more handshake."""
+        """Whether `host`, whose address has been validated, may start another handshake."""
         bucket = self._addresses.get(host)
         if bucket is None:
             bucket = self._addresses[host] = TokenBucket(ADDRESS_PER_S, ADDRESS_BURST)
@@ -56,57 +54,57 @@ class AcceptBudget:
 
 @attrs.define(eq=False)
 class Strangers:
-    """Admits connections within limits, and counts those whose peers have not greeted.
+    """Admits incoming connections within the limits, and tracks the half-open ones.
 
     Args:
         settings: the limits.
-        counters: takes retries, bad tokens and connections over a limit.
-        tell_limit: takes an address, the limit that it met, and the time.
+        counters: counts Retry packets, invalid tokens and connections over a limit.
+        on_limit: called with the address, the name of the limit it hit, and the current time.
     """
 
     _settings: NetSettings
     _counters: Counters
     _tell_limit: Callable[[Address, str, float], None]
-    # These keys are replaced when the first host comes.
+    # The key is rotated on first use.
     _tokens: RetryTokens = attrs.field(factory=lambda: RetryTokens(0.0))
     _budget: AcceptBudget = attrs.field(factory=AcceptBudget)
     _half_open: dict[Link, None] = attrs.field(factory=dict)
-    # All connections that were accepted and still exist, greeted or not.
+    # Open incoming connections per host, whether half-open or established.
     _per_host: dict[str, int] = attrs.field(factory=dict)
 
     def make_retry(
-        self, verdict: Verdict, address: Address, packet_bytes: int, now: float
+        self, header: Verdict, address: Address, packet_bytes: int, now: float
     ) -> bytes | None:
-        """Return the answer to a first packet without a token, or None above the rate."""
+        """Return the Retry for an Initial packet without a token, or None if rate limited."""
         if not self._budget.may_retry(now):
             return None
         self._counters.retries += 1
         return self._tokens.make_retry(
             address,
-            destination_cid=verdict.destination_cid,
-            source_cid=verdict.source_cid,
+            destination_cid=header.destination_cid,
+            source_cid=header.source_cid,
             retry_cid=os.urandom(CONNECTION_ID_BYTES),
             packet_bytes=packet_bytes,
             now=now,
         )
 
     def admit(
-        self, verdict: Verdict, address: Address, links: int, now: float
+        self, header: Verdict, address: Address, links: int, now: float
     ) -> tuple[bytes, float, int] | None:
-        """Judge a first packet with a token.
+        """Decide whether to accept an Initial packet that carries a token.
 
         Args:
-            verdict: the packet's connection IDs and its token.
-            address: where the packet came from.
-            links: how many connections the endpoint has, whoever dialled.
-            now: monotonic seconds.
+            header: the packet's connection IDs and token.
+            address: the packet's source address.
+            links: the endpoint's number of connections, incoming and outgoing.
+            now: monotonic time in seconds.
 
         Returns:
-            The connection ID that the host chose at first, the round trip of its Retry in seconds,
-            and the size of the packet that the Retry answered. None: no connection.
+            The original Destination Connection ID, the RTT of the Retry in seconds, and the size of
+            the datagram that triggered the Retry; or None if the connection is refused.
         """
         tokens = self._tokens
-        original_cid = tokens.check(verdict.token, address, verdict.destination_cid, now)
+        original_cid = tokens.check(header.token, address, header.destination_cid, now)
         if original_cid is None:
             self._counters.bad_tokens += 1
             return None
@@ -115,41 +113,42 @@ class Strangers:
             self._counters.over_budget += 1
             self._tell_limit(address, limit, now)
             return None
-        tokens.spend(verdict.token, now)
+        tokens.spend(header.token, now)
         return original_cid, tokens.trip_s, tokens.packet_bytes
 
     def _find_limit(self, address: Address, links: int, now: float) -> str | None:
-        """Return which limit forbids one more connection from `address`."""
+        """Return the name of the limit that another connection from `address` would exceed."""
         settings = self._settings
-        # On loopback all nodes share one address, so limits per address would hit honest nodes.
+        # On loopback all nodes share one address, so per-address limits do not apply.
         loopback = settings.loopback
         if len(self._half_open) >= settings.half_open_max:
             return "half-open connections"
         if not loopback:
-            same = sum(link.first_host == address[0] for link in self._half_open)
-            if same >= settings.half_open_max // 2:
-                # The other half stays free for other hosts.
-                return "half-open connections of one address"
+            from_host = sum(link.first_host == address[0] for link in self._half_open)
+            if from_host >= settings.half_open_max // 2:
+                # Reserve the other half for other hosts.
+                return "half-open connections per address"
         if links >= settings.links_max:
             return "links"
         if self._per_host.get(address[0], 0) >= settings.links_per_address_max and not loopback:
-            return "links of one address"
-        # Last, because it spends budget: each datagram of a rejected ClientHello comes here.
+            return "links per address"
+        # Checked last because it spends budget, and every datagram of a rejected ClientHello gets
+        # here.
         if settings.rate_limits and not loopback and not self._budget.may_accept(address[0], now):
-            return "handshakes a second"
+            return "handshakes per second"
         return None
 
     def add(self, link: Link) -> None:
-        """Count a connection that was accepted."""
+        """Track a newly accepted connection."""
         self._half_open[link] = None
         self._per_host[link.first_host] = self._per_host.get(link.first_host, 0) + 1
 
     def note_greeted(self, link: Link) -> None:
-        """The peer of `link` has greeted, or the link has ended: it is not half-open any more."""
+        """Stop counting `link` as half-open, because it is established or has ended."""
         self._half_open.pop(link, None)
 
     def remove(self, link: Link) -> None:
-        """Forget a connection that was accepted."""
+        """Stop tracking an accepted connection."""
         self._half_open.pop(link, None)
         host = link.first_host
         self._per_host[host] -= 1

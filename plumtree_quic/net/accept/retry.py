@@ -1,8 +1,8 @@
-"""Retry tokens: prove that a dialler receives packets at the address from which it sends.
+"""Stateless address validation with Retry tokens (RFC 9000, section 8.1.2).
 
-A token is sealed with the address, the connection IDs and the time. So nothing is kept of a dialler
-before it shows its token (RFC 9000, section 8.1.2). A token that has made a connection is kept
-until it expires, so that a copy makes no second one (section 8.1.4).
+A token is encrypted and bound to the client's address, the connection IDs and the time, so no state
+is kept until the client returns it. A used token is remembered until it expires, to prevent replay
+(section 8.1.4).
 """
 
 import os
@@ -14,20 +14,20 @@ from cryptography.hazmat.primitives.ciphers.aead import AESGCM
 
 TOKEN_LIFE_S = 10.0
 SPENT_MAX = 16_384
-"""Keep at most this many spent tokens. A node cannot greet as many peers while they are valid."""
+"""Limit on remembered tokens; more than a node can accept within one token lifetime."""
 KEY_LIFE_S = 60.0
 _VERSION_1 = 1
 _NONCE_BYTES = 12
-# When a token was made, and the size of the datagram that it answers.
+# The token's creation time, and the size of the datagram that triggered the Retry.
 HEAD = struct.Struct(">dH")
 
 
 class RetryTokens:
-    """Makes and checks Retry tokens of one socket. `now` is monotonic seconds.
+    """Issues and validates the Retry tokens of one socket. `now` is monotonic time in seconds.
 
     Attributes:
-        trip_s: the round trip of the last valid token.
-        packet_bytes: the size of the datagram that it answered.
+        rtt_s: the RTT measured by the last valid token.
+        packet_bytes: the size of the datagram that triggered that token's Retry.
     """
 
     def __init__(self, now: float) -> None:
@@ -36,7 +36,7 @@ class RetryTokens:
         self._key = AESGCM(os.urandom(16))
         self._older: AESGCM | None = None
         self._turned_at = now
-        # By nonce, in the order in which they were spent.
+        # When each token was spent, by nonce, oldest first.
         self._spent: dict[bytes, float] = {}
 
     def make_retry(
@@ -49,15 +49,15 @@ class RetryTokens:
         packet_bytes: int = 0,
         now: float,
     ) -> bytes:
-        """Return the Retry datagram for an Initial without a token.
+        """Return the Retry datagram for an Initial packet without a token.
 
-        destination_cid, source_cid: those of the Initial. retry_cid: the connection ID that the
-        dialler must address next; the token is valid for no other.
+        `destination_cid` and `source_cid` come from the Initial. `retry_cid` is the connection ID
+        that the client must use next; the token is valid only with that ID.
         """
         self._turn(now)
         nonce = os.urandom(_NONCE_BYTES)
-        plain = HEAD.pack(now, packet_bytes) + destination_cid
-        token = nonce + self._key.encrypt(nonce, plain, _bound_to(address, retry_cid))
+        plaintext = HEAD.pack(now, packet_bytes) + destination_cid
+        token = nonce + self._key.encrypt(nonce, plaintext, _bound_to(address, retry_cid))
         return encode_quic_retry(
             version=_VERSION_1,
             source_cid=retry_cid,
@@ -69,41 +69,41 @@ class RetryTokens:
     def check(
         self, token: bytes, address: tuple[str, int], retry_cid: bytes, now: float
     ) -> bytes | None:
-        """Return the connection ID that the dialler chose first, or None for an invalid token."""
+        """Return the original Destination Connection ID, or None if the token is invalid."""
         self._turn(now)
         if len(token) < _NONCE_BYTES + 16 + HEAD.size:
             return None
-        nonce, sealed = token[:_NONCE_BYTES], token[_NONCE_BYTES:]
+        nonce, ciphertext = token[:_NONCE_BYTES], token[_NONCE_BYTES:]
         if nonce in self._spent:
             return None
-        bound_to = _bound_to(address, retry_cid)
+        associated_data = _bound_to(address, retry_cid)
         for key in (self._key, self._older):
             if key is None:
                 continue
             try:
-                plain = key.decrypt(nonce, sealed, bound_to)
+                plaintext = key.decrypt(nonce, ciphertext, associated_data)
             except InvalidTag:
                 continue
-            made_at, packet_bytes = HEAD.unpack_from(plain)
-            if not 0 <= now - made_at <= TOKEN_LIFE_S:
+            issued_at, packet_bytes = HEAD.unpack_from(plaintext)
+            if not 0 <= now - issued_at <= TOKEN_LIFE_S:
                 return None
-            self.trip_s, self.packet_bytes = now - made_at, packet_bytes
-            return plain[HEAD.size :]
+            self.trip_s, self.packet_bytes = now - issued_at, packet_bytes
+            return plaintext[HEAD.size :]
         return None
 
     def spend(self, token: bytes, now: float) -> None:
-        """Note that `token` has made a connection, so that it makes no other."""
+        """Mark `token` as used, so that it cannot open a second connection."""
         spent = self._spent
         while spent:
-            nonce, at = next(iter(spent.items()))
-            if now - at <= TOKEN_LIFE_S and len(spent) < SPENT_MAX:
+            nonce, spent_at = next(iter(spent.items()))
+            if now - spent_at <= TOKEN_LIFE_S and len(spent) < SPENT_MAX:
                 break
             del spent[nonce]
         spent[token[:_NONCE_BYTES]] = now
 
     def _turn(self, now: float) -> None:
         if now - self._turned_at >= KEY_LIFE_S:
-            # After a long silence even the older key is too old.
+            # After a long idle period, the current key is too old to keep as well.
             self._older = self._key if now - self._turned_at < 2 * KEY_LIFE_S else None
             self._key = AESGCM(os.urandom(16))
             self._turned_at = now

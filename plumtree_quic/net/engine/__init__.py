@@ -1,13 +1,11 @@
-"""Packet engines: what a link asks of one, and the table of those that there are.
+"""The packet engine interface and the registry of engines.
 
-An engine turns the bytes of one link into QUIC packets, and packets into bytes. net/link.py and
-net/endpoint.py know no more of it than `Engine` and the values in this file. aioquic makes every
-handshake, since the check of certificates hangs on its TLS; then the engine that choice.py names
-takes the connection over.
+An engine is the QUIC implementation behind one link. `Link` and `Endpoint` depend only on `Engine`
+and the types in this module. aioquic performs every handshake, because the certificate check hooks
+into its TLS stack; the engine chosen by selection.py then takes over the connection.
 
-To add an engine, write a module or a package here that has what `EngineModule` lists. Add its line
-to `ENGINES`, and its name to the choices of `engine` in config/protocol.py. Importing this file
-imports none of them.
+To add an engine, create a module or package here that implements `EngineModule`, and add it to
+`ENGINES` and to the choices of `engine` in config/protocol.py. Engines are imported lazily.
 """
 
 import datetime
@@ -30,33 +28,37 @@ ENGINES = {
     "qh3": f"{__name__}.qh3",
     "aioquic": f"{__name__}.aioquic",
 }
-"""The module of each engine, by the name that the setting `engine` has for it. With "auto" a node
-takes the first one that works.
-"""
+"""Maps each value of the `engine` setting to its module. "auto" uses the first one that works."""
 
 CONNECTION_ID_BYTES = 8
 HANDSHAKE_PACKET_BYTES = 1_200
-"""Packets of this size pass every path that QUIC works on."""
+"""The packet size that every QUIC path must support (RFC 9000, section 14)."""
 DATAGRAM_PAYLOAD_BYTES_MAX = 1_100
 
 Address = tuple[str, int]
 
 
 class EngineFailed(LinkError):
-    """An engine failed in a way that its library does not foresee. The caller drops the connection,
-    and asks nothing more of it: the engine can neither close nor time out by itself.
+    """An engine raised an unexpected error.
+
+    The caller must drop the connection without further calls: the engine can no longer close or
+    time out by itself.
     """
 
 
-# --- settings and figures -------------------------------------------------------------------------
+# --- settings and statistics ----------------------------------------------------------------------
 
 
 @attrs.frozen(kw_only=True)
 class EngineSettings:
-    """Limits of one connection. stream/link_window_bytes: what the peer may send beyond what was
-    consumed, on one stream and on all. streams_max: streams that it may hold open. only_looks: the
-    dialler wants to see the acceptor's hello without saying one. key_exchanges: the TLS groups to
-    offer and accept. Releases before 0.3.0 have only the two classical ones.
+    """Settings of one connection.
+
+    Attributes:
+        stream_window_bytes, link_window_bytes: the stream and connection flow control windows.
+        streams_max: the number of streams that the peer may have open.
+        inspect_only: the dialer reads the acceptor's Hello without sending its own.
+        key_exchanges: the TLS groups to offer and accept. Releases before 0.3.0 support only the
+            two classical groups.
     """
 
     idle_timeout_s: float = 15.0
@@ -70,12 +72,14 @@ class EngineSettings:
 
 @attrs.frozen
 class PathStats:
-    """What the connection knows about its path.
+    """Statistics of a connection's network path.
 
-    rtt_s: smoothed round trip, 0 before the first sample. pto_s: probe time-out (RFC 9002, 6.2).
-    bytes_in_flight, window_bytes: of congestion control. sent, lost: packets so far, and those of
-    them that were declared lost, without size probes.
-    fresh_at: when an acknowledgement last advanced, monotonic seconds; 0 before the first.
+    Attributes:
+        rtt_s: the smoothed RTT, or 0 before the first sample.
+        pto_s: the probe timeout (RFC 9002, section 6.2).
+        bytes_in_flight, window_bytes: the bytes in flight and the congestion window.
+        sent, lost: packets sent and declared lost so far. Lost MTU probes are not counted.
+        last_ack_at: the monotonic time of the last ACK of new packets, or 0 before the first.
     """
 
     rtt_s: float
@@ -89,7 +93,7 @@ class PathStats:
 
 @attrs.frozen
 class StepResult:
-    """The result of one step of the certificate check. reason: why it failed, or a remark."""
+    """The result of one step of the certificate check. `reason` explains a failure or adds a note."""
 
     step: int
     passed: bool
@@ -98,9 +102,12 @@ class StepResult:
 
 @attrs.frozen
 class Carriage:
-    """How the packets of one link travel. engine: the name of the engine that makes them.
-    packet_bytes: the largest packet to begin with, which must be known to pass. packet_bytes_max:
-    the dialler looks for larger ones up to this size.
+    """The engine and packet sizes selected for one link.
+
+    Attributes:
+        engine: the name of the engine.
+        packet_bytes: the initial packet size, which the path must be known to support.
+        packet_bytes_max: the upper bound for the dialer's path MTU discovery.
     """
 
     engine: str
@@ -109,32 +116,34 @@ class Carriage:
 
 
 Choose = Callable[[NodeId, float, int, bool], Carriage]
-"""Decides how the packets of a peer travel. Its arguments are the peer, the round trip in seconds
-(0: not measured), the size of packets that are known to arrive, and whether the peer speaks wire
-version 1.2.
+"""Selects the engine and packet sizes for a link. Receives the peer, the RTT in seconds (0 if
+unknown), the largest packet size known to get through, and whether the peer supports wire version
+1.2.
 """
 
 IsRevoked = Callable[["Sequence[x509.Certificate]", NodeId], bool]
-"""Whether a path of certificates, leaf first, or the identity in it, is revoked."""
+"""Whether a certificate path (leaf first) or its identity is revoked."""
 
 
 def utc_now() -> datetime.datetime:
-    """Return the time of the machine's clock."""
+    """Return the current wall clock time in UTC."""
     return datetime.datetime.now(datetime.UTC)
 
 
 @attrs.frozen
 class HandshakePolicy:
-    """What this end of a handshake demands of the other.
+    """The requirements that the peer must meet in a handshake.
 
     Attributes:
-        credentials: our certificate and the CAs that we trust.
-        expected: the identity that we dial, or None for any.
-        admit: the admission policy: given an identity and the `key_id` of its certificate, False
-            refuses with access_denied. Without it every member of the trust domain is admitted.
-        is_revoked: whether a path of certificates, leaf first, or the identity in it, is revoked.
-        wall: the wall clock by which certificates are valid or not.
-        meets_self: accepts another process with our own identity, so that both learn of each other.
+        credentials: our certificate and trust anchors.
+        expected: the identity being dialed, or None to accept any.
+        admit: the admission policy, called with an identity and its certificate's `key_id`.
+            Returning False rejects the peer with access_denied. By default, every member of the
+            trust domain is admitted.
+        is_revoked: whether a certificate path (leaf first) or its identity is revoked.
+        wall_clock: returns the time against which certificate validity is checked.
+        allow_own_identity: accept another process with our identity, so that both can detect the
+            conflict.
     """
 
     credentials: "Credentials"
@@ -150,14 +159,14 @@ class HandshakePolicy:
 
 @attrs.frozen(eq=False)
 class HandshakeCompleted:
-    """The peer has proved its identity. engine: carries the packets from now on."""
+    """The peer is authenticated. `engine` handles the connection from now on."""
 
     engine: "Engine"
 
 
 @attrs.define
 class StreamDataReceived:
-    """The next bytes of a stream. end_stream: none follow."""
+    """In-order data arrived on a stream. `end_stream` is the FIN bit."""
 
     data: bytes
     end_stream: bool
@@ -166,7 +175,7 @@ class StreamDataReceived:
 
 @attrs.frozen
 class StreamReset:
-    """The peer has given up a stream that it wrote, or reads no more of one that we write."""
+    """The peer sent RESET_STREAM or STOP_SENDING."""
 
     error_code: int
     stream_id: int
@@ -174,21 +183,21 @@ class StreamReset:
 
 @attrs.frozen
 class DatagramFrameReceived:
-    """A datagram came; the next one may overtake it."""
+    """A DATAGRAM frame arrived. Datagrams may be reordered."""
 
     data: bytes
 
 
 @attrs.frozen
 class PingAcknowledged:
-    """The peer has acknowledged the PING, or the packet of a certain size, that has this `uid`."""
+    """The peer acknowledged the PING or MTU probe with this `uid`."""
 
     uid: int
 
 
 @attrs.frozen
 class ConnectionTerminated:
-    """How a connection ended. reason_phrase: short and printable, whoever wrote it."""
+    """The connection ended. `reason_phrase` is always short and printable, even if peer-supplied."""
 
     error_code: int
     frame_type: int | None
@@ -209,29 +218,27 @@ EngineEvent = (
 
 
 class Engine(Protocol):
-    """One QUIC connection, without sockets and clocks.
+    """One sans-I/O QUIC connection. Any method may raise EngineFailed."""
 
-    Any method may raise EngineFailed.
-    """
-
-    # Packets and time.
+    # Packets and timers.
 
     def receive_datagram(self, data: bytes, addr: Address, now: float) -> None:
-        """Take one datagram that came from `addr`."""
+        """Process one datagram received from `addr`."""
 
-    def receive_run(self, run: bytes, size: int, now: float) -> bool:
-        """Take packets of `size` bytes each that came together from the peer's address, with short
-        headers. False: not all of them were taken, and each must be looked at by itself.
+    def receive_run(self, batch: bytes, size: int, now: float) -> bool:
+        """Process a GRO batch of short header packets, `size` bytes each, from the peer's address.
+
+        Returns False if some were not processed; the caller must then pass them in one by one.
         """
 
     def datagrams_to_send(self, now: float) -> list[tuple[bytes, Address]]:
-        """Return the datagrams that may leave now, each with its address."""
+        """Return the datagrams that can be sent now, each with its destination address."""
 
     def get_timer(self) -> float | None:
-        """When to call `handle_timer`."""
+        """Return the time at which `handle_timer` must next be called."""
 
     def handle_timer(self, now: float) -> None:
-        """Do what is due."""
+        """Handle the timers that are due."""
 
     def next_event(self) -> EngineEvent | None:
         """Return the next event, or None."""
@@ -239,81 +246,81 @@ class Engine(Protocol):
     # Streams and datagrams.
 
     def send_stream_data(self, stream_id: int, data: bytes) -> None:
-        """Write on one of our streams. Lower stream ids leave first."""
+        """Write to one of our streams. Lower stream IDs have higher priority."""
 
     def send_datagram_frame(self, data: bytes) -> None:
-        """Queue a datagram of at most 1,100 bytes. A link has one in the queue at a time."""
+        """Queue a datagram of at most 1,100 bytes. A link queues only one at a time."""
 
     def pending_datagrams(self) -> int:
-        """Datagrams that wait for the congestion window."""
+        """Return the number of datagrams blocked by congestion control."""
 
     def drop_pending_datagrams(self) -> None:
-        """Forget datagrams that have become stale before they could leave."""
+        """Discard the queued datagrams, which have expired."""
 
     def acknowledged_bytes(self, stream_id: int) -> int:
-        """Stream bytes that were written and acknowledged."""
+        """Return the cumulative bytes that the peer has acknowledged on a stream."""
 
     def unacknowledged_bytes(self) -> int:
-        """Stream bytes that were written and not yet acknowledged, on all streams."""
+        """Return the bytes written but not yet acknowledged, across all streams."""
 
     def acknowledge_now(self) -> None:
-        """Acknowledge what has come with the next packets that leave: the peer waits for it."""
+        """Send an ACK with the next packet instead of delaying it."""
 
     # The path.
 
     def ping(self, uid: int) -> None:
-        """Send a PING; its acknowledgement is an event."""
+        """Send a PING. Its acknowledgment produces a PingAcknowledged event."""
 
     def path(self) -> PathStats:
-        """What is known of the path."""
+        """Return the path statistics."""
 
     @property
     def fresh_at(self) -> float:
-        """As `PathStats.fresh_at`, which a link reads after each packet."""
+        """A cheap accessor for `PathStats.last_ack_at`, which a link reads after every packet."""
 
     def set_packet_size(self, size: int) -> None:
-        """Send packets of up to `size` bytes from now on (after the handshake only)."""
+        """Set the maximum packet size. Allowed only after the handshake."""
 
     def probe_packet_size(self, size: int, uid: int) -> None:
-        """Send one packet of `size` bytes; PingAcknowledged with `uid` when it arrived."""
+        """Send an MTU probe of `size` bytes. Its acknowledgment produces a PingAcknowledged event."""
 
     @property
     def large_losses(self) -> int:
-        """Packets above 1,200 bytes that were lost, and none sent later was acknowledged."""
+        """The number of packets over 1,200 bytes lost since such a packet was last acknowledged."""
 
     @property
     def is_stuck(self) -> bool:
-        """Whether the path seems to take no more packets of the size that is sent, and the engine
-        cannot go back to smaller ones.
+        """Whether the path seems to drop packets of the current size, which the engine cannot
+        lower.
         """
 
     def probe(self) -> None:
-        """Send again what waits for an acknowledgement. A link calls this when `is_stuck`."""
+        """Retransmit unacknowledged data now. Called only when `is_black_holed` is true."""
 
     @property
     def connection_ids(self) -> list[bytes]:
-        """The connection IDs by which the peer may address us now."""
+        """The active local connection IDs."""
 
     @property
     def address_changes(self) -> int:
-        """How often the peer's address changed in the last minute."""
+        """The number of times the peer's address changed in the last minute."""
 
     def get_peer_address(self) -> Address | None:
-        """Where our packets go; None before the first one came."""
+        """Return the peer's address, or None before its first packet."""
 
     # The peer's identity.
 
     @property
     def peer_id(self) -> NodeId | None:
-        """The identity that the peer has proved, once the handshake is complete."""
+        """The peer's authenticated identity, once the handshake is complete."""
 
     @property
     def reads_names(self) -> bool:
-        """Whether the peer can read the names of all members: it speaks wire version 1.2."""
+        """Whether the peer supports wire version 1.2, and can therefore parse every node ID."""
 
     @property
     def dialler_is_first(self) -> bool:
-        """Whether the dialler says hello before the acceptor does."""
+        """Whether the dialer sends its Hello before the acceptor does."""
 
     @property
     def peer_not_after(self) -> datetime.datetime | None:
@@ -321,55 +328,58 @@ class Engine(Protocol):
 
     @property
     def peer_certificates(self) -> "tuple[x509.Certificate, ...]":
-        """The peer's certificates as they came, its own first, whether or not accepted."""
+        """The certificate chain that the peer presented, leaf first, even if it was rejected."""
 
     @property
     def key_exchange(self) -> str:
-        """The TLS group that the handshake negotiated, like "X25519MLKEM768"; empty before that."""
+        """The negotiated TLS group, such as "X25519MLKEM768", or an empty string if not yet known."""
 
     @property
     def report(self) -> list[StepResult]:
-        """The steps of the certificate check that were taken, by number."""
+        """The results of the certificate check so far, ordered by step."""
 
     @property
     def failure(self) -> "CheckFailed | None":
-        """The step that failed here, if one did."""
+        """The step of the certificate check that the peer failed, if any."""
 
-    # Life.
+    # Lifecycle.
 
     @property
     def name(self) -> str:
-        """The engine that carries the packets; final once the handshake is complete."""
+        """The name of the engine. It may change when the handshake completes."""
 
     def close(
         self, error_code: int = 0, frame_type: int | None = None, reason_phrase: str = ""
     ) -> None:
-        """Close, and tell the peer why."""
+        """Close the connection with a CONNECTION_CLOSE frame."""
 
     @property
     def close_event(self) -> ConnectionTerminated | None:
-        """How the connection ends or ended, as soon as that is known. The event itself comes only
-        when the closing period is over.
+        """The close code and reason, as soon as they are known.
+
+        `next_event` returns this event only after the closing period.
         """
 
     @property
     def ended(self) -> bool:
-        """Whether the connection is closing, draining or gone."""
+        """Whether the connection is closing, draining or terminated."""
 
     @property
     def close_is_due(self) -> bool:
-        """Whether our close has not left yet."""
+        """Whether our CONNECTION_CLOSE has yet to be sent."""
 
     def release(self) -> None:
-        """Free all that a connection used which has ended. What is known of the peer, of the end
-        and of what was acknowledged can still be asked; nothing else may be.
+        """Free the resources of an ended connection.
+
+        Afterward, only the peer's identity, the close reason and the statistics may be read.
         """
 
 
 @attrs.frozen(kw_only=True)
 class PeerLimits:
-    """What the peer's transport parameters allow us on one-way streams (RFC 9000, section 18.2),
-    None if it has set no such limit.
+    """The limits from the peer's transport parameters (RFC 9000, section 18.2); None if unset.
+
+    The stream limits apply to unidirectional streams.
     """
 
     data: int
@@ -383,21 +393,20 @@ class PeerLimits:
 
 @attrs.frozen(kw_only=True, eq=False)
 class Handover:
-    """What a complete handshake leaves to the engine that carries the packets.
+    """The state that a completed handshake passes to the engine that takes over.
 
     Attributes:
-        handshake: the connection that has made it. It answers for the peer's identity, and takes
-            packets with long headers for as long as the link lives. Until the handshake is
-            confirmed it also has packets to send, and a timer.
-        is_confirmed: whether it is confirmed already, as with an acceptor.
-        confirm: call it when the peer confirms the handshake.
-        settings, is_client, peer_limits: of the connection.
-        address: the peer's.
-        connection_id, peer_connection_id, reset_token: ours, the peer's, and the token that resets
-            the connection (empty: there is none).
-        cipher_suite: number of the suite of both secrets (RFC 8446, section B.4).
-        read_secret, write_secret: of the 1-RTT keys. Nobody else has them: two engines that write
-            under one key would use its nonces twice.
+        handshake: the connection that performed the handshake. It holds the peer's identity and
+            processes long header packets for the lifetime of the link. Until the handshake is
+            confirmed, it also has a timer and packets to send.
+        is_confirmed: whether the handshake is already confirmed, as it is on the server.
+        confirm: must be called when the peer confirms the handshake.
+        address: the peer's address.
+        connection_id, peer_connection_id: the local and remote connection IDs.
+        reset_token: the peer's stateless reset token, or empty if it has none.
+        cipher_suite: the code of the negotiated cipher suite (RFC 8446, appendix B.4).
+        read_secret, write_secret: the 1-RTT traffic secrets. Only one engine may use them: two
+            engines encrypting with the same key would reuse nonces.
     """
 
     handshake: "Engine"
@@ -416,15 +425,15 @@ class Handover:
 
 
 class EngineModule(Protocol):
-    """What the module of an engine has."""
+    """The functions that an engine's module must provide."""
 
     def shortcoming(self) -> str:
-        """Why this engine cannot be used in this process, or an empty string."""
+        """Return why this engine cannot be used in this process, or an empty string if it can."""
 
-    def take_over(self, handover: Handover, carriage: Carriage, now: float) -> Engine:
-        """Return the engine that carries the packets of a connection from now on."""
+    def take_over(self, handover: Handover, path_settings: Carriage, now: float) -> Engine:
+        """Return the engine that handles the connection from now on."""
 
 
 def engine_module(name: str) -> EngineModule:
-    """Import the module of an engine."""
+    """Import and return the module of the named engine."""
     return cast(EngineModule, import_module(ENGINES[name]))

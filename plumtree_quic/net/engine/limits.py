@@ -1,25 +1,25 @@
-"""Bounds that every engine keeps, and its rhythm of acknowledgements and key updates."""
+"""Limits and the ACK and key update policies shared by all engines."""
 
-# What may wait for the peer: bytes of one stream, packets without an acknowledgement.
+# Limits on unacknowledged data: bytes per stream, and packets per connection.
 STREAM_BUFFER_BYTES_MAX = 4 * 1024 * 1024
 SENT_PACKETS_MAX = 8_192
 REASON_BYTES_MAX = 32
 
-# The keys of a connection are updated after so many packets, or so long.
+# Keys are updated after this many packets or seconds, whichever comes first.
 KEY_UPDATE_PACKETS = 1 << 20
 KEY_UPDATE_S = 3_600.0
 
-# Acknowledge at once when so many packets, or bytes, are unacknowledged, else after ACK_DELAY_S:
-# fewer wake-ups at low rate, an open congestion window at high rate (RFC 9000, section 13.2.2).
-# The bytes are below the initial window of large packets, which is two of them.
+# Send an ACK immediately after this many packets or bytes, otherwise after ACK_DELAY_S. This saves
+# wakeups at low rates and keeps the congestion window open at high rates (RFC 9000, section
+# 13.2.2). The byte threshold is below the initial window on loopback, which is two packets.
 ACK_EVERY_PACKETS = 8
 ACK_EVERY_BYTES = 24_000
-# The delay stays below the 25 ms that a peer is told. An acknowledgement that is due within
-# ACK_EARLY_S leaves in the turn that the next packet brings: later it would take one of its own.
+# The delay stays below the advertised max_ack_delay of 25 ms. An ACK that is due within ACK_EARLY_S
+# is sent when the next packet arrives, which saves a separate wakeup.
 ACK_DELAY_S = 0.02
 ACK_EARLY_S = 0.0125
 
 
 def plain(text: str) -> str:
-    """A reason that is safe to send and to log: printable ASCII, cut."""
-    return "".join(each if " " <= each <= "~" else "?" for each in text[:REASON_BYTES_MAX])
+    """Truncate a close reason and restrict it to printable ASCII, so it is safe to send and log."""
+    return "".join(char if " " <= char <= "~" else "?" for char in text[:REASON_BYTES_MAX])

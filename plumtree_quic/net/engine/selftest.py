@@ -1,7 +1,7 @@
-"""Tests once a process, in memory, that handshakes really check certificates.
+"""Startup self-test: verifies, once per process, that handshakes really check certificates.
 
-One good handshake must succeed and four bad ones must fail, with and without a HelloRetryRequest.
-The test has a CA of its own, and uses neither disk nor sockets.
+One valid handshake must succeed and four invalid ones must fail, both with and without a
+HelloRetryRequest. The test runs in memory with its own CA and uses neither disk nor sockets.
 """
 
 import datetime
@@ -34,7 +34,7 @@ _DIALLER, _ACCEPTOR = ("192.0.2.1", 1), ("192.0.2.2", 2)
 _DOMAIN = "selftest"
 _ROUNDS_MAX = 20
 _VERSION_MIN, _VERSION_END = (1, 9, 3), (1, 10, 0)
-# Settings of the acceptor. A dialer sends no key share for P-256 until it is asked for one.
+# Acceptor settings. A dialer sends a P-256 key share only after a HelloRetryRequest.
 _PATHS = {
     "": EngineSettings(),
     " after a HelloRetryRequest": EngineSettings(key_exchanges=("SECP256R1",)),
@@ -45,28 +45,29 @@ _PATHS = {
 def self_test() -> None:
     """Refuse to start if the installed aioquic does not authenticate peers.
 
-    A good handshake must connect. A handshake without a certificate, with another CA's certificate,
-    with an expired one or with the wrong identity must fail.
+    A valid handshake must succeed. Handshakes with no certificate, a certificate from another CA,
+    an expired certificate or the wrong identity must fail.
 
     Raises:
-        ConfigError: Python runs with -O, a bad handshake connected, or the good one did not.
+        ConfigError: Python is running with -O, the aioquic version is unsupported, or a handshake
+            had the wrong outcome.
     """
     if sys.flags.optimize:
-        raise ConfigError("plumtree-quic does not run under python -O: it would lose its checks")
+        raise ConfigError("plumtree-quic does not run under python -O: it relies on assertions")
     _check_version(aioquic.__version__)
     run()
 
 
 def _check_version(version: str) -> None:
-    """Refuse an aioquic outside the range of pyproject.toml: its private names may differ.
+    """Reject aioquic versions outside the range in pyproject.toml: their internals may differ.
 
-    A release candidate counts as its release.
+    A prerelease counts as its release, except that it does not meet the minimum version.
     """
-    found = re.match(r"(\d+)\.(\d+)(?:\.(\d+))?(?:[-_.]?(a|b|c|rc|alpha|beta|pre|dev))?", version)
-    if found is not None:
-        release = tuple(int(each or 0) for each in found.groups()[:3])
-        is_early = release == _VERSION_MIN and found[4] is not None
-        if _VERSION_MIN <= release < _VERSION_END and not is_early:
+    match = re.match(r"(\d+)\.(\d+)(?:\.(\d+))?(?:[-_.]?(a|b|c|rc|alpha|beta|pre|dev))?", version)
+    if match is not None:
+        release = tuple(int(part or 0) for part in match.groups()[:3])
+        is_prerelease = release == _VERSION_MIN and match[4] is not None
+        if _VERSION_MIN <= release < _VERSION_END and not is_prerelease:
             return
     raise ConfigError(
         f"aioquic {version} is installed; plumtree-quic needs at least 1.9.3 and below 1.10: "
@@ -75,53 +76,59 @@ def _check_version(version: str) -> None:
 
 
 def run() -> None:
-    """Raise ConfigError unless exactly the good handshake connects."""
-    ours, strangers = _Authority(), _Authority()
-    a, b = ours.issue("a"), ours.issue("b")
-    expired = ours.issue("a", age=datetime.timedelta(days=3))
-    dialled = NodeId(f"spiffe://{_DOMAIN}/node/b")
+    """Raise ConfigError unless the valid handshake succeeds and all others fail."""
+    trusted_ca, unknown_ca = _Authority(), _Authority()
+    a, b = trusted_ca.issue("a"), trusted_ca.issue("b")
+    expired = trusted_ca.issue("a", age=datetime.timedelta(days=3))
+    expected = NodeId(f"spiffe://{_DOMAIN}/node/b")
     other = NodeId(f"spiffe://{_DOMAIN}/node/c")
-    _expect("a good handshake", True, lambda: _dial(a, dialled), b)
-    _expect("a dialler without a certificate", False, _dial_without_certificate, b)
-    _expect("a dialler of a stranger's CA", False, lambda: _dial(strangers.issue("a"), None), b)
+    _expect("a valid handshake", True, lambda: _dial(a, expected), b)
+    _expect("a dialer without a certificate", False, _dial_without_certificate, b)
+    _expect(
+        "a certificate from an unknown CA", False, lambda: _dial(unknown_ca.issue("a"), None), b
+    )
     _expect("an expired certificate", False, lambda: _dial(expired, None), b)
-    _expect("an identity that was not dialled", False, lambda: _dial(a, other), b)
+    _expect("an unexpected identity", False, lambda: _dial(a, other), b)
 
 
 def throwaway(*names: str) -> list[Credentials]:
-    """Return credentials of one CA for a test in memory."""
+    """Return temporary credentials for each name, all issued by one in-memory CA."""
     authority = _Authority()
     return [authority.issue(name) for name in names]
 
 
 def _expect(
-    what: str, connects: bool, make: Callable[[], QuicConnection], acceptor: Credentials
+    case: str,
+    should_connect: bool,
+    make_dialer: Callable[[], QuicConnection],
+    acceptor: Credentials,
 ) -> None:
-    for path, settings in _PATHS.items():
-        dialler = make()
-        accepted = _shake(dialler, acceptor, settings)
-        up = accepted is not None and accepted.peer_id is not None
-        if isinstance(dialler, AioquicEngine):
-            # The dialler completes the handshake before the acceptor has checked it.
-            up = up and dialler.peer_id is not None and not dialler.ended
-        if up != connects:
+    for variant, settings in _PATHS.items():
+        dialer = make_dialer()
+        accepted = _shake(dialer, acceptor, settings)
+        connected = accepted is not None and accepted.peer_id is not None
+        if isinstance(dialer, AioquicEngine):
+            # The dialer completes the handshake before the acceptor has verified its certificate.
+            connected = connected and dialer.peer_id is not None and not dialer.ended
+        if connected != should_connect:
             raise ConfigError(
-                f"power-on self-test: {what} was {'refused' if connects else 'ACCEPTED'}{path}; "
-                "this aioquic does not authenticate as it must. Install a version that "
-                "plumtree-quic names in its dependencies"
+                f"startup self-test failed: {case} was "
+                f"{'rejected' if should_connect else 'ACCEPTED'}{variant}; the installed aioquic "
+                "does not authenticate peers correctly. Install a version that plumtree-quic "
+                "lists in its dependencies"
             )
 
 
 def _shake(
-    dialler: QuicConnection, acceptor: Credentials, settings: EngineSettings
+    dialer: QuicConnection, acceptor: Credentials, settings: EngineSettings
 ) -> AioquicEngine | None:
     accepted: AioquicEngine | None = None
     now = 0.0
-    dialler.connect(_ACCEPTOR, now)
+    dialer.connect(_ACCEPTOR, now)
     for _ in range(_ROUNDS_MAX):
         now += 0.01
-        outward = dialler.datagrams_to_send(now)
-        for data, _address in outward:
+        to_acceptor = dialer.datagrams_to_send(now)
+        for data, _address in to_acceptor:
             if accepted is None:
                 header = pull_quic_header(Buffer(data=data), host_cid_length=8)
                 accepted = accept(
@@ -131,10 +138,10 @@ def _shake(
                     retry_source_cid=None,
                 )
             accepted.receive_datagram(data, _DIALLER, now)
-        inward = accepted.datagrams_to_send(now) if accepted is not None else []
-        for data, _address in inward:
-            dialler.receive_datagram(data, _ACCEPTOR, now)
-        if not outward and not inward:
+        to_dialer = accepted.datagrams_to_send(now) if accepted is not None else []
+        for data, _address in to_dialer:
+            dialer.receive_datagram(data, _ACCEPTOR, now)
+        if not to_acceptor and not to_dialer:
             break
     return accepted
 
@@ -144,18 +151,18 @@ def _dial(credentials: Credentials, expected: NodeId | None) -> AioquicEngine:
 
 
 def _dial_without_certificate() -> QuicConnection:
-    dialler = QuicConnection(
+    dialer = QuicConnection(
         configuration=QuicConfiguration(
             is_client=True, alpn_protocols=[ALPN], verify_mode=0, max_datagram_frame_size=65_535
         )
     )
-    # It logs that it was refused, as it should be.
-    silence(dialler)
-    return dialler
+    # Otherwise aioquic would log the expected rejection.
+    silence(dialer)
+    return dialer
 
 
 class _Authority:
-    """A CA in memory."""
+    """An in-memory CA."""
 
     def __init__(self) -> None:
         self._key = ec.generate_private_key(ec.SECP256R1())
@@ -184,7 +191,7 @@ class _Authority:
         )
 
     def issue(self, name: str, age: datetime.timedelta = datetime.timedelta()) -> Credentials:
-        """Make a node's credentials. With an `age` of three days they have expired."""
+        """Issue a node's credentials. An `age` of three days yields an expired certificate."""
         key = ec.generate_private_key(ec.SECP256R1())
         node_id = f"spiffe://{_DOMAIN}/node/{name}"
         purposes = [ExtendedKeyUsageOID.SERVER_AUTH, ExtendedKeyUsageOID.CLIENT_AUTH]

@@ -1,11 +1,10 @@
-"""The packet engine aioquic, which also makes the handshakes for all others.
+"""The aioquic packet engine, which also performs the handshake for every other engine.
 
-opening.py makes a connection. Until its handshake is complete it is a `Handshake` (handshake.py,
-tls.py); then a packet engine takes it over. Here that is `AioquicEngine` (engine.py), on top of
-guarded.py, which bounds what a hostile peer can do. The parts of the engine are packet keys
-(keys.py), the short way for usual packets (reading.py, writing.py), which packets have come
-(arrivals.py), stream data that came early (reassembly.py), loss recovery (recovery.py) and
-congestion control (congestion.py).
+opening.py creates a connection. It starts as a `Handshake` (handshake.py, tls.py) and is then taken
+over by an engine. `AioquicEngine` (engine.py) builds on connection.py, which hardens aioquic
+against malicious peers, and adds key updates (keys.py), a fast path (fast_read.py, fast_write.py),
+received packet tracking (ack_ranges.py), stream reassembly (reassembly.py), loss recovery
+(recovery.py) and congestion control (congestion.py).
 """
 
 from plumtree_quic.net.engine.aioquic.engine import AioquicEngine
@@ -16,5 +15,5 @@ __all__ = ["AioquicEngine", "accept", "dial", "shortcoming", "take_over"]
 
 
 def shortcoming() -> str:
-    """Nothing: a node refuses to start where aioquic does not work (net/engine/selftest.py)."""
+    """Return an empty string: a node does not start without a working aioquic (selftest.py)."""
     return ""

@@ -1,8 +1,8 @@
-"""Remembers which 1-RTT packets have come, so that each is processed once and acknowledged.
+"""Tracks received 1-RTT packet numbers, for duplicate detection and ACK ranges.
 
-aioquic adds every number to a list of ranges and to a set. But nearly every packet is the next one.
-Here consecutive packets only move the end of a run, until a packet comes out of order or an
-acknowledgement is written.
+aioquic adds every packet number to both a range list and a set. Nearly all packets arrive in order,
+so this module only extends a pending range, and flushes it when a packet arrives out of order or an
+ACK is written.
 """
 
 from typing import Any
@@ -13,10 +13,11 @@ _NONE = -1
 
 
 class Arrivals:
-    """The run of packets that is not yet in the tables of `space`, aioquic's packet space.
+    """The range of received packets not yet recorded in `space`, aioquic's packet number space.
 
-    following: the number of the next packet in order. When it comes, the engine adds one. It calls
-    `take` for all other packets.
+    Attributes:
+        next_expected: the next in-order packet number. The engine increments it when that packet
+            arrives, and calls `add` for any other packet.
     """
 
     __slots__ = ("_first", "_space", "following")
@@ -26,24 +27,24 @@ class Arrivals:
         self._first = self.following = _NONE
 
     def take(self, number: int) -> bool:
-        """Add a packet that came out of order. False: it has come before."""
+        """Record an out-of-order packet. Return False if it is a duplicate."""
         self.settle()
         space = self._space
         if number in space.received_packets:
             return False
         self._first, self.following = number, number + 1
         if number < space.largest_received_packet:
-            # The packets behind a late one may have come already.
+            # The packets after a late one may already have arrived.
             self.hand_over()
         return True
 
     def hand_over(self) -> None:
-        """Let aioquic add the next packet itself."""
+        """Flush and end the pending range, so that aioquic can record the next packet itself."""
         self.settle()
         self._first = self.following = _NONE
 
     def settle(self) -> None:
-        """Bring the tables of the packet space up to date."""
+        """Record the pending range in the packet number space."""
         first, end = self._first, self.following
         if first == end:
             return
@@ -51,7 +52,7 @@ class Arrivals:
         space.ack_queue.add(first, end)
         if len(space.ack_queue) > MAX_ACK_RANGES:
             space.ack_queue.shift()
-        # aioquic keeps no more numbers than these.
+        # aioquic remembers no more packet numbers than this.
         for number in range(max(first, end - 2 * MAX_ACK_RANGES), end):
             space.received_packets.add(number)
         self._first = end

@@ -1,9 +1,9 @@
-"""aioquic's connection with guards against a hostile peer.
+"""An aioquic connection hardened against malicious peers.
 
-Our TLS context checks the peer's certificate. Windows and stream limits are constants above what
-was consumed, and handshake buffers and tables are bounded. Close reasons are short and fixed.
+Our TLS context checks the peer's certificate. Flow control windows and stream limits have a fixed
+size, handshake buffers and internal tables are bounded, and close reasons are sanitized.
 
-Only this package uses private names of aioquic 1.9. tests/net/engine/test_private_names.py lists
+Only this package uses the private API of aioquic 1.9. tests/net/engine/test_private_names.py lists
 the methods that it overrides or calls, and checks that they exist.
 """
 
@@ -45,30 +45,30 @@ DATAGRAM_FRAME_BYTES_MAX = 1_200
 RETRY_TOKEN_BYTES_MAX = 256
 CRYPTO_AHEAD_BYTES_MAX = 32 * 1024
 CRYPTO_BYTES_MAX = 64 * 1024
-# One flight of our handshake messages, with our certificate chain.
+# Buffer size for one flight of our handshake messages, including the certificate chain.
 FLIGHT_BYTES_MAX = 32 * 1024
 ADDRESS_CHANGES_PER_MINUTE_MAX = 4
 PEER_ACK_DELAY_MS_MAX = 100
-# Datagrams between two looks at the tables that a peer can grow.
+# Datagrams between size checks of the tables that a peer can grow.
 TABLES_CHECKED_EVERY = 64
 _RESET_TOKEN_PARAMETER = 0x02
 
-# Looking into a tuple needs no hash, and the hash of an enum is a call.
+# A tuple lookup avoids hashing, which for an enum is a Python-level call.
 _END_STATES = tuple(quic.END_STATES)
 _SILENT = logging.Logger("silent", logging.CRITICAL + 1)
 
 
 def silence(connection: quic.QuicConnection) -> None:
-    """Keep out of the log what aioquic writes for each packet, with text from the peer."""
+    """Disable aioquic's per-packet logging, which includes peer-supplied text."""
     connection._logger = _SILENT  # type: ignore[assignment]
 
 
 class GuardedConnection(quic.QuicConnection):
-    """aioquic's connection with our TLS context, windows and guards.
+    """An aioquic connection with our TLS context, flow control and resource limits.
 
     Attributes:
-        lanes: the streams that we write, in the order of their ids.
-        address_changes, fresh_at: as `Engine`.
+        lanes: our outgoing streams, ordered by stream ID.
+        address_changes, last_ack_at: see `Engine`.
     """
 
     _events: Any
@@ -80,7 +80,7 @@ class GuardedConnection(quic.QuicConnection):
         configuration: QuicConfiguration,
         settings: EngineSettings,
         policy: HandshakePolicy,
-        **roles: Any,
+        **kwargs: Any,
     ) -> None:
         self._policy = policy
         self._settings = settings
@@ -94,84 +94,84 @@ class GuardedConnection(quic.QuicConnection):
         self._limits_due = False
         self.fresh_at = 0.0
         self.tls: Any = None
-        super().__init__(configuration=configuration, **roles)
+        super().__init__(configuration=configuration, **kwargs)
         silence(self)
         self._local_max_streams_bidi.value = self._local_max_streams_bidi.sent = 0
         self._local_max_streams_uni.value = self._local_max_streams_uni.sent = settings.streams_max
 
     def _initialize(self, peer_cid: bytes) -> None:
         super()._initialize(peer_cid)
-        # aioquic has room for 16 KiB. A chain of that size needs more, with its messages.
+        # aioquic's 16 KiB buffer is too small for a 16 KiB chain plus the other messages.
         self._crypto_buffers[tls.Epoch.HANDSHAKE] = Buffer(capacity=FLIGHT_BYTES_MAX)
         MutualTlsContext.install(self.tls, self._policy, self._settings.key_exchanges)
 
-    # --- what a link asks about the peer and the end ---------------------------------------------
+    # --- peer identity and close state ------------------------------------------------------------
 
     @property
     def peer_id(self) -> NodeId | None:
-        """As `Engine`."""
+        """See `Engine`."""
         return self.tls.peer_id if self._handshake_complete and self.tls is not None else None
 
     @property
     def reads_names(self) -> bool:
-        """As `Engine`."""
+        """See `Engine`."""
         return self.tls is not None and self.tls.alpn_negotiated != ALPN
 
     @property
     def dialler_is_first(self) -> bool:
-        """As `Engine`."""
+        """See `Engine`."""
         return self.tls is not None and self.tls.alpn_negotiated == ALPN_NAMES
 
     @property
     def peer_not_after(self) -> datetime.datetime | None:
-        """As `Engine`."""
+        """See `Engine`."""
         leaf = self.tls.peer_leaf if self.tls is not None else None
         return leaf.not_valid_after_utc if leaf is not None else None
 
     @property
     def report(self) -> list[StepResult]:
-        """As `Engine`."""
+        """See `Engine`."""
         return sorted(self.tls.report, key=attrgetter("step")) if self.tls is not None else []
 
     @property
     def failure(self) -> CheckFailed | None:
-        """As `Engine`."""
+        """See `Engine`."""
         return self.tls.failure if self.tls is not None else None
 
     @property
     def peer_certificates(self) -> tuple[x509.Certificate, ...]:
-        """As `Engine`."""
+        """See `Engine`."""
         return tuple(self.tls.peer_certificates) if self.tls is not None else ()
 
     @property
     def key_exchange(self) -> str:
-        """As `Engine`."""
+        """See `Engine`."""
         return self.tls.key_exchange if self.tls is not None else ""
 
     @property
     def connection_ids(self) -> list[bytes]:
-        """As `Engine`."""
-        return [each.cid for each in self._host_cids]
+        """See `Engine`."""
+        return [host_cid.cid for host_cid in self._host_cids]
 
     @property
     def close_event(self) -> ConnectionTerminated | None:
-        """As `Engine`."""
+        """See `Engine`."""
         event = self._close_event
         return None if event is None else ConnectionTerminated(**vars(event))
 
     @property
     def ended(self) -> bool:
-        """As `Engine`."""
+        """See `Engine`."""
         return self._close_pending or self._state in _END_STATES
 
     @property
     def close_is_due(self) -> bool:
-        """As `Engine`."""
+        """See `Engine`."""
         return self._close_pending
 
     @property
     def terminated(self) -> bool:
-        """Whether nothing of it is left to do."""
+        """Whether the connection has reached its final state."""
         return self._state is quic.QuicConnectionState.TERMINATED
 
     def close(
@@ -180,13 +180,13 @@ class GuardedConnection(quic.QuicConnection):
         frame_type: int | None = None,
         reason_phrase: str = "",
     ) -> None:
-        """As `Engine`. aioquic never sends a reason that is longer than a packet."""
+        """See `Engine`. The reason is truncated: aioquic cannot send one that exceeds a packet."""
         super().close(
             error_code=error_code, frame_type=frame_type, reason_phrase=plain(reason_phrase)
         )
 
     def _receive_retry_packet(self, header: Any, packet_without_tag: bytes, now: float) -> None:
-        # With a token that leaves no room in a packet we could never send again.
+        # An oversized token would fill our Initial packets and keep us from sending anything.
         if header.token is not None and len(header.token) <= RETRY_TOKEN_BYTES_MAX:
             super()._receive_retry_packet(header, packet_without_tag, now)
 
@@ -197,10 +197,10 @@ class GuardedConnection(quic.QuicConnection):
             self._close_event.reason_phrase = plain(self._close_event.reason_phrase)
 
     def _handle_crypto_frame(self, context: Any, frame_type: int, buf: Buffer) -> None:
-        # Read offset and length (RFC 9000, section 19.6) before aioquic allocates memory for them.
-        at = buf.tell()
+        # Check offset and length (RFC 9000, section 19.6) before aioquic allocates memory for them.
+        position = buf.tell()
         end = buf.pull_uint_var() + buf.pull_uint_var()
-        buf.seek(at)
+        buf.seek(position)
         stream = self._crypto_streams[context.epoch]
         seen = self._crypto_bytes
         seen[context.epoch] = max(seen.get(context.epoch, 0), end)
@@ -218,8 +218,8 @@ class GuardedConnection(quic.QuicConnection):
     def _parse_transport_parameters(
         self, extensions: Iterable[tls.Extension], from_session_ticket: bool = False
     ) -> QuicTransportParameters:
-        # aioquic takes repeated parameters, and reset tokens of any length (RFC 9000, sections 7.4
-        # and 18.2).
+        # aioquic accepts duplicate parameters and reset tokens of any length, contrary to RFC 9000,
+        # sections 7.4 and 18.2.
         data = dict(extensions).get(tls.ExtensionType.QUIC_TRANSPORT_PARAMETERS, b"")
         reason = _unsound_parameters(data)
         if not reason:
@@ -238,20 +238,20 @@ class GuardedConnection(quic.QuicConnection):
         stream = self._streams.get(stream_id)
         if stream is None:
             stream = super()._get_or_create_stream(frame_type, stream_id)
-            # Opening a stream also opens those with lower ids (RFC 9000, section 2.1).
-            for each in self._streams.values():
-                Reassembly.install(each.receiver)
+            # Opening a stream also opens those with lower IDs (RFC 9000, section 2.1).
+            for opened in self._streams.values():
+                Reassembly.install(opened.receiver)
         return stream
 
     def receive_datagram(self, data: bytes, addr: Address, now: float) -> None:
-        """As `Engine`. Also checks the tables that a peer can grow."""
+        """See `Engine`. Also enforces the limits on address changes and table sizes."""
         if not self._network_paths and self._retry_source_connection_id is not None:
-            # The dialler has returned our Retry token, so its address is proved (RFC 9000, section
+            # The client returned our Retry token, which validates its address (RFC 9000, section
             # 8.1.2).
             self._network_paths = [quic.QuicNetworkPath(addr, is_validated=True)]
         if not self._is_client and not self._handshake_complete and self._is_new_address(addr):
-            # aioquic would take a packet of the handshake for proof of any address. A dialler may
-            # not move before the handshake is over (RFC 9000, section 9).
+            # aioquic would treat a Handshake packet as validating any address, but a client must
+            # not migrate during the handshake (RFC 9000, section 9).
             return
         self._received += 1
         try:
@@ -275,37 +275,39 @@ class GuardedConnection(quic.QuicConnection):
                 self.close(quic.QuicErrorCode.INTERNAL_ERROR, 0, "table limit")
 
     def _check_addresses(self, now: float) -> None:
-        # Only packets that were decrypted make new paths, so strangers cannot use up this limit.
-        before = self._known_addresses
+        # Only decrypted packets create paths, so spoofed packets cannot exhaust this limit.
+        previous = self._known_addresses
         self._known_addresses = [path.addr for path in self._network_paths]
-        if before:
-            new = [addr for addr in self._known_addresses if addr not in before]
-            moved = bool(new) or self._known_addresses[0] != before[0]
+        if previous:
+            new = [addr for addr in self._known_addresses if addr not in previous]
+            moved = bool(new) or self._known_addresses[0] != previous[0]
             self._address_changes += [now] * max(len(new), moved)
-        self._address_changes = [at for at in self._address_changes if at > now - 60.0]
+        self._address_changes = [
+            changed_at for changed_at in self._address_changes if changed_at > now - 60.0
+        ]
         self.address_changes = len(self._address_changes)
         if self.address_changes > ADDRESS_CHANGES_PER_MINUTE_MAX:
             self.close(quic.QuicErrorCode.PROTOCOL_VIOLATION, 0, "too many addresses")
 
-    # --- windows: consumed + constant -------------------------------------------------------------
-    # aioquic doubles a window when less than half of it is left, up to 16 times its size.
-    # `_raise_limits` runs first and always leaves more than half, so windows keep their size.
+    # --- flow control with fixed windows ----------------------------------------------------------
+    # aioquic doubles a window, up to 16 times its initial size, when less than half of it remains.
+    # `_raise_limits` runs first and always leaves more than half, so that never happens.
 
     def _raise_limits(self) -> None:
-        """Move each window on by the bytes that were consumed, once they are half of it.
+        """Advance each flow control limit once half of its window has been consumed.
 
-        The sender still has the other half, so it never waits. Smaller steps would cost a packet
-        each (RFC 9000, section 4.2).
+        The sender still has the other half, so it does not block. Smaller steps would cost extra
+        packets (RFC 9000, section 4.2).
         """
         if self._received == self._received_when_raised:
             return
         self._received_when_raised = self._received
         window = self._settings.stream_window_bytes
         for stream in self._streams.values():
-            taken = stream.receiver._buffer_start
+            delivered = stream.receiver._buffer_start
             limit = stream.max_stream_data_local
-            if limit and taken + window - limit >= window // 2:
-                stream.max_stream_data_local = taken + window
+            if limit and delivered + window - limit >= window // 2:
+                stream.max_stream_data_local = delivered + window
                 self._limits_due = True
         consumed, window = self._local_max_data_consumed, self._settings.link_window_bytes
         if consumed + window - self._local_max_data.value >= window // 2:
@@ -321,74 +323,74 @@ class GuardedConnection(quic.QuicConnection):
         self._limits_due = self._limits_due or delivery is not QuicDeliveryState.ACKED
 
     def send_stream_data(self, stream_id: int, data: bytes) -> None:  # type: ignore[override]
-        """As `Engine`.
+        """See `Engine`.
 
         Raises:
-            LocalProtocolError: the handshake is not complete, so nobody knows who the peer is; or
-                4 MiB on that stream are unacknowledged.
-            EngineFailed: the peer refused the stream, or the stream is not ours.
+            LocalProtocolError: the handshake is incomplete, so the peer is unauthenticated; or the
+                stream would exceed 4 MiB of unacknowledged data.
+            EngineFailed: the peer has stopped the stream, or it is not one of our streams.
         """
         if not self._handshake_complete:
-            raise LocalProtocolError("nothing is sent before the handshake is complete")
+            raise LocalProtocolError("cannot send before the handshake is complete")
         stream = self._streams.get(stream_id)
         try:
             if stream is None:
                 if not quic.stream_is_unidirectional(stream_id):
-                    raise ValueError("not a one-way stream")
-                # aioquic takes a stream id below the last one for a finished stream.
+                    raise ValueError("not a unidirectional stream")
+                # Open lower IDs first: aioquic treats a skipped stream ID as finished.
                 while self._local_next_stream_id_uni <= stream_id:
                     opened = self._get_or_create_stream_for_send(self._local_next_stream_id_uni)
                     self.lanes.append(opened)
                 stream = self._get_or_create_stream_for_send(stream_id)
             elif len(stream.sender._buffer) + len(data) > STREAM_BUFFER_BYTES_MAX:
-                raise LocalProtocolError(f"4 MiB wait on stream {stream_id}")
+                raise LocalProtocolError(f"send buffer of stream {stream_id} is full (4 MiB)")
             stream.sender.write(data)
         except (ValueError, RuntimeError, AssertionError) as error:
-            # After a STOP_SENDING of the peer the next write fails.
+            # Writing fails after the peer has sent STOP_SENDING.
             raise EngineFailed(f"stream {stream_id}: {error}")
 
     def send_datagram_frame(self, data: bytes) -> None:
-        """As `Engine`. Raises LocalProtocolError before the handshake is complete."""
+        """See `Engine`. Raises LocalProtocolError if the handshake is incomplete."""
         if not self._handshake_complete:
-            raise LocalProtocolError("nothing is sent before the handshake is complete")
+            raise LocalProtocolError("cannot send before the handshake is complete")
         super().send_datagram_frame(data)
 
     def pending_datagrams(self) -> int:
-        """As `Engine`."""
+        """See `Engine`."""
         return len(self._datagrams_pending)
 
     def drop_pending_datagrams(self) -> None:
-        """As `Engine`."""
+        """See `Engine`."""
         self._datagrams_pending.clear()
 
     def acknowledged_bytes(self, stream_id: int) -> int:
-        """As `Engine`."""
+        """See `Engine`."""
         stream = self._streams.get(stream_id)
         return int(stream.sender._buffer_start) if stream is not None else 0
 
     def unacknowledged_bytes(self) -> int:
-        """As `Engine`."""
-        waiting: int = 0
+        """See `Engine`."""
+        total: int = 0
         for stream in self.lanes:
-            waiting += stream.sender._buffer_stop - stream.sender._buffer_start
-        return waiting
+            total += stream.sender._buffer_stop - stream.sender._buffer_start
+        return total
 
 
 def _unsound_parameters(data: bytes) -> str:
-    """Why these transport parameters are refused before aioquic reads them, or an empty string."""
+    """Return why these transport parameters must be rejected, or an empty string."""
     seen: set[int] = set()
     buf = Buffer(data=data)
     try:
         while not buf.eof():
-            name = buf.pull_uint_var()
+            parameter_id = buf.pull_uint_var()
             size = buf.pull_uint_var()
             buf.pull_bytes(size)
-            if name in seen:
+            if parameter_id in seen:
                 return "a parameter is repeated"
-            seen.add(name)
-            if name == _RESET_TOKEN_PARAMETER and size != quic.STATELESS_RESET_TOKEN_SIZE:
+            seen.add(parameter_id)
+            if parameter_id == _RESET_TOKEN_PARAMETER and size != quic.STATELESS_RESET_TOKEN_SIZE:
                 return "a reset token has a wrong size"
     except ValueError:
-        # They are cut off, which aioquic reports.
+        # Truncated input, which aioquic reports itself.
         return ""
     return ""

@@ -1,8 +1,8 @@
-"""The packet engine aioquic: a guarded connection with a short way for the usual packets.
+"""The aioquic packet engine: a hardened connection with a fast path for common packets.
 
-aioquic takes a packet through some hundred calls. Nearly every packet of a busy connection holds
-the next bytes of a stream, or an acknowledgement. This engine reads and writes those itself, many
-at once (reading.py, writing.py), and leaves all other packets to aioquic.
+aioquic spends about a hundred function calls on each packet. On a busy connection, nearly every
+packet carries only in-order stream data or an ACK. This engine reads and writes those packets
+itself, in batches (fast_read.py, fast_write.py), and leaves the rest to aioquic.
 """
 
 from collections import deque
@@ -48,18 +48,17 @@ from plumtree_quic.net.engine.limits import (
     ACK_EVERY_PACKETS,
 )
 
-# After so many packets with nothing but acknowledgements, a PING makes the peer acknowledge them.
+# After this many consecutive ACK-only packets, send a PING so that the peer acknowledges them.
 ACK_ONLY_PACKETS_PER_PING = 64
-# After a gap each of this many packets is acknowledged at once: with the third one the sender knows
-# that a packet was lost.
+# This many packets after a gap are acknowledged immediately, because the sender declares a loss on
+# the third.
 ACK_AFTER_GAP_PACKETS = 3
 _SHORT_HEADER_BYTES = 1 + CONNECTION_ID_BYTES
-# The header is followed by a packet number and a tag, and at least as many bytes as header
-# protection samples (RFC 9001, section 5.4.2).
+# The header must be followed by enough bytes for the header protection sample (RFC 9001, section
+# 5.4.2).
 _SHORT_PACKET_BYTES_MIN = _SHORT_HEADER_BYTES + 4 + 16
 _FORM_BITS, _SHORT_FORM, _SPIN_BIT, _RESERVED_BITS = 0xC0, 0x40, 0x20, 0x18
 
-# What streams are sorted by.
 _STREAM_ID = attrgetter("stream_id")
 
 _REMAINS = (
@@ -69,7 +68,7 @@ _REMAINS = (
     "address_changes",
     "fresh_at",
 )
-"""Attributes that a released connection keeps."""
+"""The attributes that survive `release`."""
 
 _TRANSLATIONS: dict[type, Any] = {
     events.StreamDataReceived: StreamDataReceived,
@@ -79,25 +78,26 @@ _TRANSLATIONS: dict[type, Any] = {
     events.PingAcknowledged: PingAcknowledged,
     events.ConnectionTerminated: ConnectionTerminated,
 }
-"""The interface's event for each of aioquic's, which has the same fields."""
+"""Maps aioquic's events to the engine interface's events, which have the same fields."""
 
 
 class AioquicEngine(GuardedConnection):
-    """The packet engine aioquic.
+    """The aioquic packet engine.
 
     Attributes:
-        space, keys: packet space and keys of 1-RTT packets. Each packet needs both a dozen times,
-            and aioquic looks them up by epoch.
-        gathered: events, with stream data that came packet by packet joined.
-        ack_only: packets in a row that held nothing but acknowledgements.
-        received_since_ack, received_bytes_since_ack: what has come since the last acknowledgement.
+        space, keys: the 1-RTT packet number space and keys. Cached because each packet needs them a
+            dozen times, and aioquic looks them up by epoch.
+        coalescer: merges consecutive stream data into one event.
+        ack_only: the number of consecutive ACK-only packets sent.
+        received_since_ack, received_bytes_since_ack: the packets and bytes received since the last
+            ACK was sent.
     """
 
     name = "aioquic"
-    # The link makes packets smaller when large ones are lost.
+    # This engine can lower its packet size, so `MtuDiscovery` handles black holes.
     is_stuck = False
 
-    def __init__(self, **parts: Any) -> None:
+    def __init__(self, **kwargs: Any) -> None:
         self._queue: list[Any] = []
         self.received_since_ack = 0
         self.received_bytes_since_ack = 0
@@ -105,7 +105,7 @@ class AioquicEngine(GuardedConnection):
         self.ack_only = 0
         self._heard_at = 0.0
         self._size_probes: list[tuple[int, int]] = []
-        super().__init__(**parts)
+        super().__init__(**kwargs)
         self.gathered = Gathered(self._events)
         self._loss._logger = None
         self._loss.__class__ = Recovery
@@ -124,7 +124,7 @@ class AioquicEngine(GuardedConnection):
     # --- receiving --------------------------------------------------------------------------------
 
     def _take_datagram(self, data: bytes, addr: Address, now: float) -> None:
-        """Nearly every datagram is one 1-RTT packet on the one path. aioquic takes all others."""
+        """Handle the common case, one 1-RTT packet on the only path, and pass the rest to aioquic."""
         self.received_since_ack += 1
         self.received_bytes_since_ack += len(data)
         if not self._takes_short(data, addr):
@@ -133,42 +133,42 @@ class AioquicEngine(GuardedConnection):
             super()._take_datagram(data, addr, now)
             return
         try:
-            opened = self.keys.decrypt_packet(
+            decrypted = self.keys.decrypt_packet(
                 data, _SHORT_HEADER_BYTES, self.space.expected_packet_number
             )
         except CryptoError:
             return
-        self._take_packet(*opened, now)
+        self._take_packet(*decrypted, now)
 
-    def receive_run(self, run: bytes, size: int, now: float) -> bool:
-        """As `Engine`. Checks address and state once for all packets."""
+    def receive_run(self, batch: bytes, size: int, now: float) -> bool:
+        """See `Engine`. The address and state are checked once for the whole batch."""
         address = self._network_paths[0].addr
-        packets = [run[at : at + size] for at in range(0, len(run), size)]
+        packets = [batch[offset : offset + size] for offset in range(0, len(batch), size)]
         if (
             not self._takes_short(packets[0], address)
             or not (self._is_client or self._known_addresses)
-            # The last packet may be shorter than the others, and too short to be genuine.
+            # The last packet may be shorter than the others, and too short to be valid.
             or min(size, len(packets[-1])) < _SHORT_PACKET_BYTES_MIN
-            or any(each[1:_SHORT_HEADER_BYTES] != self.host_cid for each in packets)
+            or any(packet[1:_SHORT_HEADER_BYTES] != self.host_cid for packet in packets)
         ):
             return False
         before = self._received // TABLES_CHECKED_EVERY
         self._received += len(packets)
         self.received_since_ack += len(packets)
-        self.received_bytes_since_ack += len(run)
+        self.received_bytes_since_ack += len(batch)
         keys, space = self.keys, self.space
         try:
             masks = keys.masks(packets, _SHORT_HEADER_BYTES)
             for data, mask in zip(packets, masks, strict=True):
                 try:
-                    opened = keys.open_packet(
+                    decrypted = keys.open_packet(
                         data, _SHORT_HEADER_BYTES, space.expected_packet_number, mask
                     )
                 except CryptoError:
                     continue
-                self._take_packet(*opened, now)
+                self._take_packet(*decrypted, now)
                 if self._close_event is not None:
-                    # The rest came after the end of the connection.
+                    # The connection has closed; ignore the remaining packets.
                     break
         except Exception as error:
             raise EngineFailed(f"receiving failed: {error!r}"[:200])
@@ -177,7 +177,7 @@ class AioquicEngine(GuardedConnection):
         return True
 
     def _takes_short(self, data: bytes, addr: Address) -> bool:
-        """Whether this is a 1-RTT packet on the one validated path of a connection that is up."""
+        """Whether this is a 1-RTT packet on the single, validated path of an open connection."""
         if (
             not self._handshake_confirmed
             or self._state is not quic.QuicConnectionState.CONNECTED
@@ -191,11 +191,11 @@ class AioquicEngine(GuardedConnection):
         return bool(path.addr == addr and path.is_validated)
 
     def _take_packet(self, header: bytes, payload: bytes, number: int, now: float) -> None:
-        """Process the content of a 1-RTT packet."""
-        space, arrivals = self.space, self._arrivals
-        if number == arrivals.following:
-            arrivals.following = number + 1
-        elif not arrivals.take(number):
+        """Process a decrypted 1-RTT packet."""
+        space, received = self.space, self._arrivals
+        if number == received.following:
+            received.following = number + 1
+        elif not received.take(number):
             return
         if header[0] & _RESERVED_BITS:
             self.close(quic.QuicErrorCode.PROTOCOL_VIOLATION, 0, "reserved bits must be zero")
@@ -205,20 +205,20 @@ class AioquicEngine(GuardedConnection):
             space.largest_received_packet = self._spin_highest_pn = number
             space.largest_received_time = now
             self._spin_bit = (header[0] & _SPIN_BIT != 0) != self._is_client
-        read, is_ack_eliciting = read_usual(self, payload, now)
-        if read < len(payload) or not read:
+        consumed, is_ack_eliciting = read_usual(self, payload, now)
+        if consumed < len(payload) or not consumed:
             context = quic.QuicReceiveContext(
                 tls.Epoch.ONE_RTT, self.host_cid, self._network_paths[0], None, now, None
             )
             try:
-                must_answer, _ = self._payload_received(context, payload[read:])
+                rest_is_ack_eliciting, _ = self._payload_received(context, payload[consumed:])
             except quic.QuicConnectionError as error:
                 self.close(error.error_code, error.frame_type, error.reason_phrase)
             if self.ended:
                 return
-            is_ack_eliciting = is_ack_eliciting or must_answer
+            is_ack_eliciting = is_ack_eliciting or rest_is_ack_eliciting
         if self._heard_at != now or self._ack_eliciting_sent_since_receipt:
-            # The idle timer restarts once for packets that come together.
+            # Restart the idle timer only once per batch.
             self._heard_at = now
             self._close_at = now + self._idle_timeout()
             self._ack_eliciting_sent_since_receipt = False
@@ -226,7 +226,7 @@ class AioquicEngine(GuardedConnection):
             space.ack_at = now + self._ack_delay
 
     def take_ack(self, ranges: RangeSet, delay_s: float, now: float) -> None:
-        """Process the acknowledged ranges of a frame that was already checked."""
+        """Process the ranges of an ACK frame that has already been validated."""
         space = self.space
         before = len(space.sent_packets)
         self._loss.on_ack_received(ack_rangeset=ranges, ack_delay=delay_s, now=now, space=space)
@@ -241,7 +241,7 @@ class AioquicEngine(GuardedConnection):
             self.fresh_at = context.time
 
     def next_event(self) -> EngineEvent | None:  # type: ignore[override]
-        """As `Engine`."""
+        """See `Engine`."""
         queue = self._events
         if queue:
             self.gathered.settle()
@@ -257,13 +257,13 @@ class AioquicEngine(GuardedConnection):
         return None
 
     def _carrier(self) -> Engine:
-        """The engine that carries packets once the handshake is complete."""
+        """Return the engine that handles the connection after the handshake."""
         return self
 
     # --- sending ----------------------------------------------------------------------------------
 
     def datagrams_to_send(self, now: float) -> list[tuple[bytes, Address]]:
-        """As `Engine`."""
+        """See `Engine`."""
         try:
             if self._handshake_complete:
                 self._before_send(now)
@@ -274,7 +274,7 @@ class AioquicEngine(GuardedConnection):
                 self._size_probes
                 and self._handshake_confirmed
                 and not self.ended
-                # Large packets never go to an address that is not proved.
+                # Never send large packets to an unvalidated address.
                 and self._network_paths[0].is_validated
             ):
                 datagrams += self._send_size_probes(now)
@@ -294,7 +294,7 @@ class AioquicEngine(GuardedConnection):
             or (len(space.ack_queue) > 1 and len(space.ack_queue[-1]) <= ACK_AFTER_GAP_PACKETS)
             or space.ack_at <= now + ACK_EARLY_S
         ):
-            # A new gap is reported at once, because it tells the sender of a loss.
+            # A new gap is acknowledged immediately, because it signals a loss to the sender.
             space.ack_at = now
         self._is_awaited = False
         if not self._handshake_confirmed:
@@ -307,7 +307,7 @@ class AioquicEngine(GuardedConnection):
         )
 
     def _has_usual_alone(self) -> bool:
-        """Whether there is nothing to send but stream data and an acknowledgement."""
+        """Whether there is nothing to send except stream data and an ACK."""
         if (
             not self._handshake_confirmed
             or self._close_pending
@@ -331,7 +331,7 @@ class AioquicEngine(GuardedConnection):
             or self._streams_blocked_pending
         ):
             return False
-        # Loops are faster than generators here, and every turn of a link runs them.
+        # This is a hot path, and plain loops are faster than generator expressions.
         for cid in self._host_cids:
             if not cid.was_sent:
                 return False
@@ -343,25 +343,26 @@ class AioquicEngine(GuardedConnection):
         return True
 
     def _write_application(self, builder: Any, network_path: Any, now: float) -> None:
-        """Write packets that hold more than stream data and an acknowledgement."""
+        """Write the packets that the fast path does not handle."""
         self._raise_limits()
         space = self.space
         if space.ack_at is not None and (
             space.ack_at <= now or self._loss._pacer.next_send_time(now=now) is None
         ):
-            # An acknowledgement rides along even if it is not due (RFC 9000, section 13.2.1).
-            # aioquic does not pace one that was due before now.
+            # Piggyback the ACK even if it is not yet due (RFC 9000, section 13.2.1). aioquic
+            # exempts overdue ACKs from pacing.
             space.ack_at = nextafter(now, 0.0)
         if self.ack_only >= ACK_ONLY_PACKETS_PER_PING:
-            # Without it a peer never has to acknowledge, and our table of sent packets grows.
+            # Otherwise the peer never has to send an ACK, and our table of sent packets keeps
+            # growing.
             self._probe_pending = True
             self.ack_only = 0
         super()._write_application(builder, network_path, now)
-        # Pacing may have kept the new limits back.
+        # Pacing may have delayed the flow control updates.
         self._limits_due = self._limits_due and self._pacing_at is not None
 
-    # aioquic serves streams round robin, but the streams of a link are lanes, and lanes are
-    # priorities. A link opens them in that order, so the lowest stream id is the most urgent.
+    # aioquic schedules streams round-robin, but lanes have priorities. A link opens its lanes in
+    # priority order, so the lowest stream ID goes first.
 
     @property
     def _streams_queue(self) -> list[Any]:
@@ -374,21 +375,22 @@ class AioquicEngine(GuardedConnection):
         self._queue = value
 
     def note_eliciting_sent(self, now: float) -> None:
-        """Restart the idle timer with the first packet after a receipt that the peer must
-        acknowledge (RFC 9000, section 10.1).
+        """Restart the idle timer on the first ack-eliciting packet sent since the last receive.
+
+        See RFC 9000, section 10.1.
         """
         if not self._ack_eliciting_sent_since_receipt:
             self._close_at = now + self._idle_timeout()
             self._ack_eliciting_sent_since_receipt = True
 
     def acknowledge_now(self) -> None:
-        """As `Engine`."""
+        """See `Engine`."""
         self._is_awaited = True
 
-    # --- keys, path and time ----------------------------------------------------------------------
+    # --- keys, path and timers --------------------------------------------------------------------
 
     def handle_timer(self, now: float) -> None:
-        """As `Engine`."""
+        """See `Engine`."""
         try:
             super().handle_timer(now)
         except Exception as error:
@@ -396,11 +398,11 @@ class AioquicEngine(GuardedConnection):
 
     @property
     def key_phase(self) -> int:
-        """Changes with each update of the keys that encrypt our packets."""
+        """The Key Phase bit of outgoing packets, which flips with each key update."""
         return int(self.keys.key_phase)
 
     def path(self) -> PathStats:
-        """As `Engine`."""
+        """See `Engine`."""
         loss = self._loss
         return PathStats(
             rtt_s=loss._rtt_smoothed,
@@ -413,13 +415,15 @@ class AioquicEngine(GuardedConnection):
         )
 
     def ping(self, uid: int) -> None:
-        """As `Engine`."""
+        """See `Engine`."""
         self.send_ping(uid)
 
     def set_packet_size(self, size: int) -> None:
-        """As `Engine`. Larger packets during the handshake could block it for ever."""
+        """See `Engine`. Larger packets could stall the handshake indefinitely."""
         if not self._handshake_complete:
-            raise LocalProtocolError("the packet size is 1,200 until the handshake is complete")
+            raise LocalProtocolError(
+                "the packet size is fixed at 1,200 until the handshake is complete"
+            )
         self._max_datagram_size = size
         congestion: Any = self._loss._cc
         congestion._max_datagram_size = size
@@ -429,7 +433,7 @@ class AioquicEngine(GuardedConnection):
         self._loss._pacer._max_datagram_size = size
 
     def probe_packet_size(self, size: int, uid: int) -> None:
-        """As `Engine`. A lost probe is not sent again (RFC 8899, section 4.1)."""
+        """See `Engine`. A lost probe is not retransmitted (RFC 8899, section 4.1)."""
         self._size_probes.append((size, uid))
 
     def _send_size_probes(self, now: float) -> list[tuple[bytes, Address]]:
@@ -465,29 +469,29 @@ class AioquicEngine(GuardedConnection):
 
     @property
     def large_losses(self) -> int:
-        """As `Engine`."""
+        """See `Engine`."""
         return int(self._loss.large_losses)
 
     def probe(self) -> None:
-        """Never called: see `is_stuck`."""
+        """Never called, because `is_black_holed` is always false."""
 
     def release(self) -> None:
-        """As `Engine`. The parts of a connection refer to one another in circles."""
-        path, waiting = self.path(), self.unacknowledged_bytes()
+        """See `Engine`. Breaks the reference cycles between the connection's components."""
+        path, unacknowledged = self.path(), self.unacknowledged_bytes()
         acknowledged = {
             stream_id: self.acknowledged_bytes(stream_id) for stream_id in self._streams
         }
-        kept = {name: value for name, value in vars(self).items() if name in _REMAINS}
+        retained = {name: value for name, value in vars(self).items() if name in _REMAINS}
         context = None if self.tls is None else TlsRemains.of(self.tls)
         for space in self._spaces.values():
-            # Each packet has callbacks that refer to the space.
+            # Each packet's callbacks refer back to the space.
             space.sent_packets.clear()
         vars(self).clear()
         vars(self).update(
-            kept,
+            retained,
             tls=context,
             path=lambda: path,
-            unacknowledged_bytes=lambda: waiting,
+            unacknowledged_bytes=lambda: unacknowledged,
             acknowledged_bytes=lambda stream_id: acknowledged.get(stream_id, 0),
             _state=quic.QuicConnectionState.TERMINATED,
             _host_cids=[],

@@ -1,8 +1,8 @@
-"""Reads the usual frames of a packet: the next bytes of a stream, and plain acknowledgements.
+"""Receive fast path for in-order STREAM frames and single-range ACK frames.
 
-aioquic calls several functions for each frame. Nearly every frame of a busy connection is one of
-these two, so they have a short way here. At any other frame, or one that is not allowed, the
-functions here stop, and aioquic's handlers read on from there.
+Nearly every frame on a busy connection is one of these two, and aioquic spends several function
+calls on each. The fast path stops at the first frame that is invalid or of any other kind, and
+aioquic's handlers continue from there.
 """
 
 import struct
@@ -20,8 +20,9 @@ _HAS_OFFSET, _HAS_LENGTH, _IS_LAST = 0x04, 0x02, 0x01
 
 
 class Gathered:
-    """Joins the bytes of a stream that came packet by packet into one event, which is cheaper to
-    read. events: the queue of the connection.
+    """Merges consecutive data of one stream into a single event, which is cheaper to process.
+
+    `events` is the connection's event queue.
     """
 
     __slots__ = ("_event", "_pieces", "events")
@@ -32,7 +33,7 @@ class Gathered:
         self._pieces: list[bytes] = []
 
     def add(self, stream_id: int, data: bytes) -> None:
-        """Add the next bytes of a stream to the queue."""
+        """Append in-order stream data to the event queue."""
         last = self._event
         if last is not None:
             if last.stream_id == stream_id and self.events and self.events[-1] is last:
@@ -44,7 +45,7 @@ class Gathered:
         self.events.append(self._event)
 
     def settle(self) -> None:
-        """Put the joined bytes into the last event. Call it before events are read."""
+        """Store the merged data in the last event. Call this before reading events."""
         if self._event is not None:
             if len(self._pieces) > 1:
                 self._event.data = b"".join(self._pieces)
@@ -53,111 +54,118 @@ class Gathered:
 
 
 def read_usual(connection: Any, payload: bytes, now: float) -> tuple[int, bool]:
-    """Read frames up to the first unusual one. Returns where that begins, and whether the frames
-    before it must be acknowledged.
+    """Process frames until one needs the slow path.
+
+    Returns the offset reached, and whether any processed frame was ack-eliciting.
     """
-    at, end = 0, len(payload)
+    position, end = 0, len(payload)
     is_ack_eliciting = False
-    while at < end:
-        kind = payload[at]
-        if kind & _STREAM_BITS == _STREAM:
-            after = _read_stream(connection, payload, at, end, kind)
-            is_ack_eliciting = is_ack_eliciting or after > at
-        elif kind == _ACK:
-            after = _read_ack(connection, payload, at, now)
+    while position < end:
+        frame_type = payload[position]
+        if frame_type & _STREAM_BITS == _STREAM:
+            frame_end = _read_stream(connection, payload, position, end, frame_type)
+            is_ack_eliciting = is_ack_eliciting or frame_end > position
+        elif frame_type == _ACK:
+            frame_end = _read_ack(connection, payload, position, now)
         else:
             break
-        if after == at:
+        if frame_end == position:
             break
-        at = after
-    return at, is_ack_eliciting
+        position = frame_end
+    return position, is_ack_eliciting
 
 
-def _read_stream(connection: Any, payload: bytes, begin: int, end: int, kind: int) -> int:
-    """Read a STREAM frame. Returns where it ends, or `begin` if it is left to aioquic."""
-    if kind == _USUAL and end - begin > _HEADER.size:
-        _, stream_id, offset, size = _HEADER.unpack_from(payload, begin)
+def _read_stream(connection: Any, payload: bytes, start: int, end: int, frame_type: int) -> int:
+    """Process a STREAM frame. Return its end offset, or `start` to leave it to aioquic."""
+    if frame_type == _USUAL and end - start > _HEADER.size:
+        _, stream_id, offset, size = _HEADER.unpack_from(payload, start)
         if stream_id < 0x40 and offset >> 30 == 2 and size >> 14 == 1:
-            # The usual lengths of the three numbers are one, four and two bytes.
-            at = begin + _HEADER.size
+            # The common encoding: a 1-byte stream ID, a 4-byte offset and a 2-byte length.
+            position = start + _HEADER.size
             return _take(
-                connection, payload, begin, at, stream_id, offset & 0x3FFF_FFFF, size & 0x3FFF
+                connection, payload, start, position, stream_id, offset & 0x3FFF_FFFF, size & 0x3FFF
             )
     offset = 0
     try:
-        stream_id, at = _varint(payload, begin + 1)
-        if kind & _HAS_OFFSET:
-            offset, at = _varint(payload, at)
-        if kind & _HAS_LENGTH:
-            size, at = _varint(payload, at)
+        stream_id, position = _varint(payload, start + 1)
+        if frame_type & _HAS_OFFSET:
+            offset, position = _varint(payload, position)
+        if frame_type & _HAS_LENGTH:
+            size, position = _varint(payload, position)
         else:
-            size = end - at
+            size = end - position
     except IndexError:
-        return begin
-    if kind & _IS_LAST:
-        return begin
-    return _take(connection, payload, begin, at, stream_id, offset, size)
+        return start
+    if frame_type & _IS_LAST:
+        return start
+    return _take(connection, payload, start, position, stream_id, offset, size)
 
 
 def _take(
-    connection: Any, payload: bytes, begin: int, at: int, stream_id: int, offset: int, size: int
+    connection: Any,
+    payload: bytes,
+    start: int,
+    position: int,
+    stream_id: int,
+    offset: int,
+    size: int,
 ) -> int:
-    """Take the data of a frame, which begins at `at`, if it is the next of its stream."""
-    stop = at + size
+    """Deliver the frame data at `position` if it is in order. Returns like `_read_stream`."""
+    stop = position + size
     stream = connection._streams.get(stream_id)
     if stream is None or stop > len(payload) or not size:
-        return begin
+        return start
     receiver, limit = stream.receiver, connection._local_max_data
-    reached = offset + size
+    end_offset = offset + size
     if (
         receiver.is_finished
         or receiver._final_size is not None
         or not offset == receiver._buffer_start == receiver.highest_offset
-        or reached > stream.max_stream_data_local
+        or end_offset > stream.max_stream_data_local
         or limit.used + size > limit.value
     ):
-        return begin
-    receiver._buffer_start = receiver.highest_offset = reached
+        return start
+    receiver._buffer_start = receiver.highest_offset = end_offset
     limit.used += size
     connection._local_max_data_consumed += size
-    connection.gathered.add(stream_id, payload[at:stop])
+    connection.gathered.add(stream_id, payload[position:stop])
     return stop
 
 
-def _read_ack(connection: Any, payload: bytes, begin: int, now: float) -> int:
-    """Read an ACK frame without holes. Returns as `_read_stream`."""
+def _read_ack(connection: Any, payload: bytes, start: int, now: float) -> int:
+    """Process an ACK frame with a single range. Returns like `_read_stream`."""
     try:
-        newest, at = _varint(payload, begin + 1)
-        delay, at = _varint(payload, at)
-        holes, at = _varint(payload, at)
-        more, at = _varint(payload, at)
+        largest, position = _varint(payload, start + 1)
+        delay, position = _varint(payload, position)
+        range_count, position = _varint(payload, position)
+        first_range, position = _varint(payload, position)
     except IndexError:
-        return begin
+        return start
     loss = connection._loss
     if (
-        holes
-        or more > newest
-        or newest > connection.space.largest_sent_packet
+        range_count
+        or first_range > largest
+        or largest > connection.space.largest_sent_packet
         or not loss.peer_completed_address_validation
     ):
-        return begin
+        return start
     connection.take_ack(
-        RangeSet((range(newest - more, newest + 1),)),
+        RangeSet((range(largest - first_range, largest + 1),)),
         (delay << connection._remote_ack_delay_exponent) / 1_000_000,
         now,
     )
-    return at
+    return position
 
 
-def _varint(data: bytes, at: int) -> tuple[int, int]:
-    """Return the number at `at`, and where it ends. Raises IndexError when it is cut off."""
-    first = data[at]
+def _varint(data: bytes, position: int) -> tuple[int, int]:
+    """Return the varint at `position` and its end offset. Raises IndexError if it is truncated."""
+    first = data[position]
     if first < 0x40:
-        return first, at + 1
+        return first, position + 1
     if first < 0x80:
-        return (first & 0x3F) << 8 | data[at + 1], at + 2
+        return (first & 0x3F) << 8 | data[position + 1], position + 2
     size = 4 if first < 0xC0 else 8
-    end = at + size
+    end = position + size
     if end > len(data):
         raise IndexError
-    return int.from_bytes(data[at:end], "big") & ((1 << (8 * size - 2)) - 1), end
+    return int.from_bytes(data[position:end], "big") & ((1 << (8 * size - 2)) - 1), end

@@ -1,8 +1,8 @@
-"""Writes packets that hold stream data, an acknowledgement, or both: many at once.
+"""Send fast path: builds packets that contain only stream data and ACKs, in batches.
 
-aioquic's builder needs some forty calls for a packet. Nearly every packet of a busy connection
-holds one piece of a stream. Here all packets that may leave together are cut from the stream,
-encrypted and noted as sent in one go. engine.py leaves other packets to the builder.
+aioquic's packet builder needs about forty function calls per packet, yet nearly every packet on a
+busy connection carries a single STREAM frame. Here all packets that can be sent now are built,
+encrypted and recorded in one pass. engine.py leaves other packets to aioquic's builder.
 """
 
 from typing import Any
@@ -12,34 +12,34 @@ from aioquic.quic.rangeset import RangeSet
 from plumtree_quic.net.engine.aioquic.recovery import SentPacket
 from plumtree_quic.wire import varint
 
-# With less room than this left, a packet is full.
+# A packet with less free space than this counts as full.
 ROOM_BYTES_MIN = 32
 _TAG_BYTES, _NUMBER_BYTES = 16, 2
-# A stream frame with offset and length, the latter in two bytes.
+# A STREAM frame with an offset and a two-byte length.
 _STREAM, _LENGTH_BYTES = b"\x0e", 2
 _FRAME_DATA_BYTES_MAX = 0x3FFF
-# Offsets take four bytes from here on, and eight from there.
+# The offsets at which a varint grows to four and to eight bytes.
 _FOUR_BYTES_FROM, _EIGHT_BYTES_FROM = 0x4000, 0x4000_0000
 _ACK, _PING = b"\x02", b"\x01"
-# With every eighth acknowledgement that has holes goes a PING. When the peer answers it, older
-# ranges need not be repeated.
+# Add a PING to one in eight ACKs that have gaps. Once the peer acknowledges it, the older ranges no
+# longer need to be repeated.
 _PING_EVERY_PACKETS = 8
 
 
 def write_usual(connection: Any, now: float) -> list[tuple[bytes, Any]]:
-    """Return the packets that may leave now, each with its address.
+    """Return the packets that can be sent now, each with its destination address.
 
-    connection: an AioquicEngine past its handshake that has nothing but stream data and an
-    acknowledgement to send.
+    `connection` is an AioquicEngine that has completed its handshake and has only stream data and
+    an ACK to send.
     """
     space = connection.space
     flight = _Flight(connection, now)
     if space.ack_at is not None:
         if space.ack_at <= now:
             flight.begin_unpaced()
-        elif all(each.sender.buffer_is_empty for each in connection.lanes) or not flight.begin():
+        elif all(lane.sender.buffer_is_empty for lane in connection.lanes) or not flight.begin():
             return []
-        # An acknowledgement rides along even if it is not due (RFC 9000, section 13.2.1).
+        # Piggyback the ACK even if it is not yet due (RFC 9000, section 13.2.1).
         flight.acknowledge()
     for stream in connection.lanes:
         if not (stream.sender.buffer_is_empty or stream.is_blocked) and not flight.take(stream):
@@ -48,7 +48,7 @@ def write_usual(connection: Any, now: float) -> list[tuple[bytes, Any]]:
 
 
 class _Flight:
-    """Packets that leave together."""
+    """Builds a batch of packets that are sent together."""
 
     def __init__(self, connection: Any, now: float) -> None:
         loss = connection._loss
@@ -59,8 +59,8 @@ class _Flight:
         self._room = loss.congestion_window - loss.bytes_in_flight
         self._payloads: list[bytes] = []
         self._packets: list[SentPacket] = []
-        # For the present packet: its frames, the pieces of streams in them (see `SentPacket`), the
-        # newest packet that it acknowledges, whether it has a PING, and the bytes that are left.
+        # The current packet: its frames, its stream ranges (see `SentPacket`), the largest packet
+        # number it acknowledges, whether it has a PING, and its free space in bytes.
         self._parts: list[Any] = []
         self._runs: list[Any] = []
         self._acked = -1
@@ -68,24 +68,24 @@ class _Flight:
         self._left = 0
 
     def begin(self) -> bool:
-        """Begin a packet, if pacing and the congestion window allow one."""
-        room = min(self._size, self._room)
-        if 2 * room < self._size:
-            # Wait for room for half a packet at least: small ones cost as much as large ones.
+        """Start a packet, if pacing and the congestion window allow it."""
+        size = min(self._size, self._room)
+        if 2 * size < self._size:
+            # Wait until at least half a packet fits: small packets cost as much CPU as large ones.
             return False
         if self._pacer.packet_time is not None:
             self._connection._pacing_at = self._pacer.next_send_time(now=self._now)
             if self._connection._pacing_at is not None:
                 return False
-        self._left = room - self._overhead
+        self._left = size - self._overhead
         return True
 
     def begin_unpaced(self) -> None:
-        """Begin a packet for an acknowledgement that is due, whatever pacing says."""
+        """Start a packet for an ACK that is due, bypassing pacing."""
         self._left = min(self._size, max(self._room, 0)) - self._overhead
 
     def acknowledge(self) -> None:
-        """Acknowledge in the present packet all packets that have come."""
+        """Add an ACK frame for all received packets to the current packet."""
         connection, space = self._connection, self._connection.space
         delay_us = int((self._now - space.largest_received_time) * 1_000_000)
         frame = ack_frame(space.ack_queue, delay_us >> connection._local_ack_delay_exponent)
@@ -104,7 +104,7 @@ class _Flight:
         connection.received_since_ack = connection.received_bytes_since_ack = 0
 
     def take(self, stream: Any) -> bool:
-        """Cut the waiting data of `stream` into packets. False: no packet may follow now."""
+        """Packetize the pending data of `stream`. Return False if no more packets can be sent now."""
         sender, connection = stream.sender, self._connection
         pending, buffer_start = sender._pending, sender._buffer_start
         highest = sender.highest_offset
@@ -112,74 +112,78 @@ class _Flight:
             highest + connection._remote_max_data - connection._remote_max_data_used,
             stream.max_stream_data_remote,
         )
-        begin = _STREAM + varint(stream.stream_id)
+        prefix = _STREAM + varint(stream.stream_id)
         view = memoryview(sender._buffer)
-        may_go_on = True
-        while len(pending) and may_go_on:
-            waiting = pending[0]
-            at, end = waiting.start, min(waiting.stop, limit)
-            while at < end:
+        can_continue = True
+        while len(pending) and can_continue:
+            pending_range = pending[0]
+            offset, end = pending_range.start, min(pending_range.stop, limit)
+            while offset < end:
                 if self._left < ROOM_BYTES_MIN:
                     self._end_packet()
-                    at = self._fill_packets(begin, sender, view, at, end)
-                    if at == end:
+                    offset = self._fill_packets(prefix, sender, view, offset, end)
+                    if offset == end:
                         break
                     if not self.begin():
-                        may_go_on = False
+                        can_continue = False
                         break
-                head = begin + varint(at)
-                room = self._left - len(head) - _LENGTH_BYTES
-                stop = min(end, at + room, at + _FRAME_DATA_BYTES_MAX)
-                head += (0x4000 | stop - at).to_bytes(_LENGTH_BYTES, "big")
-                self._parts += (head, view[at - buffer_start : stop - buffer_start])
-                self._runs += (sender, at, stop)
-                self._left -= len(head) + stop - at
-                at = stop
-            if at > waiting.start:
-                pending.subtract(waiting.start, at)
-                sender.highest_offset = max(sender.highest_offset, at)
-            if at < waiting.stop:
+                header = prefix + varint(offset)
+                available = self._left - len(header) - _LENGTH_BYTES
+                stop = min(end, offset + available, offset + _FRAME_DATA_BYTES_MAX)
+                header += (0x4000 | stop - offset).to_bytes(_LENGTH_BYTES, "big")
+                self._parts += (header, view[offset - buffer_start : stop - buffer_start])
+                self._runs += (sender, offset, stop)
+                self._left -= len(header) + stop - offset
+                offset = stop
+            if offset > pending_range.start:
+                pending.subtract(pending_range.start, offset)
+                sender.highest_offset = max(sender.highest_offset, offset)
+            if offset < pending_range.stop:
                 break
         connection._remote_max_data_used += sender.highest_offset - highest
         if not len(pending):
             sender.buffer_is_empty = True
-        return may_go_on
+        return can_continue
 
-    def _fill_packets(self, begin: bytes, sender: Any, view: memoryview, at: int, end: int) -> int:
-        """Write all full packets that hold nothing but bytes of one stream. `take` does the same
-        packet by packet. Returns where the remaining bytes begin.
+    def _fill_packets(
+        self, prefix: bytes, sender: Any, view: memoryview, offset: int, end: int
+    ) -> int:
+        """Build in bulk all full packets that hold only this stream's data.
+
+        This is a faster equivalent of the loop in `add_stream`. Returns the offset of the remaining
+        data.
         """
         if self._pacer.packet_time is not None:
-            return at
-        if at >= _EIGHT_BYTES_FROM:
-            width, mark = 8, 0xC000_0000_0000_0000
-        elif at >= _FOUR_BYTES_FROM and end < _EIGHT_BYTES_FROM:
-            width, mark = 4, 0x8000_0000
+            return offset
+        if offset >= _EIGHT_BYTES_FROM:
+            width, varint_tag = 8, 0xC000_0000_0000_0000
+        elif offset >= _FOUR_BYTES_FROM and end < _EIGHT_BYTES_FROM:
+            width, varint_tag = 4, 0x8000_0000
         else:
-            return at
+            return offset
         size = self._size
-        step = size - self._overhead - len(begin) - width - _LENGTH_BYTES
-        count = min((end - at) // step, self._room // size)
+        step = size - self._overhead - len(prefix) - width - _LENGTH_BYTES
+        count = min((end - offset) // step, self._room // size)
         if count <= 0 or step > _FRAME_DATA_BYTES_MAX:
-            return at
+            return offset
         now, base = self._now, sender._buffer_start
         length = (0x4000 | step).to_bytes(_LENGTH_BYTES, "big")
-        starts = range(at, at + count * step, step)
+        starts = range(offset, offset + count * step, step)
         self._payloads += [
             b"".join(
                 (
-                    begin,
-                    (mark | start).to_bytes(width, "big"),
+                    prefix,
+                    (varint_tag | start).to_bytes(width, "big"),
                     length,
                     view[start - base : start - base + step],
                 )
             )
             for start in starts
         ]
-        number = self._connection._packet_number + len(self._packets)
+        first_number = self._connection._packet_number + len(self._packets)
         self._packets += [
-            SentPacket(each, now, size, True, (sender, start, start + step), None)
-            for each, start in enumerate(starts, number)
+            SentPacket(packet_number, now, size, True, (sender, start, start + step), None)
+            for packet_number, start in enumerate(starts, first_number)
         ]
         self._room -= count * size
         self._connection.ack_only = 0
@@ -188,9 +192,9 @@ class _Flight:
     def _end_packet(self) -> None:
         if not self._parts:
             return
-        connection, parts, runs = self._connection, self._parts, self._runs
+        connection, parts, ranges = self._connection, self._parts, self._runs
         number = connection._packet_number + len(self._packets)
-        is_ack_eliciting = self._must_be_acked or bool(runs)
+        is_ack_eliciting = self._must_be_acked or bool(ranges)
         payload = b"".join(parts)
         size = len(payload) + self._overhead
         on_ack = (connection._on_ack_delivery, connection.space, self._acked)
@@ -201,7 +205,7 @@ class _Flight:
                 self._now,
                 size,
                 is_ack_eliciting,
-                runs,
+                ranges,
                 on_ack if self._acked >= 0 else None,
             )
         )
@@ -216,7 +220,7 @@ class _Flight:
         self._acked, self._must_be_acked = -1, False
 
     def finish(self) -> list[tuple[bytes, Any]]:
-        """Encrypt the packets and note them as sent."""
+        """Encrypt the packets and record them as sent."""
         self._end_packet()
         if not self._packets:
             return []
@@ -232,12 +236,13 @@ class _Flight:
             connection.note_eliciting_sent(self._now)
         address = path.addr
         path.bytes_sent += sum(map(len, datagrams))
-        return [(each, address) for each in datagrams]
+        return [(datagram, address) for datagram in datagrams]
 
 
 def ack_frame(received: RangeSet, delay: int) -> bytes:
-    """Return an ACK frame of all ranges (RFC 9000, section 19.3). aioquic keeps 64 ranges, which
-    fit into the smallest packet.
+    """Return an ACK frame with all ranges (RFC 9000, section 19.3).
+
+    aioquic keeps at most 64 ranges, which fit in the smallest packet.
     """
     newest = received[-1]
     parts = [
@@ -247,9 +252,12 @@ def ack_frame(received: RangeSet, delay: int) -> bytes:
         varint(len(received) - 1),
         varint(newest.stop - 1 - newest.start),
     ]
-    above = newest.start
-    for number in range(len(received) - 2, -1, -1):
-        each = received[number]
-        parts += (varint(above - each.stop - 1), varint(each.stop - each.start - 1))
-        above = each.start
+    previous_start = newest.start
+    for index in range(len(received) - 2, -1, -1):
+        ack_range = received[index]
+        parts += (
+            varint(previous_start - ack_range.stop - 1),
+            varint(ack_range.stop - ack_range.start - 1),
+        )
+        previous_start = ack_range.start
     return b"".join(parts)

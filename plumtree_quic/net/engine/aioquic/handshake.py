@@ -1,4 +1,4 @@
-"""Handshakes of connections, and how a packet engine takes over when one is complete."""
+"""Performs the handshake of a connection, then hands it over to the selected packet engine."""
 
 from typing import Any
 
@@ -20,31 +20,34 @@ from plumtree_quic.net.engine import (
 from plumtree_quic.net.engine.aioquic.engine import AioquicEngine
 
 _LONG_HEADER, _FIXED_BIT = 0x80, 0x40
-# An IPv6 packet of 1,400 bytes, which tunnels and the overlays of clouds take.
+# The UDP payload of a 1,400-byte IPv6 packet, which fits through tunnels and cloud overlays.
 FIRST_PACKET_BYTES = 1_352
 
 
 class Handshake(AioquicEngine):
-    """A connection until its handshake is complete. Then the engine that `choose` names gets the
-    1-RTT keys and all packets with a short header.
+    """A connection during its handshake.
+
+    On completion, the engine selected by `choose` receives the 1-RTT keys and all short header
+    packets.
     """
 
-    def __init__(self, *, choose: Choose, **parts: Any) -> None:
+    def __init__(self, *, choose: Choose, **kwargs: Any) -> None:
         self._choose = choose
         self._secrets: dict[tls.Direction, bytes] = {}
         self._cipher_suite: tls.CipherSuite | None = None
         self._asked_at = 0.0
         self._flights = 0
-        # What the first packet and its Retry have shown: how long a round trip takes, and the
-        # largest datagram that is known to arrive. The other packets of a handshake wait for
-        # signatures, so they are no measure of the path.
+        # The RTT and the largest datagram known to get through, both measured by the Retry
+        # exchange. Later handshake packets are delayed by signing, so they would overstate the RTT.
         self._trip_s = 0.0
         self._passes = HANDSHAKE_PACKET_BYTES
-        super().__init__(**parts)
+        super().__init__(**kwargs)
 
     def datagrams_to_send(self, now: float) -> list[tuple[bytes, Address]]:
-        """As `Engine`. Zeros behind each packet of the first flight test whether the path takes
-        larger ones. Every acceptor skips them. If these packets are lost, the next ones are small.
+        """See `Engine`. The first flight is padded with zeros to probe for a larger MTU.
+
+        Every acceptor ignores the padding. If the flight is lost, it is retransmitted at the base
+        size.
         """
         sent = super().datagrams_to_send(now)
         if sent and self._is_client and not self._flights and not self._handshake_complete:
@@ -55,18 +58,18 @@ class Handshake(AioquicEngine):
         return sent
 
     def receive_datagram(self, data: bytes, addr: Address, now: float) -> None:
-        """As `Engine`. A packet with a short header behind the long ones is for the carrier."""
-        at = _short_packet_in(data)
-        if at == len(data):
+        """See `Engine`. A coalesced short header packet is passed to the successor engine."""
+        offset = _short_packet_in(data)
+        if offset == len(data):
             super().receive_datagram(data, addr, now)
             return
-        # aioquic counts the size of the whole datagram, so zeros replace the carrier's packet.
-        super().receive_datagram(data[:at] + bytes(len(data) - at), addr, now)
+        # aioquic checks the size of the whole datagram, so replace that packet with zeros.
+        super().receive_datagram(data[:offset] + bytes(len(data) - offset), addr, now)
         if self._handshake_complete and not self.ended:
-            self._carrier().receive_datagram(data[at:], addr, now)
+            self._carrier().receive_datagram(data[offset:], addr, now)
 
     def _receive_retry_packet(self, header: Any, packet_without_tag: bytes, now: float) -> None:
-        # Each datagram of the ClientHello gets a Retry. Only the first valid one measures the path.
+        # Each datagram of the ClientHello triggers a Retry. Measure only the first valid one.
         retries = self._retry_count
         super()._receive_retry_packet(header, packet_without_tag, now)
         if self._retry_count > retries:
@@ -83,10 +86,10 @@ class Handshake(AioquicEngine):
             super()._update_traffic_key(direction, epoch, cipher_suite, secret)
 
     def _replenish_connection_ids(self) -> None:
-        """The carrier gives out connection IDs."""
+        """Do nothing: the successor engine issues connection IDs."""
 
     def _write_application(self, builder: Any, network_path: Any, now: float) -> None:
-        """The carrier has the keys for it."""
+        """Do nothing: only the successor engine has the 1-RTT keys."""
 
     def _handle_crypto_frame(self, context: Any, frame_type: int, buf: Buffer) -> None:
         super()._handle_crypto_frame(context, frame_type, buf)
@@ -99,10 +102,10 @@ class Handshake(AioquicEngine):
         assert peer is not None
         assert self._cipher_suite is not None
         if self._pending_server_transport_parameters is not None:
-            # aioquic applies them when it installs the 1-RTT keys, which we have kept from it.
+            # aioquic normally applies these when it installs the 1-RTT keys, which we withheld.
             self._apply_transport_parameters(self._pending_server_transport_parameters)
             self._pending_server_transport_parameters = None
-        carriage = self._choose(peer, self._trip_s, self._passes, self.reads_names)
+        path_settings = self._choose(peer, self._trip_s, self._passes, self.reads_names)
         handover = Handover(
             handshake=self,
             is_confirmed=self._handshake_confirmed,
@@ -126,7 +129,7 @@ class Handshake(AioquicEngine):
             read_secret=secrets[tls.Direction.DECRYPT],
             write_secret=secrets[tls.Direction.ENCRYPT],
         )
-        engine = engine_module(carriage.engine).take_over(handover, carriage, now)
+        engine = engine_module(path_settings.engine).take_over(handover, path_settings, now)
         if engine is not self:
             self._engine = engine
 
@@ -134,7 +137,7 @@ class Handshake(AioquicEngine):
         return self._engine
 
     def carry_on(self, handover: Handover) -> None:
-        """Become the engine that carries the packets."""
+        """Convert this connection to an `AioquicEngine` in place and install the 1-RTT keys."""
         as_any: Any = self
         as_any.__class__ = AioquicEngine
         for direction, secret in (
@@ -147,8 +150,8 @@ class Handshake(AioquicEngine):
         self._replenish_connection_ids()
 
 
-def take_over(handover: Handover, _carriage: Carriage, _now: float) -> Engine:
-    """Let aioquic carry the packets of a connection whose handshake is complete."""
+def take_over(handover: Handover, _path_settings: Carriage, _now: float) -> Engine:
+    """Continue with aioquic as the packet engine after the handshake."""
     handshake = handover.handshake
     assert isinstance(handshake, Handshake)
     handshake.carry_on(handover)
@@ -156,12 +159,12 @@ def take_over(handover: Handover, _carriage: Carriage, _now: float) -> Engine:
 
 
 def _short_packet_in(data: bytes) -> int:
-    """Where a packet with a short header begins behind long ones; the datagram's size if none."""
-    buf, at, size = Buffer(data=data), 0, len(data)
-    while at < size and data[at] & _LONG_HEADER:
-        buf.seek(at)
+    """Return the offset of a coalesced short header packet, or `len(data)` if there is none."""
+    buf, offset, size = Buffer(data=data), 0, len(data)
+    while offset < size and data[offset] & _LONG_HEADER:
+        buf.seek(offset)
         try:
-            at += pull_quic_header(buf, host_cid_length=CONNECTION_ID_BYTES).packet_length
+            offset += pull_quic_header(buf, host_cid_length=CONNECTION_ID_BYTES).packet_length
         except ValueError:
             return size
-    return at if at < size and data[at] & _FIXED_BIT else size
+    return offset if offset < size and data[offset] & _FIXED_BIT else size

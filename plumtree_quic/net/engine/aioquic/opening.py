@@ -1,4 +1,4 @@
-"""Opens connections: `dial` makes the dialler's end of one, `accept` the acceptor's."""
+"""Creates connections: `dial` for the client side and `accept` for the server side."""
 
 from typing import Any
 
@@ -24,9 +24,9 @@ from plumtree_quic.security.credentials import Credentials
 def dial(
     policy: HandshakePolicy, *, settings: EngineSettings, choose: Choose | None = None
 ) -> AioquicEngine:
-    """Make the dialler's end of a connection; call `connect` on it next.
+    """Create the client side of a connection. Call `connect` on it next.
 
-    choose: names the engine when the handshake is complete. Without it aioquic carries the packets.
+    `choose` selects the engine when the handshake completes; the default is aioquic.
     """
     return _make(
         choose,
@@ -44,7 +44,7 @@ def accept(
     retry_source_cid: bytes | None,
     choose: Choose | None = None,
 ) -> AioquicEngine:
-    """Make the acceptor's end, once a Retry token has proved the dialler's address."""
+    """Create the server side of a connection, after a Retry has validated the client's address."""
     return _make(
         choose,
         configuration=_configuration(policy.credentials, settings, is_client=False),
@@ -55,10 +55,10 @@ def accept(
     )
 
 
-def _make(choose: Choose | None, **parts: Any) -> AioquicEngine:
+def _make(choose: Choose | None, **kwargs: Any) -> AioquicEngine:
     if choose is None:
-        return AioquicEngine(**parts)
-    return Handshake(choose=choose, **parts)
+        return AioquicEngine(**kwargs)
+    return Handshake(choose=choose, **kwargs)
 
 
 def _configuration(
@@ -88,7 +88,7 @@ def _configuration(
         ],
         supported_versions=[quic.QuicProtocolVersion.VERSION_1],
         migrate_to_preferred_address=False,
-        # SNI would name the peer in clear text, and the certificate check does not use it.
+        # SNI would reveal the peer's name in cleartext, and the certificate check does not need it.
         server_name=None,
         quic_logger=None,
         secrets_log_file=None,

@@ -1,9 +1,9 @@
-"""Makes aioquic's TLS 1.3 check the certificates of both ends by our own rules.
+"""Mutual TLS 1.3 for aioquic, with our own certificate check on both sides.
 
-aioquic asks a client for its certificate "for test purposes only" and does not verify it. Every
-connection, dialled or accepted, uses `MutualTlsContext` instead, which runs the check of
-security/identity.py before the handshake can complete. `selftest.self_test` refuses to start a node
-when these methods are no longer called.
+aioquic requests a client certificate "for test purposes only" and does not verify it. Every
+connection therefore uses `MutualTlsContext`, which runs the check in security/identity.py before
+the handshake can complete. If aioquic ever stops calling these overrides, `selftest.self_test`
+prevents the node from starting.
 """
 
 import hmac
@@ -37,9 +37,10 @@ from plumtree_quic.security.signatures import key_id_of
 
 ALPN = "plumtree-quic/1"
 ALPN_NAMES = "plumtree-quic/1.2"
-"""Shows before any hello that a peer can read the names of all members: it speaks 1.2 or later."""
+"""Signals, before any Hello, that the peer supports wire version 1.2 and can parse every node ID.
+"""
 ALPN_LOOK = "plumtree-quic/1.2-look"
-"""As ALPN_NAMES, but the acceptor says hello first, to a dialler that closes the link then."""
+"""Like ALPN_1_2, but the acceptor sends its Hello first, and the dialer then closes the link."""
 
 _SIGNATURE_ALGORITHMS = [
     tls.SignatureAlgorithm.ECDSA_SECP256R1_SHA256,
@@ -56,8 +57,8 @@ _SCHEMES_OF_CURVES = {
     "secp521r1": (tls.SignatureAlgorithm.ECDSA_SECP521R1_SHA512,),
 }
 
-# The encryption level at which the next message comes in each state (RFC 9001, section 4.1.3).
-# In the two states that are missing no message may come. We never offer to use session tickets.
+# The encryption level of the next message in each state (RFC 9001, section 4.1.3). No message is
+# allowed in the two omitted states, since we never offer session resumption.
 _LEVEL_IN = {
     tls.State.CLIENT_EXPECT_SERVER_HELLO: tls.Epoch.INITIAL,
     tls.State.CLIENT_EXPECT_ENCRYPTED_EXTENSIONS: tls.Epoch.HANDSHAKE,
@@ -73,7 +74,7 @@ _LEVEL_IN = {
 
 
 class Refused(tls.Alert):
-    """Carries a failed step to the connection, which sends its alert."""
+    """Wraps a failed check as a TLS alert for the connection to send."""
 
     def __init__(self, failed: CheckFailed) -> None:
         super().__init__(failed.reason)
@@ -82,7 +83,7 @@ class Refused(tls.Alert):
 
 
 class MutualTlsContext(tls.Context):
-    """Runs the same check for dialler and acceptor. `install` makes it from aioquic's context."""
+    """A TLS context that runs the same certificate check as client and as server."""
 
     policy: HandshakePolicy
     level: tls.Epoch
@@ -94,7 +95,7 @@ class MutualTlsContext(tls.Context):
 
     @classmethod
     def install(cls, context: tls.Context, policy: HandshakePolicy, groups: Sequence[str]) -> None:
-        """Turn aioquic's context into ours, before its first message."""
+        """Convert aioquic's context to this class in place, before its first message."""
         context.__class__ = cls
         assert isinstance(context, cls)
         context.policy = policy
@@ -106,12 +107,12 @@ class MutualTlsContext(tls.Context):
         context.failure = None
         context._request_client_certificate = not context._is_client
         context._signature_algorithms = list(_SIGNATURE_ALGORITHMS)
-        context._verify_mode = 0  # ssl.CERT_NONE: `_judge` verifies the certificate
-        # aioquic lists the groups that this build of `cryptography` has, post-quantum first.
+        context._verify_mode = 0  # ssl.CERT_NONE: `_verify_peer` checks the certificate
+        # aioquic lists the groups that this build of `cryptography` supports, post-quantum first.
         context._supported_groups = [
-            each for each in context._supported_groups if tls.Group(each).name in groups
+            group for group in context._supported_groups if tls.Group(group).name in groups
         ]
-        # Resumption and early data would skip the certificates.
+        # Resumption and early data would bypass the certificate check.
         context.session_ticket = None
         context.get_session_ticket_cb = None
         context.new_session_ticket_cb = None
@@ -120,7 +121,7 @@ class MutualTlsContext(tls.Context):
     # --- step 1: messages -----------------------------------------------------------------------
 
     def handle_message(self, input_data: bytes, output_buf: dict[tls.Epoch, Buffer]) -> None:
-        """As the parent. Every error becomes an alert."""
+        """Process handshake data, converting every error into a TLS alert."""
         try:
             super().handle_message(input_data, output_buf)
             if self._receive_buffer and _LEVEL_IN.get(self.state) is not self.level:
@@ -130,7 +131,7 @@ class MutualTlsContext(tls.Context):
         except tls.Alert as alert:
             self._fail(self._from_alert(int(alert.description)))
         except QuicConnectionError as error:
-            # Transport parameters have close codes of their own.
+            # Transport parameter errors have their own close codes.
             self.note_failure(CheckFailed(2, Alert.HANDSHAKE_FAILURE, error.reason_phrase[:32]))
             raise
         except Exception as error:
@@ -148,7 +149,7 @@ class MutualTlsContext(tls.Context):
         super()._handle_reassembled_message(message_type, input_buf, output_buf)
 
     def _from_alert(self, description: int) -> CheckFailed:
-        """Return the failed step for an alert that aioquic raised. The peer never gets its text."""
+        """Map an alert raised by aioquic to a failed step. The alert's text never reaches the peer."""
         if description == Alert.NO_APPLICATION_PROTOCOL:
             return CheckFailed(2, description, "application protocol")
         if description == Alert.DECRYPT_ERROR:
@@ -156,13 +157,13 @@ class MutualTlsContext(tls.Context):
         return CheckFailed(1, description, tls.AlertDescription(description).name[:32])
 
     def _signature_algorithms_for_private_key(self) -> list[tls.SignatureAlgorithm]:
-        """As the parent, which can sign with P-521 and does not list it."""
-        own = self.certificate_private_key
-        if isinstance(own, ec.EllipticCurvePrivateKey) and isinstance(own.curve, ec.SECP521R1):
+        """Add P-521, which aioquic can sign with but does not list."""
+        key = self.certificate_private_key
+        if isinstance(key, ec.EllipticCurvePrivateKey) and isinstance(key.curve, ec.SECP521R1):
             return [tls.SignatureAlgorithm.ECDSA_SECP521R1_SHA512]
         return super()._signature_algorithms_for_private_key()
 
-    # --- the key exchange: aioquic does not keep the group that it negotiated --------------------
+    # --- key exchange: aioquic does not record the negotiated group -------------------------------
 
     def _client_handle_hello(self, input_buf: Buffer, output_buf: Buffer) -> None:
         super()._client_handle_hello(input_buf, output_buf)
@@ -186,14 +187,16 @@ class MutualTlsContext(tls.Context):
         super()._client_handle_certificate_request(input_buf)
         request = cast(tls.CertificateRequest, self._certificate_request)
         offered = request.signature_algorithms or ()
-        if not any(each in offered for each in self._signature_algorithms_for_private_key()):
+        if not any(
+            algorithm in offered for algorithm in self._signature_algorithms_for_private_key()
+        ):
             # aioquic would send an empty Certificate.
             raise CheckFailed(3, Alert.HANDSHAKE_FAILURE, UNREADABLE_KEY)
 
     def _client_handle_certificate(self, input_buf: Buffer) -> None:
         self._check_alpn()
         if self._certificate_request is None:
-            # An acceptor that asks for no certificate would accept any dialler.
+            # A server that requests no certificate would accept any client.
             raise CheckFailed(3, Alert.HANDSHAKE_FAILURE, "no certificate request")
         self._pass(3)
         self._take_certificates(input_buf)
@@ -210,11 +213,11 @@ class MutualTlsContext(tls.Context):
         self._pass(2)
 
     def _take_certificates(self, input_buf: Buffer) -> None:
-        sent = tls.pull_certificate(input_buf).certificates
-        leaf, *chain = parse_certificates([der for der, _extensions in sent])
+        entries = tls.pull_certificate(input_buf).certificates
+        leaf, *chain = parse_certificates([der for der, _extensions in entries])
         self._peer_certificate, self._peer_certificate_chain = leaf, chain
         self._pass(4)
-        # This comes before any signature is checked, because a huge key makes that slow.
+        # Check the keys before any signature, because a huge key makes verification slow.
         check_key(public_key_of(leaf))
         check_issuer_keys(chain)
         self._pass(5)
@@ -223,7 +226,7 @@ class MutualTlsContext(tls.Context):
     def _schedule(self) -> tls.KeySchedule:
         return cast(tls.KeySchedule, self.key_schedule)
 
-    # --- steps 6 to 12: the signature, and then who it is -----------------------------------------
+    # --- steps 6 to 12: the signature, then the identity ------------------------------------------
 
     def _check_certificate_verify_signature(self, verify: tls.CertificateVerify) -> None:
         leaf = cast(x509.Certificate, self._peer_certificate)
@@ -238,18 +241,18 @@ class MutualTlsContext(tls.Context):
         self._judge(leaf)
 
     def _judge(self, leaf: x509.Certificate) -> None:
-        policy, ours = self.policy, self.policy.credentials
+        policy, credentials = self.policy, self.policy.credentials
         now = policy.wall()
         check_clock(now)
-        path = check_chain(leaf, self._peer_certificate_chain, ours.anchors, now)
+        path = check_chain(leaf, self._peer_certificate_chain, credentials.anchors, now)
         self._pass(8)
         self._pass(9)
-        peer = parse_identity(leaf, ours.trust_domain)
+        peer = parse_identity(leaf, credentials.trust_domain)
         self._pass(10)
         if policy.is_revoked is not None and policy.is_revoked(path, peer):
             raise CheckFailed(11, Alert.CERTIFICATE_REVOKED, "certificate is revoked", peer)
         self._pass(11)
-        check_meant(peer, None if policy.meets_self else ours.node_id, policy.expected)
+        check_meant(peer, None if policy.meets_self else credentials.node_id, policy.expected)
         key_id = key_id_of(leaf.public_bytes(Encoding.DER))
         if policy.admit is not None and not policy.admit(peer, key_id):
             raise CheckFailed(12, Alert.ACCESS_DENIED, "not admitted", peer)
@@ -257,7 +260,7 @@ class MutualTlsContext(tls.Context):
         self.peer_id = peer
         self.peer_leaf = leaf
 
-    # --- step 13: nothing was skipped -------------------------------------------------------------
+    # --- step 13: no step was skipped -------------------------------------------------------------
 
     def _client_handle_finished(self, input_buf: Buffer, output_buf: Buffer) -> None:
         self._check_finished(input_buf, self._schedule().finished_verify_data(self._dec_key or b""))
@@ -272,19 +275,19 @@ class MutualTlsContext(tls.Context):
     def _check_finished(self, input_buf: Buffer, expected: bytes) -> None:
         if self.peer_id is None or self._session_resumed or self.early_data_accepted:
             raise CheckFailed(13, Alert.HANDSHAKE_FAILURE, "finished without an identity")
-        at = input_buf.tell()
+        position = input_buf.tell()
         if not hmac.compare_digest(tls.pull_finished(input_buf).verify_data, expected):
             raise CheckFailed(13, Alert.DECRYPT_ERROR, "handshake was tampered with")
-        input_buf.seek(at)
+        input_buf.seek(position)
         self._pass(1)
 
     # --- the report -----------------------------------------------------------------------------
 
-    def _pass(self, step: int, remark: str = "") -> None:
-        self.report.append(StepResult(step, True, remark))
+    def _pass(self, step: int, note: str = "") -> None:
+        self.report.append(StepResult(step, True, note))
 
     def note_failure(self, failed: CheckFailed) -> None:
-        """Remember the first step that failed, for the log and for `connect`."""
+        """Record the first failed step, for the log and the `connect` command."""
         if self.failure is None:
             self.failure = failed
             self.report.append(StepResult(failed.step, False, failed.reason))
@@ -300,7 +303,7 @@ class MutualTlsContext(tls.Context):
 
 @attrs.frozen
 class TlsRemains:
-    """What is known of the peer after its connection was released."""
+    """The peer information that is retained after a connection is released."""
 
     peer_id: NodeId | None
     peer_leaf: x509.Certificate | None
@@ -311,10 +314,10 @@ class TlsRemains:
 
     @classmethod
     def of(cls, context: "MutualTlsContext | TlsRemains") -> "TlsRemains":
-        """Copy it from a TLS context."""
+        """Copy the peer information from a TLS context."""
         failure = context.failure
         if failure is not None:
-            # Its traceback holds the connection.
+            # The traceback would keep the connection alive.
             failure.__traceback__ = failure.__context__ = failure.__cause__ = None
         return cls(
             context.peer_id,

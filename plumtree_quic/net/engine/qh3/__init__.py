@@ -1,6 +1,6 @@
-"""The packet engine qh3: its core, in Rust, carries the packets after aioquic's handshake.
+"""The qh3 packet engine, whose Rust core takes over a connection after aioquic's handshake.
 
-qh3 comes with the extra `turbo`. Importing this file loads nothing of it.
+qh3 is installed by the `turbo` extra. Importing this module does not load it.
 """
 
 import functools
@@ -14,25 +14,25 @@ INSTALL = "pip install 'plumtree-quic[turbo]'"
 
 @functools.cache
 def shortcoming() -> str:
-    """Why the core cannot be used in this process, or an empty string."""
+    """Return why qh3 cannot be used in this process, or an empty string if it can."""
     try:
         from plumtree_quic.net.engine.qh3 import core
     except ImportError:
         return f"qh3 is not installed ({INSTALL})"
-    found = core.installed_version()
-    if found != core.VERSION:
-        return f"qh3 {found} is installed, and {core.VERSION} is needed ({INSTALL})"
-    from plumtree_quic.net.engine.qh3 import selftest as trial
+    installed = core.installed_version()
+    if installed != core.VERSION:
+        return f"qh3 {installed} is installed, but {core.VERSION} is required ({INSTALL})"
+    from plumtree_quic.net.engine.qh3 import selftest
 
-    fault = trial.fault()
-    return f"qh3 {found} failed its self-test: {fault}" if fault else ""
+    fault = selftest.fault()
+    return f"qh3 {installed} failed its self-test: {fault}" if fault else ""
 
 
-def take_over(handover: Handover, carriage: Carriage, now: float) -> Engine:
-    """Let the core carry the packets of a connection whose handshake is complete."""
+def take_over(handover: Handover, path_settings: Carriage, now: float) -> Engine:
+    """Continue with qh3 as the packet engine after the handshake."""
     if "%" in handover.address[0]:
-        # The core reads no address with a zone, like fe80::1%eth0.
-        return aioquic.take_over(handover, carriage, now)
+        # qh3 cannot parse addresses with a scope ID, such as fe80::1%eth0.
+        return aioquic.take_over(handover, path_settings, now)
     from plumtree_quic.net.engine.qh3.engine import CoreEngine
 
-    return CoreEngine(handover, carriage, now)
+    return CoreEngine(handover, path_settings, now)

@@ -1,6 +1,6 @@
-"""Loads the packet core of qh3, and makes one for a connection.
+"""Loads qh3's Rust core and creates an instance of it for each connection.
 
-The rest of that library is never loaded. It would cost 15 MB of memory.
+The rest of qh3 is never imported, which saves 15 MB of memory.
 """
 
 import sys
@@ -16,7 +16,7 @@ from aioquic.quic.packet import QuicProtocolVersion
 from plumtree_quic.net.engine import Carriage, EngineFailed, Handover
 
 VERSION = "2.1.2"
-"""The one version that engine.py was written for; pyproject.toml names the same."""
+"""The only qh3 version that engine.py supports. Must match pyproject.toml."""
 _NAME = "qh3._hazmat"
 _QUIC_VERSION = int(QuicProtocolVersion.VERSION_1)
 _ACK_DELAY_EXPONENT = 3
@@ -24,7 +24,7 @@ _CONNECTION_IDS = 8
 
 
 def installed_version() -> str:
-    """Return the installed version of qh3, or an empty string. Loads nothing."""
+    """Return the installed qh3 version, or an empty string, without importing qh3."""
     return version("qh3") if find_spec("qh3") is not None else ""
 
 
@@ -33,12 +33,12 @@ def _load() -> Any:
     if module is not None:
         return module
     package = find_spec("qh3")
-    places = package.submodule_search_locations if package is not None else None
-    spec = PathFinder.find_spec(_NAME, places) if places else None
+    search_path = package.submodule_search_locations if package is not None else None
+    spec = PathFinder.find_spec(_NAME, search_path) if search_path else None
     if spec is None or spec.loader is None:
-        raise ImportError("qh3 is not installed; it comes with plumtree-quic[turbo]")
+        raise ImportError("qh3 is not installed; install plumtree-quic[turbo]")
     module = module_from_spec(spec)
-    # A Rust module can be loaded only once. An application that imports qh3 finds this one.
+    # A Rust extension can be loaded only once, so share it with applications that import qh3.
     sys.modules[_NAME] = module
     try:
         spec.loader.exec_module(module)
@@ -51,20 +51,20 @@ def _load() -> Any:
 QuicConnectionCore: Any = _load().QuicConnectionCore
 
 
-def make_core(handover: Handover, carriage: Carriage, now: float) -> Any:
-    """Make the core of a connection whose handshake is complete."""
+def make_core(handover: Handover, path_settings: Carriage, now: float) -> Any:
+    """Create the core for a connection whose handshake is complete."""
     settings = handover.settings
     core = QuicConnectionCore(
         is_client=handover.is_client,
         version=_QUIC_VERSION,
-        local_addr=("0.0.0.0", 0),  # noqa: S104 - the core only compares it
+        local_addr=("0.0.0.0", 0),  # noqa: S104 - only compared, never bound
         remote_addr=handover.address,
         source_cid=handover.connection_id,
         destination_cid=handover.peer_connection_id,
         peer_address_validated=True,
         active_connection_id_limit=_CONNECTION_IDS,
-        max_datagram_size=carriage.packet_bytes,
-        probe_datagram_size=carriage.packet_bytes_max > carriage.packet_bytes,
+        max_datagram_size=path_settings.packet_bytes,
+        probe_datagram_size=path_settings.packet_bytes_max > path_settings.packet_bytes,
         idle_timeout=settings.idle_timeout_s,
         ack_delay_exponent=_ACK_DELAY_EXPONENT,
         max_datagram_frame_size=65_535,
@@ -88,7 +88,7 @@ def make_core(handover: Handover, carriage: Carriage, now: float) -> Any:
     peer = handover.peer_limits
     core.apply_peer_transport_parameters(
         peer.data,
-        # We open no two-way streams, so their three limits do not matter.
+        # We open no bidirectional streams, so their three limits are irrelevant.
         0,
         0,
         peer.stream_data_uni,
@@ -100,7 +100,7 @@ def make_core(handover: Handover, carriage: Carriage, now: float) -> Any:
         peer.datagram_frame_bytes,
         handover.reset_token or None,
         peer.connection_ids,
-        max_udp_payload_size=carriage.packet_bytes_max,
+        max_udp_payload_size=path_settings.packet_bytes_max,
     )
     core.handshake_complete()
     return core
@@ -111,18 +111,19 @@ def _install_keys(core: Any, handover: Handover) -> None:
     hp_name, aead_name = CIPHER_SUITES[suite]
     names = (aead_name.decode(), hp_name.decode())
     one_rtt = tls.Epoch.ONE_RTT.value
-    for way, secret in (("receive", handover.read_secret), ("send", handover.write_secret)):
+    for direction, secret in (("receive", handover.read_secret), ("send", handover.write_secret)):
         key, iv, hp = derive_key_iv_hp(cipher_suite=suite, secret=secret, version=_QUIC_VERSION)
-        core.install_packet_key(way, one_rtt, names, key, iv, hp, 0, secret, _QUIC_VERSION)
+        core.install_packet_key(direction, one_rtt, names, key, iv, hp, 0, secret, _QUIC_VERSION)
     for epoch in (tls.Epoch.INITIAL, tls.Epoch.HANDSHAKE, tls.Epoch.ZERO_RTT):
         core.discard_keys(epoch.value)
 
 
-def failed(what: str, error: BaseException) -> EngineFailed:
-    """Return the EngineFailed to raise for an error in the core.
+def failed(operation: str, error: BaseException) -> EngineFailed:
+    """Wrap an error from the core in an EngineFailed for the caller to raise.
 
-    A panic in Rust is a BaseException. Any other of those, like KeyboardInterrupt, is raised again.
+    A Rust panic is a BaseException. Any other BaseException, such as KeyboardInterrupt, is
+    re-raised.
     """
     if not isinstance(error, Exception) and type(error).__name__ != "PanicException":
         raise error
-    return EngineFailed(f"{what} failed: {error!r}"[:200])
+    return EngineFailed(f"{operation} failed: {error!r}"[:200])

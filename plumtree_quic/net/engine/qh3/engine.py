@@ -1,11 +1,11 @@
-"""The packet engine qh3: its core, in Rust, carries the packets of a link after the handshake.
+"""The qh3 packet engine: an adapter for qh3's Rust core, which handles all 1-RTT packets.
 
-aioquic processes all packets with a long header: handshakes, TLS, transport parameters and their
-guards. The core gets every packet with a short header.
+aioquic still processes long header packets, and with them TLS, the transport parameters and their
+validation. Every short header packet goes to the core.
 
-The core is private API of qh3 2.1.2 and was made for another host. This file and outbox.py add
-what it lacks here: lanes leave by priority, acknowledgements wait for a packet to ride on, and
-tables and addresses are bounded. docs/security.md says which guards cannot be added from outside.
+The core is a private API of qh3 2.1.2, designed for qh3's own connection class. This module and
+send_queue.py add lane priorities, delayed ACKs, and limits on table sizes and address changes.
+docs/security.md lists the protections that cannot be added from outside the core.
 """
 
 from collections import deque
@@ -40,35 +40,34 @@ from plumtree_quic.net.engine.qh3.core import failed, make_core
 from plumtree_quic.net.engine.qh3.send_queue import Outbox
 
 _LONG_HEADER = 0x80
-# The core acknowledges a single packet after 1 ms. Its clock is moved on by that when other packets
-# leave.
+# The core delays the ACK of a single packet by 1 ms. We advance its clock by that much when
+# sending, so that the ACK is piggybacked.
 CORE_ACK_DELAY_S = 0.001_001
-# A packet above this size holds more than acknowledgements. If it causes no event, it has overtaken
-# another one.
+# A larger packet contains more than ACKs. If it produces no event, it arrived out of order.
 ACK_ONLY_BYTES_MAX = 100
 TABLES_CHECKED_EVERY = 1_024
 CLOSING_PTOS = 3
-# How often the peer's address may change.
+# Limit on the peer's address changes.
 MOVES_MAX = 2
-# After a loss the engine looks again so soon whether everything was acknowledged.
+# After a loss, check this soon whether everything has been acknowledged.
 AGAIN_S = 0.001
-# The core's timers may be off by so much, as rounded floats.
+# Allowance for floating-point rounding in the core's timers.
 ROUNDING_S = 1e-6
-# With more packets than this in the core's table, a PING makes the peer acknowledge them.
+# With more outstanding packets than this, send a PING so that the peer acknowledges them.
 SENT_PACKETS_ASKED = 512
-# After so many probes and so long without an answer, the path may take no large packets any more.
+# Suspect an MTU black hole after this many PTOs and this many seconds without an ACK.
 STUCK_PROBES, STUCK_S = 3, 0.8
 _TABLE_UID = 3
 
 
 class CoreEngine:
-    """The packet engine qh3."""
+    """The qh3 packet engine."""
 
     name = "qh3"
-    # The core does not count them: see `is_stuck`.
+    # The core does not count these; see `is_black_holed`.
     large_losses = 0
 
-    def __init__(self, handover: Handover, carriage: Carriage, now: float) -> None:
+    def __init__(self, handover: Handover, path_settings: Carriage, now: float) -> None:
         self._handshake = handover.handshake
         self.peer_id = handover.handshake.peer_id
         self.reads_names = handover.handshake.reads_names
@@ -83,25 +82,25 @@ class CoreEngine:
         self._is_client = handover.is_client
         self._initial_rtt_s = handover.settings.initial_rtt_s
         self._peer_ack_delay_s = handover.peer_limits.ack_delay_s
-        # _newcomer: the last other address that a packet came from.
+        # `_new_address` is the most recent source address that differed from the peer's.
         self._peer = self._newcomer = handover.address
         self._cids = [handover.connection_id]
-        self._core = make_core(handover, carriage, now)
+        self._core = make_core(handover, path_settings, now)
         self._outbox = Outbox(self._core, is_client=self._is_client)
         self._events: deque[EngineEvent] = deque()
         self._now = now
-        self._packet_max = carriage.packet_bytes
-        # The core may have something to send, whatever its counters say.
+        self._packet_max = path_settings.packet_bytes
+        # True if the core must be polled, regardless of its counters.
         self._is_due = True
-        # Packets and bytes that came since packets were last sent.
+        # Packets and bytes received since the last transmit.
         self._unanswered = self._unanswered_bytes = 0
         self._ack_at: float | None = None
         self._again_at: float | None = None
         self._in_flight = 0
         self._is_heard = not self._is_client
         self.address_changes = 0
-        # How the connection ended, and when the closing or draining period is over. The core would
-        # begin that period anew with each packet.
+        # How the connection ended, and when the closing or draining period ends. Tracked here
+        # because the core would restart that period with every packet.
         self._end: ConnectionTerminated | None = None
         self.close_is_due = False
         self._ends_at: float | None = None
@@ -118,14 +117,16 @@ class CoreEngine:
     # --- receiving --------------------------------------------------------------------------------
 
     def receive_datagram(self, data: bytes, addr: Address, now: float) -> None:
-        """As `Engine`. Events stay in the core until `next_event`, because it joins stream data."""
+        """See `Engine`. Events stay in the core until `next_event`, so that it can merge stream
+        data.
+        """
         if data and data[0] & _LONG_HEADER:
             self._is_due = True
             self._handshake.receive_datagram(data, addr, now)
             self._follow_handshake()
             return
         if addr != self._peer and self._is_client:
-            # A dialler stays with the address that it dialled.
+            # A client only accepts packets from the address it dialed.
             return
         core = self._core
         self._now = now
@@ -134,8 +135,8 @@ class CoreEngine:
             report = core.receive_datagram(data, addr, now)
             self._note_received(1, size)
             if not report[5] and size > ACK_ONLY_BYTES_MAX and not core.has_events:
-                # There is a gap in front of it. It is reported at once, which tells the sender of a
-                # loss.
+                # The packet follows a gap. Acknowledge it immediately to signal the loss to the
+                # sender.
                 self._is_due = True
             if addr != self._peer:
                 self._newcomer = addr
@@ -143,12 +144,12 @@ class CoreEngine:
         except BaseException as error:
             raise failed("receiving", error)
 
-    def receive_run(self, run: bytes, size: int, now: float) -> bool:
-        """As `Engine`."""
+    def receive_run(self, batch: bytes, size: int, now: float) -> bool:
+        """See `Engine`."""
         self._now = now
         try:
-            report = self._core.receive_gro_buffer(run, size, self._peer, now)
-            self._note_received(report[0], len(run))
+            report = self._core.receive_gro_buffer(batch, size, self._peer, now)
+            self._note_received(report[0], len(batch))
             if not report[5] and size > ACK_ONLY_BYTES_MAX and not self._core.has_events:
                 self._is_due = True
             return not report[4]
@@ -164,14 +165,14 @@ class CoreEngine:
         if self._in_flight:
             in_flight = self._core.bytes_in_flight
             if in_flight < self._in_flight:
-                # Between two sends only acknowledgements make it smaller.
+                # Between transmits, only ACKs reduce the bytes in flight.
                 self._in_flight = in_flight
                 self.fresh_at = self._answered_at = now
                 if not in_flight:
                     self._outbox.note_none_in_flight()
 
     def next_event(self) -> EngineEvent | None:
-        """As `Engine`."""
+        """See `Engine`."""
         queue = self._events
         if not queue:
             if not self._core.has_events:
@@ -214,7 +215,7 @@ class CoreEngine:
             case "path_validated":
                 self._peer = self._address(self._core.active_path[2])
             case "crypto_data":
-                # We take no TLS messages after the handshake: no tickets, no new certificates.
+                # No post-handshake TLS messages are allowed: neither tickets nor new certificates.
                 unexpected = QuicErrorCode.CRYPTO_ERROR + tls.AlertDescription.unexpected_message
                 self.close(unexpected, 0x06, "no message was expected")
             case "stream_reset" | "stop_sending":
@@ -229,15 +230,17 @@ class CoreEngine:
                 self._events.append(self._note_end(event[1], event[2], event[3]))
 
     def _note_end(self, code: int, frame_type: int | None, reason: bytes) -> ConnectionTerminated:
-        """Return how the connection ended. The first reason stays."""
+        """Record and return how the connection ended. The first reason wins."""
         if self._end is None:
-            told = plain(reason.decode("utf8", "replace"))
-            self._end = ConnectionTerminated(code, frame_type, told)
+            phrase = plain(reason.decode("utf8", "replace"))
+            self._end = ConnectionTerminated(code, frame_type, phrase)
         return self._end
 
     def _follow_handshake(self) -> None:
-        """End if the handshake has ended: an acceptor can still refuse the dialler's certificate
-        after the dialler has completed the handshake.
+        """End the connection if the handshake connection has ended.
+
+        The server can still reject the client's certificate after the client has completed its
+        handshake.
         """
         if self._end is None and self._handshake.ended:
             self._end = self._handshake.close_event
@@ -245,8 +248,9 @@ class CoreEngine:
             self.close_is_due = self._handshake.close_is_due
 
     def _on_moved(self) -> None:
-        """Close the connection before the peer has its fifth address. The core keeps the first four
-        for ever, and ignores packets from any other.
+        """Close the connection before the peer reaches a fifth address.
+
+        The core keeps the first four addresses forever and ignores packets from any other.
         """
         self.address_changes += 1
         if self.address_changes > MOVES_MAX:
@@ -255,7 +259,7 @@ class CoreEngine:
     # --- sending ----------------------------------------------------------------------------------
 
     def datagrams_to_send(self, now: float) -> list[tuple[bytes, Address]]:
-        """As `Engine`."""
+        """See `Engine`."""
         self._now = now
         out: list[tuple[bytes, Address]] = []
         try:
@@ -263,10 +267,15 @@ class CoreEngine:
                 self._is_due = True
                 out = self._handshake.datagrams_to_send(now)
                 self._follow_handshake()
-            outbox = self._outbox
+            send_queue = self._outbox
             if self._end is not None:
                 self._send_close(now, out)
-            elif self._is_due or outbox.queued or outbox.datagrams or self._is_answer_due(now):
+            elif (
+                self._is_due
+                or send_queue.queued
+                or send_queue.datagrams
+                or self._is_answer_due(now)
+            ):
                 self._transmit(now, out)
         except BaseException as error:
             raise failed("sending", error)
@@ -279,7 +288,7 @@ class CoreEngine:
         self.close_is_due = False
 
     def _is_answer_due(self, now: float) -> bool:
-        """Whether the packets that came since the last send need an answer now."""
+        """Whether the packets received since the last transmit require a transmit now."""
         if not self._unanswered:
             return False
         return (
@@ -292,9 +301,9 @@ class CoreEngine:
 
     def _transmit(self, now: float, out: list[tuple[bytes, Address]]) -> None:
         core, before = self._core, len(out)
-        is_open = core.bytes_in_flight + self._packet_max <= core.congestion_window
-        if self._unanswered and is_open:
-            # Otherwise the core would acknowledge them 1 ms later, in a packet of its own.
+        window_open = core.bytes_in_flight + self._packet_max <= core.congestion_window
+        if self._unanswered and window_open:
+            # Piggyback the ACK. Otherwise the core would send it 1 ms later in a separate packet.
             core.handle_timer(now + CORE_ACK_DELAY_S)
         if (
             self._is_rekey_due
@@ -303,7 +312,7 @@ class CoreEngine:
         ):
             self._update_keys(now)
         if self._is_due or self._outbox.is_losing:
-            # Lost data goes first.
+            # Retransmissions go first.
             self._poll(now, out)
         if self._outbox.hand_over(self._packet_max):
             self._poll(now, out)
@@ -317,21 +326,21 @@ class CoreEngine:
         poll, peer = self._core.poll_transmit, self._peer
         while True:
             try:
-                sent = poll(now)
+                datagram = poll(now)
             except RuntimeError as error:
-                # The core raises this when a packet is too large for an address that is not proved
-                # yet. It keeps the packet.
+                # The core raises this when a packet exceeds the anti-amplification limit of an
+                # unvalidated address. The packet stays queued.
                 if "capacity" not in str(error):
                     raise
                 return
-            if sent is None:
+            if datagram is None:
                 return
-            to = sent[1]
-            out.append((sent[0], peer if to == peer else self._address(to)))
+            destination = datagram[1]
+            out.append((datagram[0], peer if destination == peer else self._address(destination)))
 
-    def _address(self, of: Any) -> Address:
-        """Return an address of the core as the socket gave it to us; it may be a ReturnAddress."""
-        address = (of[0], of[1])
+    def _address(self, core_address: Any) -> Address:
+        """Map an address from the core back to the socket's object, which may be a ReturnAddress."""
+        address = (core_address[0], core_address[1])
         return self._newcomer if address == self._newcomer else address
 
     def _after_transmit(self, core: Any, now: float, sent: int) -> None:
@@ -342,67 +351,67 @@ class CoreEngine:
         if not self._in_flight:
             self._answered_at = now
         self._in_flight = in_flight
-        is_open = in_flight + self._packet_max <= core.congestion_window
-        was_losing = self._outbox.note_sent(is_open=is_open)
-        # A link may wait for the last acknowledgement, and after a loss the core tells it late.
-        self._again_at = now + AGAIN_S if was_losing and not self._outbox.is_behind else None
-        if was_losing and not in_flight:
-            # Until now, lost data could have been missing.
+        window_open = in_flight + self._packet_max <= core.congestion_window
+        was_recovering = self._outbox.note_sent(is_open=window_open)
+        # A link may be waiting for the final ACK, which the core reports late after a loss.
+        self._again_at = now + AGAIN_S if was_recovering and not self._outbox.is_behind else None
+        if was_recovering and not in_flight:
+            # This could not be recorded earlier, while lost data might still have been missing.
             self._outbox.note_none_in_flight()
         if not sent:
             return
         self._sent += sent
         if sent > 1:
-            # The core may have found out that the path takes larger packets.
+            # The core may have discovered a larger path MTU.
             self._packet_max = core.active_path[5]
         if self._sent >= self._looked_at:
             self._check_tables()
 
     def _check_tables(self) -> None:
         self._looked_at = self._sent + TABLES_CHECKED_EVERY
-        waiting = len(self._core.outstanding_application_packets)
-        if waiting > SENT_PACKETS_MAX:
+        outstanding = len(self._core.outstanding_application_packets)
+        if outstanding > SENT_PACKETS_MAX:
             self.close(QuicErrorCode.INTERNAL_ERROR, 0, "table limit")
-        elif waiting > SENT_PACKETS_ASKED:
-            # Packets with acknowledgements alone stay there until a later packet is acknowledged.
+        elif outstanding > SENT_PACKETS_ASKED:
+            # ACK-only packets stay in the table until a later packet is acknowledged.
             self._core.send_ping(_TABLE_UID)
             self._is_due = True
 
     def acknowledge_now(self) -> None:
-        """As `Engine`."""
+        """See `Engine`."""
         self._is_due = True
 
     def ping(self, uid: int) -> None:
-        """As `Engine`."""
+        """See `Engine`."""
         try:
             self._core.send_ping(uid)
         except RuntimeError:
-            # The connection has just ended, and its end is about to be told.
+            # The connection has just ended, which the next event will report.
             return
         self._is_due = True
 
     def probe_packet_size(self, size: int, uid: int) -> None:
-        """Send a PING with `uid`. The core finds out the packet size by itself."""
+        """Send a plain PING with `uid`. The core runs its own path MTU discovery."""
         del size
         self.ping(uid)
 
     def set_packet_size(self, size: int) -> None:
-        """Do nothing. The core finds out the size, and never makes it smaller: see `is_stuck`."""
+        """Do nothing. The core sets its own packet size and never lowers it; see `is_black_holed`."""
 
     def rekey(self) -> None:
-        """Update the keys as soon as that may be."""
+        """Request a key update at the next permitted time."""
         self._is_rekey_due = self._is_due = True
 
     def _update_keys(self, now: float) -> None:
         if self.key_phase != self._key_phase:
-            # An update by the peer counts as ours, because both ends have the same limits.
+            # A peer-initiated update also resets our limits, which are the same on both sides.
             self._note_keys(now)
         elif self._is_confirmed:
             self.rekey()
             try:
                 self._core.request_key_update()
             except (ValueError, RuntimeError):
-                # The last update is not confirmed yet.
+                # The previous update is not confirmed yet.
                 return
             self._note_keys(now)
 
@@ -414,7 +423,7 @@ class CoreEngine:
     def close(
         self, error_code: int = 0, frame_type: int | None = None, reason_phrase: str = ""
     ) -> None:
-        """As `Engine`."""
+        """See `Engine`."""
         if self._end is not None:
             return
         if not self._is_confirmed:
@@ -425,34 +434,36 @@ class CoreEngine:
         self._end = ConnectionTerminated(error_code, frame_type, reason)
         self.close_is_due = self._is_due = True
 
-    # --- time and state ---------------------------------------------------------------------------
+    # --- timers and state -------------------------------------------------------------------------
 
     def get_timer(self) -> float | None:
-        """As `Engine`."""
+        """See `Engine`."""
         if self._end is not None:
-            # None until the close has left.
+            # None until the CONNECTION_CLOSE has been sent.
             return self._ends_at
         due = None if self._is_confirmed else self._handshake.get_timer()
         timer = self._core.get_timer() if self._is_heard or self._may_look_at_clock() else None
         if timer is not None:
-            kind, at = timer
+            kind, fires_at = timer
             if kind == "ack_application":
-                at = self._now + ACK_DELAY_S if self._ack_at is None else self._ack_at
-            due = at if due is None else min(due, at)
+                fires_at = self._now + ACK_DELAY_S if self._ack_at is None else self._ack_at
+            due = fires_at if due is None else min(due, fires_at)
         if self._again_at is not None:
             due = self._again_at if due is None else min(due, self._again_at)
         return due
 
     def _may_look_at_clock(self) -> bool:
-        """Whether the core may use its timers. If a dialler's first probe is due before any packet
-        came, the core would send packets of 1,200 bytes for ever, and fail on larger frames.
+        """Whether the core's timers may run, which on a client requires a first received packet.
+
+        If a PTO fired before that, the core would stay at 1,200-byte packets forever and fail on
+        larger frames.
         """
         if not self._is_heard:
             self._is_heard = self._core.received_authenticated_packet
         return self._is_heard
 
     def handle_timer(self, now: float) -> None:
-        """As `Engine`."""
+        """See `Engine`."""
         self._now = now
         self._is_due = True
         if self._end is not None:
@@ -470,14 +481,14 @@ class CoreEngine:
             self._in_flight = self._core.bytes_in_flight
             self._drain()
         except BaseException as error:
-            raise failed("a timer", error)
+            raise failed("timer handling", error)
 
     def probe(self) -> None:
-        """As `Engine`. The core itself waits twice as long after each probe."""
+        """See `Engine`. Bypasses the core's exponential PTO backoff."""
         core = self._core
         timer = core.get_timer()
         if timer is not None and timer[0] == "ack_application":
-            # The core names one timer, and this one hides the others.
+            # The core reports only one timer, and this one masks the others.
             core.handle_timer(timer[1] + ROUNDING_S)
             timer = core.get_timer()
         if timer is not None and timer[0] == "loss_detection":
@@ -486,12 +497,12 @@ class CoreEngine:
 
     @property
     def key_phase(self) -> int:
-        """Changes with each update of the keys that encrypt our packets."""
+        """The Key Phase bit of outgoing packets, which flips with each key update."""
         return int(self._core.send_key_phase)
 
     @property
     def is_stuck(self) -> bool:
-        """As `Engine`."""
+        """See `Engine`."""
         core = self._core
         return (
             core.pto_count >= STUCK_PROBES
@@ -500,7 +511,7 @@ class CoreEngine:
         )
 
     def path(self) -> PathStats:
-        """As `Engine`."""
+        """See `Engine`."""
         core = self._core
         rtt_s = core.smoothed_rtt or 0.0
         return PathStats(
@@ -515,65 +526,69 @@ class CoreEngine:
 
     @property
     def connection_ids(self) -> list[bytes]:
-        """As `Engine`."""
+        """See `Engine`."""
         return self._cids
 
     def get_peer_address(self) -> Address:
-        """As `Engine`."""
+        """See `Engine`."""
         return self._peer
 
     # --- streams and datagrams --------------------------------------------------------------------
 
     def send_stream_data(self, stream_id: int, data: bytes) -> None:
-        """As `Engine`."""
+        """See `Engine`."""
         self._outbox.write(stream_id, data)
 
     def send_datagram_frame(self, data: bytes) -> None:
-        """As `Engine`."""
+        """See `Engine`."""
         self._outbox.datagrams.append(data)
 
     def pending_datagrams(self) -> int:
-        """As `Engine`."""
+        """See `Engine`."""
         return len(self._outbox.datagrams)
 
     def drop_pending_datagrams(self) -> None:
-        """As `Engine`."""
+        """See `Engine`."""
         self._outbox.datagrams.clear()
 
     def acknowledged_bytes(self, stream_id: int) -> int:
-        """As `Engine`, but see `Outbox.acknowledged`."""
+        """See `Engine`. The value is approximate; see `SendQueue.acknowledged`."""
         return self._outbox.acknowledged(stream_id)
 
     def unacknowledged_bytes(self) -> int:
-        """As `Engine`."""
+        """See `Engine`."""
         return self._outbox.unacknowledged()
 
-    # --- the end ----------------------------------------------------------------------------------
+    # --- closing ----------------------------------------------------------------------------------
 
     @property
     def close_event(self) -> ConnectionTerminated | None:
-        """As `Engine`."""
+        """See `Engine`."""
         if self._end is None and self._core is not None and self._core.has_events:
             self._drain()
         return self._end
 
     @property
     def ended(self) -> bool:
-        """As `Engine`."""
+        """See `Engine`."""
         return self.close_event is not None
 
     def release(self) -> None:
-        """As `Engine`."""
+        """See `Engine`."""
         try:
-            path, waiting = self.path(), self.unacknowledged_bytes()
+            path, unacknowledged = self.path(), self.unacknowledged_bytes()
             acknowledged = {each: self.acknowledged_bytes(each) for each in self._outbox.lanes}
         except BaseException as error:
-            failed("an ended connection", error)
-            path, waiting, acknowledged = PathStats(0.0, 0.0, 0, 0, self._sent, 0, 0.0), 0, {}
+            failed("releasing the connection", error)
+            path, unacknowledged, acknowledged = (
+                PathStats(0.0, 0.0, 0, 0, self._sent, 0, 0.0),
+                0,
+                {},
+            )
         self._handshake.release()
         vars(self).update(
             path=lambda: path,
-            unacknowledged_bytes=lambda: waiting,
+            unacknowledged_bytes=lambda: unacknowledged,
             acknowledged_bytes=lambda stream_id: acknowledged.get(stream_id, 0),
             _core=None,
             _outbox=None,

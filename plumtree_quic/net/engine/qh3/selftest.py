@@ -1,7 +1,7 @@
-"""Tests in memory whether the installed core of qh3 does what engine.py needs.
+"""In-memory self-test of the installed qh3 core.
 
-Two connections exchange data on two lanes while every seventh packet is lost, update their keys and
-close. So they use everything of the core's private API that engine.py uses.
+Two connections exchange data on two lanes while every seventh packet is dropped, update their keys,
+and close. This exercises all of the private API that engine.py depends on.
 """
 
 import os
@@ -30,7 +30,7 @@ _CODE = 0x15
 
 
 def fault() -> str:
-    """Return what this core does wrong, or an empty string. Takes some milliseconds."""
+    """Return a description of the failure, or an empty string. Takes a few milliseconds."""
     try:
         return _Trial().run()
     except Exception as error:
@@ -38,7 +38,7 @@ def fault() -> str:
 
 
 class _Trial:
-    """A conversation of two connections in virtual time."""
+    """Runs two connections against each other in virtual time."""
 
     def __init__(self) -> None:
         ours, theirs = map(HandshakePolicy, throwaway("a", "b"))
@@ -64,23 +64,23 @@ class _Trial:
     def run(self) -> str:
         self._dialler.connect(_ACCEPTOR, self._now)
         if not self._until(lambda: self._is_up):
-            return "no handshake was completed"
+            return "the handshake did not complete"
         if not isinstance(self._dialler, CoreEngine) or not isinstance(self._acceptor, CoreEngine):
             return "the core was not used"
         self._is_lossy = True
         for number in range(3):
-            if wrong := self._exchange():
-                return f"{wrong} in exchange {number + 1}"
+            if error := self._exchange():
+                return f"{error} in exchange {number + 1}"
             if {self._dialler.key_phase, self._acceptor.key_phase} != {number % 2}:
-                return "keys are not updated"
+                return "the keys were not updated"
             self._dialler.rekey()
         self._is_lossy = False
         self._dialler.close(_CODE, reason_phrase="done")
         if not self._until(lambda: self._acceptor.ended):
-            return "a close did not arrive"
+            return "CONNECTION_CLOSE did not arrive"
         event: Any = self._acceptor.close_event
         code = event.error_code
-        return "" if code == _CODE else "a close code was changed"
+        return "" if code == _CODE else "the wrong close code arrived"
 
     @property
     def _is_up(self) -> bool:
@@ -91,10 +91,12 @@ class _Trial:
         self._came = {stream: bytearray() for stream in sent}
         for stream, data in sent.items():
             self._dialler.send_stream_data(stream, data)
-        came = self._came
-        if not self._until(lambda: all(len(came[each]) >= len(sent[each]) for each in sent)):
-            return "not all data came"
-        return "" if came == sent else "other data came than was sent"
+        received = self._came
+        if not self._until(
+            lambda: all(len(received[stream_id]) >= len(sent[stream_id]) for stream_id in sent)
+        ):
+            return "data was lost"
+        return "" if received == sent else "data was corrupted"
 
     def _until(self, is_done: Callable[[], bool]) -> bool:
         for _ in range(_ROUNDS_MAX):
@@ -108,27 +110,27 @@ class _Trial:
                 self._dialler = self._collect(self._dialler)
         return False
 
-    def _step(self, one: Any, address: tuple[str, int]) -> None:
-        timer = one.get_timer()
+    def _step(self, engine: Any, address: tuple[str, int]) -> None:
+        timer = engine.get_timer()
         if timer is not None and timer <= self._now:
-            one.handle_timer(self._now)
-        for data, _ in one.datagrams_to_send(self._now):
+            engine.handle_timer(self._now)
+        for data, _ in engine.datagrams_to_send(self._now):
             self._packets += 1
             if self._is_lossy and self._packets % _LOST_EVERY == 0:
                 continue
             if self._acceptor is None:
                 header = pull_quic_header(Buffer(data=data), host_cid_length=8)
                 self._acceptor = self._accept(header.destination_cid)
-            other = self._acceptor if one is self._dialler else self._dialler
+            other = self._acceptor if engine is self._dialler else self._dialler
             other.receive_datagram(data, address, self._now)
 
-    def _collect(self, one: Any) -> Any:
-        """Take the events of one side. Returns the engine that carries its packets now."""
-        while (event := one.next_event()) is not None:
+    def _collect(self, engine: Any) -> Any:
+        """Process one side's events and return its current engine."""
+        while (event := engine.next_event()) is not None:
             if isinstance(event, StreamDataReceived):
                 self._came[event.stream_id] += event.data
             elif isinstance(event, HandshakeCompleted):
-                one = event.engine
-        if isinstance(one, CoreEngine) and one._core.next_event() is not None:
-            raise EngineFailed("has_events hides an event")
-        return one
+                engine = event.engine
+        if isinstance(engine, CoreEngine) and engine._core.next_event() is not None:
+            raise EngineFailed("has_events is false although an event is pending")
+        return engine
