@@ -1,1 +1,1 @@
-"""The operator's access to a running node: its socket, its HTTP server, its metrics."""
+"""Operator access to a running node: Unix sockets, HTTP server and metrics."""

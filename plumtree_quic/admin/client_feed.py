@@ -1,4 +1,4 @@
-"""Sends the messages of one subscription to a program, no faster than the program reads them."""
+"""Forwards a subscription's messages to a local client, with flow control."""
 
 import asyncio
 from collections import OrderedDict
@@ -14,24 +14,24 @@ from plumtree_quic.node.node import driver_of
 from plumtree_quic.node.pubsub.subscription import AtGap
 
 ACKS_MAX = 16_384
-"""How many messages of a subscription may wait for their acknowledgement."""
-# Runs of the program's own broadcasts that are still to come here. When there are more, the program
-# gets the oldest ones back.
+"""The maximum number of unacknowledged messages per subscription."""
+# The maximum number of ranges of the client's own broadcasts to track for echo suppression. Beyond
+# this, the oldest ones are echoed back to the client.
 _SENT_MAX = 65_536
-# How often the node looks whether a subscription has ended whose program reads nothing.
+# How often to check whether the subscription has closed while the client is not reading.
 _LOOK_S = 1.0
-# So much leaves together.
+# Messages are written in batches of about this size.
 _SOME_BYTES = 64 << 10
 
 
 class Forwarder:
-    """One subscription of a program.
+    """Forwards one subscription to a client.
 
     Args:
-        number: that of the call that made the subscription.
+        number: the number of the call that created the subscription.
         messages: the node's subscription.
-        own: whether the program wants its own broadcasts, too.
-        window: how many bytes may leave before the program has read them; None: any.
+        own: whether the client also wants its own broadcasts.
+        window: the maximum number of bytes sent but not yet read, or None for no limit.
     """
 
     def __init__(
@@ -49,7 +49,7 @@ class Forwarder:
         self._number = number
         self._messages = messages
         self._own = own
-        # The program's own broadcasts that have yet to come here.
+        # The client's own broadcasts that have not reached this subscription yet.
         self._sent = Intervals()
         self._window = window
         self._unread = 0
@@ -59,32 +59,32 @@ class Forwarder:
         self._acks: OrderedDict[int, Callable[[], Awaitable[None]]] = OrderedDict()
 
     def note_sent(self, topic: str, first: int, last: int) -> None:
-        """The program has broadcast these messages, and they are not here yet."""
+        """Record the client's own broadcasts, so that they are not echoed back to it."""
         if not self._own and self._messages.wants(topic):
             self._sent.add(first, last)
             if len(self._sent) > _SENT_MAX:
                 self._sent.remove(self._sent.lowest, self._sent.end_of(self._sent.lowest))
 
     def note_read(self, size: int) -> None:
-        """The program has read so many bytes."""
+        """Return `size` bytes of flow-control credit."""
         self._unread -= size
         self._has_read.set()
 
     @property
     def unacknowledged(self) -> int:
-        """How many messages the program has yet to acknowledge."""
+        """The number of messages that the client has not acknowledged yet."""
         return len(self._acks)
 
     def stop(self) -> None:
-        """Send no more messages that need an ack. They stay in the store for the next node."""
+        """Stop sending messages that need an ack. They stay stored until the node restarts."""
         self._is_stopped = True
 
-    async def acknowledge(self, place: object) -> None:
-        """Acknowledge a message, and wait until that is safe."""
-        if (ack := self._acks.pop(place, None) if isinstance(place, int) else None) is None:
+    async def acknowledge(self, ack_id: object) -> None:
+        """Acknowledge a message and wait until the ack is durable."""
+        if (ack := self._acks.pop(ack_id, None) if isinstance(ack_id, int) else None) is None:
             raise LocalProtocolError(
-                f"place {place!r:.40} stands for no message that waits for ack(): it was "
-                f"acknowledged, or is older than the last {ACKS_MAX}. Such a message comes again"
+                f"place {ack_id!r:.40} is not awaiting ack(): the message is already acknowledged, "
+                f"or is older than the last {ACKS_MAX} and will be redelivered"
             )
         await ack()
 
@@ -92,29 +92,29 @@ class Forwarder:
         """Send messages until the subscription ends.
 
         Raises:
-            ConnectionError: the program has gone.
-            PlumtreeError: the program, or the node, was too slow.
+            ConnectionError: the client disconnected.
+            PlumtreeError: the client or the node was too slow.
         """
-        is_over = False
-        while not is_over:
+        is_done = False
+        while not is_done:
             while not self._may_send:
                 self._has_read.clear()
                 await self._has_read.wait()
-            frames, is_over = await self._next_frames()
+            frames, is_done = await self._next_frames()
             if frames:
                 await self._send(b"".join(frames))
-            # Then it is the turn of others.
+            # Yield to other tasks.
             await asyncio.sleep(0)
 
     async def _send(self, frames: bytes) -> None:
-        """Send these when the program has read enough. If it does not, the subscription ends."""
+        """Write `frames` once the socket is writable. Fail if the subscription closes first."""
         while not self._writer.has_room:
             try:
                 async with asyncio.timeout(_LOOK_S):
                     await self._writer.room()
             except TimeoutError:
                 if not self._messages.is_open:
-                    raise LocalProtocolError("its subscription has ended, because it reads nothing")
+                    raise LocalProtocolError("the subscription was closed because nothing was read")
         self._writer.write(frames)
 
     @property
@@ -124,13 +124,13 @@ class Forwarder:
         return self._window is None or self._unread < self._window
 
     async def _next_frames(self) -> tuple[list[bytes], bool]:
-        """Return the messages that are here, or the next one, and whether these were the last."""
+        """Return the pending messages, or wait for one, and whether the subscription has ended."""
         messages, size = self._messages, 0
         frames: list[bytes] = []
         while size < _SOME_BYTES and self._may_send and (messages.pending or not frames):
             try:
                 item = await anext(messages)
-                frame = self._frame(item) if self._may_send else b""  # `stop` may have come
+                frame = self._frame(item) if self._may_send else b""  # `stop` may have been called
             except StopAsyncIteration:
                 return frames, True
             except AtGap:
@@ -141,19 +141,19 @@ class Forwarder:
         return frames, False
 
     def close(self) -> None:
-        """End the node's subscription."""
+        """Close the node's subscription."""
         self._messages.close()
 
     def _frame(self, item: Message | Gap) -> bytes:
-        """Return what the program gets, or nothing for a message of its own."""
+        """Encode an item for the client. Returns b"" for a suppressed echo."""
         if isinstance(item, Gap):
             return pack({"number": self._number, "gap": True})
         if self._sent and self._is_own(item):
             self._sent.remove(item.seq, item.seq)
             if item._acknowledge is not None:
-                item.ack()  # or it would come again to the next subscription of this name
+                item.ack()  # otherwise the durable subscription would redeliver it
             return b""
-        about: dict[str, Any] = {
+        fields: dict[str, Any] = {
             "origin": item.origin,
             "epoch": item.epoch,
             "seq": item.seq,
@@ -161,29 +161,29 @@ class Forwarder:
             "hops": item.hops,
         }
         if item._headers:
-            about["headers"] = dict(item.headers)
+            fields["headers"] = dict(item.headers)
         if item.trace is not None:
-            about["trace"] = item.trace
+            fields["trace"] = item.trace
         if item.redelivered:
-            about["redelivered"] = True
+            fields["redelivered"] = True
         if item._acknowledge is not None:
-            self._places = about["place"] = self._places + 1
+            self._places = fields["place"] = self._places + 1
             self._acks[self._places] = item._acknowledge
             if len(self._acks) > ACKS_MAX:
                 self._acks.popitem(last=False)
         self._unread += len(item.payload) + MESSAGE_BYTES
-        return pack({"number": self._number, "message": about}, item.payload)
+        return pack({"number": self._number, "message": fields}, item.payload)
 
     def _is_own(self, message: Message) -> bool:
         if message.origin != self._node.id or not self._sent.covers(message.seq, message.seq):
             return False
         driver = driver_of(self._node)
-        # A store has messages of earlier starts, too.
+        # The store also holds messages from earlier epochs.
         return driver is not None and driver.author.epoch == message.epoch
 
 
 def read_window(window: object) -> int | None:
-    """Check the field `window` of a subscription."""
+    """Validate the `window` field of a subscribe call."""
     if window is None or (type(window) is int and window > 0):
         return window
-    raise ConfigError(f"window is {window!r:.40}: must be bytes, 1 or more")
+    raise ConfigError(f"window is {window!r:.40}: must be a positive number of bytes")

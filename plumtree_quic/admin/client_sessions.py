@@ -1,8 +1,8 @@
-"""Serves the programs of this host that use a running node: `Client`, `AsyncClient` and others.
+"""Serves local clients, such as `Client` and `AsyncClient`, over a Unix socket.
 
-docs/clients.md describes the protocol. Each program has a connection of its own, and costs a
-bounded amount: this node reads no more calls while it carries out CALLS_MAX of a program, and ends
-the connection of a program that does not read its messages.
+The protocol is described in docs/clients.md. Each client has its own connection and bounded
+resources: the node stops reading from a client with CALLS_MAX calls in progress, and disconnects a
+client that does not read its messages.
 """
 
 import asyncio
@@ -50,46 +50,50 @@ from plumtree_quic.node.pubsub.subscription import raise_at_gap
 logger = logging.getLogger("plumtree_quic")
 
 PROGRAMS_MAX = 256
-"""How many programs of the node's owner may be connected. Other users have a limit of their own."""
+"""Connection limit for the node's owner. Other users have a separate limit."""
 CALLS_MAX = 512
 CALL_BYTES_MAX = 4 << 20
-"""A program's calls, and their bytes, above which its next call waits in the socket. Large calls
-count against the `Budget` instead. The hello announces both, so that clients can stay below.
+"""Limits on a client's calls in progress; further calls wait in the socket.
+
+Large calls count against the `MemoryBudget` instead. The hello frame announces both limits so that
+clients can stay within them.
 """
 SUBSCRIPTIONS_MAX = 32
 MESSAGES_MAX = 16_384
 MESSAGE_BYTES_MAX = 8 << 20
-"""What may wait in this node for each subscription of a program, beside what is in the socket."""
+"""Limits on the node's buffer for each subscription, not counting the socket buffer."""
 RECEIPTS_MAX = 1_024
-"""For how many of its last broadcasts a program can ask which members have them."""
+"""The number of recent broadcasts for which a client can query coverage."""
 
-# These calls are about earlier ones on the same connection, so no other node can take them.
+# These ops refer to earlier calls on the same connection, so they cannot be retried on another
+# node.
 _BOUND = ("ack", "covered")
 
 
 class _NothingSent(Exception):
-    """The node left while a broadcast waited for its turn. Another node can take it."""
+    """The node left while a broadcast was still queued, so it can be retried on another node."""
 
 
 class ProgramServer:
-    """Serves programs from `start` to `close`.
+    """Accepts and serves local clients.
 
-    access: knows what each program may do.
-    leaves: set when the node begins to leave. Programs then keep new calls for the next node.
+    Args:
+        access: decides what each client may do.
+        leaving: set when the node starts to leave. Clients then hold new calls for the next node.
     """
 
     def __init__(
         self,
         node: Node,
         access: Access,
-        leaves: asyncio.Event,
+        leaving: asyncio.Event,
     ) -> None:
         self._node = node
         self._access = access
         self._is_finishing = False
-        self._is_leaving = lambda: leaves.is_set() or self._is_finishing
-        # One for the owner, one for guests who may send payloads, and one for other guests. So a
-        # stalled upload cannot hold up a more privileged user's connection, and its acks.
+        self._is_leaving = lambda: leaving.is_set() or self._is_finishing
+        # Separate budgets for the owner, guests who may send payloads, and other guests, so that a
+        # stalled upload cannot block the connection and acks of a more privileged user.
         self._budgets: defaultdict[tuple[bool, bool], Budget] = defaultdict(
             partial(Budget, node.config.max_message_size)
         )
@@ -98,26 +102,27 @@ class ProgramServer:
         self._sessions: set[asyncio.Task[None]] = set()
         self._programs: set[_Session] = set()
 
-    async def start(self, listening: socket.socket) -> None:
-        """Begin to serve this socket."""
-        self._server = await asyncio.start_unix_server(
-            self._serve, sock=listening, limit=READ_BYTES
-        )
+    async def start(self, sock: socket.socket) -> None:
+        """Start accepting clients on `sock`."""
+        self._server = await asyncio.start_unix_server(self._serve, sock=sock, limit=READ_BYTES)
 
     def finish(self) -> bool:
-        """Send no more messages that need an ack. Return whether acks are still to be expected.
+        """Stop sending messages that need an ack, and return whether any acks are outstanding.
 
-        A node that stops gracefully polls this before it rejects broadcasts and closes its store.
+        During a graceful shutdown, the node polls this before it rejects broadcasts and closes its
+        store.
         """
         self._is_finishing = True
-        forwarders = [each for program in self._programs for each in program.forwarders.values()]
-        for each in forwarders:
-            each.stop()
-        is_writing = any(each.acks_running for each in self._programs)
-        return is_writing or any(each.unacknowledged for each in forwarders)
+        forwarders = [
+            forwarder for client in self._programs for forwarder in client.forwarders.values()
+        ]
+        for forwarder in forwarders:
+            forwarder.stop()
+        is_writing = any(client.acks_running for client in self._programs)
+        return is_writing or any(forwarder.unacknowledged for forwarder in forwarders)
 
     async def close(self) -> None:
-        """End all connections."""
+        """Close all connections."""
         if self._server is None:
             return
         self._server.close()
@@ -132,34 +137,34 @@ class ProgramServer:
         if hasattr(writer.transport, "max_size"):  # asyncio's own transports
             writer.transport.max_size = RECV_BYTES
         try:
-            async with self._access.admit(writer) as rights:
-                is_owner = rights.uid is None
+            async with self._access.admit(writer) as permissions:
+                is_owner = permissions.uid is None
                 if is_owner:
                     self._owner_sessions.add(task)
                 if is_owner and len(self._owner_sessions) > PROGRAMS_MAX:
                     logger.warning(
-                        "%d programs use this node already; another one was refused",
+                        "refused a connection: %d clients are already connected",
                         PROGRAMS_MAX,
                         extra={"event": "program.refused"},
                     )
                     return
-                budget = self._budgets[is_owner, bool(rights.held & {"publish", "request"})]
-                program = _Session(self._node, reader, writer, self._is_leaving, rights, budget)
-                self._programs.add(program)
+                budget = self._budgets[is_owner, bool(permissions.held & {"publish", "request"})]
+                client = _Session(self._node, reader, writer, self._is_leaving, permissions, budget)
+                self._programs.add(client)
                 try:
-                    await program.run()
+                    await client.run()
                 finally:
-                    self._programs.discard(program)
+                    self._programs.discard(client)
         except (ConnectionError, EOFError, asyncio.CancelledError):
-            pass  # the program went away, or we close
+            pass  # the client disconnected, or we are closing
         except ValueError as error:
             logger.warning(
-                "the connection of a program was ended: %s",
+                "disconnected a client after a protocol error: %s",
                 error,
                 extra={"event": "program.broken"},
             )
         except Exception:
-            _log_failure("the connection")
+            _log_failure("connection")
         finally:
             self._sessions.discard(task)
             self._owner_sessions.discard(task)
@@ -167,7 +172,7 @@ class ProgramServer:
 
 
 class _Session:
-    """What one program does with the node."""
+    """The calls and subscriptions of one connected client."""
 
     def __init__(
         self,
@@ -175,25 +180,25 @@ class _Session:
         reader: asyncio.StreamReader,
         writer: asyncio.StreamWriter,
         is_leaving: Callable[[], bool],
-        rights: Rights,
+        permissions: Rights,
         budget: Budget,
     ) -> None:
         self._node = node
         self._budget = budget
         self._unread = Unread(node.config.max_message_size)
-        self._rights = rights
+        self._rights = permissions
         self._frames = FrameReader(reader, 0)
         self._writer = FrameWriter(writer)
         self._is_leaving = is_leaving
-        # Calls and subscriptions by their numbers.
+        # Calls and subscriptions are keyed by call number.
         self._calls: dict[int, asyncio.Task[None]] = {}
         self._call_bytes = self.acks_running = 0
         self._call_ended = asyncio.Event()
         self.forwarders: dict[int, Forwarder] = {}
         self._forwarding: dict[int, asyncio.Task[None]] = {}
         self._receipts: OrderedDict[int, Receipt] = OrderedDict()
-        # Topic, first and last number of the latest broadcasts, for subscriptions that begin
-        # before the node has delivered these.
+        # (topic, first seq, last seq) of recent broadcasts, to suppress echoes on subscriptions
+        # that start before the node has delivered them.
         self._sent: deque[tuple[str, int, int]] = deque(maxlen=RECEIPTS_MAX)
         self._does: dict[str, Callable[[int, dict[str, Any], bytes], Awaitable[Frame]]] = {
             "publish": self._publish,
@@ -202,7 +207,7 @@ class _Session:
             "ack": self._ack,
             "request": self._request,
             "request_any": self._request_any,
-            # An older node rejects this name, instead of answering without an origin.
+            # A separate op, so that older nodes reject it instead of replying without an origin.
             "request_any_reply": self._request_any,
             "request_all": self._request_all,
             "members": self._members,
@@ -210,21 +215,21 @@ class _Session:
         }
 
     async def run(self) -> None:
-        """Serve the program until it closes the connection.
+        """Serve the client until it disconnects.
 
         Raises:
-            ConnectionError, EOFError: the program went away.
-            ValueError: it does not keep to the protocol.
+            ConnectionError, EOFError: the client disconnected.
+            ValueError: the client violated the protocol.
         """
         size_max = self._node.config.max_message_size
         try:
             hello, _ = await self._frames.next()
-            about = {"version": VERSION, "node": self._node.id, "payload_bytes_max": size_max}
-            about |= {"calls_max": CALLS_MAX, "call_bytes_max": CALL_BYTES_MAX}
-            await self._writer.send(pack(about))
+            greeting = {"version": VERSION, "node": self._node.id, "payload_bytes_max": size_max}
+            greeting |= {"calls_max": CALLS_MAX, "call_bytes_max": CALL_BYTES_MAX}
+            await self._writer.send(pack(greeting))
             if hello.get("version") != VERSION:
-                raise ValueError(f"it speaks version {hello.get('version')!r:.20}, not {VERSION}")
-            # One call may have many messages that are much smaller than the largest one.
+                raise ValueError(f"got version {hello.get('version')!r:.20}, expected {VERSION}")
+            # A batch of small messages may be larger than the maximum message size.
             self._frames.rest_bytes_max = max(size_max, CALL_BYTES)
             while True:
                 while len(self._calls) >= CALLS_MAX or self._call_bytes > CALL_BYTES_MAX:
@@ -240,10 +245,10 @@ class _Session:
         finally:
             tasks = [*self._calls.values(), *self._forwarding.values()]
             for task in tasks:
-                # After its first step, so that an ack that has arrived still counts.
+                # Let the task start first, so that an ack we have received is still processed.
                 task.get_loop().call_soon(task.cancel)
             await asyncio.gather(*tasks, return_exceptions=True)
-            # A subscription may have begun in that step.
+            # One of those tasks may have started a subscription.
             for task in self._forwarding.values():
                 task.cancel()
             self._writer.close()
@@ -251,7 +256,7 @@ class _Session:
     # --- calls ----------------------------------------------------------------------------------
 
     async def _take_large(self, size: int) -> None:
-        """Read a large call when the node has memory for it."""
+        """Reserve memory for a large call, then read and dispatch it."""
         await self._budget.take(size)
         task = None
         try:
@@ -259,7 +264,7 @@ class _Session:
                 frame = await self._frames.next()
             task = self._take(*frame)
         except TimeoutError:
-            raise ValueError(f"it does not send the {size} bytes that it has announced")
+            raise ValueError(f"timed out waiting for an announced frame of {size} bytes")
         finally:
             if task is None:
                 self._budget.give_back(size)
@@ -267,7 +272,7 @@ class _Session:
                 task.add_done_callback(lambda _: self._budget.give_back(size))
 
     def _take(self, fields: dict[str, Any], payload: bytes) -> asyncio.Task[None] | None:
-        """Begin to carry out a call, and return its task. Or end an earlier one."""
+        """Start a call and return its task. "cancel" and "read" are handled inline, without one."""
         number, op = fields.get("number"), fields.get("op")
         if type(number) is not int:
             raise ValueError("a call needs a number")
@@ -275,9 +280,9 @@ class _Session:
             task = self._calls.get(number) or self._forwarding.get(number)
             if task is not None:
                 task.cancel()
-            if (ended := self.forwarders.get(number)) is not None:
-                # At once, so that the program can use its name again.
-                ended.close()
+            if (canceled := self.forwarders.get(number)) is not None:
+                # Close it now, so that the client can reuse the subscription's name.
+                canceled.close()
             return None
         if op == "read":
             size, forwarder = fields.get("bytes"), self.forwarders.get(number)
@@ -306,11 +311,11 @@ class _Session:
                 if self._is_leaving() and not self._is_bound(fields.get("op")):
                     await self._writer.send(pack({"number": number, "later": True}))
                     return
-                does = self._does.get(str(fields.get("op")))
-                if does is None:
+                handler = self._does.get(str(fields.get("op")))
+                if handler is None:
                     raise ConfigError(f"unknown op {fields.get('op')!r:.40}")
                 self._rights.check(fields["op"])
-                answer, rest = await does(number, fields, payload)
+                result, result_payload = await handler(number, fields, payload)
             except _NothingSent:
                 await self._writer.send(pack({"number": number, "later": True}))
                 return
@@ -318,35 +323,35 @@ class _Session:
                 if not isinstance(error, PlumtreeError | ValueError | TypeError | KeyError):
                     if self._writer.is_closed:
                         return
-                    _log_failure("a call")
+                    _log_failure("call")
                     error = ReplyLost(f"the call failed in the node with {type(error).__name__}")
                 elif isinstance(error, NodeClosed) and self._is_leaving():
-                    # As if the connection had ended first.
+                    # Report it the same way as a dropped connection.
                     error = ReplyLost(
-                        "the node ended during this call, and may have carried it out"
+                        "the node stopped during this call, which may have been executed"
                     )
                 await self._writer.send(pack({"number": number, "error": pack_error(error)}))
                 return
-            await self._send_reply({"number": number, "answer": answer}, rest)
+            await self._send_reply({"number": number, "answer": result}, result_payload)
             if len(self._calls) == 1:
-                # The program can prepare its next call while the node signs and sends this one.
+                # Flush now, so that the client can prepare its next call while we sign and send.
                 self._writer.flush()
             if number in self.forwarders:
                 self._forward(number)
         except ConnectionError:
-            pass  # `run` notices it, too
+            pass  # `run` handles the disconnect
         finally:
             if number in self.forwarders and number not in self._forwarding:
                 self.forwarders.pop(number).close()
 
     def _is_bound(self, op: object) -> bool:
-        """Whether this node has to serve the call even though it is leaving."""
-        # A subscriber that waited for the next node would miss the time for its ack.
-        owes_acks = any(each.unacknowledged for each in self.forwarders.values())
-        return op in _BOUND or (owes_acks and op != "subscribe")
+        """Return whether this node must serve the call even though it is leaving."""
+        # A subscriber that blocked until the next node starts would miss its chance to ack.
+        has_pending_acks = any(forwarder.unacknowledged for forwarder in self.forwarders.values())
+        return op in _BOUND or (has_pending_acks and op != "subscribe")
 
     async def _send_reply(self, fields: dict[str, Any], payload: bytes) -> None:
-        """Send a frame as soon as the program has read enough. Raises ConnectionError."""
+        """Send a reply once the socket is writable. Raises ConnectionError."""
         try:
             self._unread.add(len(payload))
         except LocalProtocolError as error:
@@ -358,26 +363,26 @@ class _Session:
             self._unread.remove(len(payload))
 
     def _end_slow(self, error: PlumtreeError) -> None:
-        """End the connection of a program that does not read what it has asked for."""
+        """Disconnect a client that is not reading its data."""
         logger.warning(
-            "a program read too slowly, and its connection was ended: %s",
+            "disconnected a client that was reading too slowly: %s",
             error,
             extra={"event": "program.slow"},
         )
-        # The program connects again, and knows from this that it may have missed messages.
+        # The client reconnects, and treats the disconnect as a possible gap in its messages.
         self._writer.abort()
 
     async def _publish(self, number: int, fields: dict[str, Any], payload: bytes) -> Frame:
         topic, sizes = fields.get("topic", ""), fields.get("sizes")
         payloads = [payload] if sizes is None else _split(payload, sizes)
-        is_numbered = False
+        is_sequenced = False
 
-        def note(first: int, last: int) -> None:
-            nonlocal is_numbered
-            is_numbered = True
+        def on_sequenced(first: int, last: int) -> None:
+            nonlocal is_sequenced
+            is_sequenced = True
             self._sent.append((topic, first, last))
-            for each in self.forwarders.values():
-                each.note_sent(topic, first, last)
+            for forwarder in self.forwarders.values():
+                forwarder.note_sent(topic, first, last)
 
         try:
             receipt = await broadcast_noting(
@@ -387,31 +392,30 @@ class _Session:
                 headers=fields.get("headers"),
                 timeout=fields.get("timeout"),
                 trace=fields.get("trace"),
-                numbered=note,
+                numbered=on_sequenced,
             )
         except NodeClosed as error:
-            if is_numbered or not self._is_leaving():
+            if is_sequenced or not self._is_leaving():
                 raise
             raise _NothingSent from error
         self._receipts[number] = receipt
-        self._receipts.move_to_end(number)  # a number can be used again
+        self._receipts.move_to_end(number)  # call numbers can be reused
         if len(self._receipts) > RECEIPTS_MAX:
             self._receipts.popitem(last=False)
-        name = receipt.id
-        return {"origin": name.origin, "epoch": name.epoch, "seq": name.seq}, b""
+        message_id = receipt.id
+        return {"origin": message_id.origin, "epoch": message_id.epoch, "seq": message_id.seq}, b""
 
     async def _covered(self, _number: int, fields: dict[str, Any], _payload: bytes) -> Frame:
         first = self._receipts.get(fields["publish"])
         last = self._receipts.get(fields.get("through", fields["publish"]))
         if first is None or last is None:
             raise LocalProtocolError(
-                f"the node remembers the last {RECEIPTS_MAX} broadcasts of a program, and this one "
-                "is older"
+                f"this broadcast is too old: the node tracks only a client's last {RECEIPTS_MAX}"
             )
-        enough = fields["count"] if "count" in fields else fields.get("part", 1.0)
-        if "count" not in fields and type(enough) is int:
-            enough = float(enough)  # other languages write 1 for 1.0
-        coverage = await covered_through(first, last, enough, fields.get("timeout", 10.0))
+        threshold = fields["count"] if "count" in fields else fields.get("part", 1.0)
+        if "count" not in fields and type(threshold) is int:
+            threshold = float(threshold)  # some languages serialize 1.0 as 1
+        coverage = await covered_through(first, last, threshold, fields.get("timeout", 10.0))
         missing = json.dumps(coverage.missing).encode()
         return {"count": coverage.count}, missing
 
@@ -426,7 +430,7 @@ class _Session:
         return {}, reply
 
     async def _request_any(self, _number: int, fields: dict[str, Any], payload: bytes) -> Frame:
-        # The program is not this node, so this node may answer, too.
+        # The request comes from a client, so this node's own handlers are eligible too.
         reply = await self._node.request_any_reply(
             payload,
             handler=fields["handler"],
@@ -446,38 +450,38 @@ class _Session:
             timeout=fields.get("timeout", 10.0),
             headers=fields.get("headers"),
         )
-        # All are taken as they come, so that those which wait for the program are counted.
-        sending: list[asyncio.Task[None]] = []
+        # Consume replies as they arrive, so that unsent ones count toward the client's backlog.
+        send_tasks: list[asyncio.Task[None]] = []
         try:
             async with contextlib.aclosing(replies):  # type: ignore[type-var]
                 async for reply in replies:
                     error = None if reply.error is None else pack_error(reply.error)
-                    about = {"origin": reply.origin, "error": error}
-                    rest = b"" if error else reply.payload
-                    work = self._send_reply({"number": number, "reply": about}, rest)
-                    sending.append(asyncio.create_task(work))
-            await asyncio.gather(*sending)
+                    header = {"origin": reply.origin, "error": error}
+                    reply_payload = b"" if error else reply.payload
+                    send = self._send_reply({"number": number, "reply": header}, reply_payload)
+                    send_tasks.append(asyncio.create_task(send))
+            await asyncio.gather(*send_tasks)
         finally:
-            for task in sending:
+            for task in send_tasks:
                 task.cancel()
         return {}, b""
 
     async def _members(self, _number: int, fields: dict[str, Any], _payload: bytes) -> Frame:
-        found = [
+        members = [
             {
-                "node_id": each.node_id,
-                "state": each.state.name.lower(),
-                "addresses": each.addresses,
-                "epoch": each.epoch,
-                "incarnation": each.incarnation,
-                "zone": each.zone,
-                "meta": base64.b64encode(each.meta).decode(),
-                "handlers": each.handlers,
-                "policy_digest": each.policy_digest,
+                "node_id": member.node_id,
+                "state": member.state.name.lower(),
+                "addresses": member.addresses,
+                "epoch": member.epoch,
+                "incarnation": member.incarnation,
+                "zone": member.zone,
+                "meta": base64.b64encode(member.meta).decode(),
+                "handlers": member.handlers,
+                "policy_digest": member.policy_digest,
             }
-            for each in self._node.members(identity=fields.get("identity"))
+            for member in self._node.members(identity=fields.get("identity"))
         ]
-        return {}, json.dumps(found).encode()
+        return {}, json.dumps(members).encode()
 
     async def _health(self, _number: int, _fields: dict[str, Any], _payload: bytes) -> Frame:
         health = self._node.health()
@@ -488,14 +492,14 @@ class _Session:
     async def _subscribe(self, number: int, fields: dict[str, Any], _payload: bytes) -> Frame:
         if len(self.forwarders) >= SUBSCRIPTIONS_MAX:
             raise LocalProtocolError(
-                f"a program has at most {SUBSCRIPTIONS_MAX} subscriptions: give one of them "
-                "several topics, or a pattern"
+                f"a client can have at most {SUBSCRIPTIONS_MAX} subscriptions: combine several "
+                "topics in one subscription, or use a pattern"
             )
         patterns, literal = fields.get("topics"), fields.get("literal_topics", [])
         if not isinstance(patterns, list | None) or not isinstance(literal, list):
-            raise ConfigError("topics and literal_topics are lists of texts")
+            raise ConfigError("topics and literal_topics must be lists of strings")
         window = read_window(fields.get("window"))
-        wanted = Wanted.read(
+        options = Wanted.read(
             topic=[*(patterns or ()), *map(Topic, literal)] if literal else patterns,
             own=True,
             buffer=MESSAGES_MAX,
@@ -508,26 +512,26 @@ class _Session:
             on_gap=raise_at_gap if fields.get("gaps") else None,
             uid=self._rights.uid,
         )
-        if wanted.name and wanted.uid == NO_ID:
+        if options.name and options.uid == NO_ID:
             raise NotAllowed(
                 'ack="manual" needs a known user, but this uid is not mapped into the user '
                 "namespace of the node"
             )
-        messages = subscribe_to(self._node, wanted)
-        if wanted.name and wanted.uid is not None:
-            # Node.forget_reader needs both values.
+        messages = subscribe_to(self._node, options)
+        if options.name and options.uid is not None:
+            # Log both values, because Node.forget_reader needs them.
             logger.info(
                 "uid %d opened its durable subscription %r",
-                wanted.uid,
-                wanted.name,
-                extra={"event": "program.subscribed", "uid": wanted.uid},
+                options.uid,
+                options.name,
+                extra={"event": "program.subscribed", "uid": options.uid},
             )
         own = bool(fields.get("own"))
         forwarder = self.forwarders[number] = Forwarder(
             self._node, self._writer, number, messages, own=own, window=window
         )
         driver = driver_of(self._node)
-        assert driver is not None  # or it had no subscription
+        assert driver is not None  # otherwise subscribe_to would have raised
         for topic, first, last in self._sent:
             if not driver.publisher.is_safe(last):
                 forwarder.note_sent(topic, first, last)
@@ -536,7 +540,7 @@ class _Session:
     async def _ack(self, _number: int, fields: dict[str, Any], _payload: bytes) -> Frame:
         forwarder = self.forwarders.get(fields["subscription"])
         if forwarder is None:
-            raise LocalProtocolError("this subscription has ended; the message comes again")
+            raise LocalProtocolError("this subscription has ended; the message will be redelivered")
         self.acks_running += 1
         try:
             await forwarder.acknowledge(fields.get("place"))
@@ -545,15 +549,15 @@ class _Session:
         return {}, b""
 
     def _forward(self, number: int) -> None:
-        """Begin to send the messages of a subscription."""
+        """Start forwarding a subscription's messages."""
         task = asyncio.create_task(self._send_messages(self.forwarders[number]))
         self._forwarding[number] = task
 
-        def end(_: object) -> None:
+        def on_done(_: object) -> None:
             self.forwarders.pop(number).close()
             del self._forwarding[number]
 
-        task.add_done_callback(end)
+        task.add_done_callback(on_done)
 
     async def _send_messages(self, forwarder: Forwarder) -> None:
         try:
@@ -563,21 +567,21 @@ class _Session:
         except PlumtreeError as error:
             self._end_slow(error)
         except Exception:
-            _log_failure("a subscription")
+            _log_failure("subscription")
         self._writer.abort()
 
 
-def _log_failure(what: str) -> None:
-    logger.exception("%s of a program failed in the node", what, extra={"event": "program.error"})
+def _log_failure(operation: str) -> None:
+    logger.exception("internal error in a client %s", operation, extra={"event": "program.error"})
 
 
 def _split(payload: bytes, sizes: object) -> list[bytes]:
-    """Return the payloads of several messages."""
+    """Split a batch payload into messages of the given sizes."""
     if (
         not isinstance(sizes, list)
-        or not all(type(each) is int and each >= 0 for each in sizes)
+        or not all(type(size) is int and size >= 0 for size in sizes)
         or sum(sizes) != len(payload)
     ):
-        raise ConfigError("sizes is a list of numbers whose sum is the size of the payload")
+        raise ConfigError("sizes must be a list of integers that add up to the payload size")
     ends = list(accumulate(sizes))
     return [payload[end - size : end] for end, size in zip(ends, sizes, strict=True)]

@@ -1,6 +1,6 @@
-"""The client of a running node's Unix socket (control.py), for commands.
+"""Client for a node's control socket (control_server.py), used by the CLI.
 
-It blocks, and loads no node, so that commands start at once.
+It is synchronous and does not import the node, so that commands start quickly.
 """
 
 import contextlib
@@ -18,21 +18,21 @@ from plumtree_quic.errors import ConfigError, LinkError, NotAllowed, PlumtreeErr
 
 SOCKET_NAME = "admin.sock"
 CONDITIONS = ("healthy", "ready", "converged", "peers=N")
-"""The conditions of `plumtree-quic wait`."""
-# A working node answers at once. After this time a command reports that the node does not answer:
-# within 5 s of the command's start, also on a busy machine.
+"""The conditions that `plumtree-quic wait` accepts."""
+# A working node answers a ping immediately. This timeout lets a command report an unresponsive node
+# within 5 s of starting, even on a busy machine.
 SIGN_S = 3.0
-# How long a command waits for an answer, and the bytes of a message that add another second.
+# The response timeout, extended by one second for every 64 KiB of payload.
 ANSWER_S = 30.0
 _ANSWER_BYTES_PER_S = 65_536
-# The time for the end of a process after its shutdown_timeout.
+# Extra time for the process to exit after its shutdown_timeout.
 _ENDED_S = 2.0
 
 
 class NodeFrozen(LinkError):
-    """The node's process exists, but its event loop does not run.
+    """The node's process exists, but its event loop is not running.
 
-    is_stopped: somebody has stopped the process, so waiting does not help.
+    `is_stopped` is true if the process has been suspended, so that waiting will not help.
     """
 
     def __init__(self, text: str, *, is_stopped: bool = False) -> None:
@@ -52,48 +52,48 @@ def socket_path(state_dir: str | Path) -> Path:
 
 
 def check_condition(text: str) -> None:
-    """Raise ConfigError if `text` is none of CONDITIONS."""
+    """Raise ConfigError unless `text` matches one of CONDITIONS."""
     name, _, count = text.partition("=")
     is_count = name == "peers" and count.isascii() and count.isdigit()
     if text not in CONDITIONS[:-1] and not is_count:
-        raise ConfigError(
-            f"{text!r}: must be healthy, converged or peers=N, like peers=3, or ready"
-        )
+        raise ConfigError(f"{text!r}: must be healthy, ready, converged or peers=N (e.g. peers=3)")
 
 
 def ask(
     path: Path, request: dict[str, Any], payload: bytes = b"", *, patience_s: float = ANSWER_S
 ) -> dict[str, Any]:
-    """Send one request to a running node and return its answer. Blocks.
+    """Send a request to a running node and block until it responds.
 
-    payload: raw bytes after the request.
-    patience_s: how long to wait for the answer. A large payload gets more time.
+    Args:
+        payload: raw bytes to send after the request line.
+        timeout_s: how long to wait for the response. Extended for large payloads.
 
     Raises:
-        LinkError: no node serves `path`, or the node ended.
-        NodeFrozen: the process that serves `path` does not answer.
-        NotAllowed: this user lacks the right to it.
-        PlumtreeError: the node rejected the request; with the node's message.
+        LinkError: no node is listening at `path`, or the node stopped.
+        NodeFrozen: the node's process is unresponsive.
+        NotAllowed: this user lacks the required permission.
+        PlumtreeError: the node rejected the request. Carries the node's error message.
     """
-    sign_s = min(SIGN_S, patience_s)
-    with _connect(path, sign_s) as connection, connection.makefile("rb") as lines:
+    ping_timeout_s = min(SIGN_S, patience_s)
+    with _connect(path, ping_timeout_s) as connection, connection.makefile("rb") as lines:
         connection.settimeout(patience_s + len(payload) / _ANSWER_BYTES_PER_S)
         _send(connection, request, payload)
         return _checked(_read(lines.readline, path))
 
 
 def leave(path: Path) -> bool:
-    """Let a running node leave, and wait until it has ended. Return False if it still runs after
-    its `shutdown_timeout`.
+    """Ask a node to leave and wait for it to stop.
+
+    Returns False if it is still running after its `shutdown_timeout`.
 
     Raises:
-        LinkError: no node serves `path`.
+        LinkError: no node is listening at `path`.
     """
     with _connect(path) as connection, connection.makefile("rb") as lines:
         _send(connection, {"op": "leave"})
-        answer = _checked(_read(lines.readline, path))
-        # The node closes the socket at its very end, and sends nothing before.
-        connection.settimeout(answer["within_s"] + _ENDED_S)
+        response = _checked(_read(lines.readline, path))
+        # The node sends nothing more, and closes the socket as its last step.
+        connection.settimeout(response["within_s"] + _ENDED_S)
         try:
             lines.readline()
         except TimeoutError:
@@ -110,33 +110,32 @@ def stream(
     since: float | None = None,
     own: bool = False,
 ) -> Iterator[dict[str, Any]]:
-    """Yield the messages that a running node delivers, until the node ends.
+    """Yield the messages that a running node delivers, until it stops.
 
-    topic: a topic or pattern, or several. None: all topics.
-    order: "fifo" yields each sender's messages in order. An object with ``gap`` stands for messages
-      that did not arrive in time.
-    since: also yield messages broadcast since this time, in seconds since 1970. 0 yields all that
-      the node has.
-    own: also yield what the node itself broadcasts, and programs through it. Nodes of version 0.1
-      do not.
+    Args:
+        topic: one or more topics or patterns, or None for all topics.
+        order: "fifo" yields each sender's messages in order, and an object with a ``gap`` key for
+            messages that did not arrive in time.
+        since: also yield stored messages broadcast since this Unix time; 0 for all of them.
+        own: include broadcasts by the node and its local clients. Ignored by version 0.1 nodes.
 
     Raises:
-        LinkError: no node serves `path`.
-        PlumtreeError: the node ended the stream, for example because this reader was too slow.
+        LinkError: no node is listening at `path`.
+        PlumtreeError: the node ended the stream, for example because we read too slowly.
     """
     with _connect(path) as connection, connection.makefile("rb") as lines:
         connection.settimeout(None)
-        asked = {"op": "subscribe", "topic": topic, "order": order, "since": since, "own": own}
-        _send(connection, asked)
+        request = {"op": "subscribe", "topic": topic, "order": order, "since": since, "own": own}
+        _send(connection, request)
         _checked(_read(lines.readline, path))
         for line in lines:
             value = json.loads(line)
             yield _checked(value) if "ok" in value else value
 
 
-def _connect(path: Path, sign_s: float = SIGN_S) -> socket.socket:
-    """Return a connection to a node that has answered on it within `sign_s`."""
-    connection = _open(path, sign_s)
+def _connect(path: Path, ping_timeout_s: float = SIGN_S) -> socket.socket:
+    """Connect to the node and check that it responds within `ping_timeout_s`."""
+    connection = _open(path, ping_timeout_s)
     try:
         _greet(connection, path)
     except BaseException:
@@ -147,42 +146,42 @@ def _connect(path: Path, sign_s: float = SIGN_S) -> socket.socket:
 
 
 def _greet(connection: socket.socket, path: Path) -> None:
-    """Ask for a sign of life. Nodes of version 0.1 do not know the question, and answer that."""
+    """Ping the node. Version 0.1 nodes reply with an error, which serves equally well."""
     _send(connection, {"op": "ping"})
     try:
-        # Read one answer and no byte more, because the next bytes belong to the next question.
+        # Read byte by byte, so as not to consume any of the next response.
         while (byte := connection.recv(1)) != b"\n":
             if not byte:
                 raise ConnectionResetError
     except TimeoutError:
         raise _frozen(connection, path)
     except ConnectionError:
-        raise LinkError(f"the node at {path} closed the connection (is it another user's?)")
+        raise LinkError(f"the node at {path} closed the connection (is it run by another user?)")
 
 
 def _frozen(connection: socket.socket, path: Path) -> NodeFrozen:
-    """Return the error for a process that does not answer, with its reason and the remedy."""
+    """Build the error for an unresponsive node, with the likely cause and a hint."""
     pid = pid_of(connection)
-    who = f"the node at {path}" + (f" (process {pid})" if pid else "")
-    text = f"{who} has not answered for {connection.gettimeout():.3g} s: "
+    subject = f"the node at {path}" + (f" (process {pid})" if pid else "")
+    text = f"{subject} has not responded for {connection.gettimeout():.3g} s: "
     if not pid:
-        return NodeFrozen(f"{text}it is stopped, its event loop is blocked, or it gets no CPU")
+        return NodeFrozen(f"{text}it is suspended, blocked or starved of CPU")
     match system.process_state(pid):
         case "T" | "t":
-            cure = f"it is stopped, by a signal or a debugger; `kill -CONT {pid}` lets it go on"
-            return NodeFrozen(text + cure, is_stopped=True)
+            hint = f"it was stopped by a signal or a debugger; resume it with `kill -CONT {pid}`"
+            return NodeFrozen(text + hint, is_stopped=True)
         case "D":
-            return NodeFrozen(f"{text}it waits for a disk; see `dmesg`, and its volumes")
+            return NodeFrozen(f"{text}it is blocked on disk I/O; check `dmesg` and its volumes")
     top = system.SHOW_CPU.format(pid=pid)
     return NodeFrozen(
-        f"{text}something in it blocks the event loop, or the machine gives it no CPU; `{top}` "
-        f"shows its CPU, and `py-spy dump --pid {pid}` (pip install py-spy) where it is"
+        f"{text}its event loop is blocked or it is starved of CPU; check its CPU usage with "
+        f"`{top}` and its stack with `py-spy dump --pid {pid}` (pip install py-spy)"
     )
 
 
-def _open(path: Path, sign_s: float) -> socket.socket:
+def _open(path: Path, ping_timeout_s: float) -> socket.socket:
     connection = socket.socket(socket.AF_UNIX, socket.SOCK_STREAM)
-    connection.settimeout(sign_s)
+    connection.settimeout(ping_timeout_s)
     try:
         connection.connect(str(path))
     except PermissionError:
@@ -191,33 +190,35 @@ def _open(path: Path, sign_s: float) -> socket.socket:
     except (TimeoutError, BlockingIOError):
         connection.close()
         raise NodeFrozen(
-            f"the node at {path} does not answer, and many commands wait for it already: something "
-            "in its process blocks the event loop, or it is stopped"
+            f"the node at {path} is not responding and its connection backlog is full: its event "
+            "loop is blocked or the process is suspended"
         )
     except ConnectionRefusedError:
         connection.close()
         raise LinkError(
-            f"no node answers at {path}: the one that ran there was killed, or crashed; the end of "
-            f"its log says more. Start it again{_others(path)}"
+            f"no node is listening at {path}: it crashed or was killed; check the end of its log "
+            f"and restart it{_others(path)}"
         )
     except OSError as error:
         connection.close()
         raise LinkError(
-            f"no node answers at {path} ({error.strerror}): start one with "
-            f"`plumtree-quic node --state-dir {path.parent}`, or name its directory with "
+            f"no node is listening at {path} ({error.strerror}): start one with "
+            f"`plumtree-quic node --state-dir {path.parent}`, or select another directory with "
             f"--state-dir{_others(path)}"
         )
     return connection
 
 
 def _others(path: Path) -> str:
-    """Name the directories in this one that have a socket, like those of other workers."""
-    found = sorted(str(each.parent) for each in path.parent.glob(f"*/{SOCKET_NAME}"))
-    return f"; there are nodes in {', '.join(found[:5])}" if found else ""
+    """Return a hint that lists subdirectories with a socket, such as those of other workers."""
+    directories = sorted(
+        str(socket_file.parent) for socket_file in path.parent.glob(f"*/{SOCKET_NAME}")
+    )
+    return f"; there are nodes in {', '.join(directories[:5])}" if directories else ""
 
 
 def _send(connection: socket.socket, request: dict[str, Any], payload: bytes = b"") -> None:
-    # If the node has closed the connection early, its answer says why.
+    # If the node closed the connection early, its response will explain why.
     with contextlib.suppress(ConnectionError):
         connection.sendall(json.dumps(request).encode() + b"\n")
         connection.sendall(payload)
@@ -230,20 +231,20 @@ def _read(readline: Any, path: Path) -> dict[str, Any]:
         line = b""
     except TimeoutError:
         raise LinkError(
-            f"the node at {path} is still busy with this request, and may yet carry it out; "
-            "`plumtree-quic status` says how it is"
+            f"the node at {path} is still busy with this request, and may still complete it; "
+            "check it with `plumtree-quic status`"
         )
     except OSError as error:
-        raise LinkError(f"the node at {path} did not answer: {error}")
+        raise LinkError(f"the node at {path} did not respond: {error}")
     if not line:
-        raise LinkError(f"the node at {path} closed the connection (is it another user's?)")
+        raise LinkError(f"the node at {path} closed the connection (is it run by another user?)")
     value = json.loads(line)
     assert isinstance(value, dict)
     return value
 
 
-def _checked(answer: dict[str, Any]) -> dict[str, Any]:
-    if not answer.pop("ok"):
-        kind = NotAllowed if answer.get("kind") == "NotAllowed" else PlumtreeError
-        raise kind(answer.get("error", "refused"))
-    return answer
+def _checked(response: dict[str, Any]) -> dict[str, Any]:
+    if not response.pop("ok"):
+        error_type = NotAllowed if response.get("kind") == "NotAllowed" else PlumtreeError
+        raise error_type(response.get("error", "refused"))
+    return response

@@ -1,10 +1,9 @@
-"""The node's Unix socket: one JSON object on each line, in both directions.
+"""The node's control socket, ``STATE_DIR/admin.sock``, which speaks newline-delimited JSON.
 
-``STATE_DIR/admin.sock`` obeys root and the user that runs the node, and others as far as rights.py
-says. A request has an ``op``, and gets one answer with ``ok``.
-``subscribe`` is answered with one object for each message and, with ``order`` "fifo", for each gap.
-``publish`` and ``request`` have a ``payload`` in base64, or name in ``bytes`` how many raw bytes
-follow their line.
+Root and the node's user have full access; permissions.py governs other users. Each request has an
+``op`` and gets one response with ``ok``. ``subscribe`` then streams one object per message and,
+with ``order`` "fifo", per gap. ``publish`` and ``request`` carry either a base64 ``payload`` or a
+``bytes`` count of raw bytes that follow the request line.
 """
 
 import asyncio
@@ -43,24 +42,27 @@ from plumtree_quic.node.state_dir_permissions import warn_if_writable
 
 logger = logging.getLogger("plumtree_quic")
 
-# 64 KiB of payload in base64, and space for the other fields.
+# Enough for 64 KiB of payload in base64 plus the other fields.
 _LINE_BYTES_MAX = 128 * 1024
-# A reader that falls further behind gets an error, and its stream ends. A guess.
+# A subscriber that falls further behind is disconnected with an error. The values are not tuned.
 _SUBSCRIPTION_MESSAGES_MAX = 1_024
 _SUBSCRIPTION_BYTES_MAX = 64 << 20
 _VIEWS = {"status": status, "members": members, "peers": peers, "tree": tree, "pulse": pulse}
 
 
 class StateDirInUse(ConfigError):
-    """Another process serves this state directory. It may be an earlier one that is ending."""
+    """Another process is using this state directory, possibly a predecessor shutting down."""
 
 
 class ControlServer:
-    """Serves the socket of one node from `start` to `close`, and beside it that for programs.
+    """Serves a node's control socket and, next to it, the socket for local clients.
 
-    path: the socket. If several processes share the state directory, `start` moves it to that of
-      this process.
-    groups: which other users may use the node, as in the setting `socket_group`.
+    Args:
+        groups: the groups that may use the node, in the format of the `socket_group` setting.
+
+    Attributes:
+        path: the control socket. If several processes share the state directory, `start` changes it
+            to this process's subdirectory.
     """
 
     def __init__(self, node: Node, state_dir: str | Path, groups: Sequence[str] = ()) -> None:
@@ -74,24 +76,24 @@ class ControlServer:
         self._programs = ProgramServer(node, self._access, self.leave_asked)
 
     async def start(self) -> None:
-        """Make the socket. Raises ConfigError if another live process serves it."""
-        own = directory_of(self._node)
-        if own is not None:
-            self.path = socket_path(own)
+        """Create the sockets. Raises ConfigError if another process is serving them."""
+        instance_dir = directory_of(self._node)
+        if instance_dir is not None:
+            self.path = socket_path(instance_dir)
         path = self.path
         try:
             path.parent.mkdir(mode=0o700, parents=True, exist_ok=True)
         except OSError as error:
-            raise ConfigError(f"state_dir {path.parent} cannot be made: {error.strerror}")
-        if path.parent != state_dir_of(self._node):  # the node reports its own directory
+            raise ConfigError(f"cannot create state_dir {path.parent}: {error.strerror}")
+        if path.parent != state_dir_of(self._node):  # the node warns about its own directory
             warn_if_writable(path.parent)
         if path.exists():
             if not stat.S_ISSOCK(path.lstat().st_mode):
-                raise ConfigError(f"{path} exists and is not a socket; move it away")
+                raise ConfigError(f"{path} exists and is not a socket; move or delete it")
             if _answers(path):
                 raise StateDirInUse(
-                    f"another node runs with the state directory {path.parent}; give each node "
-                    "a state directory of its own"
+                    f"another node is using the state directory {path.parent}; give each node "
+                    "its own state directory"
                 )
             path.unlink()
         is_shared = self._node.id.instance != ""
@@ -99,18 +101,18 @@ class ControlServer:
         self._server = await asyncio.start_unix_server(
             self._serve, sock=self._bind(path), limit=_LINE_BYTES_MAX
         )
-        # Whoever has the first socket may replace the second one.
+        # We own the control socket, so any existing client socket is stale.
         self.programs_path.unlink(missing_ok=True)
         await self._programs.start(self._bind(self.programs_path))
         wait_for_clients(self._node, self._programs.finish)
 
     @property
     def programs_path(self) -> Path:
-        """The socket for programs."""
+        """The path of the socket for local clients."""
         return socket_of(self.path.parent)
 
     async def close(self) -> None:
-        """Remove the socket and end all sessions."""
+        """Remove the sockets and close all sessions."""
         if self._server is None:
             return
         self.programs_path.unlink(missing_ok=True)
@@ -120,28 +122,28 @@ class ControlServer:
             task.cancel()
         await asyncio.gather(*self._sessions, return_exceptions=True)
         self.path.unlink(missing_ok=True)
-        self._server = None  # Another process may take the paths now.
+        self._server = None  # another process may claim the paths now
 
     def _bind(self, path: Path) -> socket.socket:
-        listening = _bind(path, self._access.socket_mode)
+        sock = _bind(path, self._access.socket_mode)
         try:
             self._access.give_socket(path)
         except ConfigError:
-            listening.close()
+            sock.close()
             path.unlink()
             raise
-        return listening
+        return sock
 
     async def _serve(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
         task = asyncio.current_task()
         assert task is not None
         self._sessions.add(task)
         try:
-            async with self._access.admit(writer) as rights:
+            async with self._access.admit(writer) as permissions:
                 while line := await reader.readline():
-                    await self._answer(line, reader, writer, rights)
+                    await self._answer(line, reader, writer, permissions)
         except (ConnectionError, EOFError, ValueError, asyncio.CancelledError):
-            pass  # the other side went away, wrote an endless line, or we close
+            pass  # the peer disconnected or sent an overlong line, or we are closing
         finally:
             self._sessions.discard(task)
             writer.close()
@@ -151,25 +153,25 @@ class ControlServer:
         line: bytes,
         reader: asyncio.StreamReader,
         writer: asyncio.StreamWriter,
-        rights: Rights,
+        permissions: Rights,
     ) -> None:
         try:
             request = json.loads(line)
             if not isinstance(request, dict):
-                raise ValueError("a request is a JSON object")
+                raise ValueError("a request must be a JSON object")
             if request.get("op") != "ping":
-                rights.check(request.get("op"))
+                permissions.check(request.get("op"))
             if request.get("op") == "subscribe":
                 await self._subscribe(request, reader, writer)
                 return
-            answer = {"ok": True, **await self._run(request, reader)}
+            response = {"ok": True, **await self._run(request, reader)}
         except Refused as error:
             await _write(writer, {"ok": False, "error": str(error), "kind": "NotAllowed"})
-            # What follows may be the payload of this request, and no line.
+            # A raw payload may follow, so the rest of the stream cannot be parsed.
             raise ConnectionAbortedError
         except (PlumtreeError, ValueError, TypeError, RecursionError) as error:
-            answer = {"ok": False, "error": str(error) or type(error).__name__}
-        await _write(writer, answer)
+            response = {"ok": False, "error": str(error) or type(error).__name__}
+        await _write(writer, response)
 
     async def _run(self, request: dict[str, Any], reader: asyncio.StreamReader) -> dict[str, Any]:
         node = self._node
@@ -190,7 +192,7 @@ class ControlServer:
             case "describe":
                 data = request.get("data")
                 if not isinstance(data, dict):
-                    raise ValueError("data is an object")
+                    raise ValueError("data must be an object")
                 await node.describe(**data)
                 return {}
             case "request":
@@ -198,15 +200,15 @@ class ControlServer:
             case "reload":
                 await read_crls_of(node)
                 reloaded = node.reload_credentials()
-                if lost := credentials_of(node).revocation.unusable:
-                    raise ConfigError("; ".join(lost))
-                ends = node.stats()["certificate_not_after"]
-                not_after = datetime.datetime.fromtimestamp(ends, datetime.UTC).isoformat()
-                own = credentials_of(node).leaf.fingerprint(SHA256()).hex()
+                if problems := credentials_of(node).revocation.unusable:
+                    raise ConfigError("; ".join(problems))
+                expires_at = node.stats()["certificate_not_after"]
+                not_after = datetime.datetime.fromtimestamp(expires_at, datetime.UTC).isoformat()
+                fingerprint = credentials_of(node).leaf.fingerprint(SHA256()).hex()
                 return {
                     "reloaded": reloaded,
                     "not_after": not_after,
-                    "sha256": own,
+                    "sha256": fingerprint,
                     "cas": _cas(node),
                 }
             case "drain":
@@ -226,14 +228,14 @@ class ControlServer:
             except (binascii.Error, TypeError):
                 raise ValueError("payload is missing or not base64")
         if type(size) is not int or size < 0:
-            raise ValueError("bytes is a count")
-        largest = self._node.config.max_message_size
-        if size > largest:
-            # Read everything, even if it is too much, so that the client reads the answer.
-            while size and (some := await reader.read(min(size, _LINE_BYTES_MAX))):
-                size -= len(some)
+            raise ValueError("bytes must be a non-negative integer")
+        size_max = self._node.config.max_message_size
+        if size > size_max:
+            # Discard the oversized payload, so that the client gets to read the error.
+            while size and (chunk := await reader.read(min(size, _LINE_BYTES_MAX))):
+                size -= len(chunk)
             raise MessageTooLarge(
-                f"payload is above max_message_size ({largest}); split it, or raise the limit on "
+                f"payload exceeds max_message_size ({size_max}); split it, or raise the limit on "
                 "every node (PLUMTREE_MAX_MESSAGE_SIZE)"
             )
         return await reader.readexactly(size)
@@ -245,30 +247,30 @@ class ControlServer:
         writer: asyncio.StreamWriter,
     ) -> None:
         async with self._subscription(request) as messages:
-            # The client sends nothing more. When it closes its side, the subscription ends, also if
-            # no message ever arrives.
-            gone = asyncio.ensure_future(reader.read(1))
-            gone.add_done_callback(lambda _: messages.close())
+            # The client sends nothing more. Watch for EOF so that the subscription ends even if no
+            # message ever arrives.
+            eof = asyncio.ensure_future(reader.read(1))
+            eof.add_done_callback(lambda _: messages.close())
             try:
                 await _write(writer, {"ok": True})
                 async for item in messages:
                     await _write(writer, _gap(item) if isinstance(item, Gap) else _message(item))
             finally:
-                gone.cancel()
-                await asyncio.gather(gone, return_exceptions=True)
+                eof.cancel()
+                await asyncio.gather(eof, return_exceptions=True)
 
     def _subscription(self, request: dict[str, Any]) -> Subscription | OrderedSubscription:
         topic, order = request.get("topic"), request.get("order", "unordered")
-        wanted = topic if topic is None or isinstance(topic, list) else str(topic)
+        topics = topic if topic is None or isinstance(topic, list) else str(topic)
         since = request.get("since")
-        at = float(since) if since is not None else None
+        since_time = float(since) if since is not None else None
         subscribe = partial(
             self._node.subscribe,
-            wanted,
+            topics,
             own=request.get("own", False),
             buffer=_SUBSCRIPTION_MESSAGES_MAX,
             buffer_bytes=_SUBSCRIPTION_BYTES_MAX,
-            since=at,
+            since=since_time,
         )
         if order == "fifo":
             return subscribe(order="fifo")
@@ -278,18 +280,18 @@ class ControlServer:
 
 
 async def _ask(node: Node, request: dict[str, Any], payload: bytes) -> dict[str, Any]:
-    """Ask the member `to`, any member, or with `all` each one that has the handler."""
-    asked = {
+    """Send an RPC request to the member `to`, to all members (`all`), or to any member."""
+    options = {
         "handler": str(request.get("handler", "")),
         "timeout": request.get("timeout", 10.0),
         "headers": request.get("headers"),
     }
     if request.get("all"):
-        replies = [each async for each in node.request_all(payload, own=True, **asked)]
-        return {"replies": [_reply(each) for each in replies]}
+        replies = [result async for result in node.request_all(payload, own=True, **options)]
+        return {"replies": [_reply(result) for result in replies]}
     if request.get("to") is None:
-        return _reply(await node.request_any_reply(payload, own=True, **asked))
-    reply = await node.request(request["to"], payload, **asked)
+        return _reply(await node.request_any_reply(payload, own=True, **options))
+    reply = await node.request(request["to"], payload, **options)
     return {"payload": base64.b64encode(reply).decode()}
 
 
@@ -300,10 +302,10 @@ def _reply(reply: Reply) -> dict[str, Any]:
 
 
 def _cas(node: Node) -> list[dict[str, str]]:
-    """Return the CAs whose certificates the node accepts."""
+    """Describe the CAs that the node trusts."""
     return [
-        {"subject": each.subject.rfc4514_string(), "sha256": each.fingerprint(SHA256()).hex()}
-        for each in credentials_of(node).anchors
+        {"subject": ca.subject.rfc4514_string(), "sha256": ca.fingerprint(SHA256()).hex()}
+        for ca in credentials_of(node).anchors
     ]
 
 
@@ -328,17 +330,17 @@ async def _write(writer: asyncio.StreamWriter, value: dict[str, Any]) -> None:
 
 
 def _bind(path: Path, mode: int) -> socket.socket:
-    """Return a new Unix socket at `path`, whose file has this mode. Raises ConfigError."""
-    listening = socket.socket(socket.AF_UNIX, socket.SOCK_STREAM)
+    """Bind a Unix socket at `path` with the given file mode. Raises ConfigError."""
+    sock = socket.socket(socket.AF_UNIX, socket.SOCK_STREAM)
     mask = os.umask(0o777 & ~mode)
     try:
-        listening.bind(str(path))
+        sock.bind(str(path))
     except OSError as error:
-        listening.close()
-        raise ConfigError(f"{path} cannot be made: {error.strerror}")
+        sock.close()
+        raise ConfigError(f"cannot create {path}: {error.strerror}")
     finally:
         os.umask(mask)
-    return listening
+    return sock
 
 
 def _answers(path: Path) -> bool:

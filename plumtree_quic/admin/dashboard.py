@@ -1,7 +1,7 @@
-"""The data of the live page: the cluster as one node sees it, and the minutes before now.
+"""Data for the live page: one node's view of the cluster and its recent history.
 
-http.py serves it, and admin/page shows it. Its size is limited: above MEMBERS_MAX it names this
-node's neighbours and the members in trouble, and counts all others by zone.
+http.py serves the data and admin/page renders it. Its size is bounded: above MEMBERS_MAX members,
+only neighbors and suspect or dead members are listed, and the rest are counted by zone.
 """
 
 import asyncio
@@ -30,7 +30,7 @@ BRANCHES_MAX = 50
 ZONES_MAX = 20
 EVENTS_MAX = 50
 DETAIL_CHARACTERS_MAX = 300
-# Five minutes show an operator what happened before he opened the page.
+# Keep five minutes of history, so that operators can see what happened before they opened the page.
 SAMPLE_EVERY_S = 2.0
 SAMPLES_MAX = 150
 # Latencies cover the last minute.
@@ -43,13 +43,13 @@ _RATES = {
     "bytes_out": "net_bytes_out",
 }
 _MEMBERSHIP = {
-    "on_member_joined": "is here",
+    "on_member_joined": "joined",
     "on_member_left": "left",
-    "on_member_failed": "failed: it did not answer and did not object",
-    "on_member_suspected": "is suspected: it does not answer",
-    "on_member_left_behind": "is too slow: this node publishes on without waiting for it",
-    "on_member_caught_up": "keeps up again: this node waits for it",
-    "on_fell_behind": "publishes on without waiting for this node, which is too slow",
+    "on_member_failed": "failed: it stopped responding and did not refute the suspicion",
+    "on_member_suspected": "is suspected: it is not responding",
+    "on_member_left_behind": "is lagging: this node no longer waits for it when publishing",
+    "on_member_caught_up": "caught up: this node waits for it again",
+    "on_fell_behind": "no longer waits for this node, which is lagging",
 }
 
 
@@ -62,9 +62,7 @@ class _Sample:
 
 
 class Recorder:
-    """Records the last minutes of a node from `start` to `close`: counters every two seconds, and
-    events.
-    """
+    """Records a node's recent history: its events, and a counter sample every two seconds."""
 
     def __init__(self, node: Node) -> None:
         self._node = node
@@ -73,14 +71,14 @@ class Recorder:
         self._tasks: list[Supervised] = []
 
     def start(self) -> None:
-        """Begin to record. It ends with the node."""
-        self._tasks = [Supervised("live page", each) for each in (self._count, self._listen)]
+        """Start recording, until `close` is called or the node stops."""
+        self._tasks = [Supervised("live page", job) for job in (self._count, self._listen)]
 
     async def close(self) -> None:
         """Stop recording."""
         for task in self._tasks:
             task.cancel()
-        await asyncio.gather(*(each.task for each in self._tasks), return_exceptions=True)
+        await asyncio.gather(*(job.task for job in self._tasks), return_exceptions=True)
 
     async def _count(self) -> None:
         try:
@@ -88,29 +86,29 @@ class Recorder:
                 self._samples.append(_sample(self._node))
                 await asyncio.sleep(SAMPLE_EVERY_S)
         except PlumtreeError:
-            return  # the node has ended
+            return  # the node has stopped
 
     async def _listen(self) -> None:
-        with contextlib.suppress(PlumtreeError):  # the node has ended
+        with contextlib.suppress(PlumtreeError):  # the node has stopped
             async for event in self._node.events():
-                told = _event(event)
-                if told is not None:
-                    self._events.appendleft(told)
+                entry = _event(event)
+                if entry is not None:
+                    self._events.appendleft(entry)
 
     def events(self) -> list[dict[str, Any]]:
         """Return the events, newest first."""
         return list(self._events)
 
     def rates(self) -> dict[str, list[float]]:
-        """Return rates per second, oldest first, one value for two samples."""
+        """Return the per-second rates between consecutive samples, oldest first."""
         samples = list(self._samples)
         pairs = list(itertools.pairwise(samples))
         return {
             name: [
-                round((after.counts[at] - before.counts[at]) / (after.at - before.at), 1)
+                round((after.counts[index] - before.counts[index]) / (after.at - before.at), 1)
                 for before, after in pairs
             ]
-            for at, name in enumerate(_RATES)
+            for index, name in enumerate(_RATES)
         }
 
     def lost(self) -> int:
@@ -118,9 +116,7 @@ class Recorder:
         return self._samples[-1].lost - self._samples[0].lost if self._samples else 0
 
     def latencies(self) -> list[tuple[float, int]]:
-        """Return for each bound of `delivery_latency` how many messages of the last minute were
-        within it.
-        """
+        """Return the cumulative delivery latency histogram for the last minute."""
         if not self._samples:
             return []
         recent = list(self._samples)[-LATENCY_SAMPLES:]
@@ -129,22 +125,22 @@ class Recorder:
 
 
 def view(node: Node, recorder: Recorder) -> dict[str, Any]:
-    """Return everything that the page shows, ready for JSON.
+    """Return everything that the page shows, as JSON-serializable data.
 
     Raises:
-        NodeClosed: the node does not run.
+        NodeClosed: the node is not running.
     """
     health, stats, members = node.health(), node.stats(), node.members()
-    # The link to a failed member exists for some seconds more, without any use.
-    failed = {each.node_id for each in members if each.state is MemberState.DEAD}
+    # A link to a failed member lingers for a few seconds but is unusable.
+    failed = {member.node_id for member in members if member.state is MemberState.DEAD}
     links = {peer.node_id: peer for peer in node.peers() if peer.node_id not in failed}
     branches = node.tree()
-    # A link is in use if this node pushes on it, or if it brings an origin's messages.
-    busy = {branch.parent for branch in branches} | {key for key in links if links[key].eager}
+    # A link is active if we push on it or if it leads to our parent in some tree.
+    active = {branch.parent for branch in branches} | {key for key in links if links[key].eager}
     shown = _worth_showing(members, links, node)
-    own = next(member for member in members if member.node_id == node.id)
-    ends = stats["certificate_not_after"]
-    life_s = ends - stats["certificate_not_before"]
+    local = next(member for member in members if member.node_id == node.id)
+    expires_at = stats["certificate_not_after"]
+    lifetime_s = expires_at - stats["certificate_not_before"]
     latencies = recorder.latencies()
     return {
         "version": plumtree_quic.__version__,
@@ -152,13 +148,15 @@ def view(node: Node, recorder: Recorder) -> dict[str, Any]:
         "id": node.id,
         "name": node.id.name,
         "address": node.address,
-        "zone": own.zone,
+        "zone": local.zone,
         "health": {"status": health.status.value, "reasons": list(health.reasons)},
         "not_ready": list(node.readiness()),
-        "certificate_ends": ends,
-        "certificate_ends_soon": ends_soon(ends - time.time(), life_s, node.config.health),
+        "certificate_ends": expires_at,
+        "certificate_ends_soon": ends_soon(
+            expires_at - time.time(), lifetime_s, node.config.health
+        ),
         "members": [
-            _member(member, links.get(member.node_id), member.node_id in busy) for member in shown
+            _member(member, links.get(member.node_id), member.node_id in active) for member in shown
         ],
         "members_alive": stats["members_alive"],
         "members_known": len(members),
@@ -189,26 +187,28 @@ def _sample(node: Node) -> _Sample:
 
 
 def _lost(stats: Mapping[str, int]) -> int:
-    """Return the number of messages not delivered. Those that the policy rejects count, too."""
+    """Count undelivered messages, including those rejected by the policy."""
     return sum(stats.get(reason, 0) for reason in LOSSES if reason != "bundles_not_allowed")
 
 
 def _worth_showing(
     members: Sequence[Member], links: Mapping[NodeId, Peer], node: Node
 ) -> list[Member]:
-    """Return all members; in a large cluster this node, its neighbours and those in trouble."""
+    """Return all members or, in a large cluster, this node, its neighbors and failing members."""
     if len(members) <= MEMBERS_MAX:
         return list(members)
-    near = [each for each in members if each.node_id in links or each.node_id == node.id]
-    ill = [
-        each
-        for each in members
-        if each.node_id not in links and each.state in (MemberState.SUSPECT, MemberState.DEAD)
+    neighbors = [
+        member for member in members if member.node_id in links or member.node_id == node.id
     ]
-    return [*near, *ill][:MEMBERS_MAX]
+    failing = [
+        member
+        for member in members
+        if member.node_id not in links and member.state in (MemberState.SUSPECT, MemberState.DEAD)
+    ]
+    return [*neighbors, *failing][:MEMBERS_MAX]
 
 
-def _member(member: Member, link: Peer | None, carries: bool) -> dict[str, Any]:
+def _member(member: Member, link: Peer | None, is_active: bool) -> dict[str, Any]:
     return {
         "id": member.node_id,
         "name": member.node_id.name,
@@ -216,10 +216,10 @@ def _member(member: Member, link: Peer | None, carries: bool) -> dict[str, Any]:
         "zone": member.zone,
         "data": member.data,
         "address": (member.addresses[0] if member.addresses else "")
-        + (" (cannot be dialled)" if link is not None and link.undialable else ""),
+        + (" (cannot be dialed)" if link is not None and link.undialable else ""),
         "link": None
         if link is None
-        else {"carries": carries, "rtt_ms": round(link.rtt_s * 1000, 2)},
+        else {"carries": is_active, "rtt_ms": round(link.rtt_s * 1000, 2)},
     }
 
 
@@ -234,37 +234,49 @@ def _branch(branch: Branch) -> dict[str, Any]:
 
 
 def _zones(members: Iterable[Member]) -> list[dict[str, Any]]:
-    """Return the number of members and of living ones in each zone, the largest zones first."""
-    known = Counter(each.zone for each in members)
-    alive = Counter(each.zone for each in members if each.state is MemberState.ALIVE)
+    """Count the known and alive members of each zone, largest zone first."""
+    known = Counter(member.zone for member in members)
+    alive = Counter(member.zone for member in members if member.state is MemberState.ALIVE)
     return [
         {"zone": zone, "known": count, "alive": alive[zone]}
         for zone, count in known.most_common(ZONES_MAX)
     ]
 
 
-def _within_ms(share: float, latencies: Sequence[tuple[float, int]]) -> float | None:
-    bound = bound_of(share, latencies)
+def _within_ms(quantile: float, latencies: Sequence[tuple[float, int]]) -> float | None:
+    bound = bound_of(quantile, latencies)
     return None if bound is None else bound * 1000
 
 
 def _event(event: ClusterEvent) -> dict[str, Any] | None:
-    """Return an event in words; None for those that happen all the time."""
+    """Format an event for display, or return None for routine events."""
     at = time.time() - (time.monotonic() - event.at)
     if event.kind in _MEMBERSHIP:
         assert event.node_id is not None
-        who, what = event.node_id.name, _MEMBERSHIP[event.kind]
-        return {"at": at, "kind": "member", "who": who, "what": what, "detail": event.node_id}
+        name, description = event.node_id.name, _MEMBERSHIP[event.kind]
+        return {
+            "at": at,
+            "kind": "member",
+            "who": name,
+            "what": description,
+            "detail": event.node_id,
+        }
     if event.kind == "on_loss":
         kind = "loss" if event.detail["is_final"] else "delay"
         count = event.detail["count"]
-        often = "once" if count == 1 else f"{count} times"
-        return {"at": at, "kind": kind, "who": "", "what": event.detail["what"], "detail": often}
+        occurrences = "once" if count == 1 else f"{count} times"
+        return {
+            "at": at,
+            "kind": kind,
+            "who": "",
+            "what": event.detail["what"],
+            "detail": occurrences,
+        }
     if event.kind == "on_security_event":
         kind = str(event.detail["kind"])
         fields = ", ".join(f"{k}={v}" for k, v in event.detail.items() if k != "kind")
-        told = ascii(fields)[1:-1]
-        if len(told) > DETAIL_CHARACTERS_MAX:
-            told = f"{told[: DETAIL_CHARACTERS_MAX - 1]}…"
-        return {"at": at, "kind": "security", "who": "", "what": KINDS[kind], "detail": told}
+        detail = ascii(fields)[1:-1]
+        if len(detail) > DETAIL_CHARACTERS_MAX:
+            detail = f"{detail[: DETAIL_CHARACTERS_MAX - 1]}…"
+        return {"at": at, "kind": "security", "who": "", "what": KINDS[kind], "detail": detail}
     return None

@@ -1,4 +1,4 @@
-"""The exit statuses of a program with a node. They tell a supervisor whether to start it again."""
+"""Maps errors to exit statuses that tell a supervisor whether a restart can help."""
 
 import errno
 
@@ -15,8 +15,8 @@ __all__ = ["exit_status"]
 
 FAILED, WRONG, CONFLICT = 1, 2, 3
 
-# Errors that may pass without a change of settings: a port that an earlier process still has, an
-# address that is not up yet, a disk that is full or missing, too many open files.
+# Errors that may clear up without a configuration change: a port still held by an earlier process,
+# an address that is not up yet, a full or missing disk, too many open files.
 _PASSING = frozenset(
     {
         errno.EADDRINUSE,
@@ -41,16 +41,18 @@ _PASSING = frozenset(
 
 
 def exit_status(error: BaseException) -> int:
-    """Return the exit status for a program that an error of its node has ended.
+    """Return the exit status for a process whose node failed with `error`.
 
-    It is that of `plumtree-quic node`. 2: first change a setting, or repair the store. 3: another
-    process has taken the node's name. 1: any other failure, like a port in use or an unusable
-    certificate or key.
+    The statuses match those of `plumtree-quic node`:
+
+    - 1: any failure not listed below, such as a port in use or an unusable certificate or key.
+    - 2: a setting must be changed, or the store repaired, before restarting.
+    - 3: another process has taken over the node's identity.
     """
     if isinstance(error, IdentityConflict):
         return CONFLICT
     if isinstance(error, LinkError) and isinstance(error.__context__, PermissionError):
-        return WRONG  # the port is reserved
+        return WRONG  # privileged port
     if isinstance(error, StoreError) and _is_damage(error):
         return WRONG
     if not isinstance(error, ConfigError) or isinstance(error, CredentialsError | StateDirInUse):
@@ -64,6 +66,6 @@ def exit_status(error: BaseException) -> int:
 
 
 def _is_damage(error: StoreError) -> bool:
-    from plumtree_quic.store.sqlite_schema import StoreDamaged  # few errors are worth SQLite
+    from plumtree_quic.store.sqlite_schema import StoreDamaged  # avoid loading SQLite early
 
     return isinstance(error, StoreDamaged)

@@ -1,10 +1,10 @@
-"""One node over HTTP: the live page and its data, health and metrics. Read only.
+"""Read-only HTTP server for a node: health checks, metrics and the live page.
 
-Only the Unix socket (control.py) can change a node. Everybody who reaches the address may read. The
-Host header keeps out pages of other sites whose name was resolved to this address (DNS rebinding).
+Only the Unix socket (control_server.py) can modify a node. Anyone who can reach the address can
+read. The Host header is validated to prevent DNS rebinding.
 
-A slow reader must not delay the node: a connection carries one request and ends after REQUEST_S. If
-there are too many connections, the oldest ends.
+Slow clients must not delay the node, so each connection carries one request and is closed after
+REQUEST_TIMEOUT_S. At the connection limit, the oldest connection is dropped.
 """
 
 import asyncio
@@ -38,25 +38,23 @@ except ModuleNotFoundError as missing:
 logger = logging.getLogger("plumtree_quic")
 
 PROBES = ("/healthz", "/readyz", "/metrics")
-"""The paths that are served with `probes_only`."""
+"""The only paths served when `probes_only` is set."""
 HTTP_PORT = 9464
-"""The port of the examples."""
+"""The port used in examples."""
 
-# A connection ends after this time, also within its answer. Prometheus gives up after ten seconds,
-# too.
+# Connections are closed after this long, even mid-response. Matches Prometheus's scrape timeout.
 REQUEST_S = 10.0
 CONNECTIONS_MAX = 64
-# The most connections accepted in one turn of the event loop, because each takes up to a
-# millisecond. The others wait in the kernel while the node handles its packets.
+# Connections accepted per event loop iteration. Each takes up to a millisecond, so the rest wait in
+# the kernel's backlog while the node handles its packets.
 ACCEPTED_AT_ONCE = 4
 WAITING_MAX = 128
-# The most bytes of answers that readers have not read yet. The status of a large cluster has a few
-# MB.
+# Limit on buffered response bytes across all connections. A large cluster's status is a few MB.
 UNREAD_BYTES_MAX = 16 << 20
 HEADER_BYTES_MAX = 8_190
 HEADERS_MAX = 64
-# An answer is cached for this many times the time that it took to build. So each path takes at most
-# 2 % of the event loop, whatever the number of readers and the size of the cluster.
+# A response is cached for this multiple of the time it took to build. That caps each path at 2% of
+# the event loop, regardless of the number of clients or the size of the cluster.
 KEPT_TIMES = 50
 
 _LOOPBACK = ("localhost", "127.0.0.1", "::1")
@@ -67,7 +65,7 @@ _PAGE = {
     "/icon.svg": ("icon.svg", "image/svg+xml"),
 }
 _SECURITY = {
-    # Trusted types: the browser refuses scripts that would turn text into markup.
+    # Trusted Types make the browser reject any attempt to turn text into markup.
     "Content-Security-Policy": "default-src 'none'; script-src 'self'; style-src 'self'; "
     "img-src 'self'; connect-src 'self'; base-uri 'none'; form-action 'none'; "
     "frame-ancestors 'none'; require-trusted-types-for 'script'; trusted-types 'none'",
@@ -79,7 +77,7 @@ _SECURITY = {
     "Cache-Control": "no-store",
     "Server": "plumtree-quic",
 }
-# Without this, aiohttp logs a traceback for every stranger that does not speak HTTP.
+# Otherwise aiohttp logs a traceback for every malformed request.
 _SILENT = logging.Logger("plumtree_quic.http", level=logging.CRITICAL + 1)
 
 
@@ -97,17 +95,16 @@ class _Kept:
 
 
 class HttpServer:
-    """Serves one started node from `start` to `close`.
+    """Serves HTTP for a running node.
 
     Args:
-        node: the node.
-        listen: "host:port". Without a host, it is 127.0.0.1 or, with `probes_only`, every address
-            of this machine. Port 0 takes a free port. If the node has an instance name, others with
-            the same setting may run beside it: if the port is taken, the server tries the next 15.
-        probes_only: serve only PROBES, for a kubelet and for Prometheus, which come over the
-            network.
-        names: further hosts that a request may name, beside loopback, the bound address and the
-            node's advertised one.
+        node: the node to serve.
+        listen: "host:port". The host defaults to 127.0.0.1, or to all interfaces with
+            `probes_only`. Port 0 picks a free port. Nodes with an instance name may share this
+            setting, so they try the next 15 ports if it is in use.
+        probes_only: serve only PROBES, for remote clients such as the kubelet and Prometheus.
+        names: additional accepted Host values, besides loopback, the bound address and the node's
+            advertised address.
 
     Raises:
         ConfigError: `listen` is not "host:port".
@@ -134,10 +131,10 @@ class HttpServer:
         self.address = ""
 
     async def start(self) -> None:
-        """Bind and serve. `address` is the result.
+        """Bind and start serving. Sets `address`.
 
         Raises:
-            ConfigError, LinkError: as `open_server`.
+            ConfigError, LinkError: see `open_server`.
         """
         self._names.add(_plain_host(parse_address(self._node.address)[0]))
         self._requests = web.Server(self._respond)
@@ -147,9 +144,10 @@ class HttpServer:
         except PlumtreeError:
             await self._requests.shutdown(0)
             raise
-        for each in self._server.sockets:
-            # asyncio accepts as many at once as may wait. Here these are two numbers.
-            with each.dup() as listening:
+        for sock in self._server.sockets:
+            # asyncio uses `backlog` as its accept batch size too, so enlarge the backlog
+            # separately.
+            with sock.dup() as listening:
                 listening.listen(WAITING_MAX)
         host, port = self._server.sockets[0].getsockname()[:2]
         self.address = f"[{host}]:{port}" if ":" in host else f"{host}:{port}"
@@ -157,7 +155,7 @@ class HttpServer:
             self._recorder.start()
 
     async def close(self) -> None:
-        """End the server and all its connections."""
+        """Stop the server and close all its connections."""
         if self._recorder is not None:
             await self._recorder.close()
         if self._server is None or self._requests is None:
@@ -183,7 +181,7 @@ class HttpServer:
 
     def _accept(self) -> "_Connection":
         if len(self._open) >= CONNECTIONS_MAX:
-            # Keep the newest: a health check then succeeds even if others hold all places.
+            # Drop the oldest, so that health checks succeed even if others hog every slot.
             next(iter(self._open)).abort()
         assert self._requests is not None
         connection = _Connection(self._requests, self._open)
@@ -192,20 +190,20 @@ class HttpServer:
 
     async def _respond(self, request: web.BaseRequest) -> web.Response:
         try:
-            answer = self._answer(request)
+            result = self._answer(request)
         except PlumtreeError as error:
-            answer = _say(503, str(error))
+            result = _say(503, str(error))
         except Exception:
             logger.exception(
-                "%s could not be answered; going on", request.path, extra={"event": "http.error"}
+                "failed to handle a request for %s", request.path, extra={"event": "http.error"}
             )
-            answer = _say(500, "this node failed to answer; its log says why")
-        self._make_room(len(answer.body))
-        return _respond_with(answer)
+            result = _say(500, "internal error; see the node's log")
+        self._make_room(len(result.body))
+        return _respond_with(result)
 
     def _make_room(self, size: int) -> None:
         """Close the connections with the most unread bytes until `size` more bytes fit."""
-        unread = sorted(((each.unread, each) for each in self._open), key=lambda pair: -pair[0])
+        unread = sorted(((conn.unread, conn) for conn in self._open), key=lambda pair: -pair[0])
         total = size + sum(count for count, _ in unread)
         for count, connection in unread:
             if total <= UNREAD_BYTES_MAX or not count:
@@ -216,14 +214,14 @@ class HttpServer:
     def _answer(self, request: web.BaseRequest) -> _Answer:
         hosts = request.headers.getall("Host", [])
         if len(hosts) != 1 or not self._is_ours(hosts[0], request):
-            told = ascii(hosts[0][:200]) if hosts else "no host"
+            host = ascii(hosts[0][:200]) if hosts else "(none)"
             return _say(
                 421,
-                f"this node is not known as {told}; if it should be, start it with "
+                f"unknown host {host}; to allow it, start the node with "
                 "--http-names HOST (PLUMTREE_HTTP_NAMES)",
             )
         if request.method not in ("GET", "HEAD"):
-            return _say(405, "only GET and HEAD: what changes a node is on its Unix socket")
+            return _say(405, "only GET and HEAD are allowed; use the Unix socket to modify a node")
         path = request.path
         if path in self._page:
             return self._page[path]
@@ -241,51 +239,51 @@ class HttpServer:
             case "/view" if self._recorder is not None:
                 recorder = self._recorder
                 return self._keep(path, lambda: _json(200, view(node, recorder)))
-        served = PROBES if self._recorder is None else ("/", *PROBES, "/status")
-        return _say(404, f"nothing is here; this address serves {', '.join(served)}")
+        paths = PROBES if self._recorder is None else ("/", *PROBES, "/status")
+        return _say(404, f"not found; this address serves {', '.join(paths)}")
 
-    def _is_ours(self, text: str, request: web.BaseRequest) -> bool:
-        host = _plain_host(_without_port(text))
+    def _is_ours(self, header: str, request: web.BaseRequest) -> bool:
+        host = _plain_host(_without_port(header))
         if host in self._names:
             return True
-        # The server may be bound to every address, so take that of this connection.
+        # The server may be bound to a wildcard address, so use this connection's local address.
         transport = request.transport
-        name = transport.get_extra_info("sockname") if transport is not None else None
-        return name is not None and host == _plain_host(name[0])
+        sockname = transport.get_extra_info("sockname") if transport is not None else None
+        return sockname is not None and host == _plain_host(sockname[0])
 
     def _keep(self, key: str, build: Callable[[], _Answer]) -> _Answer:
         now = time.monotonic()
-        kept = self._kept.get(key)
-        if kept is None or now >= kept.until:
-            answer = build()
-            done = time.monotonic()
-            kept = self._kept[key] = _Kept(answer, done + KEPT_TIMES * (done - now))
-        return kept.answer
+        entry = self._kept.get(key)
+        if entry is None or now >= entry.until:
+            result = build()
+            built_at = time.monotonic()
+            entry = self._kept[key] = _Kept(result, built_at + KEPT_TIMES * (built_at - now))
+        return entry.answer
 
 
 def served_at(listen: str, *, probes_only: bool) -> Address:
-    """Return host and port of `listen`. Raises ConfigError, as `HttpServer` does."""
+    """Parse `listen` into (host, port), applying the default host. Raises ConfigError."""
     host, port = parse_address(listen, HTTP_PORT)
     return (host or ("" if probes_only else "127.0.0.1"), port)
 
 
 async def open_server(
-    accept: Callable[[], asyncio.BaseProtocol], at: Address, *, shared: bool = False
+    accept: Callable[[], asyncio.BaseProtocol], address: Address, *, shared: bool = False
 ) -> asyncio.Server:
-    """Listen at an address that `served_at` has returned.
+    """Listen on an address returned by `listen_address`.
 
-    shared: other processes may have the same address in their settings, so if the port is taken,
-      try the next 15.
+    With `shared`, other processes may use the same setting, so try the next 15 ports if it is in
+    use.
 
     Raises:
-        ConfigError: its host is no valid name.
-        LinkError: the address is in use, does not belong to this machine, or does not resolve.
+        ConfigError: the host name is invalid.
+        LinkError: the address is in use, is not local, or does not resolve.
     """
-    host, port = at
+    host, port = address
     *ports, last = next_ports(port) if shared else (port,)
-    for each in ports:
+    for candidate in ports:
         try:
-            return await _open_server(accept, host, each)
+            return await _open_server(accept, host, candidate)
         except LinkError as error:
             if not is_taken(error):
                 raise
@@ -295,40 +293,39 @@ async def open_server(
 async def _open_server(
     accept: Callable[[], asyncio.BaseProtocol], host: str, port: int
 ) -> asyncio.Server:
-    told = f"HTTP cannot be served at {host}:{port}"
+    prefix = f"cannot serve HTTP at {host}:{port}"
     try:
         return await asyncio.get_running_loop().create_server(
             accept, host, port, backlog=ACCEPTED_AT_ONCE
         )
     except OSError as error:
-        # The text of asyncio names the address twice. A number below 0 comes from the look-up of a
-        # name.
-        number = error.errno or 0
-        why = os.strerror(number) if number > 0 else error.strerror or error
-        raise LinkError(f"{told}: {why}; choose an address of this machine and a free port")
+        # Avoid asyncio's message, which repeats the address. Negative codes are resolver errors.
+        code = error.errno or 0
+        reason = os.strerror(code) if code > 0 else error.strerror or error
+        raise LinkError(f"{prefix}: {reason}; choose a local address and a free port")
     except UnicodeError:
-        raise ConfigError(f"{told}: that is no host; give an IP address")
+        raise ConfigError(f"{prefix}: invalid host name; use an IP address")
 
 
 class _Connection(web.RequestHandler):
-    """A connection of aiohttp that ends in time."""
+    """An aiohttp connection with a deadline."""
 
     __slots__ = ("_deadline", "_open", "_wire")
 
-    def __init__(self, requests: web.Server, open_: "dict[_Connection, None]") -> None:
+    def __init__(self, server: web.Server, connections: "dict[_Connection, None]") -> None:
         super().__init__(
-            requests,
+            server,
             loop=asyncio.get_running_loop(),
             logger=_SILENT,
-            access_log=None,  # type: ignore[arg-type]  # documented so
+            access_log=None,  # type: ignore[arg-type]  # None is documented
             max_line_size=HEADER_BYTES_MAX,
             max_field_size=HEADER_BYTES_MAX,
             max_headers=HEADERS_MAX,
-            # No request has a body.
+            # Requests have no body.
             lingering_time=0,
             read_bufsize=HEADER_BYTES_MAX,
         )
-        self._open = open_
+        self._open = connections
         self._wire: asyncio.Transport | None = None
         self._deadline: asyncio.TimerHandle | None = None
 
@@ -338,7 +335,7 @@ class _Connection(web.RequestHandler):
         self._deadline = asyncio.get_running_loop().call_later(REQUEST_S, self.abort)
         super().connection_made(transport)
         if self not in self._open:
-            # Too many others arrived at once, so it was removed before it was made.
+            # A burst of new connections evicted this one before it was established.
             transport.abort()
 
     def connection_lost(self, exc: BaseException | None) -> None:
@@ -349,34 +346,34 @@ class _Connection(web.RequestHandler):
 
     def handle_error(
         self,
-        request: web.BaseRequest,  # noqa: ARG002  (aiohttp's)
+        request: web.BaseRequest,  # noqa: ARG002  (aiohttp's signature)
         status: int = 500,
-        exc: BaseException | None = None,  # noqa: ARG002  (aiohttp's)
-        message: str | None = None,  # noqa: ARG002  (aiohttp's)
+        exc: BaseException | None = None,  # noqa: ARG002  (aiohttp's signature)
+        message: str | None = None,  # noqa: ARG002  (aiohttp's signature)
     ) -> web.StreamResponse:
-        """Do not quote the bytes of a stranger, and do not name the server's software."""
-        return _respond_with(_say(status, "this is no HTTP request that is answered here"))
+        """Send an error that neither echoes the request nor reveals the server software."""
+        return _respond_with(_say(status, "malformed or unsupported HTTP request"))
 
     @property
     def unread(self) -> int:
-        """The bytes of the answer that wait here."""
+        """The number of response bytes still buffered."""
         return self._wire.get_write_buffer_size() if self._wire is not None else 0
 
     def abort(self) -> None:
-        """End the connection now, without the rest of its answer."""
+        """Close the connection immediately, discarding any unsent data."""
         self._open.pop(self, None)
         if self._wire is not None:
             self._wire.abort()
 
 
-# --- answers ------------------------------------------------------------------------------------
+# --- responses ------------------------------------------------------------------------------------
 
 
-def _respond_with(answer: _Answer) -> web.Response:
-    headers = {**_SECURITY, "Content-Type": answer.content_type}
-    if answer.status == 405:
+def _respond_with(result: _Answer) -> web.Response:
+    headers = {**_SECURITY, "Content-Type": result.content_type}
+    if result.status == 405:
         headers["Allow"] = "GET, HEAD"
-    response = web.Response(status=answer.status, body=answer.body, headers=headers)
+    response = web.Response(status=result.status, body=result.body, headers=headers)
     response.force_close()
     return response
 
@@ -391,9 +388,9 @@ def _json(status_: int, value: object) -> _Answer:
 
 def _health(node: Node) -> _Answer:
     health = node.health()
-    is_well = health.status is not HealthStatus.UNHEALTHY
-    found = {"status": health.status.value, "reasons": list(health.reasons)}
-    return _json(200 if is_well else 503, found)
+    is_ok = health.status is not HealthStatus.UNHEALTHY
+    body = {"status": health.status.value, "reasons": list(health.reasons)}
+    return _json(200 if is_ok else 503, body)
 
 
 def _readiness(node: Node) -> _Answer:
@@ -407,16 +404,16 @@ def _metrics(node: Node, accept: str) -> _Answer:
 
 
 def _format(accept: str) -> str:
-    """Return one of the two formats that scrapers know, so that only two answers are cached."""
-    wanted = "application/openmetrics-text"
-    return f"{wanted}; version=1.0.0" if wanted in accept else ""
+    """Reduce an Accept header to one of two formats, so that at most two responses are cached."""
+    openmetrics = "application/openmetrics-text"
+    return f"{openmetrics}; version=1.0.0" if openmetrics in accept else ""
 
 
 def _read_page() -> dict[str, _Answer]:
-    folder = files("plumtree_quic.admin") / "page"
+    directory = files("plumtree_quic.admin") / "page"
     return {
-        path: _Answer(200, (folder / name).read_bytes(), f"{kind}; charset=utf-8")
-        for path, (name, kind) in _PAGE.items()
+        path: _Answer(200, (directory / name).read_bytes(), f"{content_type}; charset=utf-8")
+        for path, (name, content_type) in _PAGE.items()
     }
 
 
@@ -424,14 +421,14 @@ def _read_page() -> dict[str, _Answer]:
 
 
 def _without_port(text: str) -> str:
-    """Return the host of a Host header like "name:80" or "[::1]:80", without the port."""
+    """Strip the port from a Host header such as "name:80" or "[::1]:80"."""
     if text.startswith("["):
         return text[1:].partition("]")[0]
     return text.partition(":")[0]
 
 
 def _plain_host(host: str) -> str:
-    """Return one spelling of a host: lower-case names without a last dot, shortened addresses."""
+    """Lowercase a name and strip its trailing dot, or compress an IP address."""
     host = host.strip(" []").partition("%")[0]
     try:
         return ipaddress.ip_address(host).compressed

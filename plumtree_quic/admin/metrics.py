@@ -1,7 +1,7 @@
-"""The counters of a node as metrics for Prometheus::
+"""Prometheus metrics for a node::
 
     body, content_type = render(node)                       # one scrape
-    prometheus_client.REGISTRY.register(NodeMetrics(node))  # beside an application's own metrics
+    prometheus_client.REGISTRY.register(NodeMetrics(node))  # alongside the application's metrics
 
 docs/monitoring.md explains each metric.
 """
@@ -38,9 +38,9 @@ _LANES = tuple(lane.name.lower() for lane in Lane)
 
 @attrs.frozen
 class _Reading:
-    """One metric that is read from `Node.stats()`.
+    """A metric taken from `Node.stats()`.
 
-    source: the key there, or one key for each value of `label`.
+    `source` is the stats key, or a mapping from each value of `label` to a stats key.
     """
 
     name: str
@@ -49,12 +49,12 @@ class _Reading:
     label: str = ""
 
     def family(self, stats: Mapping[str, int] | None) -> Metric:
-        """Return the metric with its values; without any if `stats` is None."""
+        """Build the metric family, without samples if `stats` is None."""
         labels = [self.label] if self.label else None
         kind = CounterMetricFamily if self.name.endswith("_total") else GaugeMetricFamily
         family = kind(self.name, self.help, labels=labels)
         sources = {"": self.source} if isinstance(self.source, str) else self.source
-        # Without a store, leave out its metrics. A label that has not occurred yet is a 0.
+        # Omit samples if all keys are absent, as without a store. Otherwise missing keys are 0.
         if stats is None or not any(key in stats for key in sources.values()):
             return family
         for value, key in sources.items():
@@ -66,41 +66,41 @@ _READINGS = (
     # --- messages
     _Reading(
         "plumtree_messages_broadcast_total",
-        "Messages that this node broadcast",
+        "Messages broadcast by this node",
         "messages_accepted",
     ),
     _Reading(
         "plumtree_messages_delivered_total",
-        "Messages of others that were delivered here",
+        "Messages from other nodes delivered to this node",
         "messages_delivered",
     ),
     _Reading(
         "plumtree_messages_received_total",
-        "Copies of messages that came: pushed, in pieces, or asked for",
+        "Message copies received by eager push, as chunks, or as repairs",
         {"gossip": "copies_gossip", "bulk": "copies_bulk", "sync": "copies_repair"},
         "lane",
     ),
     _Reading(
         "plumtree_messages_duplicate_total",
-        "Copies of messages that were here already",
+        "Duplicate message copies received",
         "messages_duplicate",
     ),
     _Reading(
         "plumtree_losses_total",
-        "What was not given to the application, or not to all of it",
+        "Messages lost or rejected before reaching some or all of the application",
         {reason: reason for reason in LOSSES},
         "reason",
     ),
     _Reading(
         "plumtree_delays_total",
-        "What has to come a second time, or late",
+        "Events that cause retransmission or late delivery",
         {reason: reason for reason in DELAYS},
         "reason",
     ),
     # --- requests
     _Reading(
         "plumtree_requests_total",
-        "Requests of others to this node's handlers",
+        "Incoming RPC requests",
         {
             "answered": "requests_answered",
             "refused": "requests_refused",
@@ -116,114 +116,124 @@ _READINGS = (
     ),
     _Reading(
         "plumtree_request_pieces_stalled_total",
-        "Large requests and replies whose pieces stopped",
+        "Large requests and replies whose transfer stalled",
         "pieces_stalled",
     ),
     _Reading(
         "plumtree_request_pieces_bytes",
-        "Bytes of large requests and replies that arrive or wait",
+        "Bytes of large requests and replies being received or queued",
         "pieces_held_bytes",
     ),
-    _Reading("plumtree_handlers_running", "Requests that handlers work on", "handlers_running"),
-    _Reading("plumtree_handlers_waiting", "Requests that wait for a place", "handlers_waiting"),
-    _Reading("plumtree_handler_errors_total", "Handlers that raised", "handler_errors"),
+    _Reading("plumtree_handlers_running", "Requests being handled", "handlers_running"),
+    _Reading("plumtree_handlers_waiting", "Requests queued for a handler slot", "handlers_waiting"),
+    _Reading(
+        "plumtree_handler_errors_total", "Handler calls that raised an exception", "handler_errors"
+    ),
     _Reading(
         "plumtree_handlers_overdue_total",
-        "Handlers that went on for 5 s without an asker",
+        "Handlers still running 5 s after the caller stopped waiting",
         "handlers_overdue",
     ),
     # --- flow control
     _Reading(
         "plumtree_members_behind",
-        "Members that this node publishes without, for they are too slow",
+        "Lagging members that this node no longer waits for when publishing",
         "members_behind",
     ),
     _Reading(
         "plumtree_members_left_behind_total",
-        "Times that this node stopped waiting for a member",
+        "Times this node stopped waiting for a lagging member",
         "members_left_behind",
     ),
     _Reading(
         "plumtree_members_caught_up_total",
-        "Times that this node began to wait for a member again",
+        "Times a lagging member caught up",
         "members_caught_up",
     ),
     _Reading(
         "plumtree_fell_behind_total",
-        "Times that a publisher stopped waiting for this node",
+        "Times a publisher stopped waiting for this node",
         "fell_behind",
     ),
-    # --- the tree
+    # broadcast tree
     _Reading(
         "plumtree_gossip_sent_total",
-        "Bundles pushed, one for each link",
+        "Bundles pushed, counted once per link",
         "bundles_sent",
     ),
-    _Reading("plumtree_ihave_sent_total", "Announcements sent", "announcements_sent"),
-    _Reading("plumtree_ihave_received_total", "Announcements received", "announcements_received"),
+    _Reading("plumtree_ihave_sent_total", "IHAVE announcements sent", "announcements_sent"),
+    _Reading(
+        "plumtree_ihave_received_total", "IHAVE announcements received", "announcements_received"
+    ),
     _Reading("plumtree_graft_sent_total", "Grafts sent", "grafts_sent"),
     _Reading("plumtree_graft_received_total", "Grafts received", "grafts_received"),
     _Reading(
         "plumtree_graft_success_total",
-        "Ranges of messages that were asked for and came",
+        "Message ranges recovered by a graft",
         "graft_successes",
     ),
     _Reading(
         "plumtree_graft_failed_total",
-        "Ranges that every announcer was asked for in vain; anti-entropy goes on with them",
+        "Message ranges that no announcer supplied and that were left to anti-entropy",
         "grafts_failed",
     ),
-    _Reading("plumtree_graft_retries_total", "Ranges that were asked for again", "graft_retries"),
-    _Reading("plumtree_graft_refused_total", "Grafts that a peer did not serve", "grafts_refused"),
+    _Reading("plumtree_graft_retries_total", "Message ranges requested again", "graft_retries"),
+    _Reading("plumtree_graft_refused_total", "Grafts rejected by a peer", "grafts_refused"),
     _Reading("plumtree_prune_sent_total", "Prunes sent", "prunes_sent"),
     _Reading("plumtree_prune_received_total", "Prunes received", "prunes_received"),
     _Reading(
         "plumtree_peer_promotions_total",
-        "Links that began to carry a tree",
+        "Links promoted from lazy to eager",
         "eager_promotions",
     ),
     _Reading(
         "plumtree_peer_demotions_total",
-        "Links that ended to carry any tree",
+        "Links demoted from eager to lazy",
         "eager_demotions",
     ),
     _Reading(
         "plumtree_parent_changes_total",
-        "Times that another link became the one that brings an origin's messages",
+        "Times this node's parent in a broadcast tree changed",
         "parents_changed",
     ),
-    _Reading("plumtree_peer_count", "Links that are up", "links"),
-    _Reading("plumtree_eager_peers", "Links on which something is pushed", "links_eager"),
-    _Reading("plumtree_lazy_peers", "Links on which all is only announced", "links_lazy"),
-    _Reading("plumtree_pending_grafts", "Ranges announced and not here", "missing_ranges"),
+    _Reading("plumtree_peer_count", "Established links", "links"),
+    _Reading("plumtree_eager_peers", "Links used for eager push", "links_eager"),
+    _Reading("plumtree_lazy_peers", "Links used only for announcements", "links_lazy"),
     _Reading(
-        "plumtree_ihave_queue_size", "Announcements that wait for their batch", "announcements_owed"
+        "plumtree_pending_grafts", "Message ranges announced but not yet received", "missing_ranges"
     ),
-    _Reading("plumtree_cache_size", "Messages that can be served", "cache_messages"),
-    _Reading("plumtree_cache_bytes", "Bytes of them", "cache_bytes"),
+    _Reading("plumtree_ihave_queue_size", "Queued IHAVE announcements", "announcements_owed"),
+    _Reading("plumtree_cache_size", "Messages in the repair cache", "cache_messages"),
+    _Reading("plumtree_cache_bytes", "Bytes in the repair cache", "cache_bytes"),
     _Reading(
         "plumtree_seen_map_size",
-        "Streams (a sender in one of its lives) whose seen messages are remembered",
+        "Streams (one per origin and epoch) tracked for deduplication",
         "streams",
     ),
-    # --- packing
+    # compression
     _Reading(
         "plumtree_compression_messages_total",
-        "Messages broadcast here that were compressed",
+        "Messages compressed by this node",
         "packed_messages",
     ),
-    _Reading("plumtree_compression_bytes_in_total", "Their bytes before that", "packed_bytes_in"),
-    _Reading("plumtree_compression_bytes_saved_total", "Bytes that it saved", "packed_bytes_saved"),
+    _Reading("plumtree_compression_bytes_in_total", "Bytes before compression", "packed_bytes_in"),
+    _Reading(
+        "plumtree_compression_bytes_saved_total", "Bytes saved by compression", "packed_bytes_saved"
+    ),
     # --- links
-    _Reading("plumtree_peer_added_total", "Links that came up", "links_up"),
-    _Reading("plumtree_peer_removed_total", "Links that went down", "links_down"),
+    _Reading("plumtree_peer_added_total", "Links established", "links_up"),
+    _Reading("plumtree_peer_removed_total", "Links closed", "links_down"),
     _Reading(
         "plumtree_quic_disconnections_total",
-        "Links that went down, by why",
+        "Links closed, by reason",
         {reason: f"links_down_{reason}" for reason in END_REASONS},
         "reason",
     ),
-    _Reading("plumtree_quic_connections", "Connections, also those on their way", "net_links"),
+    _Reading(
+        "plumtree_quic_connections",
+        "QUIC connections, including those still handshaking",
+        "net_links",
+    ),
     _Reading("plumtree_quic_bytes_sent_total", "Bytes of UDP payload sent", "net_bytes_out"),
     _Reading("plumtree_quic_bytes_received_total", "Bytes of UDP payload received", "net_bytes_in"),
     _Reading("plumtree_quic_datagrams_sent_total", "UDP datagrams sent", "net_datagrams_out"),
@@ -232,33 +242,31 @@ _READINGS = (
     ),
     _Reading(
         "plumtree_quic_migrations_total",
-        "Times that the address of a peer changed under a link",
+        "Times a peer's address changed on an established link",
         "net_moved",
     ),
     _Reading(
         "plumtree_handshakes_begun_total",
-        "Handshakes begun, by us or by others",
+        "Handshakes started, outbound and inbound",
         {"dialled": "net_dialled", "accepted": "net_accepted"},
         "side",
     ),
-    _Reading(
-        "plumtree_handshakes_total", "Handshakes after which both ends were content", "net_greeted"
-    ),
+    _Reading("plumtree_handshakes_total", "Successful handshakes", "net_greeted"),
     _Reading(
         "plumtree_handshakes_refused_total",
-        "Handshakes that were refused, by this node or by the peer",
+        "Handshakes rejected by this node or by the peer",
         {reason: f"net_refused_{reason}" for reason in REFUSAL_REASONS},
         "reason",
     ),
     _Reading(
         "plumtree_dials_failed_total",
-        "Dials that came to nothing",
+        "Failed dials",
         {"refused": "dials_refused", "unreachable": "dials_failed"},
         "reason",
     ),
     _Reading(
         "plumtree_refusals_total",
-        "What strangers and peers sent in vain",
+        "Incoming packets, links and frames that were rejected",
         {
             "filter": "net_filtered",
             "retry": "net_bad_tokens",
@@ -272,7 +280,7 @@ _READINGS = (
     ),
     _Reading(
         "plumtree_quota_pauses_total",
-        "Times that a peer's requests exceeded its quota, so its credit was withheld",
+        "Times flow-control credit was withheld from a peer that exceeded its quota",
         "lanes_paused",
     ),
     _Reading(
@@ -289,19 +297,19 @@ _READINGS = (
     ),
     _Reading(
         "plumtree_lane_backlog_bytes",
-        "Bytes of frames that wait for room, by lane",
+        "Bytes of frames queued for sending, by lane",
         {lane: f"net_lane_{lane}_backlog" for lane in _LANES},
         "lane",
     ),
     # --- signatures and credentials
     _Reading(
         "plumtree_signatures_checked_total",
-        "Signatures that were verified",
+        "Signatures verified",
         "keys_signatures_checked",
     ),
     _Reading(
         "plumtree_signature_verdicts_total",
-        "What was thought of what somebody signed",
+        "Signature verification results",
         {
             verdict: f"keys_{verdict}"
             for verdict in (
@@ -320,78 +328,80 @@ _READINGS = (
     ),
     _Reading(
         "plumtree_certificate_issued_timestamp_seconds",
-        "From when on this node's certificate is valid, in seconds since 1970",
+        "Start of the validity period of this node's certificate, in Unix time",
         "certificate_not_before",
     ),
     _Reading(
         "plumtree_certificate_expiry_timestamp_seconds",
-        "When this node's certificate ends, in seconds since 1970",
+        "Expiry of this node's certificate, in Unix time",
         "certificate_not_after",
     ),
     _Reading(
         "plumtree_files_unusable",
-        "1 when a certificate, list or policy file that is on the disk now cannot be used",
+        "1 if a certificate, CRL or policy file currently on disk is unusable",
         "files_unusable",
     ),
-    _Reading("plumtree_strikes_total", "Strikes against peers that broke a rule", "strikes"),
+    _Reading("plumtree_strikes_total", "Protocol violations recorded against peers", "strikes"),
     # --- sync and store
     _Reading(
         "plumtree_sync_digests_total",
-        "Comparisons of what was seen",
+        "Anti-entropy digests",
         {"sent": "digests_sent", "received": "digests_received"},
         "direction",
     ),
     _Reading(
         "plumtree_sync_repairs_sent_total",
-        "Bundles sent to who asked, from the cache or the store",
+        "Bundles retransmitted on request, from the cache or the store",
         {"cache": "repairs_sent", "store": "repairs_from_store"},
         "source",
     ),
     _Reading("plumtree_store_messages", "Messages in the store", "store_messages"),
-    _Reading("plumtree_store_bytes", "Bytes of them", "store_bytes"),
-    _Reading("plumtree_store_waiting", "Changes that wait for the disk", "store_waiting"),
-    _Reading("plumtree_store_commits_total", "Transactions written", "store_commits"),
+    _Reading("plumtree_store_bytes", "Bytes of messages in the store", "store_bytes"),
+    _Reading("plumtree_store_waiting", "Changes waiting to be written to disk", "store_waiting"),
+    _Reading("plumtree_store_commits_total", "Transactions committed", "store_commits"),
     _Reading(
         "plumtree_store_errors_total",
-        "Times that the disk failed",
+        "Store I/O errors",
         {"commit": "store_commit_errors", "read": "store_read_errors"},
         "operation",
     ),
     _Reading(
         "plumtree_store_evicted_total",
-        "Messages that the store let go, by age or for room",
+        "Messages evicted from the store by the age or size limit",
         "store_evicted",
     ),
     # --- failure detection
     _Reading(
         "plumtree_probes_total",
-        "Probes sent to neighbours, and failed",
+        "SWIM probes of neighbors, sent and failed",
         {"sent": "swim_pings_sent", "failed": "swim_probes_failed"},
         "result",
     ),
     _Reading(
-        "plumtree_accusations_total", "Members accused of silence here", "swim_accusations_made"
+        "plumtree_accusations_total", "Suspicions raised by this node", "swim_accusations_made"
     ),
     _Reading(
         "plumtree_refutations_total",
-        "Accusations of this node that it refuted",
+        "Times this node refuted a suspicion about itself",
         "swim_refutations",
     ),
     _Reading(
-        "plumtree_members_failed_total", "Members declared failed here", "swim_members_failed"
+        "plumtree_members_failed_total", "Members this node declared failed", "swim_members_failed"
     ),
     _Reading(
         "plumtree_members_missing",
-        "Members that failed together, as half of the cluster or more, and have not returned",
+        "Members lost in a failure of at least half the cluster that have not returned",
         "members_missing",
     ),
     _Reading(
-        "plumtree_local_health_score", "Lifeguard's local health: 0 well, 8 worst", "local_health"
+        "plumtree_local_health_score",
+        "Lifeguard local health score, from 0 (best) to 8 (worst)",
+        "local_health",
     ),
-    # --- the process
+    # process
     _Reading(
         "plumtree_errors_total",
-        "Errors of the node itself, of the application's delegate, and of the security log's file",
+        "Errors in the node, in the application's delegate, and in writing the security log",
         {"node": "errors", "delegate": "delegate_errors", "security_log": "security_log_errors"},
         "where",
     ),
@@ -399,60 +409,58 @@ _READINGS = (
 
 _HISTOGRAMS: dict[str, tuple[str, Callable[[Measures], Histogram]]] = {
     "plumtree_delivery_latency_seconds": (
-        "From the broadcast, by its origin's clock, to the delivery here",
+        "Time from broadcast (by the origin's clock) to delivery on this node",
         lambda measures: measures.delivery_latency,
     ),
     "plumtree_message_hops": (
-        "Links that delivered messages had crossed",
+        "Hop count of delivered messages",
         lambda measures: measures.message_hops,
     ),
     "plumtree_message_size_bytes": (
-        "Payload of the messages broadcast here",
+        "Payload size of messages broadcast by this node",
         lambda measures: measures.message_size,
     ),
     "plumtree_ihave_batch_size": (
-        "Announcements in a frame that was sent",
+        "Announcements per IHAVE frame sent",
         lambda measures: measures.ihave_batch_size,
     ),
     "plumtree_graft_latency_seconds": (
-        "From the first graft for a range until it came",
+        "Time from the first graft for a message range until it arrived",
         lambda measures: measures.grafts.latency,
     ),
     "plumtree_loop_lag_seconds": (
-        "How late the event loop ran a timer of this node",
+        "How late the event loop ran this node's timers",
         lambda measures: measures.loop_lag,
     ),
 }
 
 
 class NodeMetrics(Collector):
-    """The metrics of one node, for a registry of `prometheus_client` that has no other node."""
+    """A `prometheus_client` collector for one node. Register at most one per registry."""
 
     def __init__(self, node: Node) -> None:
         self._node = node
 
     def describe(self) -> list[Metric]:
-        """Return every metric without values."""
+        """Return every metric family, without samples."""
         return [_health(), *_families(None, None, None)]
 
     def collect(self) -> Iterator[Metric]:
-        """Return every metric with its current values. A node that does not run has only its
-        health.
-        """
+        """Yield the current metrics. A node that is not running reports only its health."""
         node = self._node
         health = _health()
         health.add_metric((), _HEALTH[node.health().status])
         yield health
         try:
             stats, measures = node.stats(), node.measures()
-            states = Counter(each.state for each in node.members())
+            states = Counter(member.state for member in node.members())
         except PlumtreeError:
             return
         yield from _families(stats, measures, states)
 
 
 def _health() -> GaugeMetricFamily:
-    text = "0 healthy, 1 degraded, 2 unhealthy; Node.health() says why"
+    text = "0 healthy, 1 degraded, 2 unhealthy; see Node.health() for the reasons"
     return GaugeMetricFamily("plumtree_health_status", text)
 
 
@@ -461,11 +469,11 @@ def _families(
     measures: Measures | None,
     states: Mapping[MemberState, int] | None,
 ) -> Iterator[Metric]:
-    """Return all metrics but health, without values for None."""
+    """Yield every metric except health. Arguments that are None produce no samples."""
     for reading in _READINGS:
         yield reading.family(stats)
     members = GaugeMetricFamily(
-        "plumtree_members", "Members that are known, this node included", labels=["state"]
+        "plumtree_members", "Known members, including this node", labels=["state"]
     )
     if states is not None:
         for state in MemberState:
@@ -473,33 +481,35 @@ def _families(
     yield members
     pause = GaugeMetricFamily(
         "plumtree_loop_pause_seconds",
-        "The longest time in the last minute for which the event loop stood still, if above 0.1 s",
+        "Longest event loop stall in the last minute, if above 0.1 s",
     )
     if measures is not None:
         pause.add_metric((), measures.pauses.largest(time.monotonic()))
     yield pause
-    for name, (text, of) in _HISTOGRAMS.items():
-        family = HistogramMetricFamily(name, text)
+    for name, (help_text, get_histogram) in _HISTOGRAMS.items():
+        family = HistogramMetricFamily(name, help_text)
         if measures is not None:
-            histogram = of(measures)
+            histogram = get_histogram(measures)
             buckets = [(_le(bound), count) for bound, count in histogram.cumulative()]
             family.add_metric((), buckets, histogram.total)
         yield family
 
 
 def _le(bound: float) -> str:
-    """Write a bound as prometheus_client does, so that each bucket has one name."""
+    """Format a bucket bound as prometheus_client does, so that `le` labels are consistent."""
     return "+Inf" if bound == float("inf") else repr(float(bound))
 
 
 def render(node: Node, accept: str = "") -> tuple[bytes, str]:
-    """Answer one scrape: return the body and its content type.
+    """Render one scrape and return the body and its content type.
 
-    A node that does not run reports that in `plumtree_health_status`. The process's own metrics
-    (`process_`) come with those of the node, if the system provides them.
+    If the node is not running, `plumtree_health_status` reports that. The standard `process_`
+    metrics are included where the system provides them.
 
-    accept: the Accept header of the request. Prometheus chooses its text format or OpenMetrics with
-      it. An unknown value gets the text format.
+    Args:
+        node: the node to report on.
+        accept: the request's Accept header, which selects the Prometheus text format or
+            OpenMetrics. Unknown values select the text format.
     """
     registry = CollectorRegistry()
     registry.register(NodeMetrics(node))
@@ -507,6 +517,6 @@ def render(node: Node, accept: str = "") -> tuple[bytes, str]:
     try:
         encode, content_type = choose_encoder(accept)
     except (TypeError, ValueError):
-        # prometheus_client 0.26 fails for a version that is no number, and anybody may send one.
+        # prometheus_client 0.26 raises on a non-numeric version, which any client could send.
         encode, content_type = choose_encoder("")
     return encode(registry), content_type

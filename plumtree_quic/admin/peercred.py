@@ -1,4 +1,4 @@
-"""Reads the peer credentials of a Unix socket, and tests whether they can be trusted."""
+"""Reads the peer credentials of a Unix socket and checks whether they can be trusted."""
 
 import os
 import pwd
@@ -12,9 +12,9 @@ __all__ = ["NO_ID", "Peer", "peer_of", "pid_of", "why_untrusted"]
 
 
 class Peer(NamedTuple):
-    """The user and the groups of a process at the time when it connected.
+    """The user and groups of a process at the time it connected.
 
-    uid: NO_ID if the user is not mapped into our user namespace.
+    `uid` is NO_ID if the user is not mapped into our user namespace.
     """
 
     uid: int
@@ -26,21 +26,25 @@ def why_untrusted() -> str:
     try:
         first, second = socket.socketpair()
         with first, second, socket.socket(socket.AF_UNIX) as unconnected:
-            pid, of_pair = system.peer_pid(first), system.peer_credentials(first)
-            of_nobody = system.peer_credentials(unconnected)
+            pid, connected_creds = system.peer_pid(first), system.peer_credentials(first)
+            unconnected_creds = system.peer_credentials(unconnected)
     except OSError as error:
         return f"{system.CREDENTIALS_OPTION} fails ({error.strerror or error})"
-    is_right = (pid, of_pair.uid, of_pair.gids[0]) == (os.getpid(), os.geteuid(), os.getegid())
-    # A kernel that names a user for a socket without a peer does not look at the peer at all.
-    if not is_right or of_nobody.uid != NO_ID:
+    is_correct = (pid, connected_creds.uid, connected_creds.gids[0]) == (
+        os.getpid(),
+        os.geteuid(),
+        os.getegid(),
+    )
+    # A kernel that reports a user for an unconnected socket is not looking at the peer at all.
+    if not is_correct or unconnected_creds.uid != NO_ID:
         return f"{system.CREDENTIALS_OPTION} does not report the real peer, as in some sandboxes"
     if os.geteuid() == system.overflow_id("uid"):
-        return f"users outside of this user namespace appear as uid {os.geteuid()}, like the node"
+        return f"users outside this user namespace appear as uid {os.geteuid()}, like the node"
     return ""
 
 
 def peer_of(connection: socket.socket) -> Peer:
-    """Return who is at the other end. Check `why_untrusted` first. Raises OSError."""
+    """Return the peer's credentials. Check `untrusted_reason` first. Raises OSError."""
     uid, gids, has_all_groups = system.peer_credentials(connection)
     if uid == system.overflow_id("uid"):
         uid = NO_ID
@@ -50,10 +54,10 @@ def peer_of(connection: socket.socket) -> Peer:
 
 
 def pid_of(connection: socket.socket) -> int:
-    """Return the process at the other end, or 0 if it is unknown."""
+    """Return the peer's process ID, or 0 if it is unknown."""
     try:
         return 0 if why_untrusted() else system.peer_pid(connection)
-    except OSError:  # macOS does not know it once the peer has closed its end
+    except OSError:  # macOS fails here once the peer has closed its end
         return 0
 
 

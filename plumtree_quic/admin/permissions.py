@@ -1,9 +1,9 @@
-"""Decides which processes of this host may use a node, and what for.
+"""Access control for a node's Unix sockets.
 
-The user that runs the node, and root, may do everything. The setting `socket_group` gives rights to
-other users: file modes let their processes reach the sockets in the state directory, and the kernel
-names the user and the groups of each process that connects. Where it cannot be trusted to do so,
-the sockets have mode 0600, and any process that can connect is the owner.
+Root and the node's user (the owner) have full access. The `socket_group` setting grants permissions
+to other users (guests): file modes let them reach the sockets in the state directory, and peer
+credentials identify each connecting process. Where peer credentials cannot be trusted, the sockets
+have mode 0600 and any process that can connect is treated as the owner.
 """
 
 import asyncio
@@ -26,7 +26,7 @@ from plumtree_quic.errors import ConfigError, NotAllowed
 
 logger = logging.getLogger("plumtree_quic")
 
-# What a call needs. ANY: one right, whichever. All other calls need `operate`.
+# The permission that each op requires. _ANY accepts any permission; unlisted ops need `operate`.
 _ANY = ""
 _NEEDS = {
     "publish": "publish",
@@ -41,21 +41,21 @@ _NEEDS = {
     **dict.fromkeys(("pulse", "status", "tree", "update_order"), _ANY),
 }
 GUESTS_MAX = 240
-"""Connections of other users, who share them fairly. The owner's connections do not count."""
-# Processes without a right get an answer, and so a connection. They may have so many, for so long.
+"""Connection limit shared fairly among guests. The owner's connections do not count."""
+# Processes without any permission may connect briefly, so that they can be told why.
 _STRANGERS_MAX = 16
 _STRANGER_S = 5.0
 
 
 class Refused(NotAllowed):
-    """The process has no right to this call, so nothing of it was read."""
+    """The process lacks permission for this call. Its payload has not been read."""
 
 
 @attrs.frozen
 class Rights:
-    """What one process may do.
+    """The permissions of one connected process.
 
-    uid: its user; None for the node's owner. why: the end of the error when it lacks a right.
+    `uid` is None for the node's owner. `hint` is appended to the error when a call is denied.
     """
 
     held: frozenset[str]
@@ -63,12 +63,14 @@ class Rights:
     why: str = ""
 
     def check(self, op: object) -> None:
-        """Raise Refused if the process may not make this call."""
-        needed = _NEEDS.get(str(op), "operate")
-        if needed == _ANY and not self.held:
-            raise Refused(f"{op!s:.40} needs a right on this node: {self.why}")
-        if needed != _ANY and needed not in self.held:
-            raise Refused(f"{op!s:.40} needs the right {needed!r} on this node: {self.why}")
+        """Raise PermissionDenied unless the process may call `op`."""
+        required = _NEEDS.get(str(op), "operate")
+        if required == _ANY and not self.held:
+            raise Refused(f"{op!s:.40} requires permission to use this node: {self.why}")
+        if required != _ANY and required not in self.held:
+            raise Refused(
+                f"{op!s:.40} requires the {required!r} permission on this node: {self.why}"
+            )
 
 
 _ALL = Rights(frozenset(RIGHTS), None)
@@ -82,12 +84,13 @@ class _Group:
 
 
 class Access:
-    """The rights of other users on the sockets of one node.
+    """Grants other users access to one node's sockets.
 
-    groups: as in the setting `socket_group`.
+    Args:
+        groups: the value of the `socket_group` setting.
 
     Raises:
-        ConfigError: this host has no such group, or cannot identify the processes that connect.
+        ConfigError: a group does not exist, or this host cannot identify connecting processes.
     """
 
     def __init__(self, groups: Sequence[str] = ()) -> None:
@@ -95,27 +98,28 @@ class Access:
         if groups and untrusted:
             raise ConfigError(
                 f"socket_group needs peer credentials to tell users apart, but {untrusted}; remove "
-                "socket_group, and run the clients as the node's user"
+                "socket_group and run the clients as the node's user"
             )
         self._has_credentials = not untrusted
         self._groups = [
             _Group(_gid_of(name), name, frozenset(rights))
             for name, rights in read_groups(groups).items()
         ]
-        # The uid of each connection of another user, oldest first. Its timeout can end it.
+        # Maps each guest connection's timeout, which can close it, to its uid. Oldest first.
         self._guests: dict[asyncio.Timeout, int] = {}
         self._strangers = 0
 
-    # --- processes that connect -----------------------------------------------------------------
+    # --- connections ------------------------------------------------------------------------------
 
     @contextlib.asynccontextmanager
     async def admit(self, writer: asyncio.StreamWriter) -> AsyncIterator[Rights]:
-        """Give the process at the other end its rights, for as long as it is connected.
+        """Admit a connection and yield its permissions.
 
         Raises:
-            ConnectionRefusedError: there is no place for it, and it gets no answer.
-            ConnectionAbortedError: it has no right and its time for asking is over, or it was
-              evicted for another user.
+            ConnectionRefusedError: the connection is dropped without a response, for example
+                because a limit has been reached.
+            ConnectionAbortedError: a connection without permissions timed out, or the connection
+                was evicted in favor of another user.
         """
         try:
             peer = peer_of(writer.get_extra_info("socket")) if self._has_credentials else None
@@ -124,90 +128,93 @@ class Access:
         if peer is None or peer.uid in (os.geteuid(), 0):
             yield _ALL
             return
-        rights = self._rights_of(peer)
-        is_stranger = not rights.held
-        if is_stranger:
+        permissions = self._rights_of(peer)
+        is_unauthorized = not permissions.held
+        if is_unauthorized:
             logger.warning(
-                "user %s may not use this node: that is for the user that runs it, root, and the "
+                "user %s may not use this node: access is limited to its owner, root and the"
                 "groups in socket_group",
                 _user(peer.uid),
                 extra={"event": "admin.refused", "uid": peer.uid},
             )
             if not self._groups or self._strangers >= _STRANGERS_MAX:
                 raise ConnectionRefusedError  # without groups, there is nothing to explain
-        if len(self._guests) >= GUESTS_MAX and (is_stranger or not self._evict_for(peer.uid)):
+        if len(self._guests) >= GUESTS_MAX and (is_unauthorized or not self._evict_for(peer.uid)):
             logger.warning(
-                "other users have %d connections already; another one was refused",
+                "refused a connection: other users already have %d connections",
                 GUESTS_MAX,
                 extra={"event": "program.refused"},
             )
             raise ConnectionRefusedError
-        timeout = asyncio.timeout(_STRANGER_S if is_stranger else None)
+        timeout = asyncio.timeout(_STRANGER_S if is_unauthorized else None)
         self._guests[timeout] = peer.uid
-        self._strangers += is_stranger
+        self._strangers += is_unauthorized
         try:
             async with timeout:
-                yield rights
+                yield permissions
                 writer.close()
                 await writer.wait_closed()
         except TimeoutError:
             raise ConnectionAbortedError
         finally:
             self._guests.pop(timeout, None)
-            self._strangers -= is_stranger
+            self._strangers -= is_unauthorized
             if writer.transport.get_write_buffer_size():
-                # `close` would keep the socket, uncounted, until it reads its answers.
+                # `close` would keep the socket open, uncounted, until the peer reads its data.
                 writer.transport.abort()
 
     def _evict_for(self, uid: int) -> bool:
-        """End the newest connection of the user who has most, if `uid` has at least two fewer."""
+        """Evict the newest connection of the heaviest user, if `uid` has at least two fewer."""
         counts = Counter(self._guests.values())
-        most = max(counts.values(), default=0)
-        for timeout, other in reversed(self._guests.items()):
-            if counts[uid] + 1 < counts[other] == most:
+        highest = max(counts.values(), default=0)
+        for timeout, other_uid in reversed(self._guests.items()):
+            if counts[uid] + 1 < counts[other_uid] == highest:
                 del self._guests[timeout]
                 if not timeout.expired():
                     timeout.reschedule(0)
                 logger.warning(
                     "other users have %d connections; closed one of user %s, who has the most",
                     GUESTS_MAX,
-                    _user(other),
-                    extra={"event": "program.refused", "uid": other},
+                    _user(other_uid),
+                    extra={"event": "program.refused", "uid": other_uid},
                 )
                 return True
         return False
 
     def _rights_of(self, peer: Peer) -> Rights:
-        found = [each for each in self._groups if each.gid in peer.gids]
-        if found:
-            names = ", ".join(each.name for each in found)
-            held = frozenset().union(*(each.rights for each in found))
-            listed = ", ".join(each for each in RIGHTS if each in held)
-            return Rights(held, peer.uid, f"socket_group gives {names} only {listed}")
+        groups = [group for group in self._groups if group.gid in peer.gids]
+        if groups:
+            names = ", ".join(group.name for group in groups)
+            granted = frozenset().union(*(group.rights for group in groups))
+            listed = ", ".join(name for name in RIGHTS if name in granted)
+            return Rights(granted, peer.uid, f"socket_group grants {names} only {listed}")
         user = _user(peer.uid)
-        names = ", ".join(each.name for each in self._groups)
-        add = system.ADD_TO_GROUP.format(group="GROUP", user=user)
+        names = ", ".join(group.name for group in self._groups)
+        command = system.ADD_TO_GROUP.format(group="GROUP", user=user)
         return Rights(
             frozenset(),
             peer.uid,
-            f"user {user} is in no group of socket_group ({names}); add it with `{add}`, and "
-            "start the program again in a new session",
+            f"user {user} is not in any socket_group ({names}); add the user with `{command}` and "
+            "restart the client in a new login session",
         )
 
     # --- files ----------------------------------------------------------------------------------
 
-    def open_directories(self, state_dir: Path, own: Path, *, is_shared: bool) -> None:
-        """Let the groups reach the sockets of a node.
+    def open_directories(self, state_dir: Path, node_dir: Path, *, is_shared: bool) -> None:
+        """Adjust directory modes so that the groups can reach the node's sockets.
 
-        state_dir: as in the settings. is_shared: several nodes may use it, each with a directory
-        `own` in it or this one itself. Then the groups can list it, to find the other nodes.
+        Args:
+            state_dir: the configured state directory.
+            node_dir: the directory with this node's sockets: `state_dir` or a subdirectory.
+            is_shared: several nodes may use `state_dir`. The groups may then list it to find them.
 
         Raises:
-            ConfigError: this process may not do that, or other files would be open, too.
+            ConfigError: this process may not change the directory, or the change would expose other
+                files.
         """
         if not self._groups:
             return
-        for directory in dict.fromkeys((state_dir, own)):
+        for directory in dict.fromkeys((state_dir, node_dir)):
             if stat.S_IMODE(directory.stat().st_mode) & 0o011 == 0:
                 _check_files(directory)
             self._open_directory(directory, 0o5 if is_shared and directory == state_dir else 0o1)
@@ -215,79 +222,83 @@ class Access:
 
     @property
     def socket_mode(self) -> int:
-        """The mode of a socket's file. A file has one group, so for several groups everybody can
-        connect, and `admit` alone keeps others out.
+        """The file mode for the sockets.
+
+        A file has only one group, so with several groups anyone can connect and `admit` alone
+        enforces access.
         """
         return (0o600, 0o660, 0o666)[min(len(self._groups), 2)]
 
     def give_socket(self, path: Path) -> None:
-        """Give the file of a socket to the group, if there is one. Raises ConfigError."""
+        """Change the socket file's group if exactly one is configured. Raises ConfigError."""
         if len(self._groups) == 1 and path.lstat().st_gid != self._groups[0].gid:
             with self._naming(path):
                 os.chown(path, -1, self._groups[0].gid, follow_symlinks=False)
 
     def _open_directory(self, directory: Path, bits: int) -> None:
-        """Add these bits of a mode for the groups. One group becomes the directory's own, unless
-        that is in use.
+        """Grant the groups the permission `bits` on `directory`.
+
+        A single group becomes the directory's group, unless another group already has access.
         """
-        with self._naming(directory), _opened(directory) as opened:
-            info, gid = os.fstat(opened), self._groups[0].gid
+        with self._naming(directory), _opened(directory) as fd:
+            info, gid = os.fstat(fd), self._groups[0].gid
             mode = stat.S_IMODE(info.st_mode)
             if len(self._groups) == 1 and (info.st_gid == gid or not mode & 0o070):
                 if info.st_gid != gid:
-                    os.fchown(opened, -1, gid)
-                wanted = mode | bits << 3
+                    os.fchown(fd, -1, gid)
+                new_mode = mode | bits << 3
             else:
-                wanted = mode | bits << 3 | bits
-            if wanted != mode:
-                os.fchmod(opened, wanted)
+                new_mode = mode | bits << 3 | bits
+            if new_mode != mode:
+                os.fchmod(fd, new_mode)
 
     @contextlib.contextmanager
     def _naming(self, path: Path) -> Iterator[None]:
-        """Let an OSError say what to do."""
+        """Convert an OSError to a ConfigError with a hint."""
         try:
             yield
         except OSError as error:
             name, user = self._groups[0].name, _user(os.geteuid())
-            add = system.ADD_TO_GROUP.format(group=name, user=user)
+            command = system.ADD_TO_GROUP.format(group=name, user=user)
             raise ConfigError(
-                f"socket_group: user {user} may not give {path} to the group {name} "
-                f"({error.strerror}); add it with `{add}`, and start the node in a new session"
+                f"socket_group: user {user} cannot assign {path} to group {name} "
+                f"({error.strerror}); add the user with `{command}` and restart the node in a new "
+                "login session"
             )
 
     def _check_parents(self, directory: Path) -> None:
-        for each in self._groups:
+        for group in self._groups:
             for parent in reversed(directory.resolve().parents):
                 info = parent.stat()
-                if not info.st_mode & (0o010 if info.st_gid == each.gid else 0o001):
+                if not info.st_mode & (0o010 if info.st_gid == group.gid else 0o001):
                     logger.warning(
-                        "the group %s cannot reach the node, because %s is closed to it: choose "
-                        "another state directory, or let it in with `chmod o+x %s`",
-                        each.name,
+                        "group %s cannot reach the node because it cannot traverse %s: choose "
+                        "another state directory, or run `chmod o+x %s`",
+                        group.name,
                         parent,
                         parent,
-                        extra={"event": "admin.unreachable", "group": each.name},
+                        extra={"event": "admin.unreachable", "group": group.name},
                     )
                     break
 
 
 @contextlib.contextmanager
 def _opened(directory: Path) -> Iterator[int]:
-    opened = os.open(directory, os.O_RDONLY | os.O_DIRECTORY | os.O_CLOEXEC)
+    fd = os.open(directory, os.O_RDONLY | os.O_DIRECTORY | os.O_CLOEXEC)
     try:
-        yield opened
+        yield fd
     finally:
-        os.close(opened)
+        os.close(fd)
 
 
 def _check_files(directory: Path) -> None:
-    """Raise ConfigError if only the mode of `directory` keeps other users from a file in it."""
+    """Raise ConfigError if a file in `directory` is protected only by the directory's mode."""
     for entry in directory.iterdir():
         mode = entry.lstat().st_mode
         if (stat.S_ISREG(mode) or stat.S_ISDIR(mode)) and mode & 0o066:
             raise ConfigError(
                 f"socket_group: other users could read or change {entry} if a group could "
-                f"enter {directory}; close it with `chmod go= {entry}`, or move it away"
+                f"enter {directory}; run `chmod go= {entry}` or move it elsewhere"
             )
 
 
@@ -299,7 +310,7 @@ def _gid_of(name: str) -> int:
             return int(name)
         create = system.CREATE_GROUP.format(group=name)
         raise ConfigError(
-            f"this host has no group {name!r}; make it with `{create}`, or correct the name"
+            f"this host has no group {name!r}; create it with `{create}` or correct the name"
         )
 
 

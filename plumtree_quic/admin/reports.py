@@ -1,4 +1,4 @@
-"""What commands and the live page show of a node, ready for JSON."""
+"""JSON-serializable reports about a node, for the CLI and the live page."""
 
 import time
 from typing import Any
@@ -12,7 +12,7 @@ from plumtree_quic.observe.losses import DELAYS, LOSSES
 
 
 def status(node: Node) -> dict[str, Any]:
-    """Return health, members, links and counters: at least what `plumtree-quic status` shows."""
+    """Return the node's health, members, links and counters."""
     return {**_head(node), **members(node), **peers(node), "stats": node.stats()}
 
 
@@ -22,44 +22,46 @@ def members(node: Node) -> dict[str, Any]:
     return {
         "members": [
             {
-                "node_id": each.node_id,
-                "instance": each.node_id.instance,
-                "state": each.state.name.lower(),
-                "zone": each.zone,
-                "addresses": list(each.addresses),
-                "epoch": each.epoch,
-                "incarnation": each.incarnation,
-                "handlers": list(each.handlers),
-                "policy_digest": each.policy_digest,
-                "data": each.data,
-                "seed": each.node_id in seeds,
+                "node_id": member.node_id,
+                "instance": member.node_id.instance,
+                "state": member.state.name.lower(),
+                "zone": member.zone,
+                "addresses": list(member.addresses),
+                "epoch": member.epoch,
+                "incarnation": member.incarnation,
+                "handlers": list(member.handlers),
+                "policy_digest": member.policy_digest,
+                "data": member.data,
+                "seed": member.node_id in seeds,
             }
-            for each in node.members()
+            for member in node.members()
         ]
     }
 
 
 def peers(node: Node) -> dict[str, Any]:
     """Return the links of this node."""
-    return {"peers": [_peer(each) for each in node.peers()]}
+    return {"peers": [_peer(peer) for peer in node.peers()]}
 
 
 def tree(node: Node) -> dict[str, Any]:
-    """Return the node's place in the tree of each origin, the most recently heard first."""
+    """Return the node's position in each origin's broadcast tree, most recently active first."""
     return {
         "node_id": node.id,
-        "branches": [{**attrs.asdict(each), "age_s": round(each.age_s, 3)} for each in node.tree()],
+        "branches": [
+            {**attrs.asdict(branch), "age_s": round(branch.age_s, 3)} for branch in node.tree()
+        ],
     }
 
 
 def pulse(node: Node) -> dict[str, Any]:
-    """Return the values that change every second, without a list of all members.
+    """Return a sample of the fast-changing values, without the full member list.
 
-    latency: for each upper bound in seconds (None: any), the number of messages since the start
-      that took no longer from their signature to this application.
-    at: the monotonic clock of this node.
+    "latency" is a cumulative histogram of the time from signing to delivery since the node started,
+    as [upper bound in seconds, count] pairs. The last bound is None. "at" is the node's monotonic
+    clock.
     """
-    states = [each.state.name.lower() for each in node.members()]
+    states = [member.state.name.lower() for member in node.members()]
     stats = node.stats()
     return {
         **_head(node),
@@ -72,59 +74,70 @@ def pulse(node: Node) -> dict[str, Any]:
             for bound, count in node.measures().delivery_latency.cumulative()
         ],
         "losses": [
-            {"reason": reason, "count": stats[reason], "final": reasons is LOSSES, "what": what}
+            {
+                "reason": reason,
+                "count": stats[reason],
+                "final": reasons is LOSSES,
+                "what": description,
+            }
             for reasons in (LOSSES, DELAYS)
-            for reason, what in reasons.items()
+            for reason, description in reasons.items()
             if stats.get(reason)
         ],
     }
 
 
 def update_order(node: Node) -> list[str]:
-    """Return the living members in the order in which a rolling restart disturbs the trees least.
+    """Return the live members in the restart order that disturbs the broadcast trees least.
 
-    Members that relay least come first, as far as this node sees: by the number of other origins
-    whose messages a member brings here (for this node: forwards), then by the number of trees that
-    use the link to it, then by name. Members that this node was given as seeds go last, in the same
-    order, so that starting nodes find the others.
+    Members that relay the least come first, based on this node's view. They are sorted by the
+    number of other origins they relay to this node (for this node itself, the number it forwards),
+    then by the number of trees that use their link, then by name. This node's seeds come last,
+    sorted the same way, so that restarting nodes can find the cluster.
     """
     me, seeds = node.id, node.seeds()
-    relays: dict[str, int] = {}
-    uses: dict[str, int] = {}
+    relay_counts: dict[str, int] = {}
+    tree_counts: dict[str, int] = {}
     for branch in node.tree():
         relay = me if branch.children else None
-        for each in (branch.parent, relay):
-            if each is not None and each != branch.origin:
-                relays[each] = relays.get(each, 0) + 1
-        for each in (branch.parent, *branch.children, me):
-            if each is not None:
-                uses[each] = uses.get(each, 0) + 1
-    living = [
-        each.node_id
-        for each in node.members()
-        if each.state in (MemberState.ALIVE, MemberState.SUSPECT)
+        for node_id in (branch.parent, relay):
+            if node_id is not None and node_id != branch.origin:
+                relay_counts[node_id] = relay_counts.get(node_id, 0) + 1
+        for node_id in (branch.parent, *branch.children, me):
+            if node_id is not None:
+                tree_counts[node_id] = tree_counts.get(node_id, 0) + 1
+    live = [
+        member.node_id
+        for member in node.members()
+        if member.state in (MemberState.ALIVE, MemberState.SUSPECT)
     ]
     return sorted(
-        living, key=lambda each: (each in seeds, relays.get(each, 0), uses.get(each, 0), each)
+        live,
+        key=lambda node_id: (
+            node_id in seeds,
+            relay_counts.get(node_id, 0),
+            tree_counts.get(node_id, 0),
+            node_id,
+        ),
     )
 
 
-def lacks(node: Node, wanted: str) -> list[str]:
-    """Return what is missing until the node is `wanted`, one sentence each.
+def lacks(node: Node, condition: str) -> list[str]:
+    """Return the reasons why `condition` does not hold yet, one sentence each.
 
-    wanted: "healthy", "ready", "converged" (`Node.unsettled`), or "peers=N" for N other living
-      members. Raises ConfigError for anything else.
+    `condition` is "healthy", "ready", "converged" (see `Node.unsettled`), or "peers=N" for N other
+    live members. Anything else raises ConfigError.
     """
-    check_condition(wanted)
-    if wanted == "healthy":
+    check_condition(condition)
+    if condition == "healthy":
         health = node.health()
         return [] if health.status is HealthStatus.HEALTHY else list(health.reasons)
-    if wanted == "ready":
+    if condition == "ready":
         return list(node.readiness())
-    if wanted == "converged":
+    if condition == "converged":
         return node.unsettled()
-    count, there = int(wanted.partition("=")[2]), node.peer_count()
-    return [f"{there} of {count} other members are alive"] if there < count else []
+    required, alive = int(condition.partition("=")[2]), node.peer_count()
+    return [f"{alive} of {required} other members are alive"] if alive < required else []
 
 
 def _head(node: Node) -> dict[str, Any]:

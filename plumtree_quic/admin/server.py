@@ -1,6 +1,6 @@
-"""Serves the operator of a node, as its settings say, over HTTP and the Unix socket.
+"""Runs a node's HTTP and Unix socket servers according to its settings.
 
-The `node` command uses it, and so do `Node.run` and `Node.lifespan`.
+Used by the `node` command, `Node.run` and `Node.lifespan`.
 """
 
 import asyncio
@@ -30,15 +30,14 @@ logger = logging.getLogger("plumtree_quic")
 
 
 class AdminServer:
-    """Serves the operator and the clients of one node, over HTTP and Unix sockets, as the settings
-    say.
+    """Serves a node's operators and local clients over HTTP and Unix sockets.
 
-    `Node.run` and `Node.lifespan` do this automatically. Create your own for a node that you start
+    `Node.run` and `Node.lifespan` start one automatically. Create your own if you start the node
     with `async with`, or to get an error instead of a warning when a server cannot start. It
     replaces the automatic one.
 
-    Enter its context before that of the node. Then it serves health over HTTP until the node has
-    ended, and `plumtree-quic leave` waits for that::
+    Enter it before the node, so that health checks are served, and `plumtree-quic leave` keeps
+    waiting, until the node has stopped::
 
         async with AdminServer(node, settings) as admin, node:
             await admin.start()
@@ -46,18 +45,18 @@ class AdminServer:
             await admin.leave_asked.wait()
 
     Args:
-        node: a node that has not started, so that wrong settings are reported before it does.
-        settings: uses `state_dir`, `socket_group`, `http`, `http_probes` and `http_names` of
+        node: a node that has not started yet, so that invalid settings are reported first.
+        settings: supplies `state_dir`, `socket_group`, `http`, `http_probes` and `http_names` from
             `settings.node`.
 
     Attributes:
-        leave_asked: an event that `plumtree-quic leave` sets, and the end of the node. The service
-            must end then.
-        control: the server of the Unix sockets; None without `state_dir`.
-        http: the servers of `http` and `http_probes`.
+        leave_asked: an event that is set by `plumtree-quic leave` or when the node stops. The
+            application must then shut down.
+        control: the Unix socket server, or None without `state_dir`.
+        http: the servers for `http` and `http_probes`.
 
     Raises:
-        ConfigError: a setting is wrong, or HTTP needs the extra `admin`.
+        ConfigError: a setting is invalid, or HTTP is enabled without the `admin` extra.
     """
 
     def __init__(self, node: Node, settings: Settings) -> None:
@@ -90,11 +89,11 @@ class AdminServer:
             await self.close()
 
     async def start(self) -> None:
-        """Serve the node, which has started. The Unix sockets appear last.
+        """Start serving. The node must be running. The Unix sockets are created last.
 
         Raises:
-            ConfigError: another node serves the state directory, or a setting cannot be used.
-            LinkError: an address for HTTP cannot be used.
+            ConfigError: another node is using the state directory, or a setting is unusable.
+            LinkError: an HTTP address cannot be bound.
         """
         service = service_of(self._node)
         if service.automatic is not self:
@@ -108,12 +107,12 @@ class AdminServer:
             with self._attempt("the control socket"):
                 await self.control.start()
 
-    def _attempt(self, what: str) -> contextlib.AbstractContextManager[None]:  # noqa: ARG002
-        """Return the context in which one server is made or started."""
+    def _attempt(self, component: str) -> contextlib.AbstractContextManager[None]:  # noqa: ARG002
+        """Return a context for creating or starting a server. Subclasses may suppress errors."""
         return contextlib.nullcontext()
 
     async def close(self) -> None:
-        """End all servers."""
+        """Stop all servers."""
         if self._following is not None:
             self._following.cancel()
         for server in self.http:
@@ -123,18 +122,18 @@ class AdminServer:
         self._is_open = False
 
     async def _follow_node(self) -> None:
-        """A node ends by itself when another process takes its identity."""
+        """Set `leave_asked` when the node stops, as it does if its identity is taken over."""
         await self._node.wait_closed()
         self.leave_asked.set()
 
     def _after_fork(self) -> Iterable[Held] | None:
-        """Return what is open here, for a forked child (see `forks.watch`)."""
+        """Return the sockets that a forked child must release (see `concurrency.fork.watch`)."""
         if not self._is_open:
             return None
         held: list[Held] = [
-            (socket.SOCK_STREAM, parse_address(each.address)[1])
-            for each in self.http
-            if each.address
+            (socket.SOCK_STREAM, parse_address(server.address)[1])
+            for server in self.http
+            if server.address
         ]
         if self.control is not None:
             held += [self.control.path, self.control.programs_path]
@@ -142,37 +141,37 @@ class AdminServer:
 
 
 class AutomaticServer(AdminServer):
-    """The server of `Node.run` and `Node.lifespan`. The node keeps running if a part fails."""
+    """The server started by `Node.run` and `Node.lifespan`. Failures are logged, not raised."""
 
     @contextlib.contextmanager
-    def _attempt(self, what: str) -> Iterator[None]:
+    def _attempt(self, component: str) -> Iterator[None]:
         try:
             yield
         except (PlumtreeError, OSError) as error:
             logger.warning(
                 "cannot serve %s, continuing without it: %s",
-                what,
+                component,
                 error,
                 extra={"event": "admin.unavailable"},
             )
 
 
 def _control_server(node: Node, settings: Settings) -> ControlServer | None:
-    own = settings.node
+    node_settings = settings.node
     with settings.naming("socket_group"):
-        if own.state_dir is not None:
-            return ControlServer(node, own.state_dir, own.socket_group)
-        if own.socket_group:
-            raise ConfigError("the sockets are in the state directory; set state_dir, too")
+        if node_settings.state_dir is not None:
+            return ControlServer(node, node_settings.state_dir, node_settings.socket_group)
+        if node_settings.socket_group:
+            raise ConfigError("the sockets are created in the state directory; set state_dir too")
     return None
 
 
 def _http_servers(node: Node, settings: Settings, key: str) -> "list[HttpServer]":
-    """Return the server of the setting `key`, if that is set."""
+    """Return the server for the setting `key` in a list, which is empty if it is unset."""
     listen = getattr(settings.node, key)
     if listen is None:
         return []
-    # It is an extra that not every installation has.
+    # Imported here because it needs an optional extra.
     from plumtree_quic.admin.http import HttpServer
 
     names = (settings.node.http_names or "").split(",")

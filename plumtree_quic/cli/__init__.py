@@ -1,1 +1,1 @@
-"""The command line: one file for each command."""
+"""The `plumtree-quic` command-line interface."""

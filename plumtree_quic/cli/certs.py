@@ -1,6 +1,6 @@
-"""`plumtree-quic certs`: issues development certificates, and explains any certificate.
+"""`plumtree-quic certs`: issues and revokes development certificates, and inspects certificates.
 
-security/certs.py has the CA, and security/identity.py the check.
+The CA is in security/certs.py and the validation rules are in security/identity.py.
 """
 
 import datetime
@@ -45,13 +45,11 @@ from plumtree_quic.security.identity import (
 from plumtree_quic.security.policy import spki_sha256_of
 from plumtree_quic.security.revocation import Revocation
 
-_STEP_REVOKED = 11  # of identity.py's CHECKS
+_STEP_REVOKED = 11  # step number in security.identity.CHECKS
 
 
 class _CertsCommand(click.Command):
-    """`certs NAME...` issues certificates; `certs inspect` and `certs revoke` are commands of their
-    own.
-    """
+    """Dispatches `certs inspect` and `certs revoke`; other arguments are names to issue."""
 
     def make_context(
         self,
@@ -73,23 +71,23 @@ class _CertsCommand(click.Command):
     type=file_path,
     default="certs/dev",
     show_default=True,
-    help="The directory for the files. Its CA is used again, or made.",
+    help="Output directory. A CA is created there unless one exists.",
 )
-@click.option("--trust-domain", metavar="D", help="The trust domain of a new CA. Default: dev.")
+@click.option("--trust-domain", metavar="D", help="Trust domain for a new CA. Default: dev.")
 @click.option(
     "--days",
     type=click.IntRange(1, DAYS_MAX),
     default=LEAF_DAYS,
     show_default=True,
     metavar="N",
-    help="How long the certificates are valid.",
+    help="Validity period of the certificates.",
 )
 @click.option(
     "--key-type",
     type=click.Choice(KEY_TYPES),
     default="p256",
     show_default=True,
-    help="Of the new keys.",
+    help="Algorithm for new keys.",
 )
 @click.option("--force", is_flag=True, help="Overwrite certificates and keys (never the CA).")
 @click.argument("names", metavar="NAME...", nargs=-1, required=True)
@@ -103,30 +101,30 @@ def certs(
 ) -> None:
     """Issue development certificates: DIR/NAME.crt and DIR/NAME.key for each NAME.
 
-    A node that uses them is spiffe://D/node/NAME. The owner of DIR/ca.key can be any node, so use
-    them for development only.
+    The resulting node ID is spiffe://D/node/NAME. Anyone with DIR/ca.key can impersonate any node,
+    so use these certificates only for development.
 
-    Existing certificates stay as long as a node can use them, also if --days and --key-type have
+    Existing certificates are kept while they are still usable, even if --days or --key-type has
     changed.
 
-    `certs inspect FILE...` explains a certificate, and says whether a node would accept it. `certs
-    revoke NAME...` adds certificates to the CA's revocation list.
+    `certs inspect FILE...` describes a certificate and checks whether a node would accept it.
+    `certs revoke NAME...` adds certificates to the CA's revocation list (CRL).
     """
     for command in ("inspect", "revoke"):
         if command in names:
             raise ConfigError(f"name {command!r} is a command (certs {command}); choose another")
     for name in names:
-        check_name(name)  # before a CA is made
+        check_name(name)  # before creating a CA
         if names.count(name) > 1:
             raise ConfigError(f"name {name!r} is given twice")
     ca = DevCa.open_or_create(out, trust_domain=trust_domain)
-    # Check all names before writing the first file: all or none.
-    kept = {name: None if force else ca.issued(name) for name in names}
+    # Check every name before writing any file, so that an error leaves no partial result.
+    existing = {name: None if force else ca.issued(name) for name in names}
     for name in names:
-        issued = kept[name] or ca.issue(name, key_type=key_type, days=days, force=force)
+        issued = existing[name] or ca.issue(name, key_type=key_type, days=days, force=force)
         click.echo(
             f"{issued.cert_path}  {issued.key_path}  {issued.node_id}  "
-            f"until {issued.not_after:%Y-%m-%d}{'  (kept)' if kept[name] else ''}"
+            f"until {issued.not_after:%Y-%m-%d}{'  (kept)' if existing[name] else ''}"
         )
     click.echo(f"CA: {ca.directory / 'ca.crt'} (trust domain {ca.trust_domain})")
 
@@ -138,7 +136,7 @@ def certs(
     type=file_path,
     default="certs/dev",
     show_default=True,
-    help="The directory of the CA.",
+    help="CA directory.",
 )
 @click.option(
     "--days",
@@ -146,18 +144,18 @@ def certs(
     default=CRL_DAYS,
     show_default=True,
     metavar="N",
-    help="How long the list is valid.",
+    help="Validity period of the CRL.",
 )
 @click.argument("names", metavar="[NAME...]", nargs=-1)
 def revoke(out: str, days: int, names: tuple[str, ...]) -> None:
-    """Add the certificates of NAME... to DIR/ca.crl, the revocation list of this CA.
+    """Add the certificates of NAME... to the CA's revocation list, DIR/ca.crl.
 
-    A node that runs with --crl DIR/ca.crl reads it once a second. It closes its links to revoked
-    nodes, rejects their dials, and ignores what they have signed. Entries are never removed. Revoke
-    DIR/NAME.crt before you issue NAME again with --force, not after.
+    Nodes started with --crl DIR/ca.crl check the file once per second. They disconnect revoked
+    nodes, reject their connections and ignore anything they have signed. Entries are never removed.
+    Revoke DIR/NAME.crt before reissuing NAME with --force, not after.
 
-    The list must be renewed every --days. With --out alone the command does that, or writes a
-    first, empty list. It needs the key of the CA (DIR/ca.key).
+    The CRL expires after --days. To renew it, or to create an empty one, pass --out without any
+    names. Requires the CA key, DIR/ca.key.
     """
     path = DevCa.open(out).revoke(*names, days=days)
     click.echo(f"{path}: {'revoked ' + ', '.join(names) if names else 'renewed'}")
@@ -169,62 +167,62 @@ def revoke(out: str, days: int, names: tuple[str, ...]) -> None:
     "ca_file",
     metavar="FILE",
     type=file_path,
-    help="The CA of the certificates. Default: the ca.crt beside each file.",
+    help="CA certificate. Default: ca.crt in the same directory as each FILE.",
 )
 @click.option(
     "--crl",
     "crl",
     metavar="PATH",
     type=file_path,
-    help="Revocation lists. Default: the ca.crl beside the CA, if any.",
+    help="Revocation lists. Default: ca.crl next to the CA certificate, if present.",
 )
 @click.option("--trust-domain", metavar="D", help="Accept only this trust domain. Default: any.")
 @click.argument("files", metavar="FILE...", nargs=-1, type=file_path, required=True)
 def inspect(
     ca_file: str | None, crl: str | None, trust_domain: str | None, files: tuple[str, ...]
 ) -> int:
-    """Print the identity, dates and usages of each certificate, and whether a node would accept it.
+    """Show each certificate's identity, validity and key usages, and validate it as a node would.
 
-    Exits with 1 if a node would reject one of them.
+    Exits with 1 if a node would reject any of them.
     """
-    refused = 0
-    for number, file in enumerate(files):
-        if number:
+    rejected = 0
+    for index, file in enumerate(files):
+        if index:
             click.echo()
-        refused += not _inspect(Path(file), ca_file, crl, trust_domain)
-    return 1 if refused else 0
+        rejected += not _inspect(Path(file), ca_file, crl, trust_domain)
+    return 1 if rejected else 0
 
 
 def _inspect(path: Path, ca_file: str | None, crl: str | None, trust_domain: str | None) -> bool:
     leaf, *chain = _load(path)
     click.echo(str(path))
     uris = uris_of(leaf)
-    _line("identity", ", ".join(_shown(each) for each in uris) or "none")
+    _line("identity", ", ".join(_shown(uri) for uri in uris) or "none")
     _line("subject", _shown(leaf.subject.rfc4514_string()))
     _line("issuer", _shown(leaf.issuer.rfc4514_string()))
     _line("serial", f"{leaf.serial_number:x}")
     _line("valid", _validity(leaf))
     _line("key", describe_key(public_key_of(leaf)))
     _line("usages", ", ".join(_usages(leaf)) or "none")
-    _line("sent along", f"{len(chain)} intermediates" if chain else "no intermediates")
+    _line("chain", f"{len(chain)} intermediates" if chain else "no intermediates")
     _line("SHA-256", leaf.fingerprint(hashes.SHA256()).hex())
-    _line("of its key", spki_sha256_of(leaf).hex())
+    _line("key SHA-256", spki_sha256_of(leaf).hex())
     constraints = extension_of(leaf, x509.BasicConstraints)
     if constraints is not None and constraints.ca:
-        _line("check", "none: this is a CA's certificate, which signs and is never a node's")
+        _line("check", "skipped: this is a CA certificate, not a node certificate")
         return True
     ca_path = Path(ca_file) if ca_file is not None else path.parent / "ca.crt"
     if ca_file is None and not ca_path.exists():
-        # Without a CA, check the rest: no node accepts an expired certificate.
+        # Without a CA we can still check everything else, such as expiry.
         if not _check(path, leaf, chain, None, None, trust_domain):
             return False
-        _line("check", f"not whole: there is no {ca_path}; name the CA with --ca FILE")
+        _line("check", f"incomplete: {ca_path} not found; specify the CA with --ca FILE")
         return True
-    beside = ca_path.parent / "ca.crl"
-    crl_path = Path(crl) if crl is not None else beside if beside.exists() else None
+    default_crl = ca_path.parent / "ca.crl"
+    crl_path = Path(crl) if crl is not None else default_crl if default_crl.exists() else None
     if not _check(path, leaf, chain, ca_path, crl_path, trust_domain):
         return False
-    _line("check", f"accepted by every node that trusts {ca_path}, if its policy admits it")
+    _line("check", f"accepted by every node that trusts {ca_path}, subject to its policy")
     return True
 
 
@@ -236,54 +234,55 @@ def _check(
     crl_path: Path | None,
     trust_domain: str | None,
 ) -> bool:
-    """Print why a node would reject the certificate, if one would. Without a CA, its chain is not
-    checked.
+    """Return whether a node would accept the certificate, and print the reason if not.
+
+    The chain is not verified if `ca_path` is None.
     """
     anchors = [leaf]
     if ca_path is not None:
-        anchors, left_out = load_anchors(read_file(ca_path), str(ca_path), _password())
-        for each in left_out:
-            _line("CA", _shown(each))
+        anchors, skipped = load_anchors(read_file(ca_path), str(ca_path), _password())
+        for warning in skipped:
+            _line("CA", _shown(warning))
     now = datetime.datetime.now(datetime.UTC)
-    way: list[x509.Certificate] = []
-    # As a node does, leave out a root at the end of the file.
-    chain = [each for each in chain if not is_issued_by(each, each)]
+    cert_path: list[x509.Certificate] = []
+    # Ignore a root certificate in the file, as a node does.
+    chain = [cert for cert in chain if not is_issued_by(cert, cert)]
     try:
         check_key(public_key_of(leaf))
         try:
-            way = check_chain(leaf, chain, anchors, now)
-        except CheckFailed as failed:
-            if ca_path is not None or failed.alert != Alert.UNKNOWN_CA:
+            cert_path = check_chain(leaf, chain, anchors, now)
+        except CheckFailed as failure:
+            if ca_path is not None or failure.alert != Alert.UNKNOWN_CA:
                 raise
         parse_identity(leaf, trust_domain)
-    except CheckFailed as failed:
-        why = explain(failed, leaf, chain, anchors, cert_name=str(path), ca_name=str(ca_path))
-        _refused(failed.step, failed.alert, why)
+    except CheckFailed as failure:
+        reason = explain(failure, leaf, chain, anchors, cert_name=str(path), ca_name=str(ca_path))
+        _refused(failure.step, failure.alert, reason)
         return False
     try:
         problem = why_too_large(leaf, sent_along(chain, str(path)))
     except CredentialsError as error:
         problem = str(error)
     if problem:
-        _line("check", f"REFUSED by its own node: {problem}")
+        _line("check", f"REJECTED when the node loads it: {problem}")
         return False
     if crl_path is None:
         return True
-    revocation = Revocation.load(read_crls(crl_path), anchors, intermediates=way[1:])
-    result = revocation.check(way, now)
+    revocation = Revocation.load(read_crls(crl_path), anchors, intermediates=cert_path[1:])
+    result = revocation.check(cert_path, now)
     for problem in dict.fromkeys(filter(None, (*revocation.problems, result.reason))):
-        _line("lists", _shown(problem))
+        _line("CRL", _shown(problem))
     if result.is_rejected:
-        why = f"{path} is revoked: every node that is started with --crl {crl_path} refuses it"
-        _refused(_STEP_REVOKED, Alert.CERTIFICATE_REVOKED, f"{why}; {NEW_CERT}")
+        reason = f"{path} is revoked: nodes started with --crl {crl_path} reject it"
+        _refused(_STEP_REVOKED, Alert.CERTIFICATE_REVOKED, f"{reason}; {NEW_CERT}")
         return False
     return True
 
 
-def _refused(number: int, alert: int, why: str) -> None:
-    step = next(each for each in CHECKS if each.step == number)
-    _line("check", f"REFUSED at step {step.step}, {step.name} (TLS alert {alert})")
-    _line("", why)
+def _refused(step_number: int, alert: int, reason: str) -> None:
+    step = next(check for check in CHECKS if check.step == step_number)
+    _line("check", f"REJECTED at step {step.step}, {step.name} (TLS alert {alert})")
+    _line("", reason)
 
 
 def _load(path: Path) -> list[x509.Certificate]:
@@ -291,21 +290,21 @@ def _load(path: Path) -> list[x509.Certificate]:
 
 
 def _password() -> str | None:
-    """Return the password with which a node opens PKCS#12 files."""
+    """Return the password for PKCS#12 files, from the same variable that a node uses."""
     return os.environ.get("PLUMTREE_KEY_PASSWORD") or None
 
 
 def _validity(cert: x509.Certificate) -> str:
     now = datetime.datetime.now(datetime.UTC)
-    left = cert.not_valid_after_utc - now
-    if left < datetime.timedelta():
+    remaining = cert.not_valid_after_utc - now
+    if remaining < datetime.timedelta():
         state = "EXPIRED"
     elif now < cert.not_valid_before_utc:
         state = "NOT YET VALID"
-    elif left.days:
-        state = f"{left.days} days left"
+    elif remaining.days:
+        state = f"{remaining.days} days left"
     else:
-        state = f"{left.seconds // 60} minutes left"
+        state = f"{remaining.seconds // 60} minutes left"
     dates = (
         f"{cert.not_valid_before_utc:%Y-%m-%d %H:%M} to {cert.not_valid_after_utc:%Y-%m-%d %H:%M}"
     )
@@ -318,20 +317,20 @@ def _usages(cert: x509.Certificate) -> list[str]:
         ExtendedKeyUsageOID.CLIENT_AUTH: "clientAuth",
     }
     purposes = extension_of(cert, x509.ExtendedKeyUsage)
-    found = [names.get(each, each.dotted_string) for each in purposes or ()]
+    usages = [names.get(oid, oid.dotted_string) for oid in purposes or ()]
     usage = extension_of(cert, x509.KeyUsage)
     if usage is not None:
-        found += [
+        usages += [
             name
-            for name, given in (
+            for name, is_set in (
                 ("digitalSignature", usage.digital_signature),
                 ("keyEncipherment", usage.key_encipherment),
                 ("keyCertSign", usage.key_cert_sign),
                 ("cRLSign", usage.crl_sign),
             )
-            if given
+            if is_set
         ]
-    return found
+    return usages
 
 
 def _line(label: str, text: str) -> None:
@@ -339,5 +338,5 @@ def _line(label: str, text: str) -> None:
 
 
 def _shown(text: str) -> str:
-    """Escape and shorten a text, because a certificate may contain anything."""
+    """Escape and truncate untrusted text from a certificate."""
     return ascii(text)[1:-1][:160]

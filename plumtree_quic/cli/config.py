@@ -1,7 +1,6 @@
-"""`plumtree-quic config show` and `config check`: the settings of a node, and whether it would run
-well.
+"""`plumtree-quic config show` and `config check`.
 
-Both take the flags of `plumtree-quic node`. checklist.py has the checks.
+Both accept the same flags as `plumtree-quic node`. The checks are in preflight.py.
 """
 
 import json
@@ -21,44 +20,44 @@ if TYPE_CHECKING:
     from plumtree_quic.cli.preflight import Finding
 
 _WORDS = {"pass": ("pass", "green"), "warning": ("warn", "yellow"), "failure": ("FAIL", "red")}
-# The column of a check's text, after its verdict and its name.
+# The column where a finding's message starts, after the result and the check name.
 _COLUMN = 22
 
 
 @click.group()
 def config() -> None:
-    """Show the settings that a node would have, and check whether it would run well with them."""
+    """Show the effective settings or run preflight checks."""
 
 
-@config.command(short_help="Every setting, and where it came from.")
+@config.command(short_help="Show each setting and its source.")
 @settings_flags
-@click.option("--json", "as_json", is_flag=True, help="One JSON object.")
+@click.option("--json", "as_json", is_flag=True, help="Print the result as JSON.")
 def show(as_json: bool, **flags: Any) -> None:
-    """Print every setting and its place: a flag, a variable, the file, the preset.
+    """Print each setting and its source: flag, environment variable, file or preset.
 
-    The output is a configuration file: `plumtree-quic config show > node.toml`, then `plumtree-quic
-    node --config node.toml`. It never contains secrets.
+    The output is a valid configuration file: run `plumtree-quic config show > node.toml`, then
+    `plumtree-quic node --config node.toml`. Secrets are never printed.
     """
     settings = tuple(read_settings(flags))
     if as_json:
         tables: dict[str, dict[str, object]] = {}
-        for each in settings:
-            value = {"is_secret": True} if each.is_secret else {"value": each.value}
-            tables.setdefault(each.table, {})[each.key] = {**value, "from": each.place}
+        for setting in settings:
+            value = {"is_secret": True} if setting.is_secret else {"value": setting.value}
+            tables.setdefault(setting.table, {})[setting.key] = {**value, "from": setting.place}
         click.echo(json.dumps(tables))
         return
-    lines = [(each, _line(each)) for each in settings]
+    lines = [(setting, _line(setting)) for setting in settings]
     width = min(44, max(len(line) for _, line in lines))
     table = ""
-    for each, line in lines:
-        if each.table != table:
-            click.echo(f"{'' if not table else chr(10)}[{each.table}]")
-            table = each.table
-        click.echo(f"{line:<{width}}  # {_visible(each.place)}")
+    for setting, line in lines:
+        if setting.table != table:
+            click.echo(f"{'' if not table else chr(10)}[{setting.table}]")
+            table = setting.table
+        click.echo(f"{line:<{width}}  # {_visible(setting.place)}")
 
 
 def _line(setting: Setting) -> str:
-    """Return a setting as a line of TOML. A setting without a value becomes a comment."""
+    """Format a setting as a line of TOML, or as a comment if it is unset or secret."""
     if setting.is_secret:
         return f"# {setting.key}: never shown"
     if setting.value is None and setting.table == "node":
@@ -75,24 +74,22 @@ def _toml(value: object) -> str:
         case str():
             return '"' + _visible(value.replace("\\", "\\\\").replace('"', '\\"')) + '"'
         case tuple():
-            return "[" + ", ".join(_toml(each) for each in value) + "]"
+            return "[" + ", ".join(_toml(item) for item in value) + "]"
         case _:
             return str(value)
 
 
 def _visible(text: str) -> str:
-    """Escape characters that control a terminal or that standard output cannot encode, as TOML
-    does.
-    """
+    """Apply TOML escapes to control characters and characters that stdout cannot encode."""
     is_utf = (sys.stdout.encoding or "utf-8").lower().startswith("utf")
     return "".join(
-        each if each.isprintable() and (is_utf or each.isascii()) else f"\\U{ord(each):08x}"
-        for each in text
+        char if char.isprintable() and (is_utf or char.isascii()) else f"\\U{ord(char):08x}"
+        for char in text
     )
 
 
 def _unlogged(findings: "Iterator[Finding]") -> "Iterator[Finding]":
-    """Drop log lines, because the list contains whatever they say."""
+    """Suppress logging while the checks run; it would only repeat the findings."""
     logging.disable(logging.CRITICAL)
     try:
         yield from findings
@@ -101,7 +98,7 @@ def _unlogged(findings: "Iterator[Finding]") -> "Iterator[Finding]":
 
 
 def _beside(text: str) -> str:
-    """Indent further lines on a terminal. For a file or `grep` it stays one line."""
+    """Wrap and indent `text` on a terminal. Otherwise keep it on one line, for `grep`."""
     if not sys.stdout.isatty():
         return text
     width = max(shutil.get_terminal_size().columns - _COLUMN, 20)
@@ -109,43 +106,43 @@ def _beside(text: str) -> str:
     return f"\n{' ' * _COLUMN}".join(lines)
 
 
-@config.command(short_help="What would keep a node from running well here.")
+@config.command(short_help="Run preflight checks on this host.")
 @settings_flags
-@click.option("--json", "as_json", is_flag=True, help="One JSON object.")
+@click.option("--json", "as_json", is_flag=True, help="Print the result as JSON.")
 @click.option(
     "--timeout",
     type=seconds(0.1, 60.0),
     default=5.0,
     show_default=True,
     metavar="SECONDS",
-    help="For the handshake with a seed.",
+    help="Timeout for the handshake with each seed.",
 )
 def check(as_json: bool, timeout: float, **flags: Any) -> int:
-    """Check what a node needs before it starts here: files, port, buffers, seeds.
+    """Run preflight checks on files, ports, socket buffers and seeds.
 
-    Each line passes, warns or fails, and names the remedy. Exits with 0 if no check fails. The
-    command changes nothing, and joins no cluster.
+    Each check passes, warns or fails, and problems come with a suggested fix. Exits with 0 if no
+    check fails. The command changes nothing and does not join the cluster.
     """
-    # It loads a QUIC stack, which `show` does not need.
+    # Imported here because it loads the QUIC stack, which `show` does not need.
     from plumtree_quic.cli.preflight import walk
 
     settings = read_settings(flags)
     counts = dict.fromkeys(_WORDS, 0)
     findings = []
     for finding in _unlogged(walk(settings, timeout)):
-        verdict = finding.verdict.value
-        counts[verdict] += 1
+        severity = finding.verdict.value
+        counts[severity] += 1
         findings.append(
-            {"check": finding.check, "verdict": verdict, "said": finding.said, "fix": finding.fix}
+            {"check": finding.check, "verdict": severity, "said": finding.said, "fix": finding.fix}
         )
         if not as_json:
-            word, colour = _WORDS[verdict]
-            said = _beside(finding.said)
-            click.echo(f"{click.style(word, fg=colour)}  {finding.check:<14}  {said}")
+            label, color = _WORDS[severity]
+            message = _beside(finding.said)
+            click.echo(f"{click.style(label, fg=color)}  {finding.check:<14}  {message}")
             if finding.fix:
                 click.echo(f"{'fix:':>20}  {_beside(finding.fix)}")
     if as_json:
         click.echo(json.dumps({"ok": not counts["failure"], "findings": findings}))
     else:
-        click.echo("{pass} passed, {warning} with a warning, {failure} failed".format(**counts))
+        click.echo("{pass} passed, {warning} with warnings, {failure} failed".format(**counts))
     return 1 if counts["failure"] else 0

@@ -1,7 +1,7 @@
-"""`plumtree-quic connect`: makes one handshake with a node, and prints the result of each step.
+"""`plumtree-quic connect`: performs one handshake with a node and reports on each step.
 
-security/identity.py has the steps. This command does not join: the link ends as soon as the peer
-has sent its greeting, before it gets one.
+The steps are defined in security/identity.py. The command never joins the cluster: it closes the
+link as soon as the peer's Hello arrives, without sending its own.
 """
 
 import contextlib
@@ -35,52 +35,52 @@ from plumtree_quic.wire import build_record
 
 Address = tuple[str, int]
 
-LET_IN = Check(14, "the peer lets us in: its greeting came", "")
+LET_IN = Check(14, "the peer accepts us and sends its Hello", "")
 CLOSE_S = 0.2
 _DATAGRAM_BYTES = 65_535
-# The steps of identity.py's CHECKS.
+# Step numbers in security.identity.CHECKS.
 _ABOUT_CERTIFICATE = (5, 8, 9, 10)
 _MEANT = 12
 
-_MISMATCH = "compare both with `plumtree-quic certs inspect`"
+_MISMATCH = "compare both certificates with `plumtree-quic certs inspect`"
 _ALERTS: dict[int, tuple[str, str]] = {
-    40: ("handshake_failure", "both must run plumtree-quic, of versions that fit"),
-    42: ("bad_certificate", f"its trust domain is another one, or ours names no node; {_MISMATCH}"),
-    43: (
-        "unsupported_certificate",
-        "our certificate's key or usages are not allowed; issue it new",
-    ),
+    40: ("handshake_failure", "run compatible versions of plumtree-quic on both sides"),
+    42: ("bad_certificate", f"our certificate has another trust domain or no node ID; {_MISMATCH}"),
+    43: ("unsupported_certificate", "disallowed key type or key usage; reissue our certificate"),
     44: (
         "certificate_revoked",
-        "our certificate was revoked, or it lacks a current CRL for our CA; see its log",
+        "our certificate is revoked, or the peer has no current CRL for our CA; check its log",
     ),
-    45: ("certificate_expired", "by its clock ours is not valid now; correct the clocks, or renew"),
+    45: (
+        "certificate_expired",
+        "our certificate is not valid according to the peer's clock; renew it or fix the clocks",
+    ),
     46: ("certificate_unknown", _MISMATCH),
-    47: ("illegal_parameter", "both must run plumtree-quic, of versions that fit"),
-    48: ("unknown_ca", "it does not trust the CA of our certificate; issue both from one CA"),
-    49: ("access_denied", "its policy does not admit us, or it runs under our own identity"),
-    50: ("decode_error", "both must run plumtree-quic, of versions that fit"),
-    51: ("decrypt_error", "our key does not match our certificate, by its check"),
-    80: ("internal_error", "see the log of the peer"),
-    116: ("certificate_required", "it got no certificate from us; is this its only listener?"),
-    120: ("no_application_protocol", "something else than a plumtree-quic node listens there"),
+    47: ("illegal_parameter", "run compatible versions of plumtree-quic on both sides"),
+    48: ("unknown_ca", "the peer does not trust our CA; issue both certificates from the same CA"),
+    49: ("access_denied", "the peer's policy denies us, or the peer has the same identity"),
+    50: ("decode_error", "run compatible versions of plumtree-quic on both sides"),
+    51: ("decrypt_error", "the peer reports that our key does not match our certificate"),
+    80: ("internal_error", "check the peer's log"),
+    116: ("certificate_required", "the peer received no certificate; is it the only listener?"),
+    120: ("no_application_protocol", "the service at this address is not a plumtree-quic node"),
 }
-"""The TLS alerts (RFC 8446, section 6) with which a peer rejects this node: name and remedy."""
+"""Name and suggested fix for each TLS alert (RFC 8446, section 6) that a peer may send."""
 
 
 class Silence(Enum):
-    """Why an address sent no usable answer."""
+    """What came back from a dialed address."""
 
     NONE = "answered"
-    NOTHING = "nothing came back"
+    NOTHING = "no response"
     CLOSED = "the port is closed"
-    FOREIGN = "what came back is not of a plumtree-quic node"
+    FOREIGN = "not a plumtree-quic node"
     UNREACHABLE = "unreachable"
 
 
 @attrs.frozen
 class Attempt:
-    """The result of one dial. silence: NONE if both sides have begun a handshake."""
+    """The result of one dial. `response` is ANSWERED if both sides started a handshake."""
 
     address: Address
     link: Link
@@ -91,7 +91,7 @@ class Attempt:
 
 
 @click.command(no_args_is_help=True)
-@click.argument("where", metavar="HOST:PORT")
+@click.argument("target", metavar="HOST:PORT")
 @click.option(
     "--cert",
     "cert_file",
@@ -99,7 +99,7 @@ class Attempt:
     type=file_path,
     envvar="PLUMTREE_CERT",
     required=True,
-    help="This side's certificate.",
+    help="Certificate to present.",
 )
 @click.option(
     "--key",
@@ -108,7 +108,7 @@ class Attempt:
     type=file_path,
     envvar="PLUMTREE_KEY",
     required=True,
-    help="Its private key.",
+    help="Private key of the certificate.",
 )
 @click.option(
     "--ca",
@@ -117,17 +117,17 @@ class Attempt:
     type=file_path,
     envvar="PLUMTREE_CA",
     required=True,
-    help="The CA of all nodes.",
+    help="CA certificate of the cluster.",
 )
 @click.option(
     "--trust-domain",
     metavar="DOMAIN",
     type=tidy,
     envvar="PLUMTREE_TRUST_DOMAIN",
-    help="The SPIFFE trust domain. Default: that of the certificate.",
+    help="SPIFFE trust domain. Default: taken from the certificate.",
 )
 @click.option(
-    "--expect", metavar="NODE_ID", help="Reject every other node (spiffe://...). Default: any node."
+    "--expect", metavar="NODE_ID", help="Require this node ID (spiffe://...). Default: any node."
 )
 @click.option(
     "--cluster",
@@ -136,7 +136,7 @@ class Attempt:
     envvar="PLUMTREE_CLUSTER",
     default="default",
     show_default=True,
-    help="The cluster's name.",
+    help="Cluster name.",
 )
 @click.option(
     "--timeout",
@@ -144,10 +144,10 @@ class Attempt:
     default=5.0,
     show_default=True,
     metavar="SECONDS",
-    help="For the handshake, and again for the greeting.",
+    help="Timeout for the TLS handshake, and again for the peer's Hello.",
 )
 def connect(
-    where: str,
+    target: str,
     cert_file: str,
     key_file: str,
     ca_file: str,
@@ -156,19 +156,18 @@ def connect(
     cluster: str,
     timeout: float,
 ) -> int:
-    """Make one handshake with the node at HOST:PORT, and print the result of each step of the
-    check.
+    """Perform one handshake with the node at HOST:PORT and report on each step.
 
-    Exits with 0 only if the node would accept a link: each side accepts the other's certificate,
-    and both belong to one cluster. The command does not join.
+    Exits with 0 only if a link could be established: each side accepts the other's certificate, and
+    both are in the same cluster. The command does not join the cluster.
 
-    The variables of `plumtree-quic node` can name the identity, too: PLUMTREE_CERT, PLUMTREE_KEY,
-    PLUMTREE_CA, PLUMTREE_TRUST_DOMAIN, PLUMTREE_CLUSTER. The password of an encrypted key comes
-    from PLUMTREE_KEY_PASSWORD alone.
+    Like `plumtree-quic node`, it also reads PLUMTREE_CERT, PLUMTREE_KEY, PLUMTREE_CA,
+    PLUMTREE_TRUST_DOMAIN and PLUMTREE_CLUSTER. The password for an encrypted key is read only from
+    PLUMTREE_KEY_PASSWORD.
     """
-    host, port = parse_address(where)
+    host, port = parse_address(target)
     if not host or not port:
-        raise ConfigError(f"{where!r}: connect needs a host and a port, like 10.0.0.5:7946")
+        raise ConfigError(f"{target!r}: expected a host and a port, such as 10.0.0.5:7946")
     credentials = QuicConfig(
         cert_file,
         key_file,
@@ -179,7 +178,7 @@ def connect(
     ).credentials
     expected = NodeId.parse(expect) if expect is not None else None
     self_test()
-    click.echo(f"we are {credentials.node_id}, cluster {cluster!a}")
+    click.echo(f"connecting as {credentials.node_id}, cluster {cluster!a}")
     attempt: Attempt | None = None
     for address, family in resolve(host, port):
         attempt = dial(address, family, credentials, expected, timeout)
@@ -187,8 +186,8 @@ def connect(
             attempt = dial(address, family, credentials, expected, timeout, signs=False)
         if attempt.silence is Silence.NONE:
             break
-        said, fix = why_silent(attempt, timeout)
-        click.echo(f"FAIL  {_shown_address(attempt.address)}: {said}")
+        problem, fix = why_silent(attempt, timeout)
+        click.echo(f"FAIL  {_shown_address(attempt.address)}: {problem}")
         click.echo(f"      fix: {fix}")
     assert attempt is not None
     if attempt.silence is not Silence.NONE:
@@ -198,15 +197,17 @@ def connect(
 
 
 def resolve(host: str, port: int) -> list[tuple[Address, int]]:
-    """Return each address of `host` with its family, in the order that the system prefers."""
+    """Resolve `host` to (address, family) pairs, in the system's order of preference."""
     try:
-        found = socket.getaddrinfo(host, port, type=socket.SOCK_DGRAM)
+        results = socket.getaddrinfo(host, port, type=socket.SOCK_DGRAM)
     except (socket.gaierror, UnicodeError) as error:
-        why = error.strerror if isinstance(error, OSError) else "not a host name"
+        reason = error.strerror if isinstance(error, OSError) else "not a host name"
         raise ConfigError(
-            f"{host!a} does not resolve ({why}): check the name, or give an IP address"
+            f"{host!a} does not resolve ({reason}): check the name or use an IP address"
         )
-    return [((str(name[0]), int(name[1])), int(family)) for family, _, _, _, name in found]
+    return [
+        ((str(sockaddr[0]), int(sockaddr[1])), int(family)) for family, _, _, _, sockaddr in results
+    ]
 
 
 def dial(
@@ -219,15 +220,17 @@ def dial(
     is_instance: bool = False,
     signs: bool = True,
 ) -> Attempt:
-    """Make one handshake up to the peer's greeting, and close. Call `self_test` before.
+    """Perform a handshake up to the peer's Hello, then close. Call `self_test` first.
 
-    is_instance: we have an instance name, so we may run beside a process with our identity. signs:
-    whether our cluster signs. A peer lets only nodes in that do as it does.
+    Args:
+        is_instance: we have an instance name, so another process may share our identity.
+        signs: whether our cluster signs messages. Peers accept only nodes with the same setting.
     """
     features = 0 if signs else Feature.UNSIGNED
     attempt = _dial(address, family, credentials, expected, timeout_s, features, meets_self=True)
     if attempt.up and attempt.link.peer == credentials.node_id and not is_instance:
-        # Let the check fail at its step. Of a process without an instance name there is only one.
+        # Without an instance name the identity must be unique. Redial so that the
+        # handshake reports the conflict at the right step.
         return _dial(address, family, credentials, expected, timeout_s, features, meets_self=False)
     return attempt
 
@@ -242,7 +245,7 @@ def _dial(
     *,
     meets_self: bool,
 ) -> Attempt:
-    began = time.monotonic()
+    started_at = time.monotonic()
     endpoint = Endpoint(
         lambda: credentials,
         NetSettings(
@@ -259,14 +262,14 @@ def _dial(
         features=features,
         meets_self=meets_self,
     )
-    silence = Silence.NOTHING
+    response = Silence.NOTHING
     error = ""
     up = False
     with socket.socket(family, socket.SOCK_DGRAM) as sock:
         sock.setblocking(False)
-        link = endpoint.dial(address, expected, began)
+        link = endpoint.dial(address, expected, started_at)
         try:
-            # On a connected socket the kernel reports that nobody listens there.
+            # Connect the socket so that the kernel reports ICMP port unreachable.
             sock.connect(address)
         except OSError as failure:
             reason = failure.strerror or str(failure)
@@ -283,44 +286,44 @@ def _dial(
             if done:
                 break
             try:
-                # After the events: once the peer has sent its greeting, ours must not leave.
+                # Send only after handling events, so that we never reply to the peer's Hello.
                 _send(sock, endpoint.transmit(now))
                 deadline = endpoint.next_deadline()
-                wait = 1.0 if deadline is None else max(0.0, deadline - time.monotonic())
-                select.select([sock], [], [], wait)
-                silence = _receive(sock, endpoint, address, silence)
+                wait_s = 1.0 if deadline is None else max(0.0, deadline - time.monotonic())
+                select.select([sock], [], [], wait_s)
+                response = _receive(sock, endpoint, address, response)
             except ConnectionRefusedError:
-                # Anybody can forge this ICMP message, so believe it only before the first answer.
-                if silence is Silence.NOTHING:
+                # ICMP errors can be forged, so ignore them once we have had a response.
+                if response is Silence.NOTHING:
                     return Attempt(
-                        address, link, False, "", Silence.CLOSED, time.monotonic() - began
+                        address, link, False, "", Silence.CLOSED, time.monotonic() - started_at
                     )
             except OSError as failure:
-                if silence is Silence.NOTHING:
+                if response is Silence.NOTHING:
                     reason = failure.strerror or str(failure)
                     return Attempt(address, link, False, reason, Silence.UNREACHABLE, 0.0)
         now = time.monotonic()
-        seconds = now - began
+        seconds = now - started_at
         link.close(CloseCode.GOING_AWAY, "connect", now)
         with contextlib.suppress(OSError):
             _send(sock, endpoint.transmit(now))
-    return Attempt(address, link, up, error, silence, seconds)
+    return Attempt(address, link, up, error, response, seconds)
 
 
 def _receive(
-    sock: socket.socket, endpoint: Endpoint, address: Address, silence: Silence
+    sock: socket.socket, endpoint: Endpoint, address: Address, response: Silence
 ) -> Silence:
-    """Pass all waiting datagrams to `endpoint`, and return what they say about the address."""
+    """Feed all pending datagrams to `endpoint` and classify the response."""
     with contextlib.suppress(BlockingIOError):
         while True:
             data = sock.recv(_DATAGRAM_BYTES)
             filtered = endpoint.counters.filtered
             endpoint.receive(data, address, time.monotonic())
             if endpoint.counters.filtered == filtered:
-                silence = Silence.NONE
-            elif silence is Silence.NOTHING:
-                silence = Silence.FOREIGN
-    return silence
+                response = Silence.NONE
+            elif response is Silence.NOTHING:
+                response = Silence.FOREIGN
+    return response
 
 
 def _send(sock: socket.socket, datagrams: list[tuple[bytes, Address]]) -> None:
@@ -329,13 +332,13 @@ def _send(sock: socket.socket, datagrams: list[tuple[bytes, Address]]) -> None:
         try:
             sock.send(data)
         except OSError as error:
-            # After any other error the packet is lost, and will be sent again.
+            # Treat any other error as packet loss; QUIC will retransmit.
             if error.errno in (errno.ECONNREFUSED, errno.EHOSTUNREACH, errno.ENETUNREACH):
                 raise
 
 
 def _bare_record(credentials: Credentials) -> Record:
-    """Return a record without a signature. It never leaves this process."""
+    """Return an unsigned placeholder record. It is never sent."""
     return build_record(
         node_id=credentials.node_id, epoch=1, incarnation=0, addresses=(), valid_until=1
     )
@@ -349,42 +352,42 @@ def _unwanted(_peer: NodeId) -> bool:
     return False
 
 
-# --- what people read -----------------------------------------------------------------------------
+# --- output ---------------------------------------------------------------------------------------
 
 
 def why_silent(attempt: Attempt, timeout_s: float) -> tuple[str, str]:
-    """Return why no node answered, and the remedy, in a sentence each."""
+    """Describe why no node responded, as (problem, suggested fix)."""
     match attempt.silence:
         case Silence.CLOSED:
             return (
-                "the port is closed: that host is up, and nothing listens",
+                "the port is closed: the host is up, but nothing is listening",
                 "start the node, or correct the port",
             )
         case Silence.UNREACHABLE:
-            return f"cannot be reached: {attempt.error}", "correct the address, or the route to it"
+            return f"unreachable: {attempt.error}", "check the address and the route to it"
         case Silence.FOREIGN:
             return (
-                "answers, and not as a plumtree-quic node does",
-                "correct the address: another UDP service listens there",
+                "responded, but is not a plumtree-quic node",
+                "correct the address: another UDP service is listening there",
             )
         case _:
             return (
-                f"no answer within {timeout_s:g} s",
-                "is the host up, and does a firewall let UDP pass both ways?",
+                f"no response within {timeout_s:g} s",
+                "check that the host is up and that firewalls allow UDP in both directions",
             )
 
 
 def _tell_steps(attempt: Attempt, credentials: Credentials, ca_name: str) -> None:
     link = attempt.link
-    where = _shown_address(attempt.address)
-    click.echo(f"{where} answered")
+    address = _shown_address(attempt.address)
+    click.echo(f"{address} responded")
     results = {result.step: result for result in link.engine.report}
     failure = link.engine.failure
     for check in CHECKS:
         result = results.get(check.step)
         remark = f" ({result.reason})" if result is not None and result.reason else ""
         if result is None and failure is not None and check.step < failure.step:
-            # The steps pass in this order. The first one goes on until the last message.
+            # Steps run in order, but the first has no result until the handshake completes.
             click.echo(f"pass  {check.step:>2}  {check.name}")
         elif result is None:
             click.echo(f"----  {check.step:>2}  {check.name}: not reached")
@@ -393,7 +396,7 @@ def _tell_steps(attempt: Attempt, credentials: Credentials, ca_name: str) -> Non
         else:
             assert failure is not None
             click.echo(f"FAIL  {check.step:>2}  {check.name}{remark}")
-            click.echo(f"          it got TLS alert {failure.alert}{_alert_name(failure.alert)}")
+            click.echo(f"          sent TLS alert {failure.alert}{_alert_name(failure.alert)}")
             click.echo(f"          {_why(attempt, failure, credentials, ca_name)}")
             click.echo(f"          fix: {_fix(check, failure)}")
     if attempt.up:
@@ -401,7 +404,7 @@ def _tell_steps(attempt: Attempt, credentials: Credentials, ca_name: str) -> Non
         hello = link.hello
         assert hello is not None
         click.echo(
-            f"{link.peer} would let us in: cluster {hello.cluster!a}, wire version "
+            f"{link.peer} would accept us: cluster {hello.cluster!a}, wire version "
             f"{'.'.join(map(str, link.version))}, {attempt.seconds * 1000:.0f} ms"
         )
         click.echo(f"key exchange: {link.engine.key_exchange}")
@@ -412,40 +415,40 @@ def _tell_steps(attempt: Attempt, credentials: Credentials, ca_name: str) -> Non
         click.echo(f"----  {LET_IN.step}  {LET_IN.name}: not reached")
     else:
         _tell_refusal(attempt, credentials)
-    click.echo(f"{where} and we do not get together")
+    click.echo(f"cannot establish a link to {address}")
 
 
 def _tell_refusal(attempt: Attempt, credentials: Credentials) -> None:
-    """Explain a missing greeting of a peer whose certificate is good."""
+    """Explain why a peer with a valid certificate did not accept us."""
     link = attempt.link
     click.echo(f"FAIL  {LET_IN.step}  {LET_IN.name}")
     hello = link.hello
     if link.alert is not None:
-        name, fix = _ALERTS.get(link.alert, ("unknown alert", "see the log of the peer"))
-        click.echo(f"          it refused us with TLS alert {link.alert} ({name})")
+        name, fix = _ALERTS.get(link.alert, ("unknown alert", "check the peer's log"))
+        click.echo(f"          the peer rejected us with TLS alert {link.alert} ({name})")
         click.echo(f"          fix: {fix}")
         return
     match link.close_code:
         case CloseCode.WRONG_CLUSTER if hello is not None:
             ours = ascii(credentials.cluster)
-            click.echo(f"          it belongs to cluster {hello.cluster!a}, we to {ours}")
-            click.echo("          fix: give both the same cluster name (--cluster)")
+            click.echo(f"          the peer is in cluster {hello.cluster!a}, we are in {ours}")
+            click.echo("          fix: use the same cluster name on both sides (--cluster)")
         case CloseCode.VERSION if hello is not None:
-            click.echo(f"          it speaks wire version {hello.versions}")
+            click.echo(f"          the peer speaks wire version {hello.versions}")
             click.echo("          fix: upgrade the older of the two")
         case 0:
-            click.echo("          it answered, and fell silent before it greeted us")
+            click.echo("          the peer responded, but went silent before sending its Hello")
             click.echo(
-                "          fix: it may be at a limit of its links, or packets of 1,200 bytes do "
-                "not pass: look at its log and at the path"
+                "          fix: the peer may be at its link limit, or 1,200-byte packets may be "
+                "dropped; check its log and the network path"
             )
         case _:
             click.echo(f"          {attempt.error}")
-            click.echo("          fix: look at the log of the peer")
+            click.echo("          fix: check the peer's log")
 
 
 def _why(attempt: Attempt, failure: CheckFailed, credentials: Credentials, ca_name: str) -> str:
-    """Return in one sentence what is wrong with the peer's certificate."""
+    """Describe in one sentence what is wrong with the peer's certificate."""
     certificates = attempt.link.engine.peer_certificates
     if failure.step in _ABOUT_CERTIFICATE and certificates:
         leaf, *chain = certificates
@@ -458,23 +461,23 @@ def _why(attempt: Attempt, failure: CheckFailed, credentials: Credentials, ca_na
             ca_name=ca_name,
         )
     if failure.reason == OWN_IDENTITY:
-        return f"it runs as {credentials.node_id}, and so would we"
+        return f"the peer has the same identity as this node, {credentials.node_id}"
     detail = ascii(failure.detail)[1:-1][:200]
     expected = attempt.link.policy.expected
     if failure.step == _MEANT and expected is not None and detail:
-        return f"it is {detail}, and we meant {expected}"
+        return f"expected {expected}, but the peer is {detail}"
     return detail or failure.reason
 
 
 def _fix(check: Check, failure: CheckFailed) -> str:
     if failure.reason == OWN_IDENTITY:
-        return "give every node a certificate of its own, or dial another address than our own"
+        return "give each node its own certificate, and check that this is not our own address"
     return check.fix
 
 
 def _alert_name(alert: int) -> str:
-    name = _ALERTS.get(alert)
-    return f" ({name[0]})" if name is not None else ""
+    entry = _ALERTS.get(alert)
+    return f" ({entry[0]})" if entry is not None else ""
 
 
 def _shown_address(address: Address) -> str:

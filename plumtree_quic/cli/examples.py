@@ -1,4 +1,4 @@
-"""The examples that end the `--help` of each command."""
+"""Usage examples for each command's `--help`."""
 
 import click
 
@@ -72,14 +72,13 @@ plumtree-quic tree --state-dir state""",
 plumtree-quic wait converged --timeout 60s
 plumtree-quic wait peers=2""",
 }
-"""What a reader can type, by the words of the command. Where --state-dir is missing, the variable
-PLUMTREE_STATE_DIR names the directory."""
+"""Examples by command path. Those without --state-dir assume that PLUMTREE_STATE_DIR is set."""
 
 
-def add_examples(command: click.Command, words: str) -> None:
-    """End the help of a command, and of those in it, with its examples."""
-    lines = EXAMPLES[words].replace("\n", "\n  ")
+def add_examples(command: click.Command, command_path: str) -> None:
+    """Append examples to the help of `command` and its subcommands."""
+    lines = EXAMPLES[command_path].replace("\n", "\n  ")
     command.epilog = f"{command.epilog or ''}\n\n\b\nExamples:\n  {lines}".strip()
     if isinstance(command, click.Group):
-        for name, inner in command.commands.items():
-            add_examples(inner, f"{words} {name}")
+        for name, subcommand in command.commands.items():
+            add_examples(subcommand, f"{command_path} {name}")

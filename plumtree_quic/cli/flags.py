@@ -1,4 +1,4 @@
-"""The flags that configure a node, for all commands that take them, and the type of file names."""
+"""Options and parameter types shared by the commands."""
 
 from collections.abc import Callable, Collection, Sequence
 from typing import Any, TypeVar
@@ -27,9 +27,7 @@ _FLAGS = {
 
 
 def file_path(text: str) -> str:
-    """The type of a flag that names a file. The shell does not replace the ``~`` in
-    ``--out=~/certs``.
-    """
+    """Parameter type for paths. Expands ``~``, which the shell leaves alone in ``--out=~/x``."""
     try:
         return expand_path(text).path
     except ConfigError as error:
@@ -37,7 +35,7 @@ def file_path(text: str) -> str:
 
 
 def seconds(low: float, high: float) -> Callable[[object], float]:
-    """The type of a flag that is a duration, like 5, 500ms or 2m."""
+    """Return a parameter type for durations such as 5, 500ms or 2m."""
 
     def duration(text: object) -> float:
         try:
@@ -52,22 +50,20 @@ def seconds(low: float, high: float) -> Callable[[object], float]:
 
 
 def with_options(command: _Command, options: Sequence[Callable[[_Command], _Command]]) -> _Command:
-    """Give a command these options, which its help lists in this order."""
+    """Apply `options` to a command so that its help lists them in the given order."""
     for option in reversed(options):
         command = option(command)
     return command
 
 
 def settings_flags(command: _Command, without: Collection[str] = ()) -> _Command:
-    """Give a command the flags of all settings but `without`. The command passes them to
-    `read_settings`.
-    """
+    """Add a flag for every setting not in `without`. `read_settings` parses their values."""
     options = [
         click.option(
             "--config",
             "config",
             metavar="FILE",
-            help="A TOML file with settings. Arguments and variables win over it.",
+            help="TOML configuration file. Options and environment variables override it.",
         )
     ]
     for field in attrs.fields(NodeSettings):
@@ -85,42 +81,42 @@ def settings_flags(command: _Command, without: Collection[str] = ()) -> _Command
         click.option(
             "--preset",
             type=click.Choice(PRESETS),
-            help="The protocol's settings for this kind of network. Default: default.",
+            help="Protocol settings tuned for a type of network. Default: default.",
         ),
         click.option(
             "--set",
             "fields",
             metavar="FIELD=VALUE",
             multiple=True,
-            help="A field of the protocol, like linger=2ms. May be repeated.",
+            help="Override a protocol setting, e.g. linger=2ms. May be repeated.",
         ),
     ]
     return with_options(command, options)
 
 
 def read_settings(flags: dict[str, Any]) -> Settings:
-    """Return the settings from these flags, the environment and the file.
+    """Merge settings from the flags, the environment and the configuration file.
 
     Raises:
-        ConfigError: as `Settings.read`.
+        ConfigError: see `Settings.read`.
     """
-    written = {
+    arguments = {
         f"node.{name}": Written(flags[name], flag)
         for name, flag in _FLAGS.items()
         if flags.get(name) not in (None, ())
     }
     for name in ("config", "preset"):
         if flags[name] is not None:
-            written[name] = Written(flags[name], f"--{name}")
+            arguments[name] = Written(flags[name], f"--{name}")
     for field in flags["fields"]:
         name, separator, value = field.partition("=")
-        # Until the name is known to be a field, the value may be a password.
+        # Do not echo the value before the name is validated: it could be a password.
         if not separator:
             raise ConfigError("--set: expected FIELD=VALUE, e.g. ihave_interval=50ms")
         path = name.strip().lower().replace("__", ".")
         if path not in PROTOCOL_PATHS and path != "preset":
-            known = {each: each for each in PROTOCOL_PATHS}
+            known = {key: key for key in PROTOCOL_PATHS}
             raise unknown("--set: unknown field", path, _FLAGS | known)
-        place = f"--set {quote(field)}"
-        written[path] = Written(value, place, f"{place}: {path}")
-    return Settings.read(arguments=written)
+        source = f"--set {quote(field)}"
+        arguments[path] = Written(value, source, f"{source}: {path}")
+    return Settings.read(arguments=arguments)

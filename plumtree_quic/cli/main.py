@@ -1,6 +1,4 @@
-"""The `plumtree-quic` group: finds a command, imports only that one, and prints an error as one
-line.
-"""
+"""CLI entry point: loads subcommands lazily and maps errors to exit codes."""
 
 import importlib
 import importlib.util
@@ -23,48 +21,41 @@ from plumtree_quic.errors import (
 )
 
 COMMANDS: dict[str, tuple[str, str]] = {
-    "certs": ("plumtree_quic.cli.certs:certs", "Issue development certificates; inspect any."),
-    "config": (
-        "plumtree_quic.cli.config:config",
-        "Effective settings and where each came from; checks before a start.",
-    ),
-    "connect": ("plumtree_quic.cli.connect:connect", "One handshake with a node, step by step."),
+    "certs": ("plumtree_quic.cli.certs:certs", "Issue, inspect and revoke certificates."),
+    "config": ("plumtree_quic.cli.config:config", "Show settings or run preflight checks."),
+    "connect": ("plumtree_quic.cli.connect:connect", "Diagnose the handshake with a node."),
     "policy": ("plumtree_quic.cli.policy:policy", "Explain what a policy file allows."),
-    "node": ("plumtree_quic.cli.node:node", "Run one node."),
-    "publish": ("plumtree_quic.cli.control:publish", "Broadcast through a running node."),
-    "subscribe": ("plumtree_quic.cli.control:subscribe", "Print what a running node delivers."),
-    "request": ("plumtree_quic.cli.request:request", "Ask a handler through a running node."),
-    "status": ("plumtree_quic.cli.status:status", "Health, members and links of a running node."),
-    "top": ("plumtree_quic.cli.top:top", "The same, rates and latencies, live."),
-    "members": ("plumtree_quic.cli.status:members", "Whom a running node knows; the update order."),
-    "peers": ("plumtree_quic.cli.status:peers", "A running node's links."),
-    "tree": ("plumtree_quic.cli.status:tree", "How broadcasts travel through a running node."),
-    "describe": (
-        "plumtree_quic.cli.control:describe",
-        "What a running node tells others about itself.",
-    ),
-    "wait": ("plumtree_quic.cli.control:wait", "Until a node is healthy, converged, has N peers."),
-    "reload": ("plumtree_quic.cli.control:reload", "Let a running node read its certificate now."),
-    "drain": ("plumtree_quic.cli.control:drain", "Let a running node flush and take no more."),
-    "leave": ("plumtree_quic.cli.control:leave", "Let a running node leave and end."),
-    "cluster": ("plumtree_quic.cli.bench.cluster:cluster", "The encrypted benchmark cluster."),
+    "node": ("plumtree_quic.cli.node:node", "Run a node."),
+    "publish": ("plumtree_quic.cli.control:publish", "Publish a message through a running node."),
+    "subscribe": ("plumtree_quic.cli.control:subscribe", "Print the messages a node receives."),
+    "request": ("plumtree_quic.cli.request:request", "Send an RPC request through a running node."),
+    "status": ("plumtree_quic.cli.status:status", "Show a node's health, members and links."),
+    "top": ("plumtree_quic.cli.top:top", "Monitor health, rates and latencies live."),
+    "members": ("plumtree_quic.cli.status:members", "List cluster members."),
+    "peers": ("plumtree_quic.cli.status:peers", "List a node's links."),
+    "tree": ("plumtree_quic.cli.status:tree", "Show a node's position in each broadcast tree."),
+    "describe": ("plumtree_quic.cli.control:describe", "Set a node's metadata."),
+    "wait": ("plumtree_quic.cli.control:wait", "Wait for health, readiness, convergence or peers."),
+    "reload": ("plumtree_quic.cli.control:reload", "Reload a node's certificate files."),
+    "drain": ("plumtree_quic.cli.control:drain", "Stop publishing and flush pending messages."),
+    "leave": ("plumtree_quic.cli.control:leave", "Shut down a node gracefully."),
+    "cluster": ("plumtree_quic.cli.bench.cluster:cluster", "Benchmark a local cluster."),
     "cluster-member": (
         "plumtree_quic.cli.bench.member:member",
-        "One node of a benchmark cluster on several machines.",
+        "Run one node of a multi-host benchmark.",
     ),
-    "sim": ("plumtree_quic.cli.sim:sim", "Thousands of nodes in virtual time."),
+    "sim": ("plumtree_quic.cli.sim:sim", "Simulate thousands of nodes in virtual time."),
 }
-"""For each command its ``module:attribute`` and its line in ``--help``, which then imports no
-command."""
+"""Each command's ``module:attribute`` and summary, so that ``--help`` needs no imports."""
 
 SECTIONS = {
     "Run": ("node", "publish", "subscribe", "request"),
-    "Look": ("status", "top", "members", "peers", "tree", "wait", "config", "connect"),
-    "Change": ("describe", "reload", "drain", "leave"),
+    "Inspect": ("status", "top", "members", "peers", "tree", "wait", "config", "connect"),
+    "Manage": ("describe", "reload", "drain", "leave"),
     "Security": ("certs", "policy"),
-    "Measure": ("cluster", "cluster-member", "sim"),
+    "Benchmark": ("cluster", "cluster-member", "sim"),
 }
-"""The commands in the order of ``--help``."""
+"""How ``--help`` groups and orders the commands."""
 
 _EXAMPLES = """\
 Examples:
@@ -76,13 +67,13 @@ Examples:
   plumtree-quic status --state-dir state
 
 \b
-Let bash complete commands and options:
+Enable bash completion:
   eval "$(_PLUMTREE_QUIC_COMPLETE=bash_source plumtree-quic)"
 """
 
 
 class _LazyGroup(click.Group):
-    """A group that imports its commands when they are called."""
+    """A group that imports each command on first use."""
 
     def list_commands(self, ctx: click.Context) -> list[str]:  # noqa: ARG002  (click's signature)
         return [
@@ -100,10 +91,10 @@ class _LazyGroup(click.Group):
         return command
 
     def format_commands(self, ctx: click.Context, formatter: click.HelpFormatter) -> None:
-        known = self.list_commands(ctx)
+        available = self.list_commands(ctx)
         with formatter.section("Commands"):
             for section, names in SECTIONS.items():
-                if rows := [(name, COMMANDS[name][1]) for name in names if name in known]:
+                if rows := [(name, COMMANDS[name][1]) for name in names if name in available]:
                     formatter.write(f"\n {section}\n")
                     formatter.write_dl(rows)
 
@@ -120,18 +111,18 @@ def _module_exists(module: str) -> bool:
 )
 @click.version_option(plumtree_quic.__version__, prog_name="plumtree-quic")
 def group() -> None:
-    """Secure messaging inside a cluster: Plumtree over QUIC, mutual TLS everywhere."""
+    """Brokerless pub/sub and RPC: Plumtree over QUIC with mutual TLS."""
 
 
 def run(arguments: Sequence[str]) -> int:
-    """Run one command and return its exit code.
+    """Run a command and return its exit code.
 
-    0: done. 1: failed. 2: called wrongly (a bad flag, name or setting). 3: another process runs
-    with this node's certificate. 130: interrupted. An error is one line on standard error that
-    begins with ``error:``.
+    The codes are 0 for success, 1 for failure, 2 for a usage error (invalid flag, name or setting),
+    3 if another process is using this node's certificate, and 130 if interrupted. Errors are
+    printed to stderr as one line that starts with ``error:``.
     """
     if isinstance(sys.stdout, io.TextIOWrapper):
-        # Escape letters that the terminal's encoding lacks, instead of failing.
+        # Escape characters that the terminal cannot encode, instead of failing.
         sys.stdout.reconfigure(errors="backslashreplace")
     try:
         result = group.main(list(arguments), prog_name="plumtree-quic", standalone_mode=False)
@@ -149,25 +140,26 @@ def run(arguments: Sequence[str]) -> int:
     except KeyboardInterrupt:
         return 130
     except OSError as error:
-        if not isinstance(error, BrokenPipeError):  # the reader went away (`| head`): tell nobody
-            place = f"{error.filename}: " if error.filename else ""
-            _tell(f"{place}{error.strerror or error}")
-        # The rest of the buffer must not raise again at exit (Python's "Note on SIGPIPE").
+        if not isinstance(error, BrokenPipeError):  # a closed pipe (`| head`) needs no message
+            prefix = f"{error.filename}: " if error.filename else ""
+            _tell(f"{prefix}{error.strerror or error}")
+        # Keep the final flush from raising again at exit (Python's "Note on SIGPIPE").
         os.dup2(os.open(os.devnull, os.O_WRONLY), sys.stdout.fileno())
         return 1
     except PlumtreeError as error:
         _tell(str(error))
         if isinstance(error, IdentityConflict):
-            # A restart would stop the other process, which would be restarted, too, and so on.
+            # A distinct code, because restarting would make the two processes evict each other
+            # in a loop.
             return 3
-        usage = isinstance(error, ConfigError) and not isinstance(error, CredentialsError)
-        return 2 if usage else 1
+        is_usage_error = isinstance(error, ConfigError) and not isinstance(error, CredentialsError)
+        return 2 if is_usage_error else 1
     return result if isinstance(result, int) else 0
 
 
 def _tell(text: str) -> None:
-    """Print a text in one line, whatever names and values it contains."""
-    safe = "".join(each if each.isprintable() else ascii(each)[1:-1] for each in redact(text))
+    """Print an error on one line, with secrets redacted and control characters escaped."""
+    safe = "".join(char if char.isprintable() else ascii(char)[1:-1] for char in redact(text))
     click.echo(f"error: {safe}", err=True)
 
 

@@ -1,4 +1,4 @@
-"""Finds members by the short names that the tables of this command line show."""
+"""Resolves the short member names shown in CLI tables to node IDs."""
 
 from pathlib import Path
 
@@ -8,24 +8,24 @@ from plumtree_quic.ids import NodeId
 
 
 def has_name(node_id: str, name: str) -> bool:
-    """Whether `name` is all of an identity, or its end after a "/" or "#"."""
+    """Return whether `name` equals `node_id` or is a suffix that follows a "/" or "#"."""
     return node_id == name or (name != "" and node_id.endswith((f"/{name}", f"#{name}")))
 
 
 def find_member(path: Path, name: str) -> str:
-    """Return the identity of the member `name`, as the node at `path` knows it.
+    """Resolve `name` to a node ID, using the member list of the node at `path`.
 
     Raises:
-        ConfigError: no member has this name, or several have it.
+        ConfigError: the name is unknown or ambiguous.
     """
     if "://" in name:
         return NodeId.parse(name)
-    members = [NodeId(each["node_id"]) for each in ask(path, {"op": "members"})["members"]]
-    found = [each for each in members if has_name(each, name)]
-    # All workers of a service have its name, and one may be alone.
-    found = found or [each for each in members if has_name(each.identity, name)]
-    if len(found) == 1:
-        return str(found[0])
-    if found:
-        raise ConfigError(f"{name!r} may be {' or '.join(found[:5])}; give the whole identity")
-    raise ConfigError(f"no member is called {name!r}; `plumtree-quic members` lists all")
+    members = [NodeId(member["node_id"]) for member in ask(path, {"op": "members"})["members"]]
+    matches = [member for member in members if has_name(member, name)]
+    # Fall back to ignoring the instance name, which is enough if a service has one worker.
+    matches = matches or [member for member in members if has_name(member.identity, name)]
+    if len(matches) == 1:
+        return str(matches[0])
+    if matches:
+        raise ConfigError(f"{name!r} is ambiguous ({', '.join(matches[:5])}); use the full node ID")
+    raise ConfigError(f"no member is named {name!r}; see `plumtree-quic members`")

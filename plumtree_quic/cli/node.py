@@ -37,36 +37,37 @@ if TYPE_CHECKING:
 
     from plumtree_quic.admin.http import HttpServer
 
-# The logger for the lines of this command itself.
+# Logger for this command's own messages.
 _told = logging.getLogger("plumtree_quic.cli.node")
 _LISTENS = "node.listens"
 
-# A dial fails after 5 s, so the first timeout can report a reason. The last one is the longest
-# pause between dials of a seed.
+# A dial fails after 5 s, so the first timeout is long enough to report why. The last matches the
+# maximum backoff between dials to a seed.
 _JOIN_TIMEOUTS_S = (6.0, 30.0, 300.0)
 
 
 @click.command()
 @settings_flags
-@click.option("--print", "prints", is_flag=True, help="Print each delivered message.")
-@click.option("--stdin", "reads", is_flag=True, help="Broadcast each line of standard input.")
-@click.option("--topic", default="", help="Topic of the lines read from standard input.")
-@click.option("-v", "--verbose", is_flag=True, help="The same as --log-level=info.")
-def node(prints: bool, reads: bool, topic: str, verbose: bool, **flags: Any) -> int:
-    """Run one node. Its settings come from these options, from PLUMTREE_ variables
-    (PLUMTREE_LISTEN, ...) and from a file, in this order. `plumtree-quic config show` shows each
-    value and its place.
+@click.option("--print", "print_messages", is_flag=True, help="Print each delivered message.")
+@click.option("--stdin", "read_stdin", is_flag=True, help="Broadcast each line of standard input.")
+@click.option("--topic", default="", help="Topic for lines read from standard input.")
+@click.option("-v", "--verbose", is_flag=True, help="Same as --log-level=info.")
+def node(print_messages: bool, read_stdin: bool, topic: str, verbose: bool, **flags: Any) -> int:
+    """Run a node.
 
-    With --print it prints each delivered message, and broadcasts the lines typed at a terminal, so
-    that three terminals make a chat. The password of an encrypted key comes from
-    PLUMTREE_KEY_PASSWORD alone, because other users can see arguments.
+    Settings come from these options, PLUMTREE_* environment variables and the configuration file,
+    in that order of precedence. `plumtree-quic config show` lists each value and its source. The
+    password for an encrypted key is read only from PLUMTREE_KEY_PASSWORD, because other users can
+    see command-line arguments.
 
-    SIGTERM or Ctrl-C lets it leave the cluster within shutdown_timeout. A second one ends it at
-    once.
+    Lines typed at a terminal are broadcast, so a few nodes with --print make a simple chat.
 
-    Exits with 2 if a setting is wrong, and with 3 if another process that started later has its
-    certificate. A restart helps in neither case. Exits with 1 for problems that may pass, like a
-    full disk or a port in use.
+    SIGTERM or Ctrl-C makes the node leave the cluster gracefully within shutdown_timeout. A second
+    signal forces it to exit.
+
+    Exits with 2 if a setting is invalid, and with 3 if a newer process is using the same
+    certificate; restarting will not help in either case. Exits with 1 on errors that may be
+    transient, such as a full disk or a port in use.
     """
     try:
         settings = read_settings(flags)
@@ -77,25 +78,27 @@ def node(prints: bool, reads: bool, topic: str, verbose: bool, **flags: Any) -> 
         return _fail(error)
     _open_log(settings.node.log_format, verbose or settings.node.log_level == "info")
     try:
-        _serve(settings, prints=prints, reads=reads or sys.stdin.isatty(), topic=topic)
+        _serve(settings, prints=print_messages, reads=read_stdin or sys.stdin.isatty(), topic=topic)
     except (PlumtreeError, OSError) as error:
-        # Report a wrong call as every command does. Later errors of a node go to its log.
-        is_wrong = isinstance(error, ConfigError) and exit_status(error) == WRONG
-        if (is_wrong and settings.node.log_format != "json") or isinstance(error, BrokenPipeError):
+        # Report usage errors like any other command does. Runtime errors go to the log.
+        is_misuse = isinstance(error, ConfigError) and exit_status(error) == WRONG
+        if (is_misuse and settings.node.log_format != "json") or isinstance(error, BrokenPipeError):
             raise
         return _fail(error)
     return 0
 
 
 def _serve(settings: Settings, *, prints: bool, reads: bool, topic: str) -> None:
-    """Run the node until it ends."""
+    """Run the node until it stops."""
     if len(topic.encode("utf-8", "surrogateescape")) > TOPIC_BYTES_MAX:
-        raise ConfigError(f"--topic {quote(topic)} is too long: {TOPIC_BYTES_MAX} bytes at most")
+        raise ConfigError(
+            f"--topic {quote(topic)} is too long: the limit is {TOPIC_BYTES_MAX} bytes"
+        )
     tracing = _open_tracing(settings)
     try:
         tracer = tracing.get_tracer("plumtree_quic") if tracing is not None else None
-        with Ending() as ending:
-            asyncio.run(_run(settings, ending, tracer, prints=prints, reads=reads, topic=topic))
+        with Ending() as signals:
+            asyncio.run(_run(settings, signals, tracer, prints=prints, reads=reads, topic=topic))
     finally:
         if tracing is not None:
             from plumtree_quic.node.tracing import flush
@@ -104,34 +107,34 @@ def _serve(settings: Settings, *, prints: bool, reads: bool, topic: str) -> None
 
 
 def _fail(error: Exception) -> int:
-    # The node has already logged a conflict of identities.
+    # The node has already logged an identity conflict.
     if not isinstance(error, IdentityConflict):
         _say(str(error), logging.ERROR, event="node.failed")
     return exit_status(error)
 
 
 class _TextLines(LogLines):
-    """The line that says where the node listens is plain text, because programs read it."""
+    """Text log format that leaves the "listens on" line undecorated, because scripts parse it."""
 
     def format(self, record: logging.LogRecord) -> str:
-        """Return the line, and those of a traceback."""
+        """Format the record, including any traceback."""
         if getattr(record, "event", "") == _LISTENS:
             return record.getMessage()
         return super().format(record)
 
 
-def _open_log(lines: str, verbose: bool) -> None:
-    """Send the log to standard error. lines: "text" or "json"."""
+def _open_log(log_format: str, verbose: bool) -> None:
+    """Log to stderr in `log_format`, which is "text" or "json"."""
     handler = logging.StreamHandler()
-    handler.setFormatter(JsonLines() if lines == "json" else _TextLines())
+    handler.setFormatter(JsonLines() if log_format == "json" else _TextLines())
     handler.addFilter(Limit())
     logging.basicConfig(level=logging.INFO if verbose else logging.WARNING, handlers=[handler])
-    # Show news of members and the lines of this command without --verbose, too.
-    for each in (_told, members_logger):
-        each.handlers, each.propagate = [handler], False
-        each.setLevel(logging.INFO)
+    # Show membership changes and this command's messages even without --verbose.
+    for logger in (_told, members_logger):
+        logger.handlers, logger.propagate = [handler], False
+        logger.setLevel(logging.INFO)
     log_uncaught()
-    # Hide aioquic's own lines: the self-test provokes errors in them that look like failures.
+    # Silence aioquic's logger: the self-test triggers errors that would look like real failures.
     logging.getLogger("quic").setLevel(logging.ERROR)
 
 
@@ -148,74 +151,76 @@ def _open_tracing(settings: Settings) -> "TracerProvider | None":
 
 
 class _Narrator(Delegate):
-    """Says on standard error which files the node has taken."""
+    """Logs certificate and policy reloads."""
 
     def on_security_event(self, kind: str, fields: Mapping[str, object]) -> None:
-        # Problems are warnings in the log. These lines confirm what an operator has done.
+        # The node logs the details of any problem. These lines tell the operator the outcome.
         if kind == "credentials.rotated":
-            text = f"new certificate files are in use; our certificate ends {fields['not_after']}"
+            text = f"reloaded the certificate files; the certificate expires {fields['not_after']}"
             _say(text, event="files.taken")
         elif kind == "credentials.refused":
-            text = "the former certificate files stay in use; a new start would need good ones"
+            text = "keeping the previous certificate files; fix the new ones before restarting"
             _say(text, logging.WARNING, event="files.refused")
         elif kind == "policy.changed":
-            _say("the new policy is in use", event="files.taken")
+            _say("reloaded the policy", event="files.taken")
 
 
 async def _run(
     settings: Settings,
-    ending: Ending,
+    signals: Ending,
     tracer: "Tracer | None",
     *,
     prints: bool,
     reads: bool,
     topic: str,
 ) -> None:
-    running = Node.from_settings(settings, join=True, delegate=_Narrator(), tracer=tracer)
+    node = Node.from_settings(settings, join=True, delegate=_Narrator(), tracer=tracer)
     seeds = settings.node.seeds
-    admin = AdminServer(running, settings)
+    admin = AdminServer(node, settings)
     stop = admin.leave_asked
     loop = asyncio.get_running_loop()
-    ending.watch_signals(running, stop)
+    signals.watch_signals(node, stop)
     tasks: list[asyncio.Task[None]] = []
-    joining: asyncio.Task[None] | None = None
-    await running.start()
-    # Exclude all imported objects from garbage collection, for they stay anyway. Otherwise each
-    # full collection stops the node for 50 to 150 ms, and delays every message on its way.
+    join_task: asyncio.Task[None] | None = None
+    await node.start()
+    # Exempt long-lived startup objects from garbage collection. Otherwise every full collection
+    # pauses the node for 50 to 150 ms and delays all messages in flight.
     gc.freeze()
     try:
         if admin.control is not None:
             await admin.control.start()
-        _say(f"{running.id} listens on {running.address}", event=_LISTENS)
+        _say(f"{node.id} listens on {node.address}", event=_LISTENS)
         version = f"plumtree-quic {plumtree_quic.__version__}, process {os.getpid()}"
-        engine = f"packets are carried by {running.engine.name} ({running.engine.reason})"
+        engine = f"packet engine: {node.engine.name} ({node.engine.reason})"
         _say(f"{version}; {engine}", event="node.started")
         if prints:
-            tasks.append(loop.create_task(_print(running.subscribe(), stop)))
+            tasks.append(loop.create_task(_print(node.subscribe(), stop)))
         joined = asyncio.Event()
         if seeds:
-            joining = loop.create_task(_join(running, seeds, joined))
-            tasks.append(joining)
+            join_task = loop.create_task(_join(node, seeds, joined))
+            tasks.append(join_task)
         else:
             joined.set()
         if reads:
-            _read_lines(loop, running, topic, joined, tasks)
-        # After the join: a node is not ready before that has ended.
+            _read_lines(loop, node, topic, joined, tasks)
+        # Start HTTP after the join has begun, so that the node does not report ready too early.
         await _start_http(admin.http)
-        watch = loop.create_task(_until_closed(running, stop))
-        tasks.append(watch)
+        watch_task = loop.create_task(_until_closed(node, stop))
+        tasks.append(watch_task)
         await stop.wait()
-        ending.begin(running.config.shutdown_timeout)
-        if not watch.done():
+        signals.begin(node.config.shutdown_timeout)
+        if not watch_task.done():
             _say("leaving", event="node.leaving")
-        await running.leave()
-        conflict = watch.exception() if watch.done() and not watch.cancelled() else None
+        await node.leave()
+        conflict = (
+            watch_task.exception() if watch_task.done() and not watch_task.cancelled() else None
+        )
         if conflict is not None:
             raise conflict
     finally:
-        if joining is not None:
-            joining.cancel()  # that the node ends is no news of its seeds
-        await running.shutdown()
+        if join_task is not None:
+            join_task.cancel()  # otherwise the shutdown would be logged as a failed join
+        await node.shutdown()
         for task in tasks:
             task.cancel()
         await asyncio.gather(*tasks, return_exceptions=True)
@@ -231,49 +236,48 @@ async def _start_http(servers: "list[HttpServer]") -> None:
         _say(f"live page at http://{server.address}/", event="http.started")
         if server.is_exposed:
             _say(
-                "whoever reaches that address can read who is in this cluster, and where; "
-                "--http-probes serves health and metrics alone",
+                "anyone who can reach this address can list the cluster's members and addresses; "
+                "use --http-probes to expose only health and metrics",
                 logging.WARNING,
                 event="http.exposed",
             )
 
 
-async def _until_closed(running: Node, stop: asyncio.Event) -> None:
-    """End the command when the node stops by itself, because another process has its identity."""
+async def _until_closed(node: Node, stop: asyncio.Event) -> None:
+    """Set `stop` if the node shuts itself down because another process took its identity."""
     try:
-        async for _ in running.events():
+        async for _ in node.events():
             pass
-        running.members()
+        node.members()
     finally:
         stop.set()
 
 
-async def _join(running: Node, seeds: tuple[str, ...], joined: asyncio.Event) -> None:
-    """Report whether a seed has answered. The node goes on trying them as long as it runs."""
-    patience = iter(_JOIN_TIMEOUTS_S)
-    timeout_s = next(patience)
+async def _join(node: Node, seeds: tuple[str, ...], joined: asyncio.Event) -> None:
+    """Join through the seeds and log the outcome. The node keeps retrying while it runs."""
+    timeouts = iter(_JOIN_TIMEOUTS_S)
+    timeout_s = next(timeouts)
     while True:
         try:
-            count = await running.join(seeds, timeout=timeout_s)
+            count = await node.join(seeds, timeout=timeout_s)
         except JoinError as error:
             _say(str(error), logging.WARNING, event="join.failed")
-            timeout_s = next(patience, timeout_s)
+            timeout_s = next(timeouts, timeout_s)
         except IdentityConflict:
-            return  # the node ends, and says why
+            return  # the node logs the conflict and stops
         except PlumtreeError as error:
             _say(str(error), logging.ERROR, event="join.failed")
             return
         else:
-            # All nodes may have the same list.
-            others = len({*seeds}) - (running.id in running.seeds())
+            # The seed list may include this node.
+            other_seeds = len({*seeds}) - (node.id in node.seeds())
             if count:
-                _say(f"joined through {count} of {others} seeds", event="join.done")
-            elif running.peer_count():
+                _say(f"joined through {count} of {other_seeds} seeds", event="join.done")
+            elif node.peer_count():
                 _say("joined", event="join.done")
-            elif others:
+            elif other_seeds:
                 _say(
-                    f"none of the {others} other seeds has answered: this node is alone, and goes "
-                    "on trying",
+                    f"none of the {other_seeds} other seeds responded; running alone and retrying",
                     logging.WARNING,
                     event="join.failed",
                 )
@@ -282,99 +286,95 @@ async def _join(running: Node, seeds: tuple[str, ...], joined: asyncio.Event) ->
 
 
 async def _print(subscription: Subscription, stop: asyncio.Event) -> None:
-    """Print messages until the node ends. End the node when nobody reads standard output."""
+    """Print messages until the node stops. Stop the node if stdout is closed."""
     try:
         async with subscription:
             async for message in subscription:
                 print(render(message), flush=True)
     except BrokenPipeError:
-        # The rest of the buffer must not raise again at exit (Python's "Note on SIGPIPE").
+        # Keep the final flush from raising again at exit (Python's "Note on SIGPIPE").
         os.dup2(os.open(os.devnull, os.O_WRONLY), sys.stdout.fileno())
         stop.set()
     except OSError as error:
-        text = f"standard output cannot be written: {error.strerror}"
+        text = f"cannot write to standard output: {error.strerror}"
         _say(text, logging.ERROR, event="stdout.failed")
         os.dup2(os.open(os.devnull, os.O_WRONLY), sys.stdout.fileno())
         stop.set()
     except IdentityConflict:
-        stop.set()  # the node ends, and says why
+        stop.set()  # the node logs the conflict and stops
     except PlumtreeError as error:
         _say(str(error), logging.ERROR, event="print.ended")
         stop.set()
 
 
 def render(message: Message) -> str:
-    """Return a message as one line for a terminal, escaped, because a peer may have written
-    anything.
-    """
+    """Format a message as one line, escaping the untrusted payload."""
     topic = f" [{message.topic}]" if message.topic else ""
     return f"{message.origin.name}{topic}: {escaped(message.payload)}"
 
 
 def _read_lines(
     loop: asyncio.AbstractEventLoop,
-    running: Node,
+    node: Node,
     topic: str,
     joined: asyncio.Event,
     tasks: list[asyncio.Task[None]],
 ) -> None:
-    chunks: asyncio.Queue[list[bytes]] = asyncio.Queue()
-    # Only one chunk is on its way at a time, so a slow cluster stops the pipe, and memory stays
-    # flat.
-    sent = threading.Semaphore(1)
+    batches: asyncio.Queue[list[bytes]] = asyncio.Queue()
+    # Allow one batch in flight, so that a slow cluster applies backpressure to the pipe.
+    in_flight = threading.Semaphore(1)
 
-    def hand_over(whole: list[bytes]) -> None:
-        if whole:
-            sent.acquire()
-            loop.call_soon_threadsafe(chunks.put_nowait, whole)
+    def enqueue(lines: list[bytes]) -> None:
+        if lines:
+            in_flight.acquire()
+            loop.call_soon_threadsafe(batches.put_nowait, lines)
 
     def read() -> None:
-        # A thread, because standard input may be a file, and event loops cannot wait for files.
-        # os.read instead of sys.stdin, whose lock would abort the interpreter at exit.
-        rest = b""
+        # Runs in a thread because stdin may be a regular file, which event loops cannot poll. Uses
+        # os.read because holding the lock of sys.stdin would abort the interpreter at exit.
+        partial_line = b""
         try:
             while chunk := os.read(0, 65_536):
-                *whole, rest = (rest + chunk).split(b"\n")
-                # A line that is too long for a message is rejected anyway, so do not collect all of
-                # it.
-                rest = rest[: running.config.max_message_size + 1]
-                hand_over(whole)
-            hand_over([rest] if rest else [])
-        except OSError as error:  # a terminal that is gone, for one
-            text = f"standard input cannot be read: {error.strerror}; no more lines are sent"
+                *lines, partial_line = (partial_line + chunk).split(b"\n")
+                # An oversized line will be rejected anyway, so do not buffer all of it.
+                partial_line = partial_line[: node.config.max_message_size + 1]
+                enqueue(lines)
+            enqueue([partial_line] if partial_line else [])
+        except OSError as error:  # for example, the terminal was closed
+            text = f"cannot read standard input: {error.strerror}; no more lines will be sent"
             _say(text, logging.WARNING, event="stdin.failed")
         except RuntimeError:
-            return  # the loop is closed: the node is gone
+            return  # the event loop is closed, so the node has stopped
 
     threading.Thread(target=read, daemon=True, name="stdin").start()
-    tasks.append(loop.create_task(_broadcast_lines(chunks, sent, running, topic, joined)))
+    tasks.append(loop.create_task(_broadcast_lines(batches, in_flight, node, topic, joined)))
 
 
 async def _broadcast_lines(
-    chunks: "asyncio.Queue[list[bytes]]",
-    sent: threading.Semaphore,
-    running: Node,
+    batches: "asyncio.Queue[list[bytes]]",
+    in_flight: threading.Semaphore,
+    node: Node,
     topic: str,
     joined: asyncio.Event,
 ) -> None:
     while True:
-        lines = await chunks.get()
+        lines = await batches.get()
         if not joined.is_set():
-            # Nobody would get these lines: a new member receives no older messages.
-            _say("lines wait until a seed answers", event="stdin.waits")
+            # Lines sent before joining would be lost: new members do not receive older messages.
+            _say("holding input until a seed responds", event="stdin.waits")
             await joined.wait()
         for line in lines:
             try:
-                await running.broadcast(line.rstrip(b"\r"), topic=topic)
+                await node.broadcast(line.rstrip(b"\r"), topic=topic)
             except MessageTooLarge as error:
                 _say(f"not sent: {error}", logging.WARNING, event="stdin.refused")
             except PlumtreeError as error:
-                text = f"no more lines are sent: {error}"
+                text = f"no more lines will be sent: {error}"
                 _say(text, logging.WARNING, event="stdin.refused")
                 return
-        sent.release()
+        in_flight.release()
 
 
 def _say(text: str, level: int = logging.INFO, *, event: str, **fields: object) -> None:
-    # The terminal may be gone (SIGHUP). logging ignores that, so the node can still leave.
+    # The terminal may be gone (SIGHUP). logging ignores write errors, so the node can still leave.
     _told.log(level, "%s", text, extra={"event": event, **fields}, stacklevel=2)

@@ -1,4 +1,4 @@
-"""`plumtree-quic policy explain`: what a policy file lets an identity do, and why."""
+"""`plumtree-quic policy explain`: shows what a policy file allows an identity to do, and why."""
 
 from pathlib import Path
 
@@ -18,23 +18,23 @@ def policy() -> None:
     """Check a policy file before you roll it out."""
 
 
-@policy.command(short_help="Whether an identity may do something, and which rule decides.")
+@policy.command(short_help="Show whether an action is allowed, and by which rule.")
 @click.argument("file")
 @click.argument("identity")
 @click.argument("action", metavar="[ACTION]", type=click.Choice(ALL_ACTIONS), required=False)
 @click.argument("name", required=False)
 def explain(file: str, identity: str, action: str | None, name: str | None) -> int:
-    """Show whether FILE lets IDENTITY do ACTION, and which rule decides.
+    """Show whether FILE allows IDENTITY to perform ACTION, and which rule applies.
 
     IDENTITY is a SPIFFE ID or its path, such as /node/web-1. ACTION is join, relay, publish TOPIC,
-    call HANDLER or serve HANDLER. Without ACTION, it shows join, relay and the other rules that
-    apply. Rules are numbered from 0. To check certificate deny lists, use `config check`.
+    call HANDLER or serve HANDLER. Without ACTION, show join, relay and all other matching rules.
+    Rules are numbered from 0. To check certificate deny lists, use `config check`.
 
-    Exits with 0 if the action (by default, join) is allowed, 1 if it is denied, and 2 on an error.
+    Exits with 0 if the action (by default, join) is allowed, 1 if it is denied, and 2 on error.
     """
     if action is not None and (name is None) != (action in _UNNAMED):
-        needs = "takes no name" if action in _UNNAMED else "needs a topic or handler name"
-        raise click.UsageError(f"{action} {needs}")
+        problem = "takes no name" if action in _UNNAMED else "needs a topic or handler name"
+        raise click.UsageError(f"{action} {problem}")
     text = read_text(Path(file), POLICY_BYTES_MAX, "policy")
     domain = None if identity.startswith("/") else NodeId.parse(identity).trust_domain
     rules = Policy(**parse_policy(text, file, domain))
@@ -49,10 +49,12 @@ def explain(file: str, identity: str, action: str | None, name: str | None) -> i
 
 
 def _with_domain(path: str, rules: Policy) -> str:
-    """Complete a path. The trust domain matters only if the deny list names this identity."""
-    denied = (NodeId(each) for each in rules.denied_identities)
+    """Expand a path to a SPIFFE ID. The trust domain matters only for matching the deny list."""
+    denied = (NodeId(identity) for identity in rules.denied_identities)
     lowered = path.lower().partition("#")[0]
-    domain = next((each.trust_domain for each in denied if each.path == lowered), "cluster")
+    domain = next(
+        (identity.trust_domain for identity in denied if identity.path == lowered), "cluster"
+    )
     return f"spiffe://{domain}{path}"
 
 
@@ -62,20 +64,23 @@ def _show(rules: Policy, node_id: NodeId, action: str, name: str | None) -> bool
         reason = f"it may not join: {reason}"
     else:
         is_allowed, reason = rules.explain(node_id, action, name)
-    what = action if name is None else f"{action} {name!a}"
-    click.echo(f"{what}: {'allowed' if is_allowed else 'denied'} ({reason})")
+    label = action if name is None else f"{action} {name!a}"
+    click.echo(f"{label}: {'allowed' if is_allowed else 'denied'} ({reason})")
     if action in RPC_ACTIONS and name is not None:
         click.echo(f"handler {name!a} is {'private' if rules.is_private(name) else 'not private'}")
     return is_allowed
 
 
 def _show_rules(rules: Policy, node_id: NodeId) -> None:
-    for action in (each for each in ALL_ACTIONS if each not in _UNNAMED):
-        for kind, verb, some in (("allow", "allows", rules.allow), ("deny", "denies", rules.deny)):
-            for number, rule in enumerate(some):
+    for action in (candidate for candidate in ALL_ACTIONS if candidate not in _UNNAMED):
+        for kind, verb, rule_list in (
+            ("allow", "allows", rules.allow),
+            ("deny", "denies", rules.deny),
+        ):
+            for index, rule in enumerate(rule_list):
                 if rule.concerns(node_id, action, None):
                     names = rule.handlers if action in RPC_ACTIONS else rule.topics
-                    click.echo(f"{action}: {kind}[{number}] {verb} {_listed(names)}")
+                    click.echo(f"{action}: {kind}[{index}] {verb} {_listed(names)}")
     click.echo(f"private handlers: {_listed(rules.private_handlers)}")
 
 

@@ -1,4 +1,4 @@
-"""Checks, before a node starts, what could keep it from running well here. Leaves no trace."""
+"""Preflight checks for `config check`. They leave no files or other changes behind."""
 
 import asyncio
 import contextlib
@@ -48,27 +48,27 @@ from plumtree_quic.security.policy_file import POLICY_BYTES_MAX
 from plumtree_quic.store.factory import STORE_FILE
 from plumtree_quic.store.sqlite_schema import examine
 
-# Warn this early, so that there is time to repair a renewal that does not work.
+# Warn early enough to leave time for fixing a broken renewal.
 DAYS_LEFT = 30
-# One UDP socket serves all links. The store, the logs and the watched files need a few, and each
-# client of the admin socket one. The usual limit of Linux is a guess that is enough.
+# One UDP socket serves all links. The store, logs and watched files need a few descriptors, and
+# each admin client needs one. The usual Linux default should be ample.
 OPEN_FILES = 1_024
-# The epoch, the known peers, and a journal beside the store.
+# Space for the epoch file, the known peers and the store's journal.
 STATE_BYTES = 16 << 20
 SEEDS_AT_ONCE = 8
 
 
 class Verdict(Enum):
-    """WARNING: it works, but not well or not for long. FAILURE: the node cannot start or link."""
+    """The result of a check."""
 
     PASSED = "pass"
-    WARNING = "warning"
-    FAILURE = "failure"
+    WARNING = "warning"  # the node would run, but poorly or not for long
+    FAILURE = "failure"  # the node could not start or connect
 
 
 @attrs.frozen
 class Finding:
-    """One line of the list. fix: the remedy; "" if the check passed."""
+    """One line of the report. `fix` is the suggested fix, or "" if the check passed."""
 
     check: str
     verdict: Verdict
@@ -77,10 +77,10 @@ class Finding:
 
 
 def walk(settings: Settings, timeout_s: float = 5.0) -> Iterator[Finding]:
-    """Yield the findings one by one. timeout_s: for the handshake with a seed.
+    """Run all checks and yield the findings. `timeout_s` limits the handshake with each seed.
 
     Raises:
-        ConfigError: an address is invalid. The message begins with its place.
+        ConfigError: an address is invalid. The message starts with the source of the setting.
     """
     check_addresses(settings)
     for warning in settings.warnings:
@@ -92,42 +92,44 @@ def walk(settings: Settings, timeout_s: float = 5.0) -> Iterator[Finding]:
             yield from _policy(settings.node.policy, credentials)
     yield from _extras(settings)
     yield from _tracing(settings)
-    runs = credentials is not None and _runs(settings.node, credentials)
-    own = yield from _port(settings.node, runs=runs)
-    yield from asyncio.run(_http(settings, runs=runs))
+    is_running = credentials is not None and _runs(settings.node, credentials)
+    addresses = yield from _port(settings.node, runs=is_running)
+    yield from asyncio.run(_http(settings, runs=is_running))
     yield from socket_buffers()
-    yield from _state_dir(settings, runs=runs)
+    yield from _state_dir(settings, runs=is_running)
     yield from _store(settings)
     if settings.node.socket_group:
         yield _socket_groups(settings)
-    slowest_s = yield from _seeds(settings, own, credentials, timeout_s)
-    if slowest_s is not None:
-        yield from _timeouts(settings.config, slowest_s)
+    max_rtt_s = yield from _seeds(settings, addresses, credentials, timeout_s)
+    if max_rtt_s is not None:
+        yield from _timeouts(settings.config, max_rtt_s)
     yield _open_files()
     yield clock(system.is_clock_synchronized())
 
 
-def _passed(check: str, said: str) -> Finding:
-    return Finding(check, Verdict.PASSED, said)
+def _passed(check: str, message: str) -> Finding:
+    return Finding(check, Verdict.PASSED, message)
 
 
 def _refused(check: str, error: Exception) -> Finding:
-    """The errors of this package have the remedy after a semicolon."""
-    said, _, fix = str(error).partition("; ")
-    return Finding(check, Verdict.FAILURE, said, fix or "correct that, and check again")
+    """Convert an error to a finding. Our error messages have the form "problem; fix"."""
+    message, _, fix = str(error).partition("; ")
+    return Finding(check, Verdict.FAILURE, message, fix or "correct this and run the check again")
 
 
 def _taken(check: str, error: LinkError, *, runs: bool) -> Finding:
-    """Judge an address that cannot be had. runs: this node runs, and most likely has it."""
+    """Report a bind error. A port in use is only a warning if this node is already running."""
     if not (runs and is_taken(error)):
         return _refused(check, error)
-    said = str(error).partition("; ")[0]
-    return Finding(check, Verdict.WARNING, said, "nothing, if this node has it, which runs now")
+    message = str(error).partition("; ")[0]
+    return Finding(
+        check, Verdict.WARNING, message, "none needed if the running node owns this port"
+    )
 
 
 def _unwise(check: str, warning: str) -> Finding:
-    said, _, fix = warning.partition("; ")
-    return Finding(check, Verdict.WARNING, said, fix or "correct that, if it is not meant")
+    message, _, fix = warning.partition("; ")
+    return Finding(check, Verdict.WARNING, message, fix or "correct this unless it is intentional")
 
 
 # --- files ----------------------------------------------------------------------------------------
@@ -139,128 +141,142 @@ def _credentials(settings: Settings) -> Generator[Finding, None, Credentials | N
     except ConfigError as error:
         yield _refused("certificate", error)
         return None
-    own, now = quic.credentials, datetime.datetime.now(datetime.UTC)
+    credentials, now = quic.credentials, datetime.datetime.now(datetime.UTC)
     yield _days_left(
         "certificate",
-        f"{own.node_id}, cluster {own.cluster!a}; certificate and key match",
-        own.leaf.not_valid_after_utc - now,
-        "renew it, unless something renews it by itself; a running node takes the new files at "
-        "once",
+        f"{credentials.node_id}, cluster {credentials.cluster!a}; certificate and key match",
+        credentials.leaf.not_valid_after_utc - now,
+        "renew it, unless renewal is automated; a running node reloads the new files immediately",
     )
-    for anchor in own.anchors:
+    for anchor in credentials.anchors:
         name = ascii(anchor.subject.rfc4514_string())[1:-1]
-        if anchor.not_valid_after_utc <= now:  # and ours is another one, or we would not be here
-            said = f"{settings.node.ca} has {name}, which has expired and counts no more"
-            yield Finding("CA", Verdict.WARNING, said, "take it out of the file")
+        if anchor.not_valid_after_utc <= now:  # not our own CA, or loading would have failed
+            message = f"{settings.node.ca} contains {name}, which has expired and is ignored"
+            yield Finding("CA", Verdict.WARNING, message, "remove it from the file")
             continue
         yield _days_left(
             "CA",
-            f"{settings.node.ca} has {name}",
+            f"{settings.node.ca} contains {name}",
             anchor.not_valid_after_utc - now,
-            "put the next CA beside it in that file on every node, then issue new certificates, "
-            "then take the old one out",
+            "add the new CA to that file on every node, issue new certificates, then remove the "
+            "old CA",
         )
-    about_key = [each for each in quic.warnings if each.startswith(f"{settings.node.key} is open")]
+    key_warnings = [
+        warning for warning in quic.warnings if warning.startswith(f"{settings.node.key} is open")
+    ]
     for warning in quic.warnings:
-        said, _, fix = warning.partition("; ")
-        if said.endswith(TOO_LARGE):
+        message, _, fix = warning.partition("; ")
+        if message.endswith(TOO_LARGE):
             signs = settings.config.sign == "all"
-            yield Finding("certificate", Verdict.FAILURE if signs else Verdict.WARNING, said, fix)
+            yield Finding(
+                "certificate", Verdict.FAILURE if signs else Verdict.WARNING, message, fix
+            )
         else:
-            yield Finding("key file" if warning in about_key else "CA", Verdict.WARNING, said, fix)
-    if not about_key:
-        yield _passed("key file", f"{settings.node.key} is its owner's alone")
+            yield Finding(
+                "key file" if warning in key_warnings else "CA", Verdict.WARNING, message, fix
+            )
+    if not key_warnings:
+        yield _passed("key file", f"{settings.node.key} is accessible only to its owner")
     if settings.node.crl is not None:
-        yield from _revocation(own, settings.node.crl, now)
-    return own
+        yield from _revocation(credentials, settings.node.crl, now)
+    return credentials
 
 
-def _days_left(check: str, said: str, left: datetime.timedelta, fix: str) -> Finding:
-    if left <= datetime.timedelta():
-        return Finding(check, Verdict.FAILURE, f"{said}; it has expired", fix)
-    days = f"{left.days} days left" if left.days else f"{left.seconds // 3600} hours left"
-    if left < datetime.timedelta(days=DAYS_LEFT):
-        return Finding(check, Verdict.WARNING, f"{said}; {days}", fix)
-    return _passed(check, f"{said}; {days}")
+def _days_left(check: str, message: str, remaining: datetime.timedelta, fix: str) -> Finding:
+    if remaining <= datetime.timedelta():
+        return Finding(check, Verdict.FAILURE, f"{message}; it has expired", fix)
+    days = (
+        f"{remaining.days} days left"
+        if remaining.days
+        else f"{remaining.seconds // 3600} hours left"
+    )
+    if remaining < datetime.timedelta(days=DAYS_LEFT):
+        return Finding(check, Verdict.WARNING, f"{message}; {days}", fix)
+    return _passed(check, f"{message}; {days}")
 
 
-def _revocation(own: Credentials, crl: str, now: datetime.datetime) -> Iterator[Finding]:
-    revocation = own.revocation
-    result = revocation.check(own.path, now)
+def _revocation(credentials: Credentials, crl: str, now: datetime.datetime) -> Iterator[Finding]:
+    revocation = credentials.revocation
+    result = revocation.check(credentials.path, now)
     problems = (result.reason, *revocation.problems, *revocation.stale(now))
     for problem in dict.fromkeys(filter(None, problems)):
         is_fatal = result.is_rejected and problem == result.reason
-        said, _, fix = problem.partition("; ")
-        verdict = Verdict.FAILURE if is_fatal else Verdict.WARNING
-        yield Finding("revocation", verdict, said, fix)
+        message, _, fix = problem.partition("; ")
+        severity = Verdict.FAILURE if is_fatal else Verdict.WARNING
+        yield Finding("revocation", severity, message, fix)
     if not any(problems):
-        yield _passed("revocation", f"{crl} is up to date and does not have our certificate")
+        yield _passed("revocation", f"{crl} is up to date and does not list our certificate")
 
 
 def _whole(settings: Settings) -> Iterator[Finding]:
-    """Return the warnings of a node about its settings: its policy, unreachable addresses."""
-    # Leave out the files that it would create.
-    own = attrs.evolve(settings.node, security_log=None, state_dir=None)
+    """Construct a node to validate the settings together, including policy and addresses."""
+    # Omit the settings that would make the node create files.
+    node = attrs.evolve(settings.node, security_log=None, state_dir=None)
     try:
-        Node.from_settings(attrs.evolve(settings, node=own))
+        Node.from_settings(attrs.evolve(settings, node=node))
     except PlumtreeError as error:
         yield _refused("settings", error)
     else:
-        yield _passed("settings", "a node can be made of them")
+        yield _passed("settings", "the configuration is valid")
     if settings.node.security_log is not None:
         yield _security_log(settings.node.security_log)
 
 
-def _policy(file: str, own: Credentials) -> Iterator[Finding]:
-    """Return the rules of a policy that may be mistakes. `_whole` reports an invalid policy."""
+def _policy(file: str, credentials: Credentials) -> Iterator[Finding]:
+    """Report likely mistakes in the policy. `_check_node_settings` reports an invalid one."""
     try:
-        policy = Policy.from_toml(read_text(Path(file), POLICY_BYTES_MAX), file, own.node_id)
+        policy = Policy.from_toml(
+            read_text(Path(file), POLICY_BYTES_MAX), file, credentials.node_id
+        )
     except ConfigError:
         return
     yield from (_unwise("policy", warning) for warning in policy.warnings)
-    if policy.denies(own.path, own.node_id):
+    if policy.denies(credentials.path, credentials.node_id):
         yield Finding(
-            "policy", Verdict.FAILURE, f"{file} denies our own certificate", "issue another one"
+            "policy",
+            Verdict.FAILURE,
+            f"{file} denies our own certificate",
+            "issue a new certificate",
         )
-    known = [attributes_of(each.subject) for each in (*own.anchors, *own.path[1:])]
+    ca_names = [attributes_of(ca.subject) for ca in (*credentials.anchors, *credentials.path[1:])]
     for issuer in sorted({issuer for issuer, _ in policy.denied_serials}):
-        wanted = attributes_of(parse_issuer(issuer))
-        if not any(wanted <= each for each in known):
+        issuer_attributes = attributes_of(parse_issuer(issuer))
+        if not any(issuer_attributes <= ca for ca in ca_names):
             yield Finding(
                 "policy",
                 Verdict.WARNING,
-                f"{file} denies certificates of {issuer!a}, and no CA here has that name",
-                "compare it with `openssl x509 -noout -issuer -in FILE` of a denied certificate",
+                f"{file} denies certificates issued by {issuer!a}, but no known CA has that name",
+                "check the issuer of a denied certificate: `openssl x509 -noout -issuer -in FILE`",
             )
 
 
 def _security_log(log: str) -> Finding:
-    """Open the file as a node does, and delete it if it did not exist before."""
+    """Open the log as a node would. Remove the file afterward if it did not exist before."""
     path = Path(os.path.realpath(log))
     try:
-        was_there = path.exists()
+        existed = path.exists()
         Audit(path, lambda: 0)
-        if not was_there:
+        if not existed:
             path.unlink()
     except OSError as error:
         return Finding(
             "security log",
             Verdict.FAILURE,
             f"{log} cannot be written: {error.strerror}",
-            f"name a file that uid {os.geteuid()} may write, in a directory that is there",
+            f"choose a file that uid {os.geteuid()} can write, in an existing directory",
         )
-    return _passed("security log", f"{log} can be written")
+    return _passed("security log", f"{log} is writable")
 
 
-def _runs(own: NodeSettings, credentials: Credentials) -> bool:
-    """Whether the node of these settings runs already. Instances never clash."""
-    if own.state_dir is None or own.instance is not None:
+def _runs(node: NodeSettings, credentials: Credentials) -> bool:
+    """Return whether this node is already running. Named instances never conflict."""
+    if node.state_dir is None or node.instance is not None:
         return False
     try:
-        answer = ask(socket_path(Path(own.state_dir)), {"op": "status"})
+        status = ask(socket_path(Path(node.state_dir)), {"op": "status"})
     except PlumtreeError:
         return False
-    return bool(answer["node_id"] == credentials.node_id)
+    return bool(status["node_id"] == credentials.node_id)
 
 
 def _state_dir(settings: Settings, *, runs: bool) -> Iterator[Finding]:
@@ -268,66 +284,66 @@ def _state_dir(settings: Settings, *, runs: bool) -> Iterator[Finding]:
         yield Finding(
             "state_dir",
             Verdict.WARNING,
-            "none: status, drain and leave cannot reach this node, and after a restart it knows "
-            "its seeds alone",
-            "name a directory with --state-dir DIR",
+            "not set: status, drain and leave cannot reach this node, and after a restart it "
+            "knows only its seeds",
+            "set one with --state-dir DIR",
         )
         return
     directory = Path(settings.node.state_dir)
-    yield from (_unwise("state_dir", each) for each in writable_by_others(directory))
+    yield from (_unwise("state_dir", warning) for warning in writable_by_others(directory))
     if runs:
         yield Finding(
             "state_dir",
             Verdict.WARNING,
-            f"this node runs now, with {directory}",
-            "start it again, so that it takes changed settings",
+            f"this node is already running in {directory}",
+            "restart it to apply changed settings",
         )
         return
     try:
-        answer = ask(socket_path(directory), {"op": "status"})
+        status = ask(socket_path(directory), {"op": "status"})
     except LinkError:
-        pass  # nobody serves it, as it should be
+        pass  # no node is using it, as expected
     except PlumtreeError as error:
         yield _refused("state_dir", error)
         return
     else:
-        # Processes with instance names can share the setting.
+        # Named instances can share a state directory.
         if settings.node.instance is None:
             yield Finding(
                 "state_dir",
                 Verdict.FAILURE,
-                f"{answer['node_id']} runs with {directory}",
-                "give every node a directory of its own, or let that one leave first",
+                f"{status['node_id']} is already using {directory}",
+                "give each node its own directory, or stop that node first",
             )
             return
-    there = _existing(directory)
-    finding = _writable("state_dir", there, f"{directory} can be written")
+    existing = _existing(directory)
+    finding = _writable("state_dir", existing, f"{directory} is writable")
     if finding.verdict is Verdict.PASSED:
         try:
             read_epoch(directory)
         except ConfigError as error:
             yield _refused("state_dir", error)
             return
-        free = shutil.disk_usage(there).free
+        free = shutil.disk_usage(existing).free
         storage = settings.config.storage
         needed = STATE_BYTES + (storage.max_bytes if storage.enabled else 0)
-        said = f"{finding.said}; {free / 1e6:,.0f} MB free"
-        finding = _passed("state_dir", said)
+        message = f"{finding.said}; {free / 1e6:,.0f} MB free"
+        finding = _passed("state_dir", message)
         if free < needed:
             finding = Finding(
                 "state_dir",
                 Verdict.WARNING,
-                f"{said}, and the node may take {needed / 1e6:,.0f} MB",
-                "make room, or lower storage.max_bytes",
+                f"{message}, but the node may need {needed / 1e6:,.0f} MB",
+                "free up disk space or lower storage.max_bytes",
             )
     yield finding
 
 
 def _store(settings: Settings) -> Iterator[Finding]:
-    own = settings.node
-    if not settings.config.storage.enabled or own.state_dir is None or own.instance is not None:
-        return  # a worker has a store in a directory of its own
-    path = Path(own.state_dir, STORE_FILE)
+    node = settings.node
+    if not settings.config.storage.enabled or node.state_dir is None or node.instance is not None:
+        return  # each named instance keeps its store in a subdirectory
+    path = Path(node.state_dir, STORE_FILE)
     if not path.exists():
         return
     try:
@@ -335,31 +351,33 @@ def _store(settings: Settings) -> Iterator[Finding]:
     except StoreError as error:
         yield _refused("store", error)
     else:
-        yield _passed("store", f"{path} is whole")
+        yield _passed("store", f"{path} is intact")
 
 
 def _existing(directory: Path) -> Path:
-    """Return the directory, or the nearest one above it that exists."""
-    return next(each for each in (directory, *directory.absolute().parents) if each.exists())
+    """Return `directory` or its nearest existing ancestor."""
+    return next(path for path in (directory, *directory.absolute().parents) if path.exists())
 
 
 def _socket_groups(settings: Settings) -> Finding:
-    """Give a file to the groups, as the node does with its sockets."""
-    own = settings.node
+    """Check that the socket's group can be set, using a temporary file."""
+    node = settings.node
     try:
         with settings.naming("socket_group"):
-            access = Access(own.socket_group)
-            if own.state_dir is None:
-                raise ConfigError("the sockets are in the state directory; set state_dir, too")
-            with tempfile.NamedTemporaryFile(dir=_existing(Path(own.state_dir))) as file:
+            access = Access(node.socket_group)
+            if node.state_dir is None:
+                raise ConfigError(
+                    "the sockets are created in the state directory; set state_dir too"
+                )
+            with tempfile.NamedTemporaryFile(dir=_existing(Path(node.state_dir))) as file:
                 access.give_socket(Path(file.name))
     except (ConfigError, OSError) as error:
         return _refused("socket_group", error)
-    return _passed("socket_group", f"{', '.join(own.socket_group)} can use the sockets of the node")
+    return _passed("socket_group", f"{', '.join(node.socket_group)} can use the node's sockets")
 
 
-def _writable(check: str, directory: Path, said: str) -> Finding:
-    """Write a file, to detect missing rights, read-only file systems, quotas and full disks."""
+def _writable(check: str, directory: Path, message: str) -> Finding:
+    """Write a test file to detect permission, read-only, quota and disk space problems."""
     try:
         with tempfile.TemporaryFile(dir=directory) as file:
             file.write(bytes(4_096))
@@ -369,22 +387,26 @@ def _writable(check: str, directory: Path, said: str) -> Finding:
             check,
             Verdict.FAILURE,
             f"{directory} cannot be written: {error.strerror}",
-            f"give uid {os.geteuid()} the right to write there, or choose another directory",
+            f"grant uid {os.geteuid()} write permission, or choose another directory",
         )
-    return _passed(check, said)
+    return _passed(check, message)
 
 
-# --- this machine ---------------------------------------------------------------------------------
+# --- local host -----------------------------------------------------------------------------------
 
 
 def _extras(settings: Settings) -> Iterator[Finding]:
-    """Return what is missing of the optional packages that the settings need."""
-    own = settings.node
-    for is_wanted, modules, extra in (
-        (own.http or own.http_probes, ("aiohttp", "prometheus_client"), "admin"),
-        (own.tracing, ("opentelemetry",), "tracing"),
+    """Report optional packages that the settings require but that are not installed."""
+    node = settings.node
+    for is_required, modules, extra in (
+        (
+            node.http or node.http_probes,
+            ("aiohttp", "prometheus_client"),
+            "admin",
+        ),
+        (node.tracing, ("opentelemetry",), "tracing"),
     ):
-        missing = [each for each in modules if is_wanted and find_spec(each) is None]
+        missing = [module for module in modules if is_required and find_spec(module) is None]
         if missing:
             yield Finding(
                 "packages",
@@ -401,7 +423,7 @@ def _extras(settings: Settings) -> Iterator[Finding]:
 def _tracing(settings: Settings) -> Iterator[Finding]:
     exporter = settings.node.tracing
     if exporter is None or find_spec("opentelemetry") is None:
-        return  # told by _extras, when it is wanted
+        return  # `_check_extras` reports the missing package
     from plumtree_quic.node.tracing import find_exporter
 
     try:
@@ -415,80 +437,89 @@ def _tracing(settings: Settings) -> Iterator[Finding]:
 
 @attrs.frozen
 class _Own:
-    """Where the node would listen, and its address for others."""
+    """The addresses that the node would bind and advertise."""
 
     bound: Address
     advertised: str
 
 
-def _port(own: NodeSettings, *, runs: bool) -> Generator[Finding, None, _Own]:
-    at, advertise = parse_address(own.listen), own.advertise
-    port, free = at[1], own.listen
+def _port(node: NodeSettings, *, runs: bool) -> Generator[Finding, None, _Own]:
+    address, advertise = parse_address(node.listen), node.advertise
+    port, listen = address[1], node.listen
     try:
-        if own.instance is None:
-            bound = open_socket(*at)
+        if node.instance is None:
+            sock = open_socket(*address)
         else:
-            bound, advertise = open_next(at, advertise)
+            sock, advertise = open_next(address, advertise)
     except LinkError as error:
         yield _taken("port", error, runs=runs)
     else:
-        with bound:
+        with sock:
             if port:
-                port = bound.getsockname()[1]
-        free = _free(own.listen, at, port)
-        yield _passed("port", f"UDP {free} is free")
-    return _Own((at[0], port), free if advertise is None else advertised_address(advertise, port))
+                port = sock.getsockname()[1]
+        listen = _free(node.listen, address, port)
+        yield _passed("port", f"UDP {listen} is free")
+    return _Own(
+        (address[0], port), listen if advertise is None else advertised_address(advertise, port)
+    )
 
 
-def _free(listen: str, at: Address, port: int) -> str:
-    """Return `listen`, or the address with another port if a node would take that one."""
-    return listen if at[1] in (0, port) else join_address(at[0], port)
+def _free(listen: str, address: Address, port: int) -> str:
+    """Return `listen`, with the port replaced if the node would fall back to another one."""
+    return listen if address[1] in (0, port) else join_address(address[0], port)
 
 
 async def _http(settings: Settings, *, runs: bool) -> list[Finding]:
-    """Listen as a node does, at both addresses at the same time."""
+    """Bind both HTTP addresses at the same time, as a node would."""
     try:
         from plumtree_quic.admin.http import open_server, served_at
     except ConfigError:
-        return []  # told by _extras, when it is wanted
-    own, found = settings.node, []
-    with contextlib.ExitStack() as held:
-        for key, listen in (("http", own.http), ("http_probes", own.http_probes)):
+        return []  # `_check_extras` reports the missing package
+    node, findings = settings.node, []
+    with contextlib.ExitStack() as stack:
+        for key, listen in (
+            ("http", node.http),
+            ("http_probes", node.http_probes),
+        ):
             if listen is None:
                 continue
             try:
                 with settings.naming(key):
-                    at = served_at(listen, probes_only=key == "http_probes")
-                server = await open_server(asyncio.Protocol, at, shared=own.instance is not None)
-                held.callback(server.close)
+                    address = served_at(listen, probes_only=key == "http_probes")
+                server = await open_server(
+                    asyncio.Protocol, address, shared=node.instance is not None
+                )
+                stack.callback(server.close)
             except LinkError as error:
-                found.append(_taken(key, error, runs=runs))
+                findings.append(_taken(key, error, runs=runs))
             except PlumtreeError as error:
-                found.append(_refused(key, error))
+                findings.append(_refused(key, error))
             else:
-                free = _free(listen, at, server.sockets[0].getsockname()[1])
-                found.append(_passed(key, f"TCP {free} is free"))
-    return found
+                bound = _free(listen, address, server.sockets[0].getsockname()[1])
+                findings.append(_passed(key, f"TCP {bound} is free"))
+    return findings
 
 
-def socket_buffers(wanted_bytes: int = BUFFER_BYTES) -> Iterator[Finding]:
-    """Compare the buffers that the kernel grants with those that a node requests."""
+def socket_buffers(requested_bytes: int = BUFFER_BYTES) -> Iterator[Finding]:
+    """Check that the kernel grants the socket buffer sizes that a node requests."""
     with socket.socket(socket.AF_INET, socket.SOCK_DGRAM) as probe:
         for option, name, which in (
             (socket.SO_RCVBUF, "receive buffer", "r"),
             (socket.SO_SNDBUF, "send buffer", "w"),
         ):
             with contextlib.suppress(OSError):
-                probe.setsockopt(socket.SOL_SOCKET, option, wanted_bytes)
+                probe.setsockopt(socket.SOL_SOCKET, option, requested_bytes)
             granted = system.buffer_bytes(probe, option)
-            if granted >= wanted_bytes:
+            if granted >= requested_bytes:
                 yield _passed(name, f"{granted:,} bytes")
                 continue
             yield Finding(
                 name,
                 Verdict.WARNING,
-                f"{granted:,} bytes of {wanted_bytes:,}: bursts are lost, and sent again",
-                system.RAISE_BUFFER.format(which=which, size=wanted_bytes, twice=2 * wanted_bytes),
+                f"{granted:,} of {requested_bytes:,} bytes: bursts will cause packet loss",
+                system.RAISE_BUFFER.format(
+                    which=which, size=requested_bytes, twice=2 * requested_bytes
+                ),
             )
 
 
@@ -499,80 +530,81 @@ def _open_files() -> Finding:
     return Finding(
         "open files",
         Verdict.WARNING,
-        f"{limit:,} allowed: a few readers of the admin socket may take them all",
+        f"{limit:,} allowed: a few admin clients could exhaust them",
         f"ulimit -n {OPEN_FILES} (systemd: LimitNOFILE={OPEN_FILES})",
     )
 
 
-def clock(is_synchronised: bool | None) -> Finding:
-    """Judge the kernel's view of the clock: certificates, records and stores depend on dates."""
+def clock(is_synchronized: bool | None) -> Finding:
+    """Check clock synchronization, which certificates, records and stores depend on."""
     now = f"{datetime.datetime.now(datetime.UTC):%Y-%m-%d %H:%M:%S} UTC"
-    if is_synchronised:
-        return _passed("clock", f"{now}, kept right by a time service")
-    said = "this system does not tell whether" if is_synchronised is None else "nothing says that"
+    if is_synchronized:
+        return _passed("clock", f"{now}, synchronized by a time service")
+    problem = "cannot be checked on this system" if is_synchronized is None else "is not reported"
     return Finding(
         "clock",
         Verdict.WARNING,
-        f"{now}; {said} it is kept right",
+        f"{now}; synchronization {problem}",
         system.SYNCHRONIZE_CLOCK,
     )
 
 
-# --- others ---------------------------------------------------------------------------------------
+# --- seeds ----------------------------------------------------------------------------------------
 
 
 def _seeds(
-    settings: Settings, own: _Own, credentials: Credentials | None, timeout_s: float
+    settings: Settings, local: _Own, credentials: Credentials | None, timeout_s: float
 ) -> Generator[Finding, None, float | None]:
-    """Return the longest measured round trip, in seconds."""
+    """Check each seed, and return the highest measured round-trip time in seconds."""
     seeds = settings.node.seeds
     if not seeds:
-        yield _passed("seed", "none: this node waits for others to find it")
+        yield _passed("seed", "none: this node waits for others to join it")
         return None
     if credentials is not None:
         self_test()
-    slowest_s = None
+    max_rtt_s = None
     with ThreadPoolExecutor(SEEDS_AT_ONCE) as pool:
-        found = pool.map(lambda seed: _seed(seed, settings, own, credentials, timeout_s), seeds)
-        for finding, rtt_s in found:
+        results = pool.map(lambda seed: _seed(seed, settings, local, credentials, timeout_s), seeds)
+        for finding, rtt_s in results:
             yield finding
             if rtt_s is not None:
-                slowest_s = max(rtt_s, slowest_s or 0.0)
-    if slowest_s is None:
+                max_rtt_s = max(rtt_s, max_rtt_s or 0.0)
+    if max_rtt_s is None:
         yield Finding(
             "timeouts",
             Verdict.WARNING,
-            "no seed has answered, so there is no round trip to compare them with",
-            "check again when one runs",
+            "not checked: no seed responded, so the round-trip time is unknown",
+            "check again when a seed is running",
         )
-    return slowest_s
+    return max_rtt_s
 
 
 def _seed(
     seed: str,
     settings: Settings,
-    own: _Own,
+    local: _Own,
     credentials: Credentials | None,
     timeout_s: float,
 ) -> tuple[Finding, float | None]:
-    check, ours = "seed", own.advertised
-    host, port = own.bound
+    check, advertised = "seed", local.advertised
+    host, port = local.bound
     try:
         addresses = [
             (address, family)
-            for address, family in ([] if seed == ours else resolve(*parse_address(seed)))
-            if address != numeric_address(ours) and not leads_to(address, (host or "::", port))
+            for address, family in ([] if seed == advertised else resolve(*parse_address(seed)))
+            if address != numeric_address(advertised)
+            and not leads_to(address, (host or "::", port))
         ]
     except ConfigError as error:
-        said, _, fix = str(error).partition(": ")
-        return Finding(check, Verdict.FAILURE, said, fix), None
+        message, _, fix = str(error).partition(": ")
+        return Finding(check, Verdict.FAILURE, message, fix), None
     if not addresses:
-        # All nodes may have the same list of seeds.
-        return _passed(check, f"{seed} is our own address: a node passes over it"), None
+        # It is common for all nodes to share one seed list.
+        return _passed(check, f"{seed} is our own address and will be skipped"), None
     if credentials is None:
         fix = "correct the certificate first"
-        return Finding(check, Verdict.WARNING, f"{seed} resolves; it was not asked", fix), None
-    greet = partial(
+        return Finding(check, Verdict.WARNING, f"{seed} resolves, but was not dialed", fix), None
+    handshake = partial(
         dial,
         credentials=credentials,
         expected=None,
@@ -582,41 +614,41 @@ def _seed(
     )
     attempt: Attempt | None = None
     for address, family in addresses:
-        attempt = greet(address, family)
+        attempt = handshake(address, family)
         if attempt.silence is Silence.NONE:
             break
     assert attempt is not None
     if attempt.up:
-        # A round trip includes the peer's computations in the handshake, so take the best of a few.
-        again = [greet(attempt.address, family) for _ in range(2)]
-        rtt_s = min(each.link.path().rtt_s for each in (attempt, *again) if each.up)
-        said = f"{seed} is {attempt.link.peer} and lets us in; round trip {rtt_s * 1000:.1f} ms"
-        return _passed(check, said), rtt_s
+        # RTT samples include the peer's handshake computation, so take the minimum of three.
+        repeats = [handshake(attempt.address, family) for _ in range(2)]
+        rtt_s = min(sample.link.path().rtt_s for sample in (attempt, *repeats) if sample.up)
+        message = f"{seed} is {attempt.link.peer} and accepts us; round trip {rtt_s * 1000:.1f} ms"
+        return _passed(check, message), rtt_s
     if attempt.silence is not Silence.NONE:
-        said, fix = why_silent(attempt, timeout_s)
-        # The seeds of a cluster's first node do not run yet. The node will try them again.
-        may_come = attempt.silence in (Silence.CLOSED, Silence.NOTHING)
-        verdict = Verdict.WARNING if may_come else Verdict.FAILURE
-        return Finding(check, verdict, f"{seed}: {said}", fix), None
+        message, fix = why_silent(attempt, timeout_s)
+        # The seeds may not be up yet if this is the first node. The node keeps retrying.
+        is_transient = attempt.silence in (Silence.CLOSED, Silence.NOTHING)
+        severity = Verdict.WARNING if is_transient else Verdict.FAILURE
+        return Finding(check, severity, f"{seed}: {message}", fix), None
     failure = attempt.link.engine.failure
     if failure is not None and failure.reason == OWN_IDENTITY:
         return Finding(
             check,
             Verdict.FAILURE,
-            f"{seed} runs as {credentials.node_id}, and so would we",
-            "stop it first if it is this node, or give every node a certificate of its own",
+            f"{seed} has the same identity as this node, {credentials.node_id}",
+            "stop it first if it is this node, or give each node its own certificate",
         ), None
     return Finding(
         check,
         Verdict.FAILURE,
-        f"{seed} answers, and we do not get together: {attempt.error}",
-        f"plumtree-quic connect {seed}, with the same files, says which step of the check fails",
+        f"{seed} responded, but the handshake failed: {attempt.error}",
+        f"run `plumtree-quic connect {seed}` with the same files to see which step fails",
     ), None
 
 
 @attrs.frozen
 class _Rule:
-    """`field` should be at least this many round trips."""
+    """The setting `field` should be at least `round_trips` times the round-trip time."""
 
     field: str
     round_trips: int
@@ -624,34 +656,33 @@ class _Rule:
 
 
 _RULES = (
-    # "graft_timeout > 2 * max_network_rtt + processing_time": the deployment guide's tuning page.
-    _Rule("graft_timeout", 2, "what is on its way is asked for again, and comes twice"),
+    # From the deployment guide: "graft_timeout > 2 * max_network_rtt + processing_time".
+    _Rule("graft_timeout", 2, "messages in flight are requested again and arrive twice"),
     # SWIM, section 3.1: a protocol period "has to be at least three times the round-trip estimate".
-    # A shorter setting has no effect, because the timeouts of the path are longer
+    # A shorter setting has no effect, because the link's own timeouts take precedence
     # (docs/architecture.md).
-    _Rule("probe_timeout", 3, "it has no effect: a link is given three time-outs of its own"),
-    # The two ends of a link send their announcements up to half an interval apart (WAIT_SHARE_MIN
-    # in proto/broadcast/lazy_push.py). The first one must arrive before the other end sends the
-    # same.
-    _Rule("ihave_interval", 1, "both ends of a link announce the same to each other"),
+    _Rule("probe_timeout", 3, "it has no effect, as a probe waits three link timeouts anyway"),
+    # The two ends of a link send their IHAVEs up to half an interval apart (WAIT_SHARE_MIN in
+    # proto/broadcast/lazy_push.py). The first must arrive before the other end sends its own.
+    _Rule("ihave_interval", 1, "both ends of a link announce the same messages to each other"),
 )
 
 
 def _timeouts(config: PlumtreeConfig, rtt_s: float) -> Iterator[Finding]:
     for rule in _RULES:
-        value, least = getattr(config, rule.field), rule.round_trips * rtt_s
-        said = (
-            f"{rule.field} is {value * 1000:.0f} ms, {value / rtt_s:.1f} round trips; it needs "
-            f"{rule.round_trips}"
+        value, minimum = getattr(config, rule.field), rule.round_trips * rtt_s
+        message = (
+            f"{rule.field} is {value * 1000:.0f} ms, or {value / rtt_s:.1f} round trips "
+            f"(minimum {rule.round_trips})"
         )
-        if value >= least:
-            yield _passed("timeouts", said)
+        if value >= minimum:
+            yield _passed("timeouts", message)
             continue
-        # With this value no answer can arrive in time, so every repair would be unnecessary.
-        is_hopeless = rule.field == "graft_timeout" and value < rtt_s
+        # No message can arrive within such a timeout, so every graft would be spurious.
+        is_fatal = rule.field == "graft_timeout" and value < rtt_s
         yield Finding(
             "timeouts",
-            Verdict.FAILURE if is_hopeless else Verdict.WARNING,
-            f"{said}, or {rule.why}",
-            f"set {rule.field} to {least * 1000:.0f}ms or more, or begin with the preset wan",
+            Verdict.FAILURE if is_fatal else Verdict.WARNING,
+            f"{message}: {rule.why}",
+            f"set {rule.field} to {minimum * 1000:.0f}ms or more, or start from the wan preset",
         )

@@ -1,4 +1,4 @@
-"""`request`: asks the handlers of members through a running node."""
+"""`plumtree-quic request`: sends an RPC request through a running node."""
 
 import base64
 import sys
@@ -15,14 +15,14 @@ from plumtree_quic.wire import CALL_SECONDS_MAX, check_handler_name
 
 @click.command()
 @with_state_dir
-@click.option("--handler", required=True, metavar="NAME", help="The name of the handler.")
+@click.option("--handler", required=True, metavar="NAME", help="Handler to call.")
 @click.option(
     "--to",
     "member",
     metavar="MEMBER",
-    help="Ask this member: its identity, or the last part of it. Default: any member.",
+    help="Call this member, given by node ID or its last segment. Default: any member.",
 )
-@click.option("--all", "is_all", is_flag=True, help="Ask all members that have the handler.")
+@click.option("--all", "is_all", is_flag=True, help="Call every member that has the handler.")
 @click.option(
     "--timeout",
     "timeout_s",
@@ -30,7 +30,7 @@ from plumtree_quic.wire import CALL_SECONDS_MAX, check_handler_name
     default="10s",
     show_default=True,
     metavar="DURATION",
-    help="Give up after this time.",
+    help="How long to wait for replies.",
 )
 @with_headers
 @click.argument("message", required=False)
@@ -43,21 +43,20 @@ def request(
     headers: dict[str, str],
     message: str | None,
 ) -> None:
-    """Send MESSAGE to a handler, and print its reply. The message is standard input if it is
-    missing or '-'.
+    """Send MESSAGE to a handler and print the reply. Reads stdin if MESSAGE is omitted or '-'.
 
-    Exits with 1 if no member has answered. With --all, each line has a member and its reply. On a
-    terminal, and with --all, control characters are escaped. Members that have not answered are
-    named on standard error. So is, on a terminal, the member that the node chose.
+    With --all, each line shows a member and its reply, and failures go to stderr. Control
+    characters are escaped with --all and on a terminal. On a terminal, the member chosen by the
+    node is also printed to stderr. Exits with 1 if no member replies.
     """
     if member is not None and is_all:
-        raise click.UsageError("--to asks one member, and --all asks all: give one of them")
+        raise click.UsageError("--to and --all are mutually exclusive")
     check_handler_name(handler)
     path = socket_path(state_dir)
     if member is not None:
         member = find_member(path, member)
     payload = read_message(message)
-    question = {
+    command = {
         "op": "request",
         "handler": handler,
         "to": member,
@@ -66,24 +65,24 @@ def request(
         "headers": headers,
         "bytes": len(payload),
     }
-    answer = ask(path, question, payload, patience_s=timeout_s + ANSWER_S)
+    response = ask(path, command, payload, patience_s=timeout_s + ANSWER_S)
     if not is_all:
-        reply = base64.b64decode(answer["payload"])
+        reply = base64.b64decode(response["payload"])
         if sys.stdout.isatty():
-            if "origin" in answer:
-                click.echo(f"from {answer['origin']}:", err=True)
+            if "origin" in response:
+                click.echo(f"from {response['origin']}:", err=True)
             for line in reply.removesuffix(b"\n").split(b"\n"):
                 click.echo(escaped(line))
         else:
             sys.stdout.buffer.write(reply)
         sys.stdout.flush()
         return
-    for each in answer["replies"]:
-        if "error" in each:
-            click.echo(f"{each['origin']}: {each['error']}", err=True)
+    for result in response["replies"]:
+        if "error" in result:
+            click.echo(f"{result['origin']}: {result['error']}", err=True)
         else:
-            click.echo(f"{each['origin']} {escaped(base64.b64decode(each['payload']))}")
-    if not answer["replies"]:
-        raise LinkError(f"no living member has a handler {handler!r}")
-    if all("error" in each for each in answer["replies"]):
-        raise PlumtreeError(f"none of {len(answer['replies'])} members has answered")
+            click.echo(f"{result['origin']} {escaped(base64.b64decode(result['payload']))}")
+    if not response["replies"]:
+        raise LinkError(f"no live member has a handler {handler!r}")
+    if all("error" in result for result in response["replies"]):
+        raise PlumtreeError(f"none of the {len(response['replies'])} members replied")

@@ -1,4 +1,4 @@
-"""Ends a node process: gracefully after one signal, at once after a second, and always in time."""
+"""Process shutdown: graceful on the first signal, forced on the second or after a timeout."""
 
 import asyncio
 import contextlib
@@ -13,15 +13,12 @@ from typing import Self
 from plumtree_quic.node import Node
 from plumtree_quic.node.node import driver_of
 
-# timeout(1) sends a signal to the process and then to its group. Within this time they count as
-# one.
+# timeout(1) signals the process and then its group. Signals this close together count as one.
 SAME_S = 0.25
 
 
 class Ending:
-    """The end of a process that runs one node. Use it as a context outside the event loop: it ends
-    the process in time.
-    """
+    """Handles signals and enforces the shutdown deadline. Enter it outside the event loop."""
 
     def __init__(self) -> None:
         self._timer: threading.Timer | None = None
@@ -39,45 +36,43 @@ class Ending:
             self._timer.cancel()
 
     def watch_signals(self, node: Node, stop: asyncio.Event) -> None:
-        """Set `stop` with the first signal. A second SIGTERM or SIGINT ends the process at once.
+        """Set `stop` on the first signal, and exit immediately on a second SIGTERM or SIGINT.
 
-        A SIGTERM after `plumtree-quic leave` does not count as the second, because Kubernetes sends
-        one. Nor does the end of a terminal.
+        `plumtree-quic leave` does not count as the first signal, because Kubernetes follows it with
+        a SIGTERM. SIGHUP never forces an exit.
         """
-        first_at: float | None = None
+        first_signal_at: float | None = None
 
-        def end(number: int) -> None:
-            nonlocal first_at
+        def on_signal(signum: int) -> None:
+            nonlocal first_signal_at
             now = time.monotonic()
-            if first_at is None:
-                first_at = now
-            elif number != signal.SIGHUP and now - first_at >= SAME_S:
+            if first_signal_at is None:
+                first_signal_at = now
+            elif signum != signal.SIGHUP and now - first_signal_at >= SAME_S:
                 driver = driver_of(node)
                 unsent = driver.farewell.unsent() if driver is not None else 0
-                _exit(f"ended at once, with {unsent} bytes unsent", 128 + number)
+                _exit(f"forced exit with {unsent} bytes unsent", 128 + signum)
             stop.set()
 
         loop = asyncio.get_running_loop()
-        for number in (signal.SIGTERM, signal.SIGINT, signal.SIGHUP):
-            # A signal that is ignored from the start means `nohup`: the node must outlive its
-            # terminal.
-            if signal.getsignal(number) is not signal.SIG_IGN:
-                loop.add_signal_handler(number, end, number)
+        for signum in (signal.SIGTERM, signal.SIGINT, signal.SIGHUP):
+            # Leave ignored signals alone: under `nohup` the node must outlive its terminal.
+            if signal.getsignal(signum) is not signal.SIG_IGN:
+                loop.add_signal_handler(signum, on_signal, signum)
 
     def begin(self, timeout_s: float) -> None:
-        """End the process after `timeout_s`, whatever blocks it.
+        """Force the process to exit after `timeout_s`.
 
-        The node itself needs less time. A disk that does not answer or a blocked event loop may
-        need more.
+        The node normally stops sooner. This guards against a hung disk or a blocked event loop.
         """
-        text = f"ended after shutdown_timeout ({timeout_s:g} s), before all was written"
+        text = f"forced exit after shutdown_timeout ({timeout_s:g} s) with writes still pending"
         self._timer = threading.Timer(timeout_s, _exit, (text, 1))
         self._timer.daemon = True
         self._timer.start()
 
 
 def _exit(text: str, code: int) -> None:
-    """End without leaving the cluster, which will detect a failure."""
+    """Exit without leaving the cluster. Peers will detect this as a failure."""
     with contextlib.suppress(OSError):
         # Avoid sys.stderr and log handlers, whose locks may never be released.
         os.write(2, f"{_as_logged(text)}\n".encode())
@@ -85,7 +80,7 @@ def _exit(text: str, code: int) -> None:
 
 
 def _as_logged(text: str) -> str:
-    """Return the line in the format of this process's log."""
+    """Format `text` like the other log lines of this process."""
     record = logging.makeLogRecord(
         {"levelno": logging.ERROR, "levelname": "ERROR", "msg": text, "event": "node.killed"}
     )

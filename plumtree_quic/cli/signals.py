@@ -1,7 +1,7 @@
-"""Makes SIGTERM and SIGHUP end a command from its start, also as PID 1 of a container.
+"""Early SIGTERM and SIGHUP handlers, which also work as PID 1 in a container.
 
-The kernel discards a signal for PID 1 unless the process handles it. This module is loaded before
-everything else, so keep its imports few.
+The kernel discards signals for which PID 1 has not installed a handler. This module is loaded
+before everything else, so keep its imports minimal.
 """
 
 import os
@@ -9,20 +9,20 @@ import signal
 
 
 def exit_on_signals(*, is_service: bool = False) -> None:
-    """Exit on these signals until the command installs handlers of its own.
+    """Exit on SIGTERM or SIGHUP until the command installs its own handlers.
 
-    is_service: a signal is the normal way to stop the command, so its exit code is 0.
+    With `is_service`, a signal is the normal way to stop the command, so the exit code is 0.
     """
 
-    def end(number: int, _frame: object) -> None:
+    def on_signal(signum: int, _frame: object) -> None:
         if not is_service:
-            signal.signal(number, signal.SIG_DFL)
-            signal.raise_signal(number)  # returns only in PID 1
+            signal.signal(signum, signal.SIG_DFL)
+            signal.raise_signal(signum)  # returns only in PID 1
         # SystemExit could be swallowed, for example by a weakref callback during an import.
-        os._exit(0 if is_service else 128 + number)
+        os._exit(0 if is_service else 128 + signum)
 
-    for number in (signal.SIGTERM, signal.SIGHUP):
-        if signal.getsignal(number) is signal.SIG_DFL:  # nohup ignores SIGHUP
-            signal.signal(number, end)
-    # The container image blocks SIGTERM, so that it stays pending while the interpreter starts.
+    for signum in (signal.SIGTERM, signal.SIGHUP):
+        if signal.getsignal(signum) is signal.SIG_DFL:  # nohup ignores SIGHUP
+            signal.signal(signum, on_signal)
+    # The container image blocks SIGTERM so that it stays pending during interpreter startup.
     signal.pthread_sigmask(signal.SIG_UNBLOCK, [signal.SIGTERM])

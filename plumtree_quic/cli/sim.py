@@ -1,7 +1,7 @@
-"""The commands of the simulator.
+"""Simulator commands.
 
-`plumtree-quic sim` runs a scenario from the catalog and prints its figures and plots.
-`python -m plumtree_quic.sim` runs a randomized or chaos scenario for each seed.
+`plumtree-quic sim` runs a scenario from the catalog and reports its results.
+`python -m plumtree_quic.sim` runs a randomized or chaos scenario for a range of seeds.
 """
 
 import concurrent.futures
@@ -23,55 +23,63 @@ from plumtree_quic.cli.flags import file_path
 from plumtree_quic.config import PRESETS
 from plumtree_quic.errors import ConfigError
 from plumtree_quic.sim.cluster import Cluster
-from plumtree_quic.sim.scenarios import randomized as storms
+from plumtree_quic.sim.scenarios import randomized
 from plumtree_quic.sim.scenarios.catalog import SCENARIOS, Figure, Outcome, Run, origin_of, play
 from plumtree_quic.sim.scenarios.chaos import weather_chaos
 
 
 def _about() -> str:
-    return "\b\n" + "\n".join(f"{name:<10} {each.about}" for name, each in SCENARIOS.items())
+    return "\b\n" + "\n".join(
+        f"{name:<10} {scenario.about}" for name, scenario in SCENARIOS.items()
+    )
 
 
 @click.command(
     epilog=_about(), context_settings={"help_option_names": ["-h", "--help"]}, no_args_is_help=True
 )
 @click.argument("scenario", type=click.Choice(list(SCENARIOS)), metavar="SCENARIO")
-@click.option("--nodes", type=click.IntRange(2, 10_000), help="Default: that of the scenario.")
 @click.option(
-    "--seed", type=int, default=1, show_default=True, help="The same seed gives the same run."
+    "--nodes", type=click.IntRange(2, 10_000), help="Cluster size. Default: per scenario."
 )
 @click.option(
-    "--preset", type=click.Choice(PRESETS), default="lan", show_default=True, help="The settings."
+    "--seed", type=int, default=1, show_default=True, help="Seed for the random generator."
+)
+@click.option(
+    "--preset",
+    type=click.Choice(PRESETS),
+    default="lan",
+    show_default=True,
+    help="Protocol preset.",
 )
 @click.option(
     "--rings",
     type=click.IntRange(5, 32),
-    help="How many rings the links form. Default: that of the preset.",
+    help="Number of overlay rings. Default: from the preset.",
 )
 @click.option(
     "--share",
     type=click.FloatRange(0.01, 0.95),
     default=0.5,
     show_default=True,
-    help="The part of the nodes that a scenario hits.",
+    help="Fraction of the nodes affected by the fault.",
 )
 @click.option(
     "--seconds",
     type=click.FloatRange(1.0, 86_400.0),
-    help="How long stalls and losses last, in virtual time. Default: theirs.",
+    help="Duration of stalls and packet loss, in virtual time. Default: per scenario.",
 )
-@click.option("--json", "as_json", is_flag=True, help="Print one JSON object, as the last line.")
+@click.option("--json", "as_json", is_flag=True, help="Print the result as one line of JSON.")
 @click.option(
     "--pictures",
     type=file_path,
     metavar="DIR",
-    help="A directory for drawings of the overlay, the tree and curves.",
+    help="Write plots of the overlay, the tree and the results to DIR.",
 )
 @click.option(
     "--trace",
     type=file_path,
     metavar="FILE",
-    help="A file for broadcasts, deliveries and events, one a line.",
+    help="Write broadcasts, deliveries and events to FILE, one per line.",
 )
 def sim(
     scenario: str,
@@ -85,9 +93,10 @@ def sim(
     pictures: str | None,
     trace: str | None,
 ) -> int:
-    """Run a scenario in virtual time. Exits with 1 if a rule or a limit was broken.
+    """Run a scenario in virtual time.
 
-    The same seed gives the same run. All rules that must always hold are checked during the run.
+    Runs are deterministic for a given seed, and invariants are checked throughout. Exits with 1 if
+    an invariant is violated or a result is out of bounds.
     """
     if pictures is not None and importlib.util.find_spec("matplotlib") is None:
         raise ConfigError("--pictures needs matplotlib: pip install 'plumtree-quic[sim]'")
@@ -95,45 +104,45 @@ def sim(
         try:
             Path(pictures).mkdir(parents=True, exist_ok=True)
         except OSError as error:
-            raise ConfigError(f"--pictures {pictures} is no directory: {error.strerror}")
-    chosen = SCENARIOS[scenario]
-    if nodes is not None and nodes < chosen.nodes_min:
-        raise ConfigError(f"--nodes {nodes}: {scenario} needs at least {chosen.nodes_min}")
-    errors = Console(stderr=True, highlight=False)
-    began = time.monotonic()
+            raise ConfigError(f"--pictures {pictures} cannot be created: {error.strerror}")
+    definition = SCENARIOS[scenario]
+    if nodes is not None and nodes < definition.nodes_min:
+        raise ConfigError(f"--nodes {nodes}: {scenario} needs at least {definition.nodes_min}")
+    console = Console(stderr=True, highlight=False)
+    started_at = time.monotonic()
 
-    def say(text: str) -> None:
-        errors.print(f"[dim]{time.monotonic() - began:7.1f} s[/]  {text}")
+    def report(text: str) -> None:
+        console.print(f"[dim]{time.monotonic() - started_at:7.1f} s[/]  {text}")
 
     run = Run(
-        nodes=nodes if nodes is not None else chosen.nodes,
+        nodes=nodes if nodes is not None else definition.nodes,
         seed=seed,
         preset=preset,
         share=share,
         rings=rings,
         seconds=seconds,
-        say=say,
+        say=report,
     )
     if trace is None:
-        outcome = play(chosen, run)
+        outcome = play(definition, run)
     else:
-        file = Path(trace)
+        trace_path = Path(trace)
         try:
-            lines = file.open("w", encoding="ascii")
+            trace_file = trace_path.open("w", encoding="ascii")
         except OSError as error:
             raise ConfigError(f"--trace {trace} cannot be written: {error.strerror}")
-        with lines:
-            run.on_cluster = _follow(lines)
-            outcome = play(chosen, run)
-    elapsed_s = time.monotonic() - began
+        with trace_file:
+            run.on_cluster = _follow(trace_file)
+            outcome = play(definition, run)
+    elapsed_s = time.monotonic() - started_at
     rss_mb = system.peak_rss_mb()
     if run.cluster is None and (pictures is not None or trace is not None):
-        say(f"{scenario} makes its clusters by itself: no trace, and no picture of one")
+        report(f"{scenario} creates its own clusters, so there is no trace or cluster plot")
     if pictures is not None:
         from plumtree_quic.sim.scenarios.plots import draw
 
         for path in draw(Path(pictures), run.cluster, origin_of(run), outcome):
-            say(f"wrote {path}")
+            report(f"wrote {path}")
     if as_json:
         click.echo(json.dumps(_summary(scenario, run, outcome, elapsed_s, rss_mb)))
     else:
@@ -141,9 +150,9 @@ def sim(
     return 0 if outcome.holds else 1
 
 
-def _follow(lines: IO[str]) -> Callable[[Cluster], None]:
+def _follow(file: IO[str]) -> Callable[[Cluster], None]:
     def on_cluster(cluster: Cluster) -> None:
-        cluster.journal.tell = lambda line: print(line, file=lines)
+        cluster.journal.tell = lambda line: print(line, file=file)
 
     return on_cluster
 
@@ -159,9 +168,10 @@ def _summary(
         "preset": run.preset,
         "holds": outcome.holds,
         "violation": outcome.violation,
-        "missed": [each.name for each in outcome.figures if not each.holds],
+        "missed": [figure.name for figure in outcome.figures if not figure.holds],
         "figures": {
-            each.name: each.value if math.isfinite(each.value) else None for each in outcome.figures
+            figure.name: figure.value if math.isfinite(figure.value) else None
+            for figure in outcome.figures
         },
         "virtual_s": round(cluster.time.now - cluster.began, 3) if cluster is not None else 0.0,
         "elapsed_s": round(seconds, 3),
@@ -174,12 +184,12 @@ def _show(
     console: Console, scenario: str, run: Run, outcome: Outcome, seconds: float, rss_mb: float
 ) -> None:
     table = Table(title=f"{scenario}: {run.nodes} nodes, seed {run.seed}, preset {run.preset}")
-    table.add_column("figure")
+    table.add_column("metric")
     table.add_column("value", justify="right")
     table.add_column("bound", justify="right")
-    for each in outcome.figures:
-        mark = "" if each.bound is None else _bound(each)
-        table.add_row(each.name, f"{_number(each.value)} {each.unit}".rstrip(), mark)
+    for figure in outcome.figures:
+        bound = "" if figure.bound is None else _bound(figure)
+        table.add_row(figure.name, f"{_number(figure.value)} {figure.unit}".rstrip(), bound)
     console.print(table)
     cluster = run.cluster
     if cluster is not None:
@@ -189,13 +199,13 @@ def _show(
             f"trace {cluster.journal.trace()}"
         )
     if outcome.violation:
-        console.print(f"broken rule: {outcome.violation}", markup=False)
+        console.print(f"invariant violated: {outcome.violation}", markup=False)
     options = f"--nodes {run.nodes} --seed {run.seed} --preset {run.preset} --share {run.share:g}"
     if run.rings is not None:
         options += f" --rings {run.rings}"
     if run.seconds is not None:
         options += f" --seconds {run.seconds:g}"
-    console.print(f"again: plumtree-quic sim {scenario} {options}", soft_wrap=True)
+    console.print(f"replay: plumtree-quic sim {scenario} {options}", soft_wrap=True)
 
 
 def _bound(figure: Figure) -> str:
@@ -211,24 +221,28 @@ def _number(value: float) -> str:
 
 
 @click.command()
-@click.option("--seed", type=int, default=0, show_default=True, help="The (first) seed.")
-@click.option("--seeds", "count", type=int, default=1, show_default=True, help="How many seeds.")
-@click.option("--minutes", type=float, help="Take new seeds for this time instead.")
-@click.option("--jobs", type=int, default=1, show_default=True, help="Processes that share them.")
-@click.option("--chaos", is_flag=True, help="Run chaos: nodes with stores, which are killed.")
+@click.option("--seed", type=int, default=0, show_default=True, help="First seed.")
+@click.option("--seeds", "count", type=int, default=1, show_default=True, help="Number of seeds.")
+@click.option("--minutes", type=float, help="Run for this long instead of a fixed number of seeds.")
+@click.option("--jobs", type=int, default=1, show_default=True, help="Number of worker processes.")
+@click.option(
+    "--chaos", is_flag=True, help="Run the chaos scenario, which kills nodes with stores."
+)
 @click.pass_context
 def seeds(
     context: click.Context, seed: int, count: int, minutes: float | None, jobs: int, chaos: bool
 ) -> None:
-    """Run a storm for each seed. Exits with 1 if a rule was broken.
+    """Run a randomized scenario for each seed. Exits with 1 if an invariant is violated.
 
-    The same seed gives the same run.
+    Runs are deterministic for a given seed.
     """
-    chosen = range(seed, seed + count) if minutes is None else _for_minutes(minutes, seed)
+    seed_range = range(seed, seed + count) if minutes is None else _for_minutes(minutes, seed)
     is_single = minutes is None and count == 1
-    ran = failed = deliveries = 0
-    for outcome in _run_all(weather_chaos if chaos else storms.weather_a_storm, chosen, jobs):
-        ran += 1
+    runs = failed = deliveries = 0
+    for outcome in _run_all(
+        weather_chaos if chaos else randomized.weather_a_storm, seed_range, jobs
+    ):
+        runs += 1
         deliveries += outcome.report.delivered
         click.echo(f"seed {outcome.seed}: {outcome.violation or 'ok'}")
         if is_single or outcome.violation:
@@ -238,28 +252,28 @@ def seeds(
         if outcome.violation:
             failed += 1
             click.echo(f"  replay: {outcome.replay}")
-    click.echo(f"{ran} seeds from {seed}, {deliveries} deliveries: {failed} failed")
+    click.echo(f"{runs} seeds from {seed}, {deliveries} deliveries: {failed} failed")
     context.exit(1 if failed else 0)
 
 
 def _for_minutes(minutes: float, seed: int) -> Iterator[int]:
-    end = time.monotonic() + 60 * minutes
-    while time.monotonic() < end:
+    deadline = time.monotonic() + 60 * minutes
+    while time.monotonic() < deadline:
         yield seed
         seed += 1
 
 
 def _run_all(
-    weather: Callable[[int], storms.Outcome], seeds: Iterable[int], jobs: int
-) -> Iterator[storms.Outcome]:
-    """Return the outcomes in the order of the seeds. A free process takes the next seed."""
+    run_seed: Callable[[int], randomized.Outcome], seeds: Iterable[int], jobs: int
+) -> Iterator[randomized.Outcome]:
+    """Run the seeds in up to `jobs` processes and yield the outcomes in seed order."""
     if jobs <= 1:
-        yield from map(weather, seeds)
+        yield from map(run_seed, seeds)
         return
     with concurrent.futures.ProcessPoolExecutor(jobs) as pool:
-        running: deque[concurrent.futures.Future[storms.Outcome]] = deque()
+        running: deque[concurrent.futures.Future[randomized.Outcome]] = deque()
         for seed in seeds:
-            running.append(pool.submit(weather, seed))
+            running.append(pool.submit(run_seed, seed))
             if len(running) > jobs:
                 yield running.popleft().result()
         while running:

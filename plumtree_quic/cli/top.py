@@ -1,4 +1,4 @@
-"""`plumtree-quic top`: shows a running node live in a terminal. It asks the node once a second."""
+"""`plumtree-quic top`: a live terminal dashboard that polls a node once per second."""
 
 import contextlib
 import json
@@ -26,9 +26,9 @@ from plumtree_quic.cli.status import head, link_table, output, short_names
 from plumtree_quic.observe.histogram import bound_of
 
 EVERY_S = 1.0
-# Rates and latencies cover this many seconds.
+# Rates and latencies are computed over this window.
 WINDOW_S = 10
-# The rates: name in --json, name on the screen, counter.
+# (JSON key, column title, counter) for each rate.
 _RATES = (
     ("delivered", "delivered", "messages_delivered"),
     ("broadcast", "broadcast", "messages_accepted"),
@@ -44,10 +44,10 @@ _SHARES = (("p50", 0.5), ("p99", 0.99))
 @with_state_dir
 @as_json
 def top(state_dir: str, as_json: bool) -> None:
-    """Show health, rates, latencies and links of the node, live, until q or Ctrl-C.
+    """Monitor a node's health, rates, latencies and links. Press q or Ctrl-C to quit.
 
-    Rates cover the last 10 s. Losses and delays are bold while they grow. Without a terminal, or
-    with --json, the command prints the figures of one second and ends.
+    Rates cover the last 10 s. Loss and delay counters are bold while they increase. With --json, or
+    if stdout is not a terminal, print a single one-second sample and exit.
     """
     path = socket_path(state_dir)
     if as_json or not sys.stdout.isatty():
@@ -59,49 +59,49 @@ def top(state_dir: str, as_json: bool) -> None:
         else:
             output().print(frame(before, now, len(now["peers"])))
         return
-    # Unwind, so that the terminal is restored.
-    handler = signal.signal(signal.SIGTERM, lambda number, _: sys.exit(128 + number))
+    # Turn SIGTERM into SystemExit so that the terminal is restored.
+    previous_handler = signal.signal(signal.SIGTERM, lambda signum, _: sys.exit(128 + signum))
     try:
         with contextlib.suppress(KeyboardInterrupt):
             _watch(path)
     finally:
-        signal.signal(signal.SIGTERM, handler)
+        signal.signal(signal.SIGTERM, previous_handler)
 
 
 def _watch(path: Path) -> None:
     console = Console()
-    pulses = deque([_pulse(path)], maxlen=WINDOW_S + 1)
-    with _keys() as pressed, Live(console=console, screen=True, auto_refresh=False) as live:
+    samples = deque([_pulse(path)], maxlen=WINDOW_S + 1)
+    with _keys() as read_key, Live(console=console, screen=True, auto_refresh=False) as live:
         while True:
-            shown = frame(pulses[0], pulses[-1], console.height - 14)
-            live.update(shown, refresh=True)
-            if pressed(EVERY_S) in ("q", "Q"):
+            screen = frame(samples[0], samples[-1], console.height - 14)
+            live.update(screen, refresh=True)
+            if read_key(EVERY_S) in ("q", "Q"):
                 return
-            pulses.append(_pulse(path))
+            samples.append(_pulse(path))
 
 
 @contextlib.contextmanager
 def _keys() -> Iterator[Callable[[float], str]]:
-    """Yield a function that waits this many seconds for a key, and returns it or ""."""
+    """Yield a function that waits for a key press and returns the key, or "" on timeout."""
     if not sys.stdin.isatty():
 
-        def waited(seconds: float) -> str:
+        def sleep_only(seconds: float) -> str:
             time.sleep(seconds)
             return ""
 
-        yield waited
+        yield sleep_only
         return
-    before = termios.tcgetattr(sys.stdin)
+    saved_mode = termios.tcgetattr(sys.stdin)
     tty.setcbreak(sys.stdin)
 
-    def pressed(seconds: float) -> str:
+    def read_key(seconds: float) -> str:
         ready, _, _ = select.select([sys.stdin], [], [], seconds)
         return sys.stdin.read(1) if ready else ""
 
     try:
-        yield pressed
+        yield read_key
     finally:
-        termios.tcsetattr(sys.stdin, termios.TCSADRAIN, before)
+        termios.tcsetattr(sys.stdin, termios.TCSADRAIN, saved_mode)
 
 
 def _pulse(path: Path) -> dict[str, Any]:
@@ -109,59 +109,59 @@ def _pulse(path: Path) -> dict[str, Any]:
 
 
 def rates(before: dict[str, Any], now: dict[str, Any]) -> dict[str, Any]:
-    """Return the rates per second and the latencies between two answers of the node.
+    """Compute per-second rates and latency percentiles between two samples.
 
-    latency_ms: for p50 and p99, the upper bound of the histogram's bucket; None if no message
-      arrived, or if it took longer than the last bound.
+    Each percentile is the upper bound of its histogram bucket. It is None if no message arrived or
+    if it exceeds the last bound.
     """
     seconds = now["at"] - before["at"]
-    a_second = {
+    per_second = {
         name: round((now["stats"][key] - before["stats"][key]) / seconds, 1) if seconds else 0.0
         for name, _, key in _RATES
     }
-    came = [
+    buckets = [
         (bound, count - earlier)
         for (bound, count), (_, earlier) in zip(now["latency"], before["latency"], strict=True)
     ]
-    bounds = {name: bound_of(share, came) for name, share in _SHARES}
+    bounds = {name: bound_of(quantile, buckets) for name, quantile in _SHARES}
     latency_ms = {name: bound and bound * 1000 for name, bound in bounds.items()}
-    return {"per_second": a_second, "latency_ms": latency_ms}
+    return {"per_second": per_second, "latency_ms": latency_ms}
 
 
 def frame(before: dict[str, Any], now: dict[str, Any], links_max: int) -> RenderableType:
-    """Return the contents of the screen, with at most `links_max` links, the slowest first."""
-    told = rates(before, now)
-    figures = Table(box=None, pad_edge=False)
+    """Render the screen, listing at most `links_max` links, slowest first."""
+    summary = rates(before, now)
+    table = Table(box=None, pad_edge=False)
     row = []
     for name, title, _ in _RATES:
-        figures.add_column(title, justify="right")
-        value = told["per_second"][name]
+        table.add_column(title, justify="right")
+        value = summary["per_second"][name]
         row.append(f"{value / 1000 if 'KB' in title else value:,.1f}")
-    for name, latency in told["latency_ms"].items():
-        figures.add_column(f"{name} ms", justify="right")
+    for name, latency in summary["latency_ms"].items():
+        table.add_column(f"{name} ms", justify="right")
         row.append("-" if latency is None else f"≤{latency:g}")
-    figures.add_row(*row)
+    table.add_row(*row)
 
     days = (now["stats"]["certificate_not_after"] - time.time()) / 86_400
     states = ", ".join(f"{count} {state}" for state, count in now["members"].items())
-    ends = Text(f"certificate: {days:,.1f} days left", style="bold red" if days < 7 else "")
-    links = sorted(now["peers"], key=lambda each: -each["rtt_ms"])
+    expiry = Text(f"certificate: {days:,.1f} days left", style="bold red" if days < 7 else "")
+    links = sorted(now["peers"], key=lambda link: -link["rtt_ms"])
     parts: list[RenderableType] = [
         *head(now),
-        Text.assemble(f"members: {states}   links: {len(links)}   ", ends),
+        Text.assemble(f"members: {states}   links: {len(links)}   ", expiry),
         "",
-        Text("a second, and from signature to application", style="dim"),
-        figures,
+        Text("rates per second; latency from signing to delivery", style="dim"),
+        table,
         "",
-        link_table(links[: max(1, links_max)], short_names(each["node_id"] for each in links)),
+        link_table(links[: max(1, links_max)], short_names(link["node_id"] for link in links)),
     ]
     if len(links) > max(1, links_max):
         parts.append(Text(f"and {len(links) - max(1, links_max)} more", style="dim"))
-    earlier = {each["reason"]: each["count"] for each in before["losses"]}
-    for each in now["losses"]:
-        grown = each["count"] - earlier.get(each["reason"], 0)
-        kind = "lost" if each["final"] else "late"
-        more = f" (+{grown:,})" if grown else ""
-        style = ("bold red" if each["final"] else "bold yellow") if grown else "dim"
-        parts.append(Text(f"{kind}: {each['count']:,}{more} {escape(each['what'])}", style=style))
+    earlier = {loss["reason"]: loss["count"] for loss in before["losses"]}
+    for loss in now["losses"]:
+        increase = loss["count"] - earlier.get(loss["reason"], 0)
+        kind = "lost" if loss["final"] else "late"
+        suffix = f" (+{increase:,})" if increase else ""
+        style = ("bold red" if loss["final"] else "bold yellow") if increase else "dim"
+        parts.append(Text(f"{kind}: {loss['count']:,}{suffix} {escape(loss['what'])}", style=style))
     return Group(*parts)

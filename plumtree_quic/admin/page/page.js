@@ -1,79 +1,79 @@
-// Draws what /view tells, every two seconds. Whatever a node says becomes text, never markup: all
-// elements are made by element() below, and the browser is told to refuse anything else.
+// Polls /view every two seconds and renders it. Data from nodes is never treated as markup: all
+// elements are built by element() below, and the Content Security Policy blocks anything else.
 "use strict";
 
-const EVERY_MS = 2000;
-const ANSWER_MS = 4000;
-const INSTANCE_CHARACTERS_MAX = 24; // the title of a row has the whole name
+const POLL_INTERVAL_MS = 2000;
+const FETCH_TIMEOUT_MS = 4000;
+const INSTANCE_CHARACTERS_MAX = 24; // the row's tooltip shows the full name
 const SVG = "http://www.w3.org/2000/svg";
-const STATES = { alive: "alive", suspect: "silent", dead: "failed", left: "left" };
+const STATES = { alive: "alive", suspect: "suspect", dead: "failed", left: "left" };
 const HEALTH = { healthy: "✓ Healthy", degraded: "! Degraded", unhealthy: "✕ Unhealthy" };
-const KINDS = { member: "", security: "Security", loss: "Lost", delay: "Late" };
+const KINDS = { member: "", security: "Security", loss: "Lost", delay: "Delayed" };
 
-const at = (id) => document.getElementById(id);
+const byId = (id) => document.getElementById(id);
 const number = (value, digits = 0) =>
   value.toLocaleString("en", { maximumFractionDigits: digits });
 const plural = (count, one, many = `${one}s`) => `${number(count)} ${count === 1 ? one : many}`;
 
 let view = null;
-let chosen = null; // the sender whose way is shown
+let selectedOrigin = null; // the origin whose route is highlighted
 
 // --- elements -----------------------------------------------------------------------------------
 
 function element(name, attributes = {}, ...children) {
-  const isDrawn = name.startsWith("svg:");
-  const made = isDrawn
+  const isSvg = name.startsWith("svg:");
+  const node = isSvg
     ? document.createElementNS(SVG, name.slice(4))
     : document.createElement(name);
   for (const [key, value] of Object.entries(attributes)) {
-    if (value !== null && value !== false) made.setAttribute(key, value);
+    if (value !== null && value !== false) node.setAttribute(key, value);
   }
-  made.append(...children.filter((child) => child !== null)); // a string becomes a text node
-  return made;
+  node.append(...children.filter((child) => child !== null)); // a string becomes a text node
+  return node;
 }
 
-// Give `old` the children of `made`, and keep every element that can stay: focus, scroll positions
-// and selected text survive the next two seconds.
-function become(old, made) {
-  const before = [...old.childNodes];
-  const after = [...made];
+// Update the children of `parent` to match `children`. Existing elements are reused where possible,
+// so that focus, scroll positions and text selections survive a refresh.
+function patchChildren(parent, children) {
+  const before = [...parent.childNodes];
+  const after = [...children];
   after.forEach((node, index) => {
-    const there = before[index];
-    if (there === undefined) {
-      old.append(node);
-    } else if (there.nodeName !== node.nodeName) {
-      there.replaceWith(node);
+    const existing = before[index];
+    if (existing === undefined) {
+      parent.append(node);
+    } else if (existing.nodeName !== node.nodeName) {
+      existing.replaceWith(node);
     } else if (node.nodeType === Node.TEXT_NODE) {
-      if (there.data !== node.data) there.data = node.data;
+      if (existing.data !== node.data) existing.data = node.data;
     } else {
-      for (const { name } of [...there.attributes]) {
-        if (!node.hasAttribute(name)) there.removeAttribute(name);
+      for (const { name } of [...existing.attributes]) {
+        if (!node.hasAttribute(name)) existing.removeAttribute(name);
       }
       for (const { name, value } of node.attributes) {
-        if (there.getAttribute(name) !== value) there.setAttribute(name, value);
+        if (existing.getAttribute(name) !== value) existing.setAttribute(name, value);
       }
-      become(there, node.childNodes);
+      patchChildren(existing, node.childNodes);
     }
   });
   before.slice(after.length).forEach((node) => node.remove());
 }
 
-// --- words --------------------------------------------------------------------------------------
+// --- formatting ---------------------------------------------------------------------------------
 
-// Names are the last part of an identity; where two members share one, the whole path tells. If all
-// members are instances of one identity, only the instance tells.
-function labels() {
+// Return a function that labels a member with the last segment of its identity, or with the full
+// path if that is ambiguous. If all members share one identity, the label is the instance name.
+function makeLabeler() {
   const names = new Map();
   for (const { name } of view.members) names.set(name, (names.get(name) || 0) + 1);
   const identities = new Set(view.members.map(({ id }) => id.split("#")[0]));
-  const areSiblings = identities.size === 1 && view.members.length > 1;
+  const shareIdentity = identities.size === 1 && view.members.length > 1;
   return (id) => {
     const name = id.slice(id.lastIndexOf("/") + 1);
-    const told = names.get(name) > 1 ? id.split("/").slice(3).join("/") : name;
-    const [identity, instance] = told.split("#");
-    if (!instance) return told;
-    const short = shortened(instance, INSTANCE_CHARACTERS_MAX);
-    return areSiblings ? short : `${identity}#${short}`;
+    const label = names.get(name) > 1 ? id.split("/").slice(3).join("/") : name;
+    const [identity, instance] = label.split("#");
+    if (!instance) return label;
+    const short = elide(instance, INSTANCE_CHARACTERS_MAX);
+    return shareIdentity ? short : `${identity}#${short}`;
   };
 }
 
@@ -103,136 +103,138 @@ function milliseconds(value) {
   return value >= 1000 ? `${number(value / 1000, 1)} s` : `${number(value, value < 10 ? 1 : 0)} ms`;
 }
 
-function clock(seconds) {
+function timeOfDay(seconds) {
   return new Date(seconds * 1000).toLocaleTimeString("en-GB");
 }
 
-// --- figures ------------------------------------------------------------------------------------
+// --- key metrics --------------------------------------------------------------------------------
 
-// What passed per second in the last ten seconds.
-function now(values) {
+// The average rate over the last ten seconds.
+function recentRate(values) {
   const last = values.slice(-5);
   return last.length ? last.reduce((sum, value) => sum + value, 0) / last.length : 0;
 }
 
-function curve(values) {
-  const top = Math.max(1, ...values);
+function sparkline(values) {
+  const peak = Math.max(1, ...values);
   const step = 100 / Math.max(1, values.length - 1);
   const points = values.map((value, index) =>
-    `${(index * step).toFixed(2)} ${(24 - (22 * value) / top).toFixed(2)}`);
+    `${(index * step).toFixed(2)} ${(24 - (22 * value) / peak).toFixed(2)}`);
   return element("svg:svg",
     { viewBox: "0 0 100 25", preserveAspectRatio: "none", "aria-hidden": "true" },
     element("svg:path", { d: points.length > 1 ? `M${points.join("L")}` : "M0 24L100 24" }));
 }
 
-function figure(label, value, note, { values = null, poor = false } = {}) {
+function metricCard(label, value, note, { values = null, isWarning = false } = {}) {
   return element("div", {},
     element("dt", {}, label),
-    element("dd", { class: poor ? "poor" : null }, value),
-    element("dd", { class: "quiet" }, note),
-    values && curve(values));
+    element("dd", { class: isWarning ? "warning" : null }, value),
+    element("dd", { class: "muted" }, note),
+    values && sparkline(values));
 }
 
-function figures() {
+function metricCards() {
   const { rates, latency_ms: latency } = view;
   const links = view.members.filter((member) => member.link);
-  const busy = links.filter((member) => member.link.carries).length;
-  const left_s = view.certificate_ends - view.at;
-  const ill = view.members_known - view.members_alive;
-  const ends = new Date(view.certificate_ends * 1000).toISOString().slice(0, 10);
+  const active = links.filter((member) => member.link.carries).length;
+  const remainingSeconds = view.certificate_ends - view.at;
+  const notAlive = view.members_known - view.members_alive;
+  const expiryDate = new Date(view.certificate_ends * 1000).toISOString().slice(0, 10);
   return [
-    figure("Members alive", number(view.members_alive),
-      ill ? `${number(ill)} more known: failed, silent or gone`
-        : view.members_known > 1 ? "nobody is missing" : "this node knows of no other"),
-    figure("Links", number(links.length),
-      `${plural(busy, "carries", "carry")} messages, ` +
-        plural(links.length - busy, "stands by", "stand by")),
-    figure("Lost or refused, 5 min", number(view.lost_lately),
-      `${number(view.lost)} since the start`, { poor: view.lost_lately > 0 }),
-    figure("Certificate ends in", left_s > 0 ? duration(left_s) : "ended", `on ${ends}`,
-      { poor: view.certificate_ends_soon }),
-    figure("Received", `${number(now(rates.delivered), 1)} /s`,
-      `${plural(view.messages_delivered, "message")} since the start`, { values: rates.delivered }),
-    figure("Sent from here", `${number(now(rates.broadcast), 1)} /s`,
-      `${plural(view.messages_broadcast, "message")} since the start`, { values: rates.broadcast }),
-    figure("Time to arrive", latency.half === null ? "–" : `≤ ${milliseconds(latency.half)}`,
-      latency.half === null ? "nothing came in the last minute"
-        : latency.most === null ? "for half of them, last minute"
-          : `for half of them; 99\u00a0% ≤ ${milliseconds(latency.most)}`),
-    figure("Network in", bytes(now(rates.bytes_in)), `out ${bytes(now(rates.bytes_out))}`,
-      { values: rates.bytes_in }),
+    metricCard("Members alive", number(view.members_alive),
+      notAlive ? `${number(notAlive)} suspect, failed or departed`
+        : view.members_known > 1 ? "no members missing" : "no other members known"),
+    metricCard("Links", number(links.length),
+      `${number(active)} active, ${number(links.length - active)} on standby`),
+    metricCard("Lost or rejected, last 5 min", number(view.lost_lately),
+      `${number(view.lost)} since startup`, { isWarning: view.lost_lately > 0 }),
+    metricCard("Certificate expires in",
+      remainingSeconds > 0 ? duration(remainingSeconds) : "expired",
+      `on ${expiryDate}`, { isWarning: view.certificate_ends_soon }),
+    metricCard("Received", `${number(recentRate(rates.delivered), 1)} /s`,
+      `${plural(view.messages_delivered, "message")} since startup`, { values: rates.delivered }),
+    metricCard("Sent", `${number(recentRate(rates.broadcast), 1)} /s`,
+      `${plural(view.messages_broadcast, "message")} since startup`, { values: rates.broadcast }),
+    metricCard("Latency p50", latency.half === null ? "–" : `≤ ${milliseconds(latency.half)}`,
+      latency.half === null ? "no messages in the last minute"
+        : latency.most === null ? "last minute"
+          : `last minute; p99 ≤ ${milliseconds(latency.most)}`),
+    metricCard("Network in", bytes(recentRate(rates.bytes_in)),
+      `out ${bytes(recentRate(rates.bytes_out))}`, { values: rates.bytes_in }),
   ];
 }
 
-// --- the picture --------------------------------------------------------------------------------
+// --- graph --------------------------------------------------------------------------------------
 
-// This node in the middle, all others on an ellipse around it, those of a zone side by side. Nobody
-// is straight below: there stands the name of this node.
-function places(others, width, height, margin, isDense) {
+// Place this node at the center and the others on an ellipse around it, grouped by zone. The
+// position directly below the center is left free for this node's label.
+function layoutRing(others, width, height, margin, isDense) {
   const zones = [...new Set(others.map((member) => member.zone))];
   const gaps = zones.length > 1 ? zones.length : 0;
   const step = (2 * Math.PI) / Math.max(1, others.length + gaps);
-  const reach = { x: width / 2 - margin, y: height / 2 - (isDense ? margin : 36) };
-  const low = Math.min(reach.x, reach.y);
-  // Names of many point outwards, which only a circle has room for.
-  const radius = isDense ? { x: low, y: low } : { x: Math.min(reach.x, 1.7 * low), y: low };
-  const middle = { x: width / 2, y: height / 2 };
-  const on = (turn, inside = 0) => ({
-    angle: turn,
-    x: middle.x + (radius.x - inside) * Math.cos(turn),
-    y: middle.y + (radius.y - inside) * Math.sin(turn),
+  const extent = { x: width / 2 - margin, y: height / 2 - (isDense ? margin : 36) };
+  const minRadius = Math.min(extent.x, extent.y);
+  // In a dense graph the labels point outward, which needs a circle.
+  const radius = isDense ? { x: minRadius, y: minRadius }
+    : { x: Math.min(extent.x, 1.7 * minRadius), y: minRadius };
+  const center = { x: width / 2, y: height / 2 };
+  const pointAt = (angle, inset = 0) => ({
+    angle,
+    x: center.x + (radius.x - inset) * Math.cos(angle),
+    y: center.y + (radius.y - inset) * Math.sin(angle),
   });
-  const spots = new Map();
+  const positions = new Map();
   const arcs = [];
-  let turn = -Math.PI / 2 + ((others.length + gaps) % 2 ? 0 : step / 2);
+  let angle = -Math.PI / 2 + ((others.length + gaps) % 2 ? 0 : step / 2);
   for (const zone of zones) {
-    const inside = others.filter((member) => member.zone === zone);
-    arcs.push({ zone, from: turn, to: turn + step * (inside.length - 1) });
-    for (const member of inside) {
-      spots.set(member.id, on(turn));
-      turn += step;
+    const zoneMembers = others.filter((member) => member.zone === zone);
+    arcs.push({ zone, from: angle, to: angle + step * (zoneMembers.length - 1) });
+    for (const member of zoneMembers) {
+      positions.set(member.id, pointAt(angle));
+      angle += step;
     }
-    if (gaps) turn += step;
+    if (gaps) angle += step;
   }
-  return { spots, arcs, radius, middle, step, on };
+  return { positions, arcs, radius, center, step, pointAt };
 }
 
-function shortened(text, most) {
-  if (text.length <= most) return text;
-  const end = Math.ceil(most / 2); // pods differ at their end
-  return `${text.slice(0, most - end - 1)}…${text.slice(-end)}`;
+function elide(text, width) {
+  if (text.length <= width) return text;
+  const end = Math.ceil(width / 2); // pod names differ at the end
+  return `${text.slice(0, width - end - 1)}…${text.slice(-end)}`;
 }
 
-// `mark` stands under a short name: what is the matter with this member.
-function nameAt(spot, text, mark, isDense) {
-  const right = Math.cos(spot.angle) > -0.001;
+// Draw a member's label. `stateText` goes on a second line, unless the graph is dense.
+function memberLabel(position, text, stateText, isDense) {
+  const isRight = Math.cos(position.angle) > -0.001;
   if (isDense) {
-    const degrees = (spot.angle * 180) / Math.PI + (right ? 0 : 180);
+    const degrees = (position.angle * 180) / Math.PI + (isRight ? 0 : 180);
     return element("svg:text", {
-      transform: `translate(${spot.x} ${spot.y}) rotate(${degrees}) translate(${right ? 11 : -11} 4)`,
-      "text-anchor": right ? "start" : "end",
+      transform: `translate(${position.x} ${position.y}) rotate(${degrees}) ` +
+        `translate(${isRight ? 11 : -11} 4)`,
+      "text-anchor": isRight ? "start" : "end",
     }, text);
   }
-  const slant = Math.cos(spot.angle);
-  const anchor = slant > 0.3 ? "start" : slant < -0.3 ? "end" : "middle";
+  const cosine = Math.cos(position.angle);
+  const anchor = cosine > 0.3 ? "start" : cosine < -0.3 ? "end" : "middle";
   const dx = anchor === "start" ? 13 : anchor === "end" ? -13 : 0;
-  const dy = anchor === "middle" ? (Math.sin(spot.angle) > 0 ? 24 : -14) : 4;
-  const [x, y] = [spot.x + dx, spot.y + dy];
+  const dy = anchor === "middle" ? (Math.sin(position.angle) > 0 ? 24 : -14) : 4;
+  const [x, y] = [position.x + dx, position.y + dy];
   return element("svg:text", { x, y, "text-anchor": anchor }, text,
-    mark && element("svg:tspan", { x, y: dy < 0 ? y - 13 : y + 13 }, mark));
+    stateText && element("svg:tspan", { x, y: dy < 0 ? y - 13 : y + 13 }, stateText));
 }
 
-// A line with an arrow in its middle, where no name hides it.
-function way(from, to) {
+// A line with the arrowhead at its midpoint, where no label can cover it.
+function arrow(from, to) {
   return element("svg:path", {
-    class: "way",
+    class: "route",
     "marker-mid": "url(#arrow)",
     d: `M${from.x} ${from.y}L${(from.x + to.x) / 2} ${(from.y + to.y) / 2}L${to.x} ${to.y}`,
   });
 }
 
-function picture(label) {
-  const graph = at("graph");
+function drawGraph(label) {
+  const graph = byId("graph");
   const width = graph.clientWidth || 320;
   const others = view.members
     .filter((member) => member.id !== view.id)
@@ -240,82 +242,87 @@ function picture(label) {
       label(a.id).localeCompare(label(b.id), "en", { numeric: true }));
   const isDense = others.length > 16;
   const height = Math.min(isDense ? width : 0.8 * width, isDense ? 620 : 360);
-  const long = Math.max(0, ...others.map((member) => label(member.id).length));
-  const letters = Math.min(long, width < 500 ? 9 : 16);
-  // Of a few each has room for its state, too, so that nobody moves when one fails.
-  const room = isDense ? letters : Math.max(letters, ...Object.values(STATES).map((s) => s.length));
-  const named = places(others, width, height, 20 + room * 7, isDense);
-  // Else they would lie on each other; the table has them, and the ring their room.
-  const hasNames = named.radius.y * named.step > 11;
-  const { spots, arcs, radius, middle, on } =
-    hasNames ? named : places(others, width, height, 16, isDense);
-  spots.set(view.id, middle);
+  const longestLabel = Math.max(0, ...others.map((member) => label(member.id).length));
+  const labelLength = Math.min(longestLabel, width < 500 ? 9 : 16);
+  // In a sparse graph, leave space for the state so that a failure does not shift the layout.
+  const labelWidth = isDense ? labelLength
+    : Math.max(labelLength, ...Object.values(STATES).map((s) => s.length));
+  const labeledLayout = layoutRing(others, width, height, 20 + labelWidth * 7, isDense);
+  // If the labels would overlap, omit them and enlarge the ring. The table still lists the names.
+  const showLabels = labeledLayout.radius.y * labeledLayout.step > 11;
+  const { positions, arcs, radius, center, pointAt } =
+    showLabels ? labeledLayout : layoutRing(others, width, height, 16, isDense);
+  positions.set(view.id, center);
   graph.setAttribute("viewBox", `0 0 ${width} ${height}`);
   graph.setAttribute("height", height);
-  const tree = view.trees.find((each) => each.origin === chosen);
-  graph.classList.toggle("chosen", tree !== undefined);
+  const tree = view.trees.find((branch) => branch.origin === selectedOrigin);
+  graph.classList.toggle("selected", tree !== undefined);
 
-  const drawn = [element("svg:defs", {}, element("svg:marker",
+  const shapes = [element("svg:defs", {}, element("svg:marker",
     { id: "arrow", viewBox: "0 0 8 8", refX: 4, refY: 4, markerWidth: 5, markerHeight: 5,
       orient: "auto" },
     element("svg:path", { d: "M0 0L8 4L0 8z" })))];
   if (arcs.length > 1) {
     for (const { from, to } of arcs) {
-      const [first, last] = [on(from), on(to + 0.001)];
+      const [first, last] = [pointAt(from), pointAt(to + 0.001)];
       const isLong = to - from > Math.PI ? 1 : 0;
-      drawn.push(element("svg:path", {
+      shapes.push(element("svg:path", {
         class: "zone-arc",
         d: `M${first.x} ${first.y}A${radius.x} ${radius.y} 0 ${isLong} 1 ${last.x} ${last.y}`,
       }));
     }
   }
-  for (const member of others.filter((each) => each.link)) {
-    const spot = spots.get(member.id);
-    drawn.push(element("svg:line", {
-      class: member.link.carries ? "busy" : "idle",
-      x1: middle.x, y1: middle.y, x2: spot.x, y2: spot.y,
+  for (const member of others.filter((other) => other.link)) {
+    const position = positions.get(member.id);
+    shapes.push(element("svg:line", {
+      class: member.link.carries ? "active" : "idle",
+      x1: center.x, y1: center.y, x2: position.x, y2: position.y,
     }));
   }
   if (tree !== undefined) {
-    const [parent, origin] = [spots.get(tree.parent), spots.get(tree.origin)];
-    if (parent) drawn.push(way(parent, middle));
+    const [parent, origin] = [positions.get(tree.parent), positions.get(tree.origin)];
+    if (parent) shapes.push(arrow(parent, center));
     if (parent && origin && parent !== origin) {
-      drawn.push(element("svg:path", {
-        class: "way unseen",
-        d: `M${origin.x} ${origin.y}Q${(middle.x + origin.x + parent.x) / 3} ` +
-          `${(middle.y + origin.y + parent.y) / 3} ${parent.x} ${parent.y}`,
+      shapes.push(element("svg:path", {
+        class: "route indirect",
+        d: `M${origin.x} ${origin.y}Q${(center.x + origin.x + parent.x) / 3} ` +
+          `${(center.y + origin.y + parent.y) / 3} ${parent.x} ${parent.y}`,
       }));
     }
     for (const child of tree.children) {
-      if (spots.has(child)) drawn.push(way(middle, spots.get(child)));
+      if (positions.has(child)) shapes.push(arrow(center, positions.get(child)));
     }
   }
   for (const member of others) {
-    const spot = spots.get(member.id);
-    const isIll = member.state === "suspect" || member.state === "dead";
-    const state = isIll ? "ill" : member.state === "left" ? "gone" : member.link ? "" : "unlinked";
-    const mark = member.state === "alive" ? null : STATES[member.state];
-    drawn.push(element("svg:g", { class: `${state} ${member.id === chosen ? "sender" : ""}`.trim() },
+    const position = positions.get(member.id);
+    const isFailing = member.state === "suspect" || member.state === "dead";
+    const state = isFailing ? "failing"
+      : member.state === "left" ? "departed" : member.link ? "" : "unlinked";
+    const stateText = member.state === "alive" ? null : STATES[member.state];
+    shapes.push(element("svg:g",
+      { class: `${state} ${member.id === selectedOrigin ? "sender" : ""}`.trim() },
       element("svg:title", {}, `${label(member.id)}: ${STATES[member.state]}, ${linkText(member)}`),
-      element("svg:circle", { cx: spot.x, cy: spot.y, r: isDense ? 5 : 7 }),
-      hasNames ? nameAt(spot, shortened(label(member.id), letters), mark, isDense) : null));
+      element("svg:circle", { cx: position.x, cy: position.y, r: isDense ? 5 : 7 }),
+      showLabels ? memberLabel(position, elide(label(member.id), labelLength), stateText, isDense)
+        : null));
   }
   if (arcs.length > 1 && radius.y > 90) {
     for (const { zone, from, to } of arcs) {
-      const turn = (from + to) / 2;
-      const slant = Math.cos(turn);
-      const anchor = slant > 0.3 ? "end" : slant < -0.3 ? "start" : "middle";
-      const spot = on(turn, anchor === "middle" ? 24 : 14);
-      drawn.push(element("svg:text",
-        { class: "zone-name", "text-anchor": anchor, x: spot.x, y: spot.y + 4 },
-        shortened(zone || "no zone", 16)));
+      const angle = (from + to) / 2;
+      const cosine = Math.cos(angle);
+      const anchor = cosine > 0.3 ? "end" : cosine < -0.3 ? "start" : "middle";
+      const position = pointAt(angle, anchor === "middle" ? 24 : 14);
+      shapes.push(element("svg:text",
+        { class: "zone-name", "text-anchor": anchor, x: position.x, y: position.y + 4 },
+        elide(zone || "no zone", 16)));
     }
   }
-  drawn.push(element("svg:g", { class: chosen === view.id ? "sender" : null },
-    element("svg:circle", { cx: middle.x, cy: middle.y, r: 11 }),
-    element("svg:text", { class: "self-name", x: middle.x, y: middle.y + 28, "text-anchor": "middle" },
-      shortened(label(view.id), 20))));
-  become(graph, drawn);
+  shapes.push(element("svg:g", { class: selectedOrigin === view.id ? "sender" : null },
+    element("svg:circle", { cx: center.x, cy: center.y, r: 11 }),
+    element("svg:text",
+      { class: "self-name", x: center.x, y: center.y + 28, "text-anchor": "middle" },
+      elide(label(view.id), 20))));
+  patchChildren(graph, shapes);
 }
 
 function list(names) {
@@ -323,36 +330,38 @@ function list(names) {
   return names.join(", ");
 }
 
-function wayText(tree, label) {
-  const onTo = tree.children.length ? `passed on to ${list(tree.children.map(label))}`
-    : "not passed on from here";
+function routeText(tree, label) {
+  const destinations = tree.children.length ? `forwarded to ${list(tree.children.map(label))}`
+    : "not forwarded";
   if (tree.origin === view.id) {
-    return tree.children.length ? `sent to ${list(tree.children.map(label))}` : "sent to nobody";
+    return tree.children.length ? `sent to ${list(tree.children.map(label))}`
+      : "not sent to any peer";
   }
-  const by = tree.parent === null ? "no link brings them now"
-    : tree.parent === tree.origin ? "came directly"
-      : `came by ${label(tree.parent)}${tree.hops > 1 ? `, over ${tree.hops} links` : ""}`;
-  return `${by}; ${onTo}`;
+  const source = tree.parent === null ? "currently no parent"
+    : tree.parent === tree.origin ? "received directly"
+      : `received via ${label(tree.parent)}${tree.hops > 1 ? ` (${tree.hops} hops)` : ""}`;
+  return `${source}; ${destinations}`;
 }
 
 function trees(label) {
   if (!view.trees.length) {
-    return [element("li", { class: "quiet" }, "No message has passed yet.")];
+    return [element("li", { class: "muted" }, "No messages yet.")];
   }
   return view.trees.map((tree) => element("li", {},
     element("button",
-      { type: "button", "data-origin": tree.origin, "aria-pressed": String(tree.origin === chosen) },
+      { type: "button", "data-origin": tree.origin,
+        "aria-pressed": String(tree.origin === selectedOrigin) },
       element("b", {}, tree.origin === view.id ? `${label(tree.origin)} (this node)`
         : label(tree.origin),
-      element("span", { class: "quiet" }, ago(tree.age_s))),
-      element("span", { class: "quiet" }, wayText(tree, label)))));
+      element("span", { class: "muted" }, ago(tree.age_s))),
+      element("span", { class: "muted" }, routeText(tree, label)))));
 }
 
 // --- lists --------------------------------------------------------------------------------------
 
 function linkText(member) {
   if (member.id === view.id) return "this node";
-  return member.link ? (member.link.carries ? "carries messages" : "stands by") : "none";
+  return member.link ? (member.link.carries ? "active" : "standby") : "none";
 }
 
 function dataText(member) {
@@ -368,7 +377,7 @@ function members(label) {
     label(a.id).localeCompare(label(b.id), "en", { numeric: true }));
   return sorted.map((member) => element("tr", {},
     element("td", { title: member.id, "data-zone": member.zone }, label(member.id)),
-    element("td", { class: rank[member.state] ? null : "poor" }, STATES[member.state]),
+    element("td", { class: rank[member.state] ? null : "warning" }, STATES[member.state]),
     element("td", { class: "zone" }, member.zone || "–"),
     element("td", {}, linkText(member)),
     element("td", { class: "number" }, member.link ? milliseconds(member.link.rtt_ms) : "–"),
@@ -384,88 +393,90 @@ function membersText() {
       .join(" · ")
     : "";
   const more = hidden > 0
-    ? `Shown are this node, its neighbours and whoever is in trouble; ${number(hidden)} more live elsewhere. `
+    ? `Showing this node, its neighbors and failing members; ${number(hidden)} more not shown. `
     : "";
-  return more + (zones ? `Alive by zone: ${zones}` : hidden > 0 ? "" : "All that this node knows.");
+  return more +
+    (zones ? `Alive by zone: ${zones}` : hidden > 0 ? "" : "All members known to this node.");
 }
 
 function events() {
-  if (!view.events.length) return [element("li", { class: "quiet" }, "Nothing yet.")];
+  if (!view.events.length) return [element("li", { class: "muted" }, "No events yet.")];
   return view.events.map((event) => element("li",
-    { class: event.kind === "security" || event.kind === "loss" ? "poor" : null },
-    element("time", {}, clock(event.at)),
+    { class: event.kind === "security" || event.kind === "loss" ? "warning" : null },
+    element("time", {}, timeOfDay(event.at)),
     element("b", {}, KINDS[event.kind] || event.who),
     ` ${event.what}`,
-    element("span", { class: "quiet detail" }, event.detail)));
+    element("span", { class: "muted detail" }, event.detail)));
 }
 
-// --- all of it ----------------------------------------------------------------------------------
+// --- main loop ----------------------------------------------------------------------------------
 
 function draw() {
-  const label = labels();
+  const label = makeLabeler();
   const reasons = [
-    ...view.health.reasons.filter((why) => !view.not_ready.includes(why)),
-    ...view.not_ready.map((why) => `not ready: ${why}`),
+    ...view.health.reasons.filter((reason) => !view.not_ready.includes(reason)),
+    ...view.not_ready.map((reason) => `not ready: ${reason}`),
   ];
   document.title = `${view.name}: ${view.health.status}`;
-  at("name").textContent = view.name;
-  at("where").textContent = [view.id, view.address, view.zone && `zone ${view.zone}`]
+  byId("name").textContent = view.name;
+  byId("where").textContent = [view.id, view.address, view.zone && `zone ${view.zone}`]
     .filter(Boolean).join(" · ");
-  at("health").textContent = HEALTH[view.health.status];
-  at("health").classList.toggle("poor", view.health.status !== "healthy");
-  at("reasons").hidden = !reasons.length;
-  become(at("reasons"), reasons.map((reason) => element("li", {}, reason)));
+  byId("health").textContent = HEALTH[view.health.status];
+  byId("health").classList.toggle("warning", view.health.status !== "healthy");
+  byId("reasons").hidden = !reasons.length;
+  patchChildren(byId("reasons"), reasons.map((reason) => element("li", {}, reason)));
   document.querySelector("main").hidden = false;
-  become(at("figures"), figures());
-  const tree = view.trees.find((each) => each.origin === chosen);
-  at("links-text").textContent = tree
-    ? `Messages from ${label(chosen)}: ${wayText(tree, label)}.`
-    : "As this node sees them. When a link that carries messages fails, one that stands by takes over.";
-  picture(label);
-  become(at("trees"), trees(label));
-  become(at("members"), members(label));
-  at("members-text").textContent = membersText();
+  patchChildren(byId("figures"), metricCards());
+  const tree = view.trees.find((branch) => branch.origin === selectedOrigin);
+  byId("links-text").textContent = tree
+    ? `Messages from ${label(selectedOrigin)}: ${routeText(tree, label)}.`
+    : "As seen from this node. If an active link fails, a standby link takes over.";
+  drawGraph(label);
+  patchChildren(byId("trees"), trees(label));
+  patchChildren(byId("members"), members(label));
+  byId("members-text").textContent = membersText();
   document.querySelectorAll(".zone").forEach((cell) => {
     cell.hidden = view.zones.length < 2;
   });
-  const haveData = view.members.some((member) => dataText(member));
+  const hasMetadata = view.members.some((member) => dataText(member));
   document.querySelectorAll(".data").forEach((cell) => {
-    cell.hidden = !haveData;
+    cell.hidden = !hasMetadata;
   });
-  become(at("events"), events());
-  at("updated").textContent = `plumtree-quic ${view.version}, as of ${clock(view.at)}`;
+  patchChildren(byId("events"), events());
+  byId("updated").textContent = `plumtree-quic ${view.version}, as of ${timeOfDay(view.at)}`;
 }
 
 async function refresh() {
   try {
-    const answer = await fetch("view", { cache: "no-store", signal: AbortSignal.timeout(ANSWER_MS) });
-    if (!answer.ok) throw new Error(await answer.text());
-    view = await answer.json();
-    at("stale").hidden = true;
+    const response = await fetch("view",
+      { cache: "no-store", signal: AbortSignal.timeout(FETCH_TIMEOUT_MS) });
+    if (!response.ok) throw new Error(await response.text());
+    view = await response.json();
+    byId("stale").hidden = true;
   } catch {
-    at("stale").textContent = view === null ? "This node does not answer."
-      : `This node has not answered since ${clock(view.at)}. What you see is from then.`;
-    at("stale").hidden = false;
-    // What the node said of itself is no longer known to be true.
-    document.title = `${view === null ? "plumtree-quic" : view.name}: no answer`;
-    at("health").textContent = "? No answer";
-    at("health").classList.add("poor");
+    byId("stale").textContent = view === null ? "This node is not responding."
+      : `This node has not responded since ${timeOfDay(view.at)}. The data below is stale.`;
+    byId("stale").hidden = false;
+    // The last reported health may no longer be accurate.
+    document.title = `${view === null ? "plumtree-quic" : view.name}: no response`;
+    byId("health").textContent = "? No response";
+    byId("health").classList.add("warning");
     return;
   }
   draw();
 }
 
-async function go() {
+async function poll() {
   if (!document.hidden) await refresh();
-  setTimeout(go, EVERY_MS);
+  setTimeout(poll, POLL_INTERVAL_MS);
 }
 
-at("trees").addEventListener("click", (event) => {
+byId("trees").addEventListener("click", (event) => {
   const button = event.target.closest("button");
   if (button === null) return;
-  chosen = chosen === button.dataset.origin ? null : button.dataset.origin;
+  selectedOrigin = selectedOrigin === button.dataset.origin ? null : button.dataset.origin;
   draw();
 });
 addEventListener("resize", () => view && draw());
 document.addEventListener("visibilitychange", () => document.hidden || refresh());
-go();
+poll();

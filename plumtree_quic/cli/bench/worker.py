@@ -1,8 +1,8 @@
-"""One node process of a benchmark cluster. JSON lines on standard input control it.
+"""A benchmark node process, controlled by JSON lines on stdin.
 
-cli/bench/cluster.py and tests start it. It counts every delivery and its latency, from the call of
-`broadcast` to the subscriber's `async for`. Payloads begin with the sender's monotonic clock in
-nanoseconds, which all processes of one machine share.
+Started by cluster.py and by tests. It counts deliveries and measures their latency, from the
+`broadcast` call to the subscriber's `async for`. Each payload starts with the sender's monotonic
+clock in nanoseconds, which all processes on a host share.
 """
 
 import asyncio
@@ -29,34 +29,34 @@ from plumtree_quic.security.credentials import QuicConfig
 
 STAMP_BYTES = 8
 PROGRESS_S = 0.25
-# Each latency bucket is 1 % wider than the one before, and so are the errors of percentiles.
+# Latency buckets grow by 1% each, which bounds the error of the percentiles.
 _GROWTH = math.log(1.01)
 
 
 def bucket_of(seconds: float) -> int:
-    """Return the latency bucket of `seconds`."""
+    """Return the histogram bucket for a latency."""
     return round(math.log(max(seconds, 1e-6)) / _GROWTH)
 
 
 def value_of(bucket: int) -> float:
-    """Return the seconds that `bucket` stands for."""
+    """Return the latency in seconds that `bucket` represents."""
     return math.exp(bucket * _GROWTH)
 
 
 def ranges_of(flags: bytes | bytearray) -> list[tuple[int, int]]:
-    """Return the set flags as ranges (first, last), counted from 1 like sequence numbers."""
-    return [(found.start() + 1, found.end()) for found in re.finditer(rb"\x01+", flags)]
+    """Return the runs of set flags as (first, last) ranges, 1-based like sequence numbers."""
+    return [(match.start() + 1, match.end()) for match in re.finditer(rb"\x01+", flags)]
 
 
 @attrs.define
 class Tally:
-    """The counts of one node in one run.
+    """One node's delivery counts for one run.
 
     Args:
-        expected: the number of messages of each publisher.
-        base: its last sequence number before them.
-        warm: how many of them do not count for the redundancy.
-        ahead_ns: how far its clock is ahead of this one; 0 on the same machine.
+        expected: the number of messages from each publisher.
+        base: each publisher's last sequence number before the run.
+        warmup: how many of each publisher's messages are excluded from the redundancy figure.
+        ahead_ns: each publisher's clock offset from ours; 0 on the same host.
     """
 
     expected: dict[str, int]
@@ -78,7 +78,7 @@ class Tally:
     cpu_at_start: float = 0.0
 
     def begin(self, node: Node) -> None:
-        """Count what `node` receives from now on. Its subscriber must call `count`."""
+        """Start counting what `node` receives. Its subscriber must call `count`."""
         for origin, count in self.expected.items():
             if origin != node.id:
                 self.seen[origin] = bytearray(count)
@@ -91,7 +91,7 @@ class Tally:
         self.cpu_at_start = time.process_time()
 
     def count(self, message: Message) -> None:
-        """Count a message that a subscriber received."""
+        """Count a message delivered to the subscriber."""
         flags = self.seen.get(message.origin)
         index = message.seq - self.base.get(message.origin, 0) - 1
         if flags is None or not 0 <= index < len(flags):
@@ -111,7 +111,7 @@ class Tally:
         self.latency_max_s = max(self.latency_max_s, latency)
 
     def copy(self, origin: NodeId | None, bundle: Bundle) -> None:
-        """Count a bundle that a link brought, for the first time or again."""
+        """Count a copy of a bundle received from a link, including duplicates."""
         if origin is None or origin not in self.expected:
             return
         base = self.base.get(origin, 0)
@@ -119,14 +119,12 @@ class Tally:
         if last < 1:
             return
         self.copies += last - max(first, 1) + 1
-        cut = self.warm[origin]
-        if last > cut:
-            self.copies_warm += last - max(first, cut + 1) + 1
+        warmup_end = self.warm[origin]
+        if last > warmup_end:
+            self.copies_warm += last - max(first, warmup_end + 1) + 1
 
     def report(self) -> dict[str, Any]:
-        """Return the counts, and the CPU and memory of this process. cluster.py adds up those of
-        all.
-        """
+        """Return the counts and this process's CPU and memory usage."""
         return {
             "due": self.due,
             "due_warm": self.due_warm,
@@ -144,19 +142,17 @@ class Tally:
 
 
 async def publish(node: Node, count: int, size: int, rate: float | None) -> int:
-    """Broadcast `count` messages of `size` bytes, `rate` a second. Return the number of the last
-    one.
-    """
-    filler = bytes(max(0, size - STAMP_BYTES))
-    began = time.monotonic()
+    """Broadcast `count` messages at `rate` per second and return the last sequence number."""
+    padding = bytes(max(0, size - STAMP_BYTES))
+    started_at = time.monotonic()
     last = None
-    for number in range(count):
+    for index in range(count):
         if rate:
-            pause = began + number / rate - time.monotonic()
+            pause = started_at + index / rate - time.monotonic()
             if pause > 0:
                 await asyncio.sleep(pause)
         stamp = time.monotonic_ns().to_bytes(STAMP_BYTES, "big")
-        last = await node.broadcast(stamp + filler)
+        last = await node.broadcast(stamp + padding)
     return last.id.seq if last else 0
 
 
@@ -164,8 +160,8 @@ class _Worker(Delegate):
     def __init__(self, options: dict[str, Any]) -> None:
         quic = QuicConfig(cert_path=options["cert"], key_path=options["key"], ca_path=options["ca"])
         preset = options.get("preset", "lan")
-        make = PlumtreeConfig if preset == "default" else getattr(PlumtreeConfig, preset)
-        config = make(
+        config_factory = PlumtreeConfig if preset == "default" else getattr(PlumtreeConfig, preset)
+        config = config_factory(
             storage=StorageConfig(**options.get("storage", {})), **options.get("config", {})
         )
         self.node = Node(
@@ -204,7 +200,7 @@ class _Worker(Delegate):
             lambda: asyncio.StreamReaderProtocol(reader), sys.stdin
         )
         await self.node.start()
-        # As `plumtree-quic node` does.
+        # Match `plumtree-quic node`.
         gc.freeze()
         self.tasks.append(asyncio.create_task(self._consume()))
         self.tell("ready", address=self.node.address, node_id=self.node.id)
@@ -226,13 +222,13 @@ class _Worker(Delegate):
         match request["op"]:
             case "join":
                 try:
-                    answered = await node.join(
+                    seed_count = await node.join(
                         request["seeds"], timeout=request.get("timeout", 30.0)
                     )
                 except PlumtreeError as error:
                     self.tell("join_failed", error=str(error))
                 else:
-                    self.tell("joined", answered=answered)
+                    self.tell("joined", answered=seed_count)
             case "converge":
                 self.tasks.append(asyncio.create_task(self._converge(request)))
             case "expect":
@@ -244,7 +240,7 @@ class _Worker(Delegate):
             case "publish":
                 self.tasks.append(asyncio.create_task(self._publish(request)))
             case "stick":
-                # An application that subscribes and never reads.
+                # Simulate an application that subscribes but never reads.
                 stuck = node.subscribe(buffer=request["buffer"], when_full=request["when_full"])
                 self.stuck.append(stuck)
                 self.tell("stuck")
@@ -265,8 +261,8 @@ class _Worker(Delegate):
                     stats=node.stats(),
                     health=health.status.value,
                     reasons=health.reasons,
-                    peers=[each.node_id for each in node.peers()],
-                    members={each.node_id: each.state.name for each in node.members()},
+                    peers=[entry.node_id for entry in node.peers()],
+                    members={entry.node_id: entry.state.name for entry in node.members()},
                 )
             case other:
                 self.tell("error", error=f"unknown op {other!r}")
@@ -291,7 +287,7 @@ class _Worker(Delegate):
                 if tally is None:
                     continue
                 tally.count(message)
-                # A bundle counts when it arrives, so do not stop in the middle of one.
+                # Copies are counted per bundle on arrival, so report only between bundles.
                 if not messages.pending and time.monotonic() - progress_at > PROGRESS_S:
                     progress_at = time.monotonic()
                     self.tell("progress", delivered=tally.delivered, copies=tally.copies)
@@ -312,7 +308,7 @@ class _Worker(Delegate):
 
 
 def main() -> int:
-    """Read the options from the first argument (JSON), and run until the order to stop."""
+    """Run a worker with the JSON options in argv[1] until it is told to stop."""
     options = json.loads(sys.argv[1])
     try:
         asyncio.run(_Worker(options).run())
