@@ -23,17 +23,17 @@ def why_closed(path: Path) -> str:
         group = _name_of_group(info.st_gid)
         command = ADD_TO_GROUP.format(group=group, user=user)
         return (
-            f"this node is restricted to group {group}: add this user with `{command}`,"
+            f"this node is restricted to group {group}: add this user with `{command}`, "
             "then log in again and retry"
         )
     return (
-        f"the node at {path.parent} is restricted to user {_name_of_user(info.st_uid)}: start it"
+        f"the node at {path.parent} is restricted to user {_name_of_user(info.st_uid)}: start it "
         "with --socket-group to give a group access"
     )
 
 
 def _closed_at(path: Path) -> tuple[Path, int]:
-    """Return the first inaccessible path component, and the mode bit ("other") that it lacks."""
+    """Return the first inaccessible path component, and the S_I*OTH bit needed to access it."""
     effective = os.access in os.supports_effective_ids
     for parent in reversed(path.absolute().parents):
         if not os.access(parent, os.X_OK, effective_ids=effective):

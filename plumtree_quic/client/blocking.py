@@ -74,7 +74,7 @@ class Client:
         self._timeout_s = timeout
         self._subscribers: list[Subscriber] = []
         self._spare: Client | None = None
-        # Incremented by `close`, which is how subscriptions inherited by a child learn of it.
+        # Incremented by `close`, so that a subscription inherited across a fork can detect it.
         self.closes = 0
         weakref.finalize(self, _abort, self._connections).atexit = False
 

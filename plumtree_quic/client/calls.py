@@ -1,4 +1,4 @@
-"""The operations shared by both clients: builds their requests and parses the responses.
+"""Builds the requests, and parses the responses, of the operations that both clients share.
 
 Each function validates its arguments in the caller's thread and returns an `Operation` to run on a
 `Connection`. Slow imports are deferred, because many clients only publish.

@@ -140,7 +140,7 @@ class Connection:
         if self._denied is not None:
             return LinkError(why_closed(self._denied[1]))
         return LinkError(
-            f"no node is listening at {socket_of(self._directory)} ({self._why}), and nothing "
+            f"cannot reach a node at {socket_of(self._directory)} ({self._why}), and nothing "
             f"was sent: start one with `plumtree-quic node --state-dir {self._directory}`"
         )
 
@@ -159,9 +159,7 @@ class Connection:
             self._dial_at = now + self._pause_s
             self._pause_s = min(2 * self._pause_s, _PAUSE_MAX_S)
             connected = {other.path for other in self.driver.sockets}
-            self._untried = [
-                other for other in sockets_in(self._directory) if other not in connected
-            ]
+            self._untried = [path for path in sockets_in(self._directory) if path not in connected]
             # A random choice spreads clients across the nodes.
             random.shuffle(self._untried)
         denied_at, self._denied = self._denied[0] if self._denied else now, None
@@ -222,7 +220,7 @@ class Connection:
     # --- calls ----------------------------------------------------------------------------------
 
     async def call(self, fields: dict[str, Any], payload: bytes, timeout_s: float) -> Call:
-        """Make a call and `wait_call` for it, failing over if the node is leaving."""
+        """Make a call and wait for it with `wait_call`, failing over if the node is leaving."""
         deadline = self.driver.now() + timeout_s
         while True:
             session = self._usable() or await self.reach(deadline)
@@ -247,7 +245,7 @@ class Connection:
                 if driver.now() < deadline:
                     await driver.wait(call.waiters, deadline)
                 elif call.sent_through:
-                    text = f"the node at {session.path} did not respond in time; the call may still run"
+                    text = f"the node at {session.path} timed out; the call may still be executed"
                     session.cancel(call, TimedOut(text))
                 else:
                     text = (
@@ -294,8 +292,7 @@ class Connection:
 
     def _subscribe(self, session: Link, feed: "Feed") -> None:
         if (old_call := self._feeds[feed]) is not None:
-            # The old node is leaving. Discard its messages, but do not cancel: acks must still
-            # work.
+            # The old node is leaving. Ignore its messages, but don't cancel: acks must still work.
             old_call.on_change = lambda call: call.items.clear()
         if feed.has_begun:
             feed.interrupt()

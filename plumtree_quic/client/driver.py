@@ -50,7 +50,7 @@ class Driver(ABC):
 
     @abstractmethod
     def call_soon(self, function: Callable[[], object]) -> None:
-        """Schedule `function` under the client's control. Safe from any thread or a finalizer."""
+        """Schedule `function` to run between steps. Safe from any thread or a finalizer."""
 
     @abstractmethod
     def log(self, write: Callable[[], object]) -> None:

@@ -14,7 +14,7 @@ from plumtree_quic import errors
 from plumtree_quic.errors import ConfigError, PlumtreeError
 
 if TYPE_CHECKING:
-    # The blocking client must not load it: it imports ssl, which gevent wants to patch first.
+    # Importing asyncio loads ssl before gevent can patch it, so the blocking client avoids it.
     import asyncio
 from collections.abc import Iterator, Sequence
 
@@ -28,7 +28,7 @@ LINE_BYTES_MAX = 65_536
 READ_BYTES = 256 << 10
 """The size of one read from an asyncio stream."""
 RECV_BYTES = 64 << 10
-"""The size of one `recv`. A larger buffer is allocated with mmap, which dominates a small call."""
+"""The size of one `recv`. Larger buffers come from mmap, which costs more than a small call."""
 WAITING_BYTES_MAX = 64 << 10
 """The write buffer's high-water mark: above it, further frames wait."""
 LARGE_BYTES = 1 << 20

@@ -3,7 +3,8 @@
 import _thread
 import atexit
 
-# Fork hooks run in reverse order. Ours must run before this module's hook locks all thread pools.
+# Fork hooks run in reverse order. Import this first, so that our hook runs before its hook locks
+# all thread pools.
 import concurrent.futures.thread  # noqa: F401
 import contextlib
 import logging
@@ -129,7 +130,10 @@ def retry_unstarted() -> None:
 
 
 def join(workers: Collection[Worker]) -> None:
-    """Wait up to JOIN_TIMEOUT_S for interrupted workers, except those that are waiting here too."""
+    """Wait up to JOIN_TIMEOUT_S for interrupted workers to exit.
+
+    Skips the calling worker and any that are forking or exiting, to avoid a deadlock.
+    """
     deadline = time.monotonic() + WORK_S
     for worker in workers:
         worker._wake()

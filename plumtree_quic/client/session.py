@@ -41,7 +41,7 @@ def wake(waiters: Waiters) -> None:
 
 
 class Later(LinkError):
-    """The call never started and can be retried on a new session: unsent, or the node is leaving."""
+    """The call was not sent, or the node is leaving. It is safe to retry on a new session."""
 
 
 class Call:

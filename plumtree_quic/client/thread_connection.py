@@ -42,7 +42,7 @@ class ThreadConnection(Connection):
             worker.stop()
 
     async def next(self, feed: "Feed", deadline: float) -> "tuple[bool, Message | None]":
-        """Return (has_item, item), waiting until `deadline`. Raises the error that closed `feed`."""
+        """Wait for an item until `deadline`, and return (has_item, item). Raises `feed`'s error."""
         if not feed.pending:
             await self.wait_for(feed, deadline)
         if feed.pending:

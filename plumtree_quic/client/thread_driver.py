@@ -77,8 +77,7 @@ class ThreadDriver(Driver):
         self._followers: dict[_Sleeper, None] = {}
         self._soon: deque[Callable[[], object]] = deque()
         self._logs: deque[Callable[[], object]] = deque()
-        # The leader may still be polling these sockets. Don't free their descriptors until it
-        # wakes.
+        # Closed once the leader wakes, so that no descriptor is reused while it is being polled.
         self._closing: list[_socket.socket] = []
         # A socket pair used to wake the leader.
         self._alarm: tuple[_socket.socket, ...] = ()
@@ -92,7 +91,7 @@ class ThreadDriver(Driver):
     def run(
         self, coroutine: Coroutine[Any, Any, _T], is_interrupted: Callable[[], bool] | None = None
     ) -> _T:
-        """Run `coroutine` in this thread. An exception while waiting, such as Ctrl-C, cancels it."""
+        """Run `coroutine` in this thread. An exception during a wait, like Ctrl-C, cancels it."""
         if self.is_inherited or self._lock._is_owned():
             coroutine.close()
             raise self._unusable()
@@ -212,7 +211,7 @@ class ThreadDriver(Driver):
         self._has_changed = False
 
     def _reset(self) -> None:
-        """Close all sessions, which an exception from a signal handler may have left inconsistent."""
+        """Close all sessions: an exception from a signal handler may have corrupted them."""
         for session in tuple(self.sockets):
             session.close("the client was interrupted", is_exact=False)
 

@@ -236,9 +236,9 @@ class _Net(Sequence[_N], Generic[_N]):
     def env(self, name: str) -> dict[str, str]:
         """Return the PLUMTREE_* variables for a service that creates its own node.
 
-        The service can run in this process or another: ``Node.from_env(net.env("shop"),
-        join=True)``. Use `name` to apply faults to it. The variables do not include the cluster's
-        `config`.
+        The service can run in this process or another. Use `name` to apply faults to it. The
+        variables do not include the cluster's `config`. Typical use:
+        ``Node.from_env(net.env("shop"), join=True)``.
         """
         return self._lab.call(lambda: self._lab.make_env(name))
 

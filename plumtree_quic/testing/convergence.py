@@ -1,4 +1,4 @@
-"""Convergence checks for test clusters. Each returns a list of the remaining differences."""
+"""Convergence checks for test clusters: each reports what still differs between the nodes."""
 
 from collections.abc import Collection
 

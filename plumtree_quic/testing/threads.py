@@ -13,7 +13,7 @@ _T = TypeVar("_T")
 # How long, in real time, the loop waits for a thread before continuing without it. From then on,
 # the order is up to the OS scheduler.
 PATIENCE_S = 1.0
-# How long, in real time, before a job is considered stuck.
+# A job that runs this long, in real time, is considered stuck.
 THREAD_S = 60.0
 
 

@@ -154,7 +154,7 @@ class VirtualLoop(asyncio.SelectorEventLoop):
     def call_soon_threadsafe(  # type: ignore[override]
         self, callback: Callable[..., object], *args: Any, context: Context | None = None
     ) -> asyncio.Handle:
-        """Schedule `callback`. The calling job counts as blocked on any tasks that it creates."""
+        """Schedule `callback`. The calling job counts as blocked on any task that results."""
         if threading.get_ident() == self._thread and not self.works.waits:
             return super().call_soon_threadsafe(callback, *args, context=context)
         if self.is_closed():

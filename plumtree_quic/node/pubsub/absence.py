@@ -19,8 +19,8 @@ from plumtree_quic.proto.effects import (
     MemberUpdated,
 )
 
-# Peers cache every message for 15 s (REPAIR_S in proto/broadcast/plumtree.py), and it takes up to 5
-# s to suspect an unresponsive member.
+# Peers cache every message for 15 s (REPAIR_WINDOW_S in proto/broadcast/plumtree.py). Suspecting an
+# unresponsive member takes up to 5 s of that.
 AWAY_S = 10.0
 # Maximum number of suspected members, and of failed ones, to track. When a larger partition heals,
 # one of the tracked members will return along with the rest.

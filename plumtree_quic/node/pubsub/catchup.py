@@ -229,9 +229,9 @@ class CatchUp:
     def _pass_over(self, until: int, *, has_last: bool) -> None:
         """Skip offsets that are missing from the store; fail the subscription if it lost messages.
 
-        `has_last` means that the last bundle consumed is still stored. The store evicts oldest
-        first, so the missing messages were then corrupt or in an expired epoch, not read too
-        slowly.
+        `has_last` means that the last bundle consumed is still stored. Since the store evicts
+        oldest first, the missing messages must be corrupt or from an expired epoch; the
+        subscription was not too slow.
         """
         first, self.next_at = self.next_at, until
         if self._place.acked.covers(first, until - 1):
@@ -241,7 +241,7 @@ class CatchUp:
         if not self._begun or (has_last and until <= self._place.new_at):
             return
         self.reader.fail(
-            f"the store evicted up to {until - first} messages before this subscription read"
+            f"the store evicted up to {until - first} messages before this subscription read "
             "them; read faster, or raise the store's limits (storage.max_messages, "
             "storage.max_bytes, storage.retention). Subscribe again to resume after the gap"
         )
@@ -283,8 +283,8 @@ class CatchUp:
             return
         if cursor.acked.covers(stored.at, stored.at):
             return
-        is_wanted = subscription.wants(bundle.topics[0])
-        if not is_wanted or bundle.chunk_bytes > self.chunks.message_bytes_max:
+        is_match = subscription.wants(bundle.topics[0])
+        if not is_match or bundle.chunk_bytes > self.chunks.message_bytes_max:
             self._done_with([stored])
             subscription.take(stored, [], now)
             return
@@ -342,7 +342,7 @@ class CatchUp:
     def _tell_dropped(self) -> None:
         for dropped in self.chunks.take_dropped():
             if dropped.reason is not Reason.MEMORY:
-                # A message evicted for lack of memory stays unacknowledged, so it is redelivered.
+                # Messages dropped for lack of memory are not acknowledged, so they are redelivered.
                 self._done_with(dropped.pieces)
             if dropped.pieces:
                 self.reader.lose(dropped.pieces[0].origin, dropped, self._clock())
@@ -355,15 +355,15 @@ class CatchUp:
         if stored.at < cursor.had_below:
             return True
         # Anything that may have been delivered before is redelivered, regardless of its timestamp.
-        is_kept = not stored.history or stored.at < cursor.redelivered_below
+        is_included = not stored.history or stored.at < cursor.redelivered_below
         if cursor.since_ms is None:
-            return is_kept
+            return is_included
         return stored.bundle.signed_at >= cursor.since_ms or (
-            stored.at >= cursor.new_at and is_kept
+            stored.at >= cursor.new_at and is_included
         )
 
     def _with_acks(self, stored: Kept, messages: list[Message]) -> list[Message]:
-        """Attach acks to the unacknowledged matching messages; acknowledge the others right away."""
+        """Attach acks to unacknowledged messages that match, and acknowledge the rest."""
         cursor = self._place
         result: list[Message] = []
         skipped = Intervals()

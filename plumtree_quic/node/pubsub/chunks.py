@@ -206,7 +206,7 @@ class Chunks(Generic[_T]):
         return [chunk for partial in self._runs.values() for chunk in partial.pieces.values()]
 
     def begin(self, origin: MemberKey, epoch: int, seq: int) -> int:
-        """Return where a subscription starts: at `seq`, or at an incomplete message just before it."""
+        """Return `seq`, or the start of the incomplete message that contains `seq` - 1."""
         for partial in self._of_stream.get((origin, epoch), {}).values():
             if partial.key[2] < seq <= partial.last + 1:
                 return partial.key[2]
@@ -217,7 +217,7 @@ class Chunks(Generic[_T]):
         return (origin, epoch) in self._of_stream
 
     def clip(self, origin: MemberKey, epoch: int, seq: int, end: int) -> int:
-        """Truncate the range `seq` to `end` before the first incomplete message; return its end."""
+        """Return `end`, lowered so that `seq` through `end` overlaps no incomplete message."""
         stream = self._of_stream.get((origin, epoch))
         if stream is None:
             return end

@@ -198,7 +198,8 @@ class Delivery:
             key = key_of(self._store, options.name, options.uid)
         if key and self.readers.has_name(key):
             raise LocalProtocolError(
-                f"a subscription named {options.name!r} is already open; close it or use another name"
+                f"a subscription named {options.name!r} is already open; close it or use another "
+                "name"
             )
         subscription: Reader
         if options.is_ordered:
@@ -244,7 +245,7 @@ class Delivery:
         name: str,
         start_offset: int,
     ) -> None:
-        """Attach a `CatchUp` to a subscription. `name` is its key in the store, if it is durable."""
+        """Attach a `CatchUp`. `name` is a durable subscription's key in the store, or ""."""
         since_ms = options.since_ms
         cursor = Place(start_offset if since_ms is None else 1, since_ms, self._next_at)
         if name:

@@ -24,13 +24,12 @@ from plumtree_quic.messages import Range
 _T = TypeVar("_T")
 
 SeenThrough = Callable[[MemberKey, int, int], int]
-"""Given (origin, epoch, seq), returns the end of the contiguous range from `seq` that this node has
-seen.
+"""(origin, epoch, seq) -> the end of the contiguous range from `seq` that this node has seen.
 
 Returns `seq` - 1 if there is none. A seen message that has not reached the subscription never will.
 """
 IsAwaited = Callable[[MemberKey, int, int | None], bool]
-"""Given (origin, epoch, before), returns whether an announced message below `before` is missing."""
+"""(origin, epoch, before) -> whether an announced message below `before` has yet to arrive."""
 
 
 @attrs.frozen

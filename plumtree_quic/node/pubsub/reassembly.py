@@ -131,7 +131,7 @@ class Assembly:
             catch_up.settle_chunks(seen, now)
 
     def fetch(self, stored: Kept, on_chunk: Callable[[Kept], None]) -> None:
-        """Call `on_chunk` with each chunk of a message that was stored before the last restart.
+        """Load a message's chunks from before the last restart, and pass each to `on_chunk`.
 
         `stored` is the first chunk of that message to reach the subscription.
         """
@@ -160,7 +160,7 @@ class Assembly:
     # --- outputs --------------------------------------------------------------------------------
 
     def message_of(self, chunks: Sequence[Kept]) -> list[Message]:
-        """Return the reassembled message in a list that is empty if it is malformed or rejected."""
+        """Return `[message]`, or an empty list if the message is malformed or rejected."""
         first, origin = chunks[0].bundle, chunks[0].origin
         try:
             payload = b"".join(wire.open_piece(chunk.bundle) for chunk in chunks)

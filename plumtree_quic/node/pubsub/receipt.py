@@ -53,10 +53,10 @@ class Receipt(NotPicklable):
         Call this soon after broadcasting: it also waits for members that joined after the message
         was sent, and they may never receive it.
 
-        A member also counts if it rejected the message in `validate`, or for its topic or size. A
-        member that accepted it has written it to disk if it has a durable store. If that member may
-        relay, it can forward the message for as long as it retains it; with the default `sign`
-        setting, even after this node has stopped.
+        Members that rejected the message (in `validate`, or for its topic or size) count too. A
+        member that accepted it has written it to disk if it has a durable store. If that member is
+        allowed to relay, it can forward the message for as long as it retains it. With the default
+        `sign` setting, this holds even after this node has stopped.
 
         Args:
             enough: a number of members (an int), or a fraction of the live members (a float up to
@@ -99,8 +99,8 @@ class Receipt(NotPicklable):
             ]
             await asyncio.gather(
                 *(
-                    self._ask(each, range_ends[each], confirmed_by[each], round_s, wide=wide)
-                    for each in unconfirmed
+                    self._ask(start, range_ends[start], confirmed_by[start], round_s, wide=wide)
+                    for start in unconfirmed
                 )
             )
             alive = [
@@ -109,9 +109,9 @@ class Receipt(NotPicklable):
                 if state in (MemberState.ALIVE, MemberState.SUSPECT)
                 and record.node_id != message_id.origin
             ]
-            others = {member_key(each)[:KEY_BYTES] for each in alive}
+            others = {member_key(peer)[:KEY_BYTES] for peer in alive}
             confirmed = set.intersection(*confirmed_by.values())
-            missing = tuple(each for each in alive if member_key(each)[:KEY_BYTES] not in confirmed)
+            missing = tuple(peer for peer in alive if member_key(peer)[:KEY_BYTES] not in confirmed)
             coverage = Coverage(len(alive) - len(missing), missing)
             # The messages may still be in the join buffer.
             is_sent = last <= self._running().publisher.last_seq
@@ -124,8 +124,8 @@ class Receipt(NotPicklable):
                     else "no other members are alive"
                 )
                 raise NotCovered(
-                    f"{coverage.count} of {len(alive)} other members confirmed message {message_id} within "
-                    f"{timeout:g} s; {detail}",
+                    f"{coverage.count} of {len(alive)} other members confirmed message "
+                    f"{message_id} within {timeout:g} s; {detail}",
                     missing,
                 )
             # A member that got the message through repair may be off the tree, so query all links.

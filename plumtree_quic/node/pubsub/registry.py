@@ -90,7 +90,7 @@ class Readers:
         limit, scope = (NODE_SEGMENTS_MAX, "node") if uid is None else (GUEST_SEGMENTS_MAX, "user")
         if self._segments[uid] + segments > limit:
             raise ConfigError(
-                f"too many topics and patterns: the limit is {limit:,} segments across all"
+                f"too many topics and patterns: the limit is {limit:,} segments across all "
                 f"subscriptions of a {scope}; close some, or use wildcards"
             )
         self._segments[uid] += segments

@@ -13,7 +13,7 @@ from plumtree_quic.store.contract import Kept
 
 @attrs.frozen
 class StoredSigners:
-    """The check for all subscriptions of one node.
+    """Revalidates signers on behalf of all of a node's subscriptions.
 
     Args:
         check: returns the current status of a bundle's signer.

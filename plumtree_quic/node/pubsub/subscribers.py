@@ -340,7 +340,7 @@ class Subscribers:
             if isinstance(error, asyncio.CancelledError):
                 if not subscriber.is_stopped:
                     logger.warning(
-                        "a call of subscriber %s was canceled by code outside the node",
+                        "a call to subscriber %s was canceled by code outside the node",
                         subscriber.said,
                         extra={"event": "subscriber.unfinished"},
                     )
@@ -363,7 +363,7 @@ class Subscribers:
     def _note_blocked(self, subscriber: _Subscriber, duration_s: float) -> None:
         subscriber.lately.note_blocked(duration_s, time.monotonic())
         logger.warning(
-            "subscriber %s blocked the event loop, and the whole node, for %.1f s; define it"
+            "subscriber %s blocked the event loop, and the whole node, for %.1f s; define it "
             "with `def` so that it runs in a thread",
             subscriber.said,
             duration_s,

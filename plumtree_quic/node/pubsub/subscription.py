@@ -54,14 +54,14 @@ class _Reader(NotPicklable, Generic[_T]):
 
     def __init__(
         self,
-        on_close: Callable[[object], None],
+        end: Callable[[object], None],
         topic: str | tuple[str, ...] | None,
         own: bool,
         buffer: int,
         when_full: WhenFull = "disconnect",
         buffer_bytes: int = SUBSCRIPTION_BYTES_MAX,
     ) -> None:
-        self._end = on_close
+        self._end = end
         self._buffer = buffer
         self._buffer_bytes = buffer_bytes
         self._when_full = when_full
@@ -110,10 +110,10 @@ class _Reader(NotPicklable, Generic[_T]):
         return len(self._queue)
 
     def unread(self, since: float) -> float:
-        """Return how full the buffer is, from 0 to 1, if its oldest message predates `since`.
+        """Return how full the buffer is, from 0 to 1, if the subscription is lagging.
 
-        `since` is a monotonic time. Returns 0 otherwise, and also once messages have been dropped,
-        which is reported separately.
+        Returns 0 unless the oldest message arrived before monotonic time `since`. Also returns 0
+        once messages have been dropped, because that is reported separately.
         """
         oldest = next((item for item in self._queue if isinstance(item, Message)), None)
         if oldest is None or oldest.received_at >= since or self.dropped:
@@ -136,8 +136,8 @@ class _Reader(NotPicklable, Generic[_T]):
         while not self._queue:
             if self._overflowed:
                 raise LocalProtocolError(
-                    f"this subscription was closed because it fell more than {self._buffer} messages"
-                    f"or {self._buffer_bytes} bytes behind; read faster or subscribe "
+                    f"this subscription was closed because it fell more than {self._buffer} "
+                    f"messages or {self._buffer_bytes} bytes behind; read faster or subscribe "
                     "with a larger buffer= or buffer_bytes="
                 )
             if isinstance(self._error, PlumtreeError):
@@ -242,7 +242,7 @@ class _Reader(NotPicklable, Generic[_T]):
         if not (items and self.is_open):
             return
         count = len(self._queue) + len(items)
-        size = self._bytes + sum([len(each.payload) for each in items if isinstance(each, Message)])
+        size = self._bytes + sum([len(item.payload) for item in items if isinstance(item, Message)])
         if self._when_full == "wait" or (count <= self._buffer and size <= self._buffer_bytes):
             self._queue.extend(items)
             self._bytes = size
@@ -287,7 +287,7 @@ class Subscription(_Reader[Message]):
             print(await anext(newest), newest.dropped)
 
     Attributes:
-        dropped: how many messages the subscription has dropped to go on with a full buffer.
+        dropped: the number of messages dropped because the buffer was full.
     """
 
     on_gap: OnGap | None = None
@@ -382,7 +382,7 @@ class OrderedSubscription(_Reader[Message | Gap]):
             print("missing" if isinstance(item, Gap) else item.payload)
 
     Attributes:
-        gaps: how many gaps there were so far.
+        gaps: the number of gaps so far.
     """
 
     def __init__(
