@@ -1,9 +1,9 @@
-"""Compares the clocks of a machine. Only a jump between them shows that it was asleep.
+"""Detects system suspend and wall clock steps by comparing the machine's clocks.
 
-Timers use the monotonic clock. On Linux and macOS it stands still while the machine is suspended,
-so no timer is late afterwards. Both have a second clock that keeps running. The wall
-clock may be set at any time, but only this clock shows that a virtual machine was paused or moved.
-None of them proves anything about other nodes.
+Timers use the monotonic clock, which on Linux and macOS stops during suspend, so no timer appears
+late afterward. Both systems have a boot-time clock that keeps running. The wall clock can be set at
+any time, but it is the only one that reveals a paused or migrated virtual machine. None of these
+clocks says anything about other nodes.
 """
 
 import asyncio
@@ -15,53 +15,53 @@ import attrs
 
 from plumtree_quic import system
 
-# The clocks are read one after the other. On a busy machine time passes between the readings, so a
-# jump counts only if they are this close together, or are the closest of several.
+# The clocks are read in sequence, and a busy machine can preempt the process in between. A jump
+# counts only if the reads took at most this long, or were the fastest of several attempts.
 CLOSE_S = 0.01
 READS_MAX = 5
 SLEPT_S_MIN = 0.5
-# NTP slews differences below 0.128 s, and the kernel's slewing moves both clocks. A leap second is
-# 1 s.
+# NTP slews offsets below 0.128 s, and slewing moves both clocks. A leap second is 1 s.
 STEPPED_S_MIN = 1.5
 
 
 class Timer(Protocol):
-    """A call that an event loop will make."""
+    """A handle to a scheduled callback."""
 
     def cancel(self) -> None:
         """Cancel the call."""
 
 
 class Loop(Protocol):
-    """What a node needs of its event loop, with asyncio's names. The simulator has one, too."""
+    """The subset of the asyncio event loop that a node uses. The simulator also implements it."""
 
     def time(self) -> float:
         """Return monotonic seconds."""
 
     def call_soon(self, callback: Callable[..., object], /, *args: Any) -> Timer:
-        """Call `callback` after the current callback."""
+        """Schedule `callback` to run after the current one."""
 
     def call_at(self, when: float, callback: Callable[..., object], /, *args: Any) -> Timer:
-        """Call `callback` when `time()` is `when`."""
+        """Schedule `callback` for the monotonic time `when`."""
 
     def call_soon_threadsafe(self, callback: Callable[..., object], /, *args: Any) -> Timer:
-        """Like `call_soon`, from any thread."""
+        """Like `call_soon`, but callable from any thread."""
 
     def create_future(self) -> asyncio.Future[Any]:
-        """Return a future of this loop."""
+        """Create a future attached to this loop."""
 
 
 def wall_ms() -> int:
-    """Return the wall clock of this machine, in milliseconds since 1970."""
+    """Return Unix time in milliseconds."""
     return time.time_ns() // 1_000_000
 
 
 @attrs.frozen
 class Jump:
-    """The difference between clocks since the last look.
+    """How far the clocks diverged since the last check.
 
-    slept_s: the seconds for which the monotonic clock stood still.
-    stepped_s: how far the wall clock was set beyond that; negative if backwards.
+    Attributes:
+        slept_s: how long the monotonic clock was stopped.
+        stepped_s: the wall clock step in addition to that, negative if backward.
     """
 
     slept_s: float
@@ -70,7 +70,7 @@ class Jump:
 
 @attrs.frozen
 class _Reading:
-    """One reading of all clocks, with the monotonic one before and after the others."""
+    """A reading of all clocks, bracketed by two readings of the monotonic clock."""
 
     before: float
     wall: float
@@ -88,61 +88,59 @@ def _boottime() -> Callable[[], float] | None:
 
 
 class Clocks:
-    """Compares the clocks of this machine.
+    """Detects jumps between the machine's clocks.
 
     Args:
-        monotonic: seconds of the clock that timers use.
-        wall: the wall clock in seconds.
-        boottime: a clock that also counts sleep; None if there is none.
+        monotonic: the clock that timers use, in seconds.
+        wall: the wall clock, in seconds.
+        boottime: a clock that keeps running during suspend, or None if there is none.
     """
 
     def __init__(
         self,
         monotonic: Callable[[], float] = time.monotonic,
         wall: Callable[[], float] = time.time,
-        boottime: Callable[[], float] | None = _boottime(),  # noqa: B008 - the same for all
+        boottime: Callable[[], float] | None = _boottime(),  # noqa: B008 - safe to share
     ) -> None:
         self._monotonic = monotonic
         self._wall = wall
         self._boottime = boottime
-        at = self._read_closely()
-        self._wall_ahead = at.wall - at.before
-        self._boot_ahead = at.boot - at.before
+        reading = self._read_closely()
+        self._wall_ahead = reading.wall - reading.before
+        self._boot_ahead = reading.boot - reading.before
 
     def look(self) -> Jump | None:
-        """Return the jump since the last look, or None."""
-        # This runs in each turn of the loop, and nearly always finds nothing.
+        """Return the jump since the last check, or None."""
+        # Fast path: this runs in every turn and almost never finds a jump.
         now = self._monotonic()
-        boot_ahead = self._boottime() - now if self._boottime is not None else self._boot_ahead
+        boot_offset = self._boottime() - now if self._boottime is not None else self._boot_ahead
         stepped_s = self._wall() - now - self._wall_ahead
         if (
-            boot_ahead - self._boot_ahead < SLEPT_S_MIN
+            boot_offset - self._boot_ahead < SLEPT_S_MIN
             and -STEPPED_S_MIN < stepped_s < STEPPED_S_MIN
         ):
-            self._boot_ahead = min(self._boot_ahead, boot_ahead)
+            self._boot_ahead = min(self._boot_ahead, boot_offset)
             return None
-        # On a busy machine another process may have run between two of the readings.
-        at = self._read_closely()
-        slept_s, stepped_s = self._compare(at)
+        # Read again, in case the process was preempted between the reads above.
+        reading = self._read_closely()
+        slept_s, stepped_s = self._compare(reading)
         if self._boottime is not None:
-            ahead = at.boot - at.before
-            # The closest of several readings is the most exact.
-            self._boot_ahead = ahead if slept_s else min(self._boot_ahead, ahead)
+            offset = reading.boot - reading.before
+            # Preemption only inflates the offset, so the smallest one is the most accurate.
+            self._boot_ahead = offset if slept_s else min(self._boot_ahead, offset)
         if not slept_s and not stepped_s:
             return None
-        self._wall_ahead = at.wall - at.before
+        self._wall_ahead = reading.wall - reading.before
         return Jump(slept_s, stepped_s)
 
-    def _compare(self, at: _Reading) -> tuple[float, float]:
-        """Return (slept, stepped) in seconds since the last look; 0 for differences that are too
-        small.
-        """
+    def _compare(self, reading: _Reading) -> tuple[float, float]:
+        """Return (slept, stepped) seconds since the last check. Small values count as 0."""
         slept_s = 0.0
         if self._boottime is not None:
-            slept_s = at.boot - at.before - self._boot_ahead
+            slept_s = reading.boot - reading.before - self._boot_ahead
             if slept_s < SLEPT_S_MIN:
                 slept_s = 0.0
-        stepped_s = at.wall - at.before - self._wall_ahead - slept_s
+        stepped_s = reading.wall - reading.before - self._wall_ahead - slept_s
         return slept_s, stepped_s if abs(stepped_s) >= STEPPED_S_MIN else 0.0
 
     def _read(self) -> _Reading:
@@ -151,10 +149,10 @@ class Clocks:
         return _Reading(before, self._wall(), boot, self._monotonic())
 
     def _read_closely(self) -> _Reading:
-        """Return the first reading that is close enough, or the closest of a few."""
-        closest = self._read()
+        """Return the first reading that is fast enough, or the fastest of READS_MAX."""
+        best = self._read()
         for _ in range(READS_MAX - 1):
-            if closest.width_s <= CLOSE_S:
+            if best.width_s <= CLOSE_S:
                 break
-            closest = min(closest, self._read(), key=lambda each: each.width_s)
-        return closest
+            best = min(best, self._read(), key=lambda reading: reading.width_s)
+        return best

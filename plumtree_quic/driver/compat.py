@@ -1,8 +1,8 @@
-"""What nodes of release 0.1.0 are shown of a cluster: they cannot read all names and signatures.
+"""Backward compatibility: filters out of outgoing frames what a 0.1.0 node cannot parse.
 
-They close a link that brings a name with an instance, with capital letters or above 128 bytes, or a
-signature of a P-521 key. So a link without wire version 1.2 carries nothing that such a member has
-signed, or that is about it.
+A 0.1.0 node closes the link when it receives a P-521 signature, or a node ID that has an instance,
+contains uppercase letters or exceeds 128 bytes. Links below wire version 1.2 therefore carry
+nothing that is signed by such a member or refers to one.
 """
 
 from collections.abc import Callable
@@ -34,7 +34,7 @@ from plumtree_quic.proto.core import Core
 
 @attrs.frozen
 class Shown:
-    """Leaves out what a node of release 0.1.0 cannot read. core: returns the core of this node."""
+    """Filters frames for 0.1.0 peers. `core` returns the node's current core."""
 
     _core: Callable[[], Core]
 
@@ -44,36 +44,38 @@ class Shown:
         return name is None or (name.is_plain and name not in core.hearing.unread)
 
     def show(self, message: Message) -> Message | None:
-        """Return the part of `message` that such a node can read; None if there is none."""
-        is_plain = self._is_plain
+        """Return the part of `message` that a 0.1.0 node can parse, or None if nothing is left."""
+        is_compatible = self._is_plain
         match message:
             case Gossip(bundle=bundle) | Chunk(bundle=bundle) | Repair(bundle=bundle):
-                return message if is_plain(bundle.origin) and _is_read(bundle) else None
+                return message if is_compatible(bundle.origin) and _is_read(bundle) else None
             case IHave(announcements):
-                some = tuple(each for each in announcements if is_plain(each.origin))
-                return IHave(some) if some else None
+                announced = tuple(item for item in announcements if is_compatible(item.origin))
+                return IHave(announced) if announced else None
             case Graft(entries):
-                wanted = tuple(each for each in entries if is_plain(each.origin))
-                return attrs.evolve(message, entries=wanted) if wanted else None
+                grafted = tuple(entry for entry in entries if is_compatible(entry.origin))
+                return attrs.evolve(message, entries=grafted) if grafted else None
             case Prune(origins):
-                pruned = tuple(each for each in origins if is_plain(each))
+                pruned = tuple(key for key in origins if is_compatible(key))
                 return Prune(pruned) if pruned else None
             case CoverageWanted(origin=origin):
-                return message if is_plain(origin) else None
+                return message if is_compatible(origin) else None
             case Digest(rows=rows):
-                return attrs.evolve(message, rows=tuple(x for x in rows if is_plain(x.origin)))
+                return attrs.evolve(message, rows=tuple(x for x in rows if is_compatible(x.origin)))
             case Rows(rows=members):
-                return attrs.evolve(message, rows=tuple(x for x in members if is_plain(x.key)))
+                return attrs.evolve(message, rows=tuple(x for x in members if is_compatible(x.key)))
             case Facts() | Ping() | Ack() | Records():
-                facts = tuple(
-                    fact
-                    for fact in message.facts
-                    if is_plain(fact.subject) and is_plain(fact.signer) and _is_read(fact)
+                updates = tuple(
+                    update
+                    for update in message.facts
+                    if is_compatible(update.subject)
+                    and is_compatible(update.signer)
+                    and _is_read(update)
                 )
                 if isinstance(message, Records):
-                    records = tuple(each for each in message.records if each.is_plain)
-                    return attrs.evolve(message, records=records, facts=facts)
-                return attrs.evolve(message, facts=facts)
+                    records = tuple(record for record in message.records if record.is_plain)
+                    return attrs.evolve(message, records=records, facts=updates)
+                return attrs.evolve(message, facts=updates)
         return message
 
 

@@ -1,20 +1,20 @@
-"""What one node has counted since its start: plain integers, for all parts of a driver."""
+"""Counters shared by all components of a driver. They are totals since the node started."""
 
 import attrs
 
 from plumtree_quic.net.link import CloseCode
 
-# The reasons for which links end, by close code. 0 stands for links that end without one.
+# Reason labels by close code. 0 means that the link ended without a code.
 _ENDS = {0: "silent"} | {
     code: name.lower() for name, code in vars(CloseCode).items() if not name.startswith("_")
 }
 END_REASONS = (*_ENDS.values(), "other")
-"""Why links end; `Counters.by_name` has each as links_down_REASON."""
+"""The reasons why links close. `Counters.as_dict` reports each as links_down_REASON."""
 
 
 @attrs.define
 class Counters:
-    """`admin/metrics.py` says what each one counts."""
+    """The driver's counters. `admin/metrics.py` documents each one."""
 
     bundles_sent: int = 0
     bundles_built: int = 0
@@ -53,12 +53,12 @@ class Counters:
     _ended: dict[str, int] = attrs.field(factory=lambda: dict.fromkeys(END_REASONS, 0))
 
     def link_ended(self, code: int) -> None:
-        """Count a link that ended with this close code."""
+        """Count a link that closed with `code`."""
         self._ended[_ENDS.get(code, "other")] += 1
 
     def by_name(self) -> dict[str, int]:
         """Return all counters."""
-        counted = attrs.asdict(self)
-        ended = counted.pop("_ended")
-        counted["links_down"] = sum(ended.values())
-        return counted | {f"links_down_{reason}": count for reason, count in ended.items()}
+        counters = attrs.asdict(self)
+        ended = counters.pop("_ended")
+        counters["links_down"] = sum(ended.values())
+        return counters | {f"links_down_{reason}": count for reason, count in ended.items()}

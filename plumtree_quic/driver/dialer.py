@@ -1,7 +1,7 @@
-"""Dials seeds and members, looks up their names, and remembers why dials failed.
+"""Dials seeds and members, resolves their host names, and records why dials failed.
 
-The core decides whom to dial. Peers that the node wants a link with are dialled by the endpoint, as
-soon as their addresses are known here.
+The core decides which peers to connect to. Once their addresses are resolved here, the endpoint
+dials them and keeps the links up.
 """
 
 import logging
@@ -24,42 +24,41 @@ from plumtree_quic.proto.membership.seeds import DEAD_MEMORY_S
 
 logger = logging.getLogger("plumtree_quic")
 
-# Wait this long before dialling a seed again that rejected the node's certificate. The same as for
-# members, in net/settings.py.
+# Minimum backoff after a seed rejects this node's certificate. Matches the backoff for members in
+# net/settings.py.
 REFUSED_FLOOR_S = 30.0
-# More than the dials between two to the same seed, at one a second. A guess.
+# An estimate: more than the dials between two attempts at one seed, at one dial per second.
 FAILURES_MAX = 256
-# Starting a handshake takes about 2 ms of CPU. After this many, the remaining seeds wait for
-# DIAL_PAUSE_S, so that a long list does not block the event loop.
+# Starting a handshake takes about 2 ms of CPU. Pause for DIAL_PAUSE_S after this many, so that a
+# long seed list does not block the event loop.
 DIAL_BURST = 16
 DIAL_PAUSE_S = 0.02
-# Retry a member's name after this time if its lookup failed.
+# Delay before retrying a failed DNS lookup of a member's address.
 LOOKUP_RETRY_S = 5.0
 
 
 @attrs.define(eq=False)
 class Dialler:
-    """The dials of one node.
+    """Manages a node's outgoing dials.
 
     Args:
-        core: decides whom to dial, and is told what came of it.
-        endpoint: makes the links.
+        core: decides which peers to dial, and is notified of the results.
+        endpoint: creates the links.
         loop: the event loop.
-        own_addresses: where the node itself can be dialled.
-        make_lookup: makes what finds the addresses of a name, given a function that is called with
-            names that take long.
-        perform: carries out effects of the core.
-        seed_found: called when `join` has to look again, for a seed has answered.
-        ask_for_turn: makes the driver send soon what was queued here.
-        note_error: logs an exception.
-        counters: counts the dials that failed.
+        own_addresses: this node's own addresses.
+        make_resolver: creates the DNS resolver, given a callback for slow lookups.
+        perform: performs effects of the core.
+        on_seed_result: wakes a pending `join` when a seed responds or turns out to be this node.
+        schedule_turn: schedules a driver turn, which sends queued frames.
+        report_error: logs the current exception.
+        counters: counts failed dials.
 
     Attributes:
-        own_seeds: seeds that have turned out to be the node itself.
-        places: the addresses that each seed's name had when it was looked up last.
-        last_seed_error: why the last dial to a seed failed.
-        seed_errors: the same for each of `seeds`.
-        dials: dials to seeds that have no outcome yet, for `settle`.
+        own_seeds: seeds that turned out to be this node.
+        seed_addresses: the addresses that each seed last resolved to.
+        last_seed_error: the error of the most recent failed seed dial.
+        seed_errors: the most recent error for each seed.
+        dials: seed dials in progress, which `poll` checks.
     """
 
     _core: Core
@@ -81,32 +80,32 @@ class Dialler:
     dials: dict[LinkFace, str] = attrs.field(factory=dict)
     # The same dials, by seed.
     _dials_to: dict[str, set[LinkFace]] = attrs.field(factory=dict)
-    # Seeds that wait for the next burst, with their addresses.
+    # Seeds waiting for the next burst, with their addresses.
     _queue: dict[str, list[Address]] = attrs.field(factory=dict)
     _queue_timer: Timer | None = None
     _burst: int = 0
     _pause_ends: float = float("-inf")
     _remembered: list[tuple[NodeId, Sequence[str]]] = attrs.field(factory=list)
     _remembered_at: float = 0.0
-    # Whether the last process that was met with this node's identity was this one.
+    # Whether the last peer that presented this node's ID was this very process.
     _was_this: bool = False
-    # How the last dial to each address failed, the newest at the end; none once a link is up.
+    # The last failure for each address, oldest first. Cleared when a link comes up.
     _failures: dict[str, DialFailed] = attrs.field(factory=dict)
-    # Members whose names will be looked up again.
+    # Scheduled DNS retries, by member.
     _retries: dict[NodeId, Timer] = attrs.field(factory=dict)
 
     def __attrs_post_init__(self) -> None:
         self._lookup = self._make_lookup(self._on_slow_name)
 
-    # --- whom to look for -----------------------------------------------------------------------
+    # --- seeds and remembered members -------------------------------------------------------------
 
     @property
     def seeds(self) -> list[str]:
-        """The addresses that the node was told to join, without its own; the latest at the end."""
+        """The seed addresses, most recently added last."""
         return list(self._seeds)
 
     def dial_seeds(self, addresses: Sequence[str]) -> None:
-        """Dial these seeds now, and again until they answer."""
+        """Dial these seeds now, and retry until they respond."""
         for address in addresses:
             self._seeds.pop(address, None)
             self._seeds[address] = None
@@ -122,14 +121,14 @@ class Dialler:
         self._core.seeds.remove(seed)
 
     def remember(self, peers: Sequence[tuple[NodeId, Sequence[str]]]) -> None:
-        """Look for members that the node knew before its restart, until it has met them."""
+        """Dial the members that this node knew before it restarted, until it reaches them."""
         self._remembered += peers
         now = self._remembered_at = self._loop.time()
         self._perform(self._core.remember(peers, now), now)
         self._ask_for_turn()
 
     def begin_again(self, core: Core, now: float) -> None:
-        """Dial the seeds again without backoff, and look for former members. core: may be new."""
+        """Redial seeds and remembered members without backoff. `core` may be a new one."""
         self._core = core
         self._perform(core.dial_seeds(self.seeds, now), now)
         self._perform(core.remember(self._remembered, now), now)
@@ -139,8 +138,9 @@ class Dialler:
         return seed in self._dials_to
 
     def not_found(self) -> list[NodeId]:
-        """Return the remembered members that the node looks for. There are none once it has met a
-        member: from then on the member table tells who is missing.
+        """Return the remembered members that the node is still trying to reach.
+
+        Empty once any link has come up, because the member table then shows which are missing.
         """
         is_over = self._loop.time() - self._remembered_at >= DEAD_MEMORY_S
         if self._counters.links_up or is_over:
@@ -149,34 +149,34 @@ class Dialler:
 
     @property
     def is_rejoined(self) -> bool:
-        """Whether the node is in the cluster again because it remembered a member's address."""
+        """Whether the node has remembered members and is back in a cluster."""
         return bool(self._remembered) and self._core.table.alive_count() > 1
 
-    # --- dialling -------------------------------------------------------------------------------
+    # --- dialing ----------------------------------------------------------------------------------
 
     def want(self, peer: NodeId, addresses: Sequence[str], now: float) -> None:
-        """Let the endpoint keep a link to `peer`."""
-        numeric = [each for each in map(numeric_address, addresses) if each is not None]
+        """Have the endpoint connect to `peer` and keep the link up."""
+        numeric = [resolved for resolved in map(numeric_address, addresses) if resolved is not None]
         if numeric:
             self._endpoint.want(peer, numeric, now)
 
-        def want(found: list[Address]) -> None:
-            numeric.extend(found)
-            # The core may have changed its mind while the name was looked up.
+        def on_resolved(results: list[Address]) -> None:
+            numeric.extend(results)
+            # The core may have dropped the peer during the lookup.
             if self._core.overlay.wants(peer):
                 self._endpoint.want(peer, numeric, self._loop.time())
 
         for address in addresses:
             if numeric_address(address) is None:
-                unknown = partial(self._note_unknown, address, peer)
-                self._find(address, ("link", peer), want, unknown)
+                on_error = partial(self._note_unknown, address, peer)
+                self._find(address, ("link", peer), on_resolved, on_error)
 
     def _note_unknown(self, address: str, peer: NodeId, error: LinkError) -> None:
-        """The name that a member advertises has no address."""
+        """Record that a member's advertised host name did not resolve, and schedule a retry."""
         self._keep_failure(address, DialFailed((address, 0), peer, error))
         if peer not in self._retries:
-            at = self._loop.time() + LOOKUP_RETRY_S
-            self._retries[peer] = self._loop.call_at(at, self._retry_lookup, peer)
+            retry_at = self._loop.time() + LOOKUP_RETRY_S
+            self._retries[peer] = self._loop.call_at(retry_at, self._retry_lookup, peer)
 
     def _retry_lookup(self, peer: NodeId) -> None:
         del self._retries[peer]
@@ -185,13 +185,13 @@ class Dialler:
             self.want(peer, record.addresses, self._loop.time())
 
     def dial_member(self, peer: NodeId) -> bool:
-        """Dial a member once, whether the core wants the link or not; False when it is unknown."""
+        """Dial a member once, even if it is not a neighbor. Return False if it is unknown."""
         record = self._core.yours(peer)
         if record is None:
             return False
 
-        def dial(found: list[Address]) -> None:
-            for numeric in found:
+        def dial(resolved: list[Address]) -> None:
+            for numeric in resolved:
                 self._endpoint.dial(numeric, peer, self._loop.time())
 
         for address in record.addresses:
@@ -200,20 +200,23 @@ class Dialler:
         return True
 
     def dial_seed(self, address: str) -> None:
-        """Dial whatever is at `address`: a seed, a dead member, or a member that others name."""
+        """Dial `address` without expecting a particular peer.
 
-        def failed(error: LinkError) -> None:
+        Used for seeds, dead members, and members known only through other nodes.
+        """
+
+        def on_error(error: LinkError) -> None:
             self._note_seed_error(address, error)
-            # The name has no address any more, so earlier refusals there mean nothing.
-            for place in self.places.get(address, ()):
-                self._failures.pop(place, None)
+            # The name no longer resolves, so earlier failures at its addresses are obsolete.
+            for resolved in self.places.get(address, ()):
+                self._failures.pop(resolved, None)
             now = self._loop.time()
             self._core.seeds.failed(address, now)
 
-        self._find(address, "seed", partial(self._enqueue, address), failed, urgent=True)
+        self._find(address, "seed", partial(self._enqueue, address), on_error, urgent=True)
 
-    def _enqueue(self, address: str, found: list[Address]) -> None:
-        self._queue[address] = found
+    def _enqueue(self, address: str, resolved: list[Address]) -> None:
+        self._queue[address] = resolved
         if self._queue_timer is None:
             self._dial_queued()
 
@@ -223,12 +226,12 @@ class Dialler:
             self._burst = 0
         while self._queue and self._burst < DIAL_BURST:
             address = next(iter(self._queue))
-            found = self._queue.pop(address)
-            self._burst += len(found)
+            resolved = self._queue.pop(address)
+            self._burst += len(resolved)
             try:
-                self._dial_found(address, found)
+                self._dial_found(address, resolved)
             except Exception:
-                self._note_error("an address could not be used; going on")
+                self._note_error("failed to dial an address; continuing")
             self._pause_ends = self._loop.time() + DIAL_PAUSE_S
         if self._queue:
             self._queue_timer = self._loop.call_at(self._pause_ends, self._next_burst)
@@ -238,31 +241,32 @@ class Dialler:
         self._dial_queued()
         self._ask_for_turn()
 
-    def _dial_found(self, address: str, found: list[Address]) -> None:
-        # Members choose the addresses that others dial, and how many, so only seeds are kept here.
+    def _dial_found(self, address: str, resolved: list[Address]) -> None:
+        # Track configured seeds only. Other addresses come from peers, so their number is
+        # unbounded.
         is_seed = address in self._seeds
         if is_seed:
-            self.places[address] = tuple(join_address(*each[:2]) for each in found)
-        others = [each for each in found if each not in self._own_addresses]
+            self.places[address] = tuple(join_address(*candidate[:2]) for candidate in resolved)
+        others = [candidate for candidate in resolved if candidate not in self._own_addresses]
         if not others:
             if is_seed:
-                # All nodes may have the same list of seeds, with their own names in it.
+                # All nodes may share one seed list, which then includes their own addresses.
                 self.own_seeds.add(address)
                 if numeric_address(address) is None:
-                    # Others may get an address of this name later.
+                    # Retry: the name may later resolve to other nodes as well.
                     self._core.seeds.failed(address, self._loop.time())
             self._seed_found()
-        # Of the addresses of a name, dial those of nodes that are not known yet.
+        # For a host name, skip the addresses of members that are already known.
         is_name = numeric_address(address) is None
-        strangers = [
-            each
-            for each in others
-            if not (is_name and self._core.seeds.is_served(join_address(*each[:2])))
+        unknown = [
+            candidate
+            for candidate in others
+            if not (is_name and self._core.seeds.is_served(join_address(*candidate[:2])))
         ]
         now = self._loop.time()
-        if others and not strangers:
+        if others and not unknown:
             self._core.seeds.answered(address, now)
-        for numeric in strangers:
+        for numeric in unknown:
             link = self._endpoint.dial(numeric, None, now)
             self.dials[link] = address
             self._dials_to.setdefault(address, set()).add(link)
@@ -271,31 +275,31 @@ class Dialler:
         self,
         address: str,
         caller: Hashable,
-        use: Callable[[list[Address]], None],
-        failed: Callable[[LinkError], None] | None = None,
+        on_resolved: Callable[[list[Address]], None],
+        on_error: Callable[[LinkError], None] | None = None,
         *,
         urgent: bool = False,
     ) -> None:
-        """Call `use` with the numeric forms of `address`: at once, or when DNS has answered.
+        """Resolve `address`, and pass the result to `on_resolved`: at once if it is numeric.
 
-        caller: if it asks for the same name again before that, it gets one call.
+        Repeated requests by the same `caller` for a pending name result in a single callback.
         """
         numeric = numeric_address(address)
         if numeric is not None:
-            use([numeric])
+            on_resolved([numeric])
             return
 
-        def then(found: list[Address] | LinkError) -> None:
+        def on_result(result: list[Address] | LinkError) -> None:
             try:
-                if not isinstance(found, LinkError):
-                    use(found)
-                elif failed is not None:
-                    failed(found)
+                if not isinstance(result, LinkError):
+                    on_resolved(result)
+                elif on_error is not None:
+                    on_error(result)
             except Exception:
-                self._note_error("an address could not be used; going on")
+                self._note_error("failed to dial an address; continuing")
             self._ask_for_turn()
 
-        self._lookup.find(address, caller, then, urgent=urgent)
+        self._lookup.find(address, caller, on_result, urgent=urgent)
 
     def _on_slow_name(self, name: str, error: LinkError) -> None:
         if name in self._seeds:
@@ -303,14 +307,14 @@ class Dialler:
 
     def _note_seed_error(self, seed: str, error: PlumtreeError) -> None:
         self.last_seed_error = error
-        # Members choose the addresses of others that are dialled like seeds.
+        # Track configured seeds only, not addresses supplied by peers.
         if seed in self._seeds:
             self.seed_errors[seed] = error
 
-    # --- what came of a dial --------------------------------------------------------------------
+    # --- dial results -----------------------------------------------------------------------------
 
     def settle(self, now: float) -> None:
-        """Look for dials that were answered by peers that have another link already."""
+        """Complete the seed dials that reached an already connected peer, and so had no LinkUp."""
         for link, seed in tuple(self.dials.items()):
             if link.greeted and link.peer == self._core.me:
                 self.met_itself(link, now, is_this=self._was_this)
@@ -320,9 +324,10 @@ class Dialler:
                 self._seed_found()
 
     def met_itself(self, link: LinkFace, now: float, *, is_this: bool = False) -> None:
-        """A node with the same identity is at the other end. Was it dialled as a seed?
+        """Handle a link whose peer has this node's ID, if it was dialed as a seed.
 
-        is_this: it is this very process, under an address that it does not know as its own.
+        `is_self` means that the peer is this very process, reached at an address that it did not
+        recognize as its own.
         """
         self._was_this = is_this
         if link not in self.dials:
@@ -332,22 +337,22 @@ class Dialler:
             self.own_seeds.add(seed)
             self._seed_found()
         else:
-            where = join_address(*link.address[:2])
+            address = join_address(*link.address[:2])
             error = IdentityError(
-                f"{where} has our own identity: it is this node, or give every node a certificate "
-                "of its own"
+                f"{address} has the same identity as this node; unless it is this node, give each "
+                "node its own certificate"
             )
             self._note_seed_error(seed, error)
         if seed not in self._dials_to:
             self._core.seeds.failed(seed, now)
 
     def link_up(self, link: LinkFace) -> str | None:
-        """Forget why dials to this peer failed. Return the seed that was dialled with `link`."""
-        at = join_address(*link.address[:2])
+        """Clear the peer's dial failures. Return the seed that `link` was dialed for, if any."""
+        link_address = join_address(*link.address[:2])
         self._failures = {
-            place: each
-            for place, each in self._failures.items()
-            if place != at and each.peer != link.peer
+            address: failure
+            for address, failure in self._failures.items()
+            if address != link_address and failure.peer != link.peer
         }
         seed = self.dials.get(link)
         if seed is not None:
@@ -355,13 +360,13 @@ class Dialler:
         return seed
 
     def _forget(self, seed: str) -> None:
-        """One address of the seed has answered, so the dials to its others don't matter."""
+        """Stop tracking all dials to `seed`. A response from one of its addresses is enough."""
         self.own_seeds.discard(seed)
         for link in self._dials_to.pop(seed, ()):
             del self.dials[link]
 
     def _end_dial(self, link: LinkFace) -> str:
-        """Forget one dial, and return its seed."""
+        """Stop tracking one dial, and return its seed."""
         seed = self.dials.pop(link)
         self._dials_to[seed].remove(link)
         if not self._dials_to[seed]:
@@ -369,15 +374,15 @@ class Dialler:
         return seed
 
     def dial_failed(self, event: DialFailed, now: float) -> None:
-        """Remember why, and tell the core."""
+        """Record a failed dial and notify the core."""
         address, peer, error = event.address, event.peer, event.error
-        shown = join_address(*address[:2])
+        host_port = join_address(*address[:2])
         if event.refused:
             self._counters.dials_refused += 1
         else:
             self._counters.dials_failed += 1
-        self._keep_failure(shown, event)
-        dial = next((each for each in self.dials if each.ended and each.address == address), None)
+        self._keep_failure(host_port, event)
+        dial = next((link for link in self.dials if link.ended and link.address == address), None)
         if dial is not None:
             seed = self._end_dial(dial)
             self.own_seeds.discard(seed)
@@ -385,37 +390,39 @@ class Dialler:
             if event.turned_down:
                 self._core.seeds.rejected(seed)
             if seed not in self._dials_to:
-                floor_s = REFUSED_FLOOR_S if event.refused else 0.0
-                self._core.seeds.failed(seed, now, floor_s)
+                backoff_s_min = REFUSED_FLOOR_S if event.refused else 0.0
+                self._core.seeds.failed(seed, now, backoff_s_min)
         if peer is not None:
             self._perform(self._core.unreachable(peer, now), now)
 
-    def _keep_failure(self, shown: str, event: DialFailed) -> None:
-        """Remember and log why a dial to the address `shown` failed."""
-        before = self._failures.pop(shown, None)
-        self._failures[shown] = event
+    def _keep_failure(self, address: str, event: DialFailed) -> None:
+        """Record and log a failed dial."""
+        previous = self._failures.pop(address, None)
+        self._failures[address] = event
         if len(self._failures) > FAILURES_MAX:
             del self._failures[next(iter(self._failures))]
-        # Silence may end by itself; a refusal stays until an operator acts.
-        is_news = event.turned_down and (before is None or str(before.error) != str(event.error))
+        # A timeout may be transient, but a rejection persists until an operator acts.
+        should_warn = event.turned_down and (
+            previous is None or str(previous.error) != str(event.error)
+        )
         logger.log(
-            logging.WARNING if is_news else logging.INFO,
+            logging.WARNING if should_warn else logging.INFO,
             "dial failed: %s: %s",
-            shown,
+            address,
             event.error,
-            extra={"event": "dial.failed", "peer": event.peer, "address": shown},
+            extra={"event": "dial.failed", "peer": event.peer, "address": address},
         )
 
     def seed_refusal(self) -> PlumtreeError | None:
-        """Return why a seed that answered and this node don't link; None when all are silent."""
-        places = {place for each in self._seeds for place in self.places.get(each, ())}
+        """Return why a reachable seed failed the handshake, or None if no seed responded."""
+        addresses = {resolved for seed in self._seeds for resolved in self.places.get(seed, ())}
         for address, failure in reversed(self._failures.items()):
-            if failure.turned_down and address in places:
+            if failure.turned_down and address in addresses:
                 return failure.error
         return None
 
     def dial_error(self) -> PlumtreeError | None:
-        """Return why the last dial to a living member failed, if no link has come up since."""
+        """Return the latest dial error for a live member, unless a link has come up since."""
         table = self._core.table
         for failure in reversed(self._failures.values()):
             state = table.state_of(member_key(failure.peer)) if failure.peer is not None else None
@@ -424,7 +431,7 @@ class Dialler:
         return None
 
     def close(self) -> None:
-        """Look up no more names, and dial no more seeds."""
+        """Cancel pending lookups and dials."""
         if self._queue_timer is not None:
             self._queue_timer.cancel()
         for timer in self._retries.values():

@@ -1,4 +1,7 @@
-"""Finds out which members have a node's messages, so that none is lost when the node leaves."""
+"""Graceful shutdown: waits until other members have this node's messages, so that none is lost.
+
+Also runs coverage queries, which ask the cluster which members have a range of messages.
+"""
 
 import asyncio
 from collections.abc import Callable, Iterable
@@ -15,33 +18,33 @@ from plumtree_quic.net.interface import EndpointFace, LinkFace
 from plumtree_quic.proto.core import Core
 from plumtree_quic.proto.effects import Covered, Effect
 
-# A leaving node waits this long for its peers to confirm its last messages, then asks again.
+# Timeout of one coverage query while draining, and the delay before the next attempt.
 ASKED_S = 0.5
 ASK_AGAIN_S = 0.1
-# How long a leaving node waits until every member has its last messages. Across a border whose
-# bridge has just left, a repair takes up to 3 s.
+# How long a draining node waits for every member to have its messages. A repair across zones takes
+# up to 3 s if the bridge node has just left.
 EVERYBODY_S = 4.0
-# The core answers its questions in time; on a busy machine this much later.
+# Grace period beyond the core's own query timeout, for busy machines.
 LATE_S = 0.1
-# Look again at least this often: a member may be found dead without any packet.
+# Poll at least this often, because a member can be declared dead without any packet arriving.
 LOOK_EVERY_S = 0.05
 
 
 @attrs.define(eq=False, slots=False)
 class Farewell:
-    """Asks for one node.
+    """Drains one node and runs its coverage queries.
 
     Args:
-        core: returns the node's core. A higher epoch needs a new one.
-        endpoint: has the links.
-        publisher: has the messages that have not left.
-        ledger: has those that are not in the store.
+        core: returns the current core, which a new epoch replaces.
+        endpoint: owns the links.
+        publisher: holds the unsent messages.
+        persistence: holds the uncommitted messages.
         loop: the event loop.
-        perform: carries out effects of the core.
-        ask_for_turn: makes the driver send soon what was queued here.
+        perform: performs effects of the core.
+        schedule_turn: schedules a driver turn, which sends queued frames.
 
     Attributes:
-        turns: woken after each turn of the driver.
+        turn_waiters: woken after each driver turn.
     """
 
     _core: Callable[[], Core]
@@ -52,46 +55,46 @@ class Farewell:
     _perform: Callable[[Iterable[Effect], float], None]
     _ask_for_turn: Callable[[], None]
     turns: Waiters = attrs.field(factory=Waiters)
-    # Questions to the cluster by their number, and who waits for the answer.
+    # Pending coverage queries, by query number.
     _asked: dict[int, asyncio.Future[tuple[bytes, ...]]] = attrs.field(factory=dict)
     _closed: bool = False
 
     async def ask_who_has(
-        self, epoch: int, first: int, last: int, within_s: float, *, wide: bool
+        self, epoch: int, first: int, last: int, timeout_s: float, *, wide: bool
     ) -> tuple[bytes, ...]:
-        """Ask the cluster who has these messages of this node.
+        """Ask the cluster which members have this node's messages `first` to `last`.
 
-        Returns the first bytes of the members' keys, as far as answers came in time.
+        Returns the key prefixes of the members that confirmed within `timeout_s`.
         """
         now = self._loop.time()
-        number, effects = self._core().published.ask(epoch, first, last, within_s, now, wide=wide)
-        asked: asyncio.Future[tuple[bytes, ...]] = self._loop.create_future()
-        self._asked[number] = asked
+        number, effects = self._core().published.ask(epoch, first, last, timeout_s, now, wide=wide)
+        future: asyncio.Future[tuple[bytes, ...]] = self._loop.create_future()
+        self._asked[number] = future
         try:
             self._perform(effects, now)
             self._ask_for_turn()
-            async with asyncio.timeout(within_s + LATE_S):
-                return await asked
+            async with asyncio.timeout(timeout_s + LATE_S):
+                return await future
         except TimeoutError:
             return ()
         finally:
             del self._asked[number]
 
     def covered(self, effect: Covered) -> None:
-        """The core has the answer to a question."""
-        asked = self._asked.get(effect.number)
-        if asked is not None and not asked.done():
-            asked.set_result(effect.keys)
+        """Resolve a pending coverage query with its result."""
+        future = self._asked.get(effect.number)
+        if future is not None and not future.done():
+            future.set_result(effect.keys)
 
     async def wait(self, timeout_s: float) -> bool:
-        """Wait until the node may leave without taking a message with it.
+        """Wait until the node can leave without losing a message. Return False on timeout.
 
-        Its peers have then acknowledged everything that was accepted up to now, its store has it,
-        and some member has each message that a full or broken link may have lost. Returns False if
-        that takes longer than `timeout_s`. Then waits for all members, for EVERYBODY_S at most,
-        since those that have the messages could leave next.
+        This requires that everything accepted so far is stored and acknowledged by the peers, and
+        that any message that a full or broken link may have dropped has reached at least one
+        member. The node then waits up to FULL_COVERAGE_TIMEOUT_S for all members to have its
+        messages, because the few that do could leave next.
 
-        Messages that the node relays from now on don't count: a busy node always relays some.
+        Messages relayed after the call are ignored, since a busy node is always relaying some.
         """
         deadline = self._loop.time() + timeout_s
         if not (
@@ -101,11 +104,11 @@ class Farewell:
         ):
             return False
         await self._has_everybody_all(min(deadline, self._loop.time() + EVERYBODY_S))
-        # The questions have to leave, too.
+        # Flush the queries as well.
         return await self._is_acknowledged(deadline)
 
     async def wait_until_stored(self, timeout_s: float) -> bool:
-        """Wait until the store and the subscriptions have everything that was accepted so far."""
+        """Wait until everything accepted so far is stored and delivered to local subscriptions."""
         self._publisher.flush()
         self._ask_for_turn()
         deadline = self._loop.time() + timeout_s
@@ -115,8 +118,8 @@ class Farewell:
         return await self._until(lambda: self._ledger.is_safe(ticket), deadline)
 
     async def _is_acknowledged(self, deadline: float) -> bool:
-        """Wait until the peers have acknowledged everything that was written up to now."""
-        underway = [
+        """Wait until the peers have acknowledged everything written so far."""
+        in_flight = [
             (link, lane, written)
             for link in self._endpoint.links()
             for lane in Lane
@@ -124,27 +127,27 @@ class Farewell:
         ]
 
         def is_done() -> bool:
-            underway[:] = [each for each in underway if self._is_underway(*each)]
-            return not underway
+            in_flight[:] = [entry for entry in in_flight if self._is_underway(*entry)]
+            return not in_flight
 
         return await self._until(is_done, deadline)
 
     async def _has_somebody_all(self, deadline: float) -> bool:
-        """Ask, until `deadline`, who has those messages that may have reached nobody."""
+        """Wait until at least one member has each message that may have been dropped."""
         core = self._core()
-        while (run := core.published.unsure()) is not None:
+        while (seqs := core.published.unsure()) is not None:
             remaining = deadline - self._loop.time()
             if remaining <= 0 or self._closed:
                 return False
             epoch = core.record.epoch
-            if await self.ask_who_has(epoch, *run, min(remaining, ASKED_S), wide=True):
-                core.published.sure(run[1])
+            if await self.ask_who_has(epoch, *seqs, min(remaining, ASKED_S), wide=True):
+                core.published.sure(seqs[1])
             else:
                 await asyncio.sleep(ASK_AGAIN_S)
         return True
 
     async def _has_everybody_all(self, deadline: float) -> None:
-        """Ask, until `deadline`, whether every member has all messages of this node."""
+        """Wait until every member has all of this node's messages, or until `deadline`."""
         while not self._closed and (remaining := deadline - self._loop.time()) > 0:
             now = self._loop.time()
             poll, effects = self._core().published.ask_everybody(min(remaining, ASKED_S), now)
@@ -156,7 +159,7 @@ class Farewell:
             await asyncio.sleep(ASK_AGAIN_S)
 
     async def _until(self, is_done: Callable[[], bool], deadline: float) -> bool:
-        """Look after each turn whether it is done, until `deadline`."""
+        """Check `is_done` after each turn. Return False on timeout or close."""
         while not is_done():
             remaining = deadline - self._loop.time()
             if remaining <= 0 or self._closed:
@@ -166,7 +169,7 @@ class Farewell:
 
     def _is_underway(self, link: LinkFace, lane: Lane, written: int) -> bool:
         """Return whether the peer has yet to acknowledge `written` bytes of this lane."""
-        # A dead peer acknowledges nothing any more.
+        # A dead peer will never acknowledge.
         return (
             link.acknowledged(lane) < written
             and link in self._endpoint.links()
@@ -175,7 +178,7 @@ class Farewell:
         )
 
     def unsent(self) -> int:
-        """Return how many bytes were accepted and have not left this node."""
+        """Return the number of bytes accepted but not yet sent."""
         return self._publisher.unsent() + sum(
             link.backlog(lane)
             for link in self._endpoint.links()
@@ -183,7 +186,7 @@ class Farewell:
         )
 
     def unacknowledged(self) -> list[NodeId]:
-        """Return the living peers that have not acknowledged everything that was written."""
+        """Return the live peers that have not acknowledged everything written to them."""
         return [
             link.peer
             for link in self._endpoint.links()
@@ -191,6 +194,6 @@ class Farewell:
         ]
 
     def close(self) -> None:
-        """End all waits."""
+        """Abort all waits."""
         self._closed = True
         self.turns.wake()

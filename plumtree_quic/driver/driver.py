@@ -1,11 +1,9 @@
-"""Runs one node: reads its socket, and carries out what its endpoint and its core decide.
+"""The I/O driver: connects a node's sans-I/O protocol core to its QUIC endpoint and socket.
 
-The endpoint (net/endpoint.py) has all links, and the core (proto/core.py) is the protocol. A turn
-reads everything that the socket holds, gives the endpoint's events to the core, carries out the
-core's effects, sends once for each link, and sets one timer. Nothing in a turn awaits. This is the
-only place where a core meets links.
-
-Says what makes the driver of a node. Tests replace it, to run nodes without sockets.
+The endpoint (net/endpoint.py) owns the links, and the core (proto/core.py) implements the protocol.
+They meet only here. Each iteration of the driver, called a turn, drains the socket, feeds the
+endpoint's events to the core, performs the resulting effects, flushes each link once and sets a
+single timer. A turn never awaits.
 """
 
 import asyncio
@@ -119,27 +117,29 @@ from plumtree_quic.store.factory import accepted_age_s
 
 logger = logging.getLogger("plumtree_quic")
 
-# How many bytes of repairs may wait on one link. The node answers further requests with "busy".
+# Maximum repair backlog per link. Further grafts are rejected as busy.
 REPAIR_BACKLOG_BYTES = 262_144
-# A constant, because making a union of types costs as much as the check itself.
+# Precomputed, because building a union type costs as much as the isinstance check.
 _BUNDLES = (Gossip, Chunk, Repair)
 
 
 @attrs.frozen(kw_only=True)
 class Sink:
-    """The functions of the node that the driver calls. None may block, and only `deliver` may
-    raise.
+    """Callbacks from the driver to the node. None may block, and only `deliver` may raise.
 
-    deliver: a bundle for the application: a new one, or this node's own. Raises WireError if it is
-      malformed.
-    fact: something happened in the cluster or in a tree.
-    paused: for so many seconds the process or its machine stood still, or no link brought anything.
-    direct: a message for this node alone.
-    link_up: a link is up, the member list is complete, or a seed has turned out to be this node.
-    link_down: the link to this member went down.
-    security_event: an event for the security log.
-    epoch_raised: the node has replaced its start epoch. The new one can be lower.
-    superseded: another process speaks under this node's name, so stop.
+    Attributes:
+        deliver: passes a received or locally published bundle to the application. Raises WireError
+            if the bundle is malformed.
+        core_event: the core reported a membership or broadcast tree event.
+        direct: a point-to-point message arrived.
+        link_up: a link came up, the initial member sync ended, or a seed turned out to be this
+            node.
+        link_down: the link to the given member went down.
+        security_event: writes to the security log.
+        epoch_changed: the node replaced its epoch. The new one may be lower.
+        superseded: another process is running with this node's ID, so this one must stop.
+        paused: the process or machine was paused, or all links were silent, for the given number of
+            seconds.
     """
 
     deliver: Callable[[Kept], None]
@@ -155,15 +155,16 @@ class Sink:
 
 @attrs.frozen(kw_only=True)
 class Machine:
-    """What a driver needs of its machine. The defaults are for a real one.
+    """The driver's operating system dependencies. The simulator overrides the defaults.
 
-    open_socket: binds a socket.
-    loop: the event loop; None for the one that runs at the start. Only `async` methods need all of
-      asyncio's.
-    clocks: detect that the machine slept, or that its wall clock was set.
-    wall_ms: the wall clock for signatures, in milliseconds since 1970.
-    rng: the source of randomness.
-    make_lookup: makes a `Lookup`, which finds the addresses of names.
+    Attributes:
+        open_socket: binds a socket.
+        loop: the event loop, or None for the running loop. Only the `async` methods require a full
+            asyncio loop.
+        clocks: detects system suspend and wall clock steps.
+        wall_ms: returns Unix time in milliseconds, for signatures.
+        rng: the random number generator.
+        make_resolver: creates the DNS resolver.
     """
 
     open_socket: OpenSocket = attrs.field(factory=lambda: UdpSocket.bind)
@@ -175,26 +176,29 @@ class Machine:
 
 
 class Driver:
-    """Runs one node, or one of the simulator.
+    """Runs one node, real or simulated.
 
     Args:
-        keys: the node's identity, its signer, and the verifier of other signatures.
-        config: the settings of the protocol.
-        make_endpoint: makes the endpoint, which has all links.
-        listen: ``(host, port)`` to bind. Port 0 takes a free one.
-        advertise: the ``host:port`` for others to dial; None for the bound address.
-        sink: the functions of the node.
-        epoch: the start epoch in milliseconds, see MessageId.
-        judge: called before the node forwards a bundle of a known origin. False rejects the bundle.
-        policy: who may join, relay and publish; None for Policy.default.
-        store: an open store, and `recovered`, the result of its `open`.
-        machine: where it runs; None for this machine.
-        make_core: makes a `Core`.
+        keys: the node's identity, signer and signature verifier.
+        config: the protocol settings.
+        make_endpoint: creates the endpoint, which owns the links.
+        listen: the ``(host, port)`` to bind. Port 0 picks a free port.
+        advertise: the ``host:port`` that peers should dial. Defaults to the bound address.
+        listener: the node's callbacks.
+        epoch: the node's start time in milliseconds; see MessageId.
+        validate: called before a bundle from a known origin is forwarded. Returns False to reject
+            the bundle.
+        policy: controls which nodes may join, relay and publish. Defaults to `Policy.default`.
+        store: an open message store.
+        recovered: the result of the store's `open`.
+        machine: operating system dependencies. Defaults to the real ones.
+        make_core: creates the protocol core.
 
     Attributes:
-        closed: whether it does nothing: before its start, and after its end.
-        core, endpoint and others: its parts, which their classes describe. They exist from `start`
-            on, but for `keys`, `author`, `admission`, `offences`, `counters` and `measures`.
+        closed: True before `start` and after `close`.
+
+    `keys`, `signer`, `admission`, `penalties`, `counters`, `measures` and `member_sync` are
+    available at once. The other components, such as `core` and `endpoint`, are created by `start`.
     """
 
     def __init__(
@@ -226,7 +230,7 @@ class Driver:
         self.author = Author(keys, config, epoch, self._recovered, self._machine.wall_ms)
         self._epochs = Epochs(self._machine.wall_ms)
         self._store = store
-        # When any link has brought something.
+        # When data last arrived on any link.
         self._heard_at = inf
         self.counters = Counters()
         self.offences = Offences(keys, self.counters, sink.security_event, self._name_of)
@@ -234,7 +238,7 @@ class Driver:
             keys,
             policy if policy is not None else Policy.default(keys.node_id),
             judge,
-            # The core is replaced when the epoch must rise.
+            # Looked up on each use, because a new epoch replaces the core.
             lambda: self.core,
             self.offences,
             self.counters,
@@ -245,25 +249,25 @@ class Driver:
         self.member_sync = MemberSync()
         self.closed = True
         self._closing = False
-        # Whether a link has been up under this epoch.
+        # Whether any link has come up in this epoch.
         self._was_up = False
         self._scheduled: Timer | None = None
-        # The peer that sent the bundle which the core handles now.
+        # The peer that sent the bundle currently being processed.
         self._source: NodeId | None = None
         # Whether this turn has handled a repair.
         self._has_repaired = False
-        # Whether this turn reads datagrams, and whether they had direct messages, and others.
+        # Whether this turn is processing datagrams, and which kinds of frames they contained.
         self._is_reading = self._has_direct = self._has_other = False
 
     @property
     def rng(self) -> Random:
-        """The source of randomness."""
+        """The random number generator."""
         return self._machine.rng
 
-    # --- life -----------------------------------------------------------------------------------
+    # --- lifecycle --------------------------------------------------------------------------------
 
     def bind(self) -> None:
-        """Bind the socket, so that the node has an address. Raises LinkError if it is in use."""
+        """Bind the socket. Raises LinkError if the address is in use."""
         self._loop: Loop = self._machine.loop or asyncio.get_running_loop()
         self._socket = self._machine.open_socket(*self._listen, self._on_datagrams)
         try:
@@ -273,11 +277,11 @@ class Driver:
             raise
 
     def unbind(self) -> None:
-        """Give the address up again, instead of `start`."""
+        """Close the socket of a driver that was bound but never started."""
         self._socket.close()
 
     def start(self) -> None:
-        """Begin. Call `bind` before."""
+        """Start the node. Call `bind` first."""
         try:
             self._socket.joins = True
             self._make_links()
@@ -291,7 +295,7 @@ class Driver:
         self._turn()
 
     def _make_links(self) -> None:
-        """Make the endpoint, and what depends on it alone."""
+        """Create the endpoint and the components built directly on it."""
         self.engine = choose_engine(self._config.engine)
         is_loopback = self._socket.is_loopback
         settings = NetSettings(
@@ -306,7 +310,7 @@ class Driver:
             show=Shown(lambda: self.core).show,
             rng=self._machine.rng,
             record=lambda: self.core.record,
-            # Not bound methods, because the core is replaced when the epoch must rise.
+            # Not bound methods, because a new epoch replaces the core.
             yours=lambda peer: self.core.yours(peer),  # noqa: PLW0108
             wanted=lambda peer: self.core.overlay.wants(peer),  # noqa: PLW0108
             features=Feature.PIECES
@@ -324,7 +328,7 @@ class Driver:
         )
         self.kept_links = KeptLinks(lambda: self.core, self.endpoint, self._schedule_turn)
         self.reach = Reach(
-            self.author.address, self.endpoint, lambda *told: self._send(Send(*told))
+            self.author.address, self.endpoint, lambda *args: self._send(Send(*args))
         )
         self._pressure = Pressure(self.endpoint, self.counters)
         self._alarm = Alarm(
@@ -340,12 +344,12 @@ class Driver:
             stepped=self._on_clock_step,
         )
 
-    def _ask_for_pieces(self, wanted: Collecting) -> None:
-        which = bytes((wanted.is_reply,))
-        self.direct.send(wanted.peer, Direct(DirectKind.PIECES_WANTED, wanted.seq, which))
+    def _ask_for_pieces(self, transfer: Collecting) -> None:
+        flag = bytes((transfer.is_reply,))
+        self.direct.send(transfer.peer, Direct(DirectKind.PIECES_WANTED, transfer.seq, flag))
 
     def _make_parts(self) -> None:
-        """Make the core, and the parts that work with it."""
+        """Create the core and the components that depend on it."""
         self.ledger = Ledger(
             self._store,
             self.keys,
@@ -369,7 +373,7 @@ class Driver:
             counters=self.counters,
             measures=self.measures,
         )
-        # The name localhost may mean ::1 first, which an IPv4 socket cannot reach.
+        # "localhost" may resolve to ::1 first, which an IPv4 socket cannot reach.
         is_ipv6 = ":" in self._socket.address[0]
         family = socket.AF_UNSPEC if is_ipv6 else socket.AF_INET
         self.dialler = Dialler(
@@ -405,7 +409,7 @@ class Driver:
             wall_ms=self._machine.wall_ms,
             decode=wire.parse_bundle,
             judge=self.admission.may_spread,
-            is_safe=lambda origin, epoch, *run: not self.ledger.is_pending((origin, epoch), run),
+            is_safe=lambda origin, epoch, *seqs: not self.ledger.is_pending((origin, epoch), seqs),
             keeps_s=accepted_age_s(self._config, self._store),
         )
         core.broadcasts.set_relaying(self.admission.policy.may_relay(self.keys.node_id))
@@ -415,28 +419,28 @@ class Driver:
         return self.core.node_id_of(key)
 
     def use_policy(self, policy: Policy) -> None:
-        """Use another policy for who may join, relay and publish."""
+        """Replace the authorization policy and apply it to existing links."""
         self.admission.use_policy(policy)
         relays = policy.may_relay(self.keys.node_id)
         self._perform(self.core.broadcasts.set_relaying(relays), self._loop.time())
         self.judge_again()
 
     def use_policy_digest(self, digest: bytes) -> None:
-        """Put `digest` into the node's record."""
+        """Advertise `digest` in the node's record."""
         if digest != self.author.policy_digest:
             self.author.policy_digest = digest
             self.renew_record()
 
     def judge_again(self) -> None:
-        """Close links that the policy, revocation lists or dates do not allow any more."""
+        """Close links that the policy, a CRL or certificate expiry no longer allows."""
         self.admission.judge_again()
         self.endpoint.judge_links(self._loop.time())
         self._schedule_turn()
 
     def use_credentials(self) -> None:
-        """Sign and verify with the new certificate, key and CA from now on."""
+        """Switch to the reloaded certificate, key and CA."""
         now = self._loop.time()
-        # Messages that were accepted under the old key leave with its signature.
+        # Sign pending messages with the key that was current when they were accepted.
         self.publisher.flush()
         has_new_key = self.keys.use_credentials()
         self.admission.judge_again()
@@ -446,19 +450,19 @@ class Driver:
         self._schedule_turn()
 
     def renew_record(self) -> None:
-        """Make a new record of the node, and spread it."""
+        """Sign a new record for this node and gossip it."""
         self.core.swim.renew(self._loop.time())
         self._schedule_turn()
 
     def leave(self) -> None:
-        """Tell the cluster that the node leaves."""
+        """Announce to the cluster that this node is leaving."""
         now = self._loop.time()
         self.publisher.flush()
         self._perform(self.core.leave(now), now)
         self._schedule_turn()
 
     async def close(self, timeout_s: float) -> None:
-        """Close all links with GOING_AWAY, wait until that is sent, and close the socket."""
+        """Close all links with GOING_AWAY, wait up to `timeout_s`, and close the socket."""
         if self.closed:
             return
         now = self._loop.time()
@@ -480,19 +484,19 @@ class Driver:
             self.direct.close()
 
     def disown(self) -> int:
-        """Do nothing any more in a forked child. Return the port that its parent still uses."""
+        """Disable the driver in a forked child, and return the port that the parent still uses."""
         self.closed = True
         return self._socket.address[1]
 
-    # --- messages of this node, and those for its application ------------------------------------
+    # --- publishing and delivery ------------------------------------------------------------------
 
-    def _publish(self, bundle: Bundle, is_safe: Callable[[], None], now: float) -> None:
-        """Send a bundle of this node, and call `is_safe` once the store has it."""
+    def _publish(self, bundle: Bundle, on_durable: Callable[[], None], now: float) -> None:
+        """Broadcast a local bundle, and call `on_durable` once it is stored."""
         self._perform(self.core.broadcast(bundle, now), now)
-        self.ledger.broadcast(bundle, is_safe)
+        self.ledger.broadcast(bundle, on_durable)
 
     def want_past(self) -> None:
-        """Fetch messages that are older than this node's membership."""
+        """Fetch messages that were published before this node joined."""
         now = self._loop.time()
         self._perform(self.core.broadcasts.arrival.want_past(now), now)
         self._schedule_turn()
@@ -501,12 +505,12 @@ class Driver:
         try:
             self.ledger.committed(commit)
         except Exception:
-            self._note_error("what is safe could not be handed over; going on")
+            self._note_error("failed to deliver committed messages; continuing")
             if self.ledger.has_due:
                 self._loop.call_soon(self._on_commit, commit)
         self._schedule_turn()
 
-    # --- a turn ---------------------------------------------------------------------------------
+    # --- turns ------------------------------------------------------------------------------------
 
     def _schedule_turn(self) -> None:
         if self._scheduled is None and not self.closed:
@@ -522,7 +526,7 @@ class Driver:
         self._turn()
         self._is_reading = False
         if self._has_repaired:
-            # The time includes the work on packets, and other processes that had the processor.
+            # The elapsed time includes packet processing and time lost to other processes.
             self.core.broadcasts.wants.rests.worked(self._loop.time() - now)
 
     def _on_timer(self) -> None:
@@ -534,7 +538,7 @@ class Driver:
         if self._alarm.rang(now) or self.publisher.is_pressed or self.piece_sender.busy:
             self._turn()
         else:
-            # The timer's reason has passed: a packet was acknowledged in time, for instance.
+            # Nothing is due after all, for example because a packet was acknowledged in time.
             self._alarm.set()
 
     def _turn(self) -> None:
@@ -542,12 +546,12 @@ class Driver:
             return
         now = self._loop.time()
         self.counters.turns += 1
-        # This turn serves everybody who has asked for one.
+        # This turn makes any scheduled turn redundant.
         scheduled, self._scheduled = self._scheduled, None
         self._try(self._decide, now)
         if self._is_reading and self._has_direct and not self._has_other:
-            # Only requests and replies have come. The application answers first, and the packets
-            # with its answers acknowledge what has come, too.
+            # Only RPC frames arrived. Let the application reply first, so that the QUIC ACKs are
+            # piggybacked on the replies.
             if self._scheduled is None:
                 self._scheduled = scheduled or self._loop.call_soon(self._wait_for_answers)
                 return
@@ -561,20 +565,20 @@ class Driver:
         self._alarm.set()
 
     def _wait_for_answers(self) -> None:
-        """The handlers have run. The loop notes their results before it calls the next turn."""
+        """Defer the turn by one more loop iteration, so that handler results are collected."""
         self._scheduled = self._loop.call_soon(self._turn)
 
     def _try(self, step: Callable[[float], None], now: float) -> None:
         try:
             step(now)
         except Exception:
-            # Nothing that a peer sends may end the node. An exception here is a bug.
+            # Peer input must never crash the node. An exception here is a bug.
             self._alarm.pause(now)
-            self._note_error("a turn of the driver failed; going on")
+            self._note_error("unexpected error in the driver; continuing")
 
-    def _note_error(self, text: str) -> None:
+    def _note_error(self, message: str) -> None:
         self.counters.errors += 1
-        logger.exception(text, extra={"event": "driver.error"})
+        logger.exception(message, extra={"event": "driver.error"})
 
     def _decide(self, now: float) -> None:
         if not self._closing:
@@ -585,13 +589,13 @@ class Driver:
             endpoint.advance(now)
         events = endpoint.poll()
         if self._closing:
-            # The application has gone, so nobody wants the answers.
+            # The application has shut down, so the events are discarded.
             return
         for event in events:
             try:
                 self._on_event(event, now)
             except Exception:
-                self._note_error("an event could not be handled; going on")
+                self._note_error("failed to handle an endpoint event; continuing")
         if self.dialler.dials:
             self.dialler.settle(now)
         if self.reach.dials:
@@ -625,14 +629,14 @@ class Driver:
         if datagrams:
             self._socket.send(datagrams)
         if self.endpoint.has_events:
-            # For example, a link ended while it was flushed.
+            # For example, a link closed while it was being flushed.
             self._schedule_turn()
         self.publisher.wake()
         if self.farewell.turns.futures:
             self.farewell.turns.wake()
 
     def _next_deadline(self, now: float) -> float:
-        """Return when the next turn is due if nothing happens until then."""
+        """Return the time of the next timer-driven turn."""
         deadline = min(
             self._pressure.due, self.publisher.next_deadline(now), self.piece_collector.due
         )
@@ -649,13 +653,13 @@ class Driver:
                 deadline = when
         return deadline
 
-    # --- events of the endpoint -----------------------------------------------------------------
+    # --- endpoint events --------------------------------------------------------------------------
 
     def _on_event(self, event: Event, now: float) -> None:
         match event:
             case Received(link, peer, message) | DatagramReceived(link, peer, message):
                 if peer != self.keys.node_id:
-                    # Else it is another process with this certificate, or this node itself.
+                    # Ignore frames from this node itself, or from a duplicate with the same ID.
                     self._on_message(link, peer, message, now)
             case Fresh(link, peer):
                 self._heard(link, peer, now)
@@ -677,7 +681,7 @@ class Driver:
             case SecurityEvent(kind, fields):
                 if kind == "clock.jump":
                     self.judge_again()
-                    # Others may have refused the record for its time.
+                    # Peers may have rejected the previous record because of its timestamp.
                     self.renew_record()
                 self._sink.security_event(kind, fields)
 
@@ -696,33 +700,37 @@ class Driver:
         self.piece_sender.link_down(peer)
         self.direct.wake(peer)
         self._sink.link_down(peer)
-        owed, had_all_until = False, None
+        has_unacked, complete_until = False, None
         if isinstance(link.context, LinkMeter):
-            owed, had_all_until = link.context.last_words(
+            has_unacked, complete_until = link.context.last_words(
                 link, code, reason, now, by_peer=event.by_peer
             )
-        self._perform(self.core.link_down(peer, now, owed=owed, had_all_until=had_all_until), now)
+        self._perform(
+            self.core.link_down(peer, now, owed=has_unacked, had_all_until=complete_until), now
+        )
 
     def _on_message(self, link: LinkFace, peer: NodeId, message: Message, now: float) -> None:
-        meter = link.context
-        if type(meter) is LinkMeter:
-            meter.frame_came(link, now)
-        for each in self.admission.admit(link, peer, message, now):
-            if isinstance(each, _BUNDLES):
-                self._on_bundle(peer, each, now)
-            elif isinstance(each, Direct):
-                if each.kind is not DirectKind.PIECES_WANTED:
+        stats = link.context
+        if type(stats) is LinkMeter:
+            stats.frame_came(link, now)
+        for frame in self.admission.admit(link, peer, message, now):
+            if isinstance(frame, _BUNDLES):
+                self._on_bundle(peer, frame, now)
+            elif isinstance(frame, Direct):
+                if frame.kind is not DirectKind.PIECES_WANTED:
                     self._has_direct = True
-                    self._sink.direct(peer, each)
+                    self._sink.direct(peer, frame)
                     continue
-                self.piece_sender.want(peer, each.payload == b"\x01", each.seq)
-            elif isinstance(each, Piece):
-                if not self.piece_collector.take(peer, each, now):
-                    self._perform([Strike(peer, "a piece of another length than announced")], now)
-            elif isinstance(each, Undialable):
-                self.reach.told(peer, each)
+                self.piece_sender.want(peer, frame.payload == b"\x01", frame.seq)
+            elif isinstance(frame, Piece):
+                if not self.piece_collector.take(peer, frame, now):
+                    self._perform(
+                        [Strike(peer, "piece length does not match the announced size")], now
+                    )
+            elif isinstance(frame, Undialable):
+                self.reach.told(peer, frame)
             else:
-                self._perform(self.core.receive(peer, each, now), now)
+                self._perform(self.core.receive(peer, frame, now), now)
             self._has_other = True
         self._heard(link, peer, now)
 
@@ -742,12 +750,12 @@ class Driver:
                 self.counters.messages_duplicate += bundle.count
 
     def _heard(self, link: LinkFace, peer: NodeId, now: float) -> None:
-        meter = link.context
-        if type(meter) is LinkMeter and now >= meter.report_at:
+        stats = link.context
+        if type(stats) is LinkMeter and now >= stats.report_at:
             silent_s, self._heard_at = now - self._heard_at, now
             if silent_s > 3 * self._config.probe_interval:
                 self._sink.paused(silent_s)
-            self.core.heard(peer, now, *meter.report(link, now))
+            self.core.heard(peer, now, *stats.report(link, now))
 
     def _on_link_up(self, event: LinkUp, now: float) -> None:
         link, peer, hello = event.link, event.peer, event.hello
@@ -772,52 +780,51 @@ class Driver:
             self.reach.accepted(peer, address, hello.record, now)
         self._sink.link_up()
 
-    def _on_own_identity(
-        self, link: LinkFace, record: Record, is_dialler: bool, now: float
-    ) -> None:
-        """Handle a link to a process with this node's identity: another one, or this node itself.
+    def _on_own_identity(self, link: LinkFace, record: Record, is_dialer: bool, now: float) -> None:
+        """Handle a link to a process with this node's ID: either this node or a duplicate.
 
-        If the two know nobody else, only they can detect it. The later start goes on.
+        If neither process knows another member, only they can detect the conflict. The one that
+        started later wins.
         """
         theirs, ours = (record.epoch, record.addresses), self.author.start
         self.dialler.met_itself(link, now, is_this=theirs == ours)
         if theirs == ours:
-            # Both ends of the link are in this node. The end that dialled closes it, because that
-            # end is the last to learn this.
-            if is_dialler:
+            # The node dialed itself. The dialing end closes the link, because it is the last to
+            # find out.
+            if is_dialer:
                 link.close(CloseCode.GOING_AWAY, "that is this node", now)
             return
         address = next(iter(record.addresses), "")
         if theirs > ours:
             self._sink.superseded(Superseded(record.epoch, address))
             return
-        # The other process gets this node's greeting, and closes the link when it stops.
+        # The other process receives this node's Hello, stops, and closes the link.
         self._sink.security_event(
             "identity.conflict", {"address": address, "epoch": record.epoch, "stops": "that one"}
         )
 
-    # --- the start epoch ------------------------------------------------------------------------
+    # --- epochs -----------------------------------------------------------------------------------
 
     def _on_clock_step(self, stepped_s: float) -> None:
-        """Peers may have rejected this node for its clock, so dial them again now."""
+        """Redial after a wall clock step, since peers may have rejected the old timestamps."""
         self._epochs.stepped_s += stepped_s
         if abs(stepped_s) <= STEP_S:
             return
         self.renew_record()
         now = self._loop.time()
         if self.core.table.alive_count() == 1:
-            # Without signatures a link comes up although both ends reject each other's records.
+            # Without signatures, a link comes up even if both ends reject each other's records.
             self._close_links("clock stepped", now)
         self.dialler.begin_again(self.core, now)
 
     def _check_epoch(self, hello: Hello, now: float) -> bool:
-        """Return whether a new link can be used. If not, the node restarts its core, or stops."""
-        members = (row.epoch for row in self.core.table if row.key != self.core.key)
-        epoch = self._epochs.correct(self.author.epoch, hello, members)
+        """Return whether a new link is usable. If not, restart the core or stop the node."""
+        member_epochs = (entry.epoch for entry in self.core.table if entry.key != self.core.key)
+        epoch = self._epochs.correct(self.author.epoch, hello, member_epochs)
         if epoch is not None:
             logger.warning(
-                "the node started with a wrong clock and rejoins under a new epoch; the %d "
-                "messages that it has broadcast so far may not reach other members",
+                "the node started with a wrong clock and is rejoining with a new epoch; the %d "
+                "messages it has broadcast so far may not reach other members",
                 self.publisher.last_seq,
                 extra={"event": "clock.corrected", "epoch": epoch},
             )
@@ -825,32 +832,32 @@ class Driver:
             return False
         if self._was_up:
             return True
-        latest, past = self._epochs.latest(hello), hello.yours
-        if past is None or past.epoch > latest or not self.author.is_past(past):
-            # Messages of others are deleted only if this node has seen its clock being corrected.
+        latest, previous = self._epochs.latest(hello), hello.yours
+        if previous is None or previous.epoch > latest or not self.author.is_past(previous):
+            # Delete other origins' messages only if this node has seen its own clock corrected.
             streams, own_only = self.core.broadcasts.streams, self._epochs.abandoned is None
             self._perform(streams.forget_after(latest, own_only=own_only), now)
             return True
         if self.publisher.has_begun:
-            # This epoch already has messages, so only the newer start may go on.
-            self._sink.superseded(Superseded(past.epoch, next(iter(past.addresses), "")))
+            # Messages were already published in this epoch, so yield to the newer process.
+            self._sink.superseded(Superseded(previous.epoch, next(iter(previous.addresses), "")))
         else:
-            # This node's clock went back, or its state is lost.
-            self._restart(past.epoch + 1, now)
+            # The clock went backward, or the node lost its state.
+            self._restart(previous.epoch + 1, now)
         return False
 
     def _restart(self, epoch: int, now: float) -> None:
-        """Replace the core with one for this epoch, and join again."""
+        """Replace the core with one for `epoch`, and rejoin the cluster."""
         self.publisher.flush()
         self._close_links("newer epoch", now)
-        for row in self.core.table:
-            if self.core.overlay.wants(row.node_id):
-                self.endpoint.unwant(row.node_id, now)
-        former, self.author.epoch, self._was_up = self.core.broadcasts, epoch, False
+        for entry in self.core.table:
+            if self.core.overlay.wants(entry.node_id):
+                self.endpoint.unwant(entry.node_id, now)
+        previous, self.author.epoch, self._was_up = self.core.broadcasts, epoch, False
         self._sink.epoch_raised(epoch)
         self.core = self._make_core()
         self.publisher.restart(self.core.published.flow)
-        self._perform(self.core.broadcasts.streams.take_over(former.streams), now)
+        self._perform(self.core.broadcasts.streams.take_over(previous.streams), now)
         if self._recovered.joined:
             self.core.broadcasts.arrival.returned()
         self._perform(self.core.start(now), now)
@@ -860,15 +867,15 @@ class Driver:
         for link in tuple(self.endpoint.links()):
             link.close(CloseCode.GOING_AWAY, reason, now)
 
-    # --- effects of the core --------------------------------------------------------------------
+    # --- core effects -----------------------------------------------------------------------------
 
     def _perform(self, effects: Iterable[Effect], now: float) -> None:
         for effect in effects:
             try:
                 self._perform_one(effect, now)
             except Exception:
-                # The effects after this one concern other peers.
-                self._note_error("an effect could not be performed; going on")
+                # Keep going: the remaining effects concern other peers.
+                self._note_error("failed to perform an effect; continuing")
 
     def _perform_one(self, effect: Effect, now: float) -> None:
         kind = type(effect)
@@ -883,7 +890,7 @@ class Driver:
             if link is None:
                 pass
             elif type(effect.message) is Ack and not effect.message.facts:  # type: ignore[union-attr]
-                # An acknowledgement by QUIC proves as much as an answer.
+                # A QUIC ACK proves liveness just as well as an empty SWIM ack.
                 link.engine.acknowledge_now()
             else:
                 link.send_datagram(effect.message, now + self._config.probe_timeout)  # type: ignore[union-attr,arg-type]
@@ -927,13 +934,13 @@ class Driver:
             return
         message = effect.message
         if link.version < SINCE.get(type(message), link.version):
-            # An older node would close the link.
+            # The peer is too old to know this frame and would close the link.
             return
         if isinstance(message, Repair) and link.backlog(Lane.SYNC) > REPAIR_BACKLOG_BYTES:
             bundle = message.bundle
-            run = (bundle.first, bundle.last)
+            seqs = (bundle.first, bundle.last)
             self.counters.grafts_busy += 1
-            link.send(GraftRefused(bundle.origin, bundle.epoch, (run,), RefusedReason.BUSY))
+            link.send(GraftRefused(bundle.origin, bundle.epoch, (seqs,), RefusedReason.BUSY))
             return
         link.send(message)
         if type(message) is IHave:
@@ -947,9 +954,9 @@ class Driver:
             link = self.endpoint.link(peer)
             if link is None:
                 continue
-            meter = link.context
-            if type(meter) is LinkMeter and now - meter.looked_at > ACKNOWLEDGED_WITHIN_S:
-                meter.look_before_push(link, now)
+            stats = link.context
+            if type(stats) is LinkMeter and now - stats.looked_at > ACKNOWLEDGED_WITHIN_S:
+                stats.look_before_push(link, now)
             link.send(effect.message)
             self.counters.bundles_sent += 1
             if link.room(lane) <= 0:
@@ -957,16 +964,17 @@ class Driver:
 
 
 def _address_to_dial(advertise: str | None, bound: Address) -> str:
-    """Return where others can dial this node."""
+    """Return the address to advertise to peers."""
     if advertise is not None:
         return advertised_address(advertise, bound[1])
-    if bound[0] in ("0.0.0.0", "::"):  # noqa: S104 - the very thing that is refused here
+    if bound[0] in ("0.0.0.0", "::"):  # noqa: S104 - compared against, not bound
         raise ConfigError(
-            f"listening on {bound[0]}:{bound[1]} needs an address that others can dial: "
+            f"listening on {bound[0]}:{bound[1]} requires an advertise address that peers can dial:"
             "pass advertise='10.0.0.5' (or PLUMTREE_ADVERTISE_ADDR)"
         )
     return join_address(*bound)
 
 
 make_driver: ContextVar[Callable[..., Driver]] = ContextVar("make_driver", default=Driver)
-"""Takes the arguments of `Driver`. A node asks for it when it starts."""
+"""The driver factory that a node calls on startup. Tests replace it to run nodes without sockets.
+"""

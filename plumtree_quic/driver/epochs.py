@@ -1,8 +1,8 @@
-"""Decides when a running node must replace its start epoch. No I/O.
+"""Decides when a running node must replace its epoch because its clock was wrong. No I/O.
 
-The epoch is the wall clock at the start. Peers reject an epoch that is more than a day in the
-future, and take one that is below the node's last epoch for an outdated process. Each decision
-waits for a peer's hello, because a node cannot tell a corrected clock from one that has gone wrong.
+The epoch is the wall clock time at startup. Peers reject an epoch more than a day in the future,
+and treat one below the node's previous epoch as a stale process. Every decision waits for a peer's
+Hello, because a node alone cannot tell a corrected clock from a broken one.
 """
 
 from collections.abc import Callable, Iterable
@@ -12,17 +12,17 @@ import attrs
 from plumtree_quic.messages import Hello
 from plumtree_quic.proto.membership.members import EPOCH_AHEAD_MS
 
-# Smaller steps of the wall clock are within the tolerance of signatures.
+# Smaller wall clock steps are within the clock skew that signatures tolerate.
 STEP_S = 60.0
 
 
 @attrs.define(eq=False)
 class Epochs:
-    """What one node knows about its wall clock since the start.
+    """Tracks wall clock steps and corrects a node's epoch.
 
     Attributes:
-        stepped_s: the sum of the clock's steps since the epoch was chosen; positive is forward.
-        abandoned: the last epoch that was replaced for being in the future.
+        stepped_s: the net clock step since the epoch was chosen. Positive is forward.
+        abandoned: the last epoch that was replaced because it was in the future.
     """
 
     _wall_ms: Callable[[], int]
@@ -30,25 +30,29 @@ class Epochs:
     abandoned: int | None = None
 
     def latest(self, hello: Hello) -> int:
-        """Return the highest epoch that this node's clock or the peer's allows."""
+        """Return the highest epoch that is valid by either this node's clock or the peer's."""
         return max(self._wall_ms(), hello.record.signed_at) + EPOCH_AHEAD_MS
 
-    def correct(self, epoch: int, hello: Hello, members: Iterable[int]) -> int | None:
+    def correct(self, epoch: int, hello: Hello, member_epochs: Iterable[int]) -> int | None:
         """Return a new epoch if `epoch` came from a wrong clock, or None to keep it.
 
-        members: the epochs of the other members that this node knows.
+        `member_epochs` holds the epochs of the other known members.
         """
-        latest, yours, wall_ms = self.latest(hello), hello.yours, self._wall_ms()
+        latest, own_record, wall_ms = self.latest(hello), hello.yours, self._wall_ms()
         if epoch > latest:
-            if any(each <= latest for each in members):
-                # That member keeps its table, and would ignore a lower epoch of this node.
+            if any(other <= latest for other in member_epochs):
+                # That member still has this node's current epoch, and would ignore a lower one.
                 return None
             self.abandoned = epoch
-        elif yours is not None and yours.epoch == self.abandoned and yours.epoch < wall_ms:
-            # The abandoned epoch was right, and both clocks were wrong then.
+        elif (
+            own_record is not None
+            and own_record.epoch == self.abandoned
+            and own_record.epoch < wall_ms
+        ):
+            # The abandoned epoch was right after all: both clocks were wrong at the time.
             self.abandoned = None
-        elif self.stepped_s <= STEP_S or any(members):
-            # A member's clock also steps forward after its virtual machine was paused.
+        elif self.stepped_s <= STEP_S or any(member_epochs):
+            # Keep an established member's epoch: resuming a paused VM also steps the clock.
             return None
         self.stepped_s = 0.0
         return wall_ms

@@ -6,19 +6,19 @@ import attrs
 
 from plumtree_quic.proto.core import Core
 
-# A seed that has only just started may know nobody, so slower seeds get this long to answer.
+# A seed that has just started may know no members, so slower seeds get this long to respond.
 OTHER_SEEDS_S = 0.25
-# The node gives up after this long without a new member: more than one timeout of fetching.py.
+# Give up after this long without a new member. Longer than one timeout in record_fetch.py.
 STALLED_S = 3.0
 SYNC_MAX_S = 10.0
 
 
 @attrs.define(eq=False)
 class MemberSync:
-    """The initial sync of one node. Later changes of the cluster do not restart it.
+    """A node's initial member sync. Later membership changes do not restart it.
 
     Attributes:
-        is_pending: the member list is incomplete, and there is time left.
+        is_pending: the member list is incomplete, and the sync has not timed out.
     """
 
     is_pending: bool = False
@@ -28,13 +28,13 @@ class MemberSync:
     _seeds_until: float = inf
 
     def begin(self, now: float) -> None:
-        """A node that is joining has got its first link."""
+        """Start the sync. Called when a joining node's first link comes up."""
         self.is_pending, self._members = True, 0
         self._began_at = self._grew_at = now
         self._seeds_until = now + OTHER_SEEDS_S
 
     def advance(self, core: Core, now: float, *, is_dialling: bool) -> None:
-        """End the sync if it is complete or out of time. is_dialling: seeds have yet to answer."""
+        """End the sync if it is complete or timed out. `is_dialing`: seed dials are pending."""
         members = core.table.alive_count()
         if members > self._members:
             self._members, self._grew_at = members, now
@@ -49,5 +49,5 @@ class MemberSync:
         return min(self._grew_at + STALLED_S, self._began_at + SYNC_MAX_S)
 
     def next_deadline(self) -> float:
-        """When `advance` is due while the sync is pending."""
+        """Return when `advance` must next be called while the sync is pending."""
         return min(self._seeds_until, self._ends_at)

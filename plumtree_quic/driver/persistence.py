@@ -1,8 +1,10 @@
-"""Keeps a node, its message store and its application in step. No I/O.
+"""Persistence: coordinates the core, the message store and the application. Does no I/O itself.
 
-A bundle must be safe in the store before the application gets it, and a broadcast before it counts
-as accepted. Other nodes can fetch what is safe, as fast as their links have room. The driver passes
-the effects that concern the store. Without a store, the application gets every bundle at once.
+A bundle is delivered only once it is durable, and a local broadcast counts as accepted only then.
+Durable bundles are served to peers as repairs, as fast as their links allow. Without a store, every
+bundle is delivered immediately.
+
+The store identifies each write by a ticket, an increasing number, and commits them in order.
 """
 
 import asyncio
@@ -24,30 +26,30 @@ from plumtree_quic.proto.effects import Deliver, FloorMoved, Forgotten, Greeted,
 from plumtree_quic.store.contract import Committed, Kept, MessageStore, Page, Recovered, StreamKey
 
 LEDGER_EFFECTS = (Skipped, FloorMoved, Greeted, Forgotten, Serve)
-"""Effects that only the ledger handles."""
+"""Effects that the driver routes to `Persistence`."""
 
-# When this much waits for the disk, the node holds back its links. A guess: what a fast link brings
-# in a second.
+# Apply backpressure to all links when this much is waiting to be written. An estimate of what a
+# fast link delivers in a second.
 WAITING_BYTES_MAX = 8 << 20
-# The most that is read at once for one link, and the backlog of its sync lane at which reading
-# stops.
+# Maximum size of one read for a link. Reading also pauses while the link's sync lane has a larger
+# backlog.
 PAGE_BYTES = 64 << 10
-# The most unserved ranges of one link. A peer requests 64 in a frame, and has one or two frames on
-# their way.
+# Maximum queued repair ranges per link. A peer requests 64 per frame and has one or two frames in
+# flight.
 SERVING_RANGES_MAX = 256
 HOP_MAX = 255
-# A store is asked to drop old bundles so many times in its retention time, but once a second at
-# most.
+# Expire old bundles this many times per retention period, but at most once a second.
 EXPIRIES = 20
 EXPIRE_EVERY_S_MIN = 1.0
 
 
 @attrs.define
 class LedgerCounters:
-    """Counts since the start of the node.
+    """Totals since the node started.
 
-    ranges_unserved: requests of links that had too many others, or that ended.
-    repairs_from_store: bundles.
+    Attributes:
+        ranges_unserved: repair ranges dropped because the link's queue was full or the link closed.
+        repairs_from_store: bundles read from the store and sent as repairs.
     """
 
     ranges_unserved: int = 0
@@ -56,7 +58,7 @@ class LedgerCounters:
 
 @attrs.define(eq=False)
 class _Serving:
-    """The requests of one link. reading: the store has not answered yet."""
+    """One link's pending repair requests. `reading` is True while a store read is in progress."""
 
     ranges: deque[tuple[StreamKey, Range]] = attrs.field(factory=deque)
     reading: bool = False
@@ -64,17 +66,17 @@ class _Serving:
 
 @attrs.define(eq=False)
 class Ledger:
-    """What one node has seen, stored and handed over.
+    """Stores a node's bundles, delivers them once durable, and serves repairs from the store.
 
     Args:
         store: the open store, or None.
-        keys: the node's identity, and the certificates that the store keeps beside bundles.
-        broadcasts: returns the broadcast half of the core, which a new epoch replaces.
-        endpoint: has the links on which other nodes ask for messages.
+        keys: provides the node's ID and the certificate chains that are stored with bundles.
+        broadcasts: returns the core's current Plumtree instance, which a new epoch replaces.
+        endpoint: owns the links on which repairs are sent.
         loop: the event loop.
-        wall_ms: the wall clock in milliseconds since 1970.
+        wall_ms: returns Unix time in milliseconds.
         deliver: passes a bundle to the application. Raises WireError if it is malformed.
-        offences: told who sent such a bundle.
+        penalties: notified of malformed bundles.
     """
 
     _store: MessageStore | None
@@ -88,11 +90,11 @@ class Ledger:
     counters: LedgerCounters = attrs.field(factory=LedgerCounters)
     _expire_at: float = 0.0
     _through: int = 0
-    # Functions to call once a ticket is safe, in the order of the tickets.
+    # Callbacks waiting for their ticket to be committed, in ticket order.
     _after: deque[tuple[int, Callable[[], None]]] = attrs.field(factory=deque)
-    # The futures of `when_safe` that are not complete yet.
+    # Unresolved futures returned by `when_durable`.
     _unsafe: dict[asyncio.Future[None], None] = attrs.field(factory=dict)
-    # The bundles of each stream that are not safe yet.
+    # The uncommitted sequence numbers of each stream.
     _pending: dict[StreamKey, Intervals] = attrs.field(factory=dict)
     _serving: dict[NodeId, _Serving] = attrs.field(factory=dict)
 
@@ -100,10 +102,10 @@ class Ledger:
     def _is_durable(self) -> bool:
         return self._store is not None and self._store.durable
 
-    # --- at the start ---------------------------------------------------------------------------
+    # --- startup ----------------------------------------------------------------------------------
 
     def attach(self, recovered: Recovered, on_commit: Callable[[Committed], None]) -> None:
-        """Begin, with what an earlier start has left. `on_commit` must call `committed`."""
+        """Attach to the store and load its state. `on_commit` must call `on_committed`."""
         for key_id, chain in recovered.chains.items():
             if not self._keys.verifier.offer(chain, self._loop.time()):
                 self._keys.retired_chains[key_id] = chain
@@ -112,10 +114,10 @@ class Ledger:
         self.recover(recovered)
 
     def recover(self, recovered: Recovered) -> None:
-        """Pass to a new core what an earlier start has left in the store."""
+        """Load the state that a previous run left in the store into a new core."""
         broadcasts = self._broadcasts()
-        # The oldest epochs first, because they are forgotten in this order, too.
-        for stream in sorted(recovered.streams, key=lambda each: each.key[1]):
+        # Oldest epoch first, which is also the order in which they expire.
+        for stream in sorted(recovered.streams, key=lambda stream_state: stream_state.key[1]):
             for effect in broadcasts.streams.recover(
                 stream.key, stream.seen, stream.floor, stream.held
             ):
@@ -123,24 +125,24 @@ class Ledger:
         if recovered.joined:
             broadcasts.arrival.returned()
 
-    # --- what comes in --------------------------------------------------------------------------
+    # --- writes -----------------------------------------------------------------------------------
 
     def delivered(self, effect: Deliver, origin: NodeId) -> None:
-        """Pass a bundle to the application once it is safe."""
+        """Store a received bundle, and deliver it once it is durable."""
         bundle, hop, link = effect.bundle, effect.hop, effect.peer
         if self._store is None:
             self.hand_over(Kept(0, bundle, hop, origin, link=link))
         else:
             self._put(self._store, bundle, origin, hop, history=effect.history, link=link)
 
-    def broadcast(self, bundle: Bundle, accepted: Callable[[], None]) -> None:
-        """Store a bundle of this node, and call `accepted` once it is safe."""
+    def broadcast(self, bundle: Bundle, on_durable: Callable[[], None]) -> None:
+        """Store a local bundle, and call `on_durable` once it is durable."""
         me = self._keys.node_id
         if self._store is None:
-            accepted()
+            on_durable()
             self.hand_over(Kept(0, bundle, 0, me))
         else:
-            self.after(self._put(self._store, bundle, me, 0, history=False), accepted)
+            self.after(self._put(self._store, bundle, me, 0, history=False), on_durable)
 
     def _put(
         self,
@@ -153,24 +155,26 @@ class Ledger:
         link: NodeId | None = None,
     ) -> int:
         chain = self._keys.verifier.chain(bundle.key_id) or ()
-        ticket, at = store.put(bundle, origin, hop, self._wall_ms(), chain=chain, history=history)
+        ticket, offset = store.put(
+            bundle, origin, hop, self._wall_ms(), chain=chain, history=history
+        )
         key = (bundle.origin, bundle.epoch)
         self._pending.setdefault(key, Intervals()).add(bundle.first, bundle.last)
-        self.after(ticket, lambda: self._on_safe(Kept(at, bundle, hop, origin, history, link)))
+        self.after(ticket, lambda: self._on_safe(Kept(offset, bundle, hop, origin, history, link)))
         return ticket
 
-    def _on_safe(self, kept: Kept) -> None:
-        bundle = kept.bundle
+    def _on_safe(self, stored: Kept) -> None:
+        bundle = stored.bundle
         key = (bundle.origin, bundle.epoch)
         pending = self._pending[key]
         pending.remove(bundle.first, bundle.last)
         if not pending:
             del self._pending[key]
         self._broadcasts().streams.stored(key, bundle.first, bundle.last)
-        self.hand_over(kept)
+        self.hand_over(stored)
 
     def note(self, effect: Skipped | FloorMoved | Greeted | Forgotten | Serve) -> None:
-        """Store or look up what an effect of the core asks for."""
+        """Apply an effect of the core to the store."""
         store = self._store
         if store is None:
             return
@@ -186,48 +190,48 @@ class Ledger:
             case Serve():
                 self._on_serve(effect)
 
-    def hand_over(self, kept: Kept) -> None:
-        """Pass a bundle to the application. It is safe, or need not be."""
+    def hand_over(self, stored: Kept) -> None:
+        """Pass a bundle to the application now, and report it if it is malformed."""
         try:
-            self._deliver(kept)
+            self._deliver(stored)
         except WireError as error:
-            self._offences.malformed(kept.bundle.origin, str(error), self._loop.time())
+            self._offences.malformed(stored.bundle.origin, str(error), self._loop.time())
 
-    # --- what is safe ---------------------------------------------------------------------------
+    # --- durability -------------------------------------------------------------------------------
 
-    def after(self, ticket: int, then: Callable[[], None]) -> None:
-        """Call `then` once `ticket` is safe, or now if it is."""
+    def after(self, ticket: int, callback: Callable[[], None]) -> None:
+        """Call `callback` once `ticket` is committed, or immediately if it already is."""
         if not self._is_durable or ticket <= self._through:
-            then()
+            callback()
         else:
-            self._after.append((ticket, then))
+            self._after.append((ticket, callback))
 
     def when_safe(self, ticket: int) -> asyncio.Future[None]:
-        """Return a future that completes when the store has written everything up to `ticket`."""
-        safe: asyncio.Future[None] = self._loop.create_future()
+        """Return a future that resolves when everything up to `ticket` is committed."""
+        future: asyncio.Future[None] = self._loop.create_future()
 
         def done() -> None:
-            self._unsafe.pop(safe, None)
-            if not safe.done():
-                safe.set_result(None)
+            self._unsafe.pop(future, None)
+            if not future.done():
+                future.set_result(None)
 
-        self._unsafe[safe] = None
+        self._unsafe[future] = None
         self.after(ticket, done)
-        return safe
+        return future
 
     def give_up(self) -> None:
-        """Fail all futures of `when_safe`: the store is closed."""
-        for safe in self._unsafe:
-            if not safe.done():
-                safe.set_exception(
-                    NodeClosed("the node was shut down before that was in its store")
+        """Fail all pending `when_durable` futures. Call this when the store is closed."""
+        for future in self._unsafe:
+            if not future.done():
+                future.set_exception(
+                    NodeClosed("the node was shut down before the write reached its store")
                 )
-                # Most callers that acknowledge do not await the future.
-                safe.exception()
+                # Mark the exception as retrieved: most callers of `ack` never await the future.
+                future.exception()
         self._unsafe.clear()
 
     def committed(self, commit: Committed) -> None:
-        """Note what the store has written and deleted."""
+        """Run the callbacks that a commit has unblocked, and report evictions to the core."""
         self._through = max(self._through, commit.through)
         while self.has_due:
             self._after.popleft()[1]()
@@ -237,52 +241,52 @@ class Ledger:
 
     @property
     def has_due(self) -> bool:
-        """Whether functions of `after` are due. Some remain if `committed` has raised."""
+        """Whether callbacks are ready to run. Some remain if `on_committed` raised."""
         return bool(self._after) and self._after[0][0] <= self._through
 
     @property
     def is_full(self) -> bool:
-        """Whether so much waits for the disk that the node must accept no more."""
+        """Whether the write backlog is too large to accept more bundles."""
         return self._store is not None and self._store.waiting_bytes > WAITING_BYTES_MAX
 
-    def is_pending(self, key: StreamKey, run: Range | None = None) -> bool:
-        """Whether any of this run of (origin, epoch), or of all of it, is not safe yet."""
+    def is_pending(self, key: StreamKey, seqs: Range | None = None) -> bool:
+        """Whether any of `seqs` is uncommitted in the stream `key`. None means the whole stream."""
         pending = self._pending.get(key)
-        return pending is not None and (run is None or pending.overlaps(*run))
+        return pending is not None and (seqs is None or pending.overlaps(*seqs))
 
     @property
     def last_waiting(self) -> int:
-        """The newest ticket that is not safe yet; 0 if all are."""
+        """The newest uncommitted ticket, or 0 if there is none."""
         return self._after[-1][0] if self._after else 0
 
     def is_safe(self, ticket: int) -> bool:
-        """Whether nothing waits for this ticket, or for an older one."""
+        """Whether `ticket` and all earlier tickets are committed."""
         return not self._after or self._after[0][0] > ticket
 
-    # --- what was handed over -------------------------------------------------------------------
+    # --- delivery progress ------------------------------------------------------------------------
 
     def seen_through(self, origin: MemberKey, epoch: int, seq: int) -> int:
-        """Return the last number of the run from `seq` on that was seen and handed to readers."""
+        """Return the end of the contiguous range from `seq` that has been seen and delivered."""
         if self.is_pending((origin, epoch)):
             return seq - 1
         return self._broadcasts().streams.seen_through(origin, epoch, seq)
 
-    # --- what others ask for --------------------------------------------------------------------
+    # --- repairs ----------------------------------------------------------------------------------
 
     def _on_serve(self, effect: Serve) -> None:
-        serving = self._serving.setdefault(effect.peer, _Serving())
+        queue = self._serving.setdefault(effect.peer, _Serving())
         key = (effect.origin, effect.epoch)
-        for run in effect.ranges:
-            if len(serving.ranges) >= SERVING_RANGES_MAX:
+        for seqs in effect.ranges:
+            if len(queue.ranges) >= SERVING_RANGES_MAX:
                 self.counters.ranges_unserved += 1
-                self._refuse(effect.peer, key, run, RefusedReason.BUSY)
-            elif (key, run) not in serving.ranges:
-                # The peer repeated its request before the first answer left. One answer is enough.
-                serving.ranges.append((key, run))
-        self._serve(effect.peer, serving)
+                self._refuse(effect.peer, key, seqs, RefusedReason.BUSY)
+            elif (key, seqs) not in queue.ranges:
+                # Skip duplicates: a peer may repeat a request before the first reply is sent.
+                queue.ranges.append((key, seqs))
+        self._serve(effect.peer, queue)
 
-    def _refuse(self, peer: NodeId, key: StreamKey, run: Range, reason: RefusedReason) -> None:
-        self._answer(peer, GraftRefused(*key, (run,), reason))
+    def _refuse(self, peer: NodeId, key: StreamKey, seqs: Range, reason: RefusedReason) -> None:
+        self._answer(peer, GraftRefused(*key, (seqs,), reason))
 
     def _answer(self, peer: NodeId, message: Repair | GraftRefused) -> None:
         link = self._endpoint.link(peer)
@@ -290,66 +294,66 @@ class Ledger:
             link.send(message)
 
     def link_down(self, peer: NodeId) -> None:
-        """Drop the requests of a link that has ended. Its peer will request again."""
-        serving = self._serving.pop(peer, None)
-        if serving is not None:
-            self.counters.ranges_unserved += len(serving.ranges)
+        """Drop a closed link's repair requests. The peer will repeat them."""
+        queue = self._serving.pop(peer, None)
+        if queue is not None:
+            self.counters.ranges_unserved += len(queue.ranges)
 
     def advance(self, now: float) -> None:
-        """Read on for links that may have room again, and let the store drop old bundles."""
+        """Resume repairs on writable links, and expire old bundles."""
         store = self._store
         if store is None:
             return
-        for peer, serving in tuple(self._serving.items()):
-            self._serve(peer, serving)
+        for peer, queue in tuple(self._serving.items()):
+            self._serve(peer, queue)
         if now >= self._expire_at:
             store.expire(self._wall_ms())
             self._expire_at = now + max(EXPIRE_EVERY_S_MIN, store.retention_s / EXPIRIES)
 
-    def _serve(self, peer: NodeId, serving: _Serving) -> None:
+    def _serve(self, peer: NodeId, queue: _Serving) -> None:
         assert self._store is not None
-        while serving.ranges and not serving.reading:
+        while queue.ranges and not queue.reading:
             link = self._endpoint.link(peer)
-            # A full link is asked for its room, so that it reports when it has some again.
+            # Querying the capacity of a full link also subscribes to its Writable event.
             if link is None or link.room(Lane.SYNC) <= 0 or link.backlog(Lane.SYNC) > PAGE_BYTES:
                 return
-            key, (first, last) = serving.ranges[0]
-            serving.reading = True
+            key, (first, last) = queue.ranges[0]
+            queue.reading = True
             self._store.read(
-                key, first, last, PAGE_BYTES, lambda page: self._on_page(peer, serving, page)
+                key, first, last, PAGE_BYTES, lambda page: self._on_page(peer, queue, page)
             )
-        if not serving.ranges and self._serving.get(peer) is serving:
+        if not queue.ranges and self._serving.get(peer) is queue:
             del self._serving[peer]
 
-    def _on_page(self, peer: NodeId, serving: _Serving, page: Page) -> None:
-        serving.reading = False
-        if self._serving.get(peer) is not serving or not serving.ranges:
+    def _on_page(self, peer: NodeId, queue: _Serving, page: Page) -> None:
+        queue.reading = False
+        if self._serving.get(peer) is not queue or not queue.ranges:
             return
-        key, (first, last) = serving.ranges[0]
+        key, (first, last) = queue.ranges[0]
         if page.more and not page.kept:
-            # The disk fails at the moment, and reports that itself.
-            serving.ranges.popleft()
+            # The read failed. The store reports the error itself.
+            queue.ranges.popleft()
             self._refuse(peer, key, (first, last), RefusedReason.BUSY)
-        for kept in page.kept:
-            bundle = kept.bundle
+        for stored in page.kept:
+            bundle = stored.bundle
             if bundle.first > first:
-                # These messages were deleted after their announcement.
+                # These messages were evicted after they were announced.
                 self._refuse(peer, key, (first, bundle.first - 1), RefusedReason.GONE)
             first = bundle.last + 1
             self.counters.repairs_from_store += 1
-            self._answer(peer, Repair(min(kept.hop + 1, HOP_MAX), bundle))
+            self._answer(peer, Repair(min(stored.hop + 1, HOP_MAX), bundle))
         if page.more and page.kept:
-            serving.ranges[0] = (key, (first, last))
+            queue.ranges[0] = (key, (first, last))
         elif not page.more:
-            serving.ranges.popleft()
+            queue.ranges.popleft()
             if first <= last:
                 self._refuse(peer, key, (first, last), RefusedReason.GONE)
         if self._is_durable:
-            # The store has called this function, and not `_serve`.
-            self._serve(peer, serving)
+            # This was an asynchronous callback, so the loop in `_send_repairs` has already exited.
+            self._serve(peer, queue)
 
     def stats(self) -> dict[str, int]:
-        """Return the counters of store and ledger by name; none without a store."""
+        """Return the store and persistence counters, or an empty dict without a store."""
         if self._store is None:
             return {}
         return {**self._store.stats(), **attrs.asdict(self.counters)}

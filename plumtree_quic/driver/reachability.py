@@ -1,8 +1,8 @@
-"""Finds out whether members can be dialled at the addresses that they advertise.
+"""Checks that members are reachable at the addresses they advertise.
 
-A link works whichever end dialled it, so a wrong address shows only when the other end is to dial.
-When a peer's link comes from another address than the one that it advertises, this node dials the
-advertised one to find out, and tells the peer if that fails.
+A link works no matter which end dialed it, so a wrong advertise address can go unnoticed. When a
+peer connects from an address other than the one it advertises, this node dials back the advertised
+address and notifies the peer if that fails.
 """
 
 import logging
@@ -20,17 +20,17 @@ logger = logging.getLogger("plumtree_quic")
 
 @attrs.define(eq=False)
 class Reach:
-    """The results of one node and its peers.
+    """Dial-back results for one node and its peers.
 
     Args:
         address: the address that this node advertises.
-        endpoint: dials.
-        tell: sends a message to a peer.
+        endpoint: makes the dials.
+        send: sends a frame to a peer.
 
     Attributes:
-        undialable: peers that this node could not dial, and their advertised addresses.
-        trials: the number of such dials.
-        dials: those without a result yet, for `settle`.
+        undialable: the advertised address of each peer that this node could not dial.
+        checks: the number of completed dial-backs.
+        dials: dial-backs in progress, which `poll` checks.
     """
 
     _address: str
@@ -42,14 +42,14 @@ class Reach:
     _refused_by: set[NodeId] = attrs.field(factory=set)
 
     def accepted(self, peer: NodeId, source: str, record: Record, now: float) -> None:
-        """Note that `peer` has dialled this node from the address `source`."""
+        """Dial back `peer` if it connected from a `source` that it does not advertise."""
         advertised = next(iter(record.addresses), "")
         numeric = numeric_address(advertised)
         if numeric is not None and source not in record.addresses:
             self.dials[self._endpoint.dial(numeric, peer, now)] = (peer, advertised)
 
     def settle(self) -> None:
-        """Check the results of the dials."""
+        """Process the dial-backs that have finished."""
         for dial, (peer, address) in tuple(self.dials.items()):
             if not (dial.greeted or dial.ended):
                 continue
@@ -62,7 +62,7 @@ class Reach:
                 continue
             self.undialable[peer] = address
             logger.warning(
-                "%s has a link to this node, and cannot be dialled at %s, which it advertises",
+                "%s is connected but cannot be dialed at its advertised address %s",
                 peer,
                 address,
                 extra={"event": "member.undialable", "peer": peer, "address": address},
@@ -70,25 +70,25 @@ class Reach:
             self._tell(peer, Undialable(address))
 
     def told(self, peer: NodeId, message: Undialable) -> None:
-        """Note that `peer` could not dial this node."""
+        """Record that `peer` could not dial this node."""
         if message.address != self._address:
             return
         self._refused_by.add(peer)
         logger.warning(
-            "%s cannot dial this node at %s, which this node advertises",
+            "%s cannot dial this node at its advertised address %s",
             peer,
             self._address,
             extra={"event": "undialable", "peer": peer, "address": self._address},
         )
 
     def link_down(self, peer: NodeId) -> None:
-        """Forget `peer`, whose link has ended."""
+        """Discard the results for `peer`."""
         self.undialable.pop(peer, None)
         self._refused_by.discard(peer)
 
     @property
     def is_undialable(self) -> bool:
-        """Whether no peer could dial this node, among those whose version reports it."""
+        """Whether every connected peer that supports dial-back failed to dial this node."""
         since = SINCE[Undialable]
-        able = [each.peer for each in self._endpoint.links() if each.version >= since]
-        return bool(able) and self._refused_by.issuperset(able)
+        peers = [link.peer for link in self._endpoint.links() if link.version >= since]
+        return bool(peers) and self._refused_by.issuperset(peers)

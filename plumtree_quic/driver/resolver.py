@@ -1,8 +1,8 @@
-"""Looks up names of other nodes, so that nothing else waits for a slow nameserver.
+"""DNS resolution on daemon threads, so that a slow nameserver blocks nothing else.
 
-`loop.getaddrinfo` would take a thread of the loop's default executor. The application needs these
-threads, and `asyncio.run` and the interpreter wait for them at their end. One dead nameserver
-blocks such a thread for 5 s, two for 10 s and more. Here each name has a daemon thread.
+`loop.getaddrinfo` would occupy the loop's default executor. The application needs those threads,
+and both `asyncio.run` and the interpreter join them on exit. One dead nameserver blocks a thread
+for 5 s, and two for 10 s or more.
 """
 
 import logging
@@ -19,13 +19,13 @@ from plumtree_quic.errors import LinkError
 
 logger = logging.getLogger("plumtree_quic")
 
-# Log a name without an answer after this time, and go on waiting. glibc asks the next nameserver
-# after 5 s.
+# Log a lookup that takes longer than this, and keep waiting. glibc tries the next nameserver after
+# 5 s.
 SLOW_S = 4.0
 SLOW_TOLD_EVERY_S = 60.0
-# The most names that are looked up at once. Other members choose how many names they send.
+# Maximum concurrent lookups. Peers control how many names there are to resolve.
 THREADS_MAX = 32
-# A name can have many addresses (a headless service): the node uses at most this many of them.
+# A name can have many addresses, as a Kubernetes headless service does. Use at most this many.
 ADDRESSES_PER_NAME_MAX = 16
 
 Found = list[Address] | LinkError
@@ -33,18 +33,18 @@ Found = list[Address] | LinkError
 
 @attrs.define(eq=False)
 class Lookup:
-    """The names that one node looks up.
+    """Resolves host names for one node.
 
     Args:
-        loop: the event loop that gets the answers.
-        family: `socket.AF_INET` for a node that can reach only IPv4, or `socket.AF_UNSPEC`.
-        on_slow: called with a name without an answer after SLOW_S, and with an error that says so.
+        loop: the event loop on which callbacks run.
+        family: `socket.AF_INET` for an IPv4-only node, otherwise `socket.AF_UNSPEC`.
+        on_slow: called with the name and an error if a lookup is still pending after SLOW_S.
     """
 
     _loop: Loop
     _family: int
     _on_slow: Callable[[str, LinkError], None]
-    # The callers of each name that has no answer yet.
+    # The callbacks of each pending name, by caller.
     _callers: dict[str, dict[Hashable, Callable[[Found], None]]] = attrs.field(factory=dict)
     _queue: deque[str] = attrs.field(factory=deque)
     _threads: int = 0
@@ -52,24 +52,28 @@ class Lookup:
     _closed: bool = False
 
     def find(
-        self, name: str, caller: Hashable, then: Callable[[Found], None], *, urgent: bool = False
+        self,
+        name: str,
+        caller: Hashable,
+        callback: Callable[[Found], None],
+        *,
+        urgent: bool = False,
     ) -> None:
-        """Call `then` with the addresses of `name` ("host:port"), or with the reason for none.
+        """Resolve `name` ("host:port"), and pass its addresses or a LinkError to `callback`.
 
-        A caller that asks for the same name again before its answer gets one call, not two.
-
-        urgent: look it up before other waiting names.
+        Repeated requests by the same `caller` for a pending name result in a single callback. An
+        `urgent` name goes to the front of the queue.
         """
         callers = self._callers.get(name)
         if callers is not None:
-            callers[caller] = then
+            callers[caller] = callback
             return
-        self._callers[name] = {caller: then}
+        self._callers[name] = {caller: callback}
         (self._queue.appendleft if urgent else self._queue.append)(name)
         self._start_next()
 
     def close(self) -> None:
-        """Call nobody any more. Threads that wait for a nameserver end by themselves."""
+        """Drop all pending callbacks. Threads blocked on a nameserver exit on their own."""
         self._closed = True
         self._callers.clear()
         self._queue.clear()
@@ -90,30 +94,30 @@ class Lookup:
             self._loop.call_at(self._loop.time() + SLOW_S, self._look_at, name, thread)
 
     def _ask(self, name: str) -> None:
-        """Look up a name. Runs in a thread."""
-        found = resolve(name, self._family)
+        """Resolve `name`. Runs on a worker thread."""
+        result = resolve(name, self._family)
         try:
-            self._loop.call_soon_threadsafe(self._on_answer, name, found)
+            self._loop.call_soon_threadsafe(self._on_answer, name, result)
         except RuntimeError:
-            # The loop has ended, so nobody needs the answer.
+            # The loop is closed, so the result is no longer needed.
             return
 
-    def _on_answer(self, name: str, found: Found) -> None:
+    def _on_answer(self, name: str, result: Found) -> None:
         self._threads -= 1
-        self._answer(name, found)
+        self._answer(name, result)
         if not self._closed:
             self._start_next()
 
-    def _answer(self, name: str, found: Found) -> None:
-        for then in self._callers.pop(name, {}).values():
-            then(found)
+    def _answer(self, name: str, result: Found) -> None:
+        for callback in self._callers.pop(name, {}).values():
+            callback(result)
 
     def _look_at(self, name: str, thread: threading.Thread) -> None:
         if self._closed or name not in self._callers or not thread.is_alive():
             return
         error = LinkError(
-            f"{name} has no address after {SLOW_S:g} s: a nameserver does not answer (look at "
-            "/etc/resolv.conf); still waiting for it"
+            f"DNS lookup of {name} is still pending after {SLOW_S:g} s: a nameserver is not "
+            "responding (check /etc/resolv.conf)"
         )
         now = self._loop.time()
         if now - self._told_at >= SLOW_TOLD_EVERY_S:
@@ -123,18 +127,18 @@ class Lookup:
 
 
 def resolve(name: str, family: int) -> Found:
-    """Return the addresses of "host:port", from the system. May take long. Never raises."""
+    """Resolve "host:port" with the system resolver. Blocks, and never raises."""
     host, _, port = name.rpartition(":")
     try:
-        answers = socket.getaddrinfo(host, int(port), family=family, type=socket.SOCK_DGRAM)
+        infos = socket.getaddrinfo(host, int(port), family=family, type=socket.SOCK_DGRAM)
     except Exception as error:
-        # Another node may have sent any text, and the resolver raises many kinds of errors for
-        # texts that are no names.
+        # The name may come from a peer, and getaddrinfo raises many exception types for invalid
+        # ones.
         return _unresolved(name, error)
-    found = dict.fromkeys((str(each[4][0]), int(port)) for each in answers)
-    return list(found)[:ADDRESSES_PER_NAME_MAX] or _unresolved(name, OSError("no address"))
+    addresses = dict.fromkeys((str(info[4][0]), int(port)) for info in infos)
+    return list(addresses)[:ADDRESSES_PER_NAME_MAX] or _unresolved(name, OSError("no address"))
 
 
 def _unresolved(name: str, error: Exception) -> LinkError:
-    why = getattr(error, "strerror", None) or str(error) or type(error).__name__
-    return LinkError(f"{name} does not resolve to an address: {why}")
+    reason = getattr(error, "strerror", None) or str(error) or type(error).__name__
+    return LinkError(f"{name} does not resolve to an address: {reason}")

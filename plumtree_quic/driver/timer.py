@@ -1,7 +1,7 @@
-"""Wakes a node when something is due, and notices when that comes late.
+"""The driver's single timer, which also detects process stalls and clock jumps.
 
-A timer is late when the process or its machine stood still. In that time the node could hear from
-nobody, so its core must not hold the silence against others.
+The timer fires late when the process or machine was paused. The node could not receive anything
+during that time, so the core must not blame its peers for the silence.
 """
 
 import logging
@@ -17,33 +17,33 @@ from plumtree_quic.proto.core import Core
 
 logger = logging.getLogger("plumtree_quic")
 
-# The timer fires at least this often, so that a stalled loop notices its own lateness.
+# The timer fires at least this often, so that a stalled event loop is always detected.
 HEARTBEAT_S = 1.0
 LATE_S = 0.1
-# Pause after an internal error, so that a timer that keeps failing does not spin the event loop.
+# Back off after an internal error, so that a repeated failure does not spin the event loop.
 PAUSE_S = 0.1
-# Two turns within BUSY_S make a third one likely, so it may also handle what is due within SOON_S.
+# Two turns within BUSY_S make a third likely, which can also handle anything due within SOON_S.
 BUSY_S, SOON_S = 0.03, 0.012
 
 
 @attrs.define(eq=False)
 class Alarm:
-    """The timer of one node.
+    """Schedules a driver's next turn.
 
     Args:
         loop: the event loop.
-        clocks: detect that the machine slept, or that its wall clock was set.
-        core: returns the node's core. A higher epoch needs a new one.
-        endpoint: has the links.
-        idle_s: how long a peer keeps a silent link.
-        measures: note how late the timer was.
-        due: returns when something is due if nothing happens until then.
-        ring: called when the timer fires; must call `rang`.
-        paused: called with the seconds for which the process, or its machine, stood still.
-        stepped: called with the seconds by which the wall clock was set; negative if backwards.
+        clocks: detects system suspend and wall clock steps.
+        core: returns the current core, which a new epoch replaces.
+        endpoint: owns the links.
+        idle_s: the idle timeout of a link.
+        measures: records event loop lag.
+        next_deadline: returns when the next turn is due.
+        on_fire: called when the timer fires. It must call `mark_fired`.
+        on_pause: called with the seconds for which the process or machine was paused.
+        on_clock_step: called with the size of a wall clock step in seconds, negative if backward.
 
     Attributes:
-        at: when the timer fires.
+        fires_at: when the timer fires next.
     """
 
     _loop: Loop
@@ -58,75 +58,77 @@ class Alarm:
     _stepped: Callable[[float], None]
     at: float = inf
     _timer: Timer | None = None
-    # When the timer fires if nothing is due, and the same after the turn before the last.
+    # The heartbeat deadlines set by the last turn and by the one before it.
     _beat: float = 0.0
     _before: float = 0.0
     _resume_at: float = 0.0
 
     def set(self) -> None:
-        """Set the timer to what is due next."""
+        """Arm the timer for the next deadline."""
         now = self._loop.time()
-        before, self._before, self._beat = self._before, self._beat, now + HEARTBEAT_S
-        if now - (before - HEARTBEAT_S) > BUSY_S or (
+        previous, self._before, self._beat = self._before, self._beat, now + HEARTBEAT_S
+        if now - (previous - HEARTBEAT_S) > BUSY_S or (
             (self._endpoint.next_deadline() or 0.0) < now + SOON_S
         ):
-            # While turns follow each other closely, the next one handles what is due until then.
+            # Recompute exact deadlines. Under load this is skipped, since another turn follows
+            # soon.
             self._endpoint.settle_timers()
             self._core().swim.settle_timers(now)
-        at = self._next(now)
+        deadline = self._next(now)
         if self._timer is not None:
-            if self.at == at:
+            if self.at == deadline:
                 return
-            # Waking up without work costs far more than a new timer.
+            # A spurious wakeup costs far more than a new timer.
             self._timer.cancel()
-        self.at = max(at, now)
+        self.at = max(deadline, now)
         self._timer = self._loop.call_at(self.at, self._ring)
 
     def _next(self, now: float) -> float:
         return max(min(self._beat, self._due(now)), self._resume_at)
 
     def rang(self, now: float) -> bool:
-        """The timer has fired. Return whether anything is still due."""
+        """Record that the timer fired, and return whether anything is still due."""
         self._timer, self.at = None, inf
         self._endpoint.settle_timers()
         return self._next(now) <= now
 
     def pause(self, now: float) -> None:
-        """Handle nothing for a moment, then ring: an error has ended a turn."""
+        """Delay the next firing by ERROR_BACKOFF_S, after an error aborted a turn."""
         self.close()
         self.at = self._resume_at = now + PAUSE_S
         self._timer = self._loop.call_at(self.at, self._ring)
 
     def close(self) -> None:
-        """Ring no more."""
+        """Cancel the timer."""
         if self._timer is not None:
             self._timer.cancel()
 
-    # --- lateness -------------------------------------------------------------------------------
+    # --- stalls and clock jumps -------------------------------------------------------------------
 
     def look_at_clocks(self, now: float) -> None:
-        """Detect pauses of this process, in each turn, because packets arrive before late timers.
+        """Detect process stalls and clock jumps.
 
-        Garbage collection and other threads can block the interpreter. A pause without a due timer
-        has changed no verdict of this node. Otherwise the timer's lateness shows it. `gc.callbacks`
-        would cost more and show no more.
+        Called in every turn, because after a stall packets are processed before overdue timers.
+        Garbage collection and other threads can stall the interpreter. A stall matters only if a
+        timer came due during it, and then the timer's lateness reveals it, so `gc.callbacks` would
+        add cost but no information.
         """
-        late = now - self.at
-        if late >= 0.0:
-            self._measures.loop_lag.observe(late)
-        if late > LATE_S:
-            self._measures.pauses.note(late, now)
-            self._core().late(late, now)
-            self._paused(late)
+        late_s = now - self.at
+        if late_s >= 0.0:
+            self._measures.loop_lag.observe(late_s)
+        if late_s > LATE_S:
+            self._measures.pauses.note(late_s, now)
+            self._core().late(late_s, now)
+            self._paused(late_s)
         jump = self._clocks.look()
         if jump is not None:
             self._on_jump(jump, now)
 
     def _on_jump(self, jump: Jump, now: float) -> None:
-        """Allow for time that has passed for the peers, but not for this node's timers."""
+        """Account for time that passed for the peers but not for this node's timers."""
         slept_s = max(jump.slept_s, abs(jump.stepped_s))
         logger.warning(
-            "clocks jumped: asleep for %.1f s, wall clock stepped by %.1f s",
+            "clock jump detected: suspended for %.1f s, wall clock stepped by %.1f s",
             jump.slept_s,
             jump.stepped_s,
             extra={"event": "clock.jumped", "slept_s": jump.slept_s, "stepped_s": jump.stepped_s},
@@ -135,6 +137,6 @@ class Alarm:
         self._paused(jump.slept_s)
         self._stepped(jump.stepped_s)
         if jump.slept_s >= self._idle_s:
-            # The peers have given up these links, while this node's idle timers stood still.
+            # The peers have timed out these links, but the local idle timers were frozen.
             for link in self._endpoint.links():
                 self._endpoint.replace(link.peer, now)

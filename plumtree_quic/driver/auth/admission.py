@@ -1,6 +1,6 @@
-"""Decides what of a peer's messages the protocol may see, and who may have a link.
+"""Admission control: decides which peers may connect and which frames reach the protocol core.
 
-A message must be within its peer's quota, have a valid signature, and be allowed by the policy.
+A frame must be within its sender's quota, have valid signatures, and be allowed by the policy.
 """
 
 from collections.abc import Callable, Iterable, Sequence
@@ -21,28 +21,27 @@ from plumtree_quic.security.cert_cache import Verdict
 from plumtree_quic.security.policy import Policy
 from plumtree_quic.security.verifier import Gate, Refusal
 
-# How often the node forgets certificates that signed nothing lately, and quotas of peers that left.
+# Interval for evicting unused certificates and the quotas of departed peers.
 SWEEP_S = 60.0
 
 
 @attrs.define(eq=False, slots=False)
 class Admission:
-    """Judges the peers of one node.
+    """Admission control for one node.
 
     Args:
-        keys: the node's identity, and the verifier of signatures.
-        policy: who may join, relay and publish.
-        judge: asked before the node forwards a bundle that the policy allows; None allows all.
-        core: returns the node's core. A higher epoch needs a new one.
-        offences: told who breaks a rule.
-        counters: count the copies of bundles that arrive.
-        perform: carries out effects of the core.
-        pause: withholds credit from a peer on a lane until the given time.
+        keys: the node's identity and signature verifier.
+        policy: controls which nodes may join, relay and publish.
+        validate: an optional further check, called before an authorized bundle is forwarded.
+        core: returns the current core, which a new epoch replaces.
+        penalties: notified of violations.
+        counters: counts received copies of bundles.
+        perform: performs effects of the core.
+        pause: withholds a peer's flow-control credit on a lane until the given time.
 
     Attributes:
-        policy: the one that holds now.
-        next_deadline: returns when `advance` must be called, or None.
-        trace_copy: called with each copy of a bundle that arrives.
+        next_deadline: returns when `advance` must next be called, or None.
+        trace_copy: called for every received copy of a bundle, including duplicates.
     """
 
     _keys: Keys
@@ -66,27 +65,27 @@ class Admission:
         self.next_deadline = self._gate.next_deadline
         self.use_policy(self.policy)
 
-    # --- rules ----------------------------------------------------------------------------------
+    # --- policy -----------------------------------------------------------------------------------
 
     def use_policy(self, policy: Policy) -> None:
-        """Use another policy for who may join, relay and publish."""
+        """Replace the authorization policy."""
         self.policy = policy
         self._keys.use_policy(policy)
         self._gate.use_policy(policy)
 
     def judge_again(self) -> None:
-        """Forget earlier verdicts: certificates, revocation lists or the date have changed."""
+        """Discard cached verification results after certificates, CRLs or the clock changed."""
         self._keys.judge_again()
         self._gate.judge_again()
 
     # --- links ----------------------------------------------------------------------------------
 
     def may_link(self, peer: NodeId, key_id: bytes, now: float) -> bool:
-        """Whether a process with this name or identity, and certificate, may have a link now."""
+        """Return whether a peer with this ID and certificate may connect now."""
         return self.policy.may_join(peer) and self._offences.accounts.may_link(peer, key_id, now)
 
     def judge_hello(self, hello: Hello, now: float) -> tuple[Hello, str]:
-        """Return what of `hello` is true, and why the link is refused; "" if it is not."""
+        """Return the verified part of `hello`, and the reason to reject the link ("" to accept)."""
         hello, verdict = self._gate.check_hello(self._keys.node_id, hello, now)
         if verdict is Verdict.GOOD:
             return hello, ""
@@ -97,35 +96,35 @@ class Admission:
         return hello, verdict.value
 
     def link_up(self, link: LinkFace) -> None:
-        """Expect messages on `link`."""
+        """Start tracking a new link."""
         self._offences.accounts.link_up(link.peer, link.key_id)
         self._gate.link_up(link.peer)
 
     def link_replaced(self, link: LinkFace) -> None:
-        """Expect messages on `link`, too. The peer may have proved a new certificate there."""
+        """Track a replacement link, on which the peer may have presented a new certificate."""
         self._offences.accounts.link_up(link.peer, link.key_id)
 
     def link_down(self, event: LinkDown, now: float) -> None:
-        """Forget what waited for the peer's certificates."""
+        """Stop tracking a link, and drop the frames that were waiting for its certificates."""
         if event.code == CloseCode.PROTOCOL_ERROR and not event.by_peer:
-            # No honest peer sends such frames, however slow it is.
+            # Slowness cannot cause a protocol error, so it counts as a strike.
             self._offences.accounts.strike(event.peer, now)
         self._offences.accounts.link_down(event.peer, now)
         self._gate.link_down(event.peer)
 
-    # --- messages -------------------------------------------------------------------------------
+    # --- frames -----------------------------------------------------------------------------------
 
     def admit(
         self, link: LinkFace, peer: NodeId, message: Message, now: float
     ) -> Sequence[Message]:
-        """Return what the protocol may see of a message, and of those that waited for it."""
+        """Return the valid part of `message`, and any queued frames that it unblocks."""
         quota = self._offences.accounts.quota(peer)
-        step = quota.charge(message, now) if quota is not None else Step.LOOK
-        if step is Step.PAUSE and quota is not None:
+        action = quota.charge(message, now) if quota is not None else Step.LOOK
+        if action is Step.PAUSE and quota is not None:
             self._pause(peer, LANE_OF[type(message)], quota.paused_until)
-        elif step is not Step.LOOK:
-            self._offences.above_quota(link, step, now)
-            if step is Step.DEMOTE:
+        elif action is not Step.LOOK:
+            self._offences.above_quota(link, action, now)
+            if action is Step.DEMOTE:
                 self._perform(self._core().broadcasts.demote(peer, now), now)
             return ()
         if isinstance(message, Gossip | Chunk | Repair):
@@ -135,17 +134,17 @@ class Admission:
             quota.note_signatures(admitted.checked, now)
         for reply in admitted.replies:
             link.send(reply)
-        for refusal in admitted.refusals:
-            self._offences.refused(peer, refusal)
-            if refusal.verdict.is_strike:
-                reason = f"{refusal.what}: {refusal.verdict.value}"
+        for rejection in admitted.refusals:
+            self._offences.refused(peer, rejection)
+            if rejection.verdict.is_strike:
+                reason = f"{rejection.what}: {rejection.verdict.value}"
                 self._perform([Strike(peer, reason)], now)
         if isinstance(message, Repair) and not admitted.messages:
             self._core().broadcasts.wants.came(peer, now)
         return admitted.messages
 
     def _count_copy(self, message: Gossip | Chunk | Repair) -> None:
-        """Count a bundle, whatever its verdict will be."""
+        """Count a received bundle, whether or not it will be admitted."""
         counters, bundle = self._counters, message.bundle
         if type(message) is Gossip:
             counters.copies_gossip += bundle.count
@@ -157,7 +156,7 @@ class Admission:
             self.trace_copy(bundle)
 
     def name_origin(self, bundle: Bundle) -> None:
-        """Tell the core the origin of an admitted bundle, if only its certificate names it."""
+        """Give the core the origin's ID if it is known only from the bundle's certificate."""
         core = self._core()
         if core.node_id_of(bundle.origin) is None:
             name = self._gate.name_of(bundle)
@@ -165,10 +164,10 @@ class Admission:
                 core.origin_named(name)
 
     def may_spread(self, bundle: Bundle) -> bool:
-        """Whether a new bundle of a known member may be forwarded. Asked once for each."""
+        """Return whether a new bundle may be forwarded. Called once per bundle."""
         origin = self._core().node_id_of(bundle.origin)
         policy = self.policy
-        # A relay with another policy may forward bundles from an origin that this one excludes.
+        # A relay with a different policy may forward bundles from an origin that is denied here.
         if origin is not None and not (
             policy.may_join(origin) and policy.may_publish(origin, bundle.topics)
         ):
@@ -177,29 +176,31 @@ class Admission:
         return self._judge is None or self._judge(bundle)
 
     def equivocated(self, effect: Equivocated, now: float) -> None:
-        """An origin has signed two bundles under one number."""
+        """Penalize an origin that signed two bundles with the same sequence number."""
         origin = self._core().table.node_id_of(effect.bundle.origin)
         self._offences.equivocated(effect, origin)
         if origin is not None:
-            self._perform([Strike(origin, "two bundles under one number")], now)
+            self._perform([Strike(origin, "two bundles with the same sequence number")], now)
 
     def lied(self, origin: NodeId, reason: str, now: float) -> None:
-        """An origin has signed two contents that contradict each other."""
+        """Penalize an origin whose signed chunks contradict each other."""
         self._offences.malformed(member_key(origin), reason, now)
         self._perform([Strike(origin, reason)], now)
 
-    # --- time -----------------------------------------------------------------------------------
+    # --- timers -----------------------------------------------------------------------------------
 
     def advance(self, now: float) -> None:
-        """Forget what is out of date."""
+        """Expire pending verifications, idle accounts and unused certificates."""
         deadline = self.next_deadline()
         if deadline is not None and deadline <= now:
             self._gate.advance(now)
         if now >= self._swept_at + SWEEP_S:
             self._swept_at = now
             self._offences.accounts.expire(now)
-            self._keys.expire(now, {row.record.key_id for row in self._core().table if row.lives})
+            self._keys.expire(
+                now, {entry.record.key_id for entry in self._core().table if entry.lives}
+            )
 
     def stats(self) -> dict[str, int]:
-        """Return the counters of verified and rejected messages by name."""
+        """Return the verification counters."""
         return attrs.asdict(self._gate.counters) | self._keys.counters()

@@ -1,4 +1,4 @@
-"""Keys: what a node signs with, and what it checks the signatures of others with."""
+"""A node's signing key, signature verifier, and revocation checks."""
 
 import datetime
 from collections.abc import Callable, Collection, Sequence
@@ -19,41 +19,41 @@ from plumtree_quic.security.revocation import Result, Status
 from plumtree_quic.security.signatures import Kind, Signer, key_id_of
 from plumtree_quic.security.verifier import Unsigned, Verifier
 
-# Bounds on what is remembered until the CRLs, the CAs or the policy change.
+# Size limits of caches that are cleared when the CRLs, CAs or policy change.
 UNKNOWN_MAX = 256
 STORED_MAX = 4_096
 _GOOD = Result(Status.GOOD)
 
 
 class SignerFace(Protocol):
-    """Signs in the name of one certificate, as `Signer` does."""
+    """The interface of `Signer`: signs with the key of one certificate."""
 
     @property
     def algorithm(self) -> SignatureAlgorithm:
-        """How it signs."""
+        """The signature algorithm."""
 
     @property
     def key_id(self) -> bytes:
-        """Names the certificate in everything signed."""
+        """The ID that identifies the certificate in signed messages."""
 
     @property
     def chain(self) -> tuple[bytes, ...]:
-        """The certificate and its intermediates: what verifies a signature."""
+        """The certificate and its intermediates."""
 
     def sign(self, kind: Kind) -> Callable[[bytes, bytes], bytes]:
-        """Return what wire.build_* takes as `sign`."""
+        """Return the `sign` callback for `wire.build_*`."""
 
 
 class Keys:
-    """Keys that never change, for nodes without certificate files: those of the simulator.
+    """Static keys for a node without certificate files, as in the simulator.
 
     Attributes:
-        node_id: the node's name. The signer proves its identity.
-        key: the short form of the name.
-        signer: None in a cluster that does not sign.
-        verifier: judges the signatures of others.
-        retired_chains: the certificates in the store that no trusted CA vouches for, by key_id.
-        unknown: why the revocation status of certificates that the node has met is unknown.
+        node_id: the node's ID, whose identity the signer proves.
+        key: the member key, a short form of the ID.
+        signer: None if the cluster does not sign messages.
+        verifier: verifies other nodes' signatures.
+        retired_chains: stored certificate chains that no longer lead to a trusted CA, by key ID.
+        unknown_reasons: why the revocation status of some certificates could not be determined.
     """
 
     def __init__(self, node_id: NodeId, signer: SignerFace | None, verifier: Verifier) -> None:
@@ -65,50 +65,47 @@ class Keys:
         self.unknown: dict[str, None] = {}
 
     def take_instance(self, instance: str) -> None:
-        """Speak as this process of the identity from now on. Call it before anything is signed."""
+        """Add an instance name to the node's ID. Call this before anything is signed."""
         self.node_id = self.node_id.with_instance(instance)
         self.key = member_key(self.node_id)
 
     def use_policy(self, policy: Policy) -> None:
-        """Take `policy` as the one that denies certificates."""
+        """Set the policy whose deny rules apply to certificates."""
 
     def use_credentials(self) -> bool:
-        """Read certificate, key and CA again. Return whether the node signs with a new key."""
+        """Switch to the reloaded credentials. Return whether the signing key changed."""
         return False
 
     def judge_again(self) -> None:
-        """Forget earlier verdicts on certificates: anchors, revocations or the date changed."""
+        """Discard cached results after the trust anchors, CRLs or clock changed."""
 
-    def expire(self, now: float, kept: Collection[bytes]) -> None:
-        """Forget certificates that signed nothing lately, except those with a key_id in `kept`."""
+    def expire(self, now: float, in_use: Collection[bytes]) -> None:
+        """Evict certificates that have not been used recently, except the key IDs in `in_use`."""
 
     def is_revoked(self, path: Sequence[x509.Certificate], node_id: NodeId) -> bool:  # noqa: ARG002
-        """Return whether a certificate of `path` is revoked, or denied to `node_id`."""
+        """Return whether a certificate in `path` is revoked, or denied for `node_id`."""
         return False
 
     def check_stored(self, bundle: Bundle, origin: NodeId) -> Result:  # noqa: ARG002
-        """Return whether the signer of a bundle that was accepted earlier is rejected by now."""
+        """Check whether the signer of a previously accepted bundle is still trusted."""
         return _GOOD
 
     def why_own_refused(self) -> str:
-        """Return why this node's own certificate counts as revoked or denied, and the remedy; ""
-        if it is good.
-        """
+        """Return why this node's own certificate is rejected and how to fix it, or "" if valid."""
         return ""
 
     def counters(self) -> dict[str, int]:
-        """Return what was verified since the start, by name."""
+        """Return the verification counters."""
         return {}
 
 
 class CertifiedKeys(Keys):
-    """The keys of a real node: those of its certificate files, as they are now.
+    """The keys of a real node, backed by its current certificate files.
 
     Args:
-        quic: the node's identity and trust.
-        signs: whether the cluster signs.
-        retention_s: how long the node keeps messages, and so needs the certificates of their
-            origins.
+        quic: the node's credentials and trust settings.
+        signs: whether the cluster signs messages.
+        retention_s: how long messages are retained, and with them their origins' certificates.
     """
 
     def __init__(self, quic: QuicConfig, *, signs: bool, retention_s: float) -> None:
@@ -130,11 +127,11 @@ class CertifiedKeys(Keys):
         )
 
     def use_policy(self, policy: Policy) -> None:
-        """As Keys."""
+        """Set the policy whose deny rules apply to certificates."""
         self._policy = policy
 
     def use_credentials(self) -> bool:
-        """As Keys."""
+        """Switch to the reloaded credentials. Return whether the signing key changed."""
         credentials = self._quic.credentials
         if self._ring is not None:
             self._ring.use(credentials)
@@ -145,23 +142,23 @@ class CertifiedKeys(Keys):
         return True
 
     def judge_again(self) -> None:
-        """As Keys."""
+        """Discard cached revocation and verification results."""
         self.unknown.clear()
         self._stored.clear()
         if self._ring is not None:
             self._ring.judge_again()
 
-    def expire(self, now: float, kept: Collection[bytes]) -> None:
-        """As Keys."""
+    def expire(self, now: float, in_use: Collection[bytes]) -> None:
+        """Evict unused certificates from the cache."""
         if self._ring is not None:
-            self._ring.expire(now, kept)
+            self._ring.expire(now, in_use)
 
     def is_revoked(self, path: Sequence[x509.Certificate], node_id: NodeId) -> bool:
-        """As Keys."""
+        """Check `path` against the CRLs and the policy's deny rules."""
         return self._check(path, node_id).is_rejected
 
     def check_stored(self, bundle: Bundle, origin: NodeId) -> Result:
-        """As Keys."""
+        """Check whether a stored bundle's signer is still trusted. The result is cached."""
         result = self._stored.get((bundle.key_id, origin))
         if result is None:
             if len(self._stored) >= STORED_MAX:
@@ -174,16 +171,16 @@ class CertifiedKeys(Keys):
         if path:
             result = self._check(path, origin)
         else:
-            # Its CA was replaced. That alone does not invalidate what it signed.
+            # The signer's CA was replaced, which alone does not invalidate its signatures.
             chain = self.verifier.chain(key_id) or self.retired_chains.get(key_id, ())
             result = self._check_retired(chain, origin)
         policy = self._policy
         if result.status is Status.REVOKED or policy.may_join(origin):
             return result
-        # A missing allow rule may be a typo, so unlike a deny it is not final.
+        # A missing allow rule may be a typo, so unlike a deny rule it is not final.
         is_final = any(rule.concerns(origin, "join", None) for rule in policy.deny)
         status = Status.REVOKED if is_final else Status.GOOD
-        return Result(status, f"{policy.name} does not let it join", is_rejected=True)
+        return Result(status, f"{policy.name} does not allow it to join", is_rejected=True)
 
     def _check_retired(self, chain: Sequence[bytes], origin: NodeId) -> Result:
         try:
@@ -199,10 +196,12 @@ class CertifiedKeys(Keys):
         return result if result.status is Status.REVOKED else _GOOD
 
     def _denied(self) -> Result:
-        return Result(Status.REVOKED, f"{self._policy.name} denies it; issue another", True)
+        return Result(
+            Status.REVOKED, f"{self._policy.name} denies it; issue a new certificate", True
+        )
 
     def why_own_refused(self) -> str:
-        """As Keys."""
+        """Return why this node's own certificate is rejected, or "" if it is valid."""
         result = self._check(self._quic.credentials.path, self.node_id)
         if result.is_rejected and result.status is Status.UNKNOWN:
             return f"crl_on_stale is 'closed', and its status is unknown: {result.reason}"
@@ -210,14 +209,14 @@ class CertifiedKeys(Keys):
 
     def _check(self, path: Sequence[x509.Certificate], node_id: NodeId) -> Result:
         """Check a chain against the policy's deny lists and the CRLs."""
-        own = self._quic.credentials
-        if self._policy.denies(complete_path(path, own.anchors), node_id):
+        credentials = self._quic.credentials
+        if self._policy.denies(complete_path(path, credentials.anchors), node_id):
             return self._denied()
-        result = own.revocation.check(path, datetime.datetime.now(datetime.UTC))
+        result = credentials.revocation.check(path, datetime.datetime.now(datetime.UTC))
         if result.status is Status.UNKNOWN and len(self.unknown) < UNKNOWN_MAX:
             self.unknown[result.reason] = None
         return result
 
     def counters(self) -> dict[str, int]:
-        """As Keys."""
+        """Return the certificate cache's counters."""
         return attrs.asdict(self._ring.counters) if self._ring is not None else {}

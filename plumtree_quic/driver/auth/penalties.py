@@ -1,4 +1,4 @@
-"""What becomes of peers that break rules: counted, told to the security log, and in the end cut."""
+"""Penalties for misbehaving peers: counts and logs violations, and disconnects repeat offenders."""
 
 import logging
 from collections.abc import Callable
@@ -17,23 +17,22 @@ from plumtree_quic.security.verifier import Refusal
 
 logger = logging.getLogger("plumtree_quic")
 
-# The security log is told at most this often of malformed bundles, and of each peer's frames above
-# a limit.
+# Minimum interval between security log entries for malformed bundles, and for each throttled peer.
 TOLD_EVERY_S = 10.0
 
 
 @attrs.define(eq=False)
 class Offences:
-    """The offences that one node has noticed.
+    """Handles the protocol and quota violations that a node detects.
 
     Args:
-        keys: know the names behind signatures.
-        counters: count the offences.
-        tell: writes to the security log.
-        name_of: the identity behind a key, if it is known.
+        keys: maps key IDs to signer names.
+        counters: counts the violations.
+        log_event: writes to the security log.
+        name_of: returns the node ID for a member key, if known.
 
     Attributes:
-        accounts: remember what each peer has sent, and its strikes.
+        accounts: each peer's quota usage and strikes.
     """
 
     _keys: Keys
@@ -44,11 +43,11 @@ class Offences:
     _malformed_told_at: float = float("-inf")
 
     def strike(self, effect: Strike, link: LinkFace | None, now: float) -> None:
-        """A peer did what no honest peer does. After a few strikes its link is closed."""
+        """Record a protocol violation, and close the link once the peer has too many strikes."""
         peer, reason = effect.peer, effect.reason
         self._counters.strikes += 1
         logger.warning(
-            "%s broke a rule: %s",
+            "protocol violation by %s: %s",
             peer,
             reason,
             extra={"event": "peer.strike", "peer": peer, "reason": reason},
@@ -58,57 +57,59 @@ class Offences:
             link.close(CloseCode.PROTOCOL_ERROR, "too many strikes", now)
 
     def above_quota(self, link: LinkFace, step: Step, now: float) -> None:
-        """A peer sent more than its quota allows, and its frame was dropped."""
+        """Handle a frame that was dropped because its sender exceeded a quota."""
         peer, counters = link.peer, self._counters
         counters.frames_throttled += 1
         quota = self.accounts.quota(peer)
         assert quota is not None
-        told: dict[str, object] = {"peer": peer, "what": quota.above, "frames": quota.refused}
+        fields: dict[str, object] = {"peer": peer, "what": quota.above, "frames": quota.refused}
         match step:
             case Step.DEMOTE:
                 counters.peers_demoted += 1
-                self._tell("quota.demoted", told)
+                self._tell("quota.demoted", fields)
             case Step.CUT:
                 counters.peers_cut += 1
-                self._tell("quota.cut", told)
+                self._tell("quota.cut", fields)
                 self.accounts.cut(peer, now)
                 link.close(CloseCode.LIMIT_EXCEEDED, f"too many {quota.above}"[:32], now)
             case _:
                 if now - quota.told_at >= TOLD_EVERY_S:
                     quota.told_at = now
-                    self._tell("quota.throttled", told)
+                    self._tell("quota.throttled", fields)
 
-    def refused(self, peer: NodeId, refusal: Refusal) -> None:
-        """Something that `peer` brought has no valid signature."""
-        signer = self._keys.verifier.name_of(refusal.key_id)
+    def refused(self, peer: NodeId, rejection: Refusal) -> None:
+        """Log that something received from `peer` failed signature verification."""
+        signer = self._keys.verifier.name_of(rejection.key_id)
         self._tell(
             "signature.refused",
             {
                 "peer": peer,
-                "signer": signer.with_instance(refusal.instance) if signer is not None else "",
-                "what": refusal.what,
-                "reason": refusal.verdict.value,
-                "key_id": refusal.key_id.hex(),
+                "signer": signer.with_instance(rejection.instance) if signer is not None else "",
+                "what": rejection.what,
+                "reason": rejection.verdict.value,
+                "key_id": rejection.key_id.hex(),
             },
         )
 
     def published(self, origin: NodeId, bundle: Bundle) -> None:
-        """The policy does not let `origin` join, or publish under the topics of this bundle."""
+        """Log a bundle whose origin the policy does not allow to join, or to publish its topics."""
         self._counters.bundles_not_allowed += 1
-        told = {"origin": origin, "topics": ", ".join(bundle.topics), "messages": bundle.count}
-        self._tell("publish.refused", told)
+        fields = {"origin": origin, "topics": ", ".join(bundle.topics), "messages": bundle.count}
+        self._tell("publish.refused", fields)
 
     def stored_revoked(self, origin: NodeId, count: int, reason: str) -> None:
-        """A subscription did not get `count` stored messages, because `origin` is now rejected."""
+        """Log that `count` stored messages were withheld because `origin` is no longer trusted."""
         self._counters.messages_revoked += count
         self._tell("stored.revoked", {"origin": origin, "messages": count, "reason": reason})
 
     def stored_waiting(self, origin: NodeId, reason: str) -> None:
-        """A subscription waits until the status of a stored message's signer is known."""
+        """Log that a subscription is waiting for the revocation status of a stored message's
+        signer.
+        """
         self._tell("stored.waiting", {"origin": origin, "reason": reason})
 
     def equivocated(self, effect: Equivocated, origin: NodeId | None) -> None:
-        """An origin signed two bundles under one number. The log gets both, as a proof."""
+        """Log both bundles as evidence that an origin signed two with the same sequence number."""
         bundle, held = effect.bundle, effect.held
         self._tell(
             "origin.equivocated" if origin != self._keys.node_id else "identity.conflict",
@@ -125,7 +126,7 @@ class Offences:
         )
 
     def malformed(self, origin: MemberKey, reason: str, now: float) -> None:
-        """A bundle cannot be opened. Its origin is to blame: relays don't open bundles."""
+        """Log an undecodable bundle. The origin is at fault, since relays don't decode bodies."""
         self._counters.bundles_malformed += 1
         if now - self._malformed_told_at >= TOLD_EVERY_S:
             self._malformed_told_at = now

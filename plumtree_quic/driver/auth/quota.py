@@ -1,18 +1,17 @@
-"""Limits what one authenticated peer may cost this node, by second and kind of message.
+"""Per-peer rate limits, strikes and bans for authenticated peers.
 
-The limits are far above what an honest node sends at its busiest, and far below what keeps a
-processor busy. The node ignores frames above a limit (throttle). If a peer goes on, it is the
-parent of no tree any more (demote), and then loses its link (cut).
+The limits are far above an honest node's peak traffic, and far below what would saturate a CPU.
+Enforcement escalates: excess frames are dropped (throttle), then the peer is no longer used as a
+parent in any broadcast tree (demote), and finally its link is closed (disconnect).
 
-Requests, replies and direct messages are different, because nothing repairs them. Above their
-limit the node still accepts them, and withholds flow-control credit until the peer is back within
-it (pause).
+RPC frames and direct messages are never repaired, so they are not dropped. Instead, the node
+withholds flow-control credit until the peer is back within its limit (pause).
 
-The accounts belong to members and survive a link, so a new link does not reset them. Strikes and
-bans belong to certificates, so a new instance name does not reset them either.
+Quotas are tracked per member and outlive a link, so reconnecting does not reset them. Strikes and
+bans are tracked per certificate, so changing the instance name does not reset those either.
 
-Other limits stand elsewhere: credit bounds the bytes on their way, probing.py pings, the broadcast
-half grafts and announced ids, and net/accept/acceptor.py handshakes.
+Other limits are enforced elsewhere: bytes in flight by flow control, pings in probing.py, grafts
+and announced IDs in proto/broadcast/, and handshakes in net/accept/acceptor.py.
 """
 
 from collections import defaultdict
@@ -57,17 +56,17 @@ from plumtree_quic.rates import TokenBucket
 
 DEMOTE_AFTER_S = 5.0
 CUT_AFTER_S = 15.0
-# After this time below its limits, a peer counts as having stopped.
+# Escalation resets once a peer has stayed within its limits this long.
 FORGIVEN_AFTER_S = 2.0
-# A peer that was cut gets no new link for this time. It misses no message, because others reach it.
+# How long a disconnected peer is banned. It still receives broadcasts through other nodes.
 CUT_FOR_S = 30.0
 STRIKES_MAX = 3
-# Keep an account without a link for this long. By then all its buckets are full again.
+# How long an account outlives its link. By then, all its token buckets have refilled.
 REMEMBERED_S = 60.0
 
-# Frames a second, and at once. At full speed, 8 nodes send 600 bundles, 200 announcements, 60
-# grafts and 40 frames of facts a second on each link (measured). The others are guesses: ten times
-# what 1,000 nodes under churn would send.
+# Measured at full load with 8 nodes, each link carries 600 bundles, 200 announcements, 60 grafts
+# and 40 state update frames per second. The other limits are estimates: ten times what 1,000 nodes
+# would send under churn.
 LIMITS: dict[type, tuple[float, float]] = {
     Gossip: (20_000.0, 40_000.0),
     Chunk: (20_000.0, 40_000.0),
@@ -96,49 +95,51 @@ LIMITS: dict[type, tuple[float, float]] = {
     Ping: (1_000.0, 4_000.0),
     Ack: (1_000.0, 4_000.0),
 }
-"""The limits (a second, at once) of each kind of message that a core sees. Hello comes once, and
-the link itself handles Credit."""
+"""(frames per second, burst) by frame type. Hello is sent only once, and links handle Credit."""
 ANNOUNCED_PER_S = (200_000.0, 1_000_000.0)
-"""Announcements in all IHave frames. A guess: 1,000 origins with 200 messages a second."""
+"""Announcements across all IHAVE frames. An estimate: 1,000 origins at 200 messages per second."""
 BYTES_PER_S = (256.0 * (1 << 20), 1024.0 * (1 << 20))
-"""Bytes on each of the lanes for gossip, repairs, pieces of large messages, and direct messages.
-Frames on other lanes are few and have at most 64 KiB. This is four times the best rate of one link
-here (benchmarks/link.py)."""
+"""Bytes on each of the gossip, sync, bulk and direct lanes: four times the best rate measured on
+one link (benchmarks/link.py). Frames on other lanes are rare and at most 64 KiB.
+"""
 SIGNATURES_PER_S = (2_000.0, 20_000.0)
-"""Signatures and certificates that are checked because of this peer. A core checks about 10,000 a
-second (benchmarks/signatures.py), and one peer gets a fifth of that in the long run."""
+"""Signature and certificate checks caused by one peer. A CPU core verifies about 10,000 per second
+(benchmarks/signatures.py), and one peer may use a fifth of that on average.
+"""
 PAUSED_FRAMES_MAX = 2 * WINDOW_BYTES_MAX // 4
-"""How far a paused peer can exceed its limit: the largest window of a link and of its replacement,
-full of 4-byte frames. Only a peer that redials to get new credit goes beyond that."""
+"""How far a paused peer can overshoot its limit: the largest windows of a link and its replacement,
+filled with 4-byte frames. Only a peer that reconnects to get fresh credit can exceed this.
+"""
 
 _PAUSED = (Direct, Piece)
 _BUNDLES = (Gossip, Chunk, Repair)
-# Messages with signatures to check.
+# Frames that carry signatures.
 _SIGNED = frozenset((Gossip, Chunk, Repair, Facts, Records, Ping, Ack, Certificates))
 
 
 class Step(Enum):
     """What to do with a frame and its sender."""
 
-    LOOK = "look"
+    LOOK = "accept"
     PAUSE = "pause"
     """Accept the frame, and withhold credit on its lane until `PeerQuota.paused_until`."""
     THROTTLE = "throttle"
-    """Ignore the frame."""
+    """Drop the frame."""
     DEMOTE = "demote"
-    """Ignore it, and accept no origin from this peer as a parent. Returned once."""
-    CUT = "cut"
-    """Ignore it, and close the link. Returned once."""
+    """Drop the frame, and stop using this peer as a parent for any origin. Returned once."""
+    CUT = "disconnect"
+    """Drop the frame and close the link. Returned once."""
 
 
 @attrs.define
 class PeerQuota:
-    """The limits of one peer, over all its links. `now` is monotonic seconds.
+    """One peer's token buckets, shared by all its links. Times are monotonic seconds.
 
-    above: the limit that it last exceeded.
-    refused: the number of ignored frames.
-    told_at: when the security log was last informed.
-    paused_until: the end of the last pause.
+    Attributes:
+        exceeded: the limit that the peer last exceeded.
+        dropped: the number of dropped frames.
+        logged_at: when throttling was last written to the security log.
+        paused_until: when the latest pause ends.
     """
 
     above: str = ""
@@ -158,11 +159,11 @@ class PeerQuota:
     _cut: bool = False
 
     def begin_link(self) -> None:
-        """Begin a new link. What the peer has used up stays used up."""
+        """Reset escalation for a new link. Spent tokens are not refunded."""
         self._demoted = self._cut = False
 
     def charge(self, message: Message, now: float) -> Step:
-        """Count one more frame, and return what to do with it."""
+        """Charge one frame to the quota, and return the action to take."""
         kind = type(message)
         bucket = self._buckets.get(kind)
         if bucket is None:
@@ -176,11 +177,11 @@ class PeerQuota:
             return self._refuse(f"{kind.__name__} frames", now)
         if isinstance(message, _BUNDLES):
             lane = LANE_OF[kind]
-            carried = self._bytes[lane]
-            carried.refill(now)
-            if carried.level <= 0:
+            byte_bucket = self._bytes[lane]
+            byte_bucket.refill(now)
+            if byte_bucket.level <= 0:
                 return self._refuse(f"bytes on {lane.name.lower()}", now)
-            carried.level -= len(message.bundle.raw)
+            byte_bucket.level -= len(message.bundle.raw)
         if kind in _SIGNED:
             if self._in_debt:
                 self._signatures.refill(now)
@@ -194,27 +195,33 @@ class PeerQuota:
             self._announced.level -= len(message.announcements)
         return Step.LOOK
 
-    def _charge_direct(self, message: Direct | Piece, frames: TokenBucket, now: float) -> Step:
-        carried = self._bytes[LANE_OF[type(message)]]
-        frames.refill(now)
-        carried.refill(now)
-        if frames.level < -PAUSED_FRAMES_MAX:
+    def _charge_direct(
+        self, message: Direct | Piece, frame_bucket: TokenBucket, now: float
+    ) -> Step:
+        byte_bucket = self._bytes[LANE_OF[type(message)]]
+        frame_bucket.refill(now)
+        byte_bucket.refill(now)
+        if frame_bucket.level < -PAUSED_FRAMES_MAX:
             return self._refuse(f"{type(message).__name__} frames", now)
-        frames.level -= 1
-        carried.level -= len(message.payload)
-        if frames.level >= 0 and carried.level >= 0:
+        frame_bucket.level -= 1
+        byte_bucket.level -= len(message.payload)
+        if frame_bucket.level >= 0 and byte_bucket.level >= 0:
             return Step.LOOK
-        self.paused_until = now - min(frames.level / frames.rate, carried.level / carried.rate)
+        self.paused_until = now - min(
+            frame_bucket.level / frame_bucket.rate, byte_bucket.level / byte_bucket.rate
+        )
         return Step.PAUSE
 
     def note_signatures(self, count: int, now: float) -> None:
-        """Count signatures that were checked for this peer. Above the limit, it must wait."""
+        """Charge signature checks after the fact. Signed frames are dropped until any debt is
+        repaid.
+        """
         self._signatures.spend(count, now)
         self._in_debt = self._signatures.level <= 0
 
-    def _refuse(self, what: str, now: float) -> Step:
+    def _refuse(self, limit: str, now: float) -> Step:
         self.refused += 1
-        self.above = what
+        self.above = limit
         if self._since is None or now - self._last > FORGIVEN_AFTER_S:
             self._since, self._demoted, self._cut = now, False, False
         self._last = now
@@ -228,12 +235,12 @@ class PeerQuota:
 
 
 Culprit = NodeId | bytes
-"""Whom strikes and bans concern: a member that has its identity for itself, or a certificate."""
+"""The subject of strikes and bans: the node ID, or the key ID if the peer has an instance name."""
 
 
 @attrs.define
 class _Record:
-    """What a culprit has done. No new links with it until `banned_until`."""
+    """An offender's strikes. New links are refused until `banned_until`."""
 
     strikes: int = 0
     banned_until: float = float("-inf")
@@ -241,7 +248,7 @@ class _Record:
 
 @attrs.define
 class _Account:
-    """What one member has sent. idle_since: when its last link ended; None while there is one."""
+    """One member's quota. `idle_since` is when its last link closed, or None while connected."""
 
     culprit: Culprit
     quota: PeerQuota = attrs.field(factory=PeerQuota)
@@ -250,11 +257,11 @@ class _Account:
 
 
 class Accounts:
-    """One account for each peer with a link, or with one lately. `now` is monotonic seconds.
+    """The accounts of connected and recently connected peers. Times are monotonic seconds.
 
-    A process can choose its instance name, so its strikes and bans belong to its certificate. If
-    several processes share one certificate, a ban refuses new links with all of them. The limit for
-    handshakes (net/accept/acceptor.py) bounds the number of accounts.
+    A process chooses its own instance name, so strikes and bans apply to its certificate. If
+    several processes share a certificate, a ban blocks new links from all of them. The handshake
+    rate limit (net/accept/acceptor.py) bounds the number of accounts.
     """
 
     def __init__(self) -> None:
@@ -262,31 +269,31 @@ class Accounts:
         self._records: dict[Culprit, _Record] = {}
 
     def quota(self, peer: NodeId) -> PeerQuota | None:
-        """Return the quota of a peer with a link."""
+        """Return the peer's quota, or None if it has no account."""
         account = self._accounts.get(peer)
         return account.quota if account is not None else None
 
     def link_up(self, peer: NodeId, key_id: bytes) -> None:
-        """Note a new link to `peer`, which has proved the certificate `key_id`."""
-        culprit = key_id if peer.instance else peer
-        account = self._accounts.setdefault(peer, _Account(culprit))
-        account.culprit = culprit
+        """Record a new link to `peer`, which authenticated with the certificate `key_id`."""
+        offender = key_id if peer.instance else peer
+        account = self._accounts.setdefault(peer, _Account(offender))
+        account.culprit = offender
         if account.idle_since is not None:
             account.idle_since, account.is_cut = None, False
             account.quota.begin_link()
 
     def link_down(self, peer: NodeId, now: float) -> None:
-        """Note the end of the last link to `peer`."""
+        """Record that the last link to `peer` closed."""
         account = self._accounts.get(peer)
         if account is None:
             return
         account.idle_since = now
         if account.is_cut:
-            # The peer has lost its link and must wait, so its account begins again.
+            # The ban is the penalty, so the peer starts over with a fresh quota.
             account.quota = PeerQuota()
 
     def strike(self, peer: NodeId, now: float) -> bool:
-        """Note something that no honest peer does. Return True if the peer is cut for it."""
+        """Record a protocol violation. Return True if it gets the peer banned."""
         account = self._accounts.get(peer)
         if account is None or account.is_cut:
             return False
@@ -298,33 +305,34 @@ class Accounts:
         return True
 
     def cut(self, peer: NodeId, now: float) -> None:
-        """Refuse new links with `peer` for CUT_FOR_S, whatever instance name it takes."""
+        """Refuse new links with `peer` for BAN_DURATION_S, under any instance name."""
         account = self._accounts.get(peer)
         if account is not None:
             account.is_cut = True
             self._records[account.culprit] = _Record(banned_until=now + CUT_FOR_S)
 
     def may_link(self, peer: NodeId, key_id: bytes, now: float) -> bool:
-        """Whether a process with this certificate may have a link.
+        """Return whether a process with this certificate may connect.
 
-        peer: its name, or its identity while the handshake has proved nothing else.
+        `peer` is its node ID, or only its certificate identity while the instance is still unknown.
         """
         account = self._accounts.get(peer) if peer.instance else None
         if account is not None and account.idle_since is None:
-            # The ban of another process with the same certificate ends no link.
+            # Banning another process with the same certificate does not close existing links.
             return not account.is_cut
         records = self._records
         return not records or not any(
-            culprit in records and records[culprit].banned_until > now for culprit in (peer, key_id)
+            offender in records and records[offender].banned_until > now
+            for offender in (peer, key_id)
         )
 
     def expire(self, now: float) -> None:
-        """Forget the accounts of peers that are gone, and strikes and bans that are over."""
+        """Evict the accounts of departed peers, along with their strikes and expired bans."""
         for peer, account in tuple(self._accounts.items()):
             since = account.idle_since
             if since is not None and since + REMEMBERED_S <= now:
                 del self._accounts[peer]
         present = {account.culprit for account in self._accounts.values()}
-        for culprit, record in tuple(self._records.items()):
-            if culprit not in present and record.banned_until <= now:
-                del self._records[culprit]
+        for offender, record in tuple(self._records.items()):
+            if offender not in present and record.banned_until <= now:
+                del self._records[offender]

@@ -1,4 +1,4 @@
-"""Writes what a node signs: its record, its facts about members, and its bundles."""
+"""Builds and signs a node's record, state updates and bundles."""
 
 import logging
 from collections.abc import Callable, Sequence
@@ -17,35 +17,32 @@ from plumtree_quic.store.contract import Recovered
 logger = logging.getLogger("plumtree_quic")
 
 RECORD_VALID_MS = 24 * 3600 * 1000
-# Others remember a member that is gone until its record expires. Instances may come and go by the
-# thousand in a day.
+# Peers remember a departed member until its record expires, and thousands of instances may come and
+# go in a day.
 INSTANCE_VALID_MS = 3600 * 1000
 
 
 @attrs.frozen
 class Said:
-    """What the application says of its node.
-
-    meta: member data. handlers: the names of the functions that answer requests.
-    """
+    """The application-defined part of a node's record: its metadata and RPC handler names."""
 
     meta: bytes = b""
     handlers: tuple[str, ...] = ()
 
 
 class Author:
-    """Knows who the node is, and under which start epoch it speaks.
+    """Builds signed messages with the node's identity and current epoch.
 
     Args:
-        keys: the node's identity and signer.
-        config: its zone, and how bundles are compressed.
-        epoch: the start epoch in milliseconds, see MessageId.
-        recovered: names the last message of the node's former life.
-        wall_ms: the clock that dates signatures.
+        keys: the node's identity and signing key.
+        config: provides the zone and the compression settings.
+        epoch: the node's start time in milliseconds; see MessageId.
+        recovered: the stored state, which identifies the last message of the previous run.
+        wall_ms: the clock for signature timestamps.
 
     Attributes:
-        address: where others can dial the node, as host:port. It is set once the node listens.
-        said, policy_digest: go into each new record.
+        address: the advertised host:port, set once the socket is bound.
+        app_data, policy_digest: included in each new record.
     """
 
     def __init__(
@@ -69,29 +66,28 @@ class Author:
 
     @property
     def start(self) -> tuple[int, tuple[str, ...]]:
-        """What tells this start of the node from others: the epoch and the address."""
+        """The epoch and address, which distinguish this run of the node from others."""
         return self.epoch, (self.address,)
 
     def is_past(self, record: Record) -> bool:
-        """Whether a peer's newest record of this node belongs to an earlier start with a later
-        epoch.
+        """Whether a peer's record of this node comes from another run and supersedes this one.
 
-        A record of this epoch is this node's own: the peer has greeted it before, on a link that
-        never came up here. Only with another address does it belong to another process, which
-        started in the same millisecond.
+        A record with the same epoch is normally this run's own: the peer received it in a Hello on
+        a link that never came up at this end. If its address differs, it belongs to another process
+        that started in the same millisecond.
         """
         if record.epoch == self.epoch:
             return record.addresses != (self.address,)
         return record.epoch > self.epoch
 
     def sign(self, kind: Kind, signer: SignerFace | None = None) -> wire.Signed:
-        """Return the arguments with which wire.build_* signs something of this kind now.
+        """Return the keyword arguments that make `wire.build_*` sign a `kind` of message.
 
-        signer: another one than that of the node's keys.
+        `signer` overrides the node's current signer.
         """
         signer = signer or self._keys.signer
         if signer is None:
-            # Stores, and nodes that forget an origin, need the age of unsigned things, too.
+            # Stores and origin expiry need a timestamp even on unsigned messages.
             return {"signed_at": self._wall_ms()}
         return {
             "algorithm": signer.algorithm,
@@ -101,9 +97,9 @@ class Author:
         }
 
     def record(self, incarnation: int) -> Record:
-        """Write the node's record: who it is, and where others can dial it.
+        """Build the node's membership record.
 
-        What the application says is left out if a new certificate chain leaves no room for it.
+        The application data is omitted if a longer certificate chain leaves no space for it.
         """
         try:
             return self.record_with(self.said, incarnation)
@@ -111,20 +107,16 @@ class Author:
             if self.said == Said():
                 raise
             logger.warning(
-                "others do not see the member data and handlers of this node: %s",
+                "this node's member data and handlers are not advertised to peers: %s",
                 error,
                 extra={"event": "node.unsaid"},
             )
             return self.record_with(Said(), incarnation)
 
     def record_with(
-        self, said: Said, incarnation: int = 0, signer: SignerFace | None = None
+        self, app_data: Said, incarnation: int = 0, signer: SignerFace | None = None
     ) -> Record:
-        """As `record`, with all that is `said`. signer: as for `sign`.
-
-        Raises:
-            ConfigError: the record would be too large.
-        """
+        """Build a record that includes all of `app_data`, optionally with another `signer`."""
         signer, me = signer or self._keys.signer, self._keys.node_id
         valid_ms = INSTANCE_VALID_MS if me.instance else RECORD_VALID_MS
         return wire.build_record(
@@ -133,8 +125,8 @@ class Author:
             incarnation=incarnation,
             addresses=(self.address,),
             zone=self._zone,
-            meta=said.meta,
-            handlers=said.handlers,
+            meta=app_data.meta,
+            handlers=app_data.handlers,
             policy_digest=self.policy_digest,
             valid_until=self._wall_ms() + valid_ms,
             minor=wire.MINOR,
@@ -143,7 +135,7 @@ class Author:
         )
 
     def fact(self, subject: MemberKey, epoch: int, incarnation: int, state: MemberState) -> Fact:
-        """Write down what the node thinks of a member."""
+        """Build a signed update of a member's state."""
         return wire.build_fact(
             subject=subject,
             epoch=epoch,
@@ -155,8 +147,8 @@ class Author:
         )
 
     def _previous(self) -> Range | None:
-        """Return the last (epoch, number) before this epoch. A wrong clock leaves later ones."""
-        earlier = tuple(each for each in self._recovered.streams if each.key[1] < self.epoch)
+        """Return the last (epoch, seq) before this epoch. Later epochs come from a wrong clock."""
+        earlier = tuple(stream for stream in self._recovered.streams if stream.key[1] < self.epoch)
         return Recovered(earlier).last_of(self._keys.key)
 
     def bundle(
@@ -167,7 +159,7 @@ class Author:
         headers: Sequence[wire.HeaderRun] = (),
         chunk: tuple[int, int, int] = WHOLE,
     ) -> Bundle:
-        """Write messages `first`, `first` + 1, ..., as wire.build_bundle does."""
+        """Build a signed bundle that starts at sequence number `first`. See `wire.build_bundle`."""
         return wire.build_bundle(
             origin=self._keys.key,
             instance=self._keys.node_id.instance,

@@ -1,9 +1,7 @@
-"""Sends messages to single peers, and lets their senders wait while a link is full.
+"""Sends point-to-point frames with backpressure, and keeps links open for pending requests.
 
-Keeps the links on which this node waits for replies.
-
-In a large cluster the overlay wants links with neighbours only. Other links end a few seconds after
-they were made, and a handler may take longer.
+In a large cluster, the overlay keeps links only to neighbors. Other links close after a few
+seconds, but a handler may take longer than that, so each request holds a lease on its link.
 """
 
 from collections.abc import Callable
@@ -21,14 +19,14 @@ from plumtree_quic.proto.core import Core
 
 @attrs.define(eq=False)
 class DirectLane:
-    """The lane for direct messages, on all links of one node.
+    """Sends frames on the direct lane of a node's links.
 
     Args:
-        endpoint: has the links.
-        ask_for_turn: makes the driver send soon what was queued here.
+        endpoint: owns the links.
+        schedule_turn: schedules a driver turn, which sends queued frames.
 
     Attributes:
-        waiting: the senders that wait, by peer.
+        waiting: blocked senders, by peer.
     """
 
     _endpoint: EndpointFace
@@ -37,7 +35,7 @@ class DirectLane:
     _closed: bool = False
 
     async def wait(self, peer: NodeId) -> None:
-        """Wait while the lane to `peer` is full. Returns at once without a link."""
+        """Wait until the lane to `peer` is writable. Returns at once if there is no link."""
         while not self._closed:
             link = self._endpoint.link(peer)
             if link is None or link.room(Lane.DIRECT) > 0:
@@ -45,10 +43,10 @@ class DirectLane:
             await self.waiting.setdefault(peer, Waiters()).wait()
 
     def send(self, peer: NodeId, message: Direct) -> bool:
-        """Queue a message. Return False without a link to `peer`.
+        """Queue a message. Return False if there is no link to `peer`.
 
         Raises:
-            ConfigError, MessageTooLarge: `peer` could not decode the message, and would close the
+            ConfigError, MessageTooLarge: the peer could not decode the message and would close the
                 link.
         """
         if message.kind is not DirectKind.CALL:
@@ -62,25 +60,25 @@ class DirectLane:
         return True
 
     def wake(self, peer: NodeId) -> None:
-        """Let senders look again: the link to `peer` has room, or has ended."""
+        """Wake blocked senders, because the link to `peer` became writable or closed."""
         waiters = self.waiting.pop(peer, None)
         if waiters is not None:
             waiters.wake()
 
     def close(self) -> None:
-        """Let nobody wait any more."""
+        """Wake all blocked senders, and stop blocking new ones."""
         self._closed = True
         for peer in tuple(self.waiting):
             self.wake(peer)
 
 
 LINGER_S = 10.0
-"""How long a link is kept after the last reply, for the next request."""
+"""How long a link stays open after the last reply, in case another request follows."""
 
 
 @attrs.define
 class _Use:
-    """requests: those without a reply. ended_at: when the last one ended (monotonic seconds)."""
+    """The number of pending requests on a link, and when the last one ended (monotonic seconds)."""
 
     requests: int = 0
     ended_at: float = 0.0
@@ -88,12 +86,12 @@ class _Use:
 
 @attrs.define(eq=False)
 class KeptLinks:
-    """The links that the requests of one node use.
+    """Keeps links open while requests are using them.
 
     Args:
-        core: returns the core, whose overlay wants links, too.
-        endpoint: has the links.
-        ask_for_turn: makes the driver tell the peers soon.
+        core: returns the current core, whose overlay also keeps links open.
+        endpoint: owns the links.
+        schedule_turn: schedules a driver turn, which notifies the peers.
     """
 
     _core: Callable[[], Core]
@@ -102,31 +100,31 @@ class KeptLinks:
     _uses: dict[NodeId, _Use] = attrs.field(factory=dict)
 
     def begin(self, peer: NodeId, now: float) -> None:
-        """A request to `peer` begins."""
-        use = self._uses.get(peer)
-        if use is None:
-            use = self._uses[peer] = _Use()
+        """Lease the link to `peer` for one request."""
+        lease = self._uses.get(peer)
+        if lease is None:
+            lease = self._uses[peer] = _Use()
             link = self._endpoint.link(peer)
             if link is not None and not self._core().overlay.wants(peer):
                 self._endpoint.want(peer, (link.address,), now)
                 self._ask_for_turn()
-        use.requests += 1
+        lease.requests += 1
 
     def end(self, peer: NodeId, now: float) -> None:
-        """It has ended."""
-        use = self._uses[peer]
-        use.requests -= 1
-        use.ended_at = now
+        """Release the lease of a finished request."""
+        lease = self._uses[peer]
+        lease.requests -= 1
+        lease.ended_at = now
 
     def unlink(self, peer: NodeId, now: float) -> None:
-        """The overlay does not want this link any more."""
+        """Drop a link that the overlay no longer needs, unless it is leased."""
         if peer not in self._uses:
             self._endpoint.unwant(peer, now)
 
     def look(self, now: float) -> None:
-        """Let go of links that no request has used lately. Call this once a second."""
-        for peer, use in tuple(self._uses.items()):
-            if not use.requests and use.ended_at + LINGER_S <= now:
+        """Drop leases that have been idle for LINGER_S. Call this once a second."""
+        for peer, lease in tuple(self._uses.items()):
+            if not lease.requests and lease.ended_at + LINGER_S <= now:
                 del self._uses[peer]
                 if not self._core().overlay.wants(peer):
                     self._endpoint.unwant(peer, now)

@@ -1,10 +1,10 @@
-"""Collects the pieces of large calls and replies, within bounds for each peer and for the node.
+"""Reassembles large RPC calls and replies from pieces, within per-peer and per-node memory limits.
 
-The node asks for pieces only when it has room for all of them. So memory is bounded, and senders
-keep what has no room here. Pieces that nobody has asked for are dropped.
+The receiver requests the pieces only after reserving memory for the whole payload. Until then, the
+payload stays with the sender. Unsolicited pieces are dropped.
 
-Calls and replies have separate room. Calls keep theirs until a handler begins, and the handlers
-that run may wait for replies. With common room, these could wait for each other.
+Calls and replies have separate budgets. A call holds its reservation until its handler starts, and
+running handlers may be waiting for replies, so a shared budget could deadlock.
 """
 
 import asyncio
@@ -18,25 +18,27 @@ from plumtree_quic.ids import NodeId
 from plumtree_quic.messages import LINK_MESSAGES_MAX, NODE_MESSAGES_MAX, Piece
 
 STALLED_S = 10.0
-"""The calls and replies of a peer are given up when it was asked for pieces and sends none for this
-long. A guess: 40 times as long as a full link may delay pieces."""
+"""Abort a peer's transfers if it sends no requested piece for this long. An estimate: 40 times the
+longest that a full link can delay a piece.
+"""
 
 _Key = tuple[NodeId, bool, int]
-"""The peer, whether it is a reply, and the number of the call."""
+"""(peer, is_reply, sequence number of the call)."""
 
 
 @attrs.define(eq=False)
 class Collecting:
-    """A large call or reply that arrives.
+    """A large call or reply that is being received.
 
     Args:
-        peer: who sends it. is_reply, seq: name it, as in `Piece`.
-        size: how long it is.
-        payload: completes with the payload; with None if the peer stops sending.
+        peer: the sender.
+        is_reply, seq: identify the transfer, as in `Piece`.
+        size: the payload size in bytes.
+        payload: resolves to the payload, or to None if the transfer stalls.
 
     Attributes:
-        has_room: whether there is room for it here.
-        pieces: those that have come, by their places.
+        is_reserved: whether memory has been reserved for the payload.
+        pieces: the pieces received so far, by index.
     """
 
     peer: NodeId
@@ -49,30 +51,28 @@ class Collecting:
 
     @property
     def key(self) -> _Key:
-        """What its pieces name."""
+        """The key that matches pieces to this transfer."""
         return self.peer, self.is_reply, self.seq
 
     @property
     def owner(self) -> tuple[NodeId, bool]:
-        """Whose share of the room it takes."""
+        """The key of the per-peer budget that this transfer is charged to."""
         return self.peer, self.is_reply
 
     @property
     def count(self) -> int:
-        """How many pieces there are."""
+        """The total number of pieces."""
         return -(-self.size // wire.PIECE_BYTES)
 
     def fits(self, piece: Piece) -> bool:
-        """Whether there is such a piece, and it has the right length."""
-        left = self.size - piece.index * wire.PIECE_BYTES
-        return len(piece.payload) == min(left, wire.PIECE_BYTES)
+        """Return whether `piece` has a valid index and the expected length."""
+        remaining = self.size - piece.index * wire.PIECE_BYTES
+        return len(piece.payload) == min(remaining, wire.PIECE_BYTES)
 
 
 @attrs.define
 class _Share:
-    """The room that the calls or the replies of one peer use. touched_at: when it last sent a piece
-    of one, or was asked for some.
-    """
+    """The bytes reserved for one peer's calls or replies, and when they last made progress."""
 
     bytes: int = 0
     touched_at: float = 0.0
@@ -80,116 +80,117 @@ class _Share:
 
 @attrs.define(eq=False)
 class PieceCollector:
-    """The large calls and replies that arrive at one node.
+    """Receives a node's large calls and replies.
 
     Args:
-        bytes_max: the size of the largest one. The bounds are multiples of it.
-        ask: asks the sender for the pieces.
-        counters: count what becomes of pieces.
+        bytes_max: the maximum payload size. The memory limits are multiples of it.
+        request_pieces: asks the sender to start a transfer.
+        counters: counts received and dropped pieces.
 
     Attributes:
-        due: when `advance` must be called; infinity while nothing arrives.
+        due: when `advance` must next be called. Infinity while no transfer is active.
     """
 
     _bytes_max: int
     _ask: Callable[[Collecting], None]
     _counters: Counters
     due: float = float("inf")
-    # Those that have room, and those that wait for it.
+    # Transfers with a reservation, and those waiting for one.
     _arriving: dict[_Key, Collecting] = attrs.field(factory=dict)
     _waiting: dict[_Key, Collecting] = attrs.field(factory=dict)
-    # The room in use: that of calls (False) and that of replies (True), and each peer's part of it.
+    # Reserved bytes, keyed by `is_reply`: in total, and per peer.
     _bytes: dict[bool, int] = attrs.field(factory=lambda: {False: 0, True: 0})
     _shares: dict[tuple[NodeId, bool], _Share] = attrs.field(factory=dict)
 
     def __contains__(self, key: _Key) -> bool:
-        """Whether these pieces arrive, or are to arrive."""
+        """Return whether this transfer is active or waiting."""
         return key in self._arriving or key in self._waiting
 
-    def begin(self, collecting: Collecting, now: float) -> None:
-        """Ask for the pieces as soon as there is room. Call `end` when their room is free again:
-        when nobody waits for them, or when the payload is in use.
+    def begin(self, transfer: Collecting, now: float) -> None:
+        """Request the pieces as soon as memory can be reserved.
+
+        Call `release` once the payload has been consumed or is no longer needed.
         """
-        self._waiting[collecting.key] = collecting
+        self._waiting[transfer.key] = transfer
         self._ask_for_next(now)
 
-    def end(self, collecting: Collecting, now: float) -> None:
-        """Drop the pieces, if there are any, and give their room to others."""
-        key = collecting.key
+    def end(self, transfer: Collecting, now: float) -> None:
+        """Discard any buffered pieces, and free the reservation for other transfers."""
+        key = transfer.key
         self._waiting.pop(key, None)
         self._arriving.pop(key, None)
-        collecting.pieces.clear()
-        if not collecting.has_room:
+        transfer.pieces.clear()
+        if not transfer.has_room:
             return
-        collecting.has_room = False
-        share = self._shares[collecting.owner]
-        share.bytes -= collecting.size
-        self._bytes[collecting.is_reply] -= collecting.size
-        if not share.bytes:
-            del self._shares[collecting.owner]
+        transfer.has_room = False
+        usage = self._shares[transfer.owner]
+        usage.bytes -= transfer.size
+        self._bytes[transfer.is_reply] -= transfer.size
+        if not usage.bytes:
+            del self._shares[transfer.owner]
         self._ask_for_next(now)
 
     def _ask_for_next(self, now: float) -> None:
-        """Ask for all that has room, the oldest first."""
+        """Start every waiting transfer that fits, oldest first."""
         is_full = {False: False, True: False}
-        for key, collecting in tuple(self._waiting.items()):
-            is_reply, size = collecting.is_reply, collecting.size
-            share = self._shares.get(collecting.owner) or _Share()
-            if is_full[is_reply] or share.bytes + size > LINK_MESSAGES_MAX * self._bytes_max:
-                # A peer that uses too much delays no other.
+        for key, transfer in tuple(self._waiting.items()):
+            is_reply, size = transfer.is_reply, transfer.size
+            usage = self._shares.get(transfer.owner) or _Share()
+            if is_full[is_reply] or usage.bytes + size > LINK_MESSAGES_MAX * self._bytes_max:
+                # A peer that is over its budget does not block other peers.
                 continue
             if self._bytes[is_reply] + size > NODE_MESSAGES_MAX * self._bytes_max:
-                # The next room is for this one. Else small ones could delay it for ever.
+                # Hold back later transfers, or small ones could starve this one.
                 is_full[is_reply] = True
                 continue
             del self._waiting[key]
-            self._arriving[key] = collecting
-            collecting.has_room = True
-            self._shares[collecting.owner] = share
-            share.bytes += size
-            share.touched_at = now
+            self._arriving[key] = transfer
+            transfer.has_room = True
+            self._shares[transfer.owner] = usage
+            usage.bytes += size
+            usage.touched_at = now
             self._bytes[is_reply] += size
             self.due = min(self.due, now + STALLED_S)
-            self._ask(collecting)
+            self._ask(transfer)
 
     def take(self, peer: NodeId, piece: Piece, now: float) -> bool:
-        """Take a piece. Return False if no honest peer would send it."""
-        collecting = self._arriving.get((peer, piece.is_reply, piece.seq))
-        if collecting is None or piece.index in collecting.pieces:
-            # Nobody waits for it any more, or a new link has brought it a second time.
+        """Accept a piece. Return False if it violates the protocol."""
+        transfer = self._arriving.get((peer, piece.is_reply, piece.seq))
+        if transfer is None or piece.index in transfer.pieces:
+            # The transfer was canceled, or the piece was resent on a new link.
             self._counters.pieces_dropped += 1
             return True
-        if not collecting.fits(piece):
+        if not transfer.fits(piece):
             self._counters.pieces_dropped += 1
             return False
         self._counters.pieces_received += 1
-        self._shares[collecting.owner].touched_at = now
-        collecting.pieces[piece.index] = piece.payload
-        if len(collecting.pieces) == collecting.count:
-            # Its room stays taken until `end`.
-            del self._arriving[collecting.key]
-            pieces = collecting.pieces
-            payload = b"".join(pieces[index] for index in range(collecting.count))
+        self._shares[transfer.owner].touched_at = now
+        transfer.pieces[piece.index] = piece.payload
+        if len(transfer.pieces) == transfer.count:
+            # The reservation is held until `release`.
+            del self._arriving[transfer.key]
+            pieces = transfer.pieces
+            payload = b"".join(pieces[index] for index in range(transfer.count))
             pieces.clear()
-            collecting.payload.set_result(payload)
+            transfer.payload.set_result(payload)
         return True
 
     def advance(self, now: float) -> None:
-        """Give up what has stalled."""
-        shares = self._shares
+        """Abort stalled transfers."""
+        usage = self._shares
         stalled = [
-            each
-            for each in self._arriving.values()
-            if shares[each.owner].touched_at + STALLED_S <= now
+            active
+            for active in self._arriving.values()
+            if usage[active.owner].touched_at + STALLED_S <= now
         ]
-        for collecting in stalled:
-            self._counters.pieces_dropped += len(collecting.pieces)
+        for transfer in stalled:
+            self._counters.pieces_dropped += len(transfer.pieces)
             self._counters.pieces_stalled += 1
-            self.end(collecting, now)
-            collecting.payload.set_result(None)
-        touched_at = (shares[each.owner].touched_at for each in self._arriving.values())
-        self.due = min(touched_at, default=float("inf")) + STALLED_S
+            self.end(transfer, now)
+            transfer.payload.set_result(None)
+        progress_times = (usage[active.owner].touched_at for active in self._arriving.values())
+        self.due = min(progress_times, default=float("inf")) + STALLED_S
 
     def held_bytes(self) -> int:
-        """Return how many bytes have room here."""
+        """Return the total number of reserved bytes."""
         return sum(self._bytes.values())

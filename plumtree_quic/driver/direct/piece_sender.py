@@ -1,8 +1,7 @@
-"""Sends the payloads of large calls and replies piece by piece, when their receivers ask for them.
+"""Sends large RPC calls and replies in pieces, once the receiver requests them.
 
-Pieces travel after all other traffic, on the lane of large broadcasts and at the same pace. So
-small messages keep their share of paths and processors. The calls and replies to one peer take
-turns.
+Pieces use the lowest-priority lane and the same pacing as large broadcasts, so they do not starve
+small messages. Transfers to the same peer are interleaved round-robin.
 """
 
 from collections import deque
@@ -18,8 +17,8 @@ from plumtree_quic.ids import NodeId
 from plumtree_quic.messages import Lane, Piece
 from plumtree_quic.net.interface import EndpointFace, LinkFace
 
-# Leave so much room on the lane for pieces of large broadcasts. If one of them filled the lane, the
-# node would announce the others instead of pushing them.
+# Leave this much of the lane free for chunks of large broadcasts. If a chunk filled the lane, the
+# remaining chunks would be announced instead of pushed.
 ROOM_LEFT_BYTES = 2 * wire.PIECE_BYTES
 
 
@@ -28,12 +27,13 @@ class Sending:
     """A large call or reply that is being sent.
 
     Args:
-        peer: who gets it. is_reply, seq: name it, as in `Piece`.
-        payload: what is sent.
-        on_sent: called when the last piece has left.
+        peer: the receiver.
+        is_reply, seq: identify the transfer, as in `Piece`.
+        payload: the data to send.
+        on_sent: called after the last piece is sent.
 
     Attributes:
-        sent: how many bytes have left.
+        sent: the offset of the next piece.
     """
 
     peer: NodeId
@@ -45,26 +45,27 @@ class Sending:
 
     @property
     def has_left(self) -> bool:
-        """Whether all of it has left."""
+        """Whether all pieces have been sent."""
         return self.sent >= len(self.payload)
 
     def take_piece(self) -> Piece:
         """Return the next piece."""
-        at, self.sent = self.sent, self.sent + wire.PIECE_BYTES
-        part = self.payload[at : self.sent]
-        return Piece(self.is_reply, self.seq, at // wire.PIECE_BYTES, part)
+        offset, self.sent = self.sent, self.sent + wire.PIECE_BYTES
+        part = self.payload[offset : self.sent]
+        return Piece(self.is_reply, self.seq, offset // wire.PIECE_BYTES, part)
 
     def end(self) -> None:
-        """The last piece has left."""
+        """Report that the last piece was sent."""
         self._on_sent()
 
 
 @attrs.define(eq=False)
 class _Turns:
-    """What one peer has asked for.
+    """The transfers that one peer has requested.
 
-    waiting: the next one to send a piece is the first. underway: the link of the last burst, and
-    how much of its lane must be acknowledged until the burst has arrived.
+    Attributes:
+        waiting: the transfers, in round-robin order.
+        burst_end: the link that carried the last burst, and the lane offset at which it ends.
     """
 
     waiting: deque[Sending] = attrs.field(factory=deque)
@@ -72,13 +73,13 @@ class _Turns:
     underway: tuple[LinkFace, int] | None = None
 
     def may_send(self, link: LinkFace, now: float) -> bool:
-        """Whether a piece may leave on `link` now."""
+        """Return whether a piece may be sent on `link` now."""
         return link.room(Lane.BULK) > ROOM_LEFT_BYTES and self.pace.may_send(
             now, lambda: self._has_arrived(link), lambda: link.path().rtt_s
         )
 
     def awaits(self, link: LinkFace, now: float) -> bool:
-        """Whether the last burst is still on its way."""
+        """Return whether the last burst is still in flight."""
         return self.pace.awaits(now, lambda: self._has_arrived(link))
 
     def _has_arrived(self, link: LinkFace) -> bool:
@@ -89,85 +90,87 @@ class _Turns:
 
 @attrs.define(eq=False)
 class PieceSender:
-    """The large calls and replies that one node sends.
+    """Sends a node's large calls and replies.
 
     Args:
-        endpoint: has the links.
-        ask_for_turn: makes the driver call `advance` soon.
-        counters: count the pieces.
+        endpoint: owns the links.
+        schedule_turn: schedules a driver turn, which calls `advance`.
+        counters: counts sent pieces.
 
     Attributes:
-        busy: by peer, what it has asked for and has not got yet.
+        busy: the queues of peers with unfinished transfers.
     """
 
     _endpoint: EndpointFace
     _ask_for_turn: Callable[[], None]
     _counters: Counters
     busy: dict[NodeId, _Turns] = attrs.field(factory=dict)
-    # Peers that have got everything. Their next pieces go on at the same pace.
+    # Empty queues, retained so that a peer's next transfer continues with the same pacer.
     _resting: dict[NodeId, _Turns] = attrs.field(factory=dict)
-    # Those of them whose last burst may still be on its way.
+    # The idle queues whose last burst may still be in flight.
     arriving: dict[NodeId, _Turns] = attrs.field(factory=dict)
-    # Calls and replies that their receivers have not asked for yet.
+    # Transfers that the receiver has not requested yet.
     _offered: dict[tuple[NodeId, bool, int], Sending] = attrs.field(factory=dict)
 
-    def offer(self, sending: Sending) -> None:
-        """Send this when its receiver asks for it. Call `drop` when nobody waits for it."""
-        self._offered[sending.peer, sending.is_reply, sending.seq] = sending
+    def offer(self, transfer: Sending) -> None:
+        """Hold a transfer until the receiver requests it. Call `cancel` if it is abandoned."""
+        self._offered[transfer.peer, transfer.is_reply, transfer.seq] = transfer
 
     def want(self, peer: NodeId, is_reply: bool, seq: int) -> None:
-        """The receiver asks for the pieces."""
-        sending = self._offered.pop((peer, is_reply, seq), None)
-        if sending is None:
+        """Start a transfer that the receiver has requested."""
+        transfer = self._offered.pop((peer, is_reply, seq), None)
+        if transfer is None:
             return
         if peer not in self.busy:
             self.busy[peer] = self._resting.pop(peer) if peer in self._resting else _Turns()
-        self.busy[peer].waiting.append(sending)
+        self.busy[peer].waiting.append(transfer)
         self._ask_for_turn()
 
-    def drop(self, sending: Sending) -> None:
-        """Send no more pieces of this."""
-        self._offered.pop((sending.peer, sending.is_reply, sending.seq), None)
-        turns = self.busy.get(sending.peer)
-        if turns is not None and sending in turns.waiting:
-            turns.waiting.remove(sending)
-            self._rest(sending.peer, turns)
+    def drop(self, transfer: Sending) -> None:
+        """Stop sending a transfer."""
+        self._offered.pop((transfer.peer, transfer.is_reply, transfer.seq), None)
+        queue = self.busy.get(transfer.peer)
+        if queue is not None and transfer in queue.waiting:
+            queue.waiting.remove(transfer)
+            self._rest(transfer.peer, queue)
 
     def link_down(self, peer: NodeId) -> None:
-        """The node has no link to `peer` any more."""
+        """Discard the peer's idle pacing state."""
         self._resting.pop(peer, None)
 
-    def _rest(self, peer: NodeId, turns: _Turns) -> None:
-        if not turns.waiting:
+    def _rest(self, peer: NodeId, queue: _Turns) -> None:
+        if not queue.waiting:
             del self.busy[peer]
             if self._endpoint.link(peer) is not None:
-                self._resting[peer] = self.arriving[peer] = turns
+                self._resting[peer] = self.arriving[peer] = queue
 
     def advance(self, now: float) -> None:
-        """Send one piece to each peer that may have one. Others may leave in the next turn."""
-        for peer, turns in tuple(self.arriving.items()):
+        """Send one piece to each eligible peer. Further pieces wait for the next turn."""
+        for peer, queue in tuple(self.arriving.items()):
             link = self._endpoint.link(peer)
-            if link is None or not turns.awaits(link, now):
+            if link is None or not queue.awaits(link, now):
                 del self.arriving[peer]
-        for peer, turns in tuple(self.busy.items()):
+        for peer, queue in tuple(self.busy.items()):
             link = self._endpoint.link(peer)
-            if link is not None and turns.may_send(link, now):
-                self._send_piece(link, turns)
+            if link is not None and queue.may_send(link, now):
+                self._send_piece(link, queue)
 
-    def _send_piece(self, link: LinkFace, turns: _Turns) -> None:
-        sending = turns.waiting.popleft()
-        link.send(sending.take_piece())
+    def _send_piece(self, link: LinkFace, queue: _Turns) -> None:
+        transfer = queue.waiting.popleft()
+        link.send(transfer.take_piece())
         self._counters.pieces_sent += 1
-        if turns.pace.sent():
-            turns.underway = (link, link.written(Lane.BULK))
+        if queue.pace.sent():
+            queue.underway = (link, link.written(Lane.BULK))
         self._ask_for_turn()
-        if sending.has_left:
-            self._rest(sending.peer, turns)
-            sending.end()
+        if transfer.has_left:
+            self._rest(transfer.peer, queue)
+            transfer.end()
         else:
-            turns.waiting.append(sending)
+            queue.waiting.append(transfer)
 
     def next_deadline(self, now: float) -> float:
-        """Return when `advance` has something to do though nothing happens until then."""
-        due = (turns.pace.next_deadline(now) for turns in self.busy.values())
-        return min((each for each in due if each is not None), default=float("inf"))
+        """Return when `advance` must next be called."""
+        deadlines = (queue.pace.next_deadline(now) for queue in self.busy.values())
+        return min(
+            (deadline for deadline in deadlines if deadline is not None), default=float("inf")
+        )

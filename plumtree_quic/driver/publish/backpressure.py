@@ -1,11 +1,11 @@
-"""Makes peers and publishers wait while the links that their messages go to are full.
+"""Hop-by-hop backpressure: slows down upstream peers and publishers while a link is full.
 
-A node pushes bundles to its peers. A link has no room for more while its peer does not acknowledge
-what was sent. Then the node gives no more credit to the peers that those bundles came from, so the
-wait reaches the publisher. After BLOCKED_S the link counts as congested: the core announces bundles
-on it instead of pushing them, and nobody waits for it any more.
+A link fills up when its peer does not acknowledge pushed bundles fast enough. The node then
+withholds credit from the peers that those bundles came from, which propagates back to the
+publisher. After BLOCKED_S the link is marked congested: the core switches it from eager push to
+IHAVE announcements, and it no longer holds anything up.
 
-A peer whose requests exceed its quota (quota.py) gets no credit for a while, too.
+Credit is also withheld temporarily from a peer that exceeds its request quota (auth/quota.py).
 """
 
 import attrs
@@ -15,20 +15,19 @@ from plumtree_quic.ids import NodeId
 from plumtree_quic.messages import Lane
 from plumtree_quic.net.interface import EndpointFace, LinkFace
 
-# How long a full link may delay others. Without this limit, nodes whose trees cross could wait for
-# one another for ever.
+# How long a full link may block others. Without a limit, nodes whose trees cross could deadlock.
 BLOCKED_S = 0.25
-# The same for a full link that still takes something, but slowly. A guess.
+# The same limit for a full link that is still making progress. An estimate.
 BLOCKED_S_MAX = 1.0
 
 _LaneTo = tuple[NodeId, Lane]
-"""A peer, and a lane of its link."""
+"""One lane of the link to a peer."""
 _PUSHED = (Lane.GOSSIP, Lane.BULK)
 
 
 @attrs.frozen
 class _Blocked:
-    """A full lane: since when, when it was looked at last, and its progress then."""
+    """A full lane: when it filled up, when it was last checked, and its progress at that check."""
 
     since: float
     judged_at: float
@@ -37,66 +36,66 @@ class _Blocked:
 
 @attrs.define(eq=False, slots=False)
 class Pressure:
-    """The full links of one node.
+    """Tracks a node's full links and withholds credit accordingly.
 
     Attributes:
-        is_disk_full: whether all peers wait for the node's own disk.
-        due: when `judge` is to be called; infinity while no link is full or paused.
+        is_disk_full: whether all peers are held because the store's write backlog is full.
+        due: when `advance` must next be called. Infinity while no lane is full or paused.
     """
 
     _endpoint: EndpointFace
     _counters: Counters
     is_disk_full: bool = False
     due: float = float("inf")
-    # The lane that was judged longest ago is the first.
+    # Ordered by the time of the last check, oldest first.
     _blocked: dict[_LaneTo, _Blocked] = attrs.field(factory=dict)
-    # The peers whose bundles wait on each full lane.
+    # For each full lane, the peers whose bundles are queued on it.
     _sources: dict[_LaneTo, dict[NodeId, None]] = attrs.field(factory=dict)
-    # The lanes on which peers get no credit for that reason.
+    # The incoming lanes whose credit is withheld because they feed a full lane.
     _held: set[_LaneTo] = attrs.field(factory=set)
     _congested: set[_LaneTo] = attrs.field(factory=set)
-    # The lanes that are above their quota, and until when.
+    # The lanes that exceeded their quota, and when each pause ends.
     _paused: dict[_LaneTo, float] = attrs.field(factory=dict)
 
     def has_room(self, lane: Lane) -> bool:
-        """Return whether no link is full on `lane`, and at most half of them are congested."""
+        """Return whether no link is full on `lane`, and at most half of the links are congested."""
         if not (self._blocked or self._congested):
-            # The usual case, and the publisher asks for each message.
+            # Fast path: the publisher calls this for every message.
             return True
         if self.is_blocked(lane):
             return False
-        congested = sum(each is lane for _, each in self._congested)
+        congested = sum(other is lane for _, other in self._congested)
         return congested * 2 <= len(self._endpoint.links())
 
     def is_blocked(self, lane: Lane) -> bool:
-        """Return whether a link is full on `lane`. That ends within BLOCKED_S_MAX."""
-        return any(each is lane for _, each in self._blocked)
+        """Return whether any link is full on `lane`. A link blocks for at most BLOCKED_S_MAX."""
+        return any(other is lane for _, other in self._blocked)
 
     def is_congested(self, peer: NodeId, lane: Lane) -> bool:
-        """Return whether the link to `peer` was full on `lane` for too long, and still is."""
+        """Return whether the link to `peer` has been full on `lane` for too long."""
         return (peer, lane) in self._congested
 
     def note_full(self, link: LinkFace, lane: Lane, source: NodeId | None, now: float) -> None:
-        """The last bundle filled this link. `source`: the peer that sent it, or None."""
-        to = (link.peer, lane)
-        if to not in self._blocked:
-            self._blocked[to] = _Blocked(now, now, link.progress(lane))
+        """Record that a bundle filled `link`. `source` is its sender, or None if local."""
+        key = (link.peer, lane)
+        if key not in self._blocked:
+            self._blocked[key] = _Blocked(now, now, link.progress(lane))
             self.due = min(self.due, now + BLOCKED_S)
             self._counters.blocked += 1
         if source is not None:
-            self._sources.setdefault(to, {})[source] = None
+            self._sources.setdefault(key, {})[source] = None
             self._hold((source, lane), True)
 
     def note_room(self, peer: NodeId, lane: Lane) -> bool:
-        """The link to `peer` takes more again. Return whether it was congested."""
-        to = (peer, lane)
-        self._unblock(to)
-        was_congested = to in self._congested
-        self._congested.discard(to)
+        """Record that a lane is writable again, and return whether it was congested."""
+        key = (peer, lane)
+        self._unblock(key)
+        was_congested = key in self._congested
+        self._congested.discard(key)
         return was_congested
 
     def pause(self, peer: NodeId, lane: Lane, until: float) -> None:
-        """Give `peer` no credit on `lane` before `until`, also on a new link."""
+        """Withhold credit from `peer` on `lane` until the given time, even if it reconnects."""
         is_new = (peer, lane) not in self._paused
         self._paused[peer, lane] = until
         if is_new:
@@ -105,59 +104,59 @@ class Pressure:
             self._apply_to(peer)
 
     def link_down(self, peer: NodeId) -> None:
-        """The node has no link to `peer` any more."""
+        """Release everything that the link to `peer` was blocking."""
         for lane in _PUSHED:
             self._held.discard((peer, lane))
             self.note_room(peer, lane)
 
     def judge(self, now: float) -> list[_LaneTo]:
-        """End the pauses that are over. Return the lanes that have become congested."""
-        for to, until in tuple(self._paused.items()):
+        """End expired pauses, and return the lanes that have just become congested."""
+        for key, until in tuple(self._paused.items()):
             if until <= now:
-                del self._paused[to]
-                self._apply_to(to[0])
+                del self._paused[key]
+                self._apply_to(key[0])
         congested = []
-        for to, state in tuple(self._blocked.items()):
+        for key, state in tuple(self._blocked.items()):
             if state.judged_at + BLOCKED_S > now:
                 break
-            peer, lane = to
+            peer, lane = key
             link = self._endpoint.link(peer)
             progress = link.progress(lane) if link is not None else 0
             if progress > state.progress and now < state.since + BLOCKED_S_MAX:
-                # A slow link, and no ring of nodes that wait for one another.
-                del self._blocked[to]
-                self._blocked[to] = _Blocked(state.since, now, progress)
+                # The link is slow but making progress, so this is not a deadlock.
+                del self._blocked[key]
+                self._blocked[key] = _Blocked(state.since, now, progress)
                 continue
-            self._unblock(to)
-            self._congested.add(to)
+            self._unblock(key)
+            self._congested.add(key)
             self._counters.congested += 1
-            congested.append(to)
+            congested.append(key)
         oldest = next(iter(self._blocked.values()), None)
         due = oldest.judged_at + BLOCKED_S if oldest is not None else float("inf")
         self.due = min((due, *self._paused.values()))
         return congested
 
     def hold_all(self, is_disk_full: bool) -> None:
-        """Let all peers wait while the node's own disk is behind."""
+        """Hold or release all peers, depending on whether the store's write backlog is full."""
         self.is_disk_full = is_disk_full
         self._counters.store_full += is_disk_full
         for link in self._endpoint.links():
             self.apply(link)
 
     def apply(self, link: LinkFace) -> None:
-        """Give the peer of `link` credit, or none, as things are."""
+        """Withhold or grant credit on each lane of `link` according to the current state."""
         for lane in _PUSHED:
             is_held = (link.peer, lane) in self._held or (link.peer, lane) in self._paused
             link.hold(lane, self.is_disk_full or is_held)
         link.hold(Lane.SYNC, self.is_disk_full)
         link.hold(Lane.DIRECT, (link.peer, Lane.DIRECT) in self._paused)
 
-    def _unblock(self, to: _LaneTo) -> None:
-        self._blocked.pop(to, None)
-        lane = to[1]
-        for source in self._sources.pop(to, ()):
+    def _unblock(self, key: _LaneTo) -> None:
+        self._blocked.pop(key, None)
+        lane = key[1]
+        for source in self._sources.pop(key, ()):
             if not any(
-                source in sources for (_, on), sources in self._sources.items() if on is lane
+                source in sources for (_, other), sources in self._sources.items() if other is lane
             ):
                 self._hold((source, lane), False)
 

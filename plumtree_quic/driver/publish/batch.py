@@ -1,7 +1,7 @@
-"""Messages of this node that wait to leave together, in one bundle.
+"""Batches a node's outgoing messages into bundles.
 
-Every message is checked before it is taken. A message that no other node could decode is refused
-with an error for its caller, so it can never spoil a bundle that holds other callers' messages.
+Each message is validated before it is added. One that peers could not decode raises an error for
+its own caller, so it cannot corrupt a bundle that holds other callers' messages.
 """
 
 from collections.abc import Callable, Sequence
@@ -10,37 +10,32 @@ from plumtree_quic import wire
 from plumtree_quic.config import PlumtreeConfig
 from plumtree_quic.errors import ConfigError, MessageTooLarge, quote
 
-# The most bytes that a message takes beside its payload.
+# Maximum encoding overhead per message.
 _OVERHEAD_BYTES = 8
 _PAYLOAD_BYTES_MAX = wire.PAYLOAD_BYTES_MAX
 
 
 def check_message(topic: str, payload: bytes, trace: bytes, bytes_max: int) -> None:
-    """Check that other nodes can decode this message. `bytes_max` limits the payload.
-
-    Raises:
-        ConfigError: topic, payload or trace has the wrong type, or the topic is not allowed.
-        MessageTooLarge: the payload is longer than `bytes_max`.
-    """
+    """Check that peers can decode this message, and that its payload is at most `bytes_max`."""
     if not isinstance(payload, bytes):
-        raise ConfigError(f"a payload must be bytes, and this is {type(payload).__name__}")
+        raise ConfigError(f"a payload must be bytes, not {type(payload).__name__}")
     if len(payload) > bytes_max:
-        raise MessageTooLarge(f"payload of {len(payload)} bytes: at most {bytes_max} can be sent")
+        raise MessageTooLarge(f"payload of {len(payload)} bytes exceeds the limit of {bytes_max}")
     if not isinstance(topic, str):
-        raise ConfigError(f'a topic must be text ("" for none), and this is {quote(topic)}')
+        raise ConfigError(f'a topic must be a string ("" for none), not {quote(topic)}')
     if topic:
         wire.check_text(topic, wire.TOPIC_BYTES_MAX)
     if trace and (not isinstance(trace, bytes) or len(trace) != wire.TRACE_BYTES):
-        raise ConfigError("a trace must be what wire.pack_trace returns")
+        raise ConfigError("a trace must be packed with wire.pack_trace")
 
 
 class Outbox:
-    """Collects messages until a bundle is full, or until `due`.
+    """Collects messages until the bundle is full or the linger time ends at `due`.
 
     Args:
-        config: the limits of a bundle, and how long it waits.
-        clock: monotonic seconds.
-        flush: sends the messages and calls `clear`. It is called for a message that does not fit.
+        config: the linger time and the size limits of a bundle.
+        clock: returns monotonic seconds.
+        flush: called when a message does not fit. It must send the batch and call `clear`.
     """
 
     def __init__(
@@ -62,14 +57,14 @@ class Outbox:
         return len(self._messages)
 
     def add(self, topic: str, payload: bytes, trace: bytes, headers: bytes = b"") -> bool:
-        """Check and take a message. Return whether the bundle is full now.
+        """Validate and add a message, and return whether the batch is now full.
 
-        headers: what `wire.pack_headers` returned.
+        `headers` is the result of `wire.pack_headers`.
 
         Raises:
-            ConfigError, MessageTooLarge: as `check_message`. The message was not taken.
+            ConfigError, MessageTooLarge: as for `check_message`. The message was not added.
         """
-        # This runs for each message, so a correct one costs no further call.
+        # Hot path: skip the call to `check_message` for a plainly valid message.
         topics, messages = self._topics, self._messages
         is_known = type(topic) is str and topic in topics
         if not is_known or trace or type(payload) is not bytes or len(payload) > _PAYLOAD_BYTES_MAX:
@@ -96,7 +91,7 @@ class Outbox:
 
     @property
     def is_full(self) -> bool:
-        """Whether the bundle can take no further message."""
+        """Whether the batch has reached its message or byte limit."""
         return len(self._messages) >= self._messages_max or self.size >= self._bytes_max
 
     def _has_last(self, headers: bytes) -> bool:
@@ -104,8 +99,9 @@ class Outbox:
         return bool(self._headers) and self._headers[-1][1:] == (len(self._messages) - 1, headers)
 
     def add_more(self, payloads: Sequence[bytes], trace: bytes) -> int:
-        """Take messages like the last one, as long as they fit into the same bundle. Return how
-        many were taken. `add` reports what is wrong with the next one.
+        """Add payloads with the last message's topic and headers, and return how many fit.
+
+        Stops at the first invalid payload. Passing that one to `add` raises the error.
         """
         messages, size = self._messages, self.size
         before, topic = len(messages), messages[-1][0]
@@ -125,11 +121,11 @@ class Outbox:
     def contents(
         self,
     ) -> tuple[list[tuple[str, bytes]], list[tuple[int, bytes]], list[wire.HeaderRun]]:
-        """Return the messages, the traces of some of them by their index, and their headers."""
+        """Return the messages, their traces by message index, and their header runs."""
         return self._messages, self._traces, self._headers
 
     def clear(self) -> None:
-        """Forget the messages, which have left."""
+        """Empty the batch after it was sent."""
         self._messages, self._traces, self._headers, self._topics = [], [], [], set()
         self.size = 0
         self.due = float("inf")

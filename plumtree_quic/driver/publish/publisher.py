@@ -1,4 +1,4 @@
-"""Numbers a node's own messages, and decides when they leave and how many share a bundle."""
+"""Assigns sequence numbers to a node's broadcasts, batches them into bundles, and sends them."""
 
 import asyncio
 from collections import Counter, deque
@@ -22,26 +22,28 @@ from plumtree_quic.observe.measures import Measures
 from plumtree_quic.observe.publish_stall import Bottleneck, Stall
 from plumtree_quic.proto.flow.controller import Flow
 
-# A message that is too large for one bundle is cut into pieces of at most this size. Smaller pieces
-# would delay small messages less, and cost more: each piece has a signature.
+# A message too large for one bundle is split into chunks of at most this size. Smaller chunks would
+# delay small messages less but cost more, because each chunk is signed.
 CHUNK_BYTES = 32_768
-# A node's first bundle reaches every link, and the answers to it form the node's tree. It holds one
-# message, and the next bundle waits for those answers: four round trips, within these bounds. Both
-# are guesses, measured on 16 busy processes.
+# A node's first bundle floods every link, and the resulting prunes form its broadcast tree. It
+# holds a single message, and the next bundle waits four round trips, clamped to these bounds. Both
+# values are estimates, tested with 16 busy processes.
 FORMING_S = (0.05, BLOCKED_S)
 FORMING_ROUND_TRIPS = 4
 
-# A message of this process: (restarts with a new epoch, sequence number).
+# A position among this process's messages: (number of epoch changes, sequence number).
 _Place = tuple[int, int]
 
 
 @attrs.define(eq=False)
 class _Large:
-    """A large message that is being sent piece by piece. Its pieces have the numbers first ..
-    first + count - 1.
+    """A large message that is being sent in chunks, numbered `first` to `first + count - 1`.
 
-    trace, headers: packed, or nothing. at: the index of the next piece. unsafe: how many pieces are
-    not in the store yet. done: set when that is none.
+    Attributes:
+        uncommitted: the number of chunks that are not stored yet.
+        done: resolved when all chunks are stored.
+        trace, headers: in packed form, or empty.
+        next_index: the index of the next chunk to send.
     """
 
     topic: str
@@ -57,21 +59,21 @@ class _Large:
 
 @attrs.define(eq=False, slots=False)
 class Publisher:
-    """Publishes for one node.
+    """The send path for one node's broadcasts.
 
     Args:
-        config: how long messages wait for others, and what one bundle may hold.
-        author: writes and signs the bundles.
-        flow: knows whether the members keep up with the node.
-        pressure: knows whether links have room.
-        endpoint: has the links.
+        config: the linger time and the size limits of a bundle.
+        signer: builds and signs the bundles.
+        flow: end-to-end flow control, which tracks whether members are keeping up.
+        backpressure: tracks whether links are writable.
+        endpoint: owns the links.
         loop: the event loop.
-        publish: sends a bundle, and calls the function beside it once the store has the bundle.
-        ask_for_turn: makes the driver call `advance` soon.
-        counters, measures: count what is published.
+        publish: sends a bundle, and calls the given callback once it is durable.
+        schedule_turn: schedules a driver turn, which calls `advance`.
+        counters, measures: record what is published.
 
     Attributes:
-        stall: how long broadcasts have waited without success.
+        stall: tracks how long broadcasts have been blocked.
     """
 
     _config: PlumtreeConfig
@@ -87,17 +89,17 @@ class Publisher:
     stall: Stall = attrs.field(factory=Stall)
     _outbox: Outbox = attrs.field(init=False)
     _next_seq: int = 1
-    # Whether the first bundle has left, and until when the next one waits for its answers.
+    # Whether the first bundle was sent, and until when the next one waits for the tree to form.
     _formed: bool = False
     _forming_until: float = 0.0
-    # One large message at a time, so that for receivers its numbers are one gap.
+    # Only one large message is sent at a time, so that receivers see a single gap.
     _large: _Large | None = None
-    # Large messages of which the store lacks pieces, also if all of them have left.
+    # Large messages with uncommitted chunks, including those that are fully sent.
     _unsafe_large: set[_Large] = attrs.field(factory=set)
     _pace: Pace = attrs.field(factory=lambda: Pace(BLOCKED_S))
-    # How much of each link's bulk lane must be acknowledged until the last burst has arrived.
+    # For each link, the bulk lane offset at which the last burst ends.
     _underway: dict[LinkFace, int] = attrs.field(factory=dict)
-    # The store has the messages up to this place; calls that wait for a later one.
+    # Messages are durable up to `_durable`. The waiters are blocked on later positions.
     _restarts: int = 0
     _safe: _Place = (0, 0)
     _safe_waiters: deque[tuple[_Place, asyncio.Future[None]]] = attrs.field(factory=deque)
@@ -109,15 +111,15 @@ class Publisher:
         self._outbox = Outbox(self._config, self._loop.time, self.flush)
 
     def skip_forming(self) -> None:
-        """Never wait for answers to the first bundle. Only for links that take no time."""
+        """Do not wait for the tree to form after the first bundle. Only for zero-latency links."""
         self._formed = True
 
     def restart(self, flow: Flow) -> None:
-        """Number messages from 1 again, for a new epoch. Call `flush` under the old one first."""
+        """Restart sequence numbers at 1 for a new epoch. Call `flush` before the epoch changes."""
         self.flow, self._next_seq = flow, 1
         self._restarts += 1
         if (large := self._large) is not None:
-            # The pieces of the old epoch are of no use, so send all of them again.
+            # Chunks sent in the old epoch are useless, so resend them all.
             large.unsafe += large.at
             large.first, large.at = 1, 0
             self._next_seq += large.count
@@ -126,19 +128,19 @@ class Publisher:
 
     @property
     def has_room(self) -> bool:
-        """Whether the node's disk, the members and the links take another small message."""
-        # Asked for each message: as `_must_wait` and `_is_forming`, in fewer calls.
-        pressure = self._pressure
+        """Whether the store, the members and the links can all accept another small message."""
+        # Hot path: inlines `_must_wait` and part of `_is_forming` to save calls.
+        backpressure = self._pressure
         return (
-            not pressure.is_disk_full
+            not backpressure.is_disk_full
             and self.flow.has_room(more=self._outbox.size)
             and not (self._forming_until and self._is_forming())
-            and pressure.has_room(Lane.GOSSIP)
+            and backpressure.has_room(Lane.GOSSIP)
         )
 
     @property
     def _must_wait(self) -> bool:
-        """Whether the disk is behind, or members lack too much of what was sent."""
+        """Whether the store or the members have fallen too far behind."""
         return self._pressure.is_disk_full or not self.flow.has_room(more=self._outbox.size)
 
     def _is_forming(self) -> bool:
@@ -148,10 +150,11 @@ class Publisher:
         return False
 
     async def wait_for_room(self) -> None:
-        """Wait until `has_room`.
+        """Wait until `is_writable`.
 
-        Disk and members may take any time. A full link takes until it has room, or until bundles
-        are announced there instead. While most links are congested, the wait ends after BLOCKED_S.
+        There is no time limit on waiting for the store or for slow members. A full link blocks
+        until it drains or is marked congested. While most links are congested, the wait ends after
+        BLOCKED_S.
         """
         deadline = self._loop.time() + BLOCKED_S
         while not self._closed and not self.has_room:
@@ -163,47 +166,49 @@ class Publisher:
     def accept(
         self, topic: str, payloads: Sequence[bytes], trace: bytes = b"", headers: bytes = b""
     ) -> tuple[int, int, bool]:
-        """Number the first of these messages, and those after it that fit the same bundle.
+        """Queue the first payload, and as many of the following ones as fit in the same bundle.
 
-        Returns the last number, how many were taken, and whether they filled the bundle.
+        `trace` and `headers` are the results of `wire.pack_trace` and `wire.pack_headers`, or
+        empty.
 
-        trace: their trace context, packed by `wire.pack_trace`, if they have one. headers: their
-            headers, packed by `wire.pack_headers`.
+        Returns:
+            The last sequence number, the number of payloads accepted, and whether the bundle filled
+            up.
 
         Raises:
-            ConfigError, MessageTooLarge: no other node could decode it; nothing was numbered.
+            ConfigError, MessageTooLarge: peers could not decode the message. Nothing was queued.
         """
-        outbox, taken = self._outbox, 1
-        full = outbox.add(topic, payloads[0], trace, headers)
-        # The first bundle forms the tree, and holds one message.
+        batch, accepted = self._outbox, 1
+        full = batch.add(topic, payloads[0], trace, headers)
+        # The first bundle forms the tree and holds a single message.
         is_first = not self._formed and bool(self._endpoint.links())
         if len(payloads) > 1 and not full and not is_first:
-            taken += outbox.add_more(payloads[1:], trace)
-            full = taken < len(payloads) or outbox.is_full
-        self._counters.messages_accepted += taken
-        waiting = len(outbox)
-        seq = self._next_seq + waiting - 1
+            accepted += batch.add_more(payloads[1:], trace)
+            full = accepted < len(payloads) or batch.is_full
+        self._counters.messages_accepted += accepted
+        queued = len(batch)
+        seq = self._next_seq + queued - 1
         if full or is_first:
             self.flush()
             self._ask_for_turn()
-        elif waiting == taken:
-            # The turn sees when the bundle is due. Later messages change nothing about that.
+        elif queued == accepted:
+            # The first message of a batch sets its deadline, so a turn must rearm the timer.
             self._ask_for_turn()
-        return seq, taken, full
+        return seq, accepted, full
 
     def flush(self) -> None:
-        """Send the messages that wait for others to share their bundle."""
+        """Send the current batch now."""
         if not self._outbox:
             return
         messages, traces, headers = self._outbox.contents()
-        for size, times in Counter([len(payload) for _, payload in messages]).items():
-            self._measures.message_size.observe(size, times)
+        for size, count in Counter([len(payload) for _, payload in messages]).items():
+            self._measures.message_size.observe(size, count)
         bundle = self._author.bundle(self._next_seq, messages, traces, headers)
         self._outbox.clear()
         self._next_seq += len(messages)
         self._send(bundle, partial(self._on_safe, (self._restarts, bundle.last)))
 
-    def _send(self, bundle: Bundle, is_safe: Callable[[], None]) -> None:
+    def _send(self, bundle: Bundle, on_durable: Callable[[], None]) -> None:
         counters, now = self._counters, self._loop.time()
         counters.bundles_built += 1
         counters.bundle_bytes_built += len(bundle.raw)
@@ -217,7 +222,7 @@ class Publisher:
             shortest, longest = FORMING_S
             wait_s = FORMING_ROUND_TRIPS * _slowest_rtt_s(links)
             self._forming_until = now + min(max(wait_s, shortest), longest)
-        self._publish(bundle, is_safe, now)
+        self._publish(bundle, on_durable, now)
 
     # --- large messages -------------------------------------------------------------------------
 
@@ -229,17 +234,18 @@ class Publisher:
     def accept_large(
         self, topic: str, payload: bytes, trace: bytes = b"", headers: bytes = b""
     ) -> tuple[int, int, asyncio.Future[bool]]:
-        """Number a message that is too large for one bundle. No other may be on its way.
+        """Queue a message that is too large for one bundle. No other may be in progress.
 
-        Returns its first and last number, and a future. The future completes when all pieces have
-        left and are in the store; with False when the node ends before. The pieces leave even if
-        nobody waits for the future.
+        The message reserves all its sequence numbers at once, and messages published in the
+        meantime get later ones. Receivers therefore see a single gap that closes chunk by chunk.
 
-        The message takes all its numbers now, and messages that are published meanwhile take later
-        ones. So receivers see one gap, which closes piece by piece.
+        Returns:
+            The first and last sequence numbers, and a future that resolves to True once all chunks
+            are sent and stored, or to False if the node closes first. The chunks are sent even if
+            the future is never awaited.
 
         Raises:
-            ConfigError, MessageTooLarge: as `accept`.
+            ConfigError, MessageTooLarge: as for `accept`.
         """
         check_message(topic, payload, trace, wire.MESSAGE_BYTES_MAX)
         self.flush()
@@ -253,7 +259,7 @@ class Publisher:
         return first, self._next_seq - 1, done
 
     def _may_send_piece(self, now: float) -> bool:
-        """Return whether links have room for a piece, and small messages have had their share."""
+        """Return whether flow control, backpressure and pacing all allow another chunk."""
         return (
             self.has_room
             and self.flow.has_room(Lane.BULK)
@@ -264,7 +270,7 @@ class Publisher:
         )
 
     def _have_arrived(self) -> bool:
-        """Return whether the neighbours have all pieces that were sent since the last pause."""
+        """Return whether all uncongested neighbors have acknowledged the last burst."""
         links = self._endpoint.links()
         return all(
             link.acknowledged(Lane.BULK) >= written or link not in links
@@ -273,7 +279,7 @@ class Publisher:
         )
 
     def _send_piece(self, large: _Large) -> None:
-        """Send one piece. Small messages may leave before the next one, which waits for a turn."""
+        """Send one chunk. The next waits for another turn, so small messages can go in between."""
         index, total = large.at, len(large.payload)
         span = chunk_span(index, large.count, total)
         assert span is not None
@@ -294,11 +300,11 @@ class Publisher:
             self._underway = {link: link.written(Lane.BULK) for link in self._endpoint.links()}
         self._ask_for_turn()
 
-    # --- the store ------------------------------------------------------------------------------
+    # --- durability -------------------------------------------------------------------------------
 
-    def _on_safe(self, place: _Place) -> None:
-        self._safe = place
-        while self._safe_waiters and self._safe_waiters[0][0] <= place:
+    def _on_safe(self, position: _Place) -> None:
+        self._safe = position
+        while self._safe_waiters and self._safe_waiters[0][0] <= position:
             waiter = self._safe_waiters.popleft()[1]
             if not waiter.done():
                 waiter.set_result(None)
@@ -314,27 +320,28 @@ class Publisher:
             large.done.set_result(is_safe)
 
     def is_safe(self, last: int) -> bool:
-        """Whether the message that ends with this number is known to have left, and to be in the
-        store if there is one. A large one counts only after a later small one.
+        """Whether the message ending at sequence number `last` is known to be sent and stored.
+
+        A large message counts only once a later small message is durable too.
         """
-        if any(each.first <= last < each.first + each.count for each in self._unsafe_large):
+        if any(large.first <= last < large.first + large.count for large in self._unsafe_large):
             return False
         return (self._restarts, last) <= self._safe
 
     async def wait_until_safe(self, seq: int) -> bool:
-        """Wait until the store has this message; return False when the node ends before."""
-        # A number above `last_seq` was given out just before a restart.
-        place = (self._restarts - (seq > self.last_seq), seq)
-        if place > self._safe and not self._closed:
+        """Wait until message `seq` is stored. Return False if the node closes first."""
+        # A number above `last_seq` was assigned just before an epoch change.
+        position = (self._restarts - (seq > self.last_seq), seq)
+        if position > self._safe and not self._closed:
             waiter = self._loop.create_future()
-            self._safe_waiters.append((place, waiter))
+            self._safe_waiters.append((position, waiter))
             await waiter
-        return place <= self._safe
+        return position <= self._safe
 
-    # --- time -----------------------------------------------------------------------------------
+    # --- timers -----------------------------------------------------------------------------------
 
     def advance(self, now: float) -> None:
-        """Send what is due."""
+        """Send the batch and the next chunk, if they are due."""
         if self._outbox.due <= now:
             self.flush()
         if self._large is None:
@@ -343,58 +350,58 @@ class Publisher:
             self._send_piece(self._large)
 
     def next_deadline(self, now: float) -> float:
-        """Return when `advance` has something to do though nothing happens until then."""
+        """Return when `advance` must next be called."""
         deadline = self._outbox.due
         if now < self._forming_until < deadline:
             deadline = self._forming_until
         if self._large is not None:
-            piece_at = self._pace.next_deadline(now)
-            if piece_at is not None and piece_at < deadline:
-                deadline = piece_at
+            chunk_at = self._pace.next_deadline(now)
+            if chunk_at is not None and chunk_at < deadline:
+                deadline = chunk_at
         return deadline
 
     def wake(self) -> None:
-        """Let calls go on that waited for room, if there is room."""
+        """Wake blocked callers if the publisher is writable again."""
         if self._room_waiters.futures and self.has_room:
             self._room_waiters.wake()
 
-    # --- what the driver asks -------------------------------------------------------------------
+    # --- status -----------------------------------------------------------------------------------
 
     @property
     def last_seq(self) -> int:
-        """The number of the newest message; 0 before the first."""
+        """The sequence number of the newest message, or 0 if there is none."""
         return self._next_seq - 1 + len(self._outbox)
 
     @property
     def has_begun(self) -> bool:
-        """Whether a message has a number, which belongs to this start epoch."""
+        """Whether any sequence number has been assigned in this epoch."""
         return self.last_seq > 0
 
     @property
     def is_sending_large(self) -> bool:
-        """Whether pieces of a large message have yet to leave."""
+        """Whether a large message still has unsent chunks."""
         return self._large is not None
 
     @property
     def is_pressed(self) -> bool:
-        """Whether something waits for links to have room."""
+        """Whether a caller or a large message is waiting for send capacity."""
         return self._large is not None or bool(self._room_waiters.futures)
 
     def bottleneck(self) -> Bottleneck:
-        """Return why messages cannot be sent faster."""
+        """Return what currently limits the publish rate."""
         if self._pressure.is_disk_full:
             return "store"
         return "members" if self._must_wait or not self.flow.has_room(Lane.BULK) else "links"
 
     def unsent(self) -> int:
-        """Return how many bytes were accepted and are in no bundle yet."""
+        """Return the number of bytes accepted but not yet bundled."""
         large, size = self._large, self._outbox.size
         if large is not None:
             size += len(large.payload) * (large.count - large.at) // large.count
         return size
 
     def close(self) -> None:
-        """Let everything go on that waits here: nothing leaves any more."""
+        """Stop publishing and wake all waiters."""
         self._closed = True
         for _, waiter in self._safe_waiters:
             if not waiter.done():
