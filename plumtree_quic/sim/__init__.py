@@ -1,6 +1,6 @@
-"""Clusters of real drivers in virtual time, on a simulated network."""
+"""A deterministic simulator: clusters of real drivers on a simulated network, in virtual time."""
 
 import logging
 
-# Simulated nodes log as real ones do. Python would print their warnings if no handler took them.
+# Simulated nodes log like real ones. Without a handler, Python would print their warnings.
 logging.getLogger("plumtree_quic").addHandler(logging.NullHandler())

@@ -1,4 +1,4 @@
-"""`python -m plumtree_quic.sim --seed N`: runs the command `seeds` of cli/sim.py."""
+"""Entry point for `python -m plumtree_quic.sim --seed N`: the `seeds` command in cli/sim.py."""
 
 from plumtree_quic.cli.signals import exit_on_signals
 

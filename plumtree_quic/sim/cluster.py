@@ -1,4 +1,4 @@
-"""A simulated cluster: nodes on a virtual network with one clock, and the faults that hit them."""
+"""A simulated cluster: nodes on a virtual network with a shared clock, and fault injection."""
 
 from collections.abc import Callable, Iterable, Sequence
 from random import Random
@@ -27,21 +27,24 @@ WALL_MS = 1_700_000_000_000
 START_S = 1000.0
 PORT = 7946
 WATCH_EVERY_S = 1.0
-# Links count as settled after this time: longer than an unwanted join link lives.
+# The overlay counts as stable after this long without a link change. It exceeds the lifetime of an
+# unneeded join link.
 STILL_S = 6.0
-# The same for a cluster without joiners, in which the overlay drops one surplus link a second.
+# The same for a preloaded cluster, where the overlay only drops one surplus link per second.
 MET_STILL_S = 2.5
 
 
 class Cluster:
-    """A cluster. The same seed gives the same run.
+    """A simulated cluster. The same seed always produces the same run.
+
+    Each node listens at a location, a symbolic name for an IP address and port.
 
     Args:
-        config: the settings of each node; LAN by default.
-        weather: the state of the network at the beginning.
-        seed: for all random numbers.
-        zone_of: returns the zone of the node with this name. By default there is one zone.
-        disks: whether each node has a store, which survives the node.
+        config: the settings of every node. Defaults to the LAN preset.
+        conditions: the initial network conditions.
+        seed: seeds all random number generators.
+        zone_of: maps a node's name to its zone. By default, there is one zone.
+        disks: whether each node has a store that survives restarts.
     """
 
     def __init__(
@@ -55,18 +58,18 @@ class Cluster:
     ) -> None:
         self.seed = seed
         self.disks: dict[str, MemoryStore] | None = {} if disks else None
-        # Bundles that were accepted: they are safe in the store of their origin.
+        # The bundles that are durable in their origin's store.
         self.accepted: list[Bundle] = []
         # Called with each node before it starts.
         self.on_start: Callable[[Host], None] | None = None
         self.zone_of = zone_of
-        # Packets are not simulated, so no engine is looked for.
+        # Packets are not simulated, so skip engine detection.
         self.config = attrs.evolve(config or PlumtreeConfig.lan(), engine="aioquic")
         self.journal = Journal(announced_within_s(self.config))
         self.time = Time(START_S)
         self.network = Network(self.time, f"{seed} network", weather, self.journal.on_frame)
         self.hosts: dict[str, Host] = {}
-        # The newest node at each place, and the places behind each DNS name.
+        # The latest node at each location, and the locations that each DNS name resolves to.
         self.places: dict[str, Host] = {}
         self.dns: dict[str, tuple[str, ...]] = {}
         self._addresses: dict[str, Address] = {}
@@ -81,11 +84,11 @@ class Cluster:
 
     @property
     def weather(self) -> Weather:
-        """The state of the network."""
+        """The current network conditions."""
         return self.network.weather
 
     def wall_ms(self) -> int:
-        """The wall clock of all nodes."""
+        """Return the true wall clock time, in milliseconds."""
         return WALL_MS + int(self.time.now * 1000)
 
     # --- nodes ----------------------------------------------------------------------------------
@@ -98,18 +101,21 @@ class Cluster:
         beside: bool = False,
         remembered: Iterable[Record] = (),
     ) -> Host:
-        """Start a node, or start it again.
+        """Start or restart a node.
 
-        seeds: places or DNS names. place: where it listens; by default at the place with its name.
-        beside: the running process of this name goes on, so that two have the same certificate.
-        remembered: the peers in its known-peer file.
+        Args:
+            name: the node's name.
+            seeds: locations or DNS names to join through.
+            location: where it listens. Defaults to its name.
+            duplicate: keep any running process of this name, so that two share a node ID.
+            remembered: the contents of its known-peers file.
         """
         epoch = self.wall_ms()
-        before = self.hosts.get(name)
-        if before is not None:
+        previous = self.hosts.get(name)
+        if previous is not None:
             if not beside:
-                before.die()
-            epoch = max(epoch, before.epoch + 1)
+                previous.die()
+            epoch = max(epoch, previous.epoch + 1)
         disk = self._disk_of(name, epoch)
         host = self._place(Host(self, name, epoch, self._config_of(name), place, disk))
         if self.on_start is not None:
@@ -137,7 +143,7 @@ class Cluster:
         return host
 
     def grow(self, count: int, *, seeds: int = 1, gap_s: float = 0.0) -> list[Host]:
-        """Start `count` nodes that know the first `seeds` of them."""
+        """Start `count` nodes, with the first `seeds` of them as seeds."""
         names = [f"n{i:03}" for i in range(count)]
         hosts: list[Host] = []
         for name in names:
@@ -146,18 +152,19 @@ class Cluster:
         return hosts
 
     def ready(self, count: int, *, within_s: float = 30.0) -> list[Host]:
-        """Start `count` nodes, and run until all know each other and their links have settled."""
+        """Start `count` nodes, and run until membership converges and the overlay is stable."""
         hosts = self.grow(count, seeds=min(3, count))
         if not self.run(within_s, self.agreed):
-            raise Violation(f"{count} nodes do not agree {within_s:g} s after they started")
+            raise Violation(f"{count} nodes did not converge within {within_s:g} s")
         if not self.run(60.0, lambda: self.time.now - self.links_changed_at > STILL_S):
-            raise Violation("links come and go for a minute")
+            raise Violation("the overlay did not stabilize within 60 s")
         return hosts
 
     def converged(self, count: int, *others: str, within_s: float = 30.0) -> list[Host]:
-        """Start `count` nodes that know each other, and run until their links have settled.
+        """Start `count` nodes with preloaded membership, and run until the overlay is stable.
 
-        This gives the same cluster as `ready`, much faster. others: names of further nodes.
+        The result is equivalent to `start_joined`, but much faster. `others` names additional
+        nodes.
         """
         names = [*(f"n{i:03}" for i in range(count)), *others]
         hosts = [
@@ -168,7 +175,7 @@ class Cluster:
             host.meet(directory, keys)
             host.start(())
         if not self.run(within_s, lambda: self.time.now - self.links_changed_at > MET_STILL_S):
-            raise Violation(f"links come and go for {within_s:g} s")
+            raise Violation(f"the overlay did not stabilize within {within_s:g} s")
         return hosts
 
     def crash(self, name: str) -> None:
@@ -180,17 +187,17 @@ class Cluster:
         host.die()
 
     def superseded(self, host: Host) -> None:
-        """End a node that has heard of a newer process with its identity."""
+        """Stop a node that has discovered a newer process with its ID."""
         host.die()
         if self.hosts.get(host.name) is host:
             del self.hosts[host.name]
 
     def agreed(self) -> bool:
-        """Whether each living node considers exactly the living nodes alive."""
+        """Whether every live node considers exactly the live nodes to be alive."""
         self._forget_stopped()
-        living = frozenset(self.hosts)
+        live = frozenset(self.hosts)
         return all(
-            host.core.table.alive_count() == len(living) and host.view() == living
+            host.core.table.alive_count() == len(live) and host.view() == live
             for host in self.hosts.values()
         )
 
@@ -203,7 +210,7 @@ class Cluster:
     def run(
         self, seconds: float, until: Callable[[], bool] | None = None, *, look_s: float = 0.05
     ) -> bool:
-        """Let virtual time pass. Stop and return True when a look finds that `until()` is true."""
+        """Run for `seconds` of virtual time. Stop early and return True once `until()` holds."""
         end = self.time.now + seconds
         while until is not None and self.time.now < end:
             if until():
@@ -213,7 +220,7 @@ class Cluster:
         return until is not None and until()
 
     def settled(self, since: int = 0) -> bool:
-        """Whether no delivery is missing, of the broadcasts from number `since` on."""
+        """Whether all bundles from index `since` on have been delivered everywhere."""
         return not self.journal.missing(since)
 
     def _watch(self) -> None:
@@ -222,41 +229,41 @@ class Cluster:
                 host.watch()
         self.time.after(WATCH_EVERY_S, self._watch)
 
-    # --- dialling -------------------------------------------------------------------------------
+    # --- dialing ----------------------------------------------------------------------------------
 
-    def address_of(self, place: str) -> Address:
-        """Return the address of a place. A node need not listen there."""
-        address = self._addresses.get(place)
+    def address_of(self, location: str) -> Address:
+        """Return the address of a location, allocating one on first use."""
+        address = self._addresses.get(location)
         if address is None:
             number = len(self._addresses) + 1
             address = (f"10.{number >> 16}.{number >> 8 & 255}.{number & 255}", PORT)
-            self._addresses[place] = address
-            self._place_at[address] = place
+            self._addresses[location] = address
+            self._place_at[address] = location
         return address
 
     def place_at(self, address: Address) -> str:
-        """Return the place with this address, or ""."""
+        """Return the location with this address, or ""."""
         return self._place_at.get(address, "")
 
     def seed_address(self, seed: str) -> str:
-        """Return the address of a seed as configuration would name it."""
+        """Return a seed's address as it would appear in the configuration."""
         return f"{seed}:{PORT}" if seed in self.dns else join_address(*self.address_of(seed))
 
     def resolve(self, name: str) -> list[Address]:
-        """Return the addresses that DNS has for "name:port"."""
-        return [self.address_of(place) for place in self.dns.get(name.rpartition(":")[0], ())]
+        """Resolve "name:port" through the simulated DNS."""
+        return [self.address_of(location) for location in self.dns.get(name.rpartition(":")[0], ())]
 
-    def dial(self, host: Host, place: str, link: Link) -> None:
-        """Try one handshake with the process at `place`."""
-        seconds = self.network.dial_s(host.id, sim_id(place or "nowhere"))
+    def dial(self, host: Host, location: str, link: Link) -> None:
+        """Attempt one handshake with the process at `location`."""
+        seconds = self.network.dial_s(host.id, sim_id(location or "nowhere"))
         is_in_time = seconds <= self._settings.handshake_s
-        if is_in_time and self._reachable(host, place):
-            self.time.after(seconds, self._greet, host, place, link)
+        if is_in_time and self._reachable(host, location):
+            self.time.after(seconds, self._greet, host, location, link)
         else:
             self.time.after(self._settings.handshake_s, self._fail, host, link)
 
-    def _reachable(self, host: Host, place: str) -> bool:
-        other = self.places.get(place)
+    def _reachable(self, host: Host, location: str) -> bool:
+        other = self.places.get(location)
         return (
             other is not None
             and other.awake()
@@ -265,11 +272,11 @@ class Cluster:
             and self.network.passes(other.id, host.id)
         )
 
-    def _greet(self, host: Host, place: str, link: Link) -> None:
+    def _greet(self, host: Host, location: str, link: Link) -> None:
         if not host.alive:
             return
-        if self._reachable(host, place):
-            other = self.places[place].endpoint
+        if self._reachable(host, location):
+            other = self.places[location].endpoint
             host.endpoint.greet(link, other, self.network, self.config.lane_window)
         else:
             self.time.after(self._settings.handshake_s, self._fail, host, link)
@@ -278,7 +285,7 @@ class Cluster:
         if host.alive:
             host.endpoint.fail(link, LinkError("no answer"))
 
-    # --- what goes wrong ------------------------------------------------------------------------
+    # --- faults -----------------------------------------------------------------------------------
 
     def break_link(self, a: str, b: str, *, silent: bool = False) -> None:
         """Break the link between two nodes, if there is one."""
@@ -288,80 +295,80 @@ class Cluster:
             end.link.break_now(silent=silent)
 
     def partition(self, *sides: Sequence[str]) -> None:
-        """Let nothing pass between these groups of nodes. Without groups, end the partition."""
+        """Partition the network into these groups. With no arguments, heal the partition."""
         self.network.partition(*(tuple(sim_id(name) for name in side) for side in sides))
 
     def cut(self, source: str, target: str) -> None:
-        """Let nothing pass from `source` to `target`."""
+        """Drop all packets from `source` to `target`."""
         self.network.cut(sim_id(source), sim_id(target))
 
     def mend(self, source: str, target: str) -> None:
-        """Undo a `cut`."""
+        """Undo `cut`."""
         self.network.mend(sim_id(source), sim_id(target))
 
     def calm(self) -> None:
-        """End all faults of the network."""
+        """Heal all cuts and partitions, and restore LAN conditions."""
         self.network.heal()
         self.network.weather = CALM
 
-    def unleash(self, storm: Storm) -> None:
-        """Let everything in `storm` go wrong, from now on."""
-        for blow in storm.blows:
-            self.time.after(blow.at, self._suffer, blow)
+    def unleash(self, schedule: Storm) -> None:
+        """Schedule the faults in `schedule`, relative to the current time."""
+        for fault in schedule.blows:
+            self.time.after(fault.at, self._suffer, fault)
 
-    def _suffer(self, blow: Blow) -> None:
+    def _suffer(self, fault: Blow) -> None:
         if self.journal.tell is not None:
-            self.journal.tell(f"{self.time.now:.6f} {blow}")
-        match blow.kind:
+            self.journal.tell(f"{self.time.now:.6f} {fault}")
+        match fault.kind:
             case "break" | "silent_break":
-                self.break_link(*blow.names, silent=blow.kind == "silent_break")
+                self.break_link(*fault.names, silent=fault.kind == "silent_break")
             case "cut":
-                self.cut(*blow.names)
-                self.time.after(blow.seconds, self.mend, *blow.names)
+                self.cut(*fault.names)
+                self.time.after(fault.seconds, self.mend, *fault.names)
             case "partition":
-                rest = [name for name in self.identities if name not in blow.names]
-                self.partition(blow.names, rest)
-                self.time.after(blow.seconds, self.partition)
+                rest = [name for name in self.identities if name not in fault.names]
+                self.partition(fault.names, rest)
+                self.time.after(fault.seconds, self.partition)
             case "weather":
-                assert blow.weather is not None
-                self.network.weather = blow.weather
+                assert fault.weather is not None
+                self.network.weather = fault.weather
             case _:
-                host = self.hosts.get(blow.names[0])
+                host = self.hosts.get(fault.names[0])
                 if host is not None:
-                    self._hit(host, blow)
+                    self._hit(host, fault)
 
-    def _hit(self, host: Host, blow: Blow) -> None:
-        match blow.kind:
+    def _hit(self, host: Host, fault: Blow) -> None:
+        match fault.kind:
             case "crash":
                 self.crash(host.name)
-                if blow.seconds:
-                    self.time.after(blow.seconds, self.restart, host.name)
+                if fault.seconds:
+                    self.time.after(fault.seconds, self.restart, host.name)
             case "pause" if host.awake():
-                host.pause(blow.seconds)
+                host.pause(fault.seconds)
             case "suspend" if host.awake():
-                host.suspend(blow.seconds)
+                host.suspend(fault.seconds)
             case "clock" if host.awake():
-                host.set_clock(blow.by_s)
+                host.set_clock(fault.by_s)
             case "slow":
-                host.slow_down(blow.by_s, blow.seconds)
+                host.slow_down(fault.by_s, fault.seconds)
             case "full_disk" if host.disk is not None:
-                host.disk.fill(blow.seconds)
+                host.disk.fill(fault.seconds)
             case "busy_disk" if host.disk is not None:
-                host.disk.fill(blow.seconds, 2 * WAITING_BYTES_MAX)
+                host.disk.fill(fault.seconds, 2 * WAITING_BYTES_MAX)
             case "flood":
-                host.flood(sim_id(blow.names[1]), blow.seconds)
+                host.flood(sim_id(fault.names[1]), fault.seconds)
             case "debt":
-                host.charge(sim_id(blow.names[1]), blow.seconds)
+                host.charge(sim_id(fault.names[1]), fault.seconds)
 
     def restart(self, name: str) -> None:
-        """Start a node again, with three others as seeds, unless it runs."""
+        """Restart a stopped node, with three other nodes as seeds."""
         if name not in self.hosts:
-            self.start(name, *[each for each in self.identities if each != name][:3])
+            self.start(name, *[other for other in self.identities if other != name][:3])
 
-    # --- the end --------------------------------------------------------------------------------
+    # --- results ----------------------------------------------------------------------------------
 
     def report(self, since: int = 0) -> Report:
-        """Return the result of the run, with the broadcasts from number `since` on."""
+        """Summarize the run, counting the bundles from index `since` on."""
         self._forget_stopped()
         hosts = list(self.hosts.values())
         return self.journal.report(

@@ -1,6 +1,6 @@
-"""A disk in virtual time: a change is safe after a while, and lost if the node is killed before.
+"""A simulated disk: writes commit after a delay, and are lost if the node is killed first.
 
-A `MemoryStore` stands for the file. It has what is committed, and outlives the node.
+A `MemoryStore` stands in for the file. It holds the committed data and outlives the process.
 """
 
 from collections.abc import Callable, Sequence
@@ -19,18 +19,18 @@ from plumtree_quic.store.contract import (
 )
 from plumtree_quic.store.memory import MemoryStore
 
-# How long a commit takes, and a read.
+# Latency ranges of a commit and a read.
 COMMIT_S = (0.0005, 0.02)
 READ_S = (0.0001, 0.005)
 
 
 class Disk:
-    """The store of one life of one node. `MessageStore` explains the methods.
+    """The store of one process run. See `MessageStore` for the interface.
 
     Args:
-        time: the clock of the simulation.
-        rng: draws how long commits and reads take.
-        saved: everything that is committed, also by earlier lives.
+        time: the simulation's clock.
+        rng: the source of commit and read latencies.
+        saved: the committed data, including that of previous runs.
     """
 
     durable = True
@@ -48,16 +48,15 @@ class Disk:
         self._busy = False
         self._open = True
         self._tickets = 0
-        # The disk is full until then.
         self._full_until = 0.0
         self._evicted: list[tuple[StreamKey, Range]] = []
         self._on_commit: Callable[[Committed], None] | None = None
 
-    # --- life -----------------------------------------------------------------------------------
+    # --- lifecycle --------------------------------------------------------------------------------
 
     def open(self, decode: Decode, now_ms: int) -> Recovered:
-        """Return what earlier lives have left."""
-        self._saved.attach(lambda then: then(), self._on_evicted)
+        """Return the state that previous runs left behind."""
+        self._saved.attach(lambda callback: callback(), self._on_evicted)
         recovered = self._saved.open(decode, now_ms)
         self._evicted.clear()
         return recovered
@@ -67,18 +66,18 @@ class Disk:
         post: Callable[[Callable[[], None]], object],  # noqa: ARG002
         on_commit: Callable[[Committed], None],
     ) -> None:
-        """Report commits from now on."""
+        """Register the callback for commits."""
         self._on_commit = on_commit
 
     def close(self) -> None:
-        """The process has ended: forget everything that is not committed."""
+        """Discard all uncommitted writes, as when the process exits."""
         self._open = False
         self._calls.clear()
 
     def fill(self, seconds: float, waiting_bytes: int = 0) -> None:
-        """Commit nothing for so long.
+        """Simulate a full disk, which commits nothing for `seconds`.
 
-        waiting_bytes: so much more waits for the disk, as after a burst of messages.
+        `waiting_bytes` is added to the write backlog, as a burst of messages would be.
         """
         self._full_until = max(self._full_until, self._time.now + seconds)
         if waiting_bytes:
@@ -89,7 +88,7 @@ class Disk:
     def _on_evicted(self, commit: Committed) -> None:
         self._evicted += commit.evicted
 
-    # --- changes --------------------------------------------------------------------------------
+    # --- writes -----------------------------------------------------------------------------------
 
     def put(
         self,
@@ -101,41 +100,41 @@ class Disk:
         chain: Sequence[bytes] = (),
         history: bool = False,
     ) -> tuple[int, int]:
-        """Keep a bundle from the next commit on."""
-        at, self.head = self.head, self.head + bundle.count
+        """Queue a bundle for the next commit."""
+        offset, self.head = self.head, self.head + bundle.count
         self.waiting_bytes += len(bundle.raw)
         self._bytes += len(bundle.raw)
         ticket = self._queue(
             lambda: self._saved.put(bundle, origin, hop, now_ms, chain=chain, history=history)
         )
-        return ticket, at
+        return ticket, offset
 
     def mark_joined(self) -> int:
-        """Change that with the next commit."""
+        """Queue the joined marker for the next commit."""
         return self._queue(self._saved.mark_joined)
 
     def see(self, key: StreamKey, first: int, last: int) -> int:
-        """Change that with the next commit."""
+        """Queue a seen range for the next commit."""
         return self._queue(lambda: self._saved.see(key, first, last))
 
     def set_floor(self, key: StreamKey, floor: Sequence[Range]) -> int:
-        """Change that with the next commit."""
+        """Queue a new low-water mark for the next commit."""
         return self._queue(lambda: self._saved.set_floor(key, floor))
 
     def forget(self, key: StreamKey) -> int:
-        """Change that with the next commit."""
+        """Queue the deletion of a stream for the next commit."""
         return self._queue(lambda: self._saved.forget(key))
 
     def acknowledge(self, name: str, first: int, last: int) -> int:
-        """Change that with the next commit."""
+        """Queue a consumer's acknowledgment for the next commit."""
         return self._queue(lambda: self._saved.acknowledge(name, first, last))
 
     def forget_reader(self, name: str) -> int:
-        """Change that with the next commit."""
+        """Queue the deletion of a durable consumer for the next commit."""
         return self._queue(lambda: self._saved.forget_reader(name))
 
     def expire(self, now_ms: int) -> None:
-        """Change that with the next commit."""
+        """Queue the expiry of old bundles for the next commit."""
         self._queue(lambda: self._saved.expire(now_ms))
 
     def _queue(self, call: Callable[[], object]) -> int:
@@ -150,8 +149,8 @@ class Disk:
             calls, self._calls = self._calls, []
             size, self._bytes = self._bytes, 0
             wait_s = self._rng.uniform(*COMMIT_S)
-            begin_at = max(self._time.now, self._full_until)
-            self._time.at(begin_at + wait_s, self._commit, calls, size, self._tickets)
+            start_at = max(self._time.now, self._full_until)
+            self._time.at(start_at + wait_s, self._commit, calls, size, self._tickets)
 
     def _commit(self, calls: list[Callable[[], object]], size: int, through: int) -> None:
         if not self._open:
@@ -175,20 +174,20 @@ class Disk:
         bytes_max: int,
         done: Callable[[Page], None],
     ) -> None:
-        """Read bundles of one stream; the answer takes a while."""
+        """Read bundles of one stream, and call `done` after a delay."""
         self._later(lambda: self._saved.read(key, first, last, bytes_max, done))
 
     def read_from(self, at: int, bytes_max: int, done: Callable[[Page], None]) -> None:
-        """Read bundles in order of arrival; the answer takes a while."""
+        """Read bundles in arrival order, and call `done` after a delay."""
         self._later(lambda: self._saved.read_from(at, bytes_max, done))
 
     def _later(self, read: Callable[[], None]) -> None:
         self._time.after(self._rng.uniform(*READ_S), lambda: read() if self._open else None)
 
     def reader(self, name: str, begin: int | None = None) -> ReaderState:
-        """Return the position of a reader. A new one is safe at once."""
+        """Return a durable consumer's position. A new consumer is committed immediately."""
         return self._saved.reader(name, begin or self.head)
 
     def stats(self) -> dict[str, int]:
-        """Return counters and sizes of what is committed."""
+        """Return the counters and sizes of the committed data."""
         return self._saved.stats()

@@ -1,8 +1,8 @@
-"""An endpoint and its links on the simulated network, with the methods of the real ones.
+"""A simulated endpoint and its links, with the same interfaces as the real ones.
 
-Handshakes are not simulated: a dial takes as long as one, and then succeeds or fails. Everything
-that a driver notices of QUIC is here: one link for each peer, replaced links that deliver what they
-hold, and repeated dials.
+Handshakes are not simulated: a dial takes as long as one would, then succeeds or fails. The QUIC
+behavior that a driver can observe is modeled: one link per peer, replaced links that drain their
+data, and reconnects.
 """
 
 from collections.abc import Callable, Sequence
@@ -34,7 +34,7 @@ from plumtree_quic.net.settings import NetSettings
 from plumtree_quic.security.identity import Alert
 from plumtree_quic.sim.keys import SimKey
 from plumtree_quic.sim.network import ACK_DELAY_S, End, Network
-from plumtree_quic.sim.network import Link as Wire
+from plumtree_quic.sim.network import Link as Connection
 
 Address = tuple[str, int]
 
@@ -42,40 +42,40 @@ DATAGRAM_BYTES_MAX = 1_200
 
 
 class Process(Protocol):
-    """What an endpoint needs of the simulated process that has it. `Host` is one."""
+    """The interface that an endpoint needs from its process. `Host` implements it."""
 
     id: NodeId
     key: SimKey
 
     def awake(self) -> bool:
-        """Whether the process lives and runs."""
+        """Whether the process is alive and not paused."""
 
     def asleep_s(self) -> float:
-        """Return how much longer the process stands still; 0 if it runs or has ended."""
+        """Return how much longer the process stays paused, or 0 if it is running or dead."""
 
     def dial(self, link: "Link") -> None:
-        """Begin a handshake."""
+        """Start a handshake."""
 
     def send(self, end: End, message: Message) -> None:
-        """Send a message on a link."""
+        """Send a frame on a link."""
 
     def heard(self, end: End, message: Message) -> None:
-        """Note a message that has arrived on a link."""
+        """Report a received frame to the journal."""
 
     def spend(self) -> None:
-        """Let a slow process stand still after a frame."""
+        """If the process is slowed down, pause it for the duration of one frame."""
 
     def read_soon(self) -> None:
-        """Let the driver take the endpoint's events after the current callback."""
+        """Have the driver process the endpoint's events after the current callback."""
 
     def read_late(self, seconds: float) -> None:
-        """Let the driver take the endpoint's events in so many seconds."""
+        """Have the driver process the endpoint's events after `seconds`."""
 
     def turn(self) -> None:
-        """Let the driver do everything that is due."""
+        """Run one turn of the driver."""
 
     def links_changed(self) -> None:
-        """A link has come up or gone down."""
+        """Record that a link came up or went down."""
 
 
 class _PathDraft(Draft, PathStats):
@@ -83,7 +83,7 @@ class _PathDraft(Draft, PathStats):
 
 
 class _Engine:
-    """Acknowledges every packet at once."""
+    """A stub packet engine. The simulated network always acknowledges immediately."""
 
     name = "simulated"
     key_exchange = ""
@@ -94,17 +94,20 @@ class _Engine:
 
 @attrs.frozen
 class _Policy:
-    """expected: the only peer that a dial accepts; None accepts any."""
+    """The peer that a dial expects, or None to accept any."""
 
     expected: NodeId | None
 
 
 class Link:
-    """One end of a simulated link. `LinkFace` (net/interface.py) explains most members.
+    """The driver's view of a simulated link. See `LinkProtocol` in net/interface.py.
 
-    policy: which peer the dial accepts. alert: why the peer has rejected this node's certificate.
-    sends_pieces: whether pieces of large messages are on their way. key_id: names the peer's key.
-    end: this end of the link on the simulated network, once it is up.
+    Attributes:
+        policy: which peer the dial accepts.
+        alert: the TLS alert with which the peer rejected this node's certificate.
+        has_bulk_in_flight: whether chunks or pieces are unacknowledged.
+        key_id: the ID of the peer's key.
+        end: the local end of the simulated connection, once it is established.
     """
 
     __slots__ = (
@@ -155,14 +158,14 @@ class Link:
     # --- for the driver -------------------------------------------------------------------------
 
     def send(self, message: Message) -> None:
-        """Queue a message. Does nothing after the link has ended."""
+        """Queue a frame. Does nothing if the link is closed."""
         if isinstance(message, Piece | Chunk):
             self.sends_pieces = True
         if self.end.up:
             self.machine.send(self.end, message)
 
     def send_datagram(self, message: Ping | Ack, expires_at: float) -> None:
-        """Send a probe or its answer, or drop it if it cannot leave in time."""
+        """Send a ping or ack, or drop it if it cannot be sent by `expires_at`."""
         if self.end.up:
             self.end.send_datagram(message, expires_at - self.endpoint.now())
 
@@ -171,99 +174,99 @@ class Link:
         return self.end.room(lane)
 
     def backlog(self, lane: Lane) -> int:
-        """Return how many bytes have not left yet."""
+        """Return how many queued bytes have not been sent yet."""
         return self.end.backlog(lane)
 
     def progress(self, lane: Lane) -> int:
-        """Return a number that grows while the peer takes bytes of this lane."""
+        """Return a counter that increases as long as the peer consumes data on this lane."""
         return self.end.acknowledged(lane)
 
     def written(self, lane: Lane) -> int:
-        """Return how many bytes were queued since the link began."""
+        """Return the total number of bytes written to this lane."""
         return self.end.written(lane)
 
     def acknowledged(self, lane: Lane) -> int:
-        """Return how many of them the peer has acknowledged."""
+        """Return the total number of bytes that the peer has acknowledged on this lane."""
         return self.end.acknowledged(lane)
 
     def hold(self, lane: Lane, held: bool) -> None:
-        """Give the peer no more credit for this lane while `held`."""
+        """Withhold credit from the peer on this lane while `held` is true."""
         self.end.hold(lane, held)
 
     @property
     def close_code(self) -> int:
-        """The close code; 0 if the link broke."""
+        """The close code, or 0 if the link broke."""
         return self.end.link.close_code
 
     @property
     def fresh_at(self) -> float:
-        """When an acknowledgement last advanced."""
+        """When the last acknowledgment arrived."""
         return self.end.acknowledged_at
 
     def path(self) -> PathStats:
-        """Return what a QUIC connection would know about its path."""
+        """Return the path statistics that a QUIC connection would report."""
         end = self.end
-        made: Any = _PathDraft()
-        made.rtt_s, made.pto_s = end.timing()
-        made.bytes_in_flight = made.window_bytes = 0
-        made.sent, made.lost, made.fresh_at = end.packets, end.lost, end.acknowledged_at
-        made.__class__ = PathStats
-        return made  # type: ignore[no-any-return]
+        stats: Any = _PathDraft()
+        stats.rtt_s, stats.pto_s = end.timing()
+        stats.bytes_in_flight = stats.window_bytes = 0
+        stats.sent, stats.lost, stats.fresh_at = end.packets, end.lost, end.acknowledged_at
+        stats.__class__ = PathStats
+        return stats  # type: ignore[no-any-return]
 
     def close(self, code: int, reason: str, now: float) -> None:  # noqa: ARG002
-        """Close at once."""
+        """Close the link immediately."""
         self.end.close(reason, code)
 
     # --- for the simulated network --------------------------------------------------------------
 
     def frame(self, end: End, message: Message) -> None:
-        """A frame arrived."""
+        """Receive a frame."""
         self.machine.heard(end, message)
         self.endpoint.events.append(Received(self, self.peer, message))
         if type(message) is Wanted:
             self.endpoint.on_wanted(self, message.wanted)
 
     def datagram(self, end: End, message: Ping | Ack) -> None:  # noqa: ARG002
-        """A datagram arrived."""
+        """Receive a datagram."""
         event = DatagramReceived(self, self.peer, message)
         self.endpoint.events.append(event)
         self.machine.spend()
 
     def read(self) -> None:
-        """Let the driver take what has arrived."""
+        """Have the driver process what has arrived."""
         self.endpoint.read()
 
     def fresh(self, end: End) -> None:
-        """Acknowledgements advanced."""
+        """Handle a new acknowledgment from the peer."""
         now = end.network.time.now
         if now - self._told_fresh_at >= FRESH_EVERY_S:
             self._told_fresh_at = now
             self.endpoint.tell_late(Fresh(self, self.peer))
         if self.sends_pieces and end.acknowledged(Lane.BULK) >= end.written(Lane.BULK):
-            # The driver waits for this acknowledgement with the next piece.
+            # The pacer is waiting for this acknowledgment before it sends the next burst.
             self.sends_pieces = False
             self.endpoint.tell()
 
     def writable(self, end: End, lane: Lane) -> None:  # noqa: ARG002
-        """A lane that was full has room again."""
+        """Handle a full lane becoming writable."""
         self.endpoint.tell(Writable(self, self.peer, lane))
 
     def down(self, end: End, reason: str) -> None:
-        """The link has ended at this end."""
+        """Handle the link closing at this end."""
         by_peer = end.link.closed_by not in (None, end)
         self.endpoint.on_down(self, reason, by_peer=by_peer)
 
 
 class Endpoint:
-    """All links of one simulated process.
+    """Owns the links of one simulated process.
 
-    machine: the process. address: where it listens. now: its monotonic clock. The other arguments
-    are those of `net.endpoint.Endpoint`.
+    `process` is the owner, `address` its listen address, and `now` its monotonic clock. The other
+    arguments are the same as for `net.endpoint.Endpoint`.
     """
 
     def __init__(
         self,
-        machine: Process,
+        process: Process,
         address: Address,
         now: Callable[[], float],
         settings: NetSettings,
@@ -275,9 +278,9 @@ class Endpoint:
         judge_hello: Callable[[Hello, float], tuple[Hello, str]],
         admit: Callable[[NodeId, bytes], bool],
         features: int = 0,
-        **_others: Any,
+        **_unused: Any,
     ) -> None:
-        self.machine = machine
+        self.machine = process
         self.address = address
         self.now = now
         self.admit = admit
@@ -290,10 +293,10 @@ class Endpoint:
         self._judge_hello = judge_hello
         self._features = features
         self._links: dict[NodeId, Link] = {}
-        # Any, because its links are typed as those of `net/link.py`.
-        self._wishes: Any = Wishes(machine.id, settings, rng, wanted)
+        # Typed as Any, because it is declared for the real links of `net/link.py`.
+        self._wishes: Any = Wishes(process.id, settings, rng, wanted)
         self._closing = False
-        # Whether the driver must take a turn even if there is no event.
+        # Whether the driver needs a turn even if there are no events.
         self._has_news = False
 
     # --- for the driver -------------------------------------------------------------------------
@@ -314,14 +317,14 @@ class Endpoint:
 
     @property
     def has_events(self) -> bool:
-        """Whether `poll` has something to return."""
+        """Whether `poll` would return any events."""
         return bool(self.events)
 
     def receive_all(self, datagrams: object, now: float) -> None:
-        """Do nothing: the simulated network adds events by itself."""
+        """Do nothing: the simulated network queues events directly."""
 
     def transmit(self, now: float) -> list[Any]:  # noqa: ARG002
-        """Return nothing: frames leave when they are sent."""
+        """Return no datagrams: links pass frames to the network as they are sent."""
         return []
 
     def next_deadline(self) -> float | None:
@@ -333,7 +336,7 @@ class Endpoint:
         """Do nothing: `next_deadline` is always exact."""
 
     def advance(self, now: float) -> None:
-        """Make the dials that are due."""
+        """Start the dials that are due."""
         self._wishes.dial_due(self.dial, self._links, now)
 
     def dial(self, address: Address, peer: NodeId | None, now: float) -> Link:  # noqa: ARG002
@@ -343,7 +346,7 @@ class Endpoint:
         return link
 
     def want(self, peer: NodeId, addresses: Sequence[Address], now: float) -> None:
-        """Keep a link with `peer` from now on: dial while there is none."""
+        """Maintain a link to `peer`, redialing whenever it is down."""
         if self._closing or not addresses:
             return
         link = self._links.get(peer)
@@ -352,10 +355,10 @@ class Endpoint:
             link.send(Wanted(True))
 
     def unwant(self, peer: NodeId, now: float) -> None:  # noqa: ARG002
-        """Stop keeping a link with `peer`. The link is closed unless the peer wants it."""
-        dialling = self._wishes.remove(peer)
-        if dialling is not None:
-            dialling.ended = True
+        """Stop maintaining the link to `peer`, and close it unless the peer still wants it."""
+        pending = self._wishes.remove(peer)
+        if pending is not None:
+            pending.ended = True
         link = self._links.get(peer)
         if link is None:
             return
@@ -365,7 +368,7 @@ class Endpoint:
             link.end.close("not wanted", CloseCode.GOING_AWAY)
 
     def replace(self, peer: NodeId, now: float) -> bool:
-        """Dial a second link with `peer` that replaces the first."""
+        """Dial a new link to `peer` that replaces the current one."""
         link = self._links.get(peer)
         if link is None or self._closing:
             return False
@@ -373,10 +376,10 @@ class Endpoint:
         return True
 
     def judge_links(self, now: float) -> None:
-        """Do nothing: certificates do not expire in a simulation, and the policy stays."""
+        """Do nothing: simulated certificates never expire, and the policy never changes."""
 
     def use_credentials(self, now: float) -> None:
-        """Do nothing: nodes keep their keys."""
+        """Do nothing: simulated nodes never rotate their keys."""
 
     def close(self, now: float, code: int, reason: str) -> None:  # noqa: ARG002
         """Close every link and accept no more."""
@@ -387,7 +390,7 @@ class Endpoint:
 
     @property
     def closed(self) -> bool:
-        """Whether every link has told its peer that it closes."""
+        """Whether the endpoint is closed. Simulated links close immediately."""
         return self._closing
 
     def stats(self) -> dict[str, int]:
@@ -397,31 +400,31 @@ class Endpoint:
     # --- events ---------------------------------------------------------------------------------
 
     def tell(self, *events: Event) -> None:
-        """Give events to the driver, in a turn of its own."""
+        """Queue events for the driver, and schedule a turn."""
         self.events += events
         if not self._has_news:
             self._has_news = True
             self.machine.read_soon()
 
     def tell_late(self, event: Event) -> None:
-        """Give an event to the driver, with others, after the delay of acknowledgements."""
+        """Queue an event for the driver, to be batched with others for up to one ACK delay."""
         if not self.events:
             self.machine.read_late(ACK_DELAY_S)
         self.events.append(event)
 
     def read(self) -> None:
-        """Let the driver take a turn, if it has not taken the events yet."""
+        """Run a driver turn if there is anything to process."""
         if self.events or self._has_news:
             self.machine.turn()
 
     def on_wanted(self, link: Link, wanted: bool) -> None:
-        """The peer wants the link, or does not want it any more."""
+        """Record whether the peer wants the link, and close it if neither end does."""
         link.end.wanted_by_peer = wanted
         if not wanted and link.peer not in self._wishes and self._links.get(link.peer) is link:
             link.end.close("not wanted", CloseCode.GOING_AWAY)
 
     def on_down(self, link: Link, reason: str, *, by_peer: bool) -> None:
-        """A link has ended: tell the driver, and plan the next dial if the peer is wanted."""
+        """Report a closed link to the driver, and schedule a reconnect if the peer is wanted."""
         peer = link.peer
         if self._links.get(peer) is not link:
             self._wishes.note_failed_dial(link, self.now())
@@ -434,7 +437,7 @@ class Endpoint:
     # --- handshakes -----------------------------------------------------------------------------
 
     def fail(self, link: Link, error: PlumtreeError, *, is_turned_down: bool = False) -> None:
-        """A dial failed. is_turned_down: a node answered, and one end rejects the other."""
+        """Fail a dial. `is_rejected` means that one end rejected the other's identity."""
         if link.ended:
             return
         link.ended = True
@@ -444,37 +447,37 @@ class Endpoint:
         self._wishes.note_failed_dial(link, self.now())
 
     def greet(self, link: Link, other: "Endpoint", network: Network, window: int) -> None:
-        """Complete a handshake. Both ends greet each other, and each pair keeps one link."""
+        """Complete a handshake and exchange Hello frames, keeping one link per pair of nodes."""
         me, peer = self.machine.id, other.machine.id
         if link.ended:
             return
         if link.policy.expected not in (None, peer):
-            self.fail(link, IdentityError(f"{peer} is there"))
+            self.fail(link, IdentityError(f"unexpected peer {peer}"))
             return
-        mine_id, their_id = self.machine.key.key_id, other.machine.key.key_id
-        if not (self.admit(peer, their_id) and other.admit(me, mine_id)):
-            # The dialler judges first. Only the peer's judgement reaches it as an alert.
-            link.alert = Alert.ACCESS_DENIED if self.admit(peer, their_id) else None
+        our_key_id, their_key_id = self.machine.key.key_id, other.machine.key.key_id
+        if not (self.admit(peer, their_key_id) and other.admit(me, our_key_id)):
+            # The dialer validates first, and gets an alert only if the acceptor rejects it.
+            link.alert = Alert.ACCESS_DENIED if self.admit(peer, their_key_id) else None
             self.fail(link, IdentityError("not admitted"), is_turned_down=True)
             return
-        mine, theirs = self._links.get(peer), other._links.get(me)
-        is_pair = mine is not None and theirs is not None and mine.end.other is theirs.end
-        is_whole = is_pair and mine is not None and mine.end.link.whole()
-        link.peer, link.key_id, link.greeted = peer, their_id, True
-        if is_whole and link.replaces is not mine:
-            # Both ends have dialled, or the address of a seed has led to a peer with a link.
+        ours, theirs = self._links.get(peer), other._links.get(me)
+        is_same_link = ours is not None and theirs is not None and ours.end.other is theirs.end
+        is_up = is_same_link and ours is not None and ours.end.link.whole()
+        link.peer, link.key_id, link.greeted = peer, their_key_id, True
+        if is_up and link.replaces is not ours:
+            # A simultaneous dial, or a seed address led to a peer that is already connected.
             self._wishes.note_up(link)
             link.ended = True
             self.tell()
             return
-        back = Link(other, self.address, None)
-        back.peer, back.key_id, back.greeted = me, mine_id, True
-        wire_link = Wire(network, link, back, window)
-        link.end, back.end = wire_link.dialler, wire_link.acceptor
-        hello, answer = self._make_hello(peer), other._make_hello(me)
-        other._take(back, hello, None, is_replacement=is_whole)
+        accepted = Link(other, self.address, None)
+        accepted.peer, accepted.key_id, accepted.greeted = me, our_key_id, True
+        connection = Connection(network, link, accepted, window)
+        link.end, accepted.end = connection.dialler, connection.acceptor
+        hello, reply = self._make_hello(peer), other._make_hello(me)
+        other._take(accepted, hello, None, is_replacement=is_up)
         if link.end.up:
-            self._take(link, answer, link.address, is_replacement=is_whole)
+            self._take(link, reply, link.address, is_replacement=is_up)
 
     def _make_hello(self, peer: NodeId) -> Hello:
         hello = Hello(
@@ -493,13 +496,13 @@ class Endpoint:
         return decoded
 
     def _take(
-        self, link: Link, hello: Hello, dialled: Address | None, *, is_replacement: bool
+        self, link: Link, hello: Hello, dialed_address: Address | None, *, is_replacement: bool
     ) -> None:
-        """Use a link whose peer has greeted, unless the driver rejects the greeting."""
+        """Bring a link up, unless the peer's Hello is rejected."""
         peer, epoch = link.peer, hello.record.epoch
-        hello, refusal = self._judge_hello(hello, self.now())
-        if refusal:
-            link.end.close(f"record is {refusal}", CloseCode.IDENTITY_MISMATCH)
+        hello, rejection = self._judge_hello(hello, self.now())
+        if rejection:
+            link.end.close(f"record is {rejection}", CloseCode.IDENTITY_MISMATCH)
             return
         old = self._links.get(peer)
         if old is not None and epoch < old.epoch:
@@ -516,8 +519,8 @@ class Endpoint:
             self.tell(LinkReplaced(link, peer, hello))
             return
         if old is not None:
-            # The peer has restarted, or its end of the old link has ended.
+            # The peer has restarted, or has already closed its end of the old link.
             old.end.up = False
             reason = "peer restarted" if epoch > old.epoch else "silent"
             self.tell(LinkDown(old, peer, CloseCode.DUPLICATE_LINK, reason, by_peer=False))
-        self.tell(LinkUp(link, peer, hello, dialled))
+        self.tell(LinkUp(link, peer, hello, dialed_address))

@@ -1,4 +1,4 @@
-"""What can go wrong in a simulation, as plain values. `Cluster.unleash` makes it happen."""
+"""Network conditions and fault schedules for the simulator. `Cluster.inject` applies them."""
 
 from random import Random
 from typing import Literal, get_args
@@ -8,18 +8,17 @@ import attrs
 
 @attrs.frozen(kw_only=True)
 class Weather:
-    """The state of the network.
+    """The latency, loss and bandwidth of the simulated network.
 
     Attributes:
         latency_s: the range from which each pair of nodes draws its one-way latency.
-        border_s: the additional latency between two zones.
-        jitter_s: the largest random delay of a packet.
-        loss: the share of packets that get lost. Lanes send them again; datagrams are gone.
-        duplicate: the share of datagrams that arrive twice.
-        replay: the share of datagrams that arrive again, up to five seconds later, and of bundles
-            that a peer pushes again.
-        bandwidth: bytes a second in each direction of a link; None: no limit.
-        border_bandwidth: the same for links between two zones; None: as `bandwidth`.
+        inter_zone_s: the additional latency between zones.
+        jitter_s: the maximum random delay added to a packet.
+        loss: the fraction of packets lost. Lanes retransmit them, but datagrams do not.
+        duplicate: the fraction of datagrams that arrive twice.
+        replay: the fraction of datagrams and pushed bundles that arrive again up to 5 s later.
+        bandwidth: bytes per second in each direction of a link, or None for no limit.
+        inter_zone_bandwidth: overrides `bandwidth` for links between zones.
     """
 
     latency_s: tuple[float, float] = (0.001, 0.003)
@@ -33,36 +32,37 @@ class Weather:
 
 
 CALM = Weather()
-"""A data centre on a good day."""
+"""A healthy data center network."""
 WIDE = Weather(latency_s=(0.01, 0.12), jitter_s=0.005)
 """Nodes on several continents."""
 
 
 OfNodes = Literal["break", "silent_break", "crash", "pause", "suspend", "slow", "clock", "cut"]
-"""What goes wrong with one or two nodes in a storm."""
+"""Faults that affect one or two nodes."""
 OfAll = Literal["partition", "weather"]
-"""What goes wrong with all nodes in a storm."""
+"""Faults that affect the whole network."""
 OfChaos = Literal["full_disk", "busy_disk", "flood", "debt"]
-"""What goes wrong only in chaos, where nodes have stores."""
+"""Faults that only the chaos scenario injects, where nodes have stores."""
 Kind = OfNodes | OfAll | OfChaos
 
 
 @attrs.frozen
 class Blow:
-    """One thing that goes wrong.
+    """One fault to inject.
 
-    Kinds that need an explanation:
-        suspend: the machine sleeps, and the clock of its timers stops.
-        busy_disk: the disk is full, and so much waits for it that the node's peers get no credit.
-        flood: the first node sends the second one more frames than its quota allows.
-        debt: the first node has checked so many signatures for the second one that it ignores
-            signed frames from it.
+    The less obvious kinds:
+        suspend: the machine sleeps, and its monotonic clock stops.
+        busy_disk: the disk is full, with a write backlog large enough to trigger backpressure.
+        flood: the first node sends the second more frames than its quota allows.
+        debt: the second node has exhausted its signature quota at the first, which drops its signed
+            frames.
+        weather: the network changes to `conditions`.
 
     Attributes:
-        at: seconds after the beginning of the storm.
-        names: the nodes. Of a cut, the sender and the receiver; of a partition, one side.
-        seconds: how long it lasts; of a crash, until the node starts again (0: never).
-        by_s: of a slow node, how long each frame takes; of a clock, how far it goes ahead.
+        at: seconds from the start of the schedule.
+        names: the affected nodes: sender and receiver for a cut, one side for a partition.
+        seconds: the duration. For a crash, the time until the restart, or 0 for none.
+        amount_s: the time per frame for a slow node, or the offset for a clock.
     """
 
     at: float
@@ -75,27 +75,27 @@ class Blow:
 
 @attrs.frozen
 class Storm:
-    """What goes wrong in a run, in order of time."""
+    """The faults of one run, in chronological order."""
 
     seconds: float
     blows: tuple[Blow, ...]
 
     @classmethod
     def draw(cls, rng: Random, names: tuple[str, ...], seconds: float) -> "Storm":
-        """Draw a storm. Each kind of fault has its own rate, and a third of the nodes may crash."""
+        """Generate faults at a random rate per kind. At most a third of the nodes crash."""
         rates: dict[Kind, float] = {
             kind: rng.choice((0.0, 0.01, 0.05, 0.2)) * len(names) / 10 for kind in get_args(OfNodes)
         }
         rates |= {kind: rng.choice((0.0, 0.02, 0.1)) for kind in get_args(OfAll)}
-        blows: list[Blow] = []
+        faults: list[Blow] = []
         for kind, rate in rates.items():
             at = 0.0
             while rate and (at := at + rng.expovariate(rate)) < seconds:
-                blows.append(_draw_blow(rng, at, kind, names))
-        crashes = [blow for blow in blows if blow.kind == "crash"]
-        spared = crashes[len(names) // 3 :]
-        blows = [blow for blow in blows if blow not in spared]
-        return cls(seconds, tuple(sorted(blows, key=lambda blow: blow.at)))
+                faults.append(_draw_blow(rng, at, kind, names))
+        crashes = [fault for fault in faults if fault.kind == "crash"]
+        excess = crashes[len(names) // 3 :]
+        faults = [fault for fault in faults if fault not in excess]
+        return cls(seconds, tuple(sorted(faults, key=lambda fault: fault.at)))
 
 
 def _draw_blow(rng: Random, at: float, kind: Kind, names: tuple[str, ...]) -> Blow:
@@ -105,8 +105,8 @@ def _draw_blow(rng: Random, at: float, kind: Kind, names: tuple[str, ...]) -> Bl
         case "cut":
             return Blow(at, kind, tuple(rng.sample(names, 2)), _draw_seconds(rng))
         case "crash":
-            again = rng.choice((0.0, rng.uniform(0.1, 5.0), rng.uniform(5.0, 40.0)))
-            return Blow(at, kind, (rng.choice(names),), again)
+            restart_s = rng.choice((0.0, rng.uniform(0.1, 5.0), rng.uniform(5.0, 40.0)))
+            return Blow(at, kind, (rng.choice(names),), restart_s)
         case "pause":
             return Blow(at, kind, (rng.choice(names),), rng.choice((0.2, 1.0, 3.0, 20.0)))
         case "suspend":
@@ -115,7 +115,7 @@ def _draw_blow(rng: Random, at: float, kind: Kind, names: tuple[str, ...]) -> Bl
             frame_s = rng.choice((0.001, 0.01, 0.05))
             return Blow(at, kind, (rng.choice(names),), rng.uniform(1.0, 20.0), by_s=frame_s)
         case "clock":
-            # Signatures allow for a minute between any two clocks.
+            # Signatures tolerate up to a minute of skew between any two clocks.
             return Blow(at, kind, (rng.choice(names),), by_s=rng.choice((-29, -5, -2, 0, 2, 29)))
         case "partition":
             side = tuple(rng.sample(names, rng.randrange(1, len(names))))
@@ -125,12 +125,12 @@ def _draw_blow(rng: Random, at: float, kind: Kind, names: tuple[str, ...]) -> Bl
 
 
 def _draw_seconds(rng: Random) -> float:
-    """Draw a time that no probe notices, one that ends in a suspicion, or one that outlasts it."""
+    """Pick a duration that probes miss, that causes a suspicion, or that outlasts the suspicion."""
     return rng.choice((rng.uniform(0.05, 0.5), rng.uniform(0.5, 5.0), rng.uniform(5.0, 60.0)))
 
 
 def draw_weather(rng: Random) -> Weather:
-    """Draw some weather, from calm to a fifth of all packets lost."""
+    """Generate random network conditions, with up to 20% packet loss."""
     return Weather(
         latency_s=rng.choice((CALM, WIDE)).latency_s,
         jitter_s=rng.choice((0.0, 0.0005, 0.02)),

@@ -1,9 +1,9 @@
-"""Ordered readers that check the order of messages, one in each life of each node.
+"""Checks FIFO delivery in a simulation, with one ordered subscriber per process run.
 
-Like the journal they only observe. The rules:
+Like the journal, the checker only observes. It enforces these invariants:
 
-- A reader gets the messages of an origin, and the holes between them, in ascending order.
-- Every delivered message is handed over, held back, or part of a hole.
+- A subscriber receives each origin's messages, and the gaps between them, in ascending order.
+- Every delivered message is released to the subscriber, held back, or part of a reported gap.
 """
 
 from functools import partial
@@ -18,7 +18,7 @@ from plumtree_quic.sim.host import Host
 from plumtree_quic.sim.journal import Life, Violation
 
 HOLD_S = 60.0
-"""How long readers wait for a missing message: longer than most partitions of a storm."""
+"""How long to wait for a missing message. Longer than most generated partitions."""
 QUIET_S = 0.5
 ITEMS_MAX = 100_000
 SETTLE_EVERY_S = 0.25
@@ -29,7 +29,12 @@ _Item = tuple[MemberKey, int, int]
 
 @attrs.define(eq=False)
 class _Reader:
-    """delivered, handed: the number of messages. at: the last one handed over, by origin."""
+    """One ordered subscriber.
+
+    Attributes:
+        delivered, released: the number of messages that entered and left the hold-back queue.
+        positions: the last (epoch, seq) released for each origin.
+    """
 
     back: HoldBack[_Item]
     delivered: int = 0
@@ -39,7 +44,7 @@ class _Reader:
 
 
 class Readers:
-    """The readers of a cluster. Make this before the first message."""
+    """Checks FIFO order on every node of a cluster. Create it before the first broadcast."""
 
     def __init__(self, cluster: Cluster) -> None:
         self._cluster = cluster
@@ -47,64 +52,66 @@ class Readers:
         cluster.journal.also_delivered = self._on_delivered
         cluster.time.after(SETTLE_EVERY_S, self._settle)
 
-    def _on_delivered(self, life: Life, effect: Deliver, now: float) -> None:
-        reader = self._readers.get(life)
-        if reader is None:
-            back: HoldBack[_Item] = HoldBack(hold_s=HOLD_S, quiet_s=QUIET_S, items_max=ITEMS_MAX)
-            reader = self._readers[life] = _Reader(back)
+    def _on_delivered(self, run: Life, effect: Deliver, now: float) -> None:
+        subscriber = self._readers.get(run)
+        if subscriber is None:
+            queue: HoldBack[_Item] = HoldBack(hold_s=HOLD_S, quiet_s=QUIET_S, items_max=ITEMS_MAX)
+            subscriber = self._readers[run] = _Reader(queue)
         bundle = effect.bundle
         key, epoch, first, last = bundle.origin, bundle.epoch, bundle.first, bundle.last
         items = [(key, epoch, seq) for seq in range(first, last + 1)]
-        reader.delivered += len(items)
-        late = reader.back.late
-        out = reader.back.put(key, epoch, first, last, items, now, bundle.previous)
-        if reader.back.late > late:
-            # Too late for its place: it is part of a hole.
-            out = []
-        self._hand_over(life, reader, out)
+        subscriber.delivered += len(items)
+        late = subscriber.back.late
+        ready = subscriber.back.put(key, epoch, first, last, items, now, bundle.previous)
+        if subscriber.back.late > late:
+            # It arrived after its gap was already reported.
+            ready = []
+        self._hand_over(run, subscriber, ready)
 
     def _settle(self) -> None:
         now = self._cluster.time.now
         for host in self._cluster.hosts.values():
-            reader = self._readers.get(host.life)
-            if reader is not None and reader.back.is_waiting and host.awake():
-                self._settle_one(host, reader, now)
+            subscriber = self._readers.get(host.life)
+            if subscriber is not None and subscriber.back.is_waiting and host.awake():
+                self._settle_one(host, subscriber, now)
         self._cluster.time.after(SETTLE_EVERY_S, self._settle)
 
-    def _settle_one(self, host: Host, reader: _Reader, now: float) -> None:
+    def _settle_one(self, host: Host, subscriber: _Reader, now: float) -> None:
         broadcasts = host.core.broadcasts
-        out = reader.back.settle(
+        ready = subscriber.back.settle(
             broadcasts.streams.seen_through, partial(broadcasts.arrival.awaits, now=host.now()), now
         )
-        self._hand_over(host.life, reader, out)
+        self._hand_over(host.life, subscriber, ready)
 
-    def _hand_over(self, life: Life, reader: _Reader, out: list[_Item | Hole]) -> None:
-        for each in out:
-            if isinstance(each, Hole):
-                origin, epoch, first, last = each.origin, each.epoch, each.first, each.last
-                reader.holes.append(each)
+    def _hand_over(self, run: Life, subscriber: _Reader, ready: list[_Item | Hole]) -> None:
+        for item in ready:
+            if isinstance(item, Hole):
+                origin, epoch, first, last = item.origin, item.epoch, item.first, item.last
+                subscriber.holes.append(item)
             else:
-                (origin, epoch, first), last = each, each[2]
-                reader.handed += 1
-            if (epoch, first) <= reader.at.get(origin, (0, 0)):
+                (origin, epoch, first), last = item, item[2]
+                subscriber.handed += 1
+            if (epoch, first) <= subscriber.at.get(origin, (0, 0)):
                 raise Violation(
-                    f"FIFO: {life.name} is handed {first} of epoch {epoch} after "
-                    f"{reader.at[origin]} of the same origin"
+                    f"FIFO: {run.name} received message {first} of epoch {epoch} after "
+                    f"{subscriber.at[origin]} from the same origin"
                 )
-            reader.at[origin] = (epoch, last)
-        back = reader.back
-        if reader.handed + back.late + back.held != reader.delivered:
+            subscriber.at[origin] = (epoch, last)
+        queue = subscriber.back
+        if subscriber.handed + queue.late + queue.held != subscriber.delivered:
             raise Violation(
-                f"told: of {reader.delivered} messages {life.name} was handed {reader.handed}, "
-                f"{back.held} are held back and {back.late} came too late"
+                f"unaccounted messages: {run.name} delivered {subscriber.delivered}, but released "
+                f"{subscriber.handed}, holds {queue.held} and dropped {queue.late} as late"
             )
 
     def held(self) -> int:
-        """Return how many messages are held back at living nodes."""
-        living = (reader for life, reader in self._readers.items() if life.alive and not life.left)
-        return sum(reader.back.held for reader in living)
+        """Return the number of messages held back at live nodes."""
+        live = (
+            subscriber for run, subscriber in self._readers.items() if run.alive and not run.left
+        )
+        return sum(subscriber.back.held for subscriber in live)
 
-    def given(self, life: Life) -> tuple[int, tuple[Hole, ...]]:
-        """Return how many messages the reader of `life` got, and its holes."""
-        reader = self._readers.get(life)
-        return (reader.handed, tuple(reader.holes)) if reader is not None else (0, ())
+    def given(self, run: Life) -> tuple[int, tuple[Hole, ...]]:
+        """Return the number of messages released during `run`, and the gaps reported."""
+        subscriber = self._readers.get(run)
+        return (subscriber.handed, tuple(subscriber.holes)) if subscriber is not None else (0, ())

@@ -1,4 +1,4 @@
-"""The links of a simulated cluster as a graph, and how long flooding them would take."""
+"""A simulated cluster's overlay as a graph, with flooding as a latency baseline."""
 
 import heapq
 from collections.abc import Iterator, Mapping
@@ -10,10 +10,12 @@ from plumtree_quic.sim.cluster import Cluster
 
 @attrs.frozen
 class Flood:
-    """The result of flooding one message without jitter and loss.
+    """The result of flooding one message without jitter or loss.
 
-    seconds: how long until the last node has it. hops: the most links that a first copy crosses.
-    reached: how many nodes get it, with the origin.
+    Attributes:
+        seconds: the time until the last node receives it.
+        hops: the highest hop count of a first copy.
+        reached: the number of nodes reached, including the origin.
     """
 
     seconds: float
@@ -23,13 +25,13 @@ class Flood:
 
 @attrs.frozen
 class Graph:
-    """links: the neighbours of each node, with the one-way latency in seconds."""
+    """An overlay graph. `links` maps each node to its neighbors and their latencies in seconds."""
 
     links: Mapping[str, Mapping[str, float]]
 
     @classmethod
     def of(cls, cluster: Cluster) -> "Graph":
-        """Return the links that are up at both ends now."""
+        """Build the graph of the links that are currently up at both ends."""
         return cls(
             {
                 name: {
@@ -42,18 +44,18 @@ class Graph:
         )
 
     def edges(self) -> Iterator[tuple[str, str]]:
-        """Return each link once."""
+        """Yield each link once."""
         for name, peers in self.links.items():
             for peer in peers:
                 if name < peer:
                     yield name, peer
 
     def degrees(self) -> list[int]:
-        """Return how many links each node has, in ascending order."""
+        """Return the node degrees in ascending order."""
         return sorted(len(peers) for peers in self.links.values())
 
     def flood(self, origin: str) -> Flood:
-        """Flood a message from `origin`. Its first copies take the quickest paths (Dijkstra)."""
+        """Flood a message from `origin`. First copies follow the shortest paths (Dijkstra)."""
         best: dict[str, tuple[float, int]] = {origin: (0.0, 0)}
         queue = [(0.0, 0, origin)]
         while queue:
@@ -61,10 +63,10 @@ class Graph:
             if best[name] < (seconds, hops):
                 continue
             for peer, latency_s in self.links[name].items():
-                there = (seconds + latency_s, hops + 1)
-                if peer not in best or there < best[peer]:
-                    best[peer] = there
-                    heapq.heappush(queue, (*there, peer))
+                cost = (seconds + latency_s, hops + 1)
+                if peer not in best or cost < best[peer]:
+                    best[peer] = cost
+                    heapq.heappush(queue, (*cost, peer))
         return Flood(
             max(seconds for seconds, _ in best.values()),
             max(hops for _, hops in best.values()),
@@ -72,5 +74,5 @@ class Graph:
         )
 
     def is_connected(self) -> bool:
-        """Whether all nodes reach each other."""
+        """Whether every node can reach every other."""
         return not self.links or self.flood(next(iter(self.links))).reached == len(self.links)

@@ -1,7 +1,7 @@
-"""One simulated process: the real driver of a node, on a simulated machine.
+"""One simulated process: a node's real driver on a simulated machine.
 
-The machine can stop, sleep or be slow, and its clock can be set. The journal observes what the
-driver does. An exception in the driver ends the simulation.
+The machine can be paused, suspended or slowed down, and its clock can be set. The journal observes
+the driver. Any exception in the driver aborts the simulation.
 """
 
 import sys
@@ -51,16 +51,16 @@ from plumtree_quic.store.factory import accepted_age_s
 if TYPE_CHECKING:
     from plumtree_quic.sim.cluster import Cluster
 
-# The most announced messages that a node may wait for, by link.
+# Maximum number of announced messages that a node may be waiting for, per link.
 ANNOUNCED_IDS_MAX = 1_000
-# How long a leaving node keeps its links, so that others hear of it.
+# How long a leaving node keeps its links open, so that its leave message can spread.
 LEAVE_S = 0.5
 REPEATED_AFTER_S = (0.01, 5.0)
 _TOLD_TO_JOURNAL = (Deliver, Strike, Equivocated)
 
 
 def sim_id(name: str) -> NodeId:
-    """Return the identity of the node with this name."""
+    """Return the node ID for a simulated node's name."""
     return NodeId(f"spiffe://sim/node/{name}")
 
 
@@ -89,12 +89,12 @@ class _Driver(Driver):
                 self._host.on_effect(effect)
         super()._perform(effects, now)
 
-    def _note_error(self, text: str) -> None:
-        raise sys.exception() or AssertionError(text)
+    def _note_error(self, message: str) -> None:
+        raise sys.exception() or AssertionError(message)
 
 
 class _Clocks(Clocks):
-    """Compares the clocks only after one of them has jumped, to save time."""
+    """Skips the clock comparison unless a jump was injected, for speed."""
 
     has_jumped = False
 
@@ -106,7 +106,7 @@ class _Clocks(Clocks):
 
 
 class _Lookup(Lookup):
-    """The DNS of the simulation."""
+    """Resolves names through the simulated DNS."""
 
     host: "Host"
 
@@ -114,17 +114,19 @@ class _Lookup(Lookup):
         self,
         name: str,
         caller: Hashable,  # noqa: ARG002
-        then: Callable[[Found], None],
+        callback: Callable[[Found], None],
         *,
         urgent: bool = False,  # noqa: ARG002
     ) -> None:
-        found = self.host.cluster.resolve(name)
-        self._loop.call_soon(then, found or LinkError(f"{name} does not resolve to an address"))
+        addresses = self.host.cluster.resolve(name)
+        self._loop.call_soon(
+            callback, addresses or LinkError(f"{name} does not resolve to an address")
+        )
 
 
 @attrs.define
 class _Socket:
-    """A socket that sends nothing: links give their frames to the simulated network."""
+    """A dummy socket. Simulated links pass their frames directly to the network."""
 
     address: Address
     joins: bool = True
@@ -138,19 +140,19 @@ class _Socket:
 
 
 class Host:
-    """One process.
+    """One simulated process.
 
     Attributes:
-        place: where others can dial it.
-        driver: the driver of the node.
-        life: its entry in the journal.
-        strikes, refusals: the offences of other nodes that it has noticed.
-        superseded: the epoch of the newer process with its identity, for which it has stopped.
-        overlay_links_most, join_links_most: the most links that it had for the overlay at a time,
-            and the most that it had with joiners.
+        location: the name of the address at which it listens.
+        driver: the node's driver.
+        run: its entry in the journal.
+        strikes, rejections: the violations that it has detected in other nodes.
+        superseded: the epoch of the newer process with the same ID that made it stop, if any.
+        peak_overlay_links, peak_join_links: the peak numbers of links to neighbors and to joining
+            nodes.
         consumer: called with each bundle that the node delivers.
-        direct: called with each direct message, and the peer that sent it.
-        slept_s: how long the machine has slept. The clock of its timers stood still meanwhile.
+        direct: called with the sender and the message, for each direct message.
+        slept_s: the total time spent suspended, during which the monotonic clock was stopped.
     """
 
     def __init__(
@@ -159,14 +161,14 @@ class Host:
         name: str,
         epoch: int,
         config: PlumtreeConfig,
-        place: str | None = None,
+        location: str | None = None,
         disk: Disk | None = None,
     ) -> None:
         self.cluster = cluster
-        # Both are asked for each frame.
+        # Cached, because both are needed for every frame.
         self._time, self._journal = cluster.time, cluster.journal
         self.name = name
-        self.place = name if place is None else place
+        self.place = name if location is None else location
         self.id = sim_id(name)
         self.config = config
         self.alive = True
@@ -231,21 +233,21 @@ class Host:
         )
 
     def record(self) -> Record:
-        """Return the record with which this node will start."""
-        author = self.driver.author
-        author.address = join_address(*self.cluster.address_of(self.place))
-        return author.record(0)
+        """Return the node's initial membership record."""
+        signer = self.driver.author
+        signer.address = join_address(*self.cluster.address_of(self.place))
+        return signer.record(0)
 
     def meet(self, directory: Directory, keys: Mapping[bytes, SimKey]) -> None:
-        """Know these members and keys from the start."""
+        """Preload these members and keys, so that the node can skip joining."""
         self._directory = directory
         self.ring.meet(keys)
 
     def _make_core(self, *args: Any, **settings: Any) -> _Core:
         return _Core(self, *args, directory=self._directory, **settings)
 
-    def _make_endpoint(self, address: Address, *args: Any, **asked: Any) -> Endpoint:
-        self.endpoint = Endpoint(self, address, self.loop.time, *args, **asked)
+    def _make_endpoint(self, address: Address, *args: Any, **kwargs: Any) -> Endpoint:
+        self.endpoint = Endpoint(self, address, self.loop.time, *args, **kwargs)
         return self.endpoint
 
     def _open_socket(self, host: str, port: int, on_datagrams: Any) -> _Socket:
@@ -253,9 +255,9 @@ class Host:
         return _Socket((host, port))
 
     def _make_lookup(self, *args: Any) -> Lookup:
-        lookup = _Lookup(*args)
-        lookup.host = self
-        return lookup
+        resolver = _Lookup(*args)
+        resolver.host = self
+        return resolver
 
     # --- for tests and scenarios ------------------------------------------------------------------
 
@@ -266,7 +268,7 @@ class Host:
 
     @property
     def epoch(self) -> int:
-        """The start epoch."""
+        """The node's epoch."""
         return self.driver.author.epoch
 
     @property
@@ -275,7 +277,7 @@ class Host:
         return self.endpoint.ends
 
     def publish(self, *payloads: bytes, topic: str = "") -> Bundle:
-        """Broadcast these messages now, even if links are full. Return the last bundle."""
+        """Broadcast these messages now, ignoring backpressure. Return the last bundle."""
         self.queue(*(payloads or (b"x" * 64,)), topic=topic)
         self.driver.publisher.flush()
         self.loop.run_ready()
@@ -283,14 +285,14 @@ class Host:
         return self._published
 
     def queue(self, *payloads: bytes, topic: str = "") -> None:
-        """Broadcast these messages when the configuration lets their bundle leave."""
-        publisher, left = self.driver.publisher, payloads
-        while left:
-            _, taken, _ = publisher.accept(topic, left)
-            left = left[taken:]
+        """Queue these messages for broadcast, subject to normal batching."""
+        publisher, remaining = self.driver.publisher, payloads
+        while remaining:
+            _, accepted, _ = publisher.accept(topic, remaining)
+            remaining = remaining[accepted:]
 
     def publish_large(self, payload: bytes) -> None:
-        """Broadcast a message that takes several bundles, unless another one is on its way."""
+        """Broadcast a chunked message, unless another one is in progress."""
         publisher = self.driver.publisher
         if not publisher.is_sending_large:
             publisher.accept_large("", payload)
@@ -300,7 +302,7 @@ class Host:
         return self.core.table.state_of(member_key(sim_id(name)))
 
     def view(self) -> frozenset[str]:
-        """Return the names of the nodes that this node considers alive, with its own."""
+        """Return the names of the nodes that this node considers alive, including itself."""
         return frozenset(
             record.node_id.name
             for record, state in self.core.table.members()
@@ -308,27 +310,27 @@ class Host:
         )
 
     def now(self) -> float:
-        """Return the time of the clock that this node's timers use."""
+        """Return this node's monotonic time."""
         return self.loop.time()
 
     def wall_ms(self) -> int:
-        """Return the time of this node's wall clock."""
+        """Return this node's wall clock time."""
         return self.cluster.wall_ms() + int(1000 * self._clock_ahead_s)
 
     def awake(self) -> bool:
-        """Whether the process lives and runs."""
+        """Whether the process is alive and not paused."""
         return self.alive and self._time.now >= self._paused_until
 
     def asleep_s(self) -> float:
-        """Return how much longer the process stands still; 0 if it runs or has ended."""
+        """Return how much longer the process stays paused, or 0 if it is running or dead."""
         if self._time.now >= self._paused_until or not self.alive:
             return 0.0
         return self._paused_until - self._time.now
 
-    # --- life -----------------------------------------------------------------------------------
+    # --- lifecycle --------------------------------------------------------------------------------
 
     def start(self, seeds: Iterable[str], remembered: Iterable[Record] = ()) -> None:
-        """Start the node and dial its seeds. remembered: peers of an earlier life."""
+        """Start the node, and dial its seeds and the peers `remembered` from a previous run."""
         self.driver.bind()
         self.driver.start()
         peers = [(record.node_id, record.addresses) for record in remembered]
@@ -338,13 +340,13 @@ class Host:
         self.loop.run_ready()
 
     def die(self) -> None:
-        """End the process at once. Its peers are not told."""
+        """Kill the process without notifying its peers."""
         self.alive = self.life.alive = False
         if self.disk is not None:
             self.disk.close()
 
     def leave(self) -> None:
-        """Tell the cluster, close all links and end."""
+        """Leave the cluster gracefully, then close all links and exit."""
         self.driver.leave()
         self.loop.run_ready()
         self.loop.call_later(LEAVE_S, lambda: self.loop.create_task(self._stop()))
@@ -355,39 +357,39 @@ class Host:
         self.die()
 
     def _stop_for(self, other: Superseded) -> None:
-        """Stop for another process with the same name."""
+        """Stop because a newer process has the same node ID."""
         if self.superseded is None:
             self.superseded = other.epoch
             self._note_fact(other)
             self._time.after(0.0, self.cluster.superseded, self)
 
-    # --- faults ------------------------------------------------------------------------
+    # --- faults -----------------------------------------------------------------------------------
 
     def pause(self, seconds: float) -> None:
-        """Stop the process for so long, like SIGSTOP or a callback that blocks."""
+        """Pause the process for `seconds`, as SIGSTOP or a blocking callback would."""
         self._paused_until = max(self._paused_until, self._time.now + seconds)
 
     def suspend(self, seconds: float) -> None:
-        """Let the machine sleep for so long. The clock of its timers stops, too."""
+        """Suspend the machine for `seconds`. Unlike `pause`, this stops the monotonic clock."""
         self.pause(seconds)
         self._time.at(self._paused_until, self._wake, seconds)
 
     def _wake(self, seconds: float) -> None:
         self.slept_s += seconds
         self._clocks.has_jumped = True
-        self.life.due = deque((at + seconds, index, to) for at, index, to in self.life.due)
+        self.life.due = deque((at + seconds, index, ends) for at, index, ends in self.life.due)
 
     def set_clock(self, ahead_s: float) -> None:
-        """Set the wall clock ahead of that of the others, or behind it if `ahead_s` is negative."""
+        """Offset the wall clock by `ahead_s` from true time. Negative values set it back."""
         self._clock_ahead_s = ahead_s
         self._clocks.has_jumped = True
 
     def slow_down(self, frame_s: float, seconds: float) -> None:
-        """For so long, let each frame and each timer occupy the process for `frame_s`."""
+        """For `seconds`, make each frame and each timer take `frame_s` to process."""
         self._slow_s, self._slow_until = frame_s, self._time.now + seconds
 
     def flood(self, peer: NodeId, seconds: float) -> None:
-        """For so long, send `peer` four times as many frames of one kind as its quota allows."""
+        """For `seconds`, send `peer` frames of one type at four times their rate limit."""
         end = self.links.get(peer)
         if end is not None:
             end.send(Undialable("10.255.0.1:1"))
@@ -396,14 +398,14 @@ class Host:
             self.loop.call_later(wait_s, self.flood, peer, seconds - wait_s)
 
     def charge(self, peer: NodeId, seconds: float) -> None:
-        """Let `peer` owe so many checked signatures that it is ignored for about `seconds`."""
+        """Overdraw the signature quota of `peer`, so that it is throttled for about `seconds`."""
         quota = self.driver.offences.accounts.quota(peer)
         if quota is not None:
-            a_second, at_once = SIGNATURES_PER_S
-            quota.note_signatures(int(at_once + seconds * a_second), self.now())
+            rate, burst = SIGNATURES_PER_S
+            quota.note_signatures(int(burst + seconds * rate), self.now())
 
     def spend(self) -> None:
-        """Let a slow process stand still after a frame or a timer."""
+        """If the process is slowed down, pause it for the duration of one frame or timer."""
         if self._slow_s:
             now = self._time.now
             if now >= self._slow_until:
@@ -411,14 +413,14 @@ class Host:
             else:
                 self._paused_until = max(self._paused_until, now + self._slow_s)
 
-    # --- for the endpoint ----------------------------------------------------------------
+    # --- for the endpoint -------------------------------------------------------------------------
 
     def dial(self, link: Link) -> None:
-        """Begin a handshake."""
+        """Start a handshake."""
         self.cluster.dial(self, self.cluster.place_at(link.address), link)
 
     def send(self, end: End, message: Message) -> None:
-        """Send a message on a link. Tests replace this to make a node lie."""
+        """Send a frame on a link. Tests override this to make a node malicious."""
         self._journal.on_told(end, message)
         end.send(message)
         replay = end.network.weather.replay
@@ -431,7 +433,7 @@ class Host:
             end.send(message)
 
     def heard(self, end: End, message: Message) -> None:
-        """Note a message that has arrived on a link."""
+        """Report a received frame to the journal."""
         if self._slow_s:
             self.spend()
         try:
@@ -443,11 +445,11 @@ class Host:
             self._count_links = True
 
     def read_soon(self) -> None:
-        """Let the driver take the endpoint's events after the current callback."""
+        """Have the driver process the endpoint's events after the current callback."""
         self.loop.call_soon(self.endpoint.read)
 
     def read_late(self, seconds: float) -> None:
-        """Let the driver take the endpoint's events in so many seconds."""
+        """Have the driver process the endpoint's events after `seconds`."""
         self._time.after(seconds, self._read)
 
     def _read(self) -> None:
@@ -455,7 +457,7 @@ class Host:
             self.endpoint.read()
 
     def turn(self) -> None:
-        """Let the driver do everything that is due."""
+        """Run one turn of the driver."""
         self._on_datagrams([])
         if self._count_links:
             self._count_links = False
@@ -464,7 +466,7 @@ class Host:
             self.join_links_most = max(self.join_links_most, joining)
 
     def links_changed(self) -> None:
-        """A link has come up or gone down."""
+        """Record that a link came up or went down."""
         now = self._time.now
         self._count_links = True
         self._ends = tuple(self.endpoint.ends.values())
@@ -497,14 +499,14 @@ class Host:
     def _note_security(self, kind: str, fields: dict[str, Any]) -> None:
         if kind == "signature.refused":
             key_id = bytes.fromhex(fields["key_id"])
-            refusal = Refusal(fields["what"], Verdict(fields["reason"]), key_id)
-            self.refusals.append((fields["peer"], refusal))
+            rejection = Refusal(fields["what"], Verdict(fields["reason"]), key_id)
+            self.refusals.append((fields["peer"], rejection))
 
-    def _deliver(self, kept: Kept) -> None:
-        if kept.origin == self.id:
-            self.cluster.accepted.append(kept.bundle)
+    def _deliver(self, stored: Kept) -> None:
+        if stored.origin == self.id:
+            self.cluster.accepted.append(stored.bundle)
         if self.consumer is not None:
-            self.consumer(kept)
+            self.consumer(stored)
 
     def _check_later(self) -> None:
         if not self._is_checking and self.life.due:
@@ -516,7 +518,7 @@ class Host:
         if not self.alive:
             return
         now = self._time.now
-        # A slow node announces late. When it is fast again, it does everything that waits.
+        # A slow node announces late, so defer the check until it has caught up.
         ready_at = max(self._paused_until, self._slow_until)
         if now < ready_at:
             self._is_checking = True
@@ -526,22 +528,24 @@ class Host:
             self._check_later()
 
     def watch(self) -> None:
-        """Check the rules that hold at any time."""
-        own = self.core.table.state_of(self.core.key)
-        if own not in (MemberState.ALIVE, MemberState.LEFT):
-            raise Violation(f"{self.name} considers itself {own!r}")
-        row = self.core.table.own_row
-        self.cluster.journal.check_incarnation(self.life, row.epoch, row.incarnation)
+        """Check the invariants that must hold at all times."""
+        own_state = self.core.table.state_of(self.core.key)
+        if own_state not in (MemberState.ALIVE, MemberState.LEFT):
+            raise Violation(f"{self.name} considers itself {own_state!r}")
+        entry = self.core.table.own_row
+        self.cluster.journal.check_incarnation(self.life, entry.epoch, entry.incarnation)
         for strike in self.strikes:
             if strike.peer not in self.cluster.liars:
-                raise Violation(f"{self.name} strikes an honest peer: {strike}")
-        for peer, refusal in self.refusals:
+                raise Violation(f"{self.name} gave a strike to an honest peer: {strike}")
+        for peer, rejection in self.refusals:
             if peer not in self.cluster.liars:
-                raise Violation(f"{self.name} refuses what an honest peer says: {refusal}")
+                raise Violation(f"{self.name} rejected a message from an honest peer: {rejection}")
         known = self.core.table.known_count()
         if known > len(self.cluster.identities):
-            raise Violation(f"{self.name} knows {known} members of {len(self.cluster.identities)}")
+            raise Violation(
+                f"{self.name} knows {known} members, but only {len(self.cluster.identities)} exist"
+            )
         ranges = self.core.broadcasts.ranges_awaited()
         ranges_max = (ANNOUNCED_IDS_MAX + self.config.sync.max_batch_size) * (len(self.links) + 1)
         if ranges > ranges_max:
-            raise Violation(f"{self.name} waits for {ranges} ranges")
+            raise Violation(f"{self.name} is waiting for too many ranges: {ranges}")

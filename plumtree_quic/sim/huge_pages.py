@@ -1,8 +1,8 @@
-"""Memory of large clusters, in large pages where the kernel has them. No node, no virtual time.
+"""Moves the heap into transparent huge pages, which speeds up large simulations on Linux.
 
-Each event is at another node than the one before, so thousands of nodes are read from memory all
-over, and with pages of 4 KiB finding each of them takes longer than reading it. A page of 2 MiB
-holds a dozen nodes. Python's own allocator asks for such pages only where the whole system does.
+Consecutive events belong to different nodes, so memory access is scattered, and with 4 KiB pages
+TLB misses cost more than the reads themselves. One 2 MiB page holds about a dozen nodes. Python's
+allocator gets huge pages only if they are enabled system-wide.
 """
 
 import ctypes
@@ -11,14 +11,15 @@ import mmap
 from plumtree_quic import system
 
 PAGE_BYTES = 2 << 20
-# From Linux 6.1 on; Python's mmap module has no name for it yet.
+# Available since Linux 6.1, but not yet exposed by the mmap module.
 MADV_COLLAPSE = 25
 
 
 def use_large_pages() -> int:
-    """Move what this process holds into large pages; return how many bytes the kernel moved.
+    """Collapse this process's heap into huge pages, and return the number of bytes moved.
 
-    0 where it does not know how: nothing is lost but speed. Call it once what stays is there.
+    Call it after the long-lived objects are allocated. Returns 0 if the kernel lacks support, which
+    only affects speed.
     """
     madvise = ctypes.CDLL(None, use_errno=True).madvise
     madvise.argtypes = (ctypes.c_void_p, ctypes.c_size_t, ctypes.c_int)
@@ -31,17 +32,17 @@ def use_large_pages() -> int:
 
 
 def regions(maps: str) -> list[tuple[int, int]]:
-    """The heap in `maps` (proc(5), /proc/pid/maps): (start, end) of whole large pages.
+    """Return the huge-page-aligned (start, end) heap ranges in `maps`, from /proc/pid/maps.
 
-    Stacks, files and what is shared with other processes are left alone.
+    Stacks, mapped files and shared memory are excluded.
     """
-    out: list[tuple[int, int]] = []
+    ranges: list[tuple[int, int]] = []
     for line in maps.splitlines():
         span, access, _, _, inode, *path = line.split(maxsplit=5)
         if access != "rw-p" or inode != "0" or path not in ([], ["[heap]"]):
             continue
-        low, high = (int(each, 16) for each in span.split("-"))
+        low, high = (int(bound, 16) for bound in span.split("-"))
         start, end = -(-low // PAGE_BYTES) * PAGE_BYTES, high // PAGE_BYTES * PAGE_BYTES
         if start < end:
-            out.append((start, end))
-    return out
+            ranges.append((start, end))
+    return ranges

@@ -1,16 +1,16 @@
-"""The journal of a simulation, which checks all rules while the cluster runs, and its report.
+"""The journal, which checks invariants while a simulation runs and produces the final report.
 
-The journal only observes: no core ever sees what it holds. It raises `Violation` as soon as one of
-these rules is broken:
+The journal only observes: no core can see its state. It raises `Violation` as soon as one of these
+invariants is broken:
 
-- A node delivers each bundle at most once in one life.
+- A node delivers each bundle at most once per process run.
 - Nodes deliver and announce only bundles that their origin has broadcast.
-- No node considers itself dead, and no node's incarnation falls.
-- A node pushes or announces each delivered bundle on each link that was up, unless the peer has
-  announced it, within `announced_within_s` (proto/broadcast/lazy_push.py).
-- Tables stay within their limits.
+- No node considers itself dead, and no node's incarnation decreases.
+- Within the announcement deadline (proto/broadcast/lazy_push.py), a node pushes or announces each
+  delivered bundle on every open link, unless the peer has announced it first.
+- Tables stay within their size limits.
 
-At the end, `missing` tells which living nodes lack messages of living origins.
+At the end, `missing` lists the messages from live origins that live nodes have not received.
 """
 
 import hashlib
@@ -54,15 +54,16 @@ _MEMBER_FACTS = (MemberJoined, MemberUpdated, MemberSuspected, MemberFailed, Mem
 
 
 class Violation(AssertionError):
-    """A rule was broken. The message says which one, where and when."""
+    """An invariant was violated."""
 
 
 @attrs.define(eq=False)
 class Life:
-    """One life of one node: the time from a start to the next one.
+    """One run of a node's process, from start to exit.
 
-    linked_at: when its first link came up. The node must get everything published from then on.
-    due: (when, bundle, links): by then the node must have pushed or announced it on these links.
+    Attributes:
+        linked_at: when its first link came up. It must receive everything published after that.
+        due: (deadline, bundle index, links) for each bundle that it still has to push or announce.
     """
 
     name: str
@@ -77,11 +78,14 @@ class Life:
 
 @attrs.define(eq=False)
 class Story:
-    """One bundle.
+    """How one bundle spread through the cluster.
 
-    at: when it was broadcast. copies: how many arrived anywhere. crossings: how many pushed copies
-    crossed between zones. hop: the most links that a delivered copy crossed. latencies: of each
-    delivery, in seconds.
+    Attributes:
+        published_at: when it was broadcast.
+        copies: the copies received across all nodes, including duplicates.
+        crossings: the pushed copies that crossed a zone boundary.
+        hop: the highest hop count of a delivered copy.
+        latencies: the latency of each delivery, in seconds.
     """
 
     bundle: Bundle
@@ -95,7 +99,7 @@ class Story:
 
 @attrs.frozen
 class Detection:
-    """How many seconds after a crash the survivors noticed it. None: not all of them did."""
+    """Seconds from a crash until the survivors detected it, or None if they did not."""
 
     name: str
     first_suspected_s: float | None
@@ -105,12 +109,15 @@ class Detection:
 
 @attrs.frozen
 class Report:
-    """The result of a run. Counts are of messages, times in virtual seconds.
+    """The results of a run. Counts are in messages, and times in virtual seconds.
 
-    expected: how many deliveries there should be: each message of an origin that lives, at each
-    node that lived and had a link when it was published. rmr_total: superfluous copies per delivery
-    (Leitao et al., section 4.1). rmr: the same without the first bundle of each origin.
-    hop_flooded, hop_last: the most links that a first bundle and a later one crossed.
+    Attributes:
+        expected: the required deliveries: each message from a live origin, at each live node that
+            had joined when it was published.
+        rmr_total: relative message redundancy, the redundant copies per delivery (Leitao et al.,
+            section 4.1).
+        rmr: the same, excluding each origin's first bundle, which is flooded.
+        hop_flooded, hop_last: the last delivery hop of first bundles, and of later ones.
     """
 
     nodes: int
@@ -134,8 +141,8 @@ class Report:
 
     def lines(self) -> list[str]:
         """Return the report as text."""
-        p50, p99, most = (f"{1000 * each:.1f}" for each in self.latency_s)
-        found = [
+        p50, p99, p100 = (f"{1000 * seconds:.1f}" for seconds in self.latency_s)
+        crashes = [
             f"crash of {d.name}: suspected by all {_after(d.suspected_s)}, failed for all "
             f"{_after(d.failed_s)}"
             for d in self.detections
@@ -146,10 +153,10 @@ class Report:
             f"delivered {self.delivered} of {self.expected}, lost {self.lost}",
             f"RMR {self.rmr:.4f} after each origin's first bundle, {self.rmr_total:.4f} in all",
             f"last hop {self.hop_last}, of first bundles {self.hop_flooded}",
-            f"latency p50 {p50} ms, p99 {p99} ms, max {most} ms",
+            f"latency p50 {p50} ms, p99 {p99} ms, max {p100} ms",
             f"{self.grafts} grafts, {self.repairs} repairs, {self.prunes} prunes, "
             f"{self.strikes} strikes",
-            *found,
+            *crashes,
             f"trace {self.trace}",
         ]
 
@@ -162,28 +169,28 @@ class Journal:
         self._published: list[Story] = []
         self._streams: dict[tuple[MemberKey, int], dict[int, int]] = {}
         self._hash = hashlib.blake2b(digest_size=16)
-        # The part of the trace that is not hashed yet. Many small pieces would take longer.
+        # Trace data waiting to be hashed. Hashing it in batches is faster.
         self._unhashed: list[bytes] = []
         self.frames = 0
         self.counts: Counter[str] = Counter()
         self.facts: list[tuple[float, Life, Effect]] = []
-        # Members that publishers left behind or wait for again, as nodes learnt it.
+        # Flow-control events about lagging members, with the run that reported each one.
         self.lags: list[tuple[Life, LeftBehind | CaughtUp | FellBehind]] = []
         self.lives: list[Life] = []
         self.crashes: list[tuple[float, Life]] = []
-        # Nodes that lie on purpose. What they say or leave out breaks no rule.
+        # Deliberately malicious nodes, which are exempt from the invariants.
         self.liars: set[NodeId] = set()
-        # Ordered readers, which are called with each delivery.
+        # Called for each delivery. Used by the FIFO checker.
         self.also_delivered: Callable[[Life, Deliver, float], None] | None = None
         # Called with a line of text for each broadcast, delivery and event.
         self.tell: Callable[[str], None] | None = None
 
-    # --- what the network carries ---------------------------------------------------------------
+    # --- network traffic --------------------------------------------------------------------------
 
     def on_frame(
         self, now: float, source: End, target: End, lane: Lane | None, body: bytes
     ) -> None:
-        """A frame or a datagram arrives."""
+        """Add an arriving frame or datagram to the trace."""
         self.frames += 1
         head = pack("!dbI", now, -1 if lane is None else lane, len(body))
         unhashed = self._unhashed
@@ -192,7 +199,7 @@ class Journal:
             self._hash_all()
 
     def on_received(self, end: End, message: Message) -> None:
-        """A node receives a message on a link."""
+        """Record a frame that a node received."""
         if isinstance(message, IHave):
             self.on_told(end, message)
             return
@@ -207,7 +214,7 @@ class Journal:
         self.on_told(end, message)
 
     def on_told(self, end: End, message: Message) -> None:
-        """A node has sent or received a message on a link."""
+        """Record the bundles that a sent or received frame pushes or announces."""
         if isinstance(message, IHave):
             for entry in message.announcements:
                 stream = self._streams.get((entry.origin, entry.epoch))
@@ -227,54 +234,54 @@ class Journal:
             bundle = message.bundle
             end.notes.told |= 1 << self._streams[bundle.origin, bundle.epoch][bundle.first]
 
-    # --- what nodes do --------------------------------------------------------------------------
+    # --- node events ------------------------------------------------------------------------------
 
-    def on_published(self, life: Life, bundle: Bundle, links: tuple[End, ...], now: float) -> None:
-        """An origin broadcasts a bundle."""
+    def on_published(self, run: Life, bundle: Bundle, links: tuple[End, ...], now: float) -> None:
+        """Record that an origin broadcast a bundle."""
         index = len(self._published)
-        self._published.append(Story(bundle, life, now))
+        self._published.append(Story(bundle, run, now))
         self._streams.setdefault((bundle.origin, bundle.epoch), {})[bundle.first] = index
-        life.due.append((now + self._interval_s, index, links))
+        run.due.append((now + self._interval_s, index, links))
         if self.tell is not None:
-            self.tell(f"{now:.6f} {life.name} broadcasts {_show(self._published[index])}")
+            self.tell(f"{now:.6f} {run.name} broadcasts {_show(self._published[index])}")
 
-    def on_delivered(self, life: Life, effect: Deliver, links: tuple[End, ...], now: float) -> None:
-        """A node delivers a bundle to its application."""
+    def on_delivered(self, run: Life, effect: Deliver, links: tuple[End, ...], now: float) -> None:
+        """Record and check a delivery to a node's application."""
         item = self._find(effect.bundle, "is delivered")
         index = self._streams[item.bundle.origin, item.bundle.epoch][item.bundle.first]
-        if index in life.delivered:
-            raise Violation(f"{life.name} delivers {_show(item)} twice, now at {now:.6f}")
-        if item.life is life:
-            raise Violation(f"{life.name} delivers its own {_show(item)}")
-        life.delivered.add(index)
+        if index in run.delivered:
+            raise Violation(f"{run.name} delivered {_show(item)} a second time at {now:.6f}")
+        if item.life is run:
+            raise Violation(f"{run.name} delivered its own {_show(item)}")
+        run.delivered.add(index)
         if not effect.history:
-            life.due.append((now + self._interval_s, index, links))
+            run.due.append((now + self._interval_s, index, links))
         item.hop = max(item.hop, effect.hop)
         item.latencies.append(now - item.at)
         if self.also_delivered is not None:
-            self.also_delivered(life, effect, now)
+            self.also_delivered(run, effect, now)
         self._unhashed.append(pack("!dIB", now, index, effect.hop))
         if self.tell is not None:
             self.tell(
-                f"{now:.6f} {life.name} has {_show(item)} by {effect.peer.name}, "
+                f"{now:.6f} {run.name} received {_show(item)} from {effect.peer.name}, "
                 f"hop {effect.hop}, after {1e3 * (now - item.at):.3f} ms"
             )
 
-    def on_fact(self, life: Life, effect: Effect, now: float) -> None:
-        """A core reports a fact."""
+    def on_fact(self, run: Life, effect: Effect, now: float) -> None:
+        """Record an event that a core reported."""
         self.counts[type(effect).__name__] += 1
         if self.tell is not None:
-            self.tell(f"{now:.6f} {life.name} {describe(effect)}")
+            self.tell(f"{now:.6f} {run.name} {describe(effect)}")
         if isinstance(effect, LeftBehind | CaughtUp | FellBehind):
-            self.lags.append((life, effect))
+            self.lags.append((run, effect))
         if isinstance(effect, _MEMBER_FACTS):
-            self.facts.append((now, life, effect))
-            self._unhashed.append(f"{now:.9f} {life.name} {effect!r}".encode())
+            self.facts.append((now, run, effect))
+            self._unhashed.append(f"{now:.9f} {run.name} {effect!r}".encode())
 
-    def check_told(self, life: Life, now: float) -> None:
-        """Check that the node has pushed or announced what it delivered an interval ago."""
-        while life.due and life.due[0][0] <= now:
-            _, index, links = life.due.popleft()
+    def check_told(self, run: Life, now: float) -> None:
+        """Check that the node has pushed or announced every bundle whose deadline has passed."""
+        while run.due and run.due[0][0] <= now:
+            _, index, links = run.due.popleft()
             for end in links:
                 if not end.up or end.notes.told >> index & 1 or end.link.broken:
                     continue
@@ -283,79 +290,79 @@ class Journal:
                 item = self._published[index]
                 if not _covered(end.notes.digests, item.bundle):
                     raise Violation(
-                        f"{life.name} has {_show(item)} and neither pushed nor announced it to "
-                        f"{end.peer.name}, which never announced it either; now at {now:.6f}"
+                        f"{run.name} has {_show(item)} but neither pushed nor announced it to "
+                        f"{end.peer.name}, which never announced it either (at {now:.6f})"
                     )
 
-    def check_incarnation(self, life: Life, epoch: int, incarnation: int) -> None:
-        """Check that the incarnation of a node only grows within an epoch."""
-        if epoch == life.incarnation[0] and incarnation < life.incarnation[1]:
-            raise Violation(f"the incarnation of {life.name} fell to {incarnation}")
-        life.incarnation = epoch, incarnation
+    def check_incarnation(self, run: Life, epoch: int, incarnation: int) -> None:
+        """Check that a node's incarnation never decreases within an epoch."""
+        if epoch == run.incarnation[0] and incarnation < run.incarnation[1]:
+            raise Violation(f"the incarnation of {run.name} fell to {incarnation}")
+        run.incarnation = epoch, incarnation
 
-    def _find(self, bundle: Bundle, what: str) -> Story:
+    def _find(self, bundle: Bundle, action: str) -> Story:
         index = self._streams.get((bundle.origin, bundle.epoch), {}).get(bundle.first)
         if index is None or self._published[index].bundle.raw != bundle.raw:
-            raise Violation(f"{bundle} {what} and was never broadcast")
+            raise Violation(f"{bundle} {action} but was never broadcast")
         return self._published[index]
 
-    # --- at the end -----------------------------------------------------------------------------
+    # --- results ----------------------------------------------------------------------------------
 
     def published(self) -> int:
-        """Return how many bundles were broadcast so far, for `report` of the next phase."""
+        """Return the number of bundles broadcast so far, for use as a later `since` argument."""
         return len(self._published)
 
     def story_of(self, bundle: Bundle) -> Story:
-        """Return the story of `bundle` so far."""
-        return self._find(bundle, "is asked for")
+        """Return the statistics of `bundle` so far."""
+        return self._find(bundle, "is looked up")
 
     def latencies(self, since: int = 0) -> list[float]:
-        """Return the latency of each delivery, of the bundles from number `since` on."""
-        return [each for item in self._published[since:] for each in item.latencies]
+        """Return the latency of each delivery of the bundles from index `since` on."""
+        return [latency for item in self._published[since:] for latency in item.latencies]
 
     def crossings(self, since: int = 0) -> list[int]:
-        """Return the crossings of each bundle from number `since` on."""
+        """Return the zone crossings of each bundle from index `since` on."""
         return [item.crossings for item in self._published[since:]]
 
     def missing(self, since: int = 0) -> list[tuple[Life, Bundle]]:
-        """Return the deliveries that are missing, of the bundles from number `since` on."""
+        """Return the missing deliveries of the bundles from index `since` on."""
         return [
-            (life, item.bundle)
-            for life in self.lives
-            if life.alive and not life.left
-            for index, item in self._due(life, since)
-            if index not in life.delivered
+            (run, item.bundle)
+            for run in self.lives
+            if run.alive and not run.left
+            for index, item in self._due(run, since)
+            if index not in run.delivered
         ]
 
-    def _due(self, life: Life, since: int) -> Iterable[tuple[int, Story]]:
-        if life.linked_at is None:
+    def _due(self, run: Life, since: int) -> Iterable[tuple[int, Story]]:
+        if run.linked_at is None:
             return
         for index in range(since, len(self._published)):
             item = self._published[index]
-            if item.life.alive and item.life is not life and item.at >= life.linked_at:
+            if item.life.alive and item.life is not run and item.at >= run.linked_at:
                 yield index, item
 
     def report(
         self, stats: Sequence[dict[str, int]], strikes: int, virtual_s: float, since: int = 0
     ) -> Report:
-        """Sum up the bundles from number `since` on; other counts are of the whole run.
+        """Summarize the bundles from index `since` on. Other counts cover the whole run.
 
-        stats: the counters of each living node's broadcast half.
+        `stats` holds the broadcast counters of each live node.
         """
-        living = [life for life in self.lives if life.alive and not life.left]
-        expected = sum(item.bundle.count for life in living for _, item in self._due(life, since))
+        live = [run for run in self.lives if run.alive and not run.left]
+        expected = sum(item.bundle.count for run in live for _, item in self._due(run, since))
         lost = sum(bundle.count for _, bundle in self.missing(since))
-        everything = self._published[since:]
-        first = [item for item in everything if item.bundle.first == 1]
-        later = [item for item in everything if item.bundle.first > 1]
+        bundles = self._published[since:]
+        first = [item for item in bundles if item.bundle.first == 1]
+        later = [item for item in bundles if item.bundle.first > 1]
         latencies = self.latencies(since)
         return Report(
-            nodes=len(living),
-            published=sum(item.bundle.count for item in everything),
+            nodes=len(live),
+            published=sum(item.bundle.count for item in bundles),
             expected=expected,
             delivered=expected - lost,
             lost=lost,
-            rmr_total=_rmr(everything),
+            rmr_total=_rmr(bundles),
             rmr=_rmr(later),
             hop_flooded=max((item.hop for item in first), default=0),
             hop_last=max((item.hop for item in later), default=0),
@@ -364,13 +371,13 @@ class Journal:
                 quantile(latencies, 0.99),
                 max(latencies, default=0.0),
             ),
-            grafts=sum(each["grafts_sent"] for each in stats),
-            prunes=sum(each["prunes_sent"] for each in stats),
-            repairs=sum(each["repairs_sent"] for each in stats),
+            grafts=sum(counters["grafts_sent"] for counters in stats),
+            prunes=sum(counters["prunes_sent"] for counters in stats),
+            repairs=sum(counters["repairs_sent"] for counters in stats),
             strikes=strikes,
             frames=self.frames,
             virtual_s=virtual_s,
-            detections=tuple(self._detection(at, life) for at, life in self.crashes),
+            detections=tuple(self._detection(at, run) for at, run in self.crashes),
             trace=self.trace(),
         )
 
@@ -379,13 +386,13 @@ class Journal:
         self._unhashed.clear()
 
     def trace(self) -> str:
-        """A hash over everything that happened, in order: equal seeds give equal ones."""
+        """Return a hash of everything that happened, in order. Equal seeds give equal hashes."""
         self._hash_all()
         return self._hash.hexdigest()
 
     def _detection(self, at: float, crashed: Life) -> Detection:
-        witnesses = [life for life in self.lives if life.alive and life.linked_at is not None]
-        witnesses = [life for life in witnesses if (life.linked_at or 0.0) < at]
+        witnesses = [run for run in self.lives if run.alive and run.linked_at is not None]
+        witnesses = [run for run in witnesses if (run.linked_at or 0.0) < at]
         suspected = self._learnt(MemberSuspected, crashed.name, at)
         failed = self._learnt(MemberFailed, crashed.name, at)
         return Detection(
@@ -398,18 +405,18 @@ class Journal:
     def _learnt(
         self, kind: type[MemberSuspected | MemberFailed], name: str, since: float
     ) -> dict[int, float]:
-        """Per life: how long after `since` it was first told so of `name`."""
-        found: dict[int, float] = {}
-        for now, life, effect in self.facts:
+        """For each run, the seconds from `since` to its first `kind` event about `name`."""
+        delays: dict[int, float] = {}
+        for now, run, effect in self.facts:
             if now >= since and isinstance(effect, kind) and effect.node_id.name == name:
-                found.setdefault(id(life), now - since)
-        return found
+                delays.setdefault(id(run), now - since)
+        return delays
 
 
-def _last(learnt: dict[int, float], witnesses: list[Life]) -> float | None:
-    if any(id(life) not in learnt for life in witnesses):
+def _last(delays: dict[int, float], witnesses: list[Life]) -> float | None:
+    if any(id(run) not in delays for run in witnesses):
         return None
-    return max((learnt[id(life)] for life in witnesses), default=None)
+    return max((delays[id(run)] for run in witnesses), default=None)
 
 
 def _rmr(items: Sequence[Story]) -> float:
@@ -418,27 +425,27 @@ def _rmr(items: Sequence[Story]) -> float:
     return copies / needed - 1 if needed else 0.0
 
 
-def quantile(values: Sequence[float], share: float) -> float:
-    """Return the smallest value that at least this share of `values` does not exceed."""
+def quantile(values: Sequence[float], fraction: float) -> float:
+    """Return the nearest-rank quantile of `values`, or 0 if there are none."""
     ordered = sorted(values) or [0.0]
-    return ordered[max(0, math.ceil(share * len(ordered)) - 1)]
+    return ordered[max(0, math.ceil(fraction * len(ordered)) - 1)]
 
 
 def _covered(digests: Iterable[Digest], bundle: Bundle) -> bool:
-    rows: Iterable[DigestRow] = (row for digest in digests for row in digest.rows)
+    entries: Iterable[DigestRow] = (entry for digest in digests for entry in digest.rows)
     return any(
-        row.origin == bundle.origin
-        and row.epoch == bundle.epoch
-        and any(first <= bundle.first and bundle.last <= last for first, last in row.held)
-        for row in rows
+        entry.origin == bundle.origin
+        and entry.epoch == bundle.epoch
+        and any(first <= bundle.first and bundle.last <= last for first, last in entry.held)
+        for entry in entries
     )
 
 
 def describe(effect: Effect) -> str:
-    """A fact in a few words: its kind, and whom it is about."""
-    about = getattr(effect, "record", effect)
-    who = getattr(about, "node_id", None) or getattr(effect, "peer", None)
-    return type(effect).__name__ + (f" {who.name}" if isinstance(who, NodeId) else "")
+    """Return an event's type and the name of the node that it concerns."""
+    subject = getattr(effect, "record", effect)
+    node_id = getattr(subject, "node_id", None) or getattr(effect, "peer", None)
+    return type(effect).__name__ + (f" {node_id.name}" if isinstance(node_id, NodeId) else "")
 
 
 def _show(item: Story) -> str:
@@ -447,4 +454,4 @@ def _show(item: Story) -> str:
 
 
 def _after(seconds: float | None) -> str:
-    return "not before the end" if seconds is None else f"after {seconds:.2f} s"
+    return "at no point" if seconds is None else f"after {seconds:.2f} s"

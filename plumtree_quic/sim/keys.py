@@ -1,8 +1,8 @@
-"""Simulated signatures, which simulated nodes cannot forge. They cost a hundredth of real ones.
+"""Simulated signatures: unforgeable by simulated nodes, and 100 times cheaper than real ones.
 
-An authority gives each node a secret, and a "certificate" that only has its name. A signature is a
-keyed hash. To verify one, a key ring asks the authority for the secret. This protects nothing
-outside a simulation.
+An authority issues each node a secret and a "certificate" that contains only its name. A signature
+is a keyed hash, and verifiers get the secret from the authority. This provides no security outside
+a simulation.
 """
 
 import hashlib
@@ -15,7 +15,7 @@ from plumtree_quic.messages import Bundle, Fact, Record, SignatureAlgorithm
 from plumtree_quic.security.cert_cache import Verdict
 from plumtree_quic.security.signatures import Kind, fact_kind, key_id_of
 
-# The size of a P-256 leaf certificate, so that records have their real size.
+# The size of a P-256 leaf certificate, so that records have a realistic size.
 CERTIFICATE_BYTES = 480
 AHEAD_MS = 60_000
 
@@ -31,7 +31,7 @@ class SimKey:
     algorithm: SignatureAlgorithm = SignatureAlgorithm.ED25519
 
     def sign(self, kind: Kind) -> Callable[[bytes, bytes], bytes]:
-        """Return a function that signs, for the `sign` argument of `wire.build_*`."""
+        """Return the `sign` callback for `wire.build_*`."""
         return lambda header, body: _mac(self.secret, kind, header, body)
 
 
@@ -58,12 +58,12 @@ class Authority:
         return dict(self._issued)
 
     def find(self, key_id: bytes) -> SimKey | None:
-        """Return the key with this id, or None."""
+        """Return the key with this ID, or None."""
         return self._issued.get(key_id)
 
 
 class SimRing:
-    """The key ring of one simulated node, with the verdicts of a real one."""
+    """A simulated node's signature verifier, with the same results as `CertificateCache`."""
 
     def __init__(
         self, authority: Authority, own: SimKey, wall_ms: Callable[[], int], accepted_age_s: float
@@ -72,28 +72,28 @@ class SimRing:
         self._wall_ms = wall_ms
         self._accepted_age_ms = int(accepted_age_s * 1000) + AHEAD_MS
         self._known: dict[bytes, None] = {own.key_id: None}
-        # The keys of all members, if the node knows them from the start. Nodes share this.
+        # The keys of all members, if preloaded. The mapping is shared between nodes.
         self._met: Mapping[bytes, SimKey] = {}
         self.revoked: set[bytes] = set()
 
     def meet(self, keys: Mapping[bytes, SimKey]) -> None:
-        """Know all of these from the start."""
+        """Treat all these keys as already known."""
         self._met = keys
 
     def _knows(self, key_id: bytes) -> bool:
         return key_id in self._known or key_id in self._met
 
     def check_bundle(self, bundle: Bundle, now: float) -> Verdict:  # noqa: ARG002
-        """As KeyRing's."""
+        """Verify a bundle's signature and age."""
         oldest_ms = self._wall_ms() - self._accepted_age_ms
         return self._check(bundle, Kind.BUNDLE, bundle.origin, oldest_ms)
 
-    def check_fact(self, fact: Fact, now: float) -> Verdict:  # noqa: ARG002
-        """As KeyRing's."""
-        return self._check(fact, fact_kind(fact.state), fact.signer)
+    def check_fact(self, update: Fact, now: float) -> Verdict:  # noqa: ARG002
+        """Verify a state update's signature."""
+        return self._check(update, fact_kind(update.state), update.signer)
 
     def check_record(self, record: Record, now: float) -> Verdict:
-        """As KeyRing's."""
+        """Verify a record's certificate, expiry and signature."""
         if not record.chain or key_id_of(record.chain[0]) != record.key_id:
             return Verdict.UNTRUSTED
         if not self._knows(record.key_id) and not self.offer(record.chain, now):
@@ -103,7 +103,7 @@ class SimRing:
         return self._check(record, Kind.RECORD, member_key(record.node_id))
 
     def offer(self, chain: Sequence[bytes], now: float) -> bool:  # noqa: ARG002
-        """As KeyRing's: whether the authority has issued it."""
+        """Cache `chain` if the authority issued it, and return whether it did."""
         key = self._authority.find(key_id_of(chain[0]))
         if key is None or key.chain != tuple(chain):
             return False
@@ -111,34 +111,34 @@ class SimRing:
         return True
 
     def chain(self, key_id: bytes) -> tuple[bytes, ...] | None:
-        """As KeyRing's."""
+        """Return the certificate chain of a known key, or None."""
         key = self._authority.find(key_id) if self._knows(key_id) else None
         return key.chain if key is not None else None
 
     def name_of(self, key_id: bytes) -> NodeId | None:
-        """As KeyRing's."""
+        """Return the node ID of a known key, or None."""
         key = self._authority.find(key_id) if self._knows(key_id) else None
         return key.node_id if key is not None else None
 
     def _check(
-        self, thing: Bundle | Fact | Record, kind: Kind, speaker: bytes, oldest_ms: int = 0
+        self, signed: Bundle | Fact | Record, kind: Kind, signer: bytes, oldest_ms: int = 0
     ) -> Verdict:
-        if thing.algorithm is SignatureAlgorithm.NONE:
+        if signed.algorithm is SignatureAlgorithm.NONE:
             return Verdict.UNSIGNED
-        if thing.signed_at < oldest_ms:
+        if signed.signed_at < oldest_ms:
             return Verdict.TOO_OLD
-        key = self._authority.find(thing.key_id) if self._knows(thing.key_id) else None
+        key = self._authority.find(signed.key_id) if self._knows(signed.key_id) else None
         if key is None:
             return Verdict.UNKNOWN_KEY
-        if thing.key_id in self.revoked:
+        if signed.key_id in self.revoked:
             return Verdict.REVOKED
-        if member_key(key.node_id.with_instance(thing.instance)) != speaker:
+        if member_key(key.node_id.with_instance(signed.instance)) != signer:
             return Verdict.UNTRUSTED
-        if thing.signed_at > self._wall_ms() + AHEAD_MS:
+        if signed.signed_at > self._wall_ms() + AHEAD_MS:
             return Verdict.TOO_NEW
-        header, body = thing.signed_parts
-        good = _mac(key.secret, kind, header, body) == thing.signature
-        return Verdict.GOOD if good else Verdict.BAD_SIGNATURE
+        header, body = signed.signed_parts
+        is_valid = _mac(key.secret, kind, header, body) == signed.signature
+        return Verdict.GOOD if is_valid else Verdict.BAD_SIGNATURE
 
 
 def _mac(secret: bytes, kind: Kind, header: bytes, body: bytes) -> bytes:

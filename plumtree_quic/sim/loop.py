@@ -1,4 +1,4 @@
-"""The event loop of one simulated process: its timers, callbacks and tasks run in virtual time."""
+"""The event loop of one simulated process. Its timers, callbacks and tasks run in virtual time."""
 
 import asyncio
 import heapq
@@ -13,14 +13,14 @@ from plumtree_quic.sim.network import Time
 if TYPE_CHECKING:
     from plumtree_quic.sim.host import Host
 
-# Timers fire this much later, so that rounding never makes them early.
+# Timers fire this much late, so that floating-point rounding never makes them early.
 ROUNDING_S = 1e-9
 TIMERS_AT_ONCE_MAX = 1_000
 _NEVER = float("inf")
 
 
 class Handle:
-    """A callback that is still to run."""
+    """A scheduled callback."""
 
     __slots__ = ("_args", "_callback", "_context", "is_cancelled")
 
@@ -31,34 +31,34 @@ class Handle:
         self.is_cancelled = False
 
     def cancel(self) -> None:
-        """Drop the callback."""
+        """Cancel the callback."""
         self.is_cancelled = True
 
     def run(self, loop: "Loop") -> None:
-        """Run the callback unless it was cancelled. Its exceptions end the simulation."""
+        """Run the callback unless it was canceled. An exception aborts the simulation."""
         if self.is_cancelled:
             return
         if self._context is None:
             self._callback(*self._args)
             return
-        # Only futures and tasks pass a context, and they ask asyncio for the running loop.
-        before = asyncio._get_running_loop()
+        # Only futures and tasks pass a context, and they need asyncio's running loop to be set.
+        previous = asyncio._get_running_loop()
         asyncio._set_running_loop(cast(asyncio.AbstractEventLoop, loop))
         try:
             self._context.run(self._callback, *self._args)
         finally:
-            asyncio._set_running_loop(before)
+            asyncio._set_running_loop(previous)
 
 
 class Loop:
-    """The part of asyncio's event loop that a driver and its coroutines need.
+    """The subset of the asyncio event loop that a driver and its coroutines use.
 
-    All loops of a simulation share one clock. Each loop has a heap of timers, and only the first of
-    them is an event of the clock, because a driver moves its timer with nearly every packet.
+    All loops in a simulation share one clock. Each keeps its own timer heap and registers only the
+    earliest timer with the clock, because a driver reschedules its timer on almost every packet.
     """
 
-    def __init__(self, world: Time, process: "Host") -> None:
-        self._world = world
+    def __init__(self, clock: Time, process: "Host") -> None:
+        self._world = clock
         self._process = process
         self._timers: list[tuple[float, int, Handle]] = []
         self._count = 0
@@ -85,7 +85,7 @@ class Loop:
     def call_later(
         self, delay: float, callback: Callable[..., object], *args: Any, context: Any = None
     ) -> Handle:
-        """Run a callback in so many seconds."""
+        """Run a callback after `delay` seconds."""
         return self.call_at(self.time() + delay, callback, *args, context=context)
 
     def call_at(
@@ -93,7 +93,7 @@ class Loop:
     ) -> Handle:
         """Run a callback at `when`."""
         if context is None and asyncio._get_running_loop() is not None:
-            # A task has set this timer, and its callback may ask for the running loop, too.
+            # Scheduled from a task, so the callback may also need the running loop.
             context = copy_context()
         handle = Handle(callback, args, context)
         timers = self._timers
@@ -105,13 +105,13 @@ class Loop:
         return handle
 
     def create_future(self) -> "asyncio.Future[Any]":
-        """A future of this loop."""
+        """Create a future attached to this loop."""
         return asyncio.Future(loop=cast(asyncio.AbstractEventLoop, self))
 
     def create_task(
         self, coro: Coroutine[Any, Any, Any], *, name: str | None = None
     ) -> "asyncio.Task[Any]":
-        """Run a coroutine on this loop. Whatever it raises ends the simulation."""
+        """Run a coroutine on this loop. An exception aborts the simulation."""
         task = asyncio.Task(coro, loop=cast(asyncio.AbstractEventLoop, self), name=name)
         self._tasks.add(task)
         task.add_done_callback(self._on_task_done)
@@ -123,23 +123,23 @@ class Loop:
             raise error
 
     def get_debug(self) -> bool:
-        """Asked by futures."""
+        """Return False. Futures call this."""
         return False
 
     def call_exception_handler(self, context: dict[str, Any]) -> None:
-        """Asked by tasks that have not ended when the simulation has."""
+        """Ignore reports about tasks that are still pending when the simulation ends."""
 
     # --- running --------------------------------------------------------------------------------
 
     def run_ready(self) -> None:
-        """Run the callbacks that wait for this very moment."""
+        """Run the callbacks scheduled with `call_soon`."""
         ready = self._ready
         while ready and self._process.alive:
             ready.popleft().run(self)
 
     def _run_soon(self) -> None:
-        if asleep_s := self._process.asleep_s():
-            self._world.after(asleep_s, self._run_soon)
+        if paused_s := self._process.asleep_s():
+            self._world.after(paused_s, self._run_soon)
         else:
             self.run_ready()
 
@@ -151,7 +151,7 @@ class Loop:
 
     def _fire(self, armed_at: float) -> None:
         if armed_at != self._armed_at:
-            # Another event took over, for an earlier timer.
+            # This event was superseded by one for an earlier timer.
             return
         self._armed_at = _NEVER
         process, timers = self._process, self._timers
@@ -162,10 +162,10 @@ class Loop:
         while timers and timers[0][0] <= now:
             fired += 1
             if fired > TIMERS_AT_ONCE_MAX:
-                raise Violation(f"{process.name} is due again and again at {now:.6f}")
-            if asleep_s := process.asleep_s():
-                # What waits in the socket is read before timers fire.
-                self._armed_at = self._world.now + asleep_s + ROUNDING_S
+                raise Violation(f"{process.name} is stuck in a timer loop at {now:.6f}")
+            if paused_s := process.asleep_s():
+                # On resume, buffered packets are read before timers fire.
+                self._armed_at = self._world.now + paused_s + ROUNDING_S
                 self._world.at(self._armed_at, self._fire, self._armed_at)
                 return
             handle = heapq.heappop(timers)[2]

@@ -1,9 +1,9 @@
-"""Virtual time, and a virtual network with its links.
+"""The simulator's virtual clock and network.
 
-A link behaves like a QUIC connection. Its lanes are in order and lose nothing while it is up: a
-lost packet is a delay, and delays only its own lane. Datagrams get lost, and may arrive twice or
-much later, because not every engine drops packets that it has seen. A link that breaks loses
-everything that is on its way. A node notices only by silence that its peer is gone.
+A simulated connection behaves like QUIC. Its lanes (one QUIC stream per priority) are ordered and
+reliable: a lost packet becomes a delay on its own lane only. Datagrams can be lost, duplicated or
+replayed much later, because not every packet engine drops duplicates. A broken connection loses
+everything in flight. A crashed peer is detectable only by its silence.
 """
 
 import heapq
@@ -20,27 +20,27 @@ from plumtree_quic.messages import LANE_OF, Ack, Digest, Lane, Message, Ping
 from plumtree_quic.sim.faults import CALM, Weather
 
 IDLE_S = 15.0
-"""The idle time-out of links."""
+"""The idle timeout of a link."""
 DATAGRAM_BYTES_MAX = 1_100
 FRAME_OVERHEAD_BYTES = 4
-# The longest wait before a frame is sent to an unreachable receiver again.
+# Maximum backoff for retransmissions to an unreachable receiver.
 RETRY_MAX_S = 3.0
 LOSSES_MAX = 12
 # RFC 9002, section 6.2.1: PTO = smoothed RTT + 4 * variation + max_ack_delay (25 ms).
 ACK_DELAY_S = 0.025
 REPLAYED_AFTER_S = (0.05, 5.0)
-# A short frame that many nodes get is decoded once. So many are remembered, up to this size.
+# A small frame that reaches many nodes is decoded only once. These limit the size of that cache.
 DECODED_MAX = 20_000
 DECODED_BYTES_MAX = 2_048
 SLOTS_PER_S = 1_000
 
 
 _Event = tuple[float, int, Callable[..., None], tuple[Any, ...]]
-"""When, its number, and what to call. Events at the same time run in the order of their numbers."""
+"""(time, sequence number, callback, arguments). Simultaneous events run in sequence order."""
 
 
 class Clock(Protocol):
-    """What a network needs of the time. `Time` is one."""
+    """The clock interface that a network needs. `VirtualClock` implements it."""
 
     @property
     def now(self) -> float:
@@ -50,17 +50,17 @@ class Clock(Protocol):
         """Call `action(*args)` at `when`, or now if that is in the past."""
 
     def after(self, seconds: float, action: Callable[..., None], *args: Any) -> None:
-        """Call `action(*args)` in so many seconds."""
+        """Call `action(*args)` after `seconds`."""
 
 
 class Time:
-    """A clock that stands still between events."""
+    """A discrete-event clock, which jumps from one event to the next."""
 
     def __init__(self, now: float) -> None:
         self.now = now
         self._count = 0
-        # A heap of the events in the current slot of time, and lists of those in later slots. A
-        # single heap for thousands of nodes would not fit the processor's cache.
+        # A heap for the current time slot, and unsorted lists for later slots. With thousands of
+        # nodes, a single heap would not fit in the CPU cache.
         self._slot = int(now * SLOTS_PER_S)
         self._due: list[_Event] = []
         self._later: dict[int, list[_Event]] = {}
@@ -69,7 +69,7 @@ class Time:
     def at(self, when: float, action: Callable[..., None], *args: Any) -> None:
         """Call `action(*args)` at `when`, or now if that is in the past."""
         self._count += 1
-        if when < self.now:  # noqa: PLR1730 - millions of times, and a call takes thrice as long
+        if when < self.now:  # noqa: PLR1730 - hot path; max() takes three times as long
             when = self.now
         event = (when, self._count, action, args)
         slot = int(when * SLOTS_PER_S)
@@ -84,11 +84,11 @@ class Time:
             events.append(event)
 
     def after(self, seconds: float, action: Callable[..., None], *args: Any) -> None:
-        """Call `action(*args)` in so many seconds."""
+        """Call `action(*args)` after `seconds`."""
         self.at(self.now + seconds, action, *args)
 
     def run(self, seconds: float) -> None:
-        """Let `seconds` pass."""
+        """Advance the clock by `seconds`, running the events that come due."""
         end = self.now + seconds
         last, pop = int(end * SLOTS_PER_S), heapq.heappop
         while True:
@@ -105,41 +105,42 @@ class Time:
 
 
 class Port(Protocol):
-    """What a link needs of the node at its end. sim/endpoint.py has the real ones."""
+    """The callbacks that a link end makes to its node. `SimLink` in endpoint.py implements them."""
 
     id: NodeId
 
     def awake(self) -> bool:
-        """Whether the process lives and runs."""
+        """Whether the process is alive and not paused."""
 
     def asleep_s(self) -> float:
-        """Return how much longer the process stands still; 0 if it runs or has ended."""
+        """Return how much longer the process stays paused, or 0 if it is running or dead."""
 
     def frame(self, end: "End", message: Message) -> None:
-        """A frame arrived. One call of `read` follows for all frames that arrived together."""
+        """Receive a frame. One call to `read` follows each batch of frames."""
 
     def datagram(self, end: "End", message: Ping | Ack) -> None:
-        """A datagram arrived; `read` follows."""
+        """Receive a datagram. A call to `read` follows."""
 
     def read(self) -> None:
-        """Let the driver take what has arrived."""
+        """Have the driver process what has arrived."""
 
     def fresh(self, end: "End") -> None:
-        """Acknowledgements advanced."""
+        """Handle a new acknowledgment from the peer."""
 
     def writable(self, end: "End", lane: Lane) -> None:
-        """A lane that was full has half of its window again."""
+        """Handle a full lane that has regained half of its window."""
 
     def down(self, end: "End", reason: str) -> None:
-        """The link has ended at this end."""
+        """Handle the link closing at this end."""
 
 
 @attrs.define(eq=False)
 class _Lane:
-    """One lane in one direction. Bytes are counted from the beginning of the link.
+    """One lane in one direction. Byte counts are cumulative over the life of the link.
 
-    queue: frames that wait for credit or bandwidth; None until one has to. flight: frames on their
-    way, as (arrival, body).
+    Attributes:
+        queue: frames waiting for credit or bandwidth. Allocated on first use.
+        in_flight: frames in transit, as (arrival time, body).
     """
 
     lane: Lane
@@ -157,9 +158,11 @@ _NOTHING_YET = (0,) * len(Lane)
 
 @attrs.define(eq=False)
 class Notes:
-    """What the journal notes at one end of a link. A link that replaces another one inherits them.
+    """The journal's state for one link end. A replacement link inherits it.
 
-    told: a bit for each bundle that either end has pushed or announced. digests: those received.
+    Attributes:
+        shared: a bitmap of the bundles that either end has pushed or announced.
+        digests: the digests received on this link.
     """
 
     told: int = 0
@@ -167,20 +170,21 @@ class Notes:
 
 
 class End:
-    """One end of a link, which sends in one direction.
+    """One end of a simulated connection. It models the traffic that this end sends.
 
     Attributes:
-        owner, peer: the node at this end, and the identity of the one at the other.
-        up: whether the link is still up at this end.
+        owner: the node at this end.
+        peer: the ID of the node at the other end.
+        up: whether this end still considers the link open.
         other: the other end.
-        ways_s: the latency there and back.
-        mark: the owner's identity as bytes, for the trace.
-        notes: those of the journal.
-        acknowledged_at: when an acknowledgement last advanced; 0 before the first.
-        packets, lost: how many packets were sent, and how many of them got lost.
+        base_rtt_s: the round-trip time without jitter.
+        trace_id: the owner's ID as bytes, for the trace hash.
+        journal_state: what the journal tracks for this end.
+        acknowledged_at: when the last acknowledgment arrived, or 0 if none has.
+        packets, lost: the number of packets sent, and the number lost.
     """
 
-    # 10,000 nodes have a quarter of a million of them.
+    # A 10,000-node cluster has a quarter of a million instances.
     __slots__ = (
         "_acked",
         "_acking",
@@ -234,12 +238,12 @@ class End:
         self.mark = owner.id.encode()
         self._encoder = wire.LinkEncoder()
         self._decoder = wire.LinkDecoder()
-        # Made on first use, because most links use few lanes.
+        # Created on first use, because most links use only a few lanes.
         self._lanes: list[_Lane | None] = [None] * len(_NOTHING_YET)
         self._arrived = list(_NOTHING_YET)
-        # By lane, the bytes that the other end has acknowledged, and those with new credit.
+        # Per lane, the bytes that the other end has acknowledged, and those it has credited back.
         self._acked = self._credited = _NOTHING_YET
-        # For lanes on which the other end gives no credit: the bytes that it had when that began.
+        # For each lane whose credit is withheld, the bytes that had arrived when the hold began.
         self._held: dict[Lane, int] = {}
         self._starved = False
         self._probing = False
@@ -254,29 +258,29 @@ class End:
 
     @property
     def rtt_s(self) -> float:
-        """The round trip of a packet that does not get lost."""
+        """The round-trip time without packet loss."""
         return self.ways_s + self.network.weather.jitter_s
 
     @property
     def pto_s(self) -> float:
-        """The probe time-out, after which a lost packet is noticed."""
+        """The probe timeout (PTO), after which a packet is considered lost."""
         return 1.5 * self.rtt_s + ACK_DELAY_S
 
     def timing(self) -> tuple[float, float]:
-        """Return (`rtt_s`, `pto_s`), which are kept until the weather changes."""
-        weather = self.network.weather
-        if weather is not self._timed_in:
-            self._timed_in = weather
+        """Return (`rtt_s`, `pto_s`), cached until the network conditions change."""
+        conditions = self.network.weather
+        if conditions is not self._timed_in:
+            self._timed_in = conditions
             self._timing = (self.rtt_s, self.pto_s)
         return self._timing
 
     @property
     def bandwidth(self) -> float | None:
-        """Bytes a second in this direction; None: no limit."""
-        weather = self.network.weather
-        if self._crosses and weather.border_bandwidth is not None:
-            return weather.border_bandwidth
-        return weather.bandwidth
+        """Bytes per second in this direction, or None for no limit."""
+        conditions = self.network.weather
+        if self._crosses and conditions.border_bandwidth is not None:
+            return conditions.border_bandwidth
+        return conditions.bandwidth
 
     def send(self, message: Message) -> None:
         """Encode a message, and queue it on its lane."""
@@ -284,7 +288,7 @@ class End:
         parts = self._encoder.encode(message)
         body = parts[0] if len(parts) == 1 else b"".join(parts)
         if len(body) > wire.FRAME_BYTES_MAX:
-            raise AssertionError(f"a {type(message).__name__} frame of {len(body)} bytes")
+            raise AssertionError(f"{type(message).__name__} frame too large: {len(body)} bytes")
         lane = self._lanes[kind] or self._open(kind)
         bandwidth = self.bandwidth
         if (
@@ -310,27 +314,27 @@ class End:
         lane = self._lanes[kind]
         if lane is None:
             return self.link.window
-        room = self.link.window - (lane.sent - self._credited[lane.lane]) - lane.queued
-        if room <= 0:
+        capacity = self.link.window - (lane.sent - self._credited[lane.lane]) - lane.queued
+        if capacity <= 0:
             lane.starved = self._starved = True
-        return room
+        return capacity
 
     def backlog(self, kind: Lane) -> int:
-        """Return how many bytes have not left yet."""
+        """Return how many queued bytes have not been sent yet."""
         lane = self._lanes[kind]
         return 0 if lane is None else lane.queued
 
     def written(self, kind: Lane) -> int:
-        """Return how many bytes were queued on this lane since the link began."""
+        """Return the total number of bytes written to this lane."""
         lane = self._lanes[kind]
         return 0 if lane is None else lane.sent + lane.queued
 
     def acknowledged(self, kind: Lane) -> int:
-        """Return how many of them the other end has acknowledged."""
+        """Return the total number of bytes that the other end has acknowledged on this lane."""
         return self._acked[kind]
 
     def hold(self, kind: Lane, held: bool) -> None:
-        """Give the other end no more credit for this lane while `held`."""
+        """Withhold credit from the other end on this lane while `held` is true."""
         other = self.other
         if held:
             other._held.setdefault(kind, other._arrived[kind])
@@ -338,7 +342,7 @@ class End:
             self.network.time.after(self.latency_s, other._take_credit)
 
     def _transmit(self) -> None:
-        """Send what credit and bandwidth allow, lower lanes first."""
+        """Send as much as credit and bandwidth allow, in lane priority order."""
         if not self.up or self.link.broken:
             return
         time = self.network.time
@@ -358,24 +362,24 @@ class End:
                 self._leave(lane, body, bandwidth)
 
     def _go_on(self) -> None:
-        """The last frame has left: send the next one."""
+        """Resume sending once the previous frame is fully transmitted."""
         self._transmitting = False
         self._transmit()
 
     def _leave(self, lane: _Lane, body: bytes, bandwidth: float | None) -> None:
         network = self.network
-        weather, time = network.weather, network.time
+        conditions, time = network.weather, network.time
         now = time.now
         size = len(body) + FRAME_OVERHEAD_BYTES
         lane.sent += size
-        delay = self.latency_s + weather.jitter_s * network.random()
+        delay = self.latency_s + conditions.jitter_s * network.random()
         if bandwidth is not None:
             self._free_at = max(self._free_at, now) + size / bandwidth
             delay += self._free_at - now
         self.packets += 1
-        if weather.loss:
+        if conditions.loss:
             pto, losses = self.pto_s, 0
-            while losses < LOSSES_MAX and network.random() < weather.loss:
+            while losses < LOSSES_MAX and network.random() < conditions.loss:
                 delay += min(pto * (1 << losses), RETRY_MAX_S)
                 losses += 1
             self.packets += losses
@@ -386,7 +390,7 @@ class End:
         lane.flight.append((arrival, body))
 
     def _arrive(self, lane: _Lane) -> None:
-        """Give the other end the frames that have arrived, if it can take them."""
+        """Deliver the frames that are due to the other end, or retry if it cannot receive them."""
         other, network = self.other, self.network
         if self.link.broken or not other.up:
             return
@@ -394,11 +398,11 @@ class End:
         if self.peer in network.deaf and lane.lane in (Lane.GOSSIP, Lane.SYNC, Lane.BULK):
             time.after(RETRY_MAX_S, self._arrive, lane)
             return
-        passes = network.whole or network.passes(self.owner.id, self.peer)
-        if not passes or not owner.awake():
-            if passes and (asleep_s := owner.asleep_s()):
-                # The frame waits in the socket.
-                time.after(asleep_s, self._arrive, lane)
+        reachable = network.whole or network.passes(self.owner.id, self.peer)
+        if not reachable or not owner.awake():
+            if reachable and (paused_s := owner.asleep_s()):
+                # The frame waits in the socket buffer.
+                time.after(paused_s, self._arrive, lane)
                 return
             wait = min(self.pto_s * (1 << min(lane.attempts, 16)), RETRY_MAX_S)
             lane.attempts += 1
@@ -414,7 +418,7 @@ class End:
             network.on_frame(now, self, other, lane.lane, body)
             owner.frame(other, message)
             if flight and not owner.awake():
-                # A slow process takes one frame at a time.
+                # A slow process handles one frame at a time.
                 break
         owner.read()
         if other.up:
@@ -424,19 +428,19 @@ class End:
             if flight:
                 time.at(flight[0][0], self._arrive, lane)
 
-    # --- acknowledgements -----------------------------------------------------------------------
+    # --- acknowledgments --------------------------------------------------------------------------
 
     def _take_ack(self, arrived: tuple[int, ...]) -> None:
-        """An acknowledgement arrives, and brings credit."""
+        """Receive an acknowledgment and the credit that comes with it."""
         network = self.network
         if self.link.broken or not self.up:
             return
         time, owner = network.time, self.owner
         loss = network.weather.loss
         lost = loss and network.random() < loss
-        passes = network.whole or network.passes(self.peer, owner.id)
-        if lost or not passes or not owner.awake():
-            # The packet is sent again, and so acknowledged again.
+        reachable = network.whole or network.passes(self.peer, owner.id)
+        if lost or not reachable or not owner.awake():
+            # The packet would be retransmitted, and acknowledged again.
             time.after(min(self.pto_s, RETRY_MAX_S), self._take_ack, arrived)
             return
         self._acked = arrived
@@ -451,7 +455,7 @@ class End:
             owner.fresh(self)
 
     def _take_credit(self) -> None:
-        """Take the credit that came with an acknowledgement."""
+        """Credit all acknowledged bytes, except on held lanes."""
         self._credited = self._acked
         if self._held:
             self._credited = tuple(
@@ -477,27 +481,27 @@ class End:
     # --- datagrams ------------------------------------------------------------------------------
 
     def send_datagram(self, message: Ping | Ack, expires_s: float) -> None:
-        """Send a datagram at once, or drop it if it cannot leave within `expires_s`."""
+        """Send a datagram, or drop it if the link is busy for longer than `expires_s`."""
         network = self.network
-        weather, time = network.weather, network.time
+        conditions, time = network.weather, network.time
         body = wire.encode(message)
         if len(body) > DATAGRAM_BYTES_MAX:
-            raise AssertionError(f"a datagram of {len(body)} bytes")
+            raise AssertionError(f"datagram too large: {len(body)} bytes")
         wait = 0.0
         if self.bandwidth is not None:
             wait = max(0.0, self._free_at - time.now)
             if wait > expires_s:
                 return
         self.packets += 1
-        if weather.loss and network.random() < weather.loss:
+        if conditions.loss and network.random() < conditions.loss:
             self.lost += 1
             self._probe_later(0)
             return
-        delay = wait + self.latency_s + weather.jitter_s * network.random()
+        delay = wait + self.latency_s + conditions.jitter_s * network.random()
         time.after(delay, self._arrive_datagram, body)
-        if weather.duplicate and network.random() < weather.duplicate:
-            time.after(delay + weather.jitter_s, self._arrive_datagram, body)
-        if weather.replay and network.random() < weather.replay:
+        if conditions.duplicate and network.random() < conditions.duplicate:
+            time.after(delay + conditions.jitter_s, self._arrive_datagram, body)
+        if conditions.replay and network.random() < conditions.replay:
             time.after(delay + network.uniform(*REPLAYED_AFTER_S), self._arrive_datagram, body)
 
     def _arrive_datagram(self, body: bytes) -> None:
@@ -508,8 +512,8 @@ class End:
             self._probe_later(0)
             return
         if not other.owner.awake():
-            if asleep_s := other.owner.asleep_s():
-                network.time.after(asleep_s, self._arrive_datagram, body)
+            if paused_s := other.owner.asleep_s():
+                network.time.after(paused_s, self._arrive_datagram, body)
             return
         message = wire.decode_datagram(body)
         assert message is not None
@@ -520,20 +524,20 @@ class End:
         other.owner.read()
 
     def _take_sign(self, attempts: int) -> None:
-        """The acknowledgement of a datagram or a probe arrives, or gets lost."""
+        """Receive or lose the acknowledgment of a datagram or PTO probe."""
         network = self.network
         if self.link.broken or not self.up:
             return
         loss = network.weather.loss
-        passes = network.whole or network.passes(self.peer, self.owner.id)
-        if not passes or (loss and network.random() < loss) or not self.owner.awake():
+        reachable = network.whole or network.passes(self.peer, self.owner.id)
+        if not reachable or (loss and network.random() < loss) or not self.owner.awake():
             self._probe_later(attempts)
             return
         self.heard_at = self.acknowledged_at = network.time.now
         self.owner.fresh(self)
 
     def _probe_later(self, attempts: int) -> None:
-        """Send a probe if no acknowledgement comes in time (RFC 9002, section 6.2)."""
+        """Send a PTO probe unless an acknowledgment arrives in time (RFC 9002, section 6.2)."""
         if not self._probing:
             self._probing = True
             wait_s = min(self.pto_s * (1 << min(attempts, 16)), RETRY_MAX_S)
@@ -545,31 +549,36 @@ class End:
         if self.link.broken or not self.up or self.acknowledged_at > acknowledged_at:
             return
         loss = network.weather.loss
-        passes = network.whole or network.passes(self.owner.id, self.peer)
-        if passes and other.up and other.owner.awake() and not (loss and network.random() < loss):
+        reachable = network.whole or network.passes(self.owner.id, self.peer)
+        if (
+            reachable
+            and other.up
+            and other.owner.awake()
+            and not (loss and network.random() < loss)
+        ):
             other.heard_at = network.time.now
             network.time.after(self.ways_s, self._take_sign, attempts + 1)
         else:
             self._probe_later(attempts + 1)
 
-    # --- the end --------------------------------------------------------------------------------
+    # --- closing ----------------------------------------------------------------------------------
 
     def close(self, reason: str, code: int = 0) -> None:
-        """Close the link: here at once, and at the other end one latency later."""
+        """Close the link. The other end finds out after the one-way latency."""
         if not self.up:
             return
         if self.link.closed_by is None:
             self.link.closed_by, self.link.close_code = self, code
         self._end(reason)
         other, network = self.other, self.network
-        weather = network.weather
-        heard = not weather.loss or network.random() >= weather.loss
-        if heard and network.passes(self.owner.id, self.peer):
+        conditions = network.weather
+        delivered = not conditions.loss or network.random() >= conditions.loss
+        if delivered and network.passes(self.owner.id, self.peer):
             network.time.after(self.latency_s, other._closed_by_peer, reason)
 
     def _closed_by_peer(self, reason: str) -> None:
         if not self.owner.awake():
-            # The process notices when it runs again.
+            # The process finds out when it resumes.
             self.network.time.after(RETRY_MAX_S, self._closed_by_peer, reason)
         elif self.up:
             self._end(reason)
@@ -579,7 +588,7 @@ class End:
         self.owner.down(self, reason)
 
     def watch_idle(self) -> None:
-        """End the link if nothing has arrived for IDLE_S."""
+        """Close the link if nothing has arrived for IDLE_S."""
         if not self.up:
             return
         idle_at = self.heard_at + IDLE_S
@@ -587,7 +596,7 @@ class End:
         if idle_at > now:
             self.network.time.at(idle_at, self.watch_idle)
         elif self.owner.awake():
-            # If the other end has closed the link, nobody was heard to say so.
+            # If the other end closed the link, its close frame never arrived.
             self.link.closed_by, self.link.close_code = None, 0
             self._end("idle")
         else:
@@ -595,20 +604,20 @@ class End:
 
 
 class Link:
-    """A link between two nodes that have greeted each other."""
+    """An established connection between two nodes."""
 
-    def __init__(self, network: "Network", dialler: Port, acceptor: Port, window: int) -> None:
+    def __init__(self, network: "Network", dialer: Port, acceptor: Port, window: int) -> None:
         self.network = network
         self.window = window
         self.broken = False
-        # The close code, and the end that closed the link; 0 and None if it broke.
+        # The close code and the end that closed the link, or 0 and None if it broke.
         self.close_code = 0
         self.closed_by: End | None = None
-        there, back = network.way(dialler.id, acceptor.id)
-        self.dialler = End(self, dialler, acceptor.id, there)
-        self.acceptor = End(self, acceptor, dialler.id, back)
+        forward_s, reverse_s = network.way(dialer.id, acceptor.id)
+        self.dialler = End(self, dialer, acceptor.id, forward_s)
+        self.acceptor = End(self, acceptor, dialer.id, reverse_s)
         self.dialler.other, self.acceptor.other = self.acceptor, self.dialler
-        self.dialler.ways_s = self.acceptor.ways_s = there + back
+        self.dialler.ways_s = self.acceptor.ways_s = forward_s + reverse_s
         for end in (self.dialler, self.acceptor):
             network.time.after(IDLE_S, end.watch_idle)
 
@@ -617,7 +626,7 @@ class Link:
         return self.dialler.up and self.acceptor.up and not self.broken
 
     def break_now(self, *, silent: bool = False) -> None:
-        """Break the link. silent: the ends notice only by their idle time-out."""
+        """Break the link. If `silent`, the ends find out only through their idle timeouts."""
         self.broken = True
         if silent:
             return
@@ -627,29 +636,29 @@ class Link:
 
 
 class Network:
-    """The paths between nodes, and their faults.
+    """The paths between nodes, with their latencies and faults.
 
     Args:
         time: the clock.
-        seed: for the random numbers of the network.
-        weather: the state of the network at the beginning.
-        on_frame: called with each frame and each datagram (lane None) that arrives.
+        seed: seeds the network's random number generator.
+        conditions: the initial network conditions.
+        on_frame: called for each frame or datagram that arrives. The lane is None for datagrams.
 
     Attributes:
         zones: the zone of each node.
-        deaf: nodes that are alive, and take no bundles.
-        whole: whether all paths are open, so that no packet needs a closer look.
+        stalled: nodes that are alive but do not read their gossip, sync and bulk lanes.
+        is_intact: whether there are no cuts or partitions, so that path checks can be skipped.
     """
 
     def __init__(
         self,
         time: Clock,
         seed: str,
-        weather: Weather = CALM,
+        conditions: Weather = CALM,
         on_frame: Callable[[float, End, End, Lane | None, bytes], None] | None = None,
     ) -> None:
         self.time = time
-        self.weather = weather
+        self.weather = conditions
         self.on_frame = on_frame or _ignore
         self._rng = Random(seed)
         self.random = self._rng.random
@@ -664,20 +673,20 @@ class Network:
         self._decoded: dict[bytes, Message] = {}
 
     def way(self, a: NodeId, b: NodeId) -> tuple[float, float]:
-        """Return the latencies from `a` to `b` and back, which stay the same."""
-        found = self._ways.get((a, b))
-        if found is None:
-            # A generator for each pair, so that latencies do not depend on the order of dials.
+        """Return the fixed latencies from `a` to `b` and back."""
+        latencies = self._ways.get((a, b))
+        if latencies is None:
+            # One generator per pair, so that latencies do not depend on the order of dials.
             rng = Random(f"{self._seed} {min(a, b)} {max(a, b)}")
             latency_s = rng.uniform(*self.weather.latency_s)
             if self.zones.get(a) != self.zones.get(b):
                 latency_s += self.weather.border_s
-            found = self._ways[a, b] = (latency_s, latency_s)
-            self._ways[b, a] = found
-        return found
+            latencies = self._ways[a, b] = (latency_s, latency_s)
+            self._ways[b, a] = latencies
+        return latencies
 
     def passes(self, source: NodeId, target: NodeId) -> bool:
-        """Whether packets pass from `source` to `target` now."""
+        """Return whether packets currently get from `source` to `target`."""
         if self._cut and (source, target) in self._cut:
             return False
         if self._side:
@@ -685,22 +694,22 @@ class Network:
         return True
 
     def cut(self, source: NodeId, target: NodeId) -> None:
-        """Let nothing pass from `source` to `target`."""
+        """Drop all packets from `source` to `target`."""
         self._cut[source, target] = None
         self._note_ways()
 
     def mend(self, source: NodeId, target: NodeId) -> None:
-        """Undo a cut."""
+        """Undo `cut`."""
         self._cut.pop((source, target), None)
         self._note_ways()
 
     def partition(self, *sides: tuple[NodeId, ...]) -> None:
-        """Let nothing pass between these groups of nodes. Without groups, end the partition."""
+        """Partition the network into these groups. With no arguments, heal the partition."""
         self._side = {node: number for number, side in enumerate(sides) for node in side}
         self._note_ways()
 
     def heal(self) -> None:
-        """End all cuts and partitions."""
+        """Heal all cuts and partitions."""
         self._cut.clear()
         self._side.clear()
         self._note_ways()
@@ -709,22 +718,22 @@ class Network:
         self.whole = not (self._cut or self._side)
 
     def dial_s(self, source: NodeId, target: NodeId) -> float:
-        """Return how long a handshake with Retry takes: two round trips, and lost packets."""
-        there, back = self.way(source, target)
-        weather = self.weather
-        total = 2 * (there + back) + 4 * weather.jitter_s * self.random()
+        """Return the duration of a handshake with Retry: two round trips, plus retransmissions."""
+        forward_s, reverse_s = self.way(source, target)
+        conditions = self.weather
+        total = 2 * (forward_s + reverse_s) + 4 * conditions.jitter_s * self.random()
         for _ in range(4):
             losses = 0
-            while weather.loss and losses < LOSSES_MAX and self.random() < weather.loss:
-                # The initial probe time-out (RFC 9002, section 6.2.2).
+            while conditions.loss and losses < LOSSES_MAX and self.random() < conditions.loss:
+                # The initial probe timeout (RFC 9002, section 6.2.2).
                 total += 0.333 * (1 << losses)
                 losses += 1
         return total
 
     def decode(self, decoder: wire.LinkDecoder, lane: Lane, body: bytes) -> Message:
-        """Decode a frame. Frames that are the same on all links are decoded once."""
+        """Decode a frame, caching those whose encoding does not depend on the link."""
         if lane is Lane.IHAVE:
-            # Each link has its own numbers for origins.
+            # IHAVE frames refer to origins by per-link indexes.
             return decoder.decode(lane, body)
         message = self._decoded.get(body)
         if message is None:

@@ -1,4 +1,4 @@
-"""An application that publishes as fast as `broadcast()` lets it, on a simulated node."""
+"""A load generator that publishes from a simulated node, subject to backpressure."""
 
 import asyncio
 from random import Random
@@ -7,11 +7,11 @@ from plumtree_quic.sim.host import Host
 
 
 class Publisher:
-    """Broadcasts messages of `size` bytes, `rate` a second at most, until `until`.
+    """Broadcasts up to `rate` messages of `size` bytes per second, until the time `until`.
 
     Attributes:
-        sent: how many messages were accepted.
-        longest_wait_s: the longest time that one call waited.
+        sent: the number of messages accepted.
+        longest_wait_s: the longest time that one call was blocked.
     """
 
     def __init__(self, host: Host, *, rate: float, until: float, size: int = 1_024) -> None:
@@ -28,7 +28,7 @@ class Publisher:
 
     @property
     def last_wait_s(self) -> float:
-        """How long the newest call has waited, or waits yet."""
+        """How long the latest call was blocked, or has been so far."""
         if self._waits_since is not None:
             return self.host.cluster.time.now - self._waits_since
         return self._waited_s
