@@ -1,25 +1,29 @@
-"""Watches one function of the application, a handler or a subscriber, for `Node.health`."""
+"""Monitors an application callback (an RPC handler or a subscriber) for `Node.health`."""
 
 import attrs
 
 from plumtree_quic.observe.windows import WINDOW_S
 
-# A function that raised in so many calls, one after the other, is reported. A guess: a handler may
-# also raise to tell one asker that its request is wrong.
+# Report a callback after this many consecutive errors. An estimate: a handler may legitimately
+# raise to reject a single bad request.
 RAISED_MIN = 5
-# A function that works on one message for this long while others wait is reported. A guess.
+# Report a callback that spends this long on one message while others wait. An estimate.
 STUCK_S = 30.0
-# Requests may wait this long for a place before that is reported: a burst is no reason.
+# Report saturation only after requests have queued this long, so that bursts raise no alarm.
 CROWDED_S = 2.0
 
 
 @attrs.frozen
 class Trouble:
-    """What is wrong with a function now.
+    """A callback's current problems.
 
-    said: what it is, with its name. raised: the name of its last exception, if it raises again and
-    again. blocked_s: how long it blocked the event loop. is_stuck: whether it does not return.
-    waiting: how many requests have waited for a while, because all `places` are taken.
+    Attributes:
+        label: its kind and name, for messages.
+        raised: the type of its last exception, if it keeps failing.
+        blocked_s: how long it blocked the event loop.
+        is_stuck: whether it is failing to return.
+        concurrency: its concurrency limit.
+        waiting: the number of requests queued because that limit is reached.
     """
 
     said: str
@@ -32,10 +36,10 @@ class Trouble:
 
 @attrs.define(eq=False)
 class Work:
-    """How a function has worked lately. `now` is monotonic seconds.
+    """Tracks a callback's recent behavior. Times are monotonic seconds.
 
     Attributes:
-        began_at: since when it has worked on a message; None between two messages.
+        started_at: when it started on the current message, or None while it is idle.
     """
 
     said: str
@@ -47,36 +51,36 @@ class Work:
     _blocked_at: float = float("-inf")
 
     def note_success(self) -> None:
-        """It has returned what it should."""
+        """Record a successful call."""
         self._raised = 0
 
     def note_error(self, error: BaseException, now: float) -> None:
-        """It has raised, or returned what it should not."""
+        """Record a call that raised or returned an invalid result."""
         self._raised += 1
         self._error, self._raised_at = type(error).__name__, now
 
-    def note_blocked(self, took_s: float, now: float) -> None:
-        """It has blocked the event loop."""
-        if now - self._blocked_at > WINDOW_S or took_s > self._blocked_s:
-            self._blocked_s, self._blocked_at = took_s, now
+    def note_blocked(self, duration_s: float, now: float) -> None:
+        """Record a call that blocked the event loop."""
+        if now - self._blocked_at > WINDOW_S or duration_s > self._blocked_s:
+            self._blocked_s, self._blocked_at = duration_s, now
 
     def look(
         self, now: float, *, others_wait: bool = False, is_overdue: bool = False
     ) -> Trouble | None:
-        """Return what is wrong, or None.
+        """Return the callback's current problems, or None.
 
-        others_wait: whether more messages wait for it. is_overdue: whether calls of it go on for
-        which nobody waits.
+        `has_backlog` means that more messages are waiting for it, and `is_overdue` that it is still
+        running calls whose callers have given up.
         """
-        raises = self._raised >= RAISED_MIN and now - self._raised_at <= WINDOW_S
+        is_failing = self._raised >= RAISED_MIN and now - self._raised_at <= WINDOW_S
         has_blocked = now - self._blocked_at <= WINDOW_S
-        began_at = self.began_at
-        is_slow = others_wait and began_at is not None and now - began_at > STUCK_S
-        if not (raises or has_blocked or is_slow or is_overdue):
+        started_at = self.began_at
+        is_slow = others_wait and started_at is not None and now - started_at > STUCK_S
+        if not (is_failing or has_blocked or is_slow or is_overdue):
             return None
         return Trouble(
             self.said,
-            self._error if raises else "",
+            self._error if is_failing else "",
             self._blocked_s if has_blocked else 0.0,
             is_slow or is_overdue,
         )

@@ -1,7 +1,7 @@
-"""Judges the health of a node: one rule for each concern, and each reason says what to do.
+"""Health checks: one rule per concern, each yielding reasons that tell the operator what to do.
 
-Rules look at the last minute only, so that a fault that is over worries nobody. The thresholds are
-those of `HealthConfig`.
+Rules consider only the last minute, so a resolved fault soon stops being reported. Configurable
+thresholds come from `HealthConfig`.
 """
 
 import datetime
@@ -18,27 +18,27 @@ from plumtree_quic.observe.partition import named
 from plumtree_quic.observe.publish_stall import Bottleneck
 from plumtree_quic.proto.membership.local_health import SCORE_MAX
 
-# With fewer grafts or bundles than this, a share of them means nothing.
+# Minimum sample sizes for a ratio to be meaningful.
 GRAFTS_MIN = 10
 BUNDLES_MIN = 50
-# At this score the node takes seven times as long to notice that others have failed. A guess: one
-# refutation, or a callback of half a second, is no reason to call an operator.
+# At this Lifeguard score, failure detection is seven times slower. An estimate: a single refutation
+# or a half-second callback should not alert an operator.
 LOCAL_HEALTH_DEGRADED = 6
-# Certificates that are valid for hours are also renewed hours before their end: cert-manager renews
-# with a third of their life left, SPIRE with half. A warning at these fractions is never too early.
+# Warn when 1/4 of a certificate's lifetime remains, and fail at 1/20. This is never premature, even
+# for short-lived certificates: cert-manager renews with a third remaining, SPIRE with half.
 LIFE_DEGRADED = 4
 LIFE_UNHEALTHY = 20
-# A subscription is reported when its buffer is this full and its oldest message is UNREAD_S old.
-# That is long before the buffer overflows, and a burst that fills a small buffer for a moment is no
-# reason. Guesses.
+# Report a subscription when its buffer is this full and its oldest message is UNREAD_S old. This
+# warns well before an overflow but ignores short bursts. Both values are estimates.
 UNREAD_DEGRADED = 0.05
 UNREAD_S = 2.0
-# Broadcasts may wait this long without any success. Shorter waits are ordinary backpressure.
+# Report a stall when no broadcast has succeeded for this long. Shorter waits are normal
+# backpressure.
 STALLED_S = 3.0
 
 
 class HealthStatus(Enum):
-    """DEGRADED: something may need attention. UNHEALTHY: the node has a serious fault."""
+    """DEGRADED means that something may need attention, and UNHEALTHY a serious fault."""
 
     HEALTHY = "healthy"
     DEGRADED = "degraded"
@@ -47,7 +47,7 @@ class HealthStatus(Enum):
 
 @attrs.frozen
 class Health:
-    """What `Node.health` found. The worst reasons come first.
+    """The result of `Node.health`. The most severe reasons come first.
 
     Example::
 
@@ -62,43 +62,53 @@ class Health:
 
 @attrs.frozen(kw_only=True)
 class Facts:
-    """What is known of a running node.
+    """A snapshot of a running node, as input to the health and readiness rules.
 
-    Texts are "" when there is nothing to say.
+    String fields are empty when there is nothing to report.
 
-    - Links: `links` to living members. dial_error: why the last dial to a living member without a
-      link failed. undialable: this node's address, if no peer can dial it there.
-    - Other members: `alive` and `dead`. lost: which have failed, if they were half of the cluster.
-      left_behind: those for which `broadcast` no longer waits. left_us: the publishers that no
-      longer wait for this node. deaf: those that cannot hear it.
-    - stalled_s: how long broadcasts have waited without any success. bottleneck: for what.
-      slowest: the members that confirm messages last.
-    - Seeds: how many (`seeds`) the node was given, without itself. is_seed: whether it is one of
-      them, so that the cluster may begin with it. seed_refusal: why a seed that answered refused
-      this node, or was refused by it. is_joining: the first call of `join` has not ended.
-      has_joined: a call has ended. is_syncing: the node is still fetching its first member list.
-    - alone_s: for how long the node has had no link. was_linked: whether it had one since its
-      start. met: how many members it has met, also before its restart, that have not left.
-    - In the last minute: `bundles` were delivered; `repaired` of them were asked for and not
-      pushed. grafts_failed: ranges that no peer served. disbelieved: how often a peer did not serve
-      what it claimed to have. missing: ranges that are late now.
-    - The cache has `cached` of `cache_max` messages, and `cached_bytes_share` of the bytes that it
-      may have. At the present rate messages stay for `cached_s` seconds, and they should stay for
-      `cache_ttl_s`.
-    - store_failing: why the store cannot be written now. In the last minute: store_write_errors,
-      store_read_errors, damaged bundles (store_corrupt), and how often the store held links back
-      (store_full).
-    - files_error: why a file that is on the disk now cannot be used.
-    - unread: each subscription whose oldest message has waited for UNREAD_S: what it reads, and how
-      full its buffer is, 0 to 1.
-    - troubles: what is wrong with functions of the application.
-    - pause_s: the longest time in the last minute for which the event loop stood still.
-      local_health: Lifeguard's score now.
-    - not_before, not_after: the dates of the certificate. wall: the date now. ca_fault: why no CA
-      vouches for the certificate any more.
-    - clocks_ahead, clocks_behind: nodes whose clock differs from this machine's by more than a
-      minute. outsiders: those of them that are no living members. clock_jump_s: by how much this
-      machine's clock was set ahead; negative: back.
+    Attributes:
+        links: the number of links to live members.
+        dial_error: why the last dial to an unconnected live member failed.
+        alive, dead: the numbers of other members in these states.
+        lost: describes the failed members, if they make up half of the cluster.
+        lagging: the members that `broadcast` no longer waits for.
+        lagging_behind: the publishers that no longer wait for this node.
+        incompatible: the 0.1.0 members that cannot parse this node's ID.
+        stalled_s, bottleneck: how long no broadcast has succeeded, and why.
+        slowest: the members that are slowest to confirm messages.
+        seeds: the number of seeds, excluding this node.
+        is_seed: this node is a seed itself, and so may be the cluster's first member.
+        seed_rejection: why the handshake with a reachable seed failed.
+        is_joining: the first call to `join` is still in progress.
+        has_joined: a call to `join` has finished.
+        is_syncing: the initial member list is still being fetched.
+        isolated_s: how long the node has had no link.
+        was_linked: the node has had a link since it started.
+        known_members: the members seen in this or a previous run that have not left.
+        undialable: this node's advertised address, if no peer can dial it.
+        bundles, repaired: bundles delivered in the last minute, and how many were repairs.
+        grafts_failed: ranges that no peer supplied in the last minute.
+        missing: announced ranges that are overdue.
+        cached, cache_max: the current and maximum number of cached messages.
+        cached_bytes_share: the fraction of the cache's byte limit in use.
+        cached_s, cache_ttl_s: how long messages stay cached at the current rate, and the target.
+        store_failing: why the store is not writable.
+        store_write_errors, store_read_errors, store_corrupt: counts for the last minute.
+        store_full: how often the store applied backpressure in the last minute.
+        false_claims: how often in the last minute a peer failed to supply what it advertised.
+        files_error: why the current version of a watched file cannot be loaded.
+        unread: the description and buffer utilization (0 to 1) of each subscription whose oldest
+            message is at least UNREAD_S old.
+        callback_issues: problems with the application's handlers and subscribers.
+        pause_s: the longest event loop stall in the last minute.
+        local_health: the current Lifeguard local health score.
+        not_before, not_after: the certificate's validity period.
+        wall: the current wall clock time.
+        clocks_ahead, clocks_behind: nodes whose clocks are more than a minute off from this one.
+        non_members: those nodes with clock skew that are not live members.
+        clock_jump_s: the latest local clock step, negative if backward.
+        revocation_reason: why the certificate is revoked or denied.
+        ca_error: why the certificate no longer chains to a trusted CA.
     """
 
     links: int = 0
@@ -155,298 +165,310 @@ class Facts:
     is_draining: bool = False
 
 
-_SEE_DIALS = ": run `plumtree-quic connect` with the address of a member that has no link"
+_SEE_DIALS = ": run `plumtree-quic connect` with the address of an unconnected member"
 
 _Found = tuple[HealthStatus, str]
 _BAD, _POOR = HealthStatus.UNHEALTHY, HealthStatus.DEGRADED
 
 
-def _connectivity(facts: Facts, limits: HealthConfig) -> Iterator[_Found]:
-    """The first node of a cluster is alone and healthy: no seed has refused it, or `join` still
-    tries them.
-    """
-    alive, links = facts.alive - len(facts.deaf), facts.links
-    last = f" (last: {facts.dial_error})" if facts.dial_error else ""
-    if links == 0 and alive + facts.dead > 0:
-        others = "1 other member lives" if alive == 1 else f"{alive} other members live"
-        who = others if alive else "it knew others, all silent by now"
+def _connectivity(snapshot: Facts, limits: HealthConfig) -> Iterator[_Found]:
+    """A lone first node is healthy, unless a seed rejected it and `join` has given up."""
+    alive, links = snapshot.alive - len(snapshot.deaf), snapshot.links
+    last = f" (last: {snapshot.dial_error})" if snapshot.dial_error else ""
+    if links == 0 and alive + snapshot.dead > 0:
+        others = "1 other member is alive" if alive == 1 else f"{alive} other members are alive"
+        detail = others if alive else "other members were known (none responds now)"
         yield (
             _BAD,
-            f"no link, though {who}: see whether UDP passes between them and this node, "
-            f"and what `plumtree-quic connect` says of its certificate{last}",
+            f"no links, although {detail}: check UDP connectivity to the other members, and test "
+            f"this node's certificate with `plumtree-quic connect`{last}",
         )
     elif links < min(limits.min_peers_degraded, alive):
         yield (
             _POOR,
-            f"links to {links} of {alive} other members, and min_peers_degraded is "
+            f"connected to only {links} of {alive} other members, and min_peers_degraded is "
             f"{limits.min_peers_degraded}{last or _SEE_DIALS}",
         )
-    elif alive == 0 and facts.has_joined and facts.seed_refusal:
-        yield _POOR, f"alone: none of {facts.seeds} seeds lets us in (last: {facts.seed_refusal})"
-
-
-def _reach(facts: Facts, _limits: HealthConfig) -> Iterator[_Found]:
-    if facts.undialable:
+    elif alive == 0 and snapshot.has_joined and snapshot.seed_refusal:
         yield (
             _POOR,
-            f"no other member can dial this node at {facts.undialable}, which it advertises, so a "
-            "member that it cannot dial either stays without a link: advertise an address that "
-            "leads here (PLUMTREE_ADVERTISE_ADDR)",
+            f"isolated: none of {snapshot.seeds} seeds accepts this node "
+            f"(last: {snapshot.seed_refusal})",
         )
 
 
-def _hearing(facts: Facts, _limits: HealthConfig) -> Iterator[_Found]:
-    """Old members and this node have no link, and both work on with the others."""
-    if facts.deaf:
+def _reach(snapshot: Facts, _limits: HealthConfig) -> Iterator[_Found]:
+    if snapshot.undialable:
         yield (
             _POOR,
-            f"{named(facts.deaf)} cannot hear this node, whose name release 0.1.0 cannot read: "
-            "upgrade them",
+            f"no other member can dial this node at its advertised address "
+            f"{snapshot.undialable}, so it can connect only to members that it can dial itself: "
+            "advertise a reachable address (PLUMTREE_ADVERTISE_ADDR)",
         )
 
 
-def _split(facts: Facts, _limits: HealthConfig) -> Iterator[_Found]:
-    """`_connectivity` reports a node that has lost all others."""
-    if facts.lost and facts.alive:
+def _hearing(snapshot: Facts, _limits: HealthConfig) -> Iterator[_Found]:
+    """This node cannot connect to 0.1.0 members, but both sides still work with the others."""
+    if snapshot.deaf:
         yield (
             _POOR,
-            f"{facts.lost}, so this may be one side of a split cluster: see whether UDP passes "
-            "between them and this node, and start those that have stopped",
+            f"{named(snapshot.deaf)} cannot receive from this node, because release 0.1.0 cannot "
+            "parse its name: upgrade them",
         )
 
 
-def ends_soon(left_s: float, life_s: float, limits: HealthConfig) -> bool:
-    """Whether a certificate should have been renewed by now.
-
-    left_s: how long it is still valid. life_s: how long it was valid when it was issued.
-    """
-    return left_s < min(limits.certificate_degraded, life_s / LIFE_DEGRADED)
-
-
-def _certificate(facts: Facts, limits: HealthConfig) -> Iterator[_Found]:
-    if facts.why_revoked:
-        why = facts.why_revoked.replace("; ", ": ")
-        yield _BAD, f"this node's certificate is revoked or denied, and others cut it: {why}"
-    if facts.ca_fault:
-        yield _BAD, "no CA vouches for this node's certificate any more: replace the CA"
-    left_s = (facts.not_after - facts.wall).total_seconds()
-    life_s = (facts.not_after - facts.not_before).total_seconds()
-    fix = "put a new one in its place, which is taken while the node runs"
-    date = f"{facts.not_after:%Y-%m-%d %H:%M} UTC"
-    if left_s <= 0:
-        yield _BAD, f"this node's certificate has ended, on {date}: {fix}"
-    elif left_s < min(limits.certificate_unhealthy, life_s / LIFE_UNHEALTHY):
-        yield _BAD, f"this node's certificate ends in {left_s / 60:.0f} minutes, on {date}: {fix}"
-    elif ends_soon(left_s, life_s, limits):
-        left = f"{left_s / 86_400:.1f} days" if left_s >= 86_400 else f"{left_s / 3600:.1f} hours"
-        yield _POOR, f"this node's certificate ends in {left}, on {date}: {fix}"
+def _split(snapshot: Facts, _limits: HealthConfig) -> Iterator[_Found]:
+    """A node that has lost all other members is reported by `_connectivity` instead."""
+    if snapshot.lost and snapshot.alive:
+        yield (
+            _POOR,
+            f"{snapshot.lost}, so the cluster may be partitioned: check UDP connectivity to those "
+            "members, and restart any that have stopped",
+        )
 
 
-def _files(facts: Facts, _limits: HealthConfig) -> Iterator[_Found]:
-    """The node goes on with what it read from the files before."""
-    if facts.files_error:
-        yield _POOR, f"a file on the disk is unusable: {facts.files_error}"
+def ends_soon(remaining_s: float, lifetime_s: float, limits: HealthConfig) -> bool:
+    """Return whether a certificate is overdue for renewal."""
+    return remaining_s < min(limits.certificate_degraded, lifetime_s / LIFE_DEGRADED)
 
 
-def _store(facts: Facts, _limits: HealthConfig) -> Iterator[_Found]:
-    if facts.store_failing:
-        yield _BAD, facts.store_failing
-    elif errors := facts.store_write_errors + facts.store_read_errors:
+def _certificate(snapshot: Facts, limits: HealthConfig) -> Iterator[_Found]:
+    if snapshot.why_revoked:
+        reason = snapshot.why_revoked.replace("; ", ": ")
+        yield (
+            _BAD,
+            f"this node's certificate is revoked or denied, so peers disconnect it: {reason}",
+        )
+    if snapshot.ca_fault:
+        yield _BAD, "this node's certificate no longer chains to a trusted CA: replace the CA"
+    remaining_s = (snapshot.not_after - snapshot.wall).total_seconds()
+    lifetime_s = (snapshot.not_after - snapshot.not_before).total_seconds()
+    hint = "replace the file, and the node will reload it without a restart"
+    date = f"{snapshot.not_after:%Y-%m-%d %H:%M} UTC"
+    if remaining_s <= 0:
+        yield _BAD, f"this node's certificate expired on {date}: {hint}"
+    elif remaining_s < min(limits.certificate_unhealthy, lifetime_s / LIFE_UNHEALTHY):
+        yield (
+            _BAD,
+            f"this node's certificate expires in {remaining_s / 60:.0f} minutes, on {date}: {hint}",
+        )
+    elif ends_soon(remaining_s, lifetime_s, limits):
+        remaining = (
+            f"{remaining_s / 86_400:.1f} days"
+            if remaining_s >= 86_400
+            else f"{remaining_s / 3600:.1f} hours"
+        )
+        yield _POOR, f"this node's certificate expires in {remaining}, on {date}: {hint}"
+
+
+def _files(snapshot: Facts, _limits: HealthConfig) -> Iterator[_Found]:
+    """The node keeps using the previously loaded contents."""
+    if snapshot.files_error:
+        yield _POOR, f"cannot reload a file: {snapshot.files_error}"
+
+
+def _store(snapshot: Facts, _limits: HealthConfig) -> Iterator[_Found]:
+    if snapshot.store_failing:
+        yield _BAD, snapshot.store_failing
+    elif errors := snapshot.store_write_errors + snapshot.store_read_errors:
         counts = {
-            "`store.failing`": facts.store_write_errors,
-            "`store.unreadable`": facts.store_read_errors,
+            "`store.failing`": snapshot.store_write_errors,
+            "`store.unreadable`": snapshot.store_read_errors,
         }
         events = " and ".join(event for event, count in counts.items() if count)
         yield (
             _POOR,
-            f"the store's disk failed {errors} times in the last minute, and works again: see "
+            f"the store's disk failed {errors} times in the last minute but has recovered: see "
             f"{events} in the log",
         )
-    if facts.store_corrupt:
+    if snapshot.store_corrupt:
         yield (
             _POOR,
-            f"{facts.store_corrupt} bundles in the store were found damaged in the last minute: "
-            "look after its disk",
+            f"{snapshot.store_corrupt} corrupt bundles were found in the store in the last minute: "
+            "check its disk",
         )
-    if facts.store_full:
+    if snapshot.store_full:
         yield (
             _POOR,
-            "the store's disk was so far behind in the last minute that links were held back: a "
-            'quicker disk, or storage.synchronous="normal"',
+            "the store's disk fell so far behind in the last minute that peers were throttled: use "
+            'a faster disk, or set storage.synchronous="normal"',
         )
 
 
-def _flow(facts: Facts, _limits: HealthConfig) -> Iterator[_Found]:
-    if facts.stalled_s >= STALLED_S:
-        members = named(facts.slowest) or "other members"
+def _flow(snapshot: Facts, _limits: HealthConfig) -> Iterator[_Found]:
+    if snapshot.stalled_s >= STALLED_S:
+        members = named(snapshot.slowest) or "other members"
         cause = {
             "seeds": "no seed has answered yet; check the seeds' names and DNS",
-            "store": "the store's disk is too slow, or does not respond",
+            "store": "the store's disk is too slow, or is not responding",
             "members": f"backpressure from {members}; check the CPU, disk and network there",
             "links": "the links are congested; check bandwidth and packet loss",
-        }[facts.bottleneck]
+        }[snapshot.bottleneck]
         yield (
             _POOR,
-            f"every broadcast() has blocked or timed out for {facts.stalled_s:.0f} s: {cause}",
+            f"every broadcast() has blocked or timed out for {snapshot.stalled_s:.0f} s: {cause}",
         )
-    if facts.left_behind:
+    if snapshot.left_behind:
         yield (
             _POOR,
-            f"broadcast() no longer waits for {named(facts.left_behind)}, too slow to take all "
-            "messages of this node: see whether it has enough CPU and a quick disk, and whether "
-            "links are lossy",
+            f"broadcast() no longer waits for {named(snapshot.left_behind)}, which "
+            "cannot keep up with this node: check the CPU, disk speed and packet loss there",
         )
-    if facts.left_us:
+    if snapshot.left_us:
         yield (
             _POOR,
-            f"in the last minute this node was too slow for {named(facts.left_us)}, who published "
-            "on without waiting for it: give it more CPU, or a better path to the others",
+            f"in the last minute this node could not keep up with {named(snapshot.left_us)}, which "
+            "stopped waiting for it: give it more CPU or a better network connection",
         )
 
 
-def _grafts(facts: Facts, limits: HealthConfig) -> Iterator[_Found]:
-    asked = facts.grafts_failed + facts.repaired
-    share = facts.grafts_failed / asked if asked >= GRAFTS_MIN else 0.0
+def _grafts(snapshot: Facts, limits: HealthConfig) -> Iterator[_Found]:
+    requested = snapshot.grafts_failed + snapshot.repaired
+    share = snapshot.grafts_failed / requested if requested >= GRAFTS_MIN else 0.0
     if share > limits.graft_failure_rate_degraded:
         yield (
             _BAD if share > limits.graft_failure_rate_unhealthy else _POOR,
-            f"{share:.0%} of what was asked for in the last minute nobody had: others let messages "
-            "go too early (message_cache_ttl, message_cache_max_size, a store), or links are lossy",
+            f"{share:.0%} of repair requests failed in the last minute: peers evict messages too "
+            "early (raise message_cache_ttl or message_cache_max_size, or use a store), or links "
+            "are lossy",
         )
-    if facts.missing > limits.pending_grafts_degraded:
+    if snapshot.missing > limits.pending_grafts_degraded:
         yield (
             _POOR,
-            f"{facts.missing} announced ranges have not arrived: this node or its neighbours have "
-            "too little CPU, or links are lossy",
+            f"{snapshot.missing} announced ranges have not arrived: this node or its neighbors are "
+            "short of CPU, or links are lossy",
         )
 
 
-def _tree(facts: Facts, limits: HealthConfig) -> Iterator[_Found]:
-    share = facts.repaired / facts.bundles if facts.bundles >= BUNDLES_MIN else 0.0
+def _tree(snapshot: Facts, limits: HealthConfig) -> Iterator[_Found]:
+    share = snapshot.repaired / snapshot.bundles if snapshot.bundles >= BUNDLES_MIN else 0.0
     if share > limits.repair_rate_degraded:
         yield (
             _POOR,
-            f"{share:.0%} of what came in the last minute had to be asked for: this node is "
-            "catching up, or the tree does not hold, for want of CPU or for lossy links",
+            f"{share:.0%} of bundles in the last minute arrived as repairs: this node is catching "
+            "up, or the broadcast tree is unstable because of CPU load or lossy links",
         )
 
 
-def _cache(facts: Facts, limits: HealthConfig) -> Iterator[_Found]:
-    """With a store a full cache is no reason, because the store keeps the messages."""
-    by_number, by_bytes = facts.cached / facts.cache_max, facts.cached_bytes_share
-    share = max(by_number, by_bytes)
-    cure = (
-        "raise message_cache_max_size, or use a store" if by_number >= by_bytes else "use a store"
-    )
-    if share > limits.cache_utilization_degraded and not facts.has_store:
-        kept = f", so messages go after {facts.cached_s:.0f} s" if facts.cached_s < 1e6 else ""
+def _cache(snapshot: Facts, limits: HealthConfig) -> Iterator[_Found]:
+    """A full cache is harmless with a store, which retains the messages anyway."""
+    by_count, by_bytes = snapshot.cached / snapshot.cache_max, snapshot.cached_bytes_share
+    share = max(by_count, by_bytes)
+    hint = "raise message_cache_max_size, or use a store" if by_count >= by_bytes else "use a store"
+    if share > limits.cache_utilization_degraded and not snapshot.has_store:
+        eviction = (
+            f", so messages are evicted after {snapshot.cached_s:.0f} s"
+            if snapshot.cached_s < 1e6
+            else ""
+        )
         yield (
             _POOR,
-            f"the message cache is {share:.0%} full{kept}, and message_cache_ttl is "
-            f"{facts.cache_ttl_s:g} s: {cure}",
+            f"the message cache is {share:.0%} full{eviction}, while message_cache_ttl is "
+            f"{snapshot.cache_ttl_s:g} s: {hint}",
         )
 
 
-def _sync(facts: Facts, _limits: HealthConfig) -> Iterator[_Found]:
-    if facts.disbelieved:
+def _sync(snapshot: Facts, _limits: HealthConfig) -> Iterator[_Found]:
+    if snapshot.disbelieved:
         yield (
             _POOR,
-            f"{facts.disbelieved} times in the last minute, a peer did not serve what it claims to "
-            "have; this node asks other peers",
+            f"{snapshot.disbelieved} times in the last minute, a peer failed to supply "
+            "messages that it advertised; this node is requesting them from other peers",
         )
 
 
-def _readers(facts: Facts, _limits: HealthConfig) -> Iterator[_Found]:
-    """Name only the fullest buffer: an application may have thousands of subscriptions."""
-    behind = [each for each in facts.unread if each[1] >= UNREAD_DEGRADED]
+def _readers(snapshot: Facts, _limits: HealthConfig) -> Iterator[_Found]:
+    """Report only the fullest buffer, since an application may have thousands of subscriptions."""
+    behind = [entry for entry in snapshot.unread if entry[1] >= UNREAD_DEGRADED]
     if behind:
-        what, share = max(behind, key=itemgetter(1))
+        description, share = max(behind, key=itemgetter(1))
         others = f" (and {len(behind) - 1} more)" if len(behind) > 1 else ""
         yield (
             _POOR,
-            f"the application does not keep up with its subscription to {what}{others}, which is "
-            f"{share:.0%} full: read it faster, or close it with close()",
+            f"the application is not keeping up with its subscription to {description}"
+            f"{others}, which is {share:.0%} full: read it faster, or close it with close()",
         )
 
 
-def _functions(facts: Facts, _limits: HealthConfig) -> Iterator[_Found]:
-    for each in facts.troubles:
-        if each.raised:
+def _functions(snapshot: Facts, _limits: HealthConfig) -> Iterator[_Found]:
+    for issue in snapshot.troubles:
+        if issue.raised:
             yield (
                 _POOR,
-                f"{each.said} raises again and again, last {each.raised}: the log has the "
-                "traceback",
+                f"{issue.said} keeps raising exceptions (last: {issue.raised}): see the log "
+                "for the traceback",
             )
-        if each.blocked_s:
+        if issue.blocked_s:
             yield (
                 _POOR,
-                f"{each.said} blocked the event loop for {each.blocked_s:.1f} s in the last "
-                "minute: write it as `def`, which runs in a thread",
+                f"{issue.said} blocked the event loop for {issue.blocked_s:.1f} s in the last "
+                "minute: declare it with plain `def`, so that it runs in a thread",
             )
-        if each.is_stuck:
-            yield _POOR, f"{each.said} does not return: give what it waits for a time-out"
-        if each.waiting:
+        if issue.is_stuck:
+            yield _POOR, f"{issue.said} is stuck: add a timeout to whatever it is waiting for"
+        if issue.waiting:
             yield (
                 _POOR,
-                f"{each.said} has no free place: {each.places} requests are at work and "
-                f"{each.waiting} wait; start more members, or raise its `concurrency`",
+                f"{issue.said} is saturated, with {issue.places} requests running and "
+                f"{issue.waiting} queued: add members, or raise its `concurrency`",
             )
 
 
-def _loop(facts: Facts, limits: HealthConfig) -> Iterator[_Found]:
-    if facts.pause_s > limits.loop_lag_degraded:
+def _loop(snapshot: Facts, limits: HealthConfig) -> Iterator[_Found]:
+    if snapshot.pause_s > limits.loop_lag_degraded:
         yield (
             _POOR,
-            f"the event loop stood still for {facts.pause_s:.1f} s in the last minute: something "
-            "in this process blocks it (run that in a thread), or the machine gives it no CPU",
+            f"the event loop stalled for {snapshot.pause_s:.1f} s in the last minute: move "
+            "blocking calls to a thread, or give the process more CPU",
         )
-    if facts.local_health >= LOCAL_HEALTH_DEGRADED:
-        score = facts.local_health
+    if snapshot.local_health >= LOCAL_HEALTH_DEGRADED:
+        score = snapshot.local_health
         yield (
             _POOR,
-            f"this process was late, asleep or cut off: its local health is {score} of "
-            f"{SCORE_MAX} (0 is well), and it takes {1 + score} times as long to doubt others",
+            f"this process was stalled, suspended or cut off: its local health score is {score} of "
+            f"{SCORE_MAX} (0 is healthy), so failure detection takes {1 + score} times as long",
         )
 
 
-def _clock(facts: Facts, _limits: HealthConfig) -> Iterator[_Found]:
-    """If all other clocks disagree with this machine's, this machine's is wrong."""
-    ahead, behind = facts.clocks_ahead, facts.clocks_behind
-    if facts.clock_jump_s and not ahead and not behind:
-        where = "ahead" if facts.clock_jump_s > 0 else "back"
+def _clock(snapshot: Facts, _limits: HealthConfig) -> Iterator[_Found]:
+    """If every other clock disagrees with the local one, the local clock is the wrong one."""
+    ahead, behind = snapshot.clocks_ahead, snapshot.clocks_behind
+    if snapshot.clock_jump_s and not ahead and not behind:
+        direction = "forward" if snapshot.clock_jump_s > 0 else "back"
         yield (
             _POOR,
-            f"this machine's clock was set {where} by {abs(facts.clock_jump_s):.0f} s, and no "
-            "message has come since that agrees with it: see whether it is right (`timedatectl`), "
-            "for nodes refuse what is dated more than a minute in the future",
+            f"this machine's clock was set {direction} by {abs(snapshot.clock_jump_s):.0f} s, "
+            "and no message has confirmed the new time yet: check it with `timedatectl`, because "
+            "nodes reject messages dated more than a minute in the future",
         )
     if ahead:
-        is_ours = _are_all(ahead, facts)
-        whose = "this machine's clock is behind" if is_ours else "one of the clocks is wrong"
+        is_local = _are_all(ahead, snapshot)
+        diagnosis = "this machine's clock is behind" if is_local else "one of the clocks is wrong"
         yield (
-            _BAD if is_ours else _POOR,
-            f"this node refuses what {named(ahead)} sends, which is dated more than a minute in "
-            f"the future: {whose}; set it right (`timedatectl` shows whether it is synchronized)",
+            _BAD if is_local else _POOR,
+            f"this node rejects messages from {named(ahead)}, which are dated more "
+            f"than a minute in the future: {diagnosis}; correct it (`timedatectl` shows whether "
+            "it is synchronized)",
         )
     if behind:
-        is_ours = _are_all(behind, facts)
-        whose = "this machine's clock is ahead" if is_ours else "one of the clocks is wrong"
+        is_local = _are_all(behind, snapshot)
+        diagnosis = "this machine's clock is ahead" if is_local else "one of the clocks is wrong"
         yield (
-            _BAD if is_ours else _POOR,
-            f"messages of {named(behind)} are more than a minute old when they arrive: {whose}, "
-            "and where this one is ahead, others refuse what this node sends; set it right "
-            "(`timedatectl` shows whether it is synchronized)",
+            _BAD if is_local else _POOR,
+            f"messages from {named(behind)} are more than a minute old on arrival: {diagnosis}; "
+            "correct it (`timedatectl` shows whether it is synchronized), because peers reject "
+            "messages from a node whose clock is ahead",
         )
 
 
-def _are_all(nodes: tuple[NodeId, ...], facts: Facts) -> bool:
-    """Whether these are two nodes at least, and every living member is among them."""
-    return len(nodes) > 1 and len(set(nodes) - facts.outsiders) >= facts.alive
+def _are_all(nodes: tuple[NodeId, ...], snapshot: Facts) -> bool:
+    """Whether `nodes` has at least two entries and includes every live member."""
+    return len(nodes) > 1 and len(set(nodes) - snapshot.outsiders) >= snapshot.alive
 
 
-def _ending(facts: Facts, _limits: HealthConfig) -> Iterator[_Found]:
-    if facts.is_draining:
-        yield _POOR, "draining: this node takes no new work until it is restarted"
+def _ending(snapshot: Facts, _limits: HealthConfig) -> Iterator[_Found]:
+    if snapshot.is_draining:
+        yield _POOR, "draining: this node accepts no new work until it is restarted"
 
 
 RULES: dict[str, Callable[[Facts, HealthConfig], Iterator[_Found]]] = {
@@ -468,13 +490,13 @@ RULES: dict[str, Callable[[Facts, HealthConfig], Iterator[_Found]]] = {
     "clock": _clock,
     "draining": _ending,
 }
-"""The rules, in the order of their reasons."""
+"""The rules, in the order in which their reasons are reported."""
 
 
-def judge(facts: Facts, limits: HealthConfig) -> Health:
-    """Apply all rules. The result has the worst status that any of them found."""
-    found = [each for rule in RULES.values() for each in rule(facts, limits)]
-    bad = tuple(reason for status, reason in found if status is _BAD)
-    poor = tuple(reason for status, reason in found if status is _POOR)
-    status = _BAD if bad else _POOR if poor else HealthStatus.HEALTHY
-    return Health(status, bad + poor)
+def judge(snapshot: Facts, limits: HealthConfig) -> Health:
+    """Apply all rules. The overall status is the worst that any rule reports."""
+    findings = [finding for rule in RULES.values() for finding in rule(snapshot, limits)]
+    unhealthy = tuple(reason for status, reason in findings if status is _BAD)
+    degraded = tuple(reason for status, reason in findings if status is _POOR)
+    status = _BAD if unhealthy else _POOR if degraded else HealthStatus.HEALTHY
+    return Health(status, unhealthy + degraded)

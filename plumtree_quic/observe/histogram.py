@@ -8,10 +8,12 @@ import attrs
 
 @attrs.define(eq=False)
 class Histogram:
-    """How many values fell into each range.
+    """A histogram with fixed buckets.
 
-    bounds: ascending. counts[i] has the values up to bounds[i] and above the bound before; the last
-    count has those above all bounds. total: the sum of all values.
+    Attributes:
+        bounds: the inclusive upper bound of each bucket, ascending.
+        counts: the count of each bucket, plus a final one for values above all bounds.
+        total: the sum of all values.
     """
 
     bounds: tuple[float, ...]
@@ -21,29 +23,29 @@ class Histogram:
     total: float = 0.0
 
     def observe(self, value: float, times: int = 1) -> None:
-        """Add `value`, this many times."""
+        """Record `value`, `times` times."""
         self.counts[bisect_left(self.bounds, value)] += times
         self.total += value * times
 
     @property
     def count(self) -> int:
-        """How many values there are."""
+        """The number of recorded values."""
         return sum(self.counts)
 
     def cumulative(self) -> list[tuple[float, int]]:
-        """Return, for each bound and for infinity, how many values are at most that."""
-        below, out = 0, []
+        """Return (bound, number of values at or below it) for each bound and for infinity."""
+        running, out = 0, []
         for bound, count in zip((*self.bounds, float("inf")), self.counts, strict=True):
-            below += count
-            out.append((bound, below))
+            running += count
+            out.append((bound, running))
         return out
 
 
 def bound_of(share: float, cumulative: Sequence[tuple[float | None, int]]) -> float | None:
-    """Return the lowest bound that has this share of the values at or below it. None: there are no
-    values, or too many are above all bounds.
+    """Return the upper bound of the bucket that contains the quantile `share`.
 
-    cumulative: from `Histogram.cumulative`, or its growth. A bound of None stands for infinity.
+    `cumulative` is a result of `Histogram.cumulative`, or the difference between two, with None or
+    inf as its last bound. Returns None if there are no values or the quantile exceeds all bounds.
     """
     total = cumulative[-1][1] if cumulative else 0
     if not total:

@@ -1,7 +1,7 @@
-"""Lists all reasons why messages are lost or late, and notices when one of them occurs.
+"""Lists every reason why messages can be lost or delayed, and reports when one occurs.
 
-The code of a reason is the name of its counter in `Node.stats()`. docs/delivery.md says what each
-means and what to do. A test compares this list with that page and with the counters.
+Each reason is named after its counter in `Node.stats()`. docs/delivery.md explains what each means
+and what to do about it. A test keeps this list, that page and the counters in sync.
 """
 
 from collections.abc import Mapping
@@ -9,52 +9,52 @@ from collections.abc import Mapping
 import attrs
 
 LOSSES: dict[str, str] = {
-    "subscription_overflows": "a subscription fell too far behind and was ended",
+    "subscription_overflows": "a subscription fell too far behind and was closed",
     "subscription_dropped": "messages were dropped for a subscription that fell behind",
-    "order_gaps": "an ordered subscription was told of a gap",
-    "order_late": "messages came after their gap was told",
-    "messages_oversized": "messages above max_message_size came",
+    "order_gaps": "an ordered subscription reported a gap",
+    "order_late": "messages arrived after their gap was reported",
+    "messages_oversized": "messages exceeded max_message_size",
     "messages_revoked": "stored messages were not delivered, because their signer is now rejected",
-    "chunks_dropped_memory": "large messages were given up, for too many were incomplete",
-    "chunks_dropped_time": "large messages were given up of which nothing came for long",
-    "chunks_dropped_past": "large messages were given up of which a part will not come",
-    "chunks_dropped_lie": "large messages came whose pieces contradict one another",
-    "chunks_refused": "large messages were refused by Delegate.validate",
-    "tree_refused": "bundles were refused, by Delegate.validate or the policy",
-    "bundles_not_allowed": "bundles came from an origin that may not join, or not use their topic",
-    "bundles_malformed": "bundles came whose body cannot be read",
-    "gate_refused": "bundles, records or facts came whose signature is worth nothing",
-    "tree_equivocations": "bundles came that say something else under a number that is taken",
-    "tree_stale": "bundles of an epoch came that is too old",
-    "tree_forgotten": "bundles came that are older than the last message of a forgotten node",
-    "tree_ids_lost": "messages were given up that nobody offers any more",
-    "tree_ids_missed": "messages passed while we were away, and nobody offers them any more",
-    "store_unacked_evicted": "the store let messages go that a reader had not acknowledged",
-    "store_corrupt": "bundles in the store were damaged",
+    "chunks_dropped_memory": "large messages were dropped, because too many were incomplete",
+    "chunks_dropped_time": "large messages timed out waiting for chunks",
+    "chunks_dropped_past": "large messages were dropped, because a chunk is no longer available",
+    "chunks_dropped_lie": "large messages had contradictory chunks",
+    "chunks_refused": "large messages were rejected by Delegate.validate",
+    "tree_refused": "bundles were rejected by Delegate.validate or the policy",
+    "bundles_not_allowed": "bundles came from an origin that may not join or publish their topic",
+    "bundles_malformed": "bundles could not be decoded",
+    "gate_refused": "bundles, records or state updates failed signature verification",
+    "tree_equivocations": "bundles reused a sequence number with different content",
+    "tree_stale": "bundles belonged to an outdated epoch",
+    "tree_forgotten": "bundles predated the last message of an expired origin",
+    "tree_ids_lost": "missing messages are no longer available from any peer",
+    "tree_ids_missed": "messages published while this node was offline are no longer available",
+    "store_unacked_evicted": "the store evicted messages before a consumer acknowledged them",
+    "store_corrupt": "bundles in the store were corrupt",
 }
-"""Messages that the application, or a part of it, never gets."""
+"""Reasons why the application, or one of its subscriptions, never receives a message."""
 
 DELAYS: dict[str, str] = {
-    "parked_expired": "always 0: bundles do not wait for the record of their origin",
-    "parked_refused": "bundles came before the record of their origin",
-    "gate_wait_expired": "something waited for a certificate too long",
-    "gate_wait_refused": "something that needs a certificate found no room to wait",
-    "tree_over_gaps": "bundles would have opened too many holes",
-    "announcements_clipped": "more was announced than is taken",
-    "grafts_failed": "every announcer was asked in vain",
-    "grafts_over_rate": "peers asked too often and were told that we are busy",
-    "grafts_busy": "peers that do not read were told that we are busy",
-    "congested": "links had no room for pushes",
-    "frames_throttled": "frames of peers above their limits were not looked at",
-    "peers_cut": "links of peers above their limits were cut",
-    "rows_disbelieved": "rows of peers are not believed for a while",
+    "parked_expired": "always 0: bundles do not wait for their origin's record",
+    "parked_refused": "bundles arrived before their origin's record",
+    "gate_wait_expired": "frames timed out waiting for a certificate",
+    "gate_wait_refused": "the queue of frames waiting for a certificate was full",
+    "tree_over_gaps": "bundles would have created too many gaps",
+    "announcements_clipped": "announcements exceeded the limit and were truncated",
+    "grafts_failed": "no peer that announced a message supplied it",
+    "grafts_over_rate": "grafts above the rate limit were rejected as busy",
+    "grafts_busy": "grafts from peers with a repair backlog were rejected as busy",
+    "congested": "links were too congested for eager push",
+    "frames_throttled": "frames from peers over their quota were dropped",
+    "peers_cut": "peers over their quota were disconnected",
+    "rows_disbelieved": "digest entries from unreliable peers are temporarily ignored",
     "store_commit_errors": "the store could not be written",
     "store_read_errors": "the store could not be read",
-    "store_full": "the disk was behind, and links were held back",
-    "ranges_unserved": "ranges that peers asked of the store were not served",
-    "rows_unserved": "always 0: rows do not wait for bundles",
+    "store_full": "the disk fell behind, and peers were throttled",
+    "ranges_unserved": "repair requests for stored messages were dropped",
+    "rows_unserved": "always 0: digest entries do not wait for bundles",
 }
-"""Messages that come late."""
+"""Reasons why messages arrive late."""
 
 # Each reason is reported at most this often.
 TOLD_EVERY_S = 10.0
@@ -62,11 +62,13 @@ TOLD_EVERY_S = 10.0
 
 @attrs.frozen
 class Loss:
-    """Messages that may be lost or late.
+    """A report that messages may have been lost or delayed.
 
-    reason: the name of its counter in `Node.stats`. count: how much that counter has grown since
-    the last report. is_final: True if messages may be lost for good, False if they may still come.
-    what: the reason in words.
+    Attributes:
+        reason: the name of the corresponding counter in `Node.stats`.
+        count: how much that counter has grown since the last report.
+        is_final: True if the messages may be lost permanently, False if they may still arrive.
+        what: a human-readable description of the reason.
 
     Example::
 
@@ -83,19 +85,19 @@ class Loss:
 
 @attrs.define
 class LossWatch:
-    """Compares counters with those of the last report."""
+    """Detects losses by comparing the counters with their last reported values."""
 
     _told: dict[str, int] = attrs.field(factory=dict)
     _told_at: dict[str, float] = attrs.field(factory=dict)
 
     def look(self, stats: Mapping[str, int], now: float) -> list[Loss]:
-        """Return what was lost since its last report. Call this now and then."""
-        out: list[Loss] = []
+        """Return the new losses that are due to be reported. Call this periodically."""
+        losses: list[Loss] = []
         for reasons, is_final in ((LOSSES, True), (DELAYS, False)):
-            for reason, what in reasons.items():
+            for reason, description in reasons.items():
                 count = stats.get(reason, 0) - self._told.get(reason, 0)
                 if count and now - self._told_at.get(reason, float("-inf")) >= TOLD_EVERY_S:
                     self._told[reason] = stats[reason]
                     self._told_at[reason] = now
-                    out.append(Loss(reason, count, is_final, what))
-        return out
+                    losses.append(Loss(reason, count, is_final, description))
+        return losses

@@ -1,13 +1,11 @@
-"""Notices that half of the cluster has failed, as each side of a split cluster sees it.
+"""Detects a likely network partition, in which at least half of the cluster appears to fail.
 
-Links and probes within one side work, so no other rule of health notices a split. The rules:
+Links and probes keep working within each side, so no other health rule would notice. The rules:
 
-- This node counts as a member: one failure of three is a minority, one of two is half.
-- A member that returns is not lost any more, even if it was restarted.
-- A member that leaves is not lost, even if its goodbye arrives after its failure.
-- Members that fail one by one and return, as in a slow roll by `kill -9`, never add up to half.
-
-Reads no clock.
+- This node counts as a member: one failure out of three is a minority, one out of two is half.
+- A member that returns is no longer lost, even if it has restarted.
+- A member that leaves is not lost, even if its leave message arrives after it was declared dead.
+- Members that fail and return one at a time, as in a rolling `kill -9`, never add up to half.
 """
 
 import datetime
@@ -18,9 +16,9 @@ import attrs
 from plumtree_quic.ids import NodeId
 
 TOGETHER_S = 60.0
-"""Failures within this time count together."""
+"""Failures within this window are counted together."""
 FORGOTTEN_S = 1_800.0
-"""A member that has not returned by then was removed for good, for example by `kill -9`."""
+"""A member that has not returned after this long is assumed to be permanently removed."""
 NAMES_MAX = 5
 
 
@@ -28,8 +26,9 @@ NAMES_MAX = 5
 class Lost:
     """Members that failed together and have not returned.
 
-    known: their number and that of the living members, this node included. age_s: seconds since the
-    first of them failed.
+    Attributes:
+        known: the total of lost and live members, including this node.
+        age_s: seconds since the first of them failed.
     """
 
     members: tuple[NodeId, ...]
@@ -37,11 +36,11 @@ class Lost:
     age_s: float
 
     def since(self, wall: datetime.datetime) -> str:
-        """Say since when. `wall` is the date now, in UTC."""
+        """Format the time of the first failure, given the current UTC time `wall`."""
         return f"since {wall - datetime.timedelta(seconds=self.age_s):%Y-%m-%d %H:%M} UTC"
 
     def sentence(self, wall: datetime.datetime) -> str:
-        """Say which members are lost, and since when."""
+        """Describe which members are lost, and since when."""
         return (
             f"this node has lost {len(self.members)} of {self.known} members {self.since(wall)} "
             f"({named(self.members)})"
@@ -50,13 +49,13 @@ class Lost:
 
 @attrs.define(eq=False)
 class LostMembers:
-    """Remembers failed members, and decides whether they are half of the cluster.
+    """Tracks failed members, and marks them as lost once they make up half of the cluster.
 
-    Members that were half of it stay lost until they return or leave, or for FORGOTTEN_S. Those
-    that fail later join them, as long as all together are still half.
+    Members stay lost until they return or leave, or for LOST_TTL_S. Later failures are added as
+    long as the total is still at least half.
     """
 
-    # When each member failed, the oldest first: those that are no half yet, and those that are.
+    # Failure times, oldest first, of members that are not yet marked as lost and of those that are.
     _failed: dict[NodeId, float] = attrs.field(factory=dict)
     _lost: dict[NodeId, float] = attrs.field(factory=dict)
     _is_told: bool = False
@@ -64,11 +63,11 @@ class LostMembers:
 
     @property
     def count(self) -> int:
-        """How many members are lost now."""
+        """The number of lost members."""
         return len(self._lost)
 
     def fail(self, node_id: NodeId, alive: int, now: float) -> None:
-        """`node_id` has failed. `alive` members are left, this node included."""
+        """Record a failure. `alive` is the number of remaining members, including this node."""
         self._failed[node_id] = now
         self._drop_old(now)
         if len(self._failed) + len(self._lost) >= alive:
@@ -76,25 +75,25 @@ class LostMembers:
             self._failed.clear()
 
     def come_back(self, node_id: NodeId) -> None:
-        """`node_id` is alive."""
+        """Record that a member is alive again."""
         self._failed.pop(node_id, None)
         self._lost.pop(node_id, None)
 
     def look(self, has_left: Callable[[NodeId], bool], now: float) -> None:
-        """Drop failed members that have left after all, or that failed too long ago."""
-        for node_id in [each for each in (*self._failed, *self._lost) if has_left(each)]:
+        """Drop failed members that turn out to have left, or that failed too long ago."""
+        for node_id in [member for member in (*self._failed, *self._lost) if has_left(member)]:
             self.come_back(node_id)
         self._drop_old(now)
 
     def now_lost(self, alive: int, now: float) -> Lost | None:
-        """The lost members, or None when there are none. `alive` as for `fail`."""
+        """Return the lost members, or None. `alive` includes this node."""
         if not self._lost:
             return None
         first = next(iter(self._lost.values()))
         return Lost(tuple(self._lost), alive + len(self._lost), now - first)
 
     def news(self, lost: Lost | None, wall: datetime.datetime) -> tuple[str, str] | None:
-        """Event and text of a log line: one when members are lost, one when none is any more."""
+        """Return (event, message) to log when a partition starts or ends, otherwise None."""
         if self._is_told == (lost is not None):
             return None
         self._is_told = lost is not None
@@ -105,7 +104,7 @@ class LostMembers:
             minutes = f"{FORGOTTEN_S / 60:.0f} minutes"
             return (
                 "members.forgotten",
-                f"lost members did not return within {minutes} and do not count any more: "
+                f"lost members did not return within {minutes} and are no longer counted: "
                 f"{named(self._forgotten)}",
             )
         return "members.returned", "all lost members have returned or left"

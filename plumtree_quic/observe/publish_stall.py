@@ -1,4 +1,4 @@
-"""Measures how long calls of `broadcast()` have waited without any of them succeeding."""
+"""Measures how long `broadcast()` calls have been blocked without any of them succeeding."""
 
 from math import inf
 from typing import Literal
@@ -12,11 +12,11 @@ Bottleneck = Literal["seeds", "store", "members", "links"]
 
 @attrs.define(eq=False)
 class Stall:
-    """The waits since the last successful broadcast. `now` is monotonic seconds.
+    """Tracks the waits since the last successful broadcast. Times are monotonic seconds.
 
     Attributes:
-        since: when the first of them began; inf if there was none. A success resets it.
-        cause: what the last of them waited for.
+        since: when the first wait started, or inf if there was none. Reset by a success.
+        cause: what the latest call waited for.
     """
 
     since: float = inf
@@ -25,19 +25,19 @@ class Stall:
     _ended_at: float = -inf
 
     def begin_wait(self, cause: Bottleneck, now: float) -> None:
-        """A call starts to wait."""
+        """Record that a call has started waiting."""
         if not self.seconds(now):
             self.since = now
         self.cause = cause
         self._waiting += 1
 
     def end_wait(self, now: float) -> None:
-        """A call has stopped waiting, for any reason."""
+        """Record that a call has stopped waiting, for any reason."""
         self._waiting -= 1
         self._ended_at = now
 
     def seconds(self, now: float) -> float:
-        """Return the length of the stall; 0 if no call has waited in the last minute."""
+        """Return the duration of the stall, or 0 if no call has waited in the last minute."""
         if self._waiting:
             return max(0.0, now - self.since)
         return max(0.0, self._ended_at - self.since) if now - self._ended_at < WINDOW_S else 0.0

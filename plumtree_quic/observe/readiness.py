@@ -1,9 +1,9 @@
-"""Judges whether other services should rely on a node now, which is what /readyz answers.
+"""Readiness checks: whether other services should rely on this node now, as /readyz reports.
 
-A node that reaches no other member is not ready, but only for a while. It may be the first member
-of a cluster, or the last; and when a network fails, all nodes are alone at once. If they stayed
-unready, an orchestrator that starts members one by one would wait for ever, and a service whose
-members all work would have no address left. Reads no clock.
+A node that cannot reach any other member is unready, but only for a limited time. It may be the
+cluster's first or last member, and a network failure isolates all nodes at once. If they stayed
+unready, an orchestrator that starts members one at a time would wait forever, and a service with
+only healthy members would have no endpoints left.
 """
 
 from collections.abc import Iterator
@@ -12,70 +12,77 @@ import attrs
 
 from plumtree_quic.observe.health import Facts
 
-# A node without links is unready for this long, after its start and after it lost its last link.
-# Guesses: by then, nodes that start at the same time have started, and a switch has restarted.
+# How long an isolated node is unready after it starts, and after it loses its last link. Estimates:
+# enough for a batch of nodes to start, and for a network switch to reboot.
 START_ALONE_S = 30.0
 LOST_ALONE_S = 60.0
-# A node whose last link is replaced within this time stays ready.
+# A node stays ready if its last link is replaced within this time.
 GAP_S = 2.0
 
 
-def judge(facts: Facts) -> tuple[str, ...]:
-    """Say why the node is not ready, one sentence a reason. The result is empty when it is."""
-    return (*_certificate(facts), *_store(facts), *_company(facts))
+def judge(snapshot: Facts) -> tuple[str, ...]:
+    """Return the reasons why the node is not ready, or an empty tuple if it is ready."""
+    return (*_certificate(snapshot), *_store(snapshot), *_company(snapshot))
 
 
-def _certificate(facts: Facts) -> Iterator[str]:
-    if facts.wall < facts.not_before:
-        yield f"our certificate is not valid before {facts.not_before}"
-    if facts.wall > facts.not_after:
-        yield f"our certificate ended at {facts.not_after}"
-    if facts.why_revoked:
-        yield "our certificate is revoked, or denied by our policy"
-    if facts.ca_fault:
-        yield f"no CA vouches for our certificate any more: {facts.ca_fault}"
+def _certificate(snapshot: Facts) -> Iterator[str]:
+    if snapshot.wall < snapshot.not_before:
+        yield f"this node's certificate is not valid before {snapshot.not_before}"
+    if snapshot.wall > snapshot.not_after:
+        yield f"this node's certificate expired at {snapshot.not_after}"
+    if snapshot.why_revoked:
+        yield "this node's certificate is revoked, or denied by its own policy"
+    if snapshot.ca_fault:
+        yield f"this node's certificate no longer chains to a trusted CA: {snapshot.ca_fault}"
 
 
-def _store(facts: Facts) -> Iterator[str]:
-    if facts.store_failing:
-        yield f"broadcasts are refused, for they could not be kept: {facts.store_failing}"
+def _store(snapshot: Facts) -> Iterator[str]:
+    if snapshot.store_failing:
+        yield f"publishing is disabled, because the store is not writable: {snapshot.store_failing}"
 
 
-def _company(facts: Facts) -> Iterator[str]:
-    if facts.links:
-        if facts.is_syncing:
+def _company(snapshot: Facts) -> Iterator[str]:
+    if snapshot.links:
+        if snapshot.is_syncing:
             yield "the member list is still being fetched"
         return
-    if facts.is_joining:
-        yield "no seed has answered yet, and there is time left to"
-    elif facts.seed_refusal:
+    if snapshot.is_joining:
+        yield "still joining: no seed has answered yet"
+    elif snapshot.seed_refusal:
         # No time limit: a seed is alive, so this node is neither the first member nor the last.
-        yield f"alone: none of {facts.seeds} seeds lets us in (last: {facts.seed_refusal})"
-    elif facts.was_linked:
-        if facts.met and GAP_S <= facts.alone_s < LOST_ALONE_S:
-            yield (
-                f"all {facts.met} other members are silent; after {LOST_ALONE_S:.0f} s alone "
-                "this node counts as ready again, for it may be the last one"
-            )
-    elif (facts.met or (facts.seeds and not facts.is_seed)) and facts.alone_s < START_ALONE_S:
         yield (
-            f"no other member answers yet; {START_ALONE_S:.0f} s after its start this node counts "
-            "as ready alone, for it may be the first one"
+            f"isolated: none of {snapshot.seeds} seeds accepts this node "
+            f"(last: {snapshot.seed_refusal})"
+        )
+    elif snapshot.was_linked:
+        if snapshot.met and GAP_S <= snapshot.alone_s < LOST_ALONE_S:
+            yield (
+                f"all {snapshot.met} other members are unreachable; this node becomes "
+                f"ready again after {LOST_ALONE_S:.0f} s alone, since it may be the last one"
+            )
+    elif (
+        snapshot.met or (snapshot.seeds and not snapshot.is_seed)
+    ) and snapshot.alone_s < START_ALONE_S:
+        yield (
+            f"no other member has responded yet; this node becomes ready "
+            f"{START_ALONE_S:.0f} s after startup, since it may be the first member"
         )
 
 
 @attrs.define
 class Company:
-    """Since when a node has been without a link to a living member.
+    """Tracks how long a node has had no link to a live member.
 
-    since: monotonic seconds; at first the node's start. was_linked: whether it ever had a link.
+    Attributes:
+        since: when it was last seen with a link, or its start time. In monotonic seconds.
+        was_linked: whether it has ever had a link.
     """
 
     since: float
     was_linked: bool = False
 
     def look(self, links: int, now: float) -> float:
-        """Return for how many seconds there has been no link; 0 while there is one."""
+        """Return the seconds since the node last had a link, or 0 if it has one."""
         if links:
             self.since, self.was_linked = now, True
         return now - self.since

@@ -1,7 +1,4 @@
-"""Remembers the last minute: how much counters grew, the largest value, and which nodes were noted.
-
-Reads no clock.
-"""
+"""Sliding windows over the last minute: counter growth, peak values and recently seen nodes."""
 
 from collections import deque
 from collections.abc import Mapping
@@ -11,18 +8,18 @@ import attrs
 from plumtree_quic.ids import NodeId
 
 WINDOW_S = 60.0
-"""How long a node remembers for its health."""
+"""The period that health checks consider."""
 
-# A window moves on in this many steps.
+# A window slides in this many steps.
 STEPS = 12
 
 
 @attrs.define(eq=False)
 class Recent:
-    """By how much counters have grown in about the last `window_s` seconds.
+    """Measures how much counters have grown in roughly the last `window_s` seconds.
 
-    Counting costs nothing extra: `look` keeps the values of all counters now and then, and `growth`
-    subtracts the values of one window ago. began_at: when all counters were 0.
+    Incrementing a counter costs nothing extra: `sample` takes periodic snapshots, and `growth`
+    subtracts the one from a window ago. Pass the time at which all counters were 0 as `started_at`.
     """
 
     window_s: float
@@ -31,16 +28,17 @@ class Recent:
     _looks: deque[tuple[float, Mapping[str, int]]] = attrs.field(factory=deque)
 
     def look(self, counters: Mapping[str, int], now: float) -> None:
-        """Remember these values. Call this at least 12 times in a window."""
+        """Take a snapshot if one is due. Call this at least STEPS times per window."""
         last = self._looks[-1][0] if self._looks else self.began_at
         if now - last >= self.window_s / STEPS:
             self._looks.append((now, counters))
         self._move_on(now)
 
     def growth(self, counters: Mapping[str, int], now: float) -> tuple[dict[str, int], float]:
-        """Return by how much each counter has grown, and in how many seconds. That is the window's
-        length, up to one step more, or less soon after `began_at`. A counter that was reset has not
-        grown.
+        """Return each counter's growth, and the length of the period in seconds.
+
+        The period is up to one step longer than the window, or shorter just after startup. A
+        counter that was reset reports no growth.
         """
         self._move_on(now)
         grown = {
@@ -58,7 +56,7 @@ class Peak:
     """The largest value of the last `window_s` seconds."""
 
     window_s: float
-    # Without values before a larger one, which can never be the largest again.
+    # A monotonic queue: a value followed by a larger one can never be the maximum again.
     _values: deque[tuple[float, float]] = attrs.field(factory=deque)
 
     def note(self, value: float, now: float) -> None:
@@ -76,18 +74,18 @@ class Peak:
 
 @attrs.define(eq=False)
 class Noted:
-    """Nodes that were noted in the last `window_s` seconds."""
+    """The nodes that were added in the last `window_s` seconds."""
 
     window_s: float
     _noted_at: dict[NodeId, float] = attrs.field(factory=dict)
 
     def note(self, node_id: NodeId, now: float) -> None:
-        """Add a node, or keep it for another window."""
+        """Add a node, or refresh its timestamp."""
         self._noted_at.pop(node_id, None)
         self._noted_at[node_id] = now
 
     def nodes(self, now: float) -> tuple[NodeId, ...]:
-        """Return these nodes. The one that was noted longest ago is the first."""
+        """Return the nodes, least recently added first."""
         while self._noted_at and now - next(iter(self._noted_at.values())) >= self.window_s:
             del self._noted_at[next(iter(self._noted_at))]
         return tuple(self._noted_at)
