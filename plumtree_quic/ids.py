@@ -1,4 +1,4 @@
-"""The names of nodes and messages: NodeId, MemberKey, MessageId, and the rules for texts."""
+"""Node and message identifiers (NodeId, MemberKey, MessageId), and string validation."""
 
 import hashlib
 import re
@@ -24,16 +24,15 @@ __all__ = [
 ]
 
 IDENTITY_BYTES_MAX = 2_048
-# The limit of SPIFFE (SPIFFE-ID, section 2.1).
+# From the SPIFFE-ID specification, section 2.1.
 TRUST_DOMAIN_BYTES_MAX = 255
 INSTANCE_BYTES_MAX = 63
 NODE_ID_BYTES_MAX = IDENTITY_BYTES_MAX + 1 + INSTANCE_BYTES_MAX
 PLAIN_BYTES_MAX = 128
-"""Bytes of an identity that nodes of release 0.1.0 can read."""
+"""The longest identity that release 0.1.0 supports."""
 ZONE_BYTES_MAX = 64
-"""Bytes of a zone's name."""
 
-# Control characters, line and paragraph ends, marks and overrides of writing direction.
+# Control characters, line and paragraph separators, bidirectional controls and the BOM.
 _INVISIBLE = re.compile("[\x00-\x1f\x7f-\x9f\u061c\u200e\u200f\u2028-\u202e\u2066-\u2069\ufeff]")
 
 _TRUST_DOMAIN = re.compile(r"[a-z0-9]([a-z0-9._-]*[a-z0-9])?\Z")
@@ -43,15 +42,15 @@ _TO_INSTANCE = str.maketrans({":": "-", "[": None, "]": None, "%": "-"})
 _PLAIN = re.compile(r"[a-z0-9:/._-]+\Z")
 
 MemberKey = NewType("MemberKey", bytes)
-"""The first 16 bytes of SHA-256(NodeId). Facts and bundles name a node by them."""
+"""The first 16 bytes of SHA-256(NodeId). Identifies a node in state updates and bundles."""
 
 
 class NodeId(str):
-    """The name of one running node: ``spiffe://<trust-domain>/<path>``, or with ``#<instance>``.
+    """The ID of a running node: ``spiffe://<trust-domain>/<path>[#<instance>]``.
 
     The part before ``#`` is the identity: the only URI in the subjectAltName of the node's
-    certificate. Processes that share an identity differ in their instance names. Use `parse` for a
-    text that has not been checked.
+    certificate. Processes that share an identity have different instance names. Use `parse` to
+    validate untrusted input.
 
     Example::
 
@@ -63,17 +62,17 @@ class NodeId(str):
 
     @classmethod
     def parse(cls, text: str) -> "NodeId":
-        """Check `text` and return it as a NodeId.
+        """Validate `text` and return it as a NodeId.
 
         The identity must be a SPIFFE ID with a path (SPIFFE-ID, section 2). An instance name has up
-        to 63 lower-case letters, digits, dots, underscores and hyphens. It begins and ends with a
-        letter or digit, and so does the trust domain.
+        to 63 lowercase letters, digits, dots, underscores and hyphens. The instance name and the
+        trust domain must start and end with a letter or digit.
 
         Raises:
-            ConfigError: `text` breaks a rule, which the message names.
+            ConfigError: `text` is not a valid node ID.
         """
         if not isinstance(text, str):
-            raise ConfigError(f"identity {quote(text)} must be a text")
+            raise ConfigError(f"identity {quote(text)} must be a string")
         if text[:9] != "spiffe://":
             raise ConfigError(f"identity {quote(text)} must start with 'spiffe://'")
         identity, hash_mark, instance = text.partition("#")
@@ -108,7 +107,7 @@ class NodeId(str):
 
     @property
     def identity(self) -> "NodeId":
-        """The URI of the certificate that speaks for this node."""
+        """The ID without its instance name: the URI in the node's certificate."""
         return NodeId(self.partition("#")[0]) if "#" in self else self
 
     @property
@@ -117,12 +116,12 @@ class NodeId(str):
         return self.partition("#")[2]
 
     def with_instance(self, instance: str) -> "NodeId":
-        """This identity with this instance name, or without one if `instance` is empty."""
+        """Return this identity with the given instance name, or with none if it is empty."""
         return NodeId(f"{self.identity}#{instance}") if instance else self.identity
 
     @property
     def is_plain(self) -> bool:
-        """Whether nodes of release 0.1.0 can read this name."""
+        """Whether this ID is compatible with release 0.1.0."""
         return len(self) <= PLAIN_BYTES_MAX and _PLAIN.match(self) is not None
 
     @property
@@ -137,16 +136,12 @@ class NodeId(str):
 
     @property
     def name(self) -> str:
-        """For people: the last segment of the path, with the instance name if there is one. Other
-        nodes may have the same.
-        """
+        """A short display name, not necessarily unique: the last path segment and instance name."""
         return self.rpartition("/")[2]
 
 
 def instance_of(address: str) -> str:
-    """The instance name of the process that others dial at `address`: the address, or its hash if
-    that is too long or has other letters.
-    """
+    """Derive an instance name from an advertised address, hashing it if it is not a valid name."""
     name = address.lower().translate(_TO_INSTANCE).strip("-")
     if len(name) > INSTANCE_BYTES_MAX or _INSTANCE.match(name) is None:
         return hashlib.sha256(address.encode()).hexdigest()[:32]
@@ -154,7 +149,7 @@ def instance_of(address: str) -> str:
 
 
 def check_instance_name(name: object) -> None:
-    """Raise ConfigError if no node can have this instance name."""
+    """Raise ConfigError unless `name` is a valid instance name."""
     if not isinstance(name, str) or len(name) > INSTANCE_BYTES_MAX or _INSTANCE.match(name) is None:
         raise ConfigError(
             f"instance {quote(name)} must have 1 to {INSTANCE_BYTES_MAX} lower-case letters, "
@@ -170,10 +165,10 @@ def member_key(node_id: NodeId) -> MemberKey:
 
 @attrs.frozen(order=True)
 class MessageId:
-    """The unique name of a message: its origin, the origin's epoch, and a sequence number.
+    """The unique ID of a message: its origin, the origin's epoch, and a sequence number.
 
-    epoch: names a start of the origin: its time in milliseconds since 1970, or later.
-    seq: numbers the messages of one epoch from 1. A large message takes several numbers.
+    `epoch` identifies one run of the origin. It is the start time in Unix milliseconds, or a later
+    value. `seq` starts at 1 in each epoch, and a large message uses several sequence numbers.
 
     Example::
 
@@ -189,16 +184,18 @@ class MessageId:
 
 
 def check_text(text: str, bytes_max: int) -> str:
-    """Return `text` if it has at most `bytes_max` bytes, and no characters that change how the text
-    around them is shown: control characters, line ends, writing direction.
+    """Return `text` if it fits in `bytes_max` bytes of UTF-8 and is safe to display.
+
+    Senders and receivers both apply this check.
 
     Raises:
-        ConfigError: the text breaks this rule, which sender and receiver both apply.
+        ConfigError: `text` is too long, is not valid Unicode, or contains control characters, line
+            breaks or bidirectional controls.
     """
     try:
         size = len(text.encode("utf-8"))
     except UnicodeEncodeError:
-        size = -1  # raise below: a chained UnicodeEncodeError would hold the text
+        size = -1  # raise below: a chained UnicodeEncodeError would leak the text
     if size < 0:
         raise ConfigError("text is not valid Unicode")
     if size > bytes_max:

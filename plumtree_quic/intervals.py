@@ -1,7 +1,6 @@
-"""Sequence numbers of one stream: as sorted runs (`Intervals`), and as keys of bundles (`Shelf`).
+"""Interval sets of sequence numbers (`Intervals`) and lookup of bundles by them (`BundleIndex`).
 
-The same classes hold what was seen and what can be served. A stream that arrives in order costs one
-comparison and one assignment for each message.
+Both are optimized for in-order arrival, which costs one comparison and one assignment per message.
 """
 
 from bisect import bisect_left, bisect_right
@@ -12,7 +11,7 @@ from plumtree_quic.messages import Range
 
 
 class Intervals:
-    """Sorted, disjoint, never adjacent runs of integers >= 1."""
+    """A set of positive integers, stored as sorted, disjoint, non-adjacent inclusive ranges."""
 
     __slots__ = ("_ends", "_starts")
 
@@ -32,26 +31,26 @@ class Intervals:
         return bool(self._starts)
 
     def __len__(self) -> int:
-        """Return the number of runs, not of numbers."""
+        """Return the number of ranges, not the number of integers."""
         return len(self._starts)
 
     @property
     def lowest(self) -> int:
-        """The smallest number in the set; 0 for an empty one."""
+        """The smallest number in the set, or 0 if it is empty."""
         return self._starts[0] if self._starts else 0
 
     @property
     def highest(self) -> int:
-        """The largest number in the set; 0 for an empty one."""
+        """The largest number in the set, or 0 if it is empty."""
         return self._ends[-1] if self._ends else 0
 
     @property
     def gaps(self) -> int:
-        """The number of gaps below `highest`, with the one before the first run."""
+        """The number of gaps below `highest`, including any before the first range."""
         return len(self._starts) - (1 if self._starts and self._starts[0] == 1 else 0)
 
     def ranges(self) -> list[Range]:
-        """Return all runs, ascending."""
+        """Return all ranges in ascending order."""
         return list(zip(self._starts, self._ends, strict=True))
 
     def lowest_gap(self) -> Range | None:
@@ -71,42 +70,42 @@ class Intervals:
             return False
         if first >= starts[-1]:
             return last <= self._ends[-1]
-        at = bisect_right(starts, first) - 1
-        return at >= 0 and last <= self._ends[at]
+        index = bisect_right(starts, first) - 1
+        return index >= 0 and last <= self._ends[index]
 
     def end_of(self, seq: int) -> int:
-        """Return the last number of the run that holds `seq`; seq - 1 if there is none."""
-        at = bisect_right(self._starts, seq) - 1
-        return self._ends[at] if at >= 0 and seq <= self._ends[at] else seq - 1
+        """Return the end of the range that contains `seq`, or seq - 1 if there is none."""
+        index = bisect_right(self._starts, seq) - 1
+        return self._ends[index] if index >= 0 and seq <= self._ends[index] else seq - 1
 
     def overlaps(self, first: int, last: int) -> bool:
         """Whether any of first .. last is in the set."""
         ends = self._ends
         if not ends or first > ends[-1]:
             return False
-        at = bisect_left(ends, first)
-        return self._starts[at] <= last
+        index = bisect_left(ends, first)
+        return self._starts[index] <= last
 
     def opens_gap(self, first: int, last: int) -> bool:
-        """Whether adding first .. last makes another gap. The set must have none of them."""
+        """Whether adding first .. last, which must not overlap the set, would create a gap."""
         ends = self._ends
         if first == 1:
             return False
         if not ends:
             return True
-        at = bisect_left(ends, first)
-        if at > 0 and ends[at - 1] + 1 == first:
+        index = bisect_left(ends, first)
+        if index > 0 and ends[index - 1] + 1 == first:
             return False
-        return not (at < len(ends) and self._starts[at] == last + 1)
+        return not (index < len(ends) and self._starts[index] == last + 1)
 
     def within(self, first: int, last: int) -> list[Range]:
         """Return the parts of first .. last that are in the set, ascending."""
         starts, ends = self._starts, self._ends
         out: list[Range] = []
-        at = bisect_left(ends, first)
-        while at < len(starts) and starts[at] <= last:
-            out.append((max(first, starts[at]), min(last, ends[at])))
-            at += 1
+        index = bisect_left(ends, first)
+        while index < len(starts) and starts[index] <= last:
+            out.append((max(first, starts[index]), min(last, ends[index])))
+            index += 1
         return out
 
     def missing(self, first: int, last: int) -> list[Range]:
@@ -115,18 +114,18 @@ class Intervals:
         if not ends or first > ends[-1]:
             return [(first, last)]
         out: list[Range] = []
-        at = bisect_left(ends, first)
-        while first <= last and at < len(starts) and starts[at] <= last:
-            if first < starts[at]:
-                out.append((first, starts[at] - 1))
-            first = ends[at] + 1
-            at += 1
+        index = bisect_left(ends, first)
+        while first <= last and index < len(starts) and starts[index] <= last:
+            if first < starts[index]:
+                out.append((first, starts[index] - 1))
+            first = ends[index] + 1
+            index += 1
         if first <= last:
             out.append((first, last))
         return out
 
     def add(self, first: int, last: int) -> None:
-        """Add first .. last, of which some may be in the set."""
+        """Add first .. last, which may overlap the set."""
         starts, ends = self._starts, self._ends
         if not ends or first > ends[-1] + 1:
             starts.append(first)
@@ -135,7 +134,7 @@ class Intervals:
         if first == ends[-1] + 1:
             ends[-1] = last
             return
-        # The runs from low to high - 1 overlap or touch first .. last, and become one.
+        # Merge the ranges from low to high - 1, which overlap or touch first .. last.
         low = bisect_left(ends, first - 1)
         high = bisect_right(starts, last + 1)
         if low < high:
@@ -145,7 +144,7 @@ class Intervals:
         ends[low:high] = [last]
 
     def remove(self, first: int, last: int) -> None:
-        """Remove first .. last, of which some may not be in the set."""
+        """Remove first .. last, ignoring numbers that are not in the set."""
         starts, ends = self._starts, self._ends
         low = bisect_left(ends, first)
         high = bisect_right(starts, last)
@@ -175,12 +174,12 @@ _T = TypeVar("_T", bound=_Numbered)
 
 
 class Shelf(Generic[_T]):
-    """The bundles of one (origin, epoch), in order of their sequence numbers.
+    """The bundles of one (origin, epoch), sorted by sequence number.
 
-    Most bundles arrive in order, and the oldest leave first. Neither needs a search.
+    Optimized for appending the newest bundle and removing the oldest.
 
     Attributes:
-        held: the numbers of all messages here, ready to be copied into a digest.
+        held: the sequence numbers of all indexed messages, as needed for a digest.
     """
 
     __slots__ = ("_entries", "_firsts", "_skip", "held")
@@ -188,26 +187,26 @@ class Shelf(Generic[_T]):
     def __init__(self) -> None:
         self._firsts: list[int] = []
         self._entries: list[_T] = []
-        # Entries before this index are removed. Deleting each one would move the whole list.
+        # Entries before this index are deleted lazily, to avoid shifting the list each time.
         self._skip = 0
         self.held = Intervals()
 
     def find(self, seq: int) -> _T | None:
         """Return the bundle that holds message `seq`."""
-        at = bisect_right(self._firsts, seq, self._skip) - 1
-        if at < self._skip:
+        index = bisect_right(self._firsts, seq, self._skip) - 1
+        if index < self._skip:
             return None
-        entry = self._entries[at]
+        entry = self._entries[index]
         return entry if seq <= entry.last else None
 
     def between(self, first: int, last: int) -> Iterator[_T]:
         """Return the bundles that hold any of first .. last, ascending."""
-        at = bisect_right(self._firsts, first, self._skip) - 1
-        if at < self._skip or self._entries[at].last < first:
-            at += 1
-        while at < len(self._entries) and self._firsts[at] <= last:
-            yield self._entries[at]
-            at += 1
+        index = bisect_right(self._firsts, first, self._skip) - 1
+        if index < self._skip or self._entries[index].last < first:
+            index += 1
+        while index < len(self._entries) and self._firsts[index] <= last:
+            yield self._entries[index]
+            index += 1
 
     def put(self, entry: _T) -> None:
         """Add `entry`, which must not overlap another one."""
@@ -217,18 +216,18 @@ class Shelf(Generic[_T]):
             firsts.append(first)
             self._entries.append(entry)
         else:
-            at = bisect_left(firsts, first, self._skip)
-            firsts.insert(at, first)
-            self._entries.insert(at, entry)
+            index = bisect_left(firsts, first, self._skip)
+            firsts.insert(index, first)
+            self._entries.insert(index, entry)
         self.held.add(first, entry.last)
 
     def drop(self, entry: _T) -> None:
-        """Remove `entry`, which must be here. This is fastest for the first one."""
+        """Remove `entry`, which must be present. Removing the first entry is fastest."""
         first = entry.first
-        at = bisect_left(self._firsts, first, self._skip)
-        if at == self._skip:
-            # Keep the place until many can be deleted at once, but release the bundle.
-            self._entries[at] = self._entries[-1]
+        index = bisect_left(self._firsts, first, self._skip)
+        if index == self._skip:
+            # Release the bundle now, but keep its slot until a batch of slots can be deleted.
+            self._entries[index] = self._entries[-1]
             self._skip += 1
             if self._skip == len(self._firsts) or (
                 self._skip >= 64 and self._skip * 2 >= len(self._firsts)
@@ -237,6 +236,6 @@ class Shelf(Generic[_T]):
                 del self._entries[: self._skip]
                 self._skip = 0
         else:
-            del self._firsts[at]
-            del self._entries[at]
+            del self._firsts[index]
+            del self._entries[index]
         self.held.remove(first, entry.last)

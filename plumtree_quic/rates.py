@@ -1,13 +1,13 @@
-"""Token buckets: how many things a peer may ask of this node, at once and per second."""
+"""Token bucket for rate limiting."""
 
 import attrs
 
 
 @attrs.define
 class TokenBucket:
-    """Holds `burst` tokens at most, starts full, and earns `rate` tokens a second.
+    """A bucket of up to `burst` tokens that starts full and refills at `rate` tokens per second.
 
-    Times are monotonic seconds. at: the time up to which `level` counts; None before the first use.
+    Times are monotonic seconds. `updated_at` is None until the first use.
     """
 
     rate: float
@@ -19,7 +19,7 @@ class TokenBucket:
         self.level = self.burst
 
     def take(self, now: float, count: float = 1.0) -> bool:
-        """Take `count` tokens. If the bucket holds fewer, take none and return False."""
+        """Take `count` tokens if that many are available, and return whether they were."""
         self.refill(now)
         if self.level < count:
             return False
@@ -27,12 +27,12 @@ class TokenBucket:
         return True
 
     def spend(self, count: float, now: float) -> None:
-        """Take `count` tokens even if the bucket holds fewer; its level is negative until then."""
+        """Take `count` tokens unconditionally, which may leave `level` negative."""
         self.refill(now)
         self.level -= count
 
     def refill(self, now: float) -> None:
-        """Add the tokens earned until `now`."""
+        """Add the tokens accrued up to `now`."""
         if self.at is None:
             self.at = now
         elif now > self.at:

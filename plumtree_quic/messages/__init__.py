@@ -1,48 +1,48 @@
-"""Every message between nodes, and what its receiver does with it. `wire` turns them into bytes.
+"""Frame types of the node-to-node protocol. `wire` encodes and decodes them.
 
-A link is one QUIC connection between two nodes that have proved their identities to each other. The
-link's certificate names the sender, so **no message carries a sender**. Each side opens one
-unidirectional stream for each lane, and writes frames on it for the life of the link::
+A link is one mutually authenticated QUIC connection between two nodes. The peer's certificate
+identifies it, so **no frame has a sender field**. Each side opens one unidirectional stream per
+lane (priority class) and keeps it open for the lifetime of the link::
 
-    dialler                                   acceptor
+    dialer                                    acceptor
       | ---- TLS 1.3, both certificates ------> |
-      | ----- control: Hello -----------------> |   only now is the link up for the acceptor
-      | <---- control: Hello ------------------ |   only now is it up for the dialler
+      | ----- control: Hello -----------------> |   the link is up for the acceptor
+      | <---- control: Hello ------------------ |   the link is up for the dialer
       | <==== lanes, DATAGRAM frames =========> |
 
-With nodes of wire version 1.1 the acceptor says Hello first.
+In wire version 1.1, the acceptor sends its Hello first.
 
-Broadcast (Leitao, Pereira, Rodrigues 2007, with one tree per origin)::
+Broadcast (Plumtree, Leitao et al. 2007, with one tree per publishing node, called the origin)::
 
-    A --- Gossip(bundle, hop) ---> B            pushed on the tree's links, at once
-    A --- IHave(first..last, hop) -> C          announced on all other links, in batches
-    C --- Graft(origin, ranges) ---> A          C lacks them: A sends them, and pushes from now on
-    A --- Repair(bundle, hop) -----> C          the answer, on the sync lane
-    C --- Prune(origin) -----------> B          B sent a second copy: it stops pushing this origin
-    A --- Chunk(bundle, hop) ------> B          a piece of a large message, after all other traffic
-    A --- DigestHashes ------------> B          256 hashes over all that A has seen
-    B --- Digest(rows) ------------> A          what B can serve, where the hashes differ
+    A --- Gossip(bundle, hop) ---> B            eager push along the tree
+    A --- IHave(first..last, hop) -> C          lazy push on all other links, batched
+    C --- Graft(origin, ranges) ---> A          C requests missing messages and eager push
+    A --- Repair(bundle, hop) -----> C          the retransmission, on the sync lane
+    C --- Prune(origin) -----------> B          B sent a duplicate and must stop pushing
+    A --- Chunk(bundle, hop) ------> B          part of a large message, at lowest priority
+    A --- DigestHashes ------------> B          anti-entropy: 256 hashes of what A has seen
+    B --- Digest(entries) ---------> A          what B holds in the buckets that differ
 
 Membership (SWIM, Das et al. 2002; Lifeguard, Dadgar et al. 2018)::
 
-    A ~~~ Ping(nonce, facts) ~~~~> B            a DATAGRAM, only when the link was silent
-    A <~~ Ack(nonce, facts) ~~~~~~ B
-    A --- Facts(suspect B) ------> all          B did not answer; every monitor of B probes at once
-    B --- Facts(alive B, inc+1) -> all          B refutes
+    A ~~~ Ping(nonce, updates) ~~~~~~~~~~> B    a DATAGRAM, sent only on an idle link
+    A <~~ Ack(nonce, updates) ~~~~~~~~~~~~ B
+    A --- StateUpdates(suspect B) -------> all  no ack from B; its neighbors probe it too
+    B --- StateUpdates(alive B, inc+1) --> all  B refutes
 
-Signatures: the author signs each bundle, record and fact. 16 bytes name its certificate. A receiver
-that lacks the certificate requests it on the link that brought the message::
+Every bundle, record and state update is signed, and carries a 16-byte ID of the signer's
+certificate. A receiver that lacks the certificate requests it from the peer that sent the frame::
 
-    A --- Gossip(bundle) --------> B            signed with a certificate that B has not seen
-    B --- CertificatesWanted ----> A            the bundle waits
-    A --- Certificates ----------> B            B checks the certificate, then the bundle
+    A --- Gossip(bundle) --------> B            signed with a certificate unknown to B
+    B --- CertificatesRequest ---> A            B buffers the bundle
+    A --- Certificates ----------> B            B verifies the certificate, then the bundle
 
-A `Record` holds a member's identity and addresses, signed by the member. It travels on the sync
-lane only. A `Fact` is one short signed statement about a member, and travels at once. A `Row` is a
-hint: it helps to choose which records to fetch, and changes nothing else.
+A `Record` holds a member's identity and addresses, is signed by that member, and is fetched on
+demand over the sync lane. A `StateUpdate` is a short signed SWIM message, disseminated immediately.
+A `MemberEntry` is an unsigned hint, used only to decide which records to fetch.
 
-Sequence numbers start at 1. Ranges are inclusive pairs ``(first, last)``. Wall-clock times are
-milliseconds since 1970, and so are epochs.
+Sequence numbers start at 1. Ranges are inclusive ``(first, last)`` pairs. Wall-clock times and
+epochs (a node's start time) are Unix timestamps in milliseconds.
 """
 
 from collections.abc import Callable
@@ -118,9 +118,9 @@ Range = tuple[int, int]
 
 
 class Lane(IntEnum):
-    """The unidirectional streams of a link, most urgent first: lower numbers are sent first.
+    """The unidirectional streams of a link, in priority order: lower numbers are sent first.
 
-    The first byte on each stream is the number of its lane.
+    Each stream starts with one byte, its lane number.
     """
 
     CONTROL = 0
@@ -140,7 +140,7 @@ class Compression(IntEnum):
 
 
 class SignatureAlgorithm(IntEnum):
-    """How a message is signed. NONE: it is not, and `key_id` and `signature` are empty."""
+    """Signature algorithm. With NONE, `key_id` and `signature` are empty."""
 
     NONE = 0
     ECDSA_P256_SHA256 = 1
@@ -148,33 +148,33 @@ class SignatureAlgorithm(IntEnum):
     ED25519 = 3
     RSA_PSS_SHA256 = 4
     ECDSA_P521_SHA512 = 5
-    """Nodes of release 0.1.0 cannot read it."""
+    """Not supported by release 0.1.0."""
 
 
 class MemberState(IntEnum):
-    """The state of a member."""
+    """The SWIM state of a member."""
 
-    # Each node concludes DEAD by itself, and never sends it as a Fact.
+    # DEAD is a local decision and is never sent in a StateUpdate.
     ALIVE = 0
     SUSPECT = 1
     DEAD = 2
     LEFT = 3
 
 
-# --- what is signed -----------------------------------------------------------------------------
+# --- signed objects -------------------------------------------------------------------------------
 
 
 @attrs.frozen
 class Record:
-    """A member's signed statement about itself, valid until `valid_until`.
+    """A member's signed description of itself, which expires at `valid_until`.
 
-    The receiver keeps the newest one by (epoch, incarnation), and dials `addresses` when the
-    overlay wants a link. It forwards `raw` unchanged, with fields that it may not know.
+    Receivers keep the newest record by (epoch, incarnation) and dial `addresses` when the overlay
+    needs a link. They forward `raw` unchanged, so unknown fields survive.
 
-    minor: the newest minor version of wire version 1 that the member speaks. Records of 1.1 and
-        older do not say it.
-    handlers: the names of the functions with which the member answers requests.
-    policy_digest: identifies the policy and the CRLs that the member says it uses; or empty.
+    Attributes:
+        minor: the member's highest minor version of wire version 1. Absent before 1.2.
+        handlers: the names of the member's RPC handlers.
+        policy_digest: a hash of the policy and CRLs that the member claims to use, or empty.
     """
 
     node_id: NodeId
@@ -197,19 +197,19 @@ class Record:
 
     @property
     def instance(self) -> str:
-        """Which process of its identity the member is, as in `Fact` and `Bundle`."""
+        """The member's instance name, as in `StateUpdate` and `Bundle`."""
         return self.node_id.instance
 
     @property
     def is_plain(self) -> bool:
-        """Whether nodes of release 0.1.0 can read the member's name and its signatures."""
+        """Whether release 0.1.0 supports this member's ID and signature algorithm."""
         return self.node_id.is_plain and self.algorithm is not SignatureAlgorithm.ECDSA_P521_SHA512
 
     @property
     def signed_parts(self) -> tuple[bytes, bytes]:
-        """What the signature covers, as it is on the wire: (header, body)."""
-        first, end = self.signed_span
-        return self.raw[first:end], b""
+        """The signed bytes, as (header, body)."""
+        start, end = self.signed_span
+        return self.raw[start:end], b""
 
     @property
     def rank(self) -> tuple[int, int]:
@@ -219,13 +219,12 @@ class Record:
 
 @attrs.frozen
 class Fact:
-    """One signed statement about the member `subject` at (epoch, incarnation).
+    """A signed claim about the state of member `subject` at (epoch, incarnation).
 
-    ALIVE and LEFT are valid only if the subject itself signs them. SUSPECT is one vote of the
-    signer. The receiver acts on a new fact, and forwards `raw` on the links that have not brought
-    it.
+    ALIVE and LEFT must be signed by the subject. SUSPECT counts as one vote by the signer. A
+    receiver applies a new update and forwards `raw` to the peers it has not received it from.
 
-    instance: the signer's instance name. With the identity of the certificate it makes `signer`.
+    `signer` is derived from the certificate's identity and `instance`, the signer's instance name.
     """
 
     subject: MemberKey
@@ -243,18 +242,18 @@ class Fact:
 
     @property
     def signed_parts(self) -> tuple[bytes, bytes]:
-        """What the signature covers, as it is on the wire: (header, body)."""
-        first, end = self.signed_span
-        return self.raw[first:end], b""
+        """The signed bytes, as (header, body)."""
+        start, end = self.signed_span
+        return self.raw[start:end], b""
 
 
 WHOLE = (0, 1, 0)
-"""`Extras.chunk` of a bundle that is no piece of a large message."""
+"""The value of `Extras.chunk` for a bundle that is not a chunk of a large message."""
 
 
 @attrs.frozen
 class Extras:
-    """Fields that most bundles lack; `Bundle` explains them."""
+    """The rarely used fields of a `Bundle`."""
 
     chunk: tuple[int, int, int] = WHOLE
     previous: Range | None = None
@@ -268,26 +267,20 @@ PLAIN = Extras()
 
 @attrs.frozen(weakref_slot=False)
 class Bundle:
-    """Messages that one origin broadcast together: nodes push, cache and repair whole bundles.
+    """A signed batch of messages from one origin: the unit of push, caching and repair.
 
-    `raw` holds the bytes of the wire, which relays forward unchanged. The body in it, from
-    `body_at` on, has the messages first .. last of (origin, epoch). Only readers need to open it.
+    `raw` is the wire encoding, which relays forward unchanged. Its body starts at `body_offset` and
+    holds messages `first` to `last` of (origin, epoch). Only subscribers need to decode it.
 
-    Caches keep many small bundles for long. To save memory, values that follow from other fields
-    are properties, and rare ones stand in `extras`.
+    Caches hold many small bundles for a long time. To save memory, derived values are properties
+    and rarely used fields are in `extras`.
 
-    A message that is too large for one bundle becomes `chunk_count` bundles with consecutive
-    numbers and one topic. The message has the number of the first. `chunk_index` is the place of
-    this piece, and `chunk_bytes` the size of the whole payload. `chunk_span` says which bytes a
-    piece holds.
+    A message too large for one bundle is split into `chunk_count` chunks: bundles with consecutive
+    sequence numbers and the same topic. The message takes the sequence number of its first chunk.
+    `chunk_span` gives the byte range of each chunk.
 
-    packed_from: the size of the body before compression; 0 for a body that is not compressed.
-    previous: in the first bundle of an epoch, the origin's previous epoch and the last number in
-    it.
-        Ordered readers need it to know when that epoch is complete.
-    traces: the W3C trace contexts of messages that have one (`wire.traces_of`).
-    instance: the origin's instance name. With the identity of the certificate it makes `origin`.
-    has_headers: whether any message has headers (`wire.headers_of`).
+    Attributes:
+        uncompressed_bytes: the body size before compression, or 0 if it is not compressed.
     """
 
     origin: MemberKey
@@ -305,37 +298,40 @@ class Bundle:
 
     @property
     def previous(self) -> Range | None:
-        """The origin's previous epoch, and the last number in it."""
+        """The origin's previous (epoch, last sequence number), set in an epoch's first bundle.
+
+        Ordered subscriptions use it to detect that the previous epoch is complete.
+        """
         return self.extras.previous
 
     @property
     def traces(self) -> bytes:
-        """The packed trace contexts."""
+        """The packed W3C trace contexts; see `wire.traces_of`."""
         return self.extras.traces
 
     @property
     def instance(self) -> str:
-        """The origin's instance name; empty if its identity has one process."""
+        """The origin's instance name, if any. `origin` is derived from it and the identity."""
         return self.extras.instance
 
     @property
     def has_headers(self) -> bool:
-        """Whether any message has headers. They stay in `raw`, because only readers need them."""
+        """Whether any message has headers; `wire.headers_of` reads them from `raw`."""
         return self.extras.has_headers
 
     @property
     def chunk_index(self) -> int:
-        """The place of this piece within its message, from 0."""
+        """The zero-based index of this chunk within its message."""
         return self.extras.chunk[0]
 
     @property
     def chunk_count(self) -> int:
-        """The number of pieces of this message; 1 for a bundle that is no piece."""
+        """The number of chunks in the message, or 1 if this bundle is not a chunk."""
         return self.extras.chunk[1]
 
     @property
     def chunk_bytes(self) -> int:
-        """The size of the whole message's payload; 0 for a bundle that is no piece."""
+        """The payload size of the whole message, or 0 if this bundle is not a chunk."""
         return self.extras.chunk[2]
 
     @property
@@ -345,60 +341,59 @@ class Bundle:
     @property
     def body_at(self) -> int:
         """The offset of the body in `raw`, after header and signature."""
-        at = self._signature_at
-        return at + int.from_bytes(self.raw[at - 2 : at], "big")
+        offset = self._signature_at
+        return offset + int.from_bytes(self.raw[offset - 2 : offset], "big")
 
     @property
     def body_bytes(self) -> int:
-        """The size of the body without compression."""
+        """The uncompressed size of the body."""
         return self.packed_from or len(self.raw) - self.body_at
 
     @property
     def signature(self) -> bytes:
-        """The origin's signature; empty in a cluster that does not sign."""
+        """The origin's signature, or empty if signing is disabled."""
         return self.raw[self._signature_at : self.body_at]
 
     @property
     def last(self) -> int:
-        """The sequence number of the last message inside."""
+        """The sequence number of the bundle's last message."""
         return self.first + self.count - 1
 
     @property
     def is_chunk(self) -> bool:
-        """Whether this is a piece of a large message."""
+        """Whether this is a chunk of a large message."""
         return self.extras.chunk[1] > 1
 
     @property
     def run(self) -> Range:
-        """The numbers of all pieces of this message."""
+        """The sequence number range of all chunks of this message."""
         first = self.first - self.chunk_index
         return (first, first + self.chunk_count - 1)
 
     @property
     def signed_parts(self) -> tuple[bytes, bytes]:
-        """What the signature covers, as it is on the wire: (header, body)."""
+        """The signed bytes, as (header, body)."""
         raw = self.raw
         return raw[2 : 2 + int.from_bytes(raw[:2], "big")], raw[self.body_at :]
 
     def says_the_same(self, other: "Bundle") -> bool:
-        """Whether header and body are equal. The signatures may differ: a text can have several."""
+        """Whether header and body are equal. Ignores signatures, which can be randomized."""
         return self.raw == other.raw or self.signed_parts == other.signed_parts
 
 
 Decode = Callable[[bytes], Bundle]
-"""Turns the bytes of a bundle into a `Bundle`, or raises WireError: `wire.parse_bundle`, for
-stores, which do not import the codec.
-"""
+"""The type of `wire.parse_bundle`, injected into layers that do not import the codec."""
 
 
-# Large messages that may be incomplete at a time, for one link and for the node.
+# Limits on partially received large messages, per link and per node.
 LINK_MESSAGES_MAX = 3
 NODE_MESSAGES_MAX = 4
 
 
 def chunk_span(index: int, count: int, total: int) -> Range | None:
-    """Return which bytes piece `index` of `count` holds of a message of `total` bytes: from, to
-    (not included). Return None if a message of this size has no such piece.
+    """Return the half-open byte range of chunk `index`, for `total` bytes in `count` chunks.
+
+    Return None if the split is invalid because the last chunk would be empty.
     """
     size = -(-total // count)
     first = index * size
@@ -409,24 +404,23 @@ def chunk_span(index: int, count: int, total: int) -> Range | None:
 
 
 class Feature(IntFlag):
-    """Properties that a node states in its Hello. The receiver ignores unknown bits."""
+    """Feature flags advertised in Hello. Unknown bits are ignored."""
 
     UNSIGNED = 1
-    """The node neither signs nor checks signatures. Both ends of a link must agree on this."""
+    """The node neither signs nor verifies. Both ends of a link must agree on this."""
     PIECES = 2
-    """The node takes large calls and replies, whose payloads travel as `Piece`. Since version 1.2.
-    """
+    """The node accepts large calls and replies, sent as `Piece` frames. Since version 1.2."""
     AUTHORIZATION = 8
-    """The node understands `Refusal.NOT_ALLOWED`. Since release 0.3.0."""
+    """The node understands `RejectReason.NOT_ALLOWED`. Since release 0.3.0."""
     GOAWAY = 16
-    """The node answers `DirectKind.GOAWAY`. Since release 0.3.0."""
+    """The node acknowledges `DirectKind.GOAWAY`. Since release 0.3.0."""
 
 
 @attrs.frozen
 class Versions:
-    """The wire versions that a node speaks: the major version `lowest` and those that follow it.
+    """The wire versions that a node supports.
 
-    minors: the newest minor version of each.
+    Major versions are consecutive from `lowest`. `minors` holds the highest minor version of each.
     """
 
     lowest: int
@@ -437,7 +431,7 @@ class Versions:
         highest = min(self.lowest + len(self.minors), other.lowest + len(other.minors)) - 1
         if highest < max(self.lowest, other.lowest):
             return None
-        return highest, min(each.minors[highest - each.lowest] for each in (self, other))
+        return highest, min(side.minors[highest - side.lowest] for side in (self, other))
 
     def __str__(self) -> str:
         """Return "1.0", or "1.4 to 3.0" for several major versions."""
@@ -449,20 +443,21 @@ class Versions:
 
 @attrs.frozen
 class Hello:
-    """The first frame that either side sends on a link.
+    """The first frame that each side sends on a link.
 
-    The receiver refuses a sender without a common major version (VERSION), of another cluster
-    (WRONG_CLUSTER), or whose record and certificate have different identities (IDENTITY_MISMATCH).
+    The receiver closes the link if there is no common major version (VERSION), the cluster names
+    differ (WRONG_CLUSTER), or the record does not match the certificate (IDENTITY_MISMATCH).
 
-    major, minor: the oldest version that the sender speaks. minors: one byte for each major version
-        after it: the newest minor version.
-    record: the sender's record, for the receiver's member table.
-    datagram_bytes_max: the largest UDP payload that the sender accepts.
-    link_id: 16 random bytes that name this link. replaces: the link_id of an older link between the
-        same nodes; empty if there is none.
-    wanted: whether the sender's overlay wants this link.
-    yours: the newest record of the *receiver* that the sender has. A node that has lost its state
-        learns from it which epochs it has used.
+    Attributes:
+        major, minor: the sender's lowest major version, and the highest minor version within it.
+        minors: the highest minor version of each later major version, one byte each.
+        record: the sender's record.
+        datagram_bytes_max: the largest UDP payload that the sender accepts.
+        link_id: 16 random bytes that identify this link.
+        replaces: the `link_id` of an older link between the same nodes, or empty.
+        wanted: whether the sender's overlay wants this link.
+        yours: the sender's latest copy of the *receiver's* record. It tells a node that has lost
+            its state which epochs it has already used.
     """
 
     major: int
@@ -479,16 +474,16 @@ class Hello:
 
     @property
     def versions(self) -> Versions:
-        """All versions that the sender speaks."""
+        """All versions that the sender supports."""
         return Versions(self.major, (self.minor, *self.minors))
 
 
 @attrs.frozen
 class Credit:
-    """The bytes that the sender of this frame has processed on each lane since the link began.
+    """Flow-control credit: the total bytes that the sender has consumed on each lane.
 
-    Beyond these, the receiver may have sent one window of bytes on each lane: `lane_window`, or
-    136 KiB on the graft and ihave lanes.
+    The peer may run ahead of these totals by one window per lane: `lane_window`, or 136 KiB on the
+    graft and ihave lanes.
     """
 
     consumed: tuple[tuple[Lane, int], ...]
@@ -496,21 +491,21 @@ class Credit:
 
 @attrs.frozen
 class Wanted:
-    """Whether the sender's overlay wants this link. The link ends when neither side wants it."""
+    """Whether the sender's overlay wants this link. A link that neither side wants is closed."""
 
     wanted: bool
 
 
 @attrs.frozen
 class Facts:
-    """Facts that the receiver has not sent on this link. It judges each one by itself."""
+    """A batch of state updates, each of which is validated separately."""
 
     facts: tuple[Fact, ...]
 
 
 @attrs.frozen
 class Goodbye:
-    """The sender closes this link soon, with the close code `code`."""
+    """Announces that the sender is about to close this link with close code `code`."""
 
     code: int
     reason: str = ""
@@ -518,12 +513,10 @@ class Goodbye:
 
 @attrs.frozen
 class CertificatesWanted:
-    """Requests the certificates of signatures that the receiver has forwarded.
+    """Requests the certificates for signed objects that the receiver has forwarded.
 
-    The receiver has verified these signatures, so it had the certificates. It answers with those
-    that it still has.
-
-    key_ids: 16 bytes each, at most 64.
+    The receiver verified those objects, so it replies with the certificates it still has cached.
+    `key_ids` holds up to 64 IDs of 16 bytes each.
     """
 
     key_ids: tuple[bytes, ...]
@@ -531,9 +524,9 @@ class CertificatesWanted:
 
 @attrs.frozen
 class Certificates:
-    """The requested certificate chains, as DER, each with the leaf first.
+    """The requested certificate chains, DER-encoded, leaf first.
 
-    The receiver checks each chain like that of a peer, and ignores chains that it did not request.
+    The receiver validates each chain as it would a peer's, and ignores unsolicited ones.
     """
 
     chains: tuple[tuple[bytes, ...], ...]
@@ -541,7 +534,7 @@ class Certificates:
 
 @attrs.frozen
 class Undialable:
-    """The sender could not reach the receiver at `address`, which the receiver's record names.
+    """Reports that the sender could not reach the receiver at its advertised `address`.
 
     Since version 1.2.
     """
@@ -554,10 +547,10 @@ class Undialable:
 
 @attrs.frozen
 class GraftEntry:
-    """Ranges of one origin's messages that the sender lacks.
+    """Ranges of one origin's messages that the sender is missing.
 
-    The receiver sends the messages it has in Repair frames, and GraftRefused for the others. With
-    `promote` it also pushes this origin to the sender from now on.
+    The receiver replies with Repair frames for the messages it has and GraftRefused for the rest.
+    If `promote` is set, it also makes the sender an eager peer for this origin.
     """
 
     origin: MemberKey
@@ -568,35 +561,32 @@ class GraftEntry:
 
 @attrs.frozen
 class Graft:
-    """Requests messages that were announced and did not arrive, of one origin or several."""
+    """Requests messages that were announced but never arrived, from one or more origins."""
 
     entries: tuple[GraftEntry, ...]
 
 
 @attrs.frozen
 class Prune:
-    """The receiver stops pushing these origins to the sender. The sender may go on pushing them."""
+    """Asks the receiver to stop pushing these origins. The reverse direction is unaffected."""
 
     origins: tuple[MemberKey, ...]
 
 
 class RefusedReason(IntEnum):
-    """Why a node did not serve a graft."""
+    """Why a node refused a graft."""
 
     BUSY = 1
-    """The node is above a rate or a byte limit. Request again later, or from another node."""
+    """A rate or byte limit is exceeded. Retry later or with another peer."""
     FULL = 2
-    """The node already pushes to `max_eager_peers` links. It may still send the messages."""
+    """The node already has `max_eager_peers` eager peers. It may still send the messages."""
     GONE = 3
     """The node does not have the messages. Do not request them from it again."""
 
 
 @attrs.frozen
 class GraftRefused:
-    """The answer to a graft, or a part of it, that the sender does not serve.
-
-    The receiver requests the messages from another node that has announced them.
-    """
+    """Refuses all or part of a graft. The receiver tries another peer that sent an IHave."""
 
     origin: MemberKey
     epoch: int
@@ -606,13 +596,14 @@ class GraftRefused:
 
 @attrs.frozen
 class CoverageWanted:
-    """Asks which members have messages `seq` to `last` of (origin, epoch).
+    """Queries which members have received messages `seq` to `last` of (origin, epoch).
 
-    The receiver asks its own neighbours in turn, and answers within `within_s` seconds.
+    The receiver forwards the query to its own neighbors and replies within `timeout_s` seconds.
 
-    round: distinguishes several questions about one message. wide: ask over all links, not only
-    over those on which the receiver pushes this origin. since: ask for all messages since this
-    number, too; 0 asks for none before `seq`. A receiver of version 1.1 ignores this field.
+    Attributes:
+        round: distinguishes repeated queries about the same message.
+        wide: forward on all links, not only to the eager peers for this origin.
+        since: if nonzero, extends the range back to this sequence number. Version 1.1 ignores it.
     """
 
     origin: MemberKey
@@ -626,17 +617,19 @@ class CoverageWanted:
 
     @property
     def first(self) -> int:
-        """The first number in question."""
+        """The first sequence number that the query covers."""
         return self.since or self.seq
 
 
 @attrs.frozen
 class Coverage:
-    """The answer to CoverageWanted: the members that have the message, as far as the sender knows.
+    """The reply to a CoverageQuery: the members known to have the message.
 
-    Nobody signs this answer, so a hostile relay can name any member.
+    The reply is unsigned, so a malicious relay can list any member.
 
-    keys: the first 8 bytes of each member's key. last: no further frame follows.
+    Attributes:
+        keys: the concatenated 8-byte prefixes of the members' keys.
+        last: whether this is the final frame of the reply.
     """
 
     origin: MemberKey
@@ -649,13 +642,14 @@ class Coverage:
 
 @attrs.frozen
 class Behind:
-    """Names members that the origin no longer waits for. They lack messages up to `seq`.
+    """Lists the lagging members that the origin has stopped waiting for. Since version 1.2.
 
-    A receiver that is named informs its application. Each receiver forwards the frame once, to the
-    members named and down the origin's tree. Like `Coverage`, it is not signed. Since version 1.2.
+    They are missing messages up to `seq`, and notify their application. Every receiver forwards the
+    unsigned frame once, to the listed members and down the origin's tree.
 
-    round: distinguishes the notices of one origin.
-    keys: the first 8 bytes of each member's key.
+    Attributes:
+        round: distinguishes notices from the same origin.
+        keys: the concatenated 8-byte prefixes of the members' keys.
     """
 
     origin: MemberKey
@@ -670,7 +664,7 @@ class Behind:
 
 @attrs.frozen
 class Announcement:
-    """The sender has messages first .. last of (origin, epoch), which reached it in `hop` hops."""
+    """The sender has messages `first` to `last` of (origin, epoch), received after `hop` hops."""
 
     origin: MemberKey
     epoch: int
@@ -681,17 +675,17 @@ class Announcement:
 
 @attrs.frozen
 class IHave:
-    """Announces messages. The receiver waits for the push, and remembers who has announced them."""
+    """Lazy push: announces messages that the receiver can graft if no eager push delivers them."""
 
     announcements: tuple[Announcement, ...]
 
 
 @attrs.frozen
 class Gossip:
-    """A bundle on its way down the origin's tree. `hop` counts the links it has crossed, with this.
+    """Eager push of a bundle down the origin's tree. `hop` counts links, including this one.
 
-    The receiver delivers the first copy and forwards it with hop + 1. It answers further copies
-    with Prune, except those of its parent.
+    The receiver delivers the first copy and forwards it with hop + 1. A duplicate triggers a Prune,
+    unless it comes from the receiver's parent.
     """
 
     hop: int
@@ -700,8 +694,9 @@ class Gossip:
 
 @attrs.frozen
 class Chunk:
-    """Like Gossip, for a piece of a large message. It has the last lane, so that small messages
-    need not wait for large ones.
+    """Like Gossip, for a chunk of a large message.
+
+    Chunks use the lowest-priority lane so that they do not delay small messages.
     """
 
     hop: int
@@ -710,7 +705,7 @@ class Chunk:
 
 @attrs.frozen
 class Repair:
-    """A bundle that answers a graft. It never counts as a duplicate, and never changes a parent."""
+    """A bundle sent in reply to a graft. It never counts as a duplicate or changes the tree."""
 
     hop: int
     bundle: Bundle
@@ -718,26 +713,27 @@ class Repair:
 
 BUCKETS = 256
 HASH_BYTES = 8
-"""Two nodes compare their tables by this many buckets, with a hash of this many bytes for each."""
+"""Anti-entropy and push-pull compare BUCKETS hashes of HASH_BYTES bytes each."""
 
 DIGEST_ROUND_MAX = 31
-"""The comparisons on a link have numbers from 1 to this, and then start at 1 again."""
+"""Anti-entropy rounds on a link are numbered from 1 to this value, then wrap around."""
 
 
 @attrs.frozen
 class DigestHashes:
-    """Hashes over the messages that the sender has **seen**, in buckets by the origin's key.
+    """Starts anti-entropy: hashes of the messages the sender has **seen**, bucketed by origin.
 
-    A node sends them once on each new link, and now and then afterwards. The receiver answers with
-    the Digest rows of the buckets in which it differs, or with an empty last page. This frame
-    travels behind the grafts, so the answer tells nodes of version 1.1 what became of them.
+    Sent on every new link and periodically afterward. The receiver replies with a Digest of the
+    buckets that differ, or with an empty last page. The frame shares the graft lane, so the reply
+    also tells a version 1.1 node that its earlier grafts have been processed.
 
-    round: the number that the answer has.
-    answer: a receiver that differs sends its own hashes back.
-    joins: the sender has just joined. It also wants to know what the receiver has seen and cannot
-        serve: these messages are older than the sender's membership.
-    oldest_ms: one of the two ends accepts no messages that were signed earlier, so origins whose
-        newest message is older are left out. 0: none are. Since version 1.2.
+    Attributes:
+        round: echoed in the reply.
+        answer: asks the receiver to send its own hashes back if they differ.
+        joins: the sender has just joined. It also asks for the ranges that the receiver has seen
+            but no longer holds, which predate the join.
+        oldest_ms: if nonzero, one side rejects messages signed before this time, so origins with
+            nothing newer are omitted. Since version 1.2.
     """
 
     hashes: bytes
@@ -749,7 +745,7 @@ class DigestHashes:
 
 @attrs.frozen
 class DigestRow:
-    """The messages of one (origin, epoch) that the sender can serve: ascending, disjoint ranges."""
+    """The ascending, disjoint ranges of (origin, epoch) that the sender can retransmit."""
 
     origin: MemberKey
     epoch: int
@@ -758,14 +754,15 @@ class DigestRow:
 
 @attrs.frozen
 class Digest:
-    """The sender's rows of the buckets in which its hashes differ from those of the receiver.
+    """The sender's entries for the buckets whose hashes differ.
 
-    The receiver requests the messages it lacks with Graft. Rows are hints, like IHave.
+    Like IHave, entries are only hints. The receiver requests missing messages with Graft.
 
-    last: no further page follows.
-    past: the rows name messages that the sender has seen and cannot serve, for a new member.
-    round: the number of the DigestHashes that this answers. 0: it answers none, and the rows name
-    what came while an earlier start of the receiver was gone.
+    Attributes:
+        last: whether this is the final page.
+        past: the entries list messages the sender has seen but no longer holds, for a new member.
+        round: the round of the DigestHashes being answered. 0 marks an unsolicited digest of the
+            messages that a restarted receiver missed while it was down.
     """
 
     rows: tuple[DigestRow, ...]
@@ -776,9 +773,9 @@ class Digest:
 
 @attrs.frozen
 class BucketHashes:
-    """Hashes over the rows of the sender's member table, in buckets by the member's key.
+    """Starts a push-pull: hashes of the sender's member table, bucketed by member key.
 
-    The receiver answers with the Rows of the buckets in which it differs.
+    The receiver replies with MemberEntries for the buckets that differ.
     """
 
     hashes: bytes
@@ -786,7 +783,7 @@ class BucketHashes:
 
 @attrs.frozen
 class Row:
-    """One line of a member table. It is a hint which records to fetch, and changes nothing else."""
+    """An unsigned summary of one member, used only to decide which records to fetch."""
 
     key: MemberKey
     epoch: int
@@ -796,9 +793,9 @@ class Row:
 
 @attrs.frozen
 class Rows:
-    """The sender's rows in `buckets`. Both sides then fetch what they lack with RecordsWanted.
+    """The sender's entries in `buckets`. The receiver fetches newer ones with RecordsRequest.
 
-    answer: the receiver sends its own rows of these buckets back, without `answer`.
+    If `answer` is set, the receiver replies with its own entries for these buckets.
     """
 
     buckets: tuple[int, ...]
@@ -808,16 +805,16 @@ class Rows:
 
 @attrs.frozen
 class RecordsWanted:
-    """Requests the newest records and facts of these members."""
+    """Requests the latest records and state updates of these members."""
 
     keys: tuple[MemberKey, ...]
 
 
 @attrs.frozen
 class Records:
-    """The requested records and facts. The receiver verifies each before it uses it.
+    """The requested records and state updates. The receiver verifies each one before use.
 
-    busy_addresses: other members to try, from a node that has no room for this link.
+    A node that has no capacity for the link lists other members to try in `busy_addresses`.
     """
 
     records: tuple[Record, ...]
@@ -835,64 +832,63 @@ class DirectKind(IntEnum):
     REQUEST = 1
     REPLY = 2
     FAILURE = 3
-    """Answers a request whose handler failed. Since version 1.2."""
+    """The reply to a request whose handler failed. Since version 1.2."""
     CALL = 4
-    """A request to a named handler; `wire.Call` has its fields. Since version 1.2."""
+    """A request to a named handler; the payload is a `wire.CallPayload`. Since version 1.2."""
     CANCEL = 5
-    """Nobody waits for the reply to the CALL with this `seq` any more. Since version 1.2."""
+    """Cancels the CALL with this `seq`. Since version 1.2."""
     REFUSAL = 6
-    """Answers a CALL or a REQUEST that nothing has begun to handle, with a `Refusal`. Since version
-    1.2.
-    """
+    """Rejects a CALL or REQUEST before its handler ran, with a `RejectReason`. Since 1.2."""
     LARGE_CALL = 7
-    """A CALL without its payload, and how long that is. The receiver asks for the pieces when it
-    has room. This kind and the next three need `Feature.PIECES`.
+    """A CALL that carries only the size of its payload.
+
+    The receiver requests the pieces when it has capacity. This kind and the next three require
+    `Feature.PIECES`.
     """
     LARGE_REPLY = 8
-    """How long the reply is. The asker asks for its pieces when it has room."""
+    """Announces the size of a reply. The caller requests the pieces when it has capacity."""
     PIECES_WANTED = 9
-    """Answers a LARGE_CALL or a LARGE_REPLY: send the pieces."""
+    """Requests the pieces of a LARGE_CALL or LARGE_REPLY."""
     REPLY_REFUSED = 10
-    """Answers a LARGE_REPLY that is longer than the asker accepts."""
+    """Rejects a LARGE_REPLY that exceeds the caller's size limit."""
     GOAWAY = 11
-    """The sender is stopping, and rejects further calls. Needs `Feature.GOAWAY`."""
+    """The sender is stopping and rejects further calls. Requires `Feature.GOAWAY`."""
     GOAWAY_ACK = 12
-    """Answers a GOAWAY: no more calls follow on this link."""
+    """Acknowledges a GOAWAY: no more calls follow on this link."""
 
 
 class Refusal(IntEnum):
-    """Why a node did not start the handler of a CALL."""
+    """Why a node rejected a CALL without running its handler."""
 
     NO_HANDLER = 1
-    """It has no handler of this name."""
+    """No handler with this name is registered."""
     BUSY = 2
-    """As many requests wait for this handler as may wait, or the pieces of a large one stopped."""
+    """The handler's queue is full, or the transfer of a large call stalled."""
     LEAVING = 3
-    """The node leaves the cluster."""
+    """The node is leaving the cluster."""
     TOO_LARGE = 4
-    """The payload is longer than the node accepts."""
+    """The payload exceeds the node's size limit."""
     NOT_ALLOWED = 5
-    """The node's policy does not let the sender call it. Needs `Feature.AUTHORIZATION`."""
+    """The node's policy denies the call. Requires `Feature.AUTHORIZATION`."""
 
 
 @attrs.frozen
 class Direct:
-    """A payload for one peer. `seq` counts the messages of one direction. An answer, and a CANCEL,
-    has the `seq` of its request.
+    """A point-to-point message, request or reply.
+
+    Each direction has its own `seq` counter. Replies and CANCEL carry the `seq` of the request.
     """
 
     kind: DirectKind
     seq: int
-    payload: bytes = attrs.field(repr=False)  # that of a call has its headers
+    payload: bytes = attrs.field(repr=False)  # for a call, includes the headers
 
 
 @attrs.frozen
 class Piece:
-    """A part of the payload of a large call or reply. It travels after all other traffic, and only
-    if the receiver has asked for it with PIECES_WANTED.
+    """Part of a large call or reply, sent at lowest priority and only after PIECES_WANTED.
 
-    is_reply: whether it belongs to a reply. seq: the number of the call. index: its place. All
-    pieces but the last have `wire.PIECE_BYTES`.
+    `seq` identifies the call. All pieces but the last are `wire.PIECE_BYTES` long.
     """
 
     is_reply: bool
@@ -906,10 +902,10 @@ class Piece:
 
 @attrs.frozen
 class Ping:
-    """A probe. The receiver answers at once with an Ack that has the same `nonce` (8 bytes). If it
-    has no news for the sender, it lets QUIC acknowledge the Ping instead.
+    """A SWIM probe with piggybacked `updates`.
 
-    facts: news of members that travel with it.
+    The receiver replies immediately with an Ack that echoes the 8-byte `nonce`. If it has no
+    updates to piggyback, it relies on the QUIC acknowledgment instead.
     """
 
     nonce: bytes
@@ -918,7 +914,7 @@ class Ping:
 
 @attrs.frozen
 class Ack:
-    """The answer to a Ping: its sender was alive after the Ping left."""
+    """The reply to a Ping. It proves that the peer was alive after the Ping was sent."""
 
     nonce: bytes
     facts: tuple[Fact, ...] = ()
@@ -983,10 +979,10 @@ LANE_OF: dict[type, Lane] = {
     Chunk: Lane.BULK,
     Piece: Lane.BULK,
 }
-"""The lane of each message. On any other lane it is a protocol error."""
+"""The lane of each frame type. Using any other lane is a protocol error."""
 
 DATAGRAM_TYPES: tuple[type, ...] = (Ping, Ack)
-"""Messages that travel in QUIC DATAGRAM frames, and on no lane."""
+"""Frame types sent as QUIC datagrams instead of on a lane."""
 
 SINCE: dict[type | DirectKind, tuple[int, int]] = {
     Behind: (1, 2),
@@ -997,4 +993,4 @@ SINCE: dict[type | DirectKind, tuple[int, int]] = {
     DirectKind.REFUSAL: (1, 2),
     Piece: (1, 2),
 }
-"""The messages that wire version 1.1 lacks, each with the first version that has it."""
+"""The minimum wire version of each frame type and direct kind added after 1.1."""

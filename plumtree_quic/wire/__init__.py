@@ -1,19 +1,18 @@
-"""Turns messages into bytes and back, within strict limits. `messages` says what each one means.
+"""The wire codec: encodes and strictly validates the frames defined in `messages`.
 
-A frame's body is one type byte and the fields of that type. Rare messages are msgpack arrays;
-frequent ones (bundles, announcements) have layouts of their own. Every decoder checks the type, the
-range and the count of every field, and raises `WireError` if one is wrong. It ignores fields that a
-newer minor version has appended. Signed messages keep these fields in `raw`, and relays pass them
-on.
+A frame body is a type byte followed by that type's fields. Infrequent frames are msgpack arrays,
+while bundles and announcements have custom layouts. Decoders check the type, range and count of
+every field and raise `WireError` on a violation. Fields appended by a newer minor version are
+ignored, but signed objects keep them in `raw` so that relays forward them.
 
-Layout of signed messages (all lengths big-endian)::
+Layout of signed objects (lengths are big-endian)::
 
     bundle   u16 header length | header (msgpack array) | u16 signature length | signature | body
     record   msgpack [ signed part (bin), signature (bin) ]
-    fact     the same
+    update   same as a record
 
-A bundle's body holds ``varint topic index | varint length | payload`` for each message. If the
-header says so, the body is one zstd frame. Varints are those of QUIC (RFC 9000, section 16).
+A bundle's body holds ``varint topic index | varint length | payload`` for each message, optionally
+compressed as one zstd frame. Varints are QUIC's (RFC 9000, section 16).
 """
 
 from plumtree_quic.config.arguments import TOPIC_BYTES_MAX

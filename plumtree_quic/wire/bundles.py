@@ -1,4 +1,4 @@
-"""Builds and opens bundles: messages of one origin under one signed header."""
+"""Encodes and decodes bundles: batches of one origin's messages under one signature."""
 
 from collections.abc import Sequence
 from functools import lru_cache
@@ -44,14 +44,14 @@ from plumtree_quic.wire.values import (
 )
 
 TOPICS_MAX = 16
-# The largest body fits into this zstd window. A frame that wants more only costs memory.
+# Large enough for any body. A larger zstd window would only waste memory.
 ZSTD_WINDOW_BYTES_MAX = 1 << 17
 
 _compressors: dict[int, zstandard.ZstdCompressor] = {}
 _decompressor = zstandard.ZstdDecompressor(max_window_size=ZSTD_WINDOW_BYTES_MAX)
 
-# Bundles of one origin share these values: that saves a fifth of what a small one takes in a cache.
-# Any member can fill the table, so it is small.
+# Interns the header fields that an origin's bundles have in common, which saves a fifth of a small
+# cached bundle's memory. The table is kept small because any member can fill it.
 _alike: dict[
     tuple[MemberKey, int, tuple[str, ...], bytes], tuple[MemberKey, int, tuple[str, ...], bytes]
 ] = {}
@@ -60,7 +60,7 @@ _ALIKE_MAX = 512
 
 @lru_cache(maxsize=4_096)
 def _head(index: int, size: int) -> bytes:
-    """Return the bytes before a payload in a bundle's body. Cached, for many have the same size."""
+    """Return the prefix of a payload in the body. Cached, since sizes often repeat."""
     return varint(index) + varint(size)
 
 
@@ -82,16 +82,18 @@ def build_bundle(
     instance: str = "",
     headers: Sequence[HeaderRun] = (),
 ) -> Bundle:
-    """Encode 1 to BUNDLE_MESSAGES_MAX pairs (topic, payload) as messages first, first + 1, ...
+    """Encode (topic, payload) pairs as a bundle, with sequence numbers starting at `first`.
 
-    The caller checks sizes and topics. The body is compressed, and then signed, if `zstd_level` is
-    given, the body has at least `zstd_bytes_min` bytes, and compression makes it smaller.
+    The caller validates sizes and topics, and passes 1 to BUNDLE_MESSAGES_MAX messages. The body is
+    compressed before signing if `zstd_level` is set, it has at least `zstd_bytes_min` bytes, and
+    compression makes it smaller.
 
-    previous: (epoch, last sequence number) of the origin's epoch before this one.
-    chunk: (index, count, bytes of all) for one piece of a large message, the only payload then.
-    traces: (index in `messages`, packed trace context) of the messages that belong to a trace.
-    instance: the origin's instance name.
-    headers: the packed headers of messages that have some.
+    Args:
+        previous: the origin's previous epoch and its last sequence number.
+        chunk: (index, count, total bytes) if the only payload is a chunk of a large message.
+        traces: (index in `messages`, packed trace context) for each traced message.
+        instance: the origin's instance name.
+        headers: the packed message headers.
     """
     topics: dict[str, int] = {}
     parts: list[bytes] = []
@@ -103,10 +105,12 @@ def build_bundle(
     if zstd_level is not None and body_bytes >= zstd_bytes_min:
         body, compression = _compress(body, zstd_level)
     names = tuple(topics)
-    rows = b"".join(place.to_bytes(2, "big") + context for place, context in traces)
-    more: tuple[bytes | str, ...] = (rows, instance) if instance else (rows,) if rows else ()
+    packed_traces = b"".join(index.to_bytes(2, "big") + context for index, context in traces)
+    extension: tuple[bytes | str, ...] = (
+        (packed_traces, instance) if instance else (packed_traces,) if packed_traces else ()
+    )
     if headers:
-        more = (rows, instance, pack_runs(headers))
+        extension = (packed_traces, instance, pack_runs(headers))
     header = pack(
         (
             origin,
@@ -121,7 +125,7 @@ def build_bundle(
             key_id,
             signed_at,
             *(previous or ()),
-            *((more,) if more else ()),
+            *((extension,) if extension else ()),
         )
     )
     signature = sign(header, body)
@@ -139,12 +143,12 @@ def build_bundle(
         key_id=key_id,
         signed_at=signed_at,
         raw=raw,
-        extras=_extras(chunk, previous, rows, instance, bool(headers)),
+        extras=_extras(chunk, previous, packed_traces, instance, bool(headers)),
     )
 
 
 def _compress(body: bytes, level: int) -> tuple[bytes, Compression]:
-    """Return the body compressed, or as it is if compression does not make it smaller."""
+    """Compress the body, or return it unchanged if that would not make it smaller."""
     compressor = _compressors.get(level)
     if compressor is None:
         compressor = _compressors[level] = zstandard.ZstdCompressor(level=level)
@@ -155,7 +159,7 @@ def _compress(body: bytes, level: int) -> tuple[bytes, Compression]:
 
 
 def parse_bundle(raw: bytes) -> Bundle:
-    """Decode a bundle's header, and leave the body packed. Raises WireError."""
+    """Decode a bundle's header without decoding its body. Raises WireError."""
     if len(raw) > BUNDLE_BYTES_MAX + 1_024:
         raise WireError("bundle is too large")
     header_end = 2 + int.from_bytes(raw[:2], "big")
@@ -192,8 +196,8 @@ def parse_bundle(raw: bytes) -> Bundle:
     compression = Compression(read_integer(fields[8], 0, max(Compression)))
     if len(_alike) >= _ALIKE_MAX:
         _alike.clear()
-    whose = (read_key(fields[0]), read_epoch(fields[1]), topics, read_id(fields[11]))
-    origin, epoch, topics, key_id = _alike.setdefault(whose, whose)
+    common = (read_key(fields[0]), read_epoch(fields[1]), topics, read_id(fields[11]))
+    origin, epoch, topics, key_id = _alike.setdefault(common, common)
     if compression is Compression.NONE and len(raw) - signature_end != body_bytes:
         raise WireError("bundle's body is not as long as it says")
     return Bundle(
@@ -223,30 +227,30 @@ def _extras(
     instance: str,
     has_headers: bool,
 ) -> Extras:
-    is_whole = chunk == WHOLE and previous is None
-    if is_whole and not (traces or instance or has_headers):
+    is_ordinary = chunk == WHOLE and previous is None
+    if is_ordinary and not (traces or instance or has_headers):
         return PLAIN
     return Extras(chunk, previous, traces, instance, has_headers)
 
 
 def _more(fields: tuple[Any, ...]) -> tuple[Any, ...]:
-    """Return the array that ends a header: trace contexts, instance name, message headers.
+    """Return the header's extension array: trace contexts, instance name, message headers.
 
-    It may also be the first field behind the fixed ones, where no previous epoch is named.
+    It follows the previous epoch, or the fixed fields if there is no previous epoch.
     """
-    more = fields[15] if len(fields) > 15 else fields[13]
-    return more if type(more) is tuple else ()
+    extension = fields[15] if len(fields) > 15 else fields[13]
+    return extension if type(extension) is tuple else ()
 
 
 def _read_more(fields: tuple[Any, ...], count: int) -> tuple[bytes, str, bool]:
-    """Return trace contexts, instance name, and whether there are message headers."""
-    more = _more(fields)
-    if not more:
+    """Return the trace contexts, the instance name, and whether there are message headers."""
+    extension = _more(fields)
+    if not extension:
         return b"", "", False
     return (
-        read_traces(more[0], count),
-        read_instance(more[1]) if len(more) > 1 else "",
-        len(more) > 2 and type(more[2]) is bytes and len(more[2]) > 0,
+        read_traces(extension[0], count),
+        read_instance(extension[1]) if len(extension) > 1 else "",
+        len(extension) > 2 and type(extension[2]) is bytes and len(extension[2]) > 0,
     )
 
 
@@ -254,12 +258,12 @@ def headers_of(bundle: Bundle) -> dict[int, bytes]:
     """Return the packed headers of a bundle's messages, by sequence number."""
     if not bundle.has_headers:
         return {}
-    rows = _more(unpack_array(bundle.signed_parts[0], 13))[2]
-    return {bundle.first + place: each for place, each in read_runs(rows, bundle.count).items()}
+    runs = _more(unpack_array(bundle.signed_parts[0], 13))[2]
+    return {bundle.first + index: packed for index, packed in read_runs(runs, bundle.count).items()}
 
 
 def _chunk_body_bytes(index: int, count: int, total: int) -> int:
-    """Return the length of the body that holds this piece; 0 if no such piece can exist."""
+    """Return the expected body size of this chunk, or 0 if no such chunk can exist."""
     span = chunk_span(index, count, total)
     if span is None:
         return 0
@@ -270,7 +274,7 @@ def _chunk_body_bytes(index: int, count: int, total: int) -> int:
 def _previous(epoch: int, fields: Sequence[object]) -> tuple[int, int] | None:
     """Return the origin's previous epoch and its last sequence number.
 
-    Two nils stand for none, so that a newer minor version can append fields.
+    Both are nil if there is no previous epoch but a newer minor version appends fields.
     """
     if fields[0] is None and fields[1] is None:
         return None
@@ -278,67 +282,67 @@ def _previous(epoch: int, fields: Sequence[object]) -> tuple[int, int] | None:
 
 
 def open_bundle(bundle: Bundle) -> list[tuple[str, bytes]]:
-    """Return the pair (topic, payload) of each message, in order of their sequence numbers.
+    """Decode a bundle's body into (topic, payload) pairs, in sequence order.
 
     Raises:
-        WireError: the body does not match the header. Decompression stops at the size that the
-            header states, at most BUNDLE_BYTES_MAX.
+        WireError: the body does not match the header. Decompression stops at the size declared in
+            the header, which is at most BUNDLE_BYTES_MAX.
     """
     body = bundle.raw[bundle.body_at :]
     if bundle.compression is Compression.ZSTD:
         body = _decompress(body, bundle.body_bytes)
     topics = bundle.topics
     messages: list[tuple[str, bytes]] = []
-    at = 0
+    offset = 0
     try:
         for _ in range(bundle.count):
-            index, size = body[at], body[at + 1]
+            index, size = body[offset], body[offset + 1]
             if index < TWO_BYTES and size < 2 * TWO_BYTES:
-                # Nearly all messages take this way, which calls no function.
-                at += 2
+                # Fast path: decode short varints inline.
+                offset += 2
                 if size >= TWO_BYTES:
-                    size = (size - TWO_BYTES) << 8 | body[at]
-                    at += 1
+                    size = (size - TWO_BYTES) << 8 | body[offset]
+                    offset += 1
             else:
-                index, at = pull_varint(body, at)
-                size, at = pull_varint(body, at)
+                index, offset = pull_varint(body, offset)
+                size, offset = pull_varint(body, offset)
                 if size > PAYLOAD_BYTES_MAX:
                     raise WireError("a message in the bundle is too large")
-            end = at + size
-            messages.append((topics[index], body[at:end]))
-            at = end
+            end = offset + size
+            messages.append((topics[index], body[offset:end]))
+            offset = end
     except IndexError:
-        raise WireError("a message in the bundle does not fit")
-    # If a message is cut off, it and all that follow it end behind the end of the body.
-    if at != len(body):
-        raise WireError("the messages of a bundle are not as long as its body")
+        raise WireError("a message in the bundle is truncated or has an invalid topic index")
+    # This also catches truncation, which leaves the offset past the end of the body.
+    if offset != len(body):
+        raise WireError("message lengths do not add up to the size of the bundle's body")
     return messages
 
 
 def open_piece(bundle: Bundle) -> bytes | memoryview:
-    """Return the piece of a large message that a bundle holds. Raises WireError."""
+    """Return the payload of a chunk bundle. Raises WireError."""
     if bundle.compression is not Compression.NONE:
         return open_bundle(bundle)[0][1]
-    # `parse_bundle` has checked the length of the body. Only the bytes before the payload are left.
+    # `parse_bundle` has validated the body size, so only the payload prefix needs checking.
     span = chunk_span(bundle.chunk_index, bundle.chunk_count, bundle.chunk_bytes)
     assert span is not None
     size = span[1] - span[0]
     body = memoryview(bundle.raw)[bundle.body_at :]
     if body[:-size] != varint(0) + varint(size):
-        raise WireError("a piece of a message does not fit")
+        raise WireError("a chunk's topic index or length does not match its header")
     return body[-size:]
 
 
 def _decompress(packed: bytes, size: int) -> bytes:
-    # Read the frame header first: python-zstandard allocates the size that it states, and then
-    # ignores max_output_size.
+    # Check the frame header first: python-zstandard allocates the declared size and ignores
+    # max_output_size.
     try:
-        stated = zstandard.get_frame_parameters(packed)
-        if stated.content_size != size or stated.window_size > ZSTD_WINDOW_BYTES_MAX:
-            raise WireError("a zstd frame states another size than the bundle's header")
+        declared = zstandard.get_frame_parameters(packed)
+        if declared.content_size != size or declared.window_size > ZSTD_WINDOW_BYTES_MAX:
+            raise WireError("zstd frame has a wrong content size or too large a window")
         body = _decompressor.decompress(packed, max_output_size=size, allow_extra_data=False)
     except zstandard.ZstdError:
-        raise WireError("a bundle's body does not decompress to the size that its header states")
+        raise WireError("a bundle's body does not decompress to its declared size")
     if len(body) != size:
-        raise WireError("a zstd frame holds another size than it states")
+        raise WireError("zstd frame does not match its declared size")
     return body

@@ -1,13 +1,13 @@
-"""Packs and reads requests to named handlers: the payloads of the `DirectKind`s from CALL on.
+"""Encodes and decodes RPC payloads: those of `DirectKind.CALL` and the kinds that follow it.
 
 ::
 
-    CALL           milliseconds left (varint) | name's length (1 byte) | name
-                   | headers' length (varint) | headers | payload
+    CALL           timeout in milliseconds (varint) | name length (1 byte) | name
+                   | headers length (varint) | headers | payload
     REFUSAL        reason (1 byte)
-    LARGE_CALL     payload's length (varint) | CALL without its payload
-    LARGE_REPLY    payload's length (varint)
-    PIECES_WANTED  0 of the call, 1 of the reply (1 byte)
+    LARGE_CALL     payload length (varint) | CALL without its payload
+    LARGE_REPLY    payload length (varint)
+    PIECES_WANTED  0 for the call, 1 for the reply (1 byte)
 """
 
 import re
@@ -26,13 +26,13 @@ from plumtree_quic.wire.values import (
 )
 
 HANDLER_BYTES_MAX = 63
-"""The most bytes of a handler's name."""
+"""The maximum length of a handler name."""
 HANDLERS_BYTES_MAX = 512
-"""The most bytes of the names of all handlers of one member, with a space between them."""
+"""The maximum length of all of a member's handler names, joined by spaces."""
 CALL_SECONDS_MAX = 3_600
-"""How long the asker of a handler may wait."""
+"""The maximum timeout of a call."""
 PIECE_BYTES = 32_768
-"""The bytes of each piece of a large call or reply. The last one may have less."""
+"""The size of each piece of a large call or reply. The last piece may be shorter."""
 
 _NAME = re.compile(r"[A-Za-z0-9._-]{1,63}\Z")
 _NAME_BYTES = re.compile(rb"[A-Za-z0-9._-]{1,63}\Z")
@@ -40,10 +40,7 @@ _NAME_BYTES = re.compile(rb"[A-Za-z0-9._-]{1,63}\Z")
 
 @attrs.frozen
 class Call:
-    """A request to the handler `name`. The asker waits for `left_s` more seconds.
-
-    headers: packed.
-    """
+    """A request to the handler `name`, with packed `headers` and the caller's remaining timeout."""
 
     name: str
     left_s: float
@@ -52,41 +49,41 @@ class Call:
 
 
 def check_handler_name(name: object) -> str:
-    """Take the name of a handler. Raises ConfigError."""
+    """Validate and return a handler name. Raises ConfigError."""
     text = check_text_type("handler", name)
     if not _NAME.match(text):
         raise ConfigError(
-            f"handler {quote(text)}: a name has 1 to {HANDLER_BYTES_MAX} of A-Z, a-z, 0-9, '.', "
-            "'_' and '-'"
+            f"handler {quote(text)}: the name must have 1 to {HANDLER_BYTES_MAX} characters from "
+            "A-Z, a-z, 0-9, '.', '_' and '-'"
         )
     return text
 
 
 def pack_call(call: Call) -> bytes:
     """Return the payload of a CALL."""
-    left_ms = min(max(round(1000 * call.left_s), 1), 1000 * CALL_SECONDS_MAX)
+    timeout_ms = min(max(round(1000 * call.left_s), 1), 1000 * CALL_SECONDS_MAX)
     name = call.name.encode()
-    start = varint(left_ms) + bytes((len(name),)) + name + varint(len(call.headers))
-    return start + call.headers + call.payload
+    prefix = varint(timeout_ms) + bytes((len(name),)) + name + varint(len(call.headers))
+    return prefix + call.headers + call.payload
 
 
 def read_call(data: bytes) -> Call:
     """Read the payload of a CALL. Raises WireError."""
-    left_ms, at = pull_varint(data, 0)
-    name_at = at + 1
-    name_end = name_at + int.from_bytes(data[at:name_at], "big")
-    name = data[name_at:name_end]
-    headers_bytes, headers_at = pull_varint(data, name_end)
-    payload_at = headers_at + headers_bytes
+    timeout_ms, offset = pull_varint(data, 0)
+    name_start = offset + 1
+    name_end = name_start + int.from_bytes(data[offset:name_start], "big")
+    name = data[name_start:name_end]
+    headers_bytes, headers_start = pull_varint(data, name_end)
+    payload_start = headers_start + headers_bytes
     if (
-        not 1 <= left_ms <= 1000 * CALL_SECONDS_MAX
+        not 1 <= timeout_ms <= 1000 * CALL_SECONDS_MAX
         or not _NAME_BYTES.match(name)
         or headers_bytes > HEADERS_BYTES_MAX
-        or payload_at > len(data)
+        or payload_start > len(data)
     ):
         raise WireError("not a request to a handler")
-    headers = data[headers_at:payload_at]
-    return Call(name.decode(), left_ms / 1000, headers, data[payload_at:])
+    headers = data[headers_start:payload_start]
+    return Call(name.decode(), timeout_ms / 1000, headers, data[payload_start:])
 
 
 def pack_large(size: int, call: bytes = b"") -> bytes:
@@ -95,15 +92,15 @@ def pack_large(size: int, call: bytes = b"") -> bytes:
 
 
 def read_large(data: bytes) -> tuple[int, bytes]:
-    """Return how long a large payload is, and the packed call. Raises WireError."""
-    size, at = pull_varint(data, 0)
+    """Return the announced payload size and the packed call, if any. Raises WireError."""
+    size, offset = pull_varint(data, 0)
     if not PAYLOAD_BYTES_MAX < size <= MESSAGE_BYTES_MAX:
         raise WireError("not the length of a large call or reply")
-    return size, data[at:]
+    return size, data[offset:]
 
 
 def check_direct(kind: DirectKind, payload: bytes) -> None:
-    """Check the payload of a direct message. Raises WireError."""
+    """Validate the payload of a direct frame. Raises WireError."""
     if kind is DirectKind.CALL:
         payload = read_call(payload).payload
     elif kind is DirectKind.LARGE_CALL:
@@ -124,8 +121,9 @@ def pack_refusal(reason: Refusal) -> bytes:
 
 
 def read_refusal(payload: bytes) -> Refusal:
-    """Read the payload of a REFUSAL. Returns LEAVING for a reason that a newer version has added:
-    the handler has not started, whatever the reason. Never raises.
+    """Read the payload of a REFUSAL. Never raises.
+
+    An unknown reason from a newer version maps to LEAVING: either way, the handler did not run.
     """
     try:
         return Refusal(payload[0])

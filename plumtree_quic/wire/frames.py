@@ -1,4 +1,4 @@
-"""Encodes and decodes the frames of a link: one type byte, then the fields of that message."""
+"""Encodes and decodes frames: a type byte followed by that type's fields."""
 
 from collections.abc import Callable
 
@@ -81,7 +81,7 @@ CERTIFICATES_WANTED_MAX = 64
 CERTIFICATES_FRAME_BYTES_MAX = 30_720
 HOP_MAX = 255
 
-# Limits of the question which members have a message: its round, its time, the members it names.
+# Limits on a coverage query's round and timeout, and on the keys in a reply.
 COVERAGE_ROUND_MAX = (1 << 32) - 1
 COVERAGE_MS_MAX = 60_000
 COVERAGE_KEYS_MAX = 4_096
@@ -107,27 +107,26 @@ _PING, _ACK = 0x71, 0x72
 
 
 def pack_failure(kind: str, text: str) -> bytes:
-    """Return the payload of a `Direct` of the kind FAILURE: an error's class and text."""
+    """Return the payload of a `DirectKind.FAILURE`: the error's class name and message."""
     return f"{kind}\n{text}".encode("utf-8", "replace")[:FAILURE_BYTES_MAX]
 
 
 def read_failure(payload: bytes) -> tuple[str, str]:
-    """Return the class and the text of a peer's error, escaped. Never raises."""
+    """Return the class name and message of a peer's error, escaped. Never raises."""
     kind, _, text = payload[:FAILURE_BYTES_MAX].decode("utf-8", "replace").partition("\n")
     return _escaped(kind), _escaped(text)
 
 
 def _escaped(text: str) -> str:
-    return "".join(each if each.isprintable() else ascii(each)[1:-1] for each in text)
+    return "".join(char if char.isprintable() else ascii(char)[1:-1] for char in text)
 
 
-def encode(message: Message) -> bytes:
-    """Return the frame body, without length prefix, of any message but IHave and Digest.
+def encode(frame: Message) -> bytes:
+    """Return the body of a frame, without its length prefix.
 
-    These two name origins by an index that belongs to the link, so only `LinkEncoder` can encode
-    them.
+    IHave and Digest refer to origins by a per-link index, so they require a `LinkEncoder`.
     """
-    match message:
+    match frame:
         case Gossip(hop, bundle):
             return bytes((GOSSIP_TYPE, min(hop, HOP_MAX))) + bundle.raw
         case Chunk(hop, bundle):
@@ -138,41 +137,41 @@ def encode(message: Message) -> bytes:
             return bytes((_CREDIT,)) + b"".join(
                 bytes((lane,)) + varint(count) for lane, count in consumed
             )
-        case Ping(nonce, facts):
-            return bytes((_PING,)) + nonce + pack(tuple(fact.raw for fact in facts))
-        case Ack(nonce, facts):
-            return bytes((_ACK,)) + nonce + pack(tuple(fact.raw for fact in facts))
-        case Facts(facts):
-            return bytes((_FACTS,)) + pack(tuple(fact.raw for fact in facts))
+        case Ping(nonce, updates):
+            return bytes((_PING,)) + nonce + pack(tuple(update.raw for update in updates))
+        case Ack(nonce, updates):
+            return bytes((_ACK,)) + nonce + pack(tuple(update.raw for update in updates))
+        case Facts(updates):
+            return bytes((_FACTS,)) + pack(tuple(update.raw for update in updates))
         case Prune(origins):
             return bytes((_PRUNE,)) + b"".join(origins)
         case Graft(entries):
-            rows = tuple((e.origin, e.epoch, e.ranges, e.promote) for e in entries)
-            return bytes((_GRAFT,)) + pack(rows)
+            items = tuple((e.origin, e.epoch, e.ranges, e.promote) for e in entries)
+            return bytes((_GRAFT,)) + pack(items)
         case GraftRefused(origin, epoch, ranges, reason):
             return bytes((_REFUSED,)) + pack((origin, epoch, ranges, int(reason)))
         case BucketHashes(hashes):
             return bytes((_BUCKETS,)) + hashes
-        case DigestHashes(hashes, number, answer, joins, oldest_ms):
+        case DigestHashes(hashes, round_, answer, joins, oldest_ms):
             oldest = oldest_ms.to_bytes(6, "big") if oldest_ms else b""
-            return bytes((_DIGEST_HASHES, answer | joins << 1 | number << 3)) + hashes + oldest
-        case CoverageWanted(origin, epoch, seq, number, wide, within_s, last, since):
-            within_ms = min(max(round(1000 * within_s), 1), COVERAGE_MS_MAX)
-            fields = (origin, epoch, seq, number, wide, within_ms, last - seq)
-            # Version 1.1 ignores a field that it does not know.
+            return bytes((_DIGEST_HASHES, answer | joins << 1 | round_ << 3)) + hashes + oldest
+        case CoverageWanted(origin, epoch, seq, round_, wide, timeout_s, last, since):
+            timeout_ms = min(max(round(1000 * timeout_s), 1), COVERAGE_MS_MAX)
+            fields = (origin, epoch, seq, round_, wide, timeout_ms, last - seq)
+            # Version 1.1 ignores the extra field.
             return bytes((_COVERAGE_WANTED,)) + pack((*fields, since) if since else fields)
-        case Coverage(origin, epoch, seq, number, keys, last):
-            return bytes((_COVERAGE,)) + pack((origin, epoch, seq, number, keys, last))
-        case Behind(origin, epoch, seq, number, keys):
-            return bytes((_BEHIND,)) + pack((origin, epoch, seq, number, keys))
-        case Rows(buckets, rows, answer):
-            lines = tuple((r.key, r.epoch, r.incarnation, int(r.state)) for r in rows)
-            return bytes((_ROWS,)) + pack((bytes(buckets), lines, answer))
+        case Coverage(origin, epoch, seq, round_, keys, last):
+            return bytes((_COVERAGE,)) + pack((origin, epoch, seq, round_, keys, last))
+        case Behind(origin, epoch, seq, round_, keys):
+            return bytes((_BEHIND,)) + pack((origin, epoch, seq, round_, keys))
+        case Rows(buckets, members, answer):
+            arrays = tuple((m.key, m.epoch, m.incarnation, int(m.state)) for m in members)
+            return bytes((_ROWS,)) + pack((bytes(buckets), arrays, answer))
         case RecordsWanted(keys):
             return bytes((_RECORDS_WANTED,)) + b"".join(keys)
-        case Records(records, facts, addresses):
+        case Records(records, updates, addresses):
             raws = tuple(record.raw for record in records)
-            return bytes((_RECORDS,)) + pack((raws, tuple(f.raw for f in facts), addresses))
+            return bytes((_RECORDS,)) + pack((raws, tuple(u.raw for u in updates), addresses))
         case Direct(kind, seq, payload):
             return bytes((_DIRECT, kind)) + varint(seq) + payload
         case Piece(is_reply, seq, index, payload):
@@ -190,44 +189,44 @@ def encode(message: Message) -> bytes:
         case Hello():
             return bytes((_HELLO,)) + pack(
                 (
-                    message.major,
-                    message.minor,
-                    message.features,
-                    message.cluster,
-                    message.record.raw,
-                    message.datagram_bytes_max,
-                    message.link_id,
-                    message.wanted,
-                    message.replaces,
-                    pack_record(message.yours),
-                    # Version 1.0 has no such field. A node with one major version omits it.
-                    *((message.minors,) if message.minors else ()),
+                    frame.major,
+                    frame.minor,
+                    frame.features,
+                    frame.cluster,
+                    frame.record.raw,
+                    frame.datagram_bytes_max,
+                    frame.link_id,
+                    frame.wanted,
+                    frame.replaces,
+                    pack_record(frame.yours),
+                    # Added in version 1.1, and omitted if there is only one major version.
+                    *((frame.minors,) if frame.minors else ()),
                 )
             )
         case _:
-            raise AssertionError(f"{type(message).__name__} needs a LinkEncoder")
+            raise AssertionError(f"{type(frame).__name__} needs a LinkEncoder")
 
 
 def decode(lane: Lane, body: bytes) -> Message:
-    """Decode the body of a frame that arrived on `lane`. Raises no error but WireError."""
+    """Decode the body of a frame that arrived on `lane`. Raises only WireError."""
     if not body:
         raise WireError("empty frame")
     decoder = _DECODERS.get(body[0])
     if decoder is None:
         raise WireError(f"unknown message type 0x{body[0]:02x}")
-    message = decoder(body)
-    if LANE_OF.get(type(message)) is not lane:
-        raise WireError(f"{type(message).__name__} does not travel on the {lane.name} lane")
-    return message
+    frame = decoder(body)
+    if LANE_OF.get(type(frame)) is not lane:
+        raise WireError(f"{type(frame).__name__} does not travel on the {lane.name} lane")
+    return frame
 
 
 def decode_datagram(body: bytes) -> Ping | Ack | None:
-    """Decode a datagram. Return None for a type that a newer minor version may have added."""
+    """Decode a datagram. Return None for an unknown type, which a newer version may send."""
     if not body or body[0] not in (_PING, _ACK):
         return None
     nonce = read_bytes(body[1:9], 8, 8)
-    facts = read_facts(unpack_array(body[9:], 0), 32)
-    return Ping(nonce, facts) if body[0] == _PING else Ack(nonce, facts)
+    updates = read_facts(unpack_array(body[9:], 0), 32)
+    return Ping(nonce, updates) if body[0] == _PING else Ack(nonce, updates)
 
 
 def _decode_gossip(body: bytes) -> Gossip:
@@ -256,12 +255,12 @@ def _decode_repair(body: bytes) -> Repair:
 
 def _decode_credit(body: bytes) -> Credit:
     consumed: list[tuple[Lane, int]] = []
-    at = 1
-    while at < len(body):
-        if body[at] > max(Lane) or len(consumed) > max(Lane):
+    offset = 1
+    while offset < len(body):
+        if body[offset] > max(Lane) or len(consumed) > max(Lane):
             raise WireError("credit for a lane that does not exist")
-        lane = Lane(body[at])
-        count, at = pull_varint(body, at + 1)
+        lane = Lane(body[offset])
+        count, offset = pull_varint(body, offset + 1)
         consumed.append((lane, count))
     return Credit(tuple(consumed))
 
@@ -284,7 +283,7 @@ def _decode_goodbye(body: bytes) -> Goodbye:
 def _decode_certificates_wanted(body: bytes) -> CertificatesWanted:
     if len(body) % 16 != 1 or not 17 <= len(body) <= 1 + 16 * CERTIFICATES_WANTED_MAX:
         raise WireError("wanted certificates are not a list of key ids")
-    return CertificatesWanted(tuple(body[at : at + 16] for at in range(1, len(body), 16)))
+    return CertificatesWanted(tuple(body[i : i + 16] for i in range(1, len(body), 16)))
 
 
 def _decode_certificates(body: bytes) -> Certificates:
@@ -317,7 +316,7 @@ def _decode_graft(body: bytes) -> Graft:
 def _decode_prune(body: bytes) -> Prune:
     if len(body) % 16 != 1 or not 17 <= len(body) <= 1 + 16 * ITEMS_MAX:
         raise WireError("a prune is not a list of member keys")
-    return Prune(tuple(MemberKey(body[at : at + 16]) for at in range(1, len(body), 16)))
+    return Prune(tuple(MemberKey(body[i : i + 16]) for i in range(1, len(body), 16)))
 
 
 def _decode_refused(body: bytes) -> GraftRefused:
@@ -375,9 +374,9 @@ def _decode_behind(body: bytes) -> Behind:
     )
 
 
-def _begins(value: object, least: int) -> bytes:
-    """The first 8 bytes of at least `least` member keys, joined."""
-    keys = read_bytes(value, 8 * least, 8 * COVERAGE_KEYS_MAX)
+def _begins(value: object, count_min: int) -> bytes:
+    """Read at least `count_min` concatenated 8-byte member key prefixes."""
+    keys = read_bytes(value, 8 * count_min, 8 * COVERAGE_KEYS_MAX)
     if len(keys) % 8:
         raise WireError("the begin of a member key is cut short")
     return keys
@@ -385,21 +384,21 @@ def _begins(value: object, least: int) -> bytes:
 
 def _decode_rows(body: bytes) -> Rows:
     fields = unpack_array(body[1:], 3)
-    rows: list[Row] = []
+    entries: list[Row] = []
     for item in read_array(fields[1], ITEMS_MAX):
-        line = read_array(item, 16)
-        if len(line) < 4:
+        entry = read_array(item, 16)
+        if len(entry) < 4:
             raise WireError("a member row lacks fields")
-        state = read_state(line[3])
-        incarnation = read_integer(line[2], 0, INCARNATION_MAX)
-        rows.append(Row(read_key(line[0]), read_epoch(line[1]), incarnation, state))
-    return Rows(tuple(read_bytes(fields[0], 0, 256)), tuple(rows), read_flag(fields[2]))
+        state = read_state(entry[3])
+        incarnation = read_integer(entry[2], 0, INCARNATION_MAX)
+        entries.append(Row(read_key(entry[0]), read_epoch(entry[1]), incarnation, state))
+    return Rows(tuple(read_bytes(fields[0], 0, 256)), tuple(entries), read_flag(fields[2]))
 
 
 def _decode_records_wanted(body: bytes) -> RecordsWanted:
     if len(body) % 16 != 1 or not 17 <= len(body) <= 1 + 16 * ITEMS_MAX:
         raise WireError("wanted records are not a list of member keys")
-    return RecordsWanted(tuple(MemberKey(body[at : at + 16]) for at in range(1, len(body), 16)))
+    return RecordsWanted(tuple(MemberKey(body[i : i + 16]) for i in range(1, len(body), 16)))
 
 
 def _decode_records(body: bytes) -> Records:
@@ -419,9 +418,9 @@ _DIRECT_KIND_MAX = max(DirectKind)
 def _decode_direct(body: bytes) -> Direct:
     if len(body) < 3 or body[1] > _DIRECT_KIND_MAX:
         raise WireError("not a direct message")
-    seq, at = pull_varint(body, 2)
+    seq, offset = pull_varint(body, 2)
     kind = DirectKind(body[1])
-    payload = body[at:]
+    payload = body[offset:]
     check_direct(kind, payload)
     return Direct(kind, seq, payload)
 
@@ -429,9 +428,9 @@ def _decode_direct(body: bytes) -> Direct:
 def _decode_piece(body: bytes) -> Piece:
     if len(body) < 2 or body[1] > 1:
         raise WireError("a piece of neither a call nor a reply")
-    seq, index_at = pull_varint(body, 2)
-    index, at = pull_varint(body, index_at)
-    return Piece(body[1] == 1, seq, index, read_bytes(body[at:], 1, PIECE_BYTES))
+    seq, index_offset = pull_varint(body, 2)
+    index, offset = pull_varint(body, index_offset)
+    return Piece(body[1] == 1, seq, index, read_bytes(body[offset:], 1, PIECE_BYTES))
 
 
 def _decode_hello(body: bytes) -> Hello:

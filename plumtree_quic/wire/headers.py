@@ -1,7 +1,7 @@
-"""Packs and reads the headers of a message: short texts that the application sends beside it.
+"""Encodes and decodes message headers: short application-defined string pairs.
 
-Packed headers are ``name:value`` and a line end for each, in UTF-8. In a bundle, neighbours that
-have the same headers share them.
+Each header is packed as a UTF-8 ``name:value`` line. Consecutive messages in a bundle that have
+identical headers share one copy, called a run.
 """
 
 import re
@@ -12,12 +12,12 @@ from plumtree_quic.errors import ConfigError
 from plumtree_quic.ids import check_text
 
 HEADERS_BYTES_MAX = 1_024
-"""The most bytes of one message's packed headers."""
+"""The maximum size of one message's packed headers."""
 
 HeaderRun = tuple[int, int, bytes]
-"""The first and the last place in a bundle of messages with the same headers, and these, packed."""
+"""(first index, last index, packed headers) of consecutive messages with identical headers."""
 
-# The two places, and the length of the headers that follow.
+# First index, last index, and the length of the headers that follow.
 _RUN = struct.Struct(">HHH")
 RUN_BYTES = _RUN.size
 
@@ -25,41 +25,41 @@ _NAME = re.compile(r"[a-z0-9._-]+\Z")
 
 
 def pack_headers(headers: object) -> bytes:
-    """Check what an application passes as `headers`, and pack it. None and {} become no bytes.
+    """Validate and pack an application's `headers` argument. None and {} pack to b"".
 
     Raises:
-        ConfigError: `headers` is no mapping of texts, a name or value has characters that are not
-            allowed, or all together are above HEADERS_BYTES_MAX.
+        ConfigError: `headers` is not a mapping of strings, a name or value has invalid characters,
+            or the total size exceeds HEADERS_BYTES_MAX.
     """
     if headers is None:
         return b""
     if not isinstance(headers, Mapping):
         raise ConfigError(
-            f"headers is of type {type(headers).__name__}: must be a dict of texts, like "
+            f"headers is of type {type(headers).__name__}: must be a dict of strings, like "
             "{'content-type': 'text/plain'}"
         )
     packed = b"".join(_pack_header(name, value) for name, value in headers.items())
     if len(packed) > HEADERS_BYTES_MAX:
         raise ConfigError(
-            f"headers take {len(packed)} bytes, and {HEADERS_BYTES_MAX} are allowed: names, "
-            "values, and two bytes for each header"
+            f"headers are {len(packed)} bytes long, the limit is {HEADERS_BYTES_MAX} (names and "
+            "values, plus two bytes per header)"
         )
     return packed
 
 
 def _pack_header(name: object, value: object) -> bytes:
     if not isinstance(name, str) or not _NAME.match(name):
-        rule = "may have only a-z, 0-9, '.', '_' and '-'"
+        rule = "may contain only a-z, 0-9, '.', '_' and '-'"
         if isinstance(name, str) and _NAME.match(name.lower()):
             raise ConfigError(
-                f"headers: {name!r:.80} is no name: it {rule}: write {name.lower()!r:.80}"
+                f"headers: invalid name {name!r:.80}: it {rule}; use {name.lower()!r:.80}"
             )
-        # It may be a whole header, like "Authorization: Bearer ...", so it is not quoted.
-        raise ConfigError(f"headers: a key is no name: it must be a text, and {rule}")
-    # Values may be secret and errors are logged, so name only the type.
+        # Do not quote the key: it may be a whole header, like "Authorization: Bearer ...".
+        raise ConfigError(f"headers: invalid name: it must be a string and {rule}")
+    # Values may be secret and errors get logged, so report only the type.
     if not isinstance(value, str):
         raise ConfigError(
-            f"headers[{name!r:.80}] is of type {type(value).__name__}: must be a text"
+            f"headers[{name!r:.80}] is of type {type(value).__name__}: must be a string"
         )
     try:
         check_text(value, HEADERS_BYTES_MAX)
@@ -69,10 +69,10 @@ def _pack_header(name: object, value: object) -> bytes:
 
 
 def read_headers(packed: bytes) -> dict[str, str]:
-    """Return the headers that `pack_headers` packed.
+    """Unpack the output of `pack_headers`. Never raises.
 
-    Returns {} if a peer sent something else: the payload is of use without them, and the relay that
-    brought the message may be too old to know headers. Never raises.
+    Malformed headers yield {}: the payload is still useful, and the relay that forwarded the
+    message may be too old to validate headers.
     """
     headers: dict[str, str] = {}
     if len(packed) > HEADERS_BYTES_MAX or packed[-1:] != b"\n":
@@ -89,23 +89,23 @@ def read_headers(packed: bytes) -> dict[str, str]:
 
 
 def pack_runs(runs: Sequence[HeaderRun]) -> bytes:
-    """Pack the headers of a bundle's messages, in order of their places."""
+    """Pack the header runs of a bundle, which must be in index order."""
     return b"".join(_RUN.pack(first, last, len(packed)) + packed for first, last, packed in runs)
 
 
 def read_runs(data: bytes, count: int) -> dict[int, bytes]:
-    """Return the packed headers of a bundle's `count` messages, by place. Never raises.
+    """Return the packed headers of a bundle's `count` messages, by index. Never raises.
 
-    Runs that are not well-formed, and all behind them, are left out.
+    Parsing stops at the first malformed run.
     """
-    found: dict[int, bytes] = {}
-    at, least = 0, 0
-    while at + RUN_BYTES <= len(data):
-        first, last, size = _RUN.unpack_from(data, at)
-        at += RUN_BYTES
-        if not least <= first <= last < count or at + size > len(data):
+    headers: dict[int, bytes] = {}
+    offset, next_index = 0, 0
+    while offset + RUN_BYTES <= len(data):
+        first, last, size = _RUN.unpack_from(data, offset)
+        offset += RUN_BYTES
+        if not next_index <= first <= last < count or offset + size > len(data):
             break
-        found.update(dict.fromkeys(range(first, last + 1), data[at : at + size]))
-        at += size
-        least = last + 1
-    return found
+        headers.update(dict.fromkeys(range(first, last + 1), data[offset : offset + size]))
+        offset += size
+        next_index = last + 1
+    return headers

@@ -1,7 +1,4 @@
-"""Packs and reads member data: the few values that a member tells all others about itself.
-
-They are one JSON object in the member's signed record.
-"""
+"""Encodes and decodes member data: application metadata, stored as JSON in a member's record."""
 
 import json
 import math
@@ -13,32 +10,32 @@ from plumtree_quic.wire.signed import META_BYTES_MAX
 
 
 def pack_data(data: Mapping[str, object]) -> bytes:
-    """Return the JSON of `data`, or no bytes for an empty one.
+    """Encode `data` as a JSON object, or as b"" if it is empty.
 
     Raises:
-        ConfigError: a value has no JSON, or all together are above META_BYTES_MAX.
+        ConfigError: a value is not JSON-serializable, or the result exceeds META_BYTES_MAX.
     """
     if not data:
         return b""
     parts = []
     for name, value in data.items():
         try:
-            one = {name: value}
-            part = json.dumps(one, ensure_ascii=False, allow_nan=False, separators=(",", ":"))
+            item = {name: value}
+            part = json.dumps(item, ensure_ascii=False, allow_nan=False, separators=(",", ":"))
             parts.append(part.encode()[1:-1])
         except (TypeError, ValueError, RecursionError) as error:
             raise ConfigError(f"member data {name!r:.80} cannot be written as JSON: {error}")
     packed = b"{" + b",".join(parts) + b"}"
     if len(packed) > META_BYTES_MAX:
         raise ConfigError(
-            f"member data take {len(packed)} bytes of JSON, and {META_BYTES_MAX} are allowed: "
-            "remove a value with None, or publish large ones as messages"
+            f"member data is {len(packed)} bytes of JSON, the limit is {META_BYTES_MAX}: "
+            "set a value to None to remove it, or publish large values as messages"
         )
     return packed
 
 
 def read_data(packed: bytes) -> dict[str, Any]:
-    """Return what `pack_data` packed; {} if a member sent something else. Never raises."""
+    """Decode the output of `pack_data`, or return {} if it is malformed. Never raises."""
     if not packed:
         return {}
     try:
@@ -49,8 +46,8 @@ def read_data(packed: bytes) -> dict[str, Any]:
 
 
 def _refuse(name: str) -> NoReturn:
-    # Python reads NaN and Infinity, and writes them, but they are no JSON: browsers refuse them.
-    raise ValueError(f"{name} is no JSON")
+    # Python accepts NaN and Infinity, but they are not valid JSON and browsers reject them.
+    raise ValueError(f"{name} is not valid JSON")
 
 
 def _finite(text: str) -> float:

@@ -1,8 +1,8 @@
-"""The codec of one link: it sends the key of each origin once, and its index afterwards.
+"""The stateful per-link codec, which replaces repeated origin keys with small indexes.
 
-In IHave and Digest an origin is a number. 0 defines the next index: the origin's key and its epoch
-follow. 1 forgets all indexes. n + 2 is index n. Frames of one lane arrive in order, so a definition
-always arrives before its use. Each lane has its own table, because two lanes have no common order.
+IHave and Digest encode an origin as a varint: 0 assigns the next index to the key and epoch that
+follow, 1 resets the table, and n + 2 refers to index n. Frames are ordered within a lane but not
+across lanes, so each lane has its own table.
 """
 
 from plumtree_quic.errors import WireError
@@ -42,9 +42,9 @@ class LinkEncoder:
         self._ihave: dict[tuple[MemberKey, int], int] = {}
         self._sync: dict[tuple[MemberKey, int], int] = {}
 
-    def encode(self, message: Message) -> tuple[bytes, ...]:
-        """Return the frame's body in parts, so that a bundle is not copied."""
-        match message:
+    def encode(self, frame: Message) -> tuple[bytes, ...]:
+        """Return the frame body in parts, to avoid copying a bundle."""
+        match frame:
             case IHave(announcements):
                 out = bytearray((IHAVE_TYPE,))
                 for entry in announcements:
@@ -59,19 +59,19 @@ class LinkEncoder:
                 return (bytes((CHUNK_TYPE, min(hop, HOP_MAX))), bundle.raw)
             case Repair(hop, bundle):
                 return (bytes((REPAIR_TYPE, min(hop, HOP_MAX))), bundle.raw)
-            case Digest(rows):
-                flags = message.last | message.past << 2
-                out = bytearray((DIGEST_TYPE, flags | message.round << 3))
-                for row in rows:
-                    _push_origin(out, self._sync, row.origin, row.epoch)
-                    out += varint(len(row.held))
-                    before = 0
-                    for first, last in row.held:
-                        out += varint(first - before) + varint(last - first)
-                        before = last
+            case Digest(entries):
+                flags = frame.last | frame.past << 2
+                out = bytearray((DIGEST_TYPE, flags | frame.round << 3))
+                for item in entries:
+                    _push_origin(out, self._sync, item.origin, item.epoch)
+                    out += varint(len(item.held))
+                    previous_last = 0
+                    for first, last in item.held:
+                        out += varint(first - previous_last) + varint(last - first)
+                        previous_last = last
                 return (bytes(out),)
             case _:
-                return (encode(message),)
+                return (encode(frame),)
 
 
 def _push_origin(
@@ -97,7 +97,7 @@ class LinkDecoder:
         self._sync: list[tuple[MemberKey, int]] = []
 
     def decode(self, lane: Lane, body: bytes) -> Message:
-        """Decode the body of a frame that arrived on `lane`. Raises no error but WireError."""
+        """Decode the body of a frame that arrived on `lane`. Raises only WireError."""
         if body:
             if body[0] == IHAVE_TYPE and lane is Lane.IHAVE:
                 return self._decode_ihave(body)
@@ -107,19 +107,19 @@ class LinkDecoder:
 
     def _decode_ihave(self, body: bytes) -> IHave:
         announcements: list[Announcement] = []
-        at, size, table = 1, len(body), self._ihave
-        while at < size:
-            origin, epoch, at = _pull_origin(body, at, table)
-            first, at = pull_varint(body, at)
-            if at < size and body[at] == 0:
-                # Most announcements name one message.
-                extra, at = 0, at + 1
+        offset, size, table = 1, len(body), self._ihave
+        while offset < size:
+            origin, epoch, offset = _pull_origin(body, offset, table)
+            first, offset = pull_varint(body, offset)
+            if offset < size and body[offset] == 0:
+                # Fast path: most announcements cover a single message.
+                extra, offset = 0, offset + 1
             else:
-                extra, at = pull_varint(body, at)
-            if first < 1 or first + extra > SEQ_MAX or at >= size:
+                extra, offset = pull_varint(body, offset)
+            if first < 1 or first + extra > SEQ_MAX or offset >= size:
                 raise WireError("an announcement is out of range or cut off")
-            announcements.append(Announcement(origin, epoch, first, first + extra, body[at]))
-            at += 1
+            announcements.append(Announcement(origin, epoch, first, first + extra, body[offset]))
+            offset += 1
             if len(announcements) > ITEMS_MAX:
                 raise WireError("too many announcements in one frame")
         return IHave(tuple(announcements))
@@ -130,48 +130,48 @@ class LinkDecoder:
         flags = body[1]
         if flags & 2:
             raise WireError("a digest has an unknown flag")
-        rows: list[DigestRow] = []
-        at = 2
-        while at < len(body):
-            origin, epoch, at = _pull_origin(body, at, self._sync)
-            count, at = pull_varint(body, at)
-            if count > ITEMS_MAX or len(rows) >= ITEMS_MAX:
+        entries: list[DigestRow] = []
+        offset = 2
+        while offset < len(body):
+            origin, epoch, offset = _pull_origin(body, offset, self._sync)
+            count, offset = pull_varint(body, offset)
+            if count > ITEMS_MAX or len(entries) >= ITEMS_MAX:
                 raise WireError("too many rows or ranges in a digest")
             held: list[Range] = []
-            before = 0
+            last = 0
             for _ in range(count):
-                skip, at = pull_varint(body, at)
-                extra, at = pull_varint(body, at)
-                first = before + skip
-                before = first + extra
-                if skip < 1 or before > SEQ_MAX:
+                skip, offset = pull_varint(body, offset)
+                extra, offset = pull_varint(body, offset)
+                first = last + skip
+                last = first + extra
+                if skip < 1 or last > SEQ_MAX:
                     raise WireError("a digest's ranges do not ascend")
-                held.append((first, before))
-            rows.append(DigestRow(origin, epoch, tuple(held)))
-        return Digest(tuple(rows), bool(flags & 1), bool(flags & 4), flags >> 3)
+                held.append((first, last))
+            entries.append(DigestRow(origin, epoch, tuple(held)))
+        return Digest(tuple(entries), bool(flags & 1), bool(flags & 4), flags >> 3)
 
 
 def _pull_origin(
-    body: bytes, at: int, table: list[tuple[MemberKey, int]]
+    body: bytes, offset: int, table: list[tuple[MemberKey, int]]
 ) -> tuple[MemberKey, int, int]:
-    number = body[at] if at < len(body) else TWO_BYTES
-    if number < TWO_BYTES:
-        # Nearly all numbers have one byte. Reading them here saves a call for each announcement.
-        at += 1
+    code = body[offset] if offset < len(body) else TWO_BYTES
+    if code < TWO_BYTES:
+        # Fast path: decode a one-byte varint inline.
+        offset += 1
     else:
-        number, at = pull_varint(body, at)
-    if number == _FORGET:
+        code, offset = pull_varint(body, offset)
+    if code == _FORGET:
         table.clear()
-        number, at = pull_varint(body, at)
-    if number >= _FIRST_INDEX:
+        code, offset = pull_varint(body, offset)
+    if code >= _FIRST_INDEX:
         try:
-            origin, epoch = table[number - _FIRST_INDEX]
+            origin, epoch = table[code - _FIRST_INDEX]
         except IndexError:
             raise WireError("an origin's index was never defined")
-        return origin, epoch, at
-    if number != _DEFINE or at + 22 > len(body) or len(table) >= ORIGINS_PER_LINK_MAX:
+        return origin, epoch, offset
+    if code != _DEFINE or offset + 22 > len(body) or len(table) >= ORIGINS_PER_LINK_MAX:
         raise WireError("an origin is not defined as it should be")
-    origin = MemberKey(body[at : at + 16])
-    epoch = read_epoch(int.from_bytes(body[at + 16 : at + 22], "big"))
+    origin = MemberKey(body[offset : offset + 16])
+    epoch = read_epoch(int.from_bytes(body[offset + 16 : offset + 22], "big"))
     table.append((origin, epoch))
-    return origin, epoch, at + 22
+    return origin, epoch, offset + 22

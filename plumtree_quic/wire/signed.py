@@ -1,4 +1,4 @@
-"""Builds and parses member records and facts: what a member signs about itself and others."""
+"""Builds and parses the signed membership objects: records and state updates."""
 
 from collections.abc import Callable
 from functools import lru_cache
@@ -30,9 +30,9 @@ from plumtree_quic.wire.values import (
     unpack_array,
 )
 
-# A hello holds two records: the sender's own, and the one it has of the receiver.
+# Two must fit in a Hello: the sender's record and its copy of the receiver's.
 RECORD_BYTES_MAX = 8_000
-# Nodes of wire version 1.1 take 640, and get no facts that members with instance names signed.
+# Version 1.1 accepts 640 bytes, and is never sent updates whose signer has an instance name.
 FACT_BYTES_MAX = 640 + 1 + INSTANCE_BYTES_MAX
 META_BYTES_MAX = 512
 POLICY_DIGEST_BYTES = 8
@@ -41,8 +41,8 @@ ADDRESS_BYTES_MAX = 262
 CHAIN_CERTIFICATES_MAX = 4
 CERTIFICATE_BYTES_MAX = 4_096
 
-# Every neighbour sends the same records and facts, so parsed ones are cached by their bytes. With
-# at most 8,000 bytes a record and 704 a fact, these numbers bound the memory, too.
+# Every neighbor sends the same records and updates, so parse results are cached. With at most 8,000
+# bytes per record and 704 per update, these counts also bound the memory.
 RECORDS_KEPT = 1_024
 FACTS_KEPT = 4_096
 _ALGORITHM_MAX = max(SignatureAlgorithm)
@@ -50,21 +50,21 @@ _STATE_MAX = max(MemberState)
 
 
 def read_algorithm(value: object) -> SignatureAlgorithm:
-    """The number of a signature algorithm."""
+    """Read a signature algorithm."""
     return SignatureAlgorithm(read_integer(value, 0, _ALGORITHM_MAX))
 
 
 def read_state(value: object) -> MemberState:
-    """The number of a member's state."""
+    """Read a member state."""
     return MemberState(read_integer(value, 0, _STATE_MAX))
 
 
 Sign = Callable[[bytes, bytes], bytes]
-"""Returns the signature of (header, body); an empty one in a cluster that does not sign."""
+"""Returns the signature of (header, body), which is empty if signing is disabled."""
 
 
 class Signed(TypedDict, total=False):
-    """The arguments of the `build_` functions that say who signs, and how."""
+    """The signing arguments of the `build_` functions."""
 
     algorithm: SignatureAlgorithm
     key_id: bytes
@@ -73,12 +73,12 @@ class Signed(TypedDict, total=False):
 
 
 def no_signature(_header: bytes, _body: bytes) -> bytes:
-    """The signature in a cluster that does not sign."""
+    """Return the empty signature used when signing is disabled."""
     return b""
 
 
 def read_instance(value: object) -> str:
-    """The instance name of the node that signed something; it may be empty."""
+    """Read a signer's instance name, which may be empty."""
     name = read_text(value, INSTANCE_BYTES_MAX)
     if name:
         try:
@@ -95,19 +95,19 @@ def _pull_signed(
     raw = read_bytes(blob, 1, bytes_max)
     fields = unpack_array(raw, 2)
     signed = read_bytes(fields[0], 1, bytes_max)
-    # The same bytes may stand in `raw` twice. Then either span is right.
-    at = raw.index(signed)
-    span = (at, at + len(signed))
+    # If these bytes occur twice in `raw`, either span is valid.
+    start = raw.index(signed)
+    span = (start, start + len(signed))
     return unpack_array(signed, fields_min), read_bytes(fields[1], 0, SIGNATURE_BYTES_MAX), span
 
 
-def read_chain(value: object, least: int) -> tuple[bytes, ...]:
-    """A chain of at least `least` certificates (DER)."""
+def read_chain(value: object, count_min: int) -> tuple[bytes, ...]:
+    """Read a chain of at least `count_min` DER certificates."""
     chain = tuple(
         read_bytes(item, 1, CERTIFICATE_BYTES_MAX)
         for item in read_array(value, CHAIN_CERTIFICATES_MAX)
     )
-    if len(chain) < least:
+    if len(chain) < count_min:
         raise WireError("a certificate chain is empty")
     return chain
 
@@ -130,13 +130,13 @@ def build_record(
     signed_at: int = 0,
     sign: Sign = no_signature,
 ) -> Record:
-    """Make and sign this node's own record.
+    """Build and sign this node's record.
 
-    minor: the newest minor version that the node speaks; 0 leaves it out, as version 1.1 does.
-    handlers, policy_digest: need a `minor`.
+    `minor` is the node's highest minor version. Passing 0 omits the field, as version 1.1 does.
+    `handlers` and `policy_digest` require a nonzero `minor`.
 
     Raises:
-        ConfigError: other nodes would reject the record; the message says why.
+        ConfigError: other nodes would reject the record.
     """
     signed = pack(
         (
@@ -156,31 +156,31 @@ def build_record(
             *((policy_digest,) if policy_digest else ()),
         )
     )
-    for number, each in enumerate(chain):
-        if len(each) > CERTIFICATE_BYTES_MAX:
-            which = f"intermediate {number}" if number else "the certificate"
+    for number, der in enumerate(chain):
+        if len(der) > CERTIFICATE_BYTES_MAX:
+            label = f"intermediate {number}" if number else "the certificate"
             raise ConfigError(
-                f"{which} takes {len(each)} bytes, and other nodes accept {CERTIFICATE_BYTES_MAX}: "
-                "use a smaller key (P-256), or leave names and extensions out"
+                f"{label} is {len(der)} bytes long, the limit is {CERTIFICATE_BYTES_MAX}: "
+                "use a smaller key (P-256), or fewer names and extensions"
             )
     raw = pack((signed, sign(signed, b"")))
     if len(raw) > RECORD_BYTES_MAX:
         raise ConfigError(
-            f"our own record takes {len(raw)} bytes, and others accept {RECORD_BYTES_MAX}; the "
-            f"certificate and its intermediates take {sum(map(len, chain))}: use smaller keys "
-            "(P-256), or put the upper intermediates into everybody's ca_path"
+            f"this node's record is {len(raw)} bytes long, the limit is {RECORD_BYTES_MAX}; its "
+            f"certificate chain takes {sum(map(len, chain))}: use smaller keys (P-256), or move "
+            "the upper intermediates to ca_path on every node"
         )
     try:
         return parse_record(raw)
     except WireError as error:
         raise ConfigError(
-            f"our own record cannot be sent ({error}): shorten chain, meta, zone, handlers"
+            f"this node's record is invalid ({error}): shorten its chain, meta, zone or handlers"
         )
 
 
 @lru_cache(maxsize=RECORDS_KEPT)
 def parse_record(raw: bytes) -> Record:
-    """Decode a record, and check every rule but its signature. Raises WireError."""
+    """Decode and validate a record, except for its signature. Raises WireError."""
     fields, signature, span = _pull_signed(raw, RECORD_BYTES_MAX, 11)
     text = read_text(fields[0], NODE_ID_BYTES_MAX)
     try:
@@ -210,7 +210,7 @@ def parse_record(raw: bytes) -> Record:
         handlers=(
             tuple(read_text(fields[12], HANDLERS_BYTES_MAX).split()) if len(fields) > 12 else ()
         ),
-        # Older nodes forward any value here, so a malformed one must not close their links.
+        # Older nodes relay any value in this field, so a malformed one must not close the link.
         policy_digest=digest
         if type(digest) is bytes and len(digest) == POLICY_DIGEST_BYTES
         else b"",
@@ -218,7 +218,7 @@ def parse_record(raw: bytes) -> Record:
 
 
 def pack_record(record: Record | None) -> bytes:
-    """Return the bytes of `record`; none for None."""
+    """Return the encoded `record`, or b"" for None."""
     return record.raw if record is not None else b""
 
 
@@ -235,7 +235,7 @@ def build_fact(
     signed_at: int = 0,
     sign: Sign = no_signature,
 ) -> Fact:
-    """Make and sign a fact about a member. instance: the signer's."""
+    """Build and sign a state update. `instance` is the signer's instance name."""
     fields = (subject, epoch, incarnation, int(state), signer, int(algorithm), key_id, signed_at)
     signed = pack((*fields, instance) if instance else fields)
     return _parse_fact(pack((signed, sign(signed, b""))))
@@ -268,5 +268,5 @@ def _parse_fact_bytes(blob: bytes) -> Fact:
 
 
 def read_facts(value: object, high: int) -> tuple[Fact, ...]:
-    """An array of at most `high` facts."""
+    """Read an array of at most `high` state updates."""
     return tuple(_parse_fact(item) for item in read_array(value, high))

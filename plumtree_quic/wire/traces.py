@@ -1,43 +1,43 @@
-"""Packs and reads W3C trace contexts, which travel in the header of a bundle."""
+"""Encodes and decodes the W3C trace contexts carried in a bundle's header."""
 
 import re
 
 from plumtree_quic.messages import Bundle
 
-# A trace context has a trace id (16 bytes), a span id (8) and flags (1). In a bundle the index of
-# its message (2 bytes) stands before it. The flag TRACE_SAMPLED asks nodes to record this trace.
+# A packed context is a trace ID (16 bytes), a span ID (8) and flags (1). In a bundle it is preceded
+# by the index of its message (2 bytes).
 TRACE_BYTES = 25
 TRACE_SAMPLED = 0x01
 _TRACE_ROW_BYTES = 2 + TRACE_BYTES
 
 
-# W3C Trace Context, section 3.2. Fields that a later version has behind the flags are ignored.
+# W3C Trace Context, section 3.2. Fields that later versions add after the flags are ignored.
 _TRACEPARENT = re.compile(r"(?!ff)([0-9a-f]{2})-([0-9a-f]{32})-([0-9a-f]{16})-([0-9a-f]{2})(-.*)?")
-# The flags "sampled" and "random trace id". W3C has defined no others.
+# "Sampled" and "random trace ID", the only flags that W3C defines.
 _TRACE_FLAGS = 0x03
 _NO_TRACE_ID, _NO_SPAN_ID = bytes(16), bytes(8)
 
 
-def read_traces(rows: object, count: int) -> bytes:
-    """Return the trace contexts in a bundle's header.
+def read_traces(packed: object, count: int) -> bytes:
+    """Validate the trace field of a bundle's header.
 
-    Contexts that are not well-formed are dropped: they only help people who debug.
+    A malformed field is dropped instead of rejected, since traces are only a debugging aid.
     """
-    if type(rows) is not bytes or len(rows) % _TRACE_ROW_BYTES:
+    if type(packed) is not bytes or len(packed) % _TRACE_ROW_BYTES:
         return b""
-    return rows if len(rows) <= count * _TRACE_ROW_BYTES else b""
+    return packed if len(packed) <= count * _TRACE_ROW_BYTES else b""
 
 
 def traces_of(bundle: Bundle) -> dict[int, bytes]:
     """Return the trace contexts of a bundle's messages, by sequence number."""
-    found: dict[int, bytes] = {}
-    for at in range(0, len(bundle.traces), _TRACE_ROW_BYTES):
-        place = int.from_bytes(bundle.traces[at : at + 2], "big")
-        context = bundle.traces[at + 2 : at + _TRACE_ROW_BYTES]
+    contexts: dict[int, bytes] = {}
+    for offset in range(0, len(bundle.traces), _TRACE_ROW_BYTES):
+        index = int.from_bytes(bundle.traces[offset : offset + 2], "big")
+        context = bundle.traces[offset + 2 : offset + _TRACE_ROW_BYTES]
         is_valid = context[:16] != _NO_TRACE_ID and context[16:24] != _NO_SPAN_ID
-        if is_valid and place < bundle.count:
-            found[bundle.first + place] = context
-    return found
+        if is_valid and index < bundle.count:
+            contexts[bundle.first + index] = context
+    return contexts
 
 
 def is_sampled(bundle: Bundle) -> bool:
@@ -49,14 +49,14 @@ def is_sampled(bundle: Bundle) -> bool:
 
 
 def pack_trace(text: str) -> bytes:
-    """Pack a W3C ``traceparent`` into TRACE_BYTES bytes. Return none if it is not valid."""
-    found = _TRACEPARENT.fullmatch(text)
-    if found is None or (found[1] == "00" and found[5] is not None):
+    """Pack a W3C ``traceparent`` into TRACE_BYTES bytes, or return b"" if it is invalid."""
+    match = _TRACEPARENT.fullmatch(text)
+    if match is None or (match[1] == "00" and match[5] is not None):
         return b""
-    trace_id, span_id = bytes.fromhex(found[2]), bytes.fromhex(found[3])
+    trace_id, span_id = bytes.fromhex(match[2]), bytes.fromhex(match[3])
     if trace_id == _NO_TRACE_ID or span_id == _NO_SPAN_ID:
         return b""
-    return trace_id + span_id + bytes((int(found[4], 16) & _TRACE_FLAGS,))
+    return trace_id + span_id + bytes((int(match[4], 16) & _TRACE_FLAGS,))
 
 
 def traceparent(context: bytes) -> str:

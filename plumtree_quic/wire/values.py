@@ -1,7 +1,6 @@
-"""Values inside frames: numbers, texts, ranges and arrays, each decoded within its limits.
+"""Wire primitives: varints, msgpack arrays and bounds-checked field readers.
 
-Every `read_` function returns its argument when type and range are right, and raises `WireError`
-otherwise.
+Each `read_` function returns the validated value or raises `WireError`.
 """
 
 from typing import Any
@@ -15,7 +14,7 @@ from plumtree_quic.messages import Range, Versions
 MAJOR, MINOR = 1, 2
 VERSIONS = Versions(MAJOR, (MINOR,))
 
-# Limits of the format. A configuration may narrow them, and never widen them.
+# Limits of the wire format. Settings can lower them but never raise them.
 PAYLOAD_BYTES_MAX = 65_536
 MESSAGE_BYTES_MAX = 64 << 20
 BUNDLE_BYTES_MAX = 65_536 + 1_024
@@ -48,23 +47,23 @@ def varint(value: int) -> bytes:
     return (value | 0xC000_0000_0000_0000).to_bytes(8, "big")
 
 
-def pull_varint(data: bytes, at: int) -> tuple[int, int]:
-    """Return the number at `at` and the offset behind it."""
+def pull_varint(data: bytes, offset: int) -> tuple[int, int]:
+    """Return the varint at `offset` and the offset just past it."""
     try:
-        first = data[at]
+        first = data[offset]
     except IndexError:
         raise WireError("frame ends inside a number")
     if first < TWO_BYTES:
-        return first, at + 1
+        return first, offset + 1
     size = 1 << (first >> 6)
-    end = at + size
+    end = offset + size
     if end > len(data):
         raise WireError("frame ends inside a number")
-    return int.from_bytes(data[at:end], "big") & ((1 << (8 * size - 2)) - 1), end
+    return int.from_bytes(data[offset:end], "big") & ((1 << (8 * size - 2)) - 1), end
 
 
 def pack(value: object) -> bytes:
-    """Encode numbers, texts, byte strings and nested tuples of them with msgpack."""
+    """Encode integers, strings, bytes and nested tuples with msgpack."""
     packed: bytes = msgpack.packb(value, use_bin_type=True)
     return packed
 
@@ -74,7 +73,7 @@ def _refuse_map(_pairs: object) -> object:
 
 
 def _refuse_extension(_code: int, _data: bytes) -> object:
-    # `max_ext_len=0` lets an empty one pass.
+    # `max_ext_len=0` still allows an empty extension.
     raise WireError("an extension where none is allowed")
 
 
@@ -115,42 +114,42 @@ def _check_nesting(value: tuple[Any, ...], levels: int) -> None:
 
 
 def read_integer(value: object, low: int, high: int) -> int:
-    """A whole number from `low` to `high`."""
+    """Read an integer from `low` to `high`, inclusive."""
     if type(value) is not int or not low <= value <= high:
         raise WireError("a number is of the wrong type or out of range")
     return value
 
 
 def read_bytes(value: object, low: int, high: int) -> bytes:
-    """A byte string of `low` to `high` bytes."""
+    """Read a byte string of `low` to `high` bytes."""
     if type(value) is not bytes or not low <= len(value) <= high:
         raise WireError("a byte string is of the wrong type or length")
     return value
 
 
 def read_id(value: object) -> bytes:
-    """An id of 16 bytes, or an empty one."""
+    """Read an ID that is either 16 bytes long or empty."""
     if type(value) is not bytes or len(value) not in (0, 16):
         raise WireError("a byte string is of the wrong type or length")
     return value
 
 
 def read_flag(value: object) -> bool:
-    """A boolean."""
+    """Read a boolean."""
     if type(value) is not bool:
         raise WireError("a flag is not a boolean")
     return value
 
 
 def read_array(value: object, high: int) -> tuple[Any, ...]:
-    """An array of at most `high` items."""
+    """Read an array of at most `high` items."""
     if type(value) is not tuple or len(value) > high:
         raise WireError("a list is of the wrong type or too long")
     return value
 
 
 def read_text(value: object, bytes_max: int) -> str:
-    """A text of at most `bytes_max` bytes without control characters."""
+    """Read a string of at most `bytes_max` bytes without control characters."""
     if type(value) is not str:
         raise WireError("a text is of the wrong type")
     try:
@@ -160,25 +159,25 @@ def read_text(value: object, bytes_max: int) -> str:
 
 
 def read_key(value: object) -> MemberKey:
-    """The key of a member, 16 bytes."""
+    """Read a 16-byte member key."""
     return MemberKey(read_bytes(value, 16, 16))
 
 
 def read_epoch(value: object) -> int:
-    """The epoch of a member."""
+    """Read an epoch."""
     return read_integer(value, 1, EPOCH_MAX)
 
 
 def read_ranges(value: object, high: int = RANGES_MAX) -> tuple[Range, ...]:
-    """Ascending, disjoint ranges of sequence numbers, at most `high` of them."""
+    """Read at most `high` ascending, disjoint ranges of sequence numbers."""
     ranges: list[Range] = []
-    before = 0
+    previous_last = 0
     for item in read_array(value, high):
         pair = read_array(item, 2)
         if len(pair) != 2:
             raise WireError("a range is not a pair")
-        first = read_integer(pair[0], before + 1, SEQ_MAX)
+        first = read_integer(pair[0], previous_last + 1, SEQ_MAX)
         last = read_integer(pair[1], first, SEQ_MAX)
         ranges.append((first, last))
-        before = last
+        previous_last = last
     return tuple(ranges)
