@@ -1,1 +1,1 @@
-"""State machines that decide: membership, overlay, broadcast. No socket, clock or codec."""
+"""Sans-I/O state machines for membership, overlay, broadcast and flow control."""

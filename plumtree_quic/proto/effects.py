@@ -1,7 +1,7 @@
-"""What a core asks the driver to do (orders), and what it has learnt (facts). Values only.
+"""Effects returned by the sans-I/O core: commands to perform, and events that only report.
 
-Every input of a core returns a list of these effects. The driver carries them out; counters, logs
-and traces are taken there.
+Every input to the core returns a list of effects. The driver performs them, and derives its
+counters, logs and traces from them.
 """
 
 import attrs
@@ -9,12 +9,12 @@ import attrs
 from plumtree_quic.ids import MemberKey, NodeId
 from plumtree_quic.messages import Ack, Bundle, Chunk, Gossip, Message, Ping, Range, Record
 
-# --- orders -------------------------------------------------------------------------------------
+# --- commands -------------------------------------------------------------------------------------
 
 
 @attrs.frozen
 class Send:
-    """Queue `message` on the link to `peer`, on the lane that LANE_OF names."""
+    """Queue `message` on the link to `peer`, on the lane given by LANE_OF."""
 
     peer: NodeId
     message: Message
@@ -22,7 +22,7 @@ class Send:
 
 @attrs.frozen
 class Push:
-    """Queue the same frame on the links to all of `peers`, on the gossip or the bulk lane."""
+    """Queue the same frame for all `peers`, on the gossip or bulk lane."""
 
     peers: tuple[NodeId, ...]
     message: Gossip | Chunk
@@ -30,7 +30,7 @@ class Push:
 
 @attrs.frozen
 class Serve:
-    """Send these ranges out of the store to `peer`, as Repair, when its sync lane has room."""
+    """Retransmit these ranges from the store to `peer`, whenever its sync lane is writable."""
 
     peer: NodeId
     origin: MemberKey
@@ -40,7 +40,7 @@ class Serve:
 
 @attrs.frozen
 class SendDatagram:
-    """Send a probe or its echo at once, or drop it: a late one is worth nothing."""
+    """Send a ping or ack immediately or not at all, since a delayed probe is useless."""
 
     peer: NodeId
     message: Ping | Ack
@@ -48,7 +48,7 @@ class SendDatagram:
 
 @attrs.frozen
 class Link:
-    """The overlay wants a link to `peer`: dial it if there is none, and keep it."""
+    """Keep a link to `peer` open for the overlay, dialing it if necessary."""
 
     peer: NodeId
     addresses: tuple[str, ...]
@@ -56,18 +56,16 @@ class Link:
 
 @attrs.frozen
 class Unlink:
-    """The overlay no longer wants the link to `peer`. Close it when the peer does not want it
-    either.
-    """
+    """Release the link to `peer`. It closes once the peer no longer wants it either."""
 
     peer: NodeId
 
 
 @attrs.frozen
 class Relink:
-    """Dial `peer` again: its link has failed, and the peer itself probably has not.
+    """Redial `peer`, because the link has failed but the peer is probably alive.
 
-    The old link counts until the new one is up.
+    The old link stays in use until the new one is up.
     """
 
     peer: NodeId
@@ -75,9 +73,9 @@ class Relink:
 
 @attrs.frozen
 class TurnAway:
-    """One end has no room for the link to `peer`: close it as OVERLOADED.
+    """Close the link to `peer` with OVERLOADED, because one side has no capacity for it.
 
-    is_surplus: the identity of `peer` has too many instances.
+    `too_many_instances` is set if the peer's identity has exceeded its instance limit.
     """
 
     peer: NodeId
@@ -86,19 +84,19 @@ class TurnAway:
 
 @attrs.frozen
 class DialSeed:
-    """Resolve and dial `address` ("host:port"), whichever node is there."""
+    """Resolve and dial `address` ("host:port"), without expecting a particular node ID."""
 
     address: str
 
 
-# --- facts: broadcast ---------------------------------------------------------------------------
+# --- broadcast events -----------------------------------------------------------------------------
 
 
 @attrs.frozen
 class Deliver:
-    """Hand `bundle` to the application. It came from `peer`, after `hop` links.
+    """Deliver `bundle`, received from `peer` after `hop` hops, to the application.
 
-    history: it is older than this node, and the application asked for old messages.
+    `history` marks a bundle that predates the join and was fetched at the application's request.
     """
 
     bundle: Bundle
@@ -109,7 +107,7 @@ class Deliver:
 
 @attrs.frozen
 class Skipped:
-    """These messages count as seen, and were not delivered: they were refused, or given up."""
+    """These messages were rejected or given up as lost. They count as seen but not delivered."""
 
     origin: MemberKey
     epoch: int
@@ -119,7 +117,7 @@ class Skipped:
 
 @attrs.frozen
 class FloorMoved:
-    """These messages of the stream, and no others, count as older than this node."""
+    """The stream's floor (low-water mark) changed: exactly these ranges predate the join."""
 
     origin: MemberKey
     epoch: int
@@ -128,12 +126,12 @@ class FloorMoved:
 
 @attrs.frozen
 class Greeted:
-    """This node knows which messages are older than itself, and wants all others."""
+    """The join baseline is set. From now on, the node fetches every newer message it misses."""
 
 
 @attrs.frozen
 class Forgotten:
-    """This epoch is too old, and its stream is closed."""
+    """This epoch has expired and its stream is closed."""
 
     origin: MemberKey
     epoch: int
@@ -141,16 +139,16 @@ class Forgotten:
 
 @attrs.frozen
 class OriginForgotten:
-    """This origin is gone for so long that the node has forgotten it, with all its epochs."""
+    """This origin has been gone long enough to expire, along with all its epochs."""
 
     origin: MemberKey
 
 
 @attrs.frozen
 class Covered:
-    """The members that have message `seq` of this node, by the answers to question `number`.
+    """The result of coverage query `number`: the members that have this node's message `seq`.
 
-    keys: the first bytes of their keys. Answers prove nothing (see coverage.py).
+    `keys` holds member key prefixes. The replies are unauthenticated; see flow/coverage.py.
     """
 
     epoch: int
@@ -161,42 +159,42 @@ class Covered:
 
 @attrs.frozen
 class LeftBehind:
-    """This node publishes on without waiting for `node_id`, which lacks messages for too long."""
+    """This node stopped waiting for `node_id`, which has lagged behind for too long."""
 
     node_id: NodeId
 
 
 @attrs.frozen
 class CaughtUp:
-    """This node waits for `node_id` again, which keeps up with what this node publishes."""
+    """`node_id` has caught up and is subject to this node's flow control again."""
 
     node_id: NodeId
 
 
 @attrs.frozen
 class FellBehind:
-    """The publisher `origin` says that it does not wait for this node any more (wire 1.2)."""
+    """The publisher `origin` reported that it stopped waiting for this node (wire 1.2)."""
 
     origin: NodeId
 
 
 @attrs.frozen
 class PeerPromoted:
-    """This node pushes at least one origin to `peer`, and did not before."""
+    """`peer` became an eager peer for at least one origin."""
 
     peer: NodeId
 
 
 @attrs.frozen
 class PeerDemoted:
-    """This node no longer pushes anything to `peer`."""
+    """`peer` is no longer an eager peer for any origin."""
 
     peer: NodeId
 
 
 @attrs.frozen
 class GraftSent:
-    """`peer` was asked for these ranges, which were announced and did not come in time."""
+    """These ranges were announced but did not arrive in time, and were requested from `peer`."""
 
     peer: NodeId
     origin: MemberKey
@@ -205,7 +203,7 @@ class GraftSent:
 
 @attrs.frozen
 class GraftFailed:
-    """No peer served this range after all retries. Comparisons will find it again."""
+    """All graft retries for this range failed. Anti-entropy will detect the gap again."""
 
     origin: MemberKey
     epoch: int
@@ -220,51 +218,53 @@ class PruneSent:
     origin: MemberKey
 
 
-# --- facts: membership --------------------------------------------------------------------------
+# --- membership events ----------------------------------------------------------------------------
 
 
 @attrs.frozen
 class MemberJoined:
-    """A member that was unknown, dead or gone is alive."""
+    """A new member joined, or one that had failed or left came back."""
 
     record: Record
 
 
 @attrs.frozen
 class MemberUpdated:
-    """A living member has a newer record: other addresses, zone, meta or epoch."""
+    """A live member changed its addresses, zone, metadata or epoch, or refuted a suspicion."""
 
     record: Record
 
 
 @attrs.frozen
 class MemberSuspected:
-    """Some member accuses another one of silence, which may still refute that."""
+    """A member is suspected of having failed. It can still refute the suspicion."""
 
     node_id: NodeId
 
 
 @attrs.frozen
 class MemberFailed:
-    """A suspected member did not refute in time: it counts as dead."""
+    """A suspected member did not refute in time and is considered dead."""
 
     node_id: NodeId
 
 
 @attrs.frozen
 class MemberLeft:
-    """A member said that it leaves the cluster."""
+    """A member announced that it is leaving the cluster."""
 
     node_id: NodeId
 
 
 @attrs.frozen
 class Superseded:
-    """Another process speaks under this node's name, so this node must stop.
+    """Another process is using this node's ID, so this node must stop.
 
-    epoch: that of a later start, or this node's own if it was said to leave.
-    address: where that process runs, by its own record.
-    has_left: it said that the node leaves. Other members ignore this node until its next start.
+    Attributes:
+        epoch: the other process's epoch, or the epoch in the LEFT update it signed.
+        address: the other process's advertised address.
+        has_left: the other process announced that this node left. The cluster ignores this node
+            until it restarts.
     """
 
     epoch: int
@@ -274,7 +274,7 @@ class Superseded:
 
 @attrs.frozen
 class Strike:
-    """`peer` broke a rule that honest peers keep. The driver counts that, and may cut the link."""
+    """`peer` violated the protocol. The driver counts strikes and may disconnect the peer."""
 
     peer: NodeId
     reason: str
@@ -282,11 +282,10 @@ class Strike:
 
 @attrs.frozen
 class Equivocated:
-    """`bundle` and `held` are both signed by their origin and contradict each other.
+    """The origin signed two conflicting bundles: `bundle` and the earlier `held`, which wins.
 
-    held: the one that came first, which stays; None when it is no longer in memory. Also None when
-    `bundle` is signed with this node's key, and this node did not send it: another process has the
-    key.
+    `held` is None if it is no longer in memory. It is also None if `bundle` is signed with this
+    node's key but was not sent by this node, which means that another process has the key.
     """
 
     bundle: Bundle

@@ -1,22 +1,22 @@
-"""How long a frame takes to cross a link, by its round trip and its lost packets.
+"""Path cost: the expected one-way latency of a link, from its RTT and packet loss.
 
-A node prefers near peers as parents, and asks them first. A short path that loses every tenth
-packet is no near one.
+Nodes prefer low-cost peers as tree parents and graft targets. RTT alone would favor a short but
+lossy path.
 """
 
 LOSS_MAX = 0.9
-"""A path never counts as worse than this. If more is lost, the link counts as silent."""
-# Look after so many packets. Fewer say nothing, and an idle link sends about one a second.
+"""Cap on the loss rate used for the cost. A link that loses more is treated as unresponsive."""
+# Minimum packets per loss sample; fewer are too noisy. An idle link sends about one per second.
 LOOK_PACKETS = 32
-# The weight of a look against all before it (RFC 9002 smooths round trips by an eighth).
+# EWMA weight of a new sample. For comparison, RFC 9002 uses 1/8 for the RTT.
 LOOK_SHARE = 1 / 4
 
 
 class LossMeter:
-    """The share of packets that were lost on one path, smoothed.
+    """The smoothed packet loss rate of one path.
 
     Attributes:
-        share: 0.0 to 1.0; 0.0 before enough was sent to tell.
+        loss_rate: from 0.0 to 1.0. It is 0.0 until the first sample.
     """
 
     def __init__(self) -> None:
@@ -24,20 +24,20 @@ class LossMeter:
         self._sent = self._lost = 0
 
     def look(self, sent: int, lost: int) -> float:
-        """Return `share`. sent, lost: packets since the path began."""
+        """Update and return `loss_rate`, given the path's cumulative packet counts."""
         packets = sent - self._sent
         if packets >= LOOK_PACKETS:
-            fresh = min(1.0, (lost - self._lost) / packets)
-            self.share += (fresh - self.share) * LOOK_SHARE
+            sample = min(1.0, (lost - self._lost) / packets)
+            self.share += (sample - self.share) * LOOK_SHARE
             self._sent, self._lost = sent, lost
         return self.share
 
 
 def crossing_s(rtt_s: float, pto_s: float, loss: float) -> float:
-    """How many seconds a frame takes to cross on average.
+    """Return the mean one-way latency of a frame, in seconds.
 
-    This is half a round trip, and a probe time-out (RFC 9002, section 6.2) for each time that the
-    frame is lost: loss / (1 - loss) times on average.
+    This is half the RTT plus one probe timeout (RFC 9002, section 6.2) per retransmission. A frame
+    needs loss / (1 - loss) retransmissions on average.
     """
     loss = min(loss, LOSS_MAX)
     return rtt_s / 2 + pto_s * loss / (1 - loss)

@@ -1,1 +1,1 @@
-"""Who is a member, who is alive, and which members a node keeps links with."""
+"""Cluster membership and failure detection: SWIM with the Lifeguard extensions."""

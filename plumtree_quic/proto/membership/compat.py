@@ -1,7 +1,7 @@
-"""Which members hear one another while some nodes of the cluster still run release 0.1.0.
+"""Tracks which members can see each other in a cluster that still has 0.1.0 (legacy) nodes.
 
-Those read only plain members (`Record.is_plain`), so they have no link with any other, and are told
-nothing of it.
+Legacy nodes can only parse records for which `Record.is_legacy_compatible` holds. They never link
+to other members or learn that they exist.
 """
 
 from collections.abc import Callable
@@ -12,20 +12,20 @@ from plumtree_quic.ids import MemberKey, NodeId, member_key
 from plumtree_quic.messages import Record
 
 _READS_NAMES = 2
-"""The first minor version of wire version 1 whose nodes read all names."""
+"""The first minor version of wire version 1 that supports all node IDs."""
 
 
 @attrs.define(eq=False)
 class Hearing:
-    """What the links of one node need to know of old members.
+    """The legacy members, and the members that are invisible to them.
 
     Args:
-        own: the node's own record.
-        is_monitor: whether a member (first) is near enough to another to accuse it.
+        local_record: this node's record.
+        is_monitor: whether one member is close enough on the rings to suspect another.
 
     Attributes:
-        deaf: living members that cannot hear this node.
-        unread: living members that old ones cannot read, this node included.
+        unaware: live legacy members that cannot see this node.
+        incompatible: live members that legacy nodes cannot see, possibly including this node.
     """
 
     _own: Record
@@ -39,7 +39,7 @@ class Hearing:
             self.unread.add(self._own.node_id)
 
     def appeared(self, record: Record) -> bool:
-        """Note a living member. Return whether it can have a link with this node."""
+        """Track a live member, and return whether this node can link to it."""
         node_id = record.node_id
         self.gone(node_id)
         if not record.is_plain:
@@ -53,16 +53,16 @@ class Hearing:
         return False
 
     def gone(self, node_id: NodeId) -> None:
-        """A member has left or failed."""
+        """Stop tracking a member that left or failed."""
         self.deaf.pop(member_key(node_id), None)
         self._old.discard(node_id)
         self.unread.discard(node_id)
 
     def may_accuse(self, watcher: NodeId, watched: NodeId) -> bool:
-        """Whether an accusation counts: that of a member that is near enough.
+        """Whether a SUSPECT vote by `watcher` against `watched` counts.
 
-        Most monitors of an old member may be among those that have no link with it. So all members
-        that can have one may accuse it.
+        Normally only monitors may vote. Most monitors of a legacy member may be unable to link to
+        it, so in a mixed cluster every compatible member may vote.
         """
         if self._is_monitor(watcher, watched):
             return True

@@ -1,4 +1,4 @@
-"""What the parts of one node's membership share: settings, member table, counters and one timer."""
+"""State shared by the SWIM components: settings, member table, counters and timer."""
 
 from random import Random
 
@@ -13,7 +13,10 @@ RECHECKS_PER_S = 10
 
 @attrs.define
 class SwimCounters:
-    """Counted since the node started; plain integers, cheap to read."""
+    """Cumulative counters, whose names appear in `stats()`.
+
+    `accusations_made` counts SUSPECT votes, `facts_*` state updates, and `late_ms` local stalls.
+    """
 
     pings_sent: int = 0
     pings_received: int = 0
@@ -33,25 +36,27 @@ class SwimCounters:
 
 @attrs.define
 class Timer:
-    """The time of the earliest deadline that any part has set.
+    """The earliest deadline set by any component.
 
-    A deadline that was put off or dropped still wakes the node, which then finds nothing to do.
-    `Swim.settle_timers` removes such times now and then.
+    A postponed or canceled deadline still causes a spurious wakeup, unless `Swim.refresh_timer`
+    recomputes `wake_at` first.
 
-    wake_at: None if no part waits for anything. recheck_at: `wake_at` is not computed anew before.
+    Attributes:
+        wake_at: the next wakeup, or None if nothing is scheduled.
+        recheck_at: the earliest time at which `wake_at` may be recomputed.
     """
 
     wake_at: float | None = None
     recheck_at: float = float("-inf")
 
     def set(self, when: float) -> float:
-        """Wake the node at `when` at the latest; return `when`."""
+        """Schedule a wakeup no later than `when`, and return `when`."""
         if self.wake_at is None or when < self.wake_at:
             self.wake_at = when
         return when
 
     def needs_recheck(self, now: float) -> bool:
-        """Whether to compute `wake_at` anew: at most 10 times a second, for it takes a while."""
+        """Whether to recompute `wake_at`. This is expensive, so it is rate-limited."""
         if now < self.recheck_at or self.wake_at is None or self.wake_at <= now:
             return False
         self.recheck_at = now + 1 / RECHECKS_PER_S
@@ -60,7 +65,7 @@ class Timer:
 
 @attrs.frozen
 class Shared:
-    """Objects that every part of the membership uses."""
+    """The dependencies common to all SWIM components."""
 
     table: Members
     config: PlumtreeConfig

@@ -1,7 +1,7 @@
-"""A member list that thousands of simulated nodes can share, and the hashes that place members.
+"""Bucket and ring hashes, and a read-only member list shared by simulated nodes.
 
-A node that starts with a directory knows all of its members, as if it had met them long ago. No
-node changes a directory: each keeps for itself what it has learnt since. Real nodes start without.
+A node that starts with a `Directory` already knows all of its members and stores only later changes
+itself, so that a simulation can run thousands of nodes. Real nodes have no directory.
 """
 
 import hashlib
@@ -11,25 +11,25 @@ from functools import lru_cache
 from plumtree_quic.ids import MemberKey, NodeId, member_key
 from plumtree_quic.messages import BUCKETS, HASH_BYTES, MemberState, Record
 
-# Both ends of a comparison must hash alike. The key keeps these hashes apart from all others.
+# Part of the wire protocol. The key provides domain separation.
 _HASH_KEY = b"plumtree-quic/1 member rows"
 
 
 def new_row_hash() -> "hashlib.blake2b":
-    """The hash of an empty bucket. Feed it rows in order of their keys."""
+    """Return a new bucket hasher. Entries must be added in key order."""
     return hashlib.blake2b(digest_size=HASH_BYTES, key=_HASH_KEY)
 
 
 def hash_row(key: MemberKey, epoch: int, incarnation: int, state: MemberState) -> bytes:
-    """What one row adds to the hash of its bucket."""
+    """Return the bytes that one entry contributes to its bucket's hash."""
     return key + epoch.to_bytes(8, "big") + incarnation.to_bytes(8, "big") + bytes((state.value,))
 
 
 @lru_cache(maxsize=65536)
 def key_positions(key: MemberKey, rings: int) -> tuple[int, ...]:
-    """Where a member stands on each ring: BLAKE2b(member key, ring number), as 64-bit integers.
+    """Return a member's 64-bit position on each ring: BLAKE2b(member key, ring number).
 
-    It depends on the key alone, because a joiner looks for its neighbours before it has records.
+    Positions depend only on the key, so a joining node can find its neighbors without records.
     """
     return tuple(
         int.from_bytes(
@@ -41,29 +41,31 @@ def key_positions(key: MemberKey, rings: int) -> tuple[int, ...]:
 
 @lru_cache(maxsize=65536)
 def ring_positions(node_id: NodeId, rings: int) -> tuple[int, ...]:
-    """Where `node_id` stands on each ring."""
+    """Return the position of `node_id` on each ring."""
     return key_positions(member_key(node_id), rings)
 
 
 def is_zoned(ring: int, rings: int) -> bool:
-    """Whether each zone has a ring of its own with this number: on half of the rings, at least two.
+    """Whether this ring is split by zone.
 
-    Never on the first: it holds all members, and so keeps the cluster together.
+    Half of the rings are zoned, with a minimum of two. Ring 0 is always global, which keeps the
+    cluster connected.
     """
     return 1 <= ring <= max(2, rings // 2) and ring < rings
 
 
 Holders = dict[str, list[tuple[int, NodeId]]]
-"""The members on one ring number, by zone: (position, NodeId) in order. A ring that holds all
-members has the zone ""."""
+"""The sorted (position, NodeId) pairs of one ring, by zone. A global ring uses the zone ""."""
 
 
 class Directory:
-    """All members at the start, the node itself among them. Never changed once it is made.
+    """The immutable initial member list, including the local node.
 
-    records: by member key. addresses: by member. served: how many members are at each address.
-    zones: of members that name one. instances: records of members that have an instance name.
-    buckets, hashes: as `Members` keeps them.
+    Attributes:
+        address_counts: the number of members at each address.
+        zones: the zone of each member that has one.
+        instances: the records of members that have an instance name.
+        buckets, hashes: the push-pull buckets and their hashes, as in `MemberTable`.
     """
 
     def __init__(self, records: Iterable[Record]) -> None:
@@ -76,7 +78,9 @@ class Directory:
         self.zones: dict[NodeId, str] = {
             record.node_id: record.zone for record in self.records.values() if record.zone
         }
-        self.instances = tuple(each for each in self.records.values() if each.node_id.instance)
+        self.instances = tuple(
+            record for record in self.records.values() if record.node_id.instance
+        )
         self.served: dict[str, int] = {}
         for addresses in self.addresses.values():
             for address in addresses:
@@ -84,8 +88,8 @@ class Directory:
         buckets: list[list[MemberKey]] = [[] for _ in range(BUCKETS)]
         for key in sorted(self.records):
             buckets[key[0]].append(key)
-        self.buckets = tuple(tuple(each) for each in buckets)
-        self.hashes = tuple(self._hash(each) for each in self.buckets)
+        self.buckets = tuple(tuple(bucket) for bucket in buckets)
+        self.hashes = tuple(self._hash(bucket) for bucket in self.buckets)
         self._holders: dict[int, tuple[Holders, ...]] = {}
 
     def _hash(self, keys: tuple[MemberKey, ...]) -> bytes:
@@ -96,16 +100,16 @@ class Directory:
         return digest.digest()
 
     def holders(self, rings: int) -> tuple[Holders, ...]:
-        """The members on each of so many rings. Copy a list before you change it."""
-        made = self._holders.get(rings)
-        if made is None:
-            made = self._holders[rings] = tuple({} for _ in range(rings))
+        """Return the members of each ring. The lists are shared: copy one before changing it."""
+        result = self._holders.get(rings)
+        if result is None:
+            result = self._holders[rings] = tuple({} for _ in range(rings))
             for node_id in self.addresses:
                 zone = self.zones.get(node_id, "")
                 for ring, position in enumerate(ring_positions(node_id, rings)):
-                    holders = made[ring].setdefault(zone if is_zoned(ring, rings) else "", [])
-                    holders.append((position, node_id))
-            for each in made:
-                for holders in each.values():
-                    holders.sort()
-        return made
+                    members = result[ring].setdefault(zone if is_zoned(ring, rings) else "", [])
+                    members.append((position, node_id))
+            for by_zone in result:
+                for members in by_zone.values():
+                    members.sort()
+        return result

@@ -1,7 +1,7 @@
-"""Counts the instances of each identity in a member table, and names those above the limit.
+"""Limits the number of instances per identity in the member table.
 
-Whoever has the key of an identity can make any number of instances. Of the living ones a node keeps
-those that started first, so that all nodes keep the same. Of those that are gone it keeps the last.
+Anyone with an identity's key can create any number of instances. Each node keeps the live ones that
+started first, so that all nodes agree, and the tombstones of those that departed last.
 """
 
 from bisect import bisect_left, insort
@@ -13,7 +13,7 @@ from plumtree_quic.ids import MemberKey, NodeId
 
 @attrs.define(eq=False)
 class _Identity:
-    """living: (epoch, key) of its instances, the latest start last. gone: in order of their end."""
+    """One identity's instances: `live` sorted by (epoch, key), `departed` in departure order."""
 
     name: NodeId
     living: list[tuple[int, MemberKey]] = attrs.field(factory=list)
@@ -21,20 +21,20 @@ class _Identity:
 
 
 class Instances:
-    """The members that have an instance name; all others are ignored.
+    """Counts instances per identity. Members without an instance name are ignored.
 
     Args:
-        most: how many living instances of one identity to keep, and how many that are gone.
+        limit: the maximum number of live instances per identity, and also of departed ones.
     """
 
-    def __init__(self, most: int) -> None:
-        self._most = most
+    def __init__(self, limit: int) -> None:
+        self._most = limit
         self._identities: dict[NodeId, _Identity] = {}
-        # The identity of each instance, and the epoch with which it was counted.
+        # Each instance's identity, and the epoch it is sorted under.
         self._counted: dict[MemberKey, tuple[_Identity, int]] = {}
 
     def note(self, node_id: NodeId, key: MemberKey, epoch: int, *, lives: bool) -> None:
-        """A member is new, has another epoch, or lives where it did not, or the other way round."""
+        """Track a new member, or a change in a member's epoch or liveness."""
         if not node_id.instance:
             return
         self.forget(key)
@@ -47,7 +47,7 @@ class Instances:
             identity.gone[key] = None
 
     def forget(self, key: MemberKey) -> None:
-        """A member is not in the table any more."""
+        """Stop tracking a member."""
         identity, epoch = self._counted.pop(key, (None, 0))
         if identity is None:
             return
@@ -59,7 +59,7 @@ class Instances:
             del self._identities[identity.name]
 
     def has_room(self, node_id: NodeId, key: MemberKey, epoch: int) -> bool:
-        """Whether this member may live in the table."""
+        """Whether this member fits within the limit, possibly by displacing a newer instance."""
         identity = self._identities.get(node_id.identity) if node_id.instance else None
         if identity is None or len(identity.living) < self._most:
             return True
@@ -67,14 +67,14 @@ class Instances:
         return is_counted or (epoch, key) < identity.living[-1]
 
     def latest_living(self, node_id: NodeId) -> MemberKey | None:
-        """The living instance above the limit, if this member's identity has one."""
+        """Return the newest live instance of this member's identity if it exceeds the limit."""
         identity = self._identities.get(node_id.identity) if node_id.instance else None
         if identity is None or len(identity.living) <= self._most:
             return None
         return identity.living[-1][1]
 
     def first_gone(self, node_id: NodeId) -> MemberKey | None:
-        """The gone instance above the limit, if this member's identity has one."""
+        """Return the earliest departed instance of this identity if it exceeds the limit."""
         identity = self._identities.get(node_id.identity) if node_id.instance else None
         if identity is None or len(identity.gone) <= self._most:
             return None

@@ -1,27 +1,25 @@
-"""Lifeguard's local health: a node that may be slow itself waits longer before it doubts others.
+"""Lifeguard's local health multiplier: a node that may be slow itself extends its timeouts.
 
-Lifeguard (Dadgar et al. 2018), section IV-A: most false accusations come from nodes that are slow
-themselves. A score of 0 (well) to 8 (worst) makes probe intervals, probe time-outs and suspicions
-that rest on the node's own word last 1 to 9 times as long.
+Most false suspicions come from nodes that are themselves slow (Dadgar et al. 2018, section IV-A). A
+score from 0 (healthy) to 8 multiplies probe intervals, probe timeouts and unconfirmed suspicion
+timeouts by 1 to 9.
 
-These raise the score: time in which the process did not run (a late event loop, garbage collection,
-a machine that slept), clocks that jump, an accusation of this node that it had to refute, and a
-failed probe while no other link brought anything. The last is the purpose of Lifeguard's nacks: if
-others are heard, a failed probe says something about the other member, not about this node.
-Something fresh on a link lowers the score.
+The score rises on a local stall (event loop lag, garbage collection, system suspend), a clock jump,
+a refutation by this node, and a failed probe while all other links were silent too. The last
+replaces Lifeguard's missed nacks: if other peers respond, the fault is not local. Traffic on any
+link lowers the score.
 """
 
 SCORE_MAX = 8
-"""The worst score. Everything takes nine times as long then. It is the paper's S; memberlist's
-AwarenessMaxMultiplier stretches up to 8 times."""
+"""Lifeguard's saturation limit S, for a multiplier of up to 9 (memberlist's default is 8)."""
 
 
 class LocalHealth:
-    """The score of one node: it rises at once and falls slowly.
+    """The local health score, which rises immediately and decays slowly.
 
     Args:
-        probe_interval_s: while something fresh comes, the score falls by one point in this time.
-        probe_timeout_s: a stall of half of it is worth a point; a shorter one endangers no verdict.
+        probe_interval_s: the score drops by one point per interval while traffic arrives.
+        probe_timeout_s: a stall adds one point per half timeout. Shorter stalls are harmless.
     """
 
     def __init__(self, probe_interval_s: float, probe_timeout_s: float) -> None:
@@ -33,31 +31,31 @@ class LocalHealth:
 
     @property
     def stretch(self) -> int:
-        """How many times as long this node waits as one that is well: 1 to 9."""
+        """The factor to apply to timeouts, from 1 to 9."""
         return 1 + self.score
 
     def stalled(self, seconds: float, now: float) -> bool:
-        """The process did not run for `seconds`. Returns whether that was long enough to count."""
+        """Record a local stall, and return whether it was long enough to count."""
         points = int(min(seconds / self._stall_s, SCORE_MAX))
         self._worsen(points, now)
         return points > 0
 
     def deaf(self, now: float) -> None:
-        """A probe failed, and no other link brought anything meanwhile."""
+        """Record a failed probe during which no other link received anything."""
         self._worsen(1, now)
 
     def refuted(self, now: float) -> None:
-        """This node had to refute an accusation.
+        """Record that this node had to refute a suspicion.
 
-        Worth one point in a probe interval at most: a member that accuses it again and again, on
-        purpose, must not outweigh what the links show.
+        This adds at most one point per probe interval, so that a malicious member cannot outweigh
+        healthy traffic with repeated suspicions.
         """
         if now - self._refuted_at >= self._interval_s:
             self._refuted_at = now
             self._worsen(1, now)
 
     def heard(self, now: float) -> None:
-        """Something fresh came on a link, by itself or in answer to a probe."""
+        """Record a liveness signal on any link."""
         if self.score and now >= self._better_at:
             self.score -= 1
             self._better_at = now + self._interval_s

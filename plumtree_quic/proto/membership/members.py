@@ -1,9 +1,10 @@
-"""The member table: for each member its newest record, its state, and how new they are.
+"""The member table: each member's latest record, state and rank.
 
-A row's rank is (epoch, incarnation) and only grows. At one rank the states follow each other as
-alive, suspect, dead; left is final for its epoch. Members that are dead or have left stay as
-tombstones until the `valid_until` of their newest record. No record of that life can enter later,
-so it is safe to forget them then.
+A member's rank is (epoch, incarnation) and never decreases. Within a rank, the state moves from
+alive to suspect to dead; left is final for the epoch. "Live" means alive or suspect.
+
+Dead and departed members remain as tombstones until their latest record expires. After that, no
+record from the same epoch is accepted, so the tombstone can safely be removed.
 """
 
 from collections.abc import Callable, Iterator
@@ -16,11 +17,11 @@ from plumtree_quic.proto.membership.directory import Directory, hash_row, new_ro
 from plumtree_quic.proto.membership.instances import Instances
 
 MEMBERS_MAX = 10_000
-# A record from a clock that is more than a day ahead is refused.
+# Records with an epoch further in the future than this are rejected.
 EPOCH_AHEAD_MS = 24 * 3600 * 1000
-# An honest member raises its incarnation by one, or above a record of its own that a peer shows it.
+# An honest member increments its incarnation by one, or jumps past one that a peer reports.
 INCARNATION_STEP_MAX = 1 << 16
-# Two of the reasons why a record is refused.
+# Rejection reasons that can indicate a misbehaving peer.
 TWO_IDENTITIES = "two identities with one key"
 RAISED_TOO_FAR = "incarnation raised too far"
 _EMPTY = new_row_hash().digest()
@@ -31,14 +32,15 @@ _DEAD, _LEFT = MemberState.DEAD, MemberState.LEFT
 
 @attrs.define(eq=False)
 class Member:
-    """One row. Only `Members` changes rank, record and state.
+    """What this node knows about one member. Only `MemberTable` changes rank, record and state.
 
-    record: the newest one. A fact can raise the row's rank above the record's.
-    told: the state that the application has heard last; None if it never heard of this member.
-    spoken: the member's own newest fact (alive or left).
-    relayed: rank of the newest `spoken` that was passed on.
-    is_changed: the record has new contents, and was not yet offered to the neighbors.
-    accusations: accusations at this rank, by signer, in order of arrival.
+    Attributes:
+        record: the latest record. A state update can raise the member's rank above the record's.
+        reported: the state last reported to the application, or None if there was none.
+        self_update: the latest update signed by the member itself (ALIVE or LEFT).
+        relayed: the rank of the latest `self_update` that this node relayed.
+        needs_offer: the record has changed and has not been offered to the neighbors yet.
+        votes: SUSPECT votes at the current rank, by signer, in arrival order.
     """
 
     key: MemberKey
@@ -54,29 +56,28 @@ class Member:
 
     @property
     def node_id(self) -> NodeId:
-        """The member's full id."""
+        """The member's node ID."""
         return self.record.node_id
 
     @property
     def lives(self) -> bool:
-        """Whether the member is alive, or only suspected."""
+        """Whether the member is alive or suspect."""
         return self.state in (_ALIVE, _SUSPECT)
 
     @property
     def rank(self) -> tuple[int, int]:
-        """(epoch, incarnation); the larger is the newer."""
+        """(epoch, incarnation). A higher rank is newer."""
         return (self.epoch, self.incarnation)
 
 
 class Members:
-    """All members of the cluster that a node knows of, itself included.
+    """All members known to a node, including itself.
 
     Args:
-        own: the node's own record.
-        wall_ms: the wall clock in milliseconds since 1970, for validity dates alone.
-        directory: members that are known, and alive, from the start. The table makes a row of its
-            own for one of them when somebody asks for it with `get`.
-        instances_max: see `Instances`.
+        local_record: this node's record.
+        wall_ms: the wall clock in Unix milliseconds, used only for validity checks.
+        directory: members known to be alive from the start. `get` copies them in on first access.
+        instances_max: see `InstanceLimiter`.
     """
 
     def __init__(
@@ -98,10 +99,12 @@ class Members:
             self._shared = directory.records
             self._shared_buckets = directory.buckets
             self._hashes = list(directory.hashes)
-            for each in directory.instances:
-                self._instances.note(each.node_id, member_key(each.node_id), each.epoch, lives=True)
+            for record in directory.instances:
+                self._instances.note(
+                    record.node_id, member_key(record.node_id), record.epoch, lives=True
+                )
         self._joined: bytes | None = None
-        # Members of the directory that this table has forgotten.
+        # Directory members that have been removed from this table.
         self._dropped: dict[MemberKey, None] = {}
         self._buckets: dict[int, dict[MemberKey, Member]] = {}
         self._count = self._alive = len(self._shared) - (self.me in self._shared)
@@ -113,68 +116,68 @@ class Members:
 
     @property
     def own(self) -> Record:
-        """The node's own newest record."""
+        """This node's latest record."""
         return self._own.record
 
     @property
     def own_row(self) -> Member:
-        """The node's own row."""
+        """This node's own entry."""
         return self._own
 
     def get(self, key: MemberKey) -> Member | None:
-        """The row of `key`."""
-        row = self._rows.get(key)
-        if row is None and key in self._shared and key not in self._dropped:
-            row = self._rows[key] = _met(key, self._shared[key])
-            self._buckets.setdefault(key[0], {})[key] = row
-        return row
+        """Return the member with this key, or None."""
+        member = self._rows.get(key)
+        if member is None and key in self._shared and key not in self._dropped:
+            member = self._rows[key] = _met(key, self._shared[key])
+            self._buckets.setdefault(key[0], {})[key] = member
+        return member
 
     def __iter__(self) -> Iterator[Member]:
-        """All rows, to look at."""
+        """Iterate over all members, for reading only."""
         yield from self._rows.values()
         for key, record in self._shared.items():
             if key not in self._rows and key not in self._dropped:
                 yield _met(key, record)
 
     def members(self) -> list[tuple[Record, MemberState]]:
-        """The members that the application has heard of, with the states that it has heard.
+        """Return this node and all members reported to the application, sorted by node ID.
 
-        The node itself is among them. They are in order of their ids.
+        Each record is paired with the last reported state.
         """
         return sorted(
-            ((row.record, row.told) for row in self if row.told is not None),
+            ((member.record, member.told) for member in self if member.told is not None),
             key=lambda pair: pair[0].node_id,
         )
 
     def alive_count(self) -> int:
-        """How many members are alive or only suspected, this node included."""
+        """Return the number of live members, including this node."""
         return self._alive
 
     def known_count(self) -> int:
-        """How many members have not left: alive, suspected and dead ones, this node included."""
+        """Return the number of alive, suspect and dead members, including this node."""
         return self._alive + sum(self._rows[key].told is _DEAD for key in self._tombstones)
 
     def state_of(self, key: MemberKey) -> MemberState | None:
-        """The state of `key` here; None for a stranger."""
-        row = self._rows.get(key)
-        if row is not None:
-            return row.state
+        """Return the member's state, or None if it is unknown."""
+        member = self._rows.get(key)
+        if member is not None:
+            return member.state
         return _ALIVE if self._shared_record(key) is not None else None
 
     def lives(self, key: MemberKey) -> bool:
-        """Whether `key` is a member that is alive, or only suspected."""
+        """Whether `key` is an alive or suspect member."""
         return self.state_of(key) in (_ALIVE, _SUSPECT)
 
     def record_of(self, key: MemberKey) -> Record | None:
-        """The newest record of `key`."""
-        row = self._rows.get(key)
-        return row.record if row is not None else self._shared_record(key)
+        """Return the member's latest record, or None if it is unknown."""
+        member = self._rows.get(key)
+        return member.record if member is not None else self._shared_record(key)
 
     def _shared_record(self, key: MemberKey) -> Record | None:
         return None if key in self._dropped else self._shared.get(key)
 
     def node_id_of(self, key: MemberKey) -> NodeId | None:
-        """The full id of `key`, or None for a stranger."""
+        """Return the member's node ID, or None if it is unknown."""
         record = self.record_of(key)
         return record.node_id if record is not None else None
 
@@ -183,80 +186,80 @@ class Members:
         return record.valid_until <= self._wall_ms()
 
     def is_ahead(self, epoch: int) -> bool:
-        """Whether `epoch` is further ahead of this node's clock than an honest clock can be."""
+        """Whether `epoch` is too far in the future to be explained by clock skew."""
         return epoch > self._wall_ms() + EPOCH_AHEAD_MS
 
     def has_room(self, record: Record) -> bool:
-        """Whether the identity of `record` has few enough instances, or this is an older one."""
+        """Whether `record` fits within its identity's instance limit."""
         node_id = record.node_id
         return self._instances.has_room(node_id, member_key(node_id), record.epoch)
 
     def surplus(self, node_id: NodeId) -> Member | None:
-        """The living instance of this member's identity that is above the limit."""
+        """Return the live instance of this member's identity that exceeds the limit, if any."""
         key = self._instances.latest_living(node_id)
         return None if key is None else self.get(key)
 
     def own_valid_s(self) -> float:
-        """How long the node's own record is still valid, in seconds."""
+        """Return the seconds until this node's record expires."""
         return (self._own.record.valid_until - self._wall_ms()) / 1000.0
 
     # --- changes --------------------------------------------------------------------------------
 
     def refusal(self, record: Record) -> str | None:
-        """Why `record` may not enter, or None if it may."""
+        """Return the reason to reject `record`, or None if it is acceptable."""
         if self.is_expired(record):
             return "record expired"
         if self.is_ahead(record.epoch):
             return "epoch more than 24 h ahead"
         if not self.has_room(record):
             return "too many instances of its identity"
-        row = self.get(member_key(record.node_id))
-        if row is None:
+        member = self.get(member_key(record.node_id))
+        if member is None:
             full = self._count >= MEMBERS_MAX and not self._tombstones
             return "table full" if full else None
-        if row.record.node_id != record.node_id:
+        if member.record.node_id != record.node_id:
             return TWO_IDENTITIES
-        step = record.incarnation - row.incarnation
-        if row.epoch == record.epoch and step > INCARNATION_STEP_MAX:
+        step = record.incarnation - member.incarnation
+        if member.epoch == record.epoch and step > INCARNATION_STEP_MAX:
             return RAISED_TOO_FAR
         return None
 
     def enter(self, record: Record) -> Member:
-        """Add a stranger that is alive, after `refusal` found nothing against its record."""
+        """Add a new member as alive. The record must have passed `rejection_reason`."""
         if self._count >= MEMBERS_MAX:
-            # The oldest tombstone makes room.
+            # Evict the oldest tombstone.
             self.forget(next(iter(self._tombstones)))
         key = member_key(record.node_id)
-        row = Member(key, record, record.epoch, record.incarnation, _ALIVE)
-        self._insert(row)
-        return row
+        member = Member(key, record, record.epoch, record.incarnation, _ALIVE)
+        self._insert(member)
+        return member
 
-    def renew(self, row: Member, record: Record) -> None:
-        """Replace a row's record by a newer one; the rank never falls."""
-        row.record = record
-        if record.rank > row.rank:
-            self.rise(row, record.epoch, record.incarnation)
+    def renew(self, member: Member, record: Record) -> None:
+        """Replace a member's record with a newer one, raising its rank if necessary."""
+        member.record = record
+        if record.rank > member.rank:
+            self.rise(member, record.epoch, record.incarnation)
 
-    def rise(self, row: Member, epoch: int, incarnation: int) -> None:
-        """The member has said something newer about itself: older accusations are void."""
-        row.epoch, row.incarnation = epoch, incarnation
-        row.accusations.clear()
-        self._count_instance(row)
-        self._touch(row.key)
+    def rise(self, member: Member, epoch: int, incarnation: int) -> None:
+        """Raise a member's rank, which invalidates all votes against it."""
+        member.epoch, member.incarnation = epoch, incarnation
+        member.accusations.clear()
+        self._count_instance(member)
+        self._touch(member.key)
 
-    def become(self, row: Member, state: MemberState) -> None:
-        """Change a row's state, and nothing else."""
-        was, row.state = row.state, state
-        self._alive += (state in (_ALIVE, _SUSPECT)) - (was in (_ALIVE, _SUSPECT))
+    def become(self, member: Member, state: MemberState) -> None:
+        """Set a member's state."""
+        previous, member.state = member.state, state
+        self._alive += (state in (_ALIVE, _SUSPECT)) - (previous in (_ALIVE, _SUSPECT))
         if state in (_DEAD, _LEFT):
-            self._tombstones[row.key] = None
+            self._tombstones[member.key] = None
         else:
-            self._tombstones.pop(row.key, None)
-        self._count_instance(row)
-        self._touch(row.key)
+            self._tombstones.pop(member.key, None)
+        self._count_instance(member)
+        self._touch(member.key)
 
     def forget(self, key: MemberKey) -> None:
-        """Drop a tombstone."""
+        """Remove a tombstone."""
         del self._tombstones[key]
         self._instances.forget(key)
         del self._rows[key]
@@ -267,38 +270,38 @@ class Members:
         self._touch(key)
 
     def expire(self) -> int:
-        """Forget the tombstones whose newest record has expired; return how many."""
-        wall = self._wall_ms()
-        old = [key for key in self._tombstones if self._rows[key].record.valid_until <= wall]
-        for key in old:
+        """Remove the tombstones whose record has expired, and return their number."""
+        now_ms = self._wall_ms()
+        expired = [key for key in self._tombstones if self._rows[key].record.valid_until <= now_ms]
+        for key in expired:
             self.forget(key)
-        return len(old)
+        return len(expired)
 
-    def _insert(self, row: Member) -> None:
-        self._rows[row.key] = row
-        self._buckets.setdefault(row.key[0], {})[row.key] = row
+    def _insert(self, member: Member) -> None:
+        self._rows[member.key] = member
+        self._buckets.setdefault(member.key[0], {})[member.key] = member
         self._count += 1
         self._alive += 1
-        self._count_instance(row)
-        self._touch(row.key)
+        self._count_instance(member)
+        self._touch(member.key)
 
-    def _count_instance(self, row: Member) -> None:
-        # A node never finds itself to be one too many.
-        epoch = 0 if row is self._own else row.epoch
-        self._instances.note(row.node_id, row.key, epoch, lives=row.lives)
-        too_old = self._instances.first_gone(row.node_id)
-        if too_old is not None:
-            self.forget(too_old)
+    def _count_instance(self, member: Member) -> None:
+        # Epoch 0 sorts first, so a node never evicts itself.
+        epoch = 0 if member is self._own else member.epoch
+        self._instances.note(member.node_id, member.key, epoch, lives=member.lives)
+        excess = self._instances.first_gone(member.node_id)
+        if excess is not None:
+            self.forget(excess)
 
     def _touch(self, key: MemberKey) -> None:
         self._hashes[key[0]] = self._joined = None
 
-    # --- comparing tables -----------------------------------------------------------------------
+    # --- push-pull --------------------------------------------------------------------------------
 
     def bucket_hashes(self) -> bytes:
-        """256 hashes of 8 bytes, each over the living members of a bucket in order of their keys.
+        """Return the 256 concatenated 8-byte hashes of the live members in each bucket.
 
-        Tombstones are left out, because a newcomer never learns of them.
+        Tombstones are excluded because new nodes never learn about them.
         """
         if self._joined is None:
             self._joined = b"".join(
@@ -311,39 +314,38 @@ class Members:
 
     def _hash_of(self, bucket: int) -> bytes:
         digest = new_row_hash()
-        for row in self._bucket(bucket):
-            if row.state in (_ALIVE, _SUSPECT):
-                digest.update(hash_row(row.key, row.epoch, row.incarnation, row.state))
-        self._hashes[bucket] = made = digest.digest()
-        return made
+        for member in self._bucket(bucket):
+            if member.state in (_ALIVE, _SUSPECT):
+                digest.update(hash_row(member.key, member.epoch, member.incarnation, member.state))
+        self._hashes[bucket] = result = digest.digest()
+        return result
 
     def _bucket(self, bucket: int) -> list[Member]:
-        """The rows of a bucket in order of their keys, to look at."""
-        own = self._buckets.get(bucket, {})
+        """Return a bucket's members sorted by key, for reading only."""
+        local = self._buckets.get(bucket, {})
         shared = self._shared_buckets[bucket]
-        keys = sorted({*own, *(key for key in shared if key not in self._dropped)})
-        return [own[key] if key in own else _met(key, self._shared[key]) for key in keys]
+        keys = sorted({*local, *(key for key in shared if key not in self._dropped)})
+        return [local[key] if key in local else _met(key, self._shared[key]) for key in keys]
 
     def differing(self, hashes: bytes) -> tuple[int, ...]:
-        """The buckets in which a table with these `hashes` differs from this one."""
-        own = self.bucket_hashes()
-        if own == hashes:
+        """Return the buckets whose hash differs from the one in `hashes`."""
+        local = self.bucket_hashes()
+        if local == hashes:
             return ()
         return tuple(
             bucket
             for bucket in range(BUCKETS)
-            if own[bucket * HASH_BYTES : (bucket + 1) * HASH_BYTES]
+            if local[bucket * HASH_BYTES : (bucket + 1) * HASH_BYTES]
             != hashes[bucket * HASH_BYTES : (bucket + 1) * HASH_BYTES]
         )
 
     def rows(self, bucket: int) -> list[Row]:
-        """All rows of a bucket, tombstones included, sorted by key."""
-        return [Row(each.key, *each.rank, each.state) for each in self._bucket(bucket)]
+        """Return a bucket's entries, including tombstones, sorted by key."""
+        return [Row(member.key, *member.rank, member.state) for member in self._bucket(bucket)]
 
 
 def _met(key: MemberKey, record: Record) -> Member:
-    """The row of a member that is known from the start."""
-    row = Member(key, record, record.epoch, record.incarnation, _ALIVE, told=_ALIVE)
-    # All other members have heard of it.
-    row.relayed = row.rank
-    return row
+    member = Member(key, record, record.epoch, record.incarnation, _ALIVE, told=_ALIVE)
+    # Every other node already knows this member.
+    member.relayed = member.rank
+    return member

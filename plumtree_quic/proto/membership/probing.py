@@ -1,15 +1,14 @@
-"""Watches links for silence and probes silent ones. Says which members are silent; accuses nobody.
+"""The SWIM failure detector: probes idle links and reports unresponsive members.
 
-An acknowledgement that advances, a frame, and the echo of a ping are fresh signs of life. A link
-on which something fresh came needs no probe. Silence decides, not lateness: a late echo does no
-harm while acknowledgements advance.
+Any frame, new QUIC acknowledgment or matching Ack is a liveness signal, so a busy link is never
+probed. A probe fails only if the link is completely silent: a late Ack is harmless as long as QUIC
+acknowledgments keep arriving. state.py turns failed probes into suspicions.
 
-A node that has heard nothing on any link since it began to wait asks its other neighbours before it
-calls one silent. This is Lifeguard's nack. If all stay silent, the node dials them anew first,
-because its own address may have changed.
+If no link has shown activity since a probe started, the node probes its other neighbors before it
+fails the probe. This replaces Lifeguard's nack. If they are all silent, the node redials them
+first, because its own address may have changed.
 
-Members that should be linked and are not are watched, too: after three probe intervals without a
-link they count as silent.
+A member that should have a link but has had none for three probe intervals is also unresponsive.
 """
 
 import attrs
@@ -22,32 +21,37 @@ from plumtree_quic.proto.membership.dissemination import News
 from plumtree_quic.proto.membership.suspicion import Patience
 from plumtree_quic.rates import TokenBucket
 
-# A silent link is probed after one to two intervals, so at least once in three.
+# An idle link is probed after a random delay in this range, measured in probe intervals.
 PROBE_GAP_INTERVALS = (1.0, 2.0)
-# Of the two ends of a link the one that was probed last probes next, and the other waits longer.
-# So neither end wakes up to look at a link that the other has just probed.
+# The two sides take turns: the one that was probed last uses the shorter delay. This avoids waking
+# up for a link that the peer has just probed.
 PROBED_GAP_INTERVALS, PROBER_GAP_INTERVALS = (1.0, 1.5), (1.5, 2.0)
-# Several pings in one probe time-out, because datagrams get lost and a false accusation costs more.
+# Pings are repeated because datagrams get lost, and a false suspicion costs more than a ping.
 PINGS_PER_TIMEOUT = 5
 NONCES_MAX = 8
-# Pings that a node answers on one link. An honest peer sends PINGS_PER_TIMEOUT in one time-out,
-# once in an interval; this is ten times what the busiest preset does.
+# Per-link rate limit on incoming pings. An honest peer sends at most PINGS_PER_TIMEOUT per probe
+# interval, and this is ten times the rate of the most aggressive preset.
 PINGS_ANSWERED_PER_S = 100.0
 PINGS_ANSWERED_BURST = 200.0
-# A member that should be linked may be without a link for this many probe intervals.
+# Probe intervals that a member may go without an expected link.
 UNLINKED_INTERVALS = 3
-# If all links are silent for this many probe intervals, the fault is more likely this node's.
+# If all links are silent for this many probe intervals, the fault is probably local.
 DEAF_INTERVALS = 2
 
 
 @attrs.define(eq=False)
 class Watched:
-    """One link, and how long it has been silent.
+    """The probe state of one link.
 
-    due: when to look at it next. gap_s: it is probed after this long without anything fresh.
-    silent_after_s: how long acknowledgements may take on it. waiting_since: time of the first ping
-    that nothing fresh has followed. has_asked_others: this probe was held up to ask other links for
-    a sign of life. is_deaf: and none came. has_failed: the probe has failed.
+    Attributes:
+        active_at: the time of the last liveness signal.
+        due: when to check the link next.
+        idle_s: the idle time after which the link is probed.
+        silent_after_s: how long a QUIC acknowledgment may be outstanding.
+        waiting_since: the start of the current probe, or None.
+        has_probed_others: the probe was extended to check whether other links respond.
+        is_isolated: no other link responded either.
+        has_failed: the probe has failed.
     """
 
     peer: NodeId
@@ -66,36 +70,35 @@ class Watched:
     )
 
     def wait_from(self, now: float) -> None:
-        """Begin to wait for something fresh."""
+        """Start or restart the probe timeout."""
         self.waiting_since = now
         self.has_asked_others = self.is_deaf = self.has_failed = False
 
 
 class Probing:
-    """The links of one node, and the members whose links it misses.
+    """Monitors a node's links, and the members whose expected link is missing.
 
     Args:
-        shared: of its settings this uses `probe_interval` and `probe_timeout`.
-        patience: members that refuted an accusation of this node a short while ago.
-        news: facts that ride on probes.
+        context: shared SWIM state.
+        backoff: tracks members that recently refuted a vote by this node.
+        disseminator: provides the updates to piggyback.
 
     Attributes:
-        links: by peer.
-        excused_until: until then no member counts as silent, because this node stood still itself.
+        grace_until: after a local stall, probe failures are deferred until this time.
     """
 
-    def __init__(self, shared: Shared, patience: Patience, news: News) -> None:
-        self._table = shared.table
-        self._rng = shared.rng
-        self._health = shared.health
-        self._counters = shared.counters
-        self._timer = shared.timer
-        self._interval_s = shared.config.probe_interval
-        self._timeout_s = shared.config.probe_timeout
-        self._patience = patience
-        self._news = news
+    def __init__(self, context: Shared, backoff: Patience, disseminator: News) -> None:
+        self._table = context.table
+        self._rng = context.rng
+        self._health = context.health
+        self._counters = context.counters
+        self._timer = context.timer
+        self._interval_s = context.config.probe_interval
+        self._timeout_s = context.config.probe_timeout
+        self._patience = backoff
+        self._news = disseminator
         self.links: dict[NodeId, Watched] = {}
-        # Members without a link that should have one, and when they count as silent.
+        # Members whose expected link is missing, and when each becomes unresponsive.
         self._unlinked: dict[MemberKey, float] = {}
         self.excused_until = float("-inf")
         self._relinked_at = float("-inf")
@@ -103,16 +106,15 @@ class Probing:
     # --- links ----------------------------------------------------------------------------------
 
     def link_up(self, peer: NodeId, key: MemberKey, now: float) -> None:
-        """Watch a new link."""
-        gap_s = self._gap_s()
-        self.links[peer] = Watched(peer, key, now, self._timer.set(now + gap_s), gap_s)
+        """Start monitoring a new link."""
+        idle_s = self._gap_s()
+        self.links[peer] = Watched(peer, key, now, self._timer.set(now + idle_s), idle_s)
         self._unlinked.pop(key, None)
 
     def heard(self, peer: NodeId, now: float, silent_after_s: float) -> None:
-        """Note something fresh on the link: an acknowledgement that advanced, a frame of any lane.
+        """Record a liveness signal from `peer`: a frame or a new QUIC acknowledgment.
 
-        silent_after_s: the link is not silent before it owes an acknowledgement for this long
-        (three probe time-outs of QUIC).
+        A probe on this link will wait at least `silent_after_s` (3 PTO) before it fails.
         """
         link = self.links.get(peer)
         if link is not None:
@@ -122,30 +124,29 @@ class Probing:
                 self.hear(link, now)
 
     def hear(self, link: Watched, now: float) -> None:
-        """End the wait for something fresh. The next look at the link is put off lazily."""
+        """Complete any probe in progress. On an idle link, `due` is postponed lazily."""
         link.fresh_at = now
         self._health.heard(now)
         if link.waiting_since is not None:
             link.waiting_since = None
             link.nonces.clear()
-            # A member that was silent for long may have to hear soon why others hold it for dead.
-            was_silent = link.has_failed
-            link.gap_s = self._gap_s(PROBED_GAP_INTERVALS if was_silent else PROBER_GAP_INTERVALS)
+            # After a failed probe the peer may be considered dead, and must find out soon.
+            had_failed = link.has_failed
+            link.gap_s = self._gap_s(PROBED_GAP_INTERVALS if had_failed else PROBER_GAP_INTERVALS)
             link.has_failed = False
             link.due = self._timer.set(now + link.gap_s)
-            # The next ping of this wait is not needed.
+            # Drop the wakeup for the next ping of this probe.
             self._timer.recheck_at = now
 
     def has_heard(self, peer: NodeId, since: float) -> bool:
-        """Whether something fresh came from `peer` after `since`, and its link is not silent."""
+        """Whether `peer` was active after `since` and has not failed a probe since then."""
         link = self.links.get(peer)
         return link is not None and link.fresh_at > since and not link.has_failed
 
     def wait_anew(self, peer: NodeId, key: MemberKey, now: float) -> None:
-        """Give a member that spoke, by whatever way, its full time again to be heard on its link.
+        """Restart the timeouts of a member that has announced, by any route, that it is alive.
 
-        After a restart of the member the link belongs to its old process, whose silence says
-        nothing about the new one.
+        If the member restarted, the link belongs to its old process, whose silence is irrelevant.
         """
         link = self.links.get(peer)
         if link is not None and link.waiting_since is not None:
@@ -156,25 +157,25 @@ class Probing:
     # --- members without a link -----------------------------------------------------------------
 
     def has_others(self, peer: NodeId) -> bool:
-        """Whether this node has links to others than `peer`."""
-        return any(each != peer for each in self.links)
+        """Whether this node has a link to any member other than `peer`."""
+        return any(other != peer for other in self.links)
 
     def miss(self, key: MemberKey, now: float) -> None:
-        """Watch a living member that should have a link and has none."""
+        """Start the timeout for a live member whose expected link is missing."""
         if key not in self._unlinked and self._table.lives(key):
             self._unlinked[key] = self._timer.set(now + self._unlinked_s())
 
     def unwatch(self, key: MemberKey) -> None:
-        """Need no link to this member any more: that it has none says nothing about it."""
+        """Stop expecting a link to this member."""
         self._unlinked.pop(key, None)
 
     def unwatch_all(self) -> None:
-        """Need no links any more."""
+        """Stop expecting any links."""
         self._unlinked.clear()
 
     def take_unlinked(self, now: float) -> list[MemberKey]:
-        """The members that were without a link for too long. A failed dial watches them again."""
-        silent: list[MemberKey] = []
+        """Pop the members whose link has been missing too long. A failed dial re-adds them."""
+        unresponsive: list[MemberKey] = []
         for key in [key for key, due in self._unlinked.items() if due <= now]:
             if self._table.lives(key) and now < self.excused_until:
                 self._unlinked[key] = self.excused_until
@@ -182,8 +183,8 @@ class Probing:
             del self._unlinked[key]
             if self._table.lives(key):
                 self._counters.probes_failed += 1
-                silent.append(key)
-        return silent
+                unresponsive.append(key)
+        return unresponsive
 
     def _unlinked_s(self) -> float:
         return UNLINKED_INTERVALS * self._interval_s * self._health.stretch
@@ -191,33 +192,31 @@ class Probing:
     # --- probes ---------------------------------------------------------------------------------
 
     def probe_at_once(self, peer: NodeId, now: float) -> list[Effect]:
-        """Probe `peer` now if there is a link to it, and no probe under way."""
+        """Probe `peer` immediately if it has a link and no probe is in progress."""
         link = self.links.get(peer)
         return [] if link is None or link.waiting_since is not None else [self._probe(link, now)]
 
     def look(self, link: Watched, now: float) -> tuple[list[Effect], bool]:
-        """Probe a link that is due; return what to do, and whether its member counts as silent."""
+        """Advance the probe of a due link. Return the effects and whether the probe has failed."""
         if link.waiting_since is None:
             if link.fresh_at + link.gap_s > now:
                 link.due = link.fresh_at + link.gap_s
                 return [], False
             return [self._probe(link, now)], False
         timeout_s = self._timeout_s * self._health.stretch
-        verdict_at = max(
-            link.waiting_since + max(timeout_s, link.silent_after_s), self.excused_until
-        )
-        if now < verdict_at:
-            link.due = min(now + timeout_s / PINGS_PER_TIMEOUT, verdict_at)
-            if link.due == verdict_at and verdict_at - now < timeout_s / 10:
-                # Too late for an echo before the verdict.
+        deadline = max(link.waiting_since + max(timeout_s, link.silent_after_s), self.excused_until)
+        if now < deadline:
+            link.due = min(now + timeout_s / PINGS_PER_TIMEOUT, deadline)
+            if link.due == deadline and deadline - now < timeout_s / 10:
+                # An Ack could not arrive before the deadline.
                 return [], False
             return [self.ping(link)], False
         effects: list[Effect] = []
         if not link.has_failed:
-            held_up = self._ask_others(link, link.waiting_since, now)
-            if held_up is not None:
+            isolation_effects = self._ask_others(link, link.waiting_since, now)
+            if isolation_effects is not None:
                 link.due = now + self._timeout_s / PINGS_PER_TIMEOUT
-                return [*held_up, self.ping(link)], False
+                return [*isolation_effects, self.ping(link)], False
             link.has_failed = True
             self._counters.probes_failed += 1
             if self._patience.may_relink(link.key, now):
@@ -227,7 +226,7 @@ class Probing:
         return effects, True
 
     def look_at_gone(self, link: Watched, now: float) -> bool:
-        """Whether a member that counts as dead was heard on its link since the last such look."""
+        """Whether a member that is considered dead has been active since the last check."""
         link.due = now + self._interval_s
         is_dead = self._table.state_of(link.key) is MemberState.DEAD
         if link.waiting_since is not None or not is_dead:
@@ -236,11 +235,11 @@ class Probing:
         return True
 
     def _ask_others(self, link: Watched, since: float, now: float) -> list[Effect] | None:
-        """What to do before the silence of `link` counts against its other end; None: nothing.
+        """Rule out a local fault before failing a probe. Return None to let it fail.
 
-        If other members are linked and none was heard `since` the wait began, this node may be the
-        one that hears nothing. It probes the others at once. If all stay silent, it dials all of
-        them anew and gives them as long to answer as a member without a link.
+        If no other link has been active after `since` either, this node may be isolated. It probes
+        the other links immediately. If they all stay silent, it redials them and waits as long as
+        it would for a missing link.
         """
         others = [
             other
@@ -258,25 +257,24 @@ class Probing:
         if not link.is_deaf:
             link.is_deaf = True
             self._health.deaf(now)
-        last_heard_at = max(newest, link.fresh_at)
-        if now < last_heard_at + DEAF_INTERVALS * self._interval_s:
+        last_active_at = max(newest, link.fresh_at)
+        if now < last_active_at + DEAF_INTERVALS * self._interval_s:
             return []
         effects: list[Effect] = []
-        if self._relinked_at < last_heard_at:
+        if self._relinked_at < last_active_at:
             self._relinked_at = now
             self._counters.links_failed += 1 + len(others)
-            effects += (Relink(each.peer) for each in (link, *others))
+            effects += (Relink(silent.peer) for silent in (link, *others))
         return effects if now < self._relinked_at + self._unlinked_s() else None
 
     def _probe(self, link: Watched, now: float) -> SendDatagram:
-        """Begin to wait for something fresh."""
         link.wait_from(now)
         timeout_s = self._timeout_s * self._health.stretch
         link.due = self._timer.set(now + timeout_s / PINGS_PER_TIMEOUT)
         return self.ping(link)
 
     def ping(self, link: Watched) -> SendDatagram:
-        """One more ping, with the newest facts."""
+        """Return a ping with a new nonce and piggybacked updates."""
         nonce = self._rng.randbytes(8)
         link.nonces.append(nonce)
         del link.nonces[:-NONCES_MAX]
@@ -284,7 +282,7 @@ class Probing:
         return SendDatagram(link.peer, Ping(nonce, self._news.ride(link.key)))
 
     def admits_ping(self, link: Watched, now: float) -> bool:
-        """Whether a ping that came is within the peer's rate. Others are dropped unread."""
+        """Apply the per-link rate limit to an incoming ping. Return False to drop it."""
         self._counters.pings_received += 1
         if not link.pings.take(now):
             self._counters.pings_dropped += 1
@@ -294,21 +292,21 @@ class Probing:
         return True
 
     def echo(self, link: Watched, nonce: bytes) -> SendDatagram:
-        """The answer to a ping, with the newest facts."""
+        """Return the Ack for a ping, with piggybacked updates."""
         return SendDatagram(link.peer, Ack(nonce, self._news.ride(link.key)))
 
     def on_echo(self, link: Watched, nonce: bytes, now: float) -> None:
-        """An answer to a ping. One to a ping of an earlier wait is no sign of life now."""
+        """Handle an Ack. Only an Ack for the current probe counts as a liveness signal."""
         if nonce in link.nonces:
             self.hear(link, now)
 
     def _gap_s(self, intervals: tuple[float, float] = PROBE_GAP_INTERVALS) -> float:
         return self._interval_s * self._rng.uniform(*intervals) * self._health.stretch
 
-    # --- when this node stood still -------------------------------------------------------------
+    # --- local stalls -----------------------------------------------------------------------------
 
     def late(self, seconds: float) -> None:
-        """Take time in which this process did not run out of every wait."""
+        """Extend all timeouts by the length of a local stall."""
         for link in self.links.values():
             if link.waiting_since is not None:
                 link.waiting_since += seconds
@@ -316,7 +314,7 @@ class Probing:
             self._unlinked[key] += seconds
 
     def slept(self, now: float) -> None:
-        """Begin every wait anew, after the machine slept or may have slept."""
+        """Restart all timeouts after a possible system suspend."""
         for link in self.links.values():
             if link.waiting_since is not None:
                 link.wait_from(now)
@@ -324,18 +322,19 @@ class Probing:
             self._unlinked[key] = now + self._unlinked_s()
 
     def excuse(self, now: float) -> None:
-        """Count no member as silent for one probe time-out: answers may wait in the socket.
+        """Defer probe failures for one probe timeout, since acks may be in the socket buffer.
 
-        Not twice within two time-outs, for a process that is always late must notice deaths, too.
+        This is granted at most once per two timeouts, so that a node that stalls constantly still
+        detects failures.
         """
         if now >= self.excused_until + self._timeout_s:
             self.excused_until = now + self._timeout_s
 
     def deadlines(self) -> list[float]:
-        """When there will be something to do, as far as it is known now."""
-        waits = list(self._unlinked.values())
+        """Return the times at which there is work to do."""
+        times = list(self._unlinked.values())
         for link in self.links.values():
-            quiet_at = link.fresh_at + link.gap_s
-            is_put_off = link.waiting_since is None and link.due < quiet_at
-            waits.append(quiet_at if is_put_off else link.due)
-        return waits
+            probe_at = link.fresh_at + link.gap_s
+            is_postponed = link.waiting_since is None and link.due < probe_at
+            times.append(probe_at if is_postponed else link.due)
+        return times

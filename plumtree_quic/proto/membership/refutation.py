@@ -1,4 +1,4 @@
-"""What this node says about itself: it is alive, it leaves, or an accusation of it is wrong."""
+"""Refutation of suspicions, and this node's other announcements about itself (alive, left)."""
 
 from collections.abc import Callable
 
@@ -11,166 +11,168 @@ from plumtree_quic.proto.membership.members import INCARNATION_STEP_MAX
 from plumtree_quic.rates import TokenBucket
 
 MakeFact = Callable[[MemberKey, int, int, MemberState], Fact]
-"""Makes and signs a fact of a subject, epoch, incarnation and state."""
+"""Builds and signs a state update from (subject, epoch, incarnation, state)."""
 
-# How far unproved claims of others may raise the own incarnation: at once, and then one at a time.
-# A node that was away for as long as a record lives is then at most INCARNATION_STEP_MAX behind, so
-# it still believes this node.
+# Rate limit on incarnation increases caused by unverified claims. It keeps the increase over a
+# record's lifetime within INCARNATION_STEP_MAX, so that a peer that was offline that long still
+# accepts this node's updates.
 REFUTED_BURST = 256.0
 REFUTED_EVERY_S = 2.0
 
 
 class OwnWord:
-    """The own record and facts of one node.
+    """Maintains this node's own record, incarnation and state updates.
 
     Args:
-        shared: of its settings this uses `suspicion_timeout`.
-        news: passes the node's facts on.
-        make_record: makes and signs the node's record with a given incarnation.
-        make_fact: see `MakeFact`.
+        context: shared SWIM state.
+        disseminator: spreads this node's updates.
+        make_record: builds and signs this node's record for a given incarnation.
+        make_update: builds and signs a state update.
 
     Attributes:
-        has_left: the node has said that it leaves; it says nothing more.
+        has_left: the node has announced that it is leaving, and makes no further announcements.
     """
 
     def __init__(
         self,
-        shared: Shared,
-        news: News,
+        context: Shared,
+        disseminator: News,
         make_record: Callable[[int], Record],
-        make_fact: MakeFact,
+        make_update: MakeFact,
     ) -> None:
-        self._table = shared.table
-        self._health = shared.health
-        self._counters = shared.counters
-        self._timer = shared.timer
-        self._news = news
+        self._table = context.table
+        self._health = context.health
+        self._counters = context.counters
+        self._timer = context.timer
+        self._news = disseminator
         self._make_record = make_record
-        self._make_fact = make_fact
-        every_s = min(REFUTED_EVERY_S, shared.config.suspicion_timeout / 3)
-        self._rises = TokenBucket(1 / every_s, REFUTED_BURST)
+        self._make_fact = make_update
+        interval_s = min(REFUTED_EVERY_S, context.config.suspicion_timeout / 3)
+        self._rises = TokenBucket(1 / interval_s, REFUTED_BURST)
         self._refute_at: float | None = None
         self._renew_at: float | None = None
         self.has_left = False
 
     def start(self, now: float) -> None:
-        """Say that this node is alive, to every link that comes up."""
+        """Sign the initial ALIVE update, which is sent on every new link."""
         self._speak(MemberState.ALIVE)
         self._renew_later(now)
 
     def leave(self, now: float) -> None:
-        """Say that this node leaves, for good in this epoch."""
+        """Announce that this node is leaving. This is final for the epoch."""
         self.has_left = True
         self._news.add(self._speak(MemberState.LEFT), None, now, urgent=True)
 
     def renew(self, now: float) -> None:
-        """Make a new record, and speak again under the key that the node signs with now."""
+        """Sign a new record and ALIVE update with the current key."""
         self._say_alive(1, now, urgent=False)
         self._renew_later(now)
 
     def advance(self, now: float) -> None:
-        """Renew a record that is half way to its `valid_until`; refute what had to wait."""
+        """Renew the record halfway to its expiry, and send any rate-limited refutation."""
         if self._renew_at is not None and self._renew_at <= now:
             self.renew(now)
         if self._refute_at is not None and self._refute_at <= now:
             self.refute(self._table.own_row.incarnation, now)
 
     def deadlines(self) -> list[float]:
-        """When `advance` has something to do."""
+        """Return the times at which `advance` has work to do."""
         return [when for when in (self._renew_at, self._refute_at) if when is not None]
 
-    # --- what others say of this node -------------------------------------------------------------
+    # --- claims about this node -------------------------------------------------------------------
 
     def on_record(self, record: Record | None, now: float) -> list[Effect]:
-        """Look at what others hold for this node's newest record.
-
-        If it is of a later start than this process, this process must stop.
-        """
-        own = self._table.own_row
-        if record is None or member_key(record.node_id) != own.key:
+        """Check a peer's copy of this node's record. A later epoch supersedes this process."""
+        local = self._table.own_row
+        if record is None or member_key(record.node_id) != local.key:
             return []
-        if record.epoch > own.epoch:
+        if record.epoch > local.epoch:
             return [Superseded(record.epoch, next(iter(record.addresses), ""))]
-        if record.epoch == own.epoch and record.incarnation > own.incarnation:
+        if record.epoch == local.epoch and record.incarnation > local.incarnation:
             self.refute(record.incarnation, now, proved=True)
         return []
 
-    def on_fact(self, fact: Fact, now: float) -> Fact | None:
-        """Refute an accusation of this node. Returns the answer to one that is refuted already."""
-        own = self._table.own_row
-        if fact.state is not MemberState.SUSPECT or fact.epoch > own.epoch:
+    def on_fact(self, update: Fact, now: float) -> Fact | None:
+        """Refute a SUSPECT vote against this node. For a stale vote, return the latest update."""
+        local = self._table.own_row
+        if update.state is not MemberState.SUSPECT or update.epoch > local.epoch:
             return None
-        if fact.epoch == own.epoch and fact.incarnation >= own.incarnation and not self.has_left:
-            self.refute(fact.incarnation, now)
+        if (
+            update.epoch == local.epoch
+            and update.incarnation >= local.incarnation
+            and not self.has_left
+        ):
+            self.refute(update.incarnation, now)
             return None
-        return own.spoken
+        return local.spoken
 
-    def on_farewell(self, fact: Fact) -> list[Effect]:
-        """Another process says that this node leaves: a thief of its key, or a sibling by mistake.
+    def on_farewell(self, update: Fact) -> list[Effect]:
+        """Detect a LEFT update signed by another process with this node's ID.
 
-        All members believe it until this node starts again. The farewell of an earlier life has an
-        older epoch, and changes nothing.
+        The cause is a stolen key or a misconfigured instance. All members accept the update until
+        this node restarts. Updates from earlier epochs are ignored.
         """
-        is_old = fact.state is not MemberState.LEFT or fact.epoch < self._table.own_row.epoch
-        if is_old or self.has_left or self._table.is_ahead(fact.epoch):
+        is_irrelevant = (
+            update.state is not MemberState.LEFT or update.epoch < self._table.own_row.epoch
+        )
+        if is_irrelevant or self.has_left or self._table.is_ahead(update.epoch):
             return []
-        return [Superseded(fact.epoch, has_left=True)]
+        return [Superseded(update.epoch, has_left=True)]
 
-    def on_row(self, row: Row, now: float) -> bool:
-        """Refute the row of a table that has this node as suspect or dead.
+    def on_row(self, entry: Row, now: float) -> bool:
+        """Refute a push-pull entry that lists this node as suspect or dead.
 
-        Return whether it has this node as one that left. The peer must show the farewell.
+        Return True if it lists this node as left. The caller must then fetch the signed update.
         """
-        own = self._table.own_row
-        is_doubted = row.state in (MemberState.SUSPECT, MemberState.DEAD)
-        if is_doubted and row.epoch == own.epoch and row.incarnation >= own.incarnation:
-            self.refute(row.incarnation, now)
-        return row.state is MemberState.LEFT and row.epoch >= own.epoch and not self.has_left
+        local = self._table.own_row
+        is_suspected = entry.state in (MemberState.SUSPECT, MemberState.DEAD)
+        if is_suspected and entry.epoch == local.epoch and entry.incarnation >= local.incarnation:
+            self.refute(entry.incarnation, now)
+        return entry.state is MemberState.LEFT and entry.epoch >= local.epoch and not self.has_left
 
     def refute(self, incarnation: int, now: float, *, proved: bool = False) -> None:
-        """Speak above `incarnation`, at which others hold this node for silent.
+        """Announce ALIVE with an incarnation higher than `incarnation`.
 
-        proved: this node has signed that incarnation itself.
+        Set `verified` if this node signed that incarnation itself. This bypasses the rate limit.
         """
-        behind = incarnation - self._table.own_row.incarnation
-        if self.has_left or behind > INCARNATION_STEP_MAX:
+        lag = incarnation - self._table.own_row.incarnation
+        if self.has_left or lag > INCARNATION_STEP_MAX:
             return
-        rise = max(behind, 0) + 1
-        if not proved and not self._may_rise(rise, now):
+        step = max(lag, 0) + 1
+        if not proved and not self._may_rise(step, now):
             return
         self._refute_at = None
         self._counters.refutations += 1
         self._health.refuted(now)
-        self._say_alive(rise, now, urgent=True)
+        self._say_alive(step, now, urgent=True)
 
-    def _may_rise(self, rise: int, now: float) -> bool:
-        """Whether the own incarnation may rise by `rise` now, on the mere word of others.
+    def _may_rise(self, step: int, now: float) -> bool:
+        """Whether the rate limit allows an unverified claim to raise the incarnation by `step`.
 
-        An accuser can repeat itself for nothing, or name an incarnation that never was. If the node
-        always rose above it, members that missed the steps between would not believe it any more.
-        An accusation of the incarnation that the node has is always answered, soon enough for any
-        suspicion.
+        A peer can cheaply repeat a suspicion or invent an incarnation. Without a limit, members
+        that missed the intermediate steps would reject this node's updates. A suspicion of the
+        current incarnation is always refuted, possibly after a delay shorter than its timeout.
         """
-        if self._rises.take(now, rise):
+        if self._rises.take(now, step):
             return True
-        if rise == 1 and self._refute_at is None:
-            # A little later than the token is earned, so that rounding causes no second wait.
-            earned_at = now + (1.0 - self._rises.level) / self._rises.rate
-            self._refute_at = self._timer.set(earned_at + 0.001)
+        if step == 1 and self._refute_at is None:
+            # Add a millisecond so that rounding does not cause a second wait.
+            available_at = now + (1.0 - self._rises.level) / self._rises.rate
+            self._refute_at = self._timer.set(available_at + 0.001)
         return False
 
-    # --- speaking -------------------------------------------------------------------------------
+    # --- announcements ----------------------------------------------------------------------------
 
-    def _say_alive(self, rise: int, now: float, *, urgent: bool) -> None:
-        own = self._table.own_row
-        self._table.renew(own, self._make_record(own.incarnation + rise))
+    def _say_alive(self, step: int, now: float, *, urgent: bool) -> None:
+        local = self._table.own_row
+        self._table.renew(local, self._make_record(local.incarnation + step))
         self._news.add(self._speak(MemberState.ALIVE), None, now, urgent=urgent)
 
     def _speak(self, state: MemberState) -> Fact:
-        own = self._table.own_row
-        fact = self._make_fact(own.key, own.epoch, own.incarnation, state)
-        own.spoken, own.relayed = fact, own.rank
-        return fact
+        local = self._table.own_row
+        update = self._make_fact(local.key, local.epoch, local.incarnation, state)
+        local.spoken, local.relayed = update, local.rank
+        return update
 
     def _renew_later(self, now: float) -> None:
         self._renew_at = self._timer.set(now + max(1.0, self._table.own_valid_s() / 2))

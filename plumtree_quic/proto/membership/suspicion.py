@@ -1,9 +1,9 @@
-"""The times of a suspicion: how long it lasts, and when its accuser may try again.
+"""Suspicion timeouts, and the backoff after a refutation.
 
-Lifeguard (Dadgar et al. 2018), section IV-B: a suspicion starts long and shrinks with the logarithm
-of the independent confirmations, so one confused accuser needs much longer than three. The local
-health of a node (health.py) stretches what rests on its own word, and nothing that three others
-say. Votes are judged in opinions.py.
+As in Lifeguard (Dadgar et al. 2018, section IV-B), the timeout starts high and falls
+logarithmically with independent confirmations. Here the first SUSPECT update and each confirmation
+count as one vote. The local health multiplier extends the timeout unless three other members have
+voted. Votes are validated in state.py.
 """
 
 import math
@@ -15,58 +15,61 @@ import attrs
 from plumtree_quic.ids import MemberKey, NodeId
 
 ACCUSERS_FULL = 3
-"""With this many accusers a suspicion lasts its shortest time."""
+"""The number of votes at which the timeout reaches its minimum."""
 ALONE_FACTOR = 3.0
-"""With one accuser a suspicion lasts this many times its shortest time."""
+"""The timeout with a single vote, as a multiple of the minimum."""
 ACCUSERS_OF_IDENTITY_MAX = 2
-"""Accusers of one identity that count about a member of another one: whoever has the key of an
-identity can make any number of members."""
-# An answer crosses four links in a full mesh, and a few more on rings. Both factors are guesses.
+"""Votes counted per identity, other than the suspect's own identity.
+
+This limits Sybil attacks: anyone with an identity's key can create any number of members.
+"""
+# Bounds on the report delay, as fractions of the probe timeout and the suspicion timeout. Both are
+# heuristics: a refutation takes four hops in a full mesh and a few more on the rings.
 ANSWER_TIMEOUTS = 0.5
 ANSWER_SUSPICIONS_MAX = 0.5
 REMEMBERED_S = 60.0
-# After each refutation an accuser waits longer before it accuses the same member again.
+# Each refutation lengthens the wait before this node suspects the same member again.
 PATIENCE_FACTOR = 2.0
 PATIENCE_MAX_S = 60.0
 
 
-def count_accusers(accused: NodeId, accusers: Iterable[NodeId]) -> int:
-    """How many of these members count as accusers of `accused`."""
-    own = accused.identity
-    by_identity = Counter(each.identity for each in accusers)
+def count_accusers(suspect: NodeId, voters: Iterable[NodeId]) -> int:
+    """Return the number of votes that count against `suspect`, after the per-identity cap."""
+    suspect_identity = suspect.identity
+    by_identity = Counter(voter.identity for voter in voters)
     return sum(
-        count if identity == own else min(count, ACCUSERS_OF_IDENTITY_MAX)
+        count if identity == suspect_identity else min(count, ACCUSERS_OF_IDENTITY_MAX)
         for identity, count in by_identity.items()
     )
 
 
-def suspicion_s(shortest_s: float, accusers: int, members: int, stretch: int = 1) -> float:
-    """How long a suspicion by `accusers` lasts in a cluster of `members` living members.
+def suspicion_s(min_s: float, votes: int, members: int, multiplier: int = 1) -> float:
+    """Return the suspicion timeout for `votes` votes in a cluster of `members` live members.
 
-    It lasts `shortest_s` with three accusers and three times as long with one; in between it
-    shrinks with the logarithm. In a cluster of two or three members, one accuser is all there is,
-    and the shortest time applies.
+    The timeout falls logarithmically from 3 * `min_s` with one vote to `min_s` with three. With
+    three members or fewer, one vote is enough for the minimum.
 
-    stretch: how many times longer it lasts if only this node stands by it (1 to 9). A node that is
-    unwell does not count itself, so `accusers` may be 0.
+    `multiplier` is the local health multiplier. An unhealthy node does not count its own vote, so
+    `votes` may be 0.
     """
     expected = min(ACCUSERS_FULL, members - 1)
     if members <= 3:
-        return shortest_s if accusers else shortest_s * stretch
-    if accusers >= expected:
-        return shortest_s
-    longest_s = ALONE_FACTOR * shortest_s * stretch
-    share = math.log(max(accusers, 1)) / math.log(expected)
-    return longest_s - (longest_s - shortest_s) * share
+        return min_s if votes else min_s * multiplier
+    if votes >= expected:
+        return min_s
+    max_s = ALONE_FACTOR * min_s * multiplier
+    fraction = math.log(max(votes, 1)) / math.log(expected)
+    return max_s - (max_s - min_s) * fraction
 
 
 @attrs.define(eq=False)
 class Suspicion:
-    """The time that one accused member has to refute.
+    """The timer for one suspected member.
 
-    started_at: when this node saw the first accusation. counted_from: the same, moved by the time
-    in which this node did not run. told_at: when the application hears of the suspicion, unless the
-    member answers before; None once it has heard.
+    Attributes:
+        started_at: when this node saw the first vote.
+        report_at: when to report the suspicion to the application, or None once it is reported.
+        counted_from: `started_at`, shifted by local stalls.
     """
 
     key: MemberKey
@@ -81,62 +84,61 @@ class Suspicion:
 
     @property
     def next_look(self) -> float:
-        """When there is something to do about it."""
+        """When this suspicion next needs attention."""
         return self.deadline if self.told_at is None else min(self.deadline, self.told_at)
 
-    def confirm(self, shortest_s: float, accusers: int, members: int) -> None:
-        """Count one more accuser: the deadline moves nearer, never away."""
-        ends = self.counted_from + suspicion_s(shortest_s, accusers, members)
-        self.deadline = min(self.deadline, ends)
+    def confirm(self, min_s: float, votes: int, members: int) -> None:
+        """Apply a confirmation, which can only bring the deadline forward."""
+        deadline = self.counted_from + suspicion_s(min_s, votes, members)
+        self.deadline = min(self.deadline, deadline)
 
     def put_off(self, seconds: float) -> None:
-        """Let it last this much longer."""
+        """Extend the timeout by `seconds`."""
         self.counted_from += seconds
         self.deadline += seconds
 
 
 class Answers:
-    """How long an accused member has to answer before the application hears of the suspicion.
+    """Delays reporting a suspicion to the application, to give the member time to refute it.
 
-    An accusation is a question, too. A member that answers soon was heard by somebody all the time,
-    and only some nodes could not reach it. Each answer within a minute doubles the time for the
-    next one, because a bad path may come and go. The time until the member counts as dead is
-    another matter and does not change.
+    A quick refutation means that the member was alive and only some paths to it failed. Each
+    refutation within a minute of the last doubles the delay, which dampens flapping. The suspicion
+    timeout itself is unaffected.
 
     Args:
-        probe_timeout_s: half of it is the first wait.
-        suspicion_s: half of the shortest suspicion is the longest wait.
+        probe_timeout_s: the initial delay is half of this.
+        suspicion_s: the minimum suspicion timeout. The delay is capped at half of this.
     """
 
     def __init__(self, probe_timeout_s: float, suspicion_s: float) -> None:
         self._first_s = ANSWER_TIMEOUTS * probe_timeout_s
         self._longest_s = ANSWER_SUSPICIONS_MAX * suspicion_s
-        # By member: its next wait, and until when the node remembers it.
+        # Each member's next delay, and when that entry expires.
         self._waits: dict[MemberKey, tuple[float, float]] = {}
 
     def __contains__(self, key: MemberKey) -> bool:
-        """Whether this member has answered an accusation of late."""
+        """Whether this member has recently refuted a suspicion."""
         return key in self._waits
 
     def wait_s(self, key: MemberKey, now: float) -> float:
-        """How long this member has to answer an accusation that comes now."""
+        """Return the report delay for a suspicion of this member that starts now."""
         seconds, until = self._waits.get(key, (self._first_s, now))
         return seconds if now < until else self._first_s
 
     def came(self, key: MemberKey, now: float) -> None:
-        """An accused member has answered."""
-        longer_s = min(2 * self.wait_s(key, now), self._longest_s)
-        self._waits[key] = (longer_s, now + REMEMBERED_S)
+        """Double the member's delay after a refutation."""
+        next_s = min(2 * self.wait_s(key, now), self._longest_s)
+        self._waits[key] = (next_s, now + REMEMBERED_S)
 
     def expire(self, now: float) -> None:
-        """Forget answers that are more than a minute old."""
+        """Drop refutations that are more than a minute old."""
         for key in [key for key, (_, until) in self._waits.items() if until <= now]:
             del self._waits[key]
 
 
 @attrs.define
 class _Refuted:
-    """wait_s: how long the wait until `until` is. has_relinked: the link was dialled anew in it."""
+    """A backoff of `wait_s` seconds that ends at `until`."""
 
     wait_s: float
     until: float
@@ -144,9 +146,9 @@ class _Refuted:
 
 
 class Patience:
-    """Members that refuted an accusation of this node: it waits before it accuses them again.
+    """Exponential backoff before suspecting a member that refuted this node's last vote.
 
-    Meanwhile the node takes its own link for broken, not the member.
+    During the backoff, the node blames its own link for failed probes instead of the member.
     """
 
     def __init__(self, probe_interval_s: float) -> None:
@@ -154,37 +156,40 @@ class Patience:
         self._refuted: dict[MemberKey, _Refuted] = {}
 
     def is_waiting(self, key: MemberKey, now: float) -> bool:
-        """Whether it is too early to accuse this member again."""
-        refuted = self._refuted.get(key)
-        return refuted is not None and now < refuted.until
+        """Whether it is too early to suspect this member again."""
+        backoff = self._refuted.get(key)
+        return backoff is not None and now < backoff.until
 
     def may_relink(self, key: MemberKey, now: float) -> bool:
-        """Whether to dial a silent member anew instead: once in each wait.
+        """Whether to redial an unresponsive member instead of suspecting it.
 
-        Handshakes do not help a member that stands still again and again.
+        This is allowed once per backoff, because handshakes do not help a member that keeps
+        stalling.
         """
-        refuted = self._refuted.get(key)
-        if refuted is None or now >= refuted.until or refuted.has_relinked:
+        backoff = self._refuted.get(key)
+        if backoff is None or now >= backoff.until or backoff.has_relinked:
             return False
-        refuted.has_relinked = True
+        backoff.has_relinked = True
         return True
 
     def refuted(self, key: MemberKey, now: float) -> None:
-        """The member has refuted: wait, and twice as long as the last time."""
-        before = self._refuted.get(key)
-        if before is None or now > before.until + PATIENCE_MAX_S:
+        """Start a backoff, twice as long as the previous one if that was recent."""
+        previous = self._refuted.get(key)
+        if previous is None or now > previous.until + PATIENCE_MAX_S:
             wait_s = self._shortest_s
         else:
-            wait_s = min(PATIENCE_MAX_S, before.wait_s * PATIENCE_FACTOR)
+            wait_s = min(PATIENCE_MAX_S, previous.wait_s * PATIENCE_FACTOR)
         self._refuted[key] = _Refuted(wait_s, now + wait_s)
 
     def put_off(self, seconds: float) -> None:
-        """Let every wait last this much longer."""
-        for refuted in self._refuted.values():
-            refuted.until += seconds
+        """Extend every backoff by `seconds`."""
+        for backoff in self._refuted.values():
+            backoff.until += seconds
 
     def expire(self, now: float) -> None:
-        """Forget refutations that lengthen no further wait."""
-        old = [key for key, each in self._refuted.items() if each.until + PATIENCE_MAX_S < now]
-        for key in old:
+        """Drop entries that are too old to affect the next backoff."""
+        expired = [
+            key for key, backoff in self._refuted.items() if backoff.until + PATIENCE_MAX_S < now
+        ]
+        for key in expired:
             del self._refuted[key]

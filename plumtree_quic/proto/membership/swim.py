@@ -1,11 +1,15 @@
-"""SWIM membership of one node: takes what comes on links, and wakes its parts when they are due.
+"""SWIM membership: dispatches frames and timers to the components in this package.
 
-SWIM (Das et al. 2002) with Lifeguard (Dadgar et al. 2018), changed where links change the rules.
-The parts: probing.py notices silence, opinions.py judges accusations and concludes deaths,
-own_word.py answers accusations of this node, news.py passes facts on, comparing.py compares tables
-with neighbours, and fetching.py asks for missing records.
+This is SWIM (Das et al. 2002) with Lifeguard (Dadgar et al. 2018), adapted to persistent links:
 
-Which members to link with is decided in overlay.py.
+- probing.py detects unresponsive members.
+- state.py counts SUSPECT votes and declares members dead.
+- refutation.py refutes suspicions of this node.
+- dissemination.py relays state updates.
+- push_pull.py synchronizes the member table with neighbors.
+- record_fetch.py requests missing records.
+
+Neighbor selection is in `proto.overlay`.
 """
 
 from collections.abc import Callable, Sequence
@@ -38,30 +42,25 @@ from plumtree_quic.proto.membership.refutation import MakeFact, OwnWord
 from plumtree_quic.proto.membership.state import Opinions
 from plumtree_quic.proto.membership.suspicion import Patience
 
-# If the own timer was this late, whatever happened meanwhile is this node's fault. Above the usual
-# jitter of an event loop.
+# A timer that fires this late indicates a local stall. This is above normal event loop jitter.
 LATE_S = 0.05
 EXPIRY_INTERVAL_S = 60.0
 
 
 class Swim:
-    """The membership of one node.
+    """The membership protocol of one node.
 
     Args:
-        members: the table; this class and its parts alone change it.
-        config: probe_interval, probe_timeout, suspicion_timeout, maintenance_interval and
-            maintenance_jitter.
-        rng: nonces, jitter, and the neighbour to compare tables with.
-        make_record: makes and signs the own record with a given incarnation.
-        make_fact: makes and signs a fact ``(subject, epoch, incarnation, state)``.
-        is_monitor: whether (watcher, watched) are near enough for an accusation to count.
-        choose: names the members that may become neighbours of this node, of so many strangers.
+        members: the member table, which only this class and its components modify.
+        config: provides the probe, suspicion and maintenance settings.
+        rng: the source of nonces, jitter and push-pull partners.
+        make_record: builds and signs this node's record for a given incarnation.
+        make_update: builds and signs a state update ``(subject, epoch, incarnation, state)``.
+        is_monitor: whether one member is close enough on the rings to suspect another.
+        choose: selects the likely neighbors of this node from a list of unknown members.
 
     Attributes:
-        health: how far this node trusts itself.
-        counters: what happened so far.
-        fetching: what this node asks its neighbours for.
-        heard: see `Probing.heard`.
+        on_activity: see `Prober.on_activity`.
     """
 
     def __init__(
@@ -70,36 +69,36 @@ class Swim:
         config: PlumtreeConfig,
         rng: Random,
         make_record: Callable[[int], Record],
-        make_fact: MakeFact,
+        make_update: MakeFact,
         is_monitor: Callable[[NodeId, NodeId], bool],
         choose: Callable[[Sequence[MemberKey]], list[MemberKey]],
     ) -> None:
         self._table = members
         self.health = LocalHealth(config.probe_interval, config.probe_timeout)
-        shared = Shared(members, config, rng, self.health)
-        self.counters = shared.counters
-        self._timer = shared.timer
+        context = Shared(members, config, rng, self.health)
+        self.counters = context.counters
+        self._timer = context.timer
         self._patience = Patience(config.probe_interval)
-        self._news = News(shared)
-        self._probing = Probing(shared, self._patience, self._news)
+        self._news = News(context)
+        self._probing = Probing(context, self._patience, self._news)
         self.heard = self._probing.heard
-        self.fetching = Fetching(shared, choose)
-        self._own = OwnWord(shared, self._news, make_record, make_fact)
+        self.fetching = Fetching(context, choose)
+        self._own = OwnWord(context, self._news, make_record, make_update)
         self._opinions = Opinions(
-            shared,
+            context,
             self._probing,
             self.fetching,
             self._news,
             self._own,
             self._patience,
-            make_fact,
+            make_update,
             is_monitor,
         )
-        self._comparing = Comparing(shared, self.fetching, self._opinions, self._own)
+        self._comparing = Comparing(context, self.fetching, self._opinions, self._own)
         self._expire_at = float("inf")
 
     def start(self, now: float) -> None:
-        """Begin; call once, before any other input."""
+        """Start the protocol. Call once, before any other input."""
         self._own.start(now)
         self._comparing.start(now)
         self._expire_at = self._timer.set(now + EXPIRY_INTERVAL_S)
@@ -107,7 +106,7 @@ class Swim:
     # --- links ----------------------------------------------------------------------------------
 
     def meet(self, peer: NodeId, hello: Hello, now: float) -> list[Effect]:
-        """Take in what a hello says about the peer, and about this node."""
+        """Apply the records in a Hello: the peer's own, and its copy of this node's."""
         effects = self._own.on_record(hello.yours, now)
         return effects + self._opinions.take_record(peer, hello.record, now)
 
@@ -120,27 +119,26 @@ class Swim:
         begin: bool | None = None,
         joining: bool = False,
     ) -> list[Effect]:
-        """A link is greeted: take in the peer's record, announce this node, compare tables.
+        """Handle a new link: apply the peer's record, announce this node, start a push-pull.
 
-        begin: whether this end begins to compare, because it dialled a seed; None: the smaller id
-        does. joining: see `set_joining`.
+        See `PushPull.link_up` for `initiate`, and `set_joining` for `joining`.
         """
         key = member_key(peer)
         is_known = self._table.lives(key)
         self._probing.link_up(peer, key, now)
         self.fetching.link_up(peer, now, joining=joining)
         effects = self.meet(peer, hello, now)
-        spoken = self._table.own_row.spoken
-        facts = [] if spoken is None else [spoken]
-        row = self._table.get(key)
-        if row is not None and row.state in (MemberState.SUSPECT, MemberState.DEAD):
-            # The peer cannot refute what it has not heard.
-            facts += self._opinions.evidence(row)
-        effects.append(Send(peer, Facts(tuple(facts))))
+        self_update = self._table.own_row.spoken
+        updates = [] if self_update is None else [self_update]
+        member = self._table.get(key)
+        if member is not None and member.state in (MemberState.SUSPECT, MemberState.DEAD):
+            # The peer can only refute a suspicion that it knows about.
+            updates += self._opinions.evidence(member)
+        effects.append(Send(peer, Facts(tuple(updates))))
         return effects + self._comparing.link_up(peer, now, begin=begin, is_known=is_known)
 
     def link_down(self, peer: NodeId, now: float, *, wanted: bool = True) -> None:
-        """The last link to `peer` is gone. wanted: there should be one, so watch for it."""
+        """Handle the loss of the last link to `peer`. If `wanted`, expect it to come back."""
         if self._probing.links.pop(peer, None) is None:
             return
         self.fetching.link_down(peer, now)
@@ -149,65 +147,65 @@ class Swim:
             self._probing.miss(member_key(peer), now)
 
     def unreachable(self, peer: NodeId, now: float) -> None:
-        """A dial failed to a member that this node should be linked with."""
+        """Handle a failed dial to a member that this node should have a link to."""
         if peer not in self._probing.links and not self._own.has_left:
             self._probing.miss(member_key(peer), now)
 
     def unwatch(self, peer: NodeId) -> None:
-        """Need no link to this member any more: that it has none says nothing about it."""
+        """Stop expecting a link to this member."""
         self._probing.unwatch(member_key(peer))
 
     def set_joining(self, peer: NodeId, joining: bool, now: float) -> None:
-        """Note whether neither end wants this link for its overlay.
+        """Mark or unmark a join link, which neither side wants for its overlay.
 
-        No news of others travel on such a link: a joiner hears them from its own neighbours.
+        Join links do not relay state updates. A joining node gets those from its own neighbors.
         """
         if self.fetching.set_joining(peer, joining, now) and not joining:
             self._comparing.catch_up(peer, now)
 
     def has_compared(self) -> bool:
-        """Whether tables were compared with any neighbour."""
+        """Whether a push-pull has completed on any open link."""
         return self._comparing.has_compared()
 
     def has_met(self, peer: NodeId) -> bool:
-        """Whether tables were compared with `peer`, and it has answered all questions."""
+        """Whether a push-pull with `peer` has completed and no request to it is pending."""
         return self._comparing.has_compared_with(peer) and not self.fetching.awaits(peer)
 
-    # --- messages -------------------------------------------------------------------------------
+    # --- frames -----------------------------------------------------------------------------------
 
-    def receive(self, peer: NodeId, message: Message, now: float) -> list[Effect]:
-        """Facts, probes, rows and records that came on the greeted link to `peer`."""
+    def receive(self, peer: NodeId, frame: Message, now: float) -> list[Effect]:
+        """Handle a membership frame from `peer`."""
         link = self._probing.links.get(peer)
         if link is None:
             return []
-        if not isinstance(message, Ack):
+        if not isinstance(frame, Ack):
             self._probing.hear(link, now)
-        match message:
-            case Facts(facts):
-                return self._opinions.on_facts(peer, facts, now)
-            case Ping(nonce, facts):
+        match frame:
+            case Facts(updates):
+                return self._opinions.on_facts(peer, updates, now)
+            case Ping(nonce, updates):
                 if not self._probing.admits_ping(link, now):
                     return []
-                effects = self._opinions.on_facts(peer, facts, now)
+                effects = self._opinions.on_facts(peer, updates, now)
                 return [*effects, self._probing.echo(link, nonce)]
-            case Ack(nonce, facts):
+            case Ack(nonce, updates):
                 self._probing.on_echo(link, nonce, now)
-                return self._opinions.on_facts(peer, facts, now)
+                return self._opinions.on_facts(peer, updates, now)
             case BucketHashes(hashes):
                 return self._comparing.on_hashes(peer, hashes, now)
             case Rows():
-                return self._comparing.on_rows(peer, message, now)
+                return self._comparing.on_rows(peer, frame, now)
             case RecordsWanted(keys):
                 return self._comparing.on_records_wanted(peer, keys, now)
-            case Records(records, facts):
-                return self._opinions.on_records(peer, records, facts, now)
+            case Records(records, updates):
+                return self._opinions.on_records(peer, records, updates, now)
             case _:
                 return []
 
-    # --- when this node stood still, renews itself, or leaves -------------------------------------
+    # --- local stalls, renewal and leaving --------------------------------------------------------
 
     def late(self, seconds: float, now: float) -> None:
-        """The event loop stood still for `seconds`: accuse no member for that time."""
+        """Handle an event loop stall of `seconds`, which must not count against any member."""
         self.counters.late_ms += round(seconds * 1000)
         if self.health.stalled(seconds, now):
             self._probing.excuse(now)
@@ -218,11 +216,10 @@ class Swim:
         self._patience.put_off(seconds)
 
     def slept(self, seconds: float, now: float) -> None:
-        """`seconds` have passed for others that `now` does not count, or a clock says so.
+        """Handle a gap of `seconds` that the monotonic clock did not count.
 
-        The machine was suspended, or its wall clock jumped, which may be the trace of a virtual
-        machine that stood still. Every wait for an echo begins anew, and the accused get time to be
-        heard.
+        Either the system was suspended or the wall clock jumped, which can indicate a paused
+        virtual machine. Probes restart, and suspects get extra time to refute.
         """
         self.counters.slept_ms += round(seconds * 1000)
         if self.health.stalled(seconds, now):
@@ -231,12 +228,12 @@ class Swim:
             self._opinions.slept(now)
 
     def renew(self, now: float) -> None:
-        """Speak again, because the node signs with another key now, or its record says more."""
+        """Announce a new record after the signing key or the record's contents have changed."""
         if not self._own.has_left:
             self._own.renew(now)
 
     def leave(self, now: float) -> list[Effect]:
-        """Tell every link that this node leaves, for good in this epoch. Probe nobody any more."""
+        """Announce on every link that this node is leaving, and stop probing."""
         if self._own.has_left:
             return []
         self._opinions.leave()
@@ -248,11 +245,11 @@ class Swim:
 
     @property
     def wake_at(self) -> float | None:
-        """When `advance` has work, or None."""
+        """When `advance` must be called next, or None."""
         return self._timer.wake_at
 
     def advance(self, now: float) -> list[Effect]:
-        """Do what is due at `now`."""
+        """Run the timers that are due at `now`."""
         wake_at = self._timer.wake_at
         if wake_at is None or wake_at > now:
             return []
@@ -275,32 +272,32 @@ class Swim:
         return effects
 
     def settle_timers(self, now: float) -> None:
-        """Move `wake_at` to when there is something to do, as far as it is known now."""
+        """Recompute `wake_at` to avoid wakeups for postponed or canceled deadlines."""
         if self._timer.needs_recheck(now):
             self._timer.wake_at = self._next_wake()
 
     def _next_wake(self) -> float | None:
-        waits = [*self._news.deadlines(), *self.fetching.deadlines()]
+        times = [*self._news.deadlines(), *self.fetching.deadlines()]
         if not self._own.has_left:
-            waits += self._probing.deadlines()
-            waits += self._opinions.deadlines()
-            waits += self._comparing.deadlines()
-            waits += self._own.deadlines()
-            waits.append(self._expire_at)
-        return min(waits, default=None)
+            times += self._probing.deadlines()
+            times += self._opinions.deadlines()
+            times += self._comparing.deadlines()
+            times += self._own.deadlines()
+            times.append(self._expire_at)
+        return min(times, default=None)
 
     def _look(self, link: Watched, now: float) -> list[Effect]:
-        """Probe a link that is due, and accuse its member if it was silent for too long."""
-        row = self._table.get(link.key)
-        if row is not None and not row.lives:
+        """Probe a link that is due, and suspect its member if the probe has failed."""
+        member = self._table.get(link.key)
+        if member is not None and not member.lives:
             if self._probing.look_at_gone(link, now):
-                # It woke up on a link that outlived it, and cannot refute what it has not heard.
-                return fact_frames(link.peer, self._opinions.evidence(row))
+                # The member resumed on its old link. Send it the votes so that it can refute.
+                return fact_frames(link.peer, self._opinions.evidence(member))
             return []
-        effects, is_silent = self._probing.look(link, now)
-        if is_silent:
+        effects, has_failed = self._probing.look(link, now)
+        if has_failed:
             effects += self._opinions.accuse(link.key, now)
-            # With the accusation, which the member may refute.
+            # Piggyback the vote, so that the member can refute it.
             effects.append(self._probing.ping(link))
         return effects
 
@@ -311,8 +308,8 @@ class Swim:
         self._opinions.expire(now)
 
     def _flush(self, now: float) -> list[Effect]:
-        """Send the facts and questions of this turn, in as few frames as they fit."""
-        # A joiner hears news when tables are compared, which a leaving node does no more.
+        """Send the updates and record requests queued during this driver turn."""
+        # Join links normally get updates by push-pull, which a leaving node no longer initiates.
         has_left = self._own.has_left
-        news = self._news.send(lambda: self.fetching.news_peers(joiners=has_left), now)
-        return news + self.fetching.ask(now)
+        effects = self._news.send(lambda: self.fetching.news_peers(joiners=has_left), now)
+        return effects + self.fetching.ask(now)

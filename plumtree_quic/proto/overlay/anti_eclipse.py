@@ -1,8 +1,8 @@
-"""Chooses links beside the ring neighbours when most of these have one foreign identity.
+"""Eclipse attack defense: adds random peers when one identity dominates a node's neighbors.
 
-Ring places follow from names, and whoever has the key of an identity can make any number of names.
-About twenty chosen ones take all places next to a member. Links to members drawn at random keep it
-in touch with the others.
+Ring positions derive from node IDs, and anyone with an identity's key can create any number of IDs.
+About twenty chosen IDs are enough to occupy every position next to a victim. Links to random
+members keep the victim connected to the rest of the cluster.
 """
 
 from collections import Counter
@@ -13,32 +13,32 @@ from plumtree_quic.ids import NodeId
 from plumtree_quic.proto.overlay.rings import Rings
 
 OUTSIDERS = 2
-"""Links to members of other identities. A guess."""
+"""The number of extra links to members of other identities, chosen heuristically."""
 
 
-def find_crowd(me: NodeId, neighbours: Collection[NodeId]) -> NodeId | None:
-    """The foreign identity of more than half of these neighbours, if there is one.
+def find_crowd(me: NodeId, neighbors: Collection[NodeId]) -> NodeId | None:
+    """Return the identity, other than that of `me`, that holds a majority of `neighbors`.
 
-    A single neighbour is no crowd.
+    Return None if there is no such identity, or if it accounts for only one neighbor.
     """
-    own = me.identity
-    for identity, count in Counter(each.identity for each in neighbours).most_common(1):
-        if identity != own and count > 1 and 2 * count > len(neighbours):
+    local_identity = me.identity
+    for identity, count in Counter(peer.identity for peer in neighbors).most_common(1):
+        if identity != local_identity and count > 1 and 2 * count > len(neighbors):
             return identity
     return None
 
 
 def most_crowded(links: Sequence[NodeId]) -> NodeId:
-    """Of the identity that has most of these links, the last one."""
-    by_identity = Counter(each.identity for each in links)
-    most = max(by_identity.values())
-    return next(each for each in reversed(links) if by_identity[each.identity] == most)
+    """Return the last link of the identity that has the most links."""
+    by_identity = Counter(peer.identity for peer in links)
+    highest = max(by_identity.values())
+    return next(peer for peer in reversed(links) if by_identity[peer.identity] == highest)
 
 
 class Outsiders:
-    """The members that one node links with beside its neighbours.
+    """The random members that a node links to in addition to its ring neighbors.
 
-    They stay until they are gone or cannot be reached, or until there is no crowd.
+    They are kept until they leave or become unreachable, or until no identity dominates.
     """
 
     def __init__(self, me: NodeId, rng: Random, rings: Rings) -> None:
@@ -50,36 +50,36 @@ class Outsiders:
         self._is_met = False
 
     def meet(self, node_id: NodeId) -> None:
-        """A member has joined, or can be reached again. There may have been too few to choose."""
+        """Handle a member that joined or became reachable and could fill an empty slot."""
         if self._crowd is not None and len(self._chosen) < OUTSIDERS:
             self._is_met = self._is_met or node_id.identity != self._crowd
 
     def must_change(self, members: Collection[NodeId]) -> bool:
-        """Whether to choose anew, though the neighbours are the same."""
-        return self._is_met or not all(self._is_good(each, members) for each in self._chosen)
+        """Whether the selection must be redone even though the neighbors are unchanged."""
+        return self._is_met or not all(self._is_good(peer, members) for peer in self._chosen)
 
     def _is_good(self, node_id: NodeId, members: Collection[NodeId]) -> bool:
         return node_id in members and self._rings.is_fit(node_id)
 
-    def choose(self, neighbours: Collection[NodeId], members: Collection[NodeId]) -> list[NodeId]:
-        """Return the members to link with beside these neighbours."""
+    def choose(self, neighbors: Collection[NodeId], members: Collection[NodeId]) -> list[NodeId]:
+        """Return the members to link to in addition to `neighbors`."""
         self._is_met = False
-        crowd = self._crowd = find_crowd(self._me, neighbours)
-        if crowd is None:
+        dominant = self._crowd = find_crowd(self._me, neighbors)
+        if dominant is None:
             self._chosen.clear()
             return []
-        kept = [
-            each
-            for each in self._chosen
-            if each.identity != crowd and each not in neighbours and self._is_good(each, members)
+        chosen = [
+            peer
+            for peer in self._chosen
+            if peer.identity != dominant and peer not in neighbors and self._is_good(peer, members)
         ]
-        if len(kept) < OUTSIDERS:
-            taken = {self._me, *neighbours, *kept}
-            others = [
-                each
-                for each in members
-                if each.identity != crowd and each not in taken and self._rings.is_fit(each)
+        if len(chosen) < OUTSIDERS:
+            excluded = {self._me, *neighbors, *chosen}
+            candidates = [
+                peer
+                for peer in members
+                if peer.identity != dominant and peer not in excluded and self._rings.is_fit(peer)
             ]
-            kept += self._rng.sample(others, min(OUTSIDERS - len(kept), len(others)))
-        self._chosen = dict.fromkeys(kept)
-        return kept
+            chosen += self._rng.sample(candidates, min(OUTSIDERS - len(chosen), len(candidates)))
+        self._chosen = dict.fromkeys(chosen)
+        return chosen

@@ -1,8 +1,7 @@
-"""Decides which members this node keeps links with: all of a small cluster, else its neighbours.
+"""Neighbor selection: a full mesh in a small cluster, otherwise adjacent members on K rings.
 
-The neighbours are the members next to this node on K rings (rings.py). Those on the first ring are
-the "ring neighbours" that settings can protect. If one identity has most of these places, a node
-links with others, too (outsiders.py).
+The rings are in rings.py. Neighbors on the first ring are the "ring neighbors" that settings can
+protect. If one identity dominates the neighbors, anti_eclipse.py adds random peers.
 """
 
 from collections.abc import Sequence
@@ -16,30 +15,30 @@ from plumtree_quic.proto.overlay.anti_eclipse import OUTSIDERS, Outsiders, find_
 from plumtree_quic.proto.overlay.rings import Rings
 
 MESH_MEMBERS_MAX = 16
-"""Up to this many members link with one another, unless max_peers says otherwise."""
+"""The largest cluster that forms a full mesh, unless `max_peers` overrides it."""
 GREETING_S = 1.0
-"""If a neighbour has not greeted after this long, the next one on the ring is dialled as well."""
+"""If a neighbor's Hello takes longer than this, the next member on the ring is dialed too."""
 DROP_INTERVAL_S = 1.0
-"""Links that are no longer wanted are dropped one at a time, so that trees can follow."""
+"""Surplus links are dropped one at a time, so that the broadcast trees can adapt."""
 LINKS_PER_PLACE_MAX = 3
-"""Links at most for each one that is wanted. The others are dials to stand-ins, and members that
-take this node for a neighbour of theirs while a cluster grows."""
+"""The link limit, as a multiple of the number of desired links.
+
+The headroom is for substitutes, and for members that have a different view of a growing cluster.
+"""
 
 
 class Overlay:
-    """The links that one node wants.
+    """Decides which links a node wants.
 
     Args:
-        me: the node's own id.
-        config: eager_fanout + lazy_fanout give the number of rings, max_peers the size of the
-            mesh and, when set, the most links; max_lazy_peers the most links beside eager_fanout;
-            zone: the node's own.
-        rng: draws outsiders.
-        directory: members that are known from the start.
+        me: this node's ID.
+        config: `eager_fanout + lazy_fanout` determines the number of rings. `max_peers` limits the
+            mesh size and the desired links, and `max_lazy_peers` the links beyond `eager_fanout`.
+        rng: used to pick random peers.
+        directory: members known from the start.
 
     Attributes:
-        rings: where all members stand.
-        links_max: above so many links, those that only the other end wants are turned away.
+        links_max: above this many links, those that only the peer wants are shed.
     """
 
     def __init__(
@@ -54,7 +53,7 @@ class Overlay:
         count = -(-(config.eager_fanout + config.lazy_fanout) // 2)
         self.rings = Rings(me, config.zone, count, directory)
         self._outsiders = Outsiders(me, rng, self.rings)
-        # All members, this node included, and where they can be dialled.
+        # The addresses of all members, including this node.
         self._addresses: dict[NodeId, tuple[str, ...]] = {me: ()}
         self._shares_addresses = directory is not None
         if directory is not None:
@@ -67,41 +66,43 @@ class Overlay:
         if config.max_lazy_peers is not None:
             self._mesh_links_max = config.eager_fanout + config.max_lazy_peers
             self._links_max = min(self._links_max, self._mesh_links_max)
-        # The same, with outsiders.
-        more = 2 * count + 2 + OUTSIDERS
-        self._all_links_max = min(config.max_peers or more, self._mesh_links_max or more)
+        # The limit including random peers.
+        with_random_peers = 2 * count + 2 + OUTSIDERS
+        self._all_links_max = min(
+            config.max_peers or with_random_peers, self._mesh_links_max or with_random_peers
+        )
         self._linked: dict[NodeId, None] = {}
-        # Members whose links this node should have now. `_wanted` has also those that it keeps
-        # until others take their place, which are in `_surplus`.
+        # `_desired` is the target set of neighbors. `_wanted` also includes `_surplus`: former
+        # neighbors that are kept until their replacements are connected.
         self._desired: dict[NodeId, None] = {}
         self._wanted: dict[NodeId, None] = {}
         self._surplus: dict[NodeId, None] = {}
         self._drop_at: float | None = None
-        # Wanted members without a link, and until when they have time to greet.
+        # Wanted members that have no link yet, each with its Hello deadline.
         self._greeting: dict[NodeId, float] = {}
         self._is_held = False
-        # How many members there are, as far as this node has heard, while it knows only a few.
+        # The estimated cluster size while most records are still missing.
         self._expected = 0
 
     # --- members ----------------------------------------------------------------------------------
 
     def start(self, now: float) -> list[Effect]:
-        """Link with members that are known from the start."""
+        """Connect to neighbors among the members known from the start."""
         return self._follow(now)
 
     def hold(self) -> None:
-        """Want no links: this node is about to learn who its neighbours are."""
+        """Request no links until `resume`, while this node learns who its neighbors are."""
         self._is_held = True
 
     def release(self, expected: int, now: float) -> list[Effect]:
-        """Want links again. expected: see `expect`."""
+        """Start requesting links again. See `set_size_estimate` for `expected`."""
         self._is_held = False
         return self.expect(expected, now)
 
     def expect(self, members: int, now: float) -> list[Effect]:
-        """Count on so many `members`, most of them unknown as yet; 0: all are known.
+        """Assume a cluster of `members` while records are missing. Pass 0 once all are known.
 
-        A cluster that will be large is no mesh meanwhile.
+        This keeps a node that is joining a large cluster from starting a full mesh.
         """
         self._expected = members
         self.rings.set_partial(members > 0)
@@ -110,34 +111,34 @@ class Overlay:
     def member_alive(
         self, node_id: NodeId, addresses: Sequence[str], now: float, *, zone: str = ""
     ) -> list[Effect]:
-        """A member joined, changed its addresses or its zone, or refuted a suspicion."""
+        """Handle a member that joined, changed its addresses or zone, or refuted a suspicion."""
         if node_id == self.me:
             return []
         effects: list[Effect] = []
-        before, after = self._addresses.get(node_id), tuple(addresses)
-        if before != after:
-            self._own_addresses()[node_id] = after
-        if before is None:
+        old, new = self._addresses.get(node_id), tuple(addresses)
+        if old != new:
+            self._own_addresses()[node_id] = new
+        if old is None:
             self.rings.add(node_id, zone)
         else:
             self.rings.move(node_id, zone)
-            if before != after:
+            if old != new:
                 if node_id in self._wanted:
-                    effects.append(Link(node_id, after))
+                    effects.append(Link(node_id, new))
                 self.rings.clear(self.rings.failed, node_id)
         self.rings.clear(self.rings.suspects, node_id)
         self._outsiders.meet(node_id)
         return effects + self._follow(now)
 
     def member_suspect(self, node_id: NodeId, now: float) -> list[Effect]:
-        """A member is accused of silence: fill its places, but keep its link."""
+        """Find substitutes for a suspected member, but keep its link."""
         if node_id not in self._addresses:
             return []
         self.rings.mark(self.rings.suspects, node_id)
         return self._follow(now)
 
     def member_gone(self, node_id: NodeId, now: float) -> list[Effect]:
-        """A member is dead or has left."""
+        """Remove a member that is dead or has left."""
         if node_id not in self._addresses or node_id == self.me:
             return []
         del self._own_addresses()[node_id]
@@ -153,7 +154,7 @@ class Overlay:
     # --- links ----------------------------------------------------------------------------------
 
     def link_up(self, peer: NodeId, now: float) -> list[Effect]:
-        """A link to `peer` is greeted."""
+        """Handle a completed Hello exchange with `peer`."""
         self._linked[peer] = None
         self._greeting.pop(peer, None)
         self.rings.clear(self.rings.failed, peer)
@@ -161,14 +162,14 @@ class Overlay:
         return self._follow(now)
 
     def link_down(self, peer: NodeId, now: float) -> list[Effect]:
-        """The link to `peer` is gone. If it is wanted, it is being dialled again."""
+        """Handle a closed link. If it is wanted, the driver is already redialing."""
         self._linked.pop(peer, None)
         if peer in self._wanted:
             self._greeting[peer] = now + GREETING_S
         return self._follow(now)
 
     def unreachable(self, peer: NodeId, now: float) -> list[Effect]:
-        """A dial to a member failed. It stays a candidate while others fill its places."""
+        """Handle a failed dial. The member remains a candidate while a substitute is dialed."""
         if peer not in self._addresses or peer in self._linked:
             return []
         self._greeting.pop(peer, None)
@@ -176,31 +177,31 @@ class Overlay:
         return self._follow(now)
 
     def refused(self, peer: NodeId, now: float) -> list[Effect]:
-        """A member has no room for the link: treat it like one that cannot be reached."""
+        """Treat a member as unreachable after its link was closed for lack of capacity."""
         self._linked.pop(peer, None)
         return self.unreachable(peer, now)
 
     def shed(self) -> list[Effect]:
-        """Drop a link that is kept only until others take its place: there are too many links."""
-        oldest = next((each for each in self._surplus if each in self._linked), None)
+        """Drop the oldest surplus link, to get back under the link limit."""
+        oldest = next((peer for peer in self._surplus if peer in self._linked), None)
         return [] if oldest is None else self._drop(oldest)
 
     # --- deadlines ------------------------------------------------------------------------------
 
     def late(self, seconds: float) -> None:
-        """This process stood still: give members that have not greeted that time back."""
+        """Extend pending Hello deadlines by the length of a local stall."""
         for peer in self._greeting:
             self._greeting[peer] += seconds
 
     def next_deadline(self) -> float | None:
-        """When `advance` has work, or None."""
+        """Return when `advance` must be called next, or None."""
         if not self._greeting:
             return self._drop_at
-        greeting = next(iter(self._greeting.values()))
-        return greeting if self._drop_at is None else min(greeting, self._drop_at)
+        hello_deadline = next(iter(self._greeting.values()))
+        return hello_deadline if self._drop_at is None else min(hello_deadline, self._drop_at)
 
     def advance(self, now: float) -> list[Effect]:
-        """Fill the places of members that have not greeted in time; drop one surplus link."""
+        """Find substitutes for members that missed their Hello deadline; drop surplus links."""
         while self._greeting:
             peer, deadline = next(iter(self._greeting.items()))
             if deadline > now:
@@ -215,65 +216,65 @@ class Overlay:
     # --- queries --------------------------------------------------------------------------------
 
     def wants(self, peer: NodeId) -> bool:
-        """Whether this node wants the link to `peer`, or keeps it until others take its place."""
+        """Whether `peer` is a desired neighbor, or a former one that is awaiting replacement."""
         return peer in self._wanted
 
     def is_up(self) -> bool:
-        """Whether all links are there that this node wants and can have."""
+        """Whether this node has a link to every desired neighbor that is available."""
         return not self._is_held and bool(self._desired) and self._has_all()
 
     def _has_all(self) -> bool:
-        return all(each in self._linked for each in self._desired if self.rings.is_fit(each))
+        return all(peer in self._linked for peer in self._desired if self.rings.is_fit(peer))
 
     def missing(self) -> list[NodeId]:
-        """Members whose links this node wants and lacks, without suspects.
+        """Return the desired neighbors that have no link, excluding suspects.
 
-        On rings others stand in for a member that cannot be reached; in a mesh nobody does.
+        On the rings, unreachable members are also excluded because they have substitutes.
         """
-        absent = [each for each in self._desired if each not in self._linked]
+        absent = [peer for peer in self._desired if peer not in self._linked]
         if self._mesh:
-            return [each for each in absent if each not in self.rings.suspects]
-        return [each for each in absent if self.rings.is_fit(each)]
+            return [peer for peer in absent if peer not in self.rings.suspects]
+        return [peer for peer in absent if self.rings.is_fit(peer)]
 
     def is_mesh(self) -> bool:
-        """Whether all members link with one another now."""
+        """Whether the overlay is currently a full mesh."""
         return self._mesh
 
     def choose(self, keys: Sequence[MemberKey]) -> list[MemberKey]:
-        """Of these strangers, whose keys alone are known, those that may become neighbours."""
+        """Return the likely neighbors among these unknown members, based on their keys."""
         if len(self._addresses) + len(keys) <= self._mesh_max:
             return list(keys)
         return self.rings.choose(keys)
 
     def is_monitor(self, watcher: NodeId, watched: NodeId) -> bool:
-        """Whether the accusations of `watched` by `watcher` count: it must be near.
+        """Whether `watcher` is close enough to `watched` for its SUSPECT votes to count.
 
-        If one foreign identity surrounds a member, those near may hide its death. Then everybody
-        may accuse it.
+        If another identity has eclipsed a member, its neighbors could conceal its failure, so every
+        member may vote.
         """
         if self._mesh or self.rings.is_near(watcher, watched):
             return True
         return find_crowd(watched, self.rings.next_to(watched)) is not None
 
     def would_neighbour(self, node_id: NodeId) -> bool:
-        """Whether somebody that is no member now would be a neighbour if it were one."""
+        """Whether a non-member would be a neighbor if it joined."""
         return self._mesh or self.rings.would_neighbour(node_id)
 
     def protected(self) -> tuple[NodeId, ...]:
-        """Ring neighbours that no cap may evict."""
+        """Return the ring neighbors that peer limits must not evict."""
         config = self._config
         if not (config.use_hash_ring and config.protect_ring_neighbors):
             return ()
         return tuple(self.rings.nearest()[: config.max_protected_neighbors])
 
-    # --- from places to links ---------------------------------------------------------------------
+    # --- reconciliation ---------------------------------------------------------------------------
 
     def _follow(self, now: float) -> list[Effect]:
-        """Want the links that this node should have now; note which are not needed any more."""
+        """Request links to the desired neighbors, and mark the other links as surplus."""
         if self._is_held:
             return []
         changed = self._choose_mode()
-        # In a mesh a newcomer is wanted wherever it stands, also where no walk passed.
+        # A mesh includes every new member, even one that no ring walk would reach.
         changed = changed or (self._mesh and len(self._desired) != len(self._addresses) - 1)
         changed = self.rings.walk(self._wanted) or changed
         changed = changed or (not self._mesh and self._outsiders.must_change(self._addresses))
@@ -289,7 +290,7 @@ class Overlay:
                 effects.append(Link(node_id, self._addresses[node_id]))
                 if node_id not in self._linked:
                     self._greeting[node_id] = now + GREETING_S
-        for node_id in [each for each in self._wanted if each not in self._desired]:
+        for node_id in [peer for peer in self._wanted if peer not in self._desired]:
             if node_id in self._linked:
                 self._surplus[node_id] = None
             else:
@@ -298,33 +299,33 @@ class Overlay:
         return effects
 
     def _choose_mode(self) -> bool:
-        """Decide between mesh and rings; return whether that has changed."""
+        """Choose between mesh and rings, and return whether the mode changed."""
         members = max(len(self._addresses), self._expected)
         too_many = self._mesh_links_max is not None and members - 1 > self._mesh_links_max
-        was = self._mesh
+        was_mesh = self._mesh
         if self._mesh:
             self._mesh = members <= self._mesh_max and not too_many
         else:
-            # Well below the limit, so that one member that comes and goes changes nothing.
+            # Hysteresis, so that one flapping member does not toggle the mode.
             self._mesh = members < self._mesh_max * 3 // 4 and not too_many
-        return self._mesh != was
+        return self._mesh != was_mesh
 
     def _find_desired(self) -> dict[NodeId, None]:
         if self._mesh:
-            return {each: None for each in self._addresses if each != self.me}
-        neighbours = self._find_neighbours(self._links_max)
-        outsiders = self._outsiders.choose(neighbours, self._addresses)
-        if not outsiders:
-            return neighbours
-        room = min(self._links_max, self._all_links_max - len(outsiders))
-        return dict.fromkeys(outsiders) | self._find_neighbours(room)
+            return {peer: None for peer in self._addresses if peer != self.me}
+        neighbors = self._find_neighbours(self._links_max)
+        random_peers = self._outsiders.choose(neighbors, self._addresses)
+        if not random_peers:
+            return neighbors
+        limit = min(self._links_max, self._all_links_max - len(random_peers))
+        return dict.fromkeys(random_peers) | self._find_neighbours(limit)
 
-    def _find_neighbours(self, most: int) -> dict[NodeId, None]:
-        found: dict[NodeId, None] = {}
+    def _find_neighbours(self, limit: int) -> dict[NodeId, None]:
+        neighbors: dict[NodeId, None] = {}
         for node_id in self.rings.candidates():
-            if len(found) < most or not self.rings.is_fit(node_id):
-                found[node_id] = None
-        return found
+            if len(neighbors) < limit or not self.rings.is_fit(node_id):
+                neighbors[node_id] = None
+        return neighbors
 
     def _schedule_drop(self, now: float) -> None:
         if not self._surplus:
@@ -333,13 +334,13 @@ class Overlay:
             self._drop_at = now + DROP_INTERVAL_S
 
     def _fire_drop(self, now: float) -> list[Effect]:
-        """Drop one link, but none before the links that take its place are up."""
+        """Drop a surplus link, but only once the replacement links are up."""
         self._drop_at = None
         effects: list[Effect] = []
-        for node_id in [each for each in self._surplus if each not in self._linked]:
+        for node_id in [peer for peer in self._surplus if peer not in self._linked]:
             effects += self._drop(node_id)
         if self._has_all():
-            # While a cluster grows, neighbours change faster than one a second.
+            # In a growing cluster, neighbors change more often than once per second.
             excess = len(self._linked) - LINKS_PER_PLACE_MAX * self._links_max // 2
             for oldest in list(self._surplus)[: max(1, excess)]:
                 effects += self._drop(oldest)

@@ -1,12 +1,11 @@
-"""K rings on which all members have places, and the members next to this node on each.
+"""The K-ring expander topology from which neighbors are chosen.
 
-Rapid (Suresh et al., ATC 2018), section 4.1: independent hashes place all nodes on K rings. If each
-node links with its successor and predecessor on every ring, no cut through the cluster is thin, and
-no node's links grow with the cluster. Every node computes the same rings from the same member list,
-so nodes negotiate nothing.
+As in Rapid (Suresh et al., ATC 2018, section 4.1), independent hashes place every node on K rings.
+Linking each node to its successor and predecessor on every ring gives a well-connected graph of
+constant degree. All nodes compute the same rings from the member list, so no negotiation is needed.
 
-On half of the rings each zone has a ring of its own, so every node has neighbours in its own zone.
-The other rings hold all members and keep the zones together. With one zone the two are the same.
+Half of the rings are split by zone, which gives every node neighbors in its own zone. The global
+rings contain all members and connect the zones. With a single zone, both kinds are the same.
 """
 
 import heapq
@@ -25,25 +24,29 @@ from plumtree_quic.proto.membership.directory import (
 )
 
 SPARE_DIALS_MAX = 2
-"""Holders of a place that failed but stay candidates, beside the next one that fills the place."""
-# A longer run of failed holders is a partition, and more dials do not heal it. A guess.
+"""How many unreachable members to keep dialing in each direction, alongside their substitutes."""
+# Heuristic: a longer run of unreachable members indicates a partition, which dialing cannot heal.
 WALK_STEPS_MAX = 32
 
 _CIRCLE = 1 << 64
 _NOBODY = MemberKey(b"")
 
 _Place = tuple[NodeId, ...]
-"""Candidates for one place, nearest first; all but the last one failed or are suspected."""
+"""A neighbor slot's candidates, nearest first. All but the last are unreachable or suspect."""
 
 
 @attrs.define
 class _Ring:
-    """One ring, and the places next to this node that the last walk found.
+    """One ring, and the neighbor slots found by the last walk outward from this node.
 
-    is_zoned: each zone has a ring of its own, and this node stands on that of `zone`. needed:
-    places on either side. own: this node's position. is_dirty: walk again. walked, lowest, highest,
-    is_whole: where the last walk passed, and whether it went all the way round. shared: zones whose
-    list of holders belongs to a `Directory`, and is copied before it changes.
+    Attributes:
+        is_zoned: the ring is split by zone, and this node is on the part for `zone`.
+        slots_per_side: the number of slots in each direction.
+        position: this node's position.
+        walked, lowest, highest: the members and the arc that the last walk covered.
+        is_full_circle: the last walk covered the entire ring.
+        is_dirty: the ring must be walked again.
+        shared: zones whose member list belongs to a `Directory` and is copied on write.
     """
 
     is_zoned: bool
@@ -62,23 +65,23 @@ class _Ring:
 
     @property
     def holders(self) -> list[tuple[int, NodeId]]:
-        """The members on this node's ring: (position, NodeId), in order."""
+        """The sorted (position, NodeId) pairs on this node's ring."""
         return self.everybody[self.zone]
 
     def holders_of(self, zone: str) -> list[tuple[int, NodeId]]:
-        """The members on the ring of `zone`."""
+        """Return the members on the ring for `zone`."""
         return self.everybody.get(zone if self.is_zoned else "", [])
 
     def insert(self, zone: str, position: int, node_id: NodeId) -> None:
-        """A member of `zone` takes its place."""
+        """Add a member of `zone` at `position`."""
         insort(self._own_list(zone), (position, node_id))
         self.look_at(zone, position)
 
     def remove(self, zone: str, position: int, node_id: NodeId) -> None:
-        """A member of `zone` gives up its place."""
-        holders = self._own_list(zone)
-        del holders[bisect_left(holders, (position, node_id))]
-        if not holders:
+        """Remove a member of `zone` from `position`."""
+        members = self._own_list(zone)
+        del members[bisect_left(members, (position, node_id))]
+        if not members:
             del self.everybody[zone if self.is_zoned else ""]
         self.is_dirty = self.is_dirty or node_id in self.walked
 
@@ -90,7 +93,7 @@ class _Ring:
         return self.everybody.setdefault(name, [])
 
     def look_at(self, zone: str, position: int) -> None:
-        """Something changed at `position`: walk again if the last walk passed there."""
+        """Mark the ring dirty if the last walk covered `position`."""
         if self.is_zoned and zone != self.zone:
             return
         span = (self.highest - self.lowest) % _CIRCLE
@@ -98,26 +101,25 @@ class _Ring:
             self.is_dirty = True
 
     def forget_places(self) -> None:
-        """Have no neighbours on this ring until somebody steps on it."""
+        """Clear the slots until the next change to this ring."""
         self.after = self.before = ()
         self.walked = {}
         self.is_whole = True
 
 
 class Rings:
-    """The rings as one node sees them.
+    """One node's view of the rings.
 
     Args:
-        me: this node; it stands on the rings like any other.
-        zone: its zone.
-        count: how many rings there are.
-        directory: members that are known from the start.
+        me: this node's ID.
+        zone: this node's zone.
+        count: the number of rings.
+        directory: members known from the start.
 
     Attributes:
-        suspects, failed: members that cannot hold a place next to this node now, because others
-            accuse them or because this node cannot reach them.
-        is_partial: most members are not known yet. The rings of this node's zone wait, because it
-            is not known which strangers stand on them; the rings of all members need only keys.
+        suspects, failed: members that cannot fill a slot because they are suspect or unreachable.
+        is_partial: most records are still missing. Zoned rings are skipped because they need each
+            member's zone, while global rings need only keys.
     """
 
     def __init__(
@@ -128,11 +130,13 @@ class Rings:
         self.failed: dict[NodeId, None] = {}
         self.is_partial = False
         self._rings: list[_Ring] = []
-        for number, own in enumerate(ring_positions(me, count)):
+        for number, position in enumerate(ring_positions(me, count)):
             zoned = is_zoned(number, count)
             name = zone if zoned else ""
-            self._rings.append(_Ring(zoned, name, _places(number), own, {name: [(own, me)]}))
-        # The zones of members that name one.
+            self._rings.append(
+                _Ring(zoned, name, _places(number), position, {name: [(position, me)]})
+            )
+        # The zone of each member that has one.
         self._zones: dict[NodeId, str] = {me: zone} if zone else {}
         self._shares_zones = directory is not None
         if directory is not None:
@@ -141,7 +145,7 @@ class Rings:
                 ring.everybody, ring.shared = shared.copy(), dict.fromkeys(shared)
 
     def __len__(self) -> int:
-        """How many members there are, this node included."""
+        """Return the number of members, including this node."""
         return len(self._rings[0].holders)
 
     def _on_rings(self, node_id: NodeId) -> Iterator[tuple[_Ring, int]]:
@@ -150,13 +154,13 @@ class Rings:
     # --- members ----------------------------------------------------------------------------------
 
     def add(self, node_id: NodeId, zone: str) -> None:
-        """A member takes its places."""
+        """Add a member to every ring."""
         self._note_zone(node_id, zone)
         for ring, position in self._on_rings(node_id):
             ring.insert(zone, position, node_id)
 
     def remove(self, node_id: NodeId) -> None:
-        """A member is gone."""
+        """Remove a member from every ring."""
         zone = self.zone_of(node_id)
         self._note_zone(node_id, "")
         for ring, position in self._on_rings(node_id):
@@ -165,14 +169,14 @@ class Rings:
         self.failed.pop(node_id, None)
 
     def move(self, node_id: NodeId, zone: str) -> None:
-        """A member is in this zone now: it leaves the rings of its old one."""
-        before = self.zone_of(node_id)
-        if zone == before:
+        """Move a member to the rings of `zone`."""
+        old_zone = self.zone_of(node_id)
+        if zone == old_zone:
             return
         self._note_zone(node_id, zone)
         for ring, position in self._on_rings(node_id):
             if ring.is_zoned:
-                ring.remove(before, position, node_id)
+                ring.remove(old_zone, position, node_id)
                 ring.insert(zone, position, node_id)
 
     def mark(self, marks: dict[NodeId, None], node_id: NodeId) -> None:
@@ -182,7 +186,7 @@ class Rings:
             self._look_at(node_id)
 
     def clear(self, marks: dict[NodeId, None], node_id: NodeId) -> None:
-        """Take a member out of `suspects` or `failed`."""
+        """Remove a member from `suspects` or `failed`."""
         if node_id in marks:
             del marks[node_id]
             self._look_at(node_id)
@@ -193,17 +197,17 @@ class Rings:
             ring.look_at(zone, position)
 
     def is_fit(self, node_id: NodeId) -> bool:
-        """Whether nothing speaks against a link to this member."""
+        """Whether this member is neither suspect nor unreachable."""
         return node_id not in self.suspects and node_id not in self.failed
 
     # --- zones ----------------------------------------------------------------------------------
 
     def zone_of(self, node_id: NodeId) -> str:
-        """The zone of a member; "" for one that names none, and for a stranger."""
+        """Return a member's zone, or "" if it has none or is unknown."""
         return self._zones.get(node_id, "")
 
     def zone_members(self) -> int:
-        """How many members this node's zone has, the node included."""
+        """Return the number of members in this node's zone, including this node."""
         return next((len(ring.holders) for ring in self._rings if ring.is_zoned), len(self))
 
     def _note_zone(self, node_id: NodeId, zone: str) -> None:
@@ -216,19 +220,19 @@ class Rings:
         else:
             del self._zones[node_id]
 
-    # --- the members next to this node ------------------------------------------------------------
+    # --- neighbors --------------------------------------------------------------------------------
 
     def set_partial(self, is_partial: bool) -> None:
-        """Note whether most members are unknown, and walk all rings again."""
+        """Set `is_partial` and mark all rings dirty."""
         self.is_partial = is_partial
         for ring in self._rings:
             ring.is_dirty = True
 
     def walk(self, wanted: dict[NodeId, None]) -> bool:
-        """Find the places next to this node where something has changed; return whether it has.
+        """Recompute the slots of the dirty rings, and return whether there were any.
 
-        wanted: members that the node has links with, or dials. A suspect among them stays a
-        candidate.
+        `wanted` holds the members that this node is linked to or dialing. Suspects remain
+        candidates only if they are in it.
         """
         if not self.is_partial:
             self._spread_places()
@@ -245,49 +249,49 @@ class Rings:
         return bool(dirty)
 
     def _spread_places(self) -> None:
-        """Take more places on the rings of all members if this node's zone has few."""
+        """Use more slots on the global rings if this node's zone is too small to fill its own."""
         zoned = sum(ring.is_zoned for ring in self._rings)
-        own = self.zone_members()
-        is_small = own <= 2 * zoned and own < len(self)
-        more = -(-zoned // (len(self._rings) - zoned)) if is_small else 0
+        zone_size = self.zone_members()
+        is_small = zone_size <= 2 * zoned and zone_size < len(self)
+        extra = -(-zoned // (len(self._rings) - zoned)) if is_small else 0
         for number, ring in enumerate(self._rings):
-            needed = _places(number) + (0 if ring.is_zoned else more)
+            needed = _places(number) + (0 if ring.is_zoned else extra)
             if needed != ring.needed:
                 ring.needed, ring.is_dirty = needed, True
 
     def _walk_side(
         self, ring: _Ring, direction: int, wanted: dict[NodeId, None]
     ) -> tuple[tuple[_Place, ...], int, int]:
-        """Walk from this node until enough fit members are found.
+        """Walk in one direction from this node until enough available members are found.
 
-        Returns the places, the last position and the number of steps.
+        Return the slots, the last position visited and the number of steps.
         """
-        places: list[_Place] = []
-        waiting: list[NodeId] = []
+        slots: list[_Place] = []
+        skipped: list[NodeId] = []
         spare = 0
-        holders = ring.holders
-        here = bisect_left(holders, (ring.own, self.me))
+        members = ring.holders
+        local_index = bisect_left(members, (ring.own, self.me))
         position, steps = ring.own, 0
-        while steps < min(len(holders) - 1, WALK_STEPS_MAX) and len(places) < ring.needed:
+        while steps < min(len(members) - 1, WALK_STEPS_MAX) and len(slots) < ring.needed:
             steps += 1
-            position, holder = holders[(here + direction * steps) % len(holders)]
-            ring.walked[holder] = None
-            if holder in self.suspects:
-                if holder in wanted:
-                    waiting.append(holder)
-            elif holder in self.failed:
+            position, member = members[(local_index + direction * steps) % len(members)]
+            ring.walked[member] = None
+            if member in self.suspects:
+                if member in wanted:
+                    skipped.append(member)
+            elif member in self.failed:
                 if spare < SPARE_DIALS_MAX:
-                    waiting.append(holder)
+                    skipped.append(member)
                     spare += 1
             else:
-                places.append((*waiting, holder))
-                waiting = []
-        if waiting:
-            places.append(tuple(waiting))
-        return tuple(places), position, steps
+                slots.append((*skipped, member))
+                skipped = []
+        if skipped:
+            slots.append(tuple(skipped))
+        return tuple(slots), position, steps
 
     def candidates(self) -> Iterator[NodeId]:
-        """All candidates for places, those first that keep the cluster connected."""
+        """Yield the candidates for all slots, starting with those most needed for connectivity."""
         for distance in range(max(ring.needed for ring in self._rings)):
             for ring in self._rings:
                 for side in (ring.after, ring.before):
@@ -295,88 +299,96 @@ class Rings:
                         yield from side[distance]
 
     def nearest(self) -> list[NodeId]:
-        """The neighbours on the first ring: next, previous, next but one, previous but one."""
+        """Return the neighbors on the first ring, at offsets +1, -1, +2 and -2."""
         ring = self._rings[0]
-        found = dict.fromkeys(
+        neighbors = dict.fromkeys(
             side[distance][-1]
             for distance in range(_places(0))
             for side in (ring.after, ring.before)
             if distance < len(side)
         )
-        return list(found)
+        return list(neighbors)
 
     def is_near(self, watcher: NodeId, watched: NodeId) -> bool:
-        """Whether two members are within 2K places of each other on some ring.
+        """Whether two members are within 2K steps of each other on any ring.
 
-        Neighbours on a ring watch each other. The distance is larger than one place because views
-        differ, and because the next member fills the place of one that failed. Members of different
-        zones meet only on the rings of all members.
+        Ring neighbors monitor each other. The margin allows for differing views and for substitutes
+        of failed members. Members of different zones share only the global rings.
         """
-        reach = 2 * len(self._rings)
+        distance_max = 2 * len(self._rings)
         zone = self.zone_of(watched)
-        one_zone = zone == self.zone_of(watcher)
-        places = ring_positions(watcher, len(self._rings))
-        for (ring, to), from_ in zip(self._on_rings(watched), places, strict=True):
-            if ring.is_zoned and not one_zone:
+        same_zone = zone == self.zone_of(watcher)
+        positions = ring_positions(watcher, len(self._rings))
+        for (ring, watched_position), watcher_position in zip(
+            self._on_rings(watched), positions, strict=True
+        ):
+            if ring.is_zoned and not same_zone:
                 continue
-            holders = ring.holders_of(zone)
-            apart = abs(
-                bisect_left(holders, (from_, watcher)) - bisect_left(holders, (to, watched))
+            members = ring.holders_of(zone)
+            distance = abs(
+                bisect_left(members, (watcher_position, watcher))
+                - bisect_left(members, (watched_position, watched))
             )
-            if min(apart, len(holders) - apart) <= reach:
+            if min(distance, len(members) - distance) <= distance_max:
                 return True
         return False
 
     def next_to(self, node_id: NodeId) -> list[NodeId]:
-        """The next member on either side of `node_id`, on each ring. Each member once."""
-        found: dict[NodeId, None] = {}
+        """Return the distinct successors and predecessors of `node_id` on all rings."""
+        adjacent: dict[NodeId, None] = {}
         zone = self.zone_of(node_id)
         for ring, position in self._on_rings(node_id):
-            holders = ring.holders_of(zone)
-            at = bisect_left(holders, (position, node_id))
-            if holders:
-                found[holders[at - 1][1]] = found[holders[(at + 1) % len(holders)][1]] = None
-        return list(found)
+            members = ring.holders_of(zone)
+            i = bisect_left(members, (position, node_id))
+            if members:
+                adjacent[members[i - 1][1]] = adjacent[members[(i + 1) % len(members)][1]] = None
+        return list(adjacent)
 
     def would_neighbour(self, node_id: NodeId) -> bool:
-        """Whether somebody that is no member now would be next to this node if it were one."""
+        """Whether a non-member would be a neighbor of this node if it joined."""
         for ring, position in self._on_rings(node_id):
             if ring.is_zoned and len(ring.holders) < len(self):
-                # There are other zones, and the zone of a stranger is not known.
+                # The cluster has several zones, and a non-member's zone is unknown.
                 continue
-            holders = ring.holders
-            there = bisect_left(holders, (position, node_id))
-            here = bisect_left(holders, (ring.own, self.me))
-            # The member at that place now would move one place up.
-            after = (here - there) % len(holders)
-            before = (there - 1 - here) % len(holders)
+            members = ring.holders
+            index = bisect_left(members, (position, node_id))
+            local_index = bisect_left(members, (ring.own, self.me))
+            # Inserting it would shift the member at that index up by one.
+            after = (local_index - index) % len(members)
+            before = (index - 1 - local_index) % len(members)
             if min(after, before) < ring.needed:
                 return True
         return False
 
     def choose(self, keys: Sequence[MemberKey]) -> list[MemberKey]:
-        """Of these strangers, whose keys alone are known, the ones that may be next to this node.
+        """Return the likely neighbors among these unknown members, based on their keys.
 
-        These are the nearest on either side of each ring, one more than needed, unless known
-        members are nearer. Keys say nothing of zones: all strangers count as members of this node's
-        zone, which is right while there is only one.
+        These are the nearest in each direction on each ring, plus one spare, unless known members
+        are nearer. Keys do not reveal zones, so all are assumed to be in this node's zone, which is
+        exact in a single-zone cluster.
         """
         count = len(self._rings)
         chosen: dict[MemberKey, None] = {}
         for number, ring in enumerate(self._rings):
-            ways = [((key_positions(key, count)[number] - ring.own) % _CIRCLE, key) for key in keys]
-            holders = ring.holders
-            here = bisect_left(holders, (ring.own, self.me))
-            known = range(1, min(ring.needed + 1, len(holders) - 1) + 1)
+            unknown_offsets = [
+                ((key_positions(key, count)[number] - ring.own) % _CIRCLE, key) for key in keys
+            ]
+            members = ring.holders
+            local_index = bisect_left(members, (ring.own, self.me))
+            steps = range(1, min(ring.needed + 1, len(members) - 1) + 1)
             for direction, nearest in ((1, heapq.nsmallest), (-1, heapq.nlargest)):
-                there = (holders[(here + direction * step) % len(holders)][0] for step in known)
-                met = [((position - ring.own) % _CIRCLE, _NOBODY) for position in there]
-                for _, key in nearest(ring.needed + 1, ways + met):
+                positions = (
+                    members[(local_index + direction * step) % len(members)][0] for step in steps
+                )
+                known_offsets = [
+                    ((position - ring.own) % _CIRCLE, _NOBODY) for position in positions
+                ]
+                for _, key in nearest(ring.needed + 1, unknown_offsets + known_offsets):
                     if key != _NOBODY:
                         chosen[key] = None
         return list(chosen)
 
 
 def _places(ring: int) -> int:
-    """Neighbours on either side that a ring gives: two on the first one."""
+    """Return the number of slots in each direction on this ring."""
     return 2 if ring == 0 else 1
