@@ -66,7 +66,7 @@ class Forwarder:
                 self._sent.remove(self._sent.lowest, self._sent.end_of(self._sent.lowest))
 
     def note_read(self, size: int) -> None:
-        """Return `size` bytes of flow-control credit."""
+        """Record that the client has read `size` bytes, which reopens the window."""
         self._unread -= size
         self._has_read.set()
 
@@ -76,15 +76,15 @@ class Forwarder:
         return len(self._acks)
 
     def stop(self) -> None:
-        """Stop sending messages that need an ack. They stay stored until the node restarts."""
+        """Stop sending messages that need an ack. They are redelivered after the node restarts."""
         self._is_stopped = True
 
     async def acknowledge(self, ack_id: object) -> None:
         """Acknowledge a message and wait until the ack is durable."""
         if (ack := self._acks.pop(ack_id, None) if isinstance(ack_id, int) else None) is None:
             raise LocalProtocolError(
-                f"place {ack_id!r:.40} is not awaiting ack(): the message is already acknowledged, "
-                f"or is older than the last {ACKS_MAX} and will be redelivered"
+                f"no message with place {ack_id!r:.40} is awaiting ack(): it was already "
+                f"acknowledged, or is older than the last {ACKS_MAX} and will be redelivered"
             )
         await ack()
 
@@ -124,7 +124,7 @@ class Forwarder:
         return self._window is None or self._unread < self._window
 
     async def _next_frames(self) -> tuple[list[bytes], bool]:
-        """Return the pending messages, or wait for one, and whether the subscription has ended."""
+        """Return (frames, whether the subscription has ended). Waits if no message is pending."""
         messages, size = self._messages, 0
         frames: list[bytes] = []
         while size < _SOME_BYTES and self._may_send and (messages.pending or not frames):

@@ -8,14 +8,14 @@ from plumtree_quic.errors import LocalProtocolError
 
 LARGE_BYTES = frames.LARGE_BYTES
 """Frames larger than this must reserve memory from a `MemoryBudget`."""
-# Each limit holds this many maximum-size frames, with a lower bound on the frame size.
+# Both limits allow this many frames of max_message_size, or of 8 MiB if that is larger.
 _FRAMES, _FRAME_BYTES_MIN = 8, 8 << 20
 # A large frame must arrive within a grace period plus its transfer time at this rate.
 _PAUSE_S, _BYTES_PER_S = 5.0, 10_000_000
 
 
 def seconds_for(size: int) -> float:
-    """Return the time in seconds that a client is allowed for sending a frame of `size` bytes."""
+    """Return how many seconds a client may take to send a frame of `size` bytes."""
     return _PAUSE_S + size / _BYTES_PER_S
 
 

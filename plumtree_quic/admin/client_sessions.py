@@ -65,8 +65,7 @@ MESSAGE_BYTES_MAX = 8 << 20
 RECEIPTS_MAX = 1_024
 """The number of recent broadcasts for which a client can query coverage."""
 
-# These ops refer to earlier calls on the same connection, so they cannot be retried on another
-# node.
+# These ops refer to earlier calls on this connection, so they cannot be deferred or retried.
 _BOUND = ("ack", "covered")
 
 
@@ -79,7 +78,8 @@ class ProgramServer:
 
     Args:
         access: decides what each client may do.
-        leaving: set when the node starts to leave. Clients then hold new calls for the next node.
+        leaving: set when the node starts to leave. Clients then hold new calls until they
+            reconnect to a node.
     """
 
     def __init__(
@@ -224,9 +224,13 @@ class _Session:
         size_max = self._node.config.max_message_size
         try:
             hello, _ = await self._frames.next()
-            greeting = {"version": VERSION, "node": self._node.id, "payload_bytes_max": size_max}
-            greeting |= {"calls_max": CALLS_MAX, "call_bytes_max": CALL_BYTES_MAX}
-            await self._writer.send(pack(greeting))
+            server_hello = {
+                "version": VERSION,
+                "node": self._node.id,
+                "payload_bytes_max": size_max,
+            }
+            server_hello |= {"calls_max": CALLS_MAX, "call_bytes_max": CALL_BYTES_MAX}
+            await self._writer.send(pack(server_hello))
             if hello.get("version") != VERSION:
                 raise ValueError(f"got version {hello.get('version')!r:.20}, expected {VERSION}")
             # A batch of small messages may be larger than the maximum message size.
@@ -272,7 +276,7 @@ class _Session:
                 task.add_done_callback(lambda _: self._budget.give_back(size))
 
     def _take(self, fields: dict[str, Any], payload: bytes) -> asyncio.Task[None] | None:
-        """Start a call and return its task. "cancel" and "read" are handled inline, without one."""
+        """Start a call and return its task, or None for the inline ops "cancel" and "read"."""
         number, op = fields.get("number"), fields.get("op")
         if type(number) is not int:
             raise ValueError("a call needs a number")
@@ -327,9 +331,7 @@ class _Session:
                     error = ReplyLost(f"the call failed in the node with {type(error).__name__}")
                 elif isinstance(error, NodeClosed) and self._is_leaving():
                     # Report it the same way as a dropped connection.
-                    error = ReplyLost(
-                        "the node stopped during this call, which may have been executed"
-                    )
+                    error = ReplyLost("the node stopped during this call and may have executed it")
                 await self._writer.send(pack({"number": number, "error": pack_error(error)}))
                 return
             await self._send_reply({"number": number, "answer": result}, result_payload)
@@ -346,7 +348,7 @@ class _Session:
 
     def _is_bound(self, op: object) -> bool:
         """Return whether this node must serve the call even though it is leaving."""
-        # A subscriber that blocked until the next node starts would miss its chance to ack.
+        # Deferring this call could block the subscriber until it is too late to ack.
         has_pending_acks = any(forwarder.unacknowledged for forwarder in self.forwarders.values())
         return op in _BOUND or (has_pending_acks and op != "subscribe")
 
@@ -363,7 +365,6 @@ class _Session:
             self._unread.remove(len(payload))
 
     def _end_slow(self, error: PlumtreeError) -> None:
-        """Disconnect a client that is not reading its data."""
         logger.warning(
             "disconnected a client that was reading too slowly: %s",
             error,
@@ -549,7 +550,6 @@ class _Session:
         return {}, b""
 
     def _forward(self, number: int) -> None:
-        """Start forwarding a subscription's messages."""
         task = asyncio.create_task(self._send_messages(self.forwarders[number]))
         self._forwarding[number] = task
 

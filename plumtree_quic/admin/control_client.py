@@ -160,7 +160,6 @@ def _greet(connection: socket.socket, path: Path) -> None:
 
 
 def _frozen(connection: socket.socket, path: Path) -> NodeFrozen:
-    """Build the error for an unresponsive node, with the likely cause and a hint."""
     pid = pid_of(connection)
     subject = f"the node at {path}" + (f" (process {pid})" if pid else "")
     text = f"{subject} has not responded for {connection.gettimeout():.3g} s: "
@@ -231,7 +230,7 @@ def _read(readline: Any, path: Path) -> dict[str, Any]:
         line = b""
     except TimeoutError:
         raise LinkError(
-            f"the node at {path} is still busy with this request, and may still complete it; "
+            f"the node at {path} is still processing this request and may yet complete it; "
             "check it with `plumtree-quic status`"
         )
     except OSError as error:

@@ -302,7 +302,6 @@ def _reply(reply: Reply) -> dict[str, Any]:
 
 
 def _cas(node: Node) -> list[dict[str, str]]:
-    """Describe the CAs that the node trusts."""
     return [
         {"subject": ca.subject.rfc4514_string(), "sha256": ca.fingerprint(SHA256()).hex()}
         for ca in credentials_of(node).anchors

@@ -187,7 +187,7 @@ def _sample(node: Node) -> _Sample:
 
 
 def _lost(stats: Mapping[str, int]) -> int:
-    """Count undelivered messages, including those rejected by the policy."""
+    # Bundles that the policy rejects are already counted in tree_refused.
     return sum(stats.get(reason, 0) for reason in LOSSES if reason != "bundles_not_allowed")
 
 

@@ -145,8 +145,7 @@ class HttpServer:
             await self._requests.shutdown(0)
             raise
         for sock in self._server.sockets:
-            # asyncio uses `backlog` as its accept batch size too, so enlarge the backlog
-            # separately.
+            # asyncio also uses `backlog` as its accept batch size, so set the real one here.
             with sock.dup() as listening:
                 listening.listen(WAITING_MAX)
         host, port = self._server.sockets[0].getsockname()[:2]
@@ -317,7 +316,7 @@ class _Connection(web.RequestHandler):
             server,
             loop=asyncio.get_running_loop(),
             logger=_SILENT,
-            access_log=None,  # type: ignore[arg-type]  # None is documented
+            access_log=None,  # type: ignore[arg-type]  # aiohttp documents None as valid
             max_line_size=HEADER_BYTES_MAX,
             max_field_size=HEADER_BYTES_MAX,
             max_headers=HEADERS_MAX,

@@ -54,7 +54,7 @@ class _Reading:
         kind = CounterMetricFamily if self.name.endswith("_total") else GaugeMetricFamily
         family = kind(self.name, self.help, labels=labels)
         sources = {"": self.source} if isinstance(self.source, str) else self.source
-        # Omit samples if all keys are absent, as without a store. Otherwise missing keys are 0.
+        # No samples if every key is absent (e.g. there is no store). Otherwise missing keys are 0.
         if stats is None or not any(key in stats for key in sources.values()):
             return family
         for value, key in sources.items():
@@ -470,8 +470,8 @@ def _families(
     states: Mapping[MemberState, int] | None,
 ) -> Iterator[Metric]:
     """Yield every metric except health. Arguments that are None produce no samples."""
-    for reading in _READINGS:
-        yield reading.family(stats)
+    for metric in _READINGS:
+        yield metric.family(stats)
     members = GaugeMetricFamily(
         "plumtree_members", "Known members, including this node", labels=["state"]
     )

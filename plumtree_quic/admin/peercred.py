@@ -26,17 +26,17 @@ def why_untrusted() -> str:
     try:
         first, second = socket.socketpair()
         with first, second, socket.socket(socket.AF_UNIX) as unconnected:
-            pid, connected_creds = system.peer_pid(first), system.peer_credentials(first)
-            unconnected_creds = system.peer_credentials(unconnected)
+            pid, actual = system.peer_pid(first), system.peer_credentials(first)
+            no_peer = system.peer_credentials(unconnected)
     except OSError as error:
         return f"{system.CREDENTIALS_OPTION} fails ({error.strerror or error})"
-    is_correct = (pid, connected_creds.uid, connected_creds.gids[0]) == (
+    is_correct = (pid, actual.uid, actual.gids[0]) == (
         os.getpid(),
         os.geteuid(),
         os.getegid(),
     )
     # A kernel that reports a user for an unconnected socket is not looking at the peer at all.
-    if not is_correct or unconnected_creds.uid != NO_ID:
+    if not is_correct or no_peer.uid != NO_ID:
         return f"{system.CREDENTIALS_OPTION} does not report the real peer, as in some sandboxes"
     if os.geteuid() == system.overflow_id("uid"):
         return f"users outside this user namespace appear as uid {os.geteuid()}, like the node"

@@ -42,7 +42,7 @@ _NEEDS = {
 }
 GUESTS_MAX = 240
 """Connection limit shared fairly among guests. The owner's connections do not count."""
-# Processes without any permission may connect briefly, so that they can be told why.
+# Processes without any permission may connect briefly, to receive an explanatory error.
 _STRANGERS_MAX = 16
 _STRANGER_S = 5.0
 
@@ -132,7 +132,7 @@ class Access:
         is_unauthorized = not permissions.held
         if is_unauthorized:
             logger.warning(
-                "user %s may not use this node: access is limited to its owner, root and the"
+                "user %s may not use this node: access is limited to its owner, root and the "
                 "groups in socket_group",
                 _user(peer.uid),
                 extra={"event": "admin.refused", "uid": peer.uid},
@@ -173,7 +173,7 @@ class Access:
                 if not timeout.expired():
                     timeout.reschedule(0)
                 logger.warning(
-                    "other users have %d connections; closed one of user %s, who has the most",
+                    "other users have %d connections; evicted one from user %s, who has the most",
                     GUESTS_MAX,
                     _user(other_uid),
                     extra={"event": "program.refused", "uid": other_uid},
@@ -254,7 +254,6 @@ class Access:
 
     @contextlib.contextmanager
     def _naming(self, path: Path) -> Iterator[None]:
-        """Convert an OSError to a ConfigError with a hint."""
         try:
             yield
         except OSError as error:

@@ -36,8 +36,8 @@ class AdminServer:
     with `async with`, or to get an error instead of a warning when a server cannot start. It
     replaces the automatic one.
 
-    Enter it before the node, so that health checks are served, and `plumtree-quic leave` keeps
-    waiting, until the node has stopped::
+    Enter its context before the node's, so that it outlives the node. Health checks then keep
+    working during shutdown, and `plumtree-quic leave` waits until the node has stopped::
 
         async with AdminServer(node, settings) as admin, node:
             await admin.start()
@@ -61,7 +61,7 @@ class AdminServer:
 
     def __init__(self, node: Node, settings: Settings) -> None:
         check_instance("node", node, Node, "a Node")
-        check_instance("settings", settings, Settings, "what Settings.read() returns")
+        check_instance("settings", settings, Settings, "the result of Settings.read()")
         self._is_open = False
         self._node = node
         self._following: Supervised | None = None
@@ -167,7 +167,7 @@ def _control_server(node: Node, settings: Settings) -> ControlServer | None:
 
 
 def _http_servers(node: Node, settings: Settings, key: str) -> "list[HttpServer]":
-    """Return the server for the setting `key` in a list, which is empty if it is unset."""
+    """Return [server] for the setting `key`, or [] if it is unset."""
     listen = getattr(settings.node, key)
     if listen is None:
         return []

@@ -419,7 +419,6 @@ def _tell_steps(attempt: Attempt, credentials: Credentials, ca_name: str) -> Non
 
 
 def _tell_refusal(attempt: Attempt, credentials: Credentials) -> None:
-    """Explain why a peer with a valid certificate did not accept us."""
     link = attempt.link
     click.echo(f"FAIL  {LET_IN.step}  {LET_IN.name}")
     hello = link.hello

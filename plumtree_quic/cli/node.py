@@ -89,7 +89,6 @@ def node(print_messages: bool, read_stdin: bool, topic: str, verbose: bool, **fl
 
 
 def _serve(settings: Settings, *, prints: bool, reads: bool, topic: str) -> None:
-    """Run the node until it stops."""
     if len(topic.encode("utf-8", "surrogateescape")) > TOPIC_BYTES_MAX:
         raise ConfigError(
             f"--topic {quote(topic)} is too long: the limit is {TOPIC_BYTES_MAX} bytes"

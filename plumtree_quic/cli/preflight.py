@@ -355,7 +355,6 @@ def _store(settings: Settings) -> Iterator[Finding]:
 
 
 def _existing(directory: Path) -> Path:
-    """Return `directory` or its nearest existing ancestor."""
     return next(path for path in (directory, *directory.absolute().parents) if path.exists())
 
 
@@ -399,11 +398,7 @@ def _extras(settings: Settings) -> Iterator[Finding]:
     """Report optional packages that the settings require but that are not installed."""
     node = settings.node
     for is_required, modules, extra in (
-        (
-            node.http or node.http_probes,
-            ("aiohttp", "prometheus_client"),
-            "admin",
-        ),
+        (node.http or node.http_probes, ("aiohttp", "prometheus_client"), "admin"),
         (node.tracing, ("opentelemetry",), "tracing"),
     ):
         missing = [module for module in modules if is_required and find_spec(module) is None]
@@ -477,10 +472,7 @@ async def _http(settings: Settings, *, runs: bool) -> list[Finding]:
         return []  # `_check_extras` reports the missing package
     node, findings = settings.node, []
     with contextlib.ExitStack() as stack:
-        for key, listen in (
-            ("http", node.http),
-            ("http_probes", node.http_probes),
-        ):
+        for key, listen in (("http", node.http), ("http_probes", node.http_probes)):
             if listen is None:
                 continue
             try:
@@ -542,10 +534,7 @@ def clock(is_synchronized: bool | None) -> Finding:
         return _passed("clock", f"{now}, synchronized by a time service")
     problem = "cannot be checked on this system" if is_synchronized is None else "is not reported"
     return Finding(
-        "clock",
-        Verdict.WARNING,
-        f"{now}; synchronization {problem}",
-        system.SYNCHRONIZE_CLOCK,
+        "clock", Verdict.WARNING, f"{now}; synchronization {problem}", system.SYNCHRONIZE_CLOCK
     )
 
 
@@ -580,11 +569,7 @@ def _seeds(
 
 
 def _seed(
-    seed: str,
-    settings: Settings,
-    local: _Own,
-    credentials: Credentials | None,
-    timeout_s: float,
+    seed: str, settings: Settings, local: _Own, credentials: Credentials | None, timeout_s: float
 ) -> tuple[Finding, float | None]:
     check, advertised = "seed", local.advertised
     host, port = local.bound

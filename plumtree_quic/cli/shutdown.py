@@ -80,7 +80,6 @@ def _exit(text: str, code: int) -> None:
 
 
 def _as_logged(text: str) -> str:
-    """Format `text` like the other log lines of this process."""
     record = logging.makeLogRecord(
         {"levelno": logging.ERROR, "levelname": "ERROR", "msg": text, "event": "node.killed"}
     )

@@ -112,7 +112,7 @@ class WorkerProcess:
                 await self.process.wait()
                 lines = [line for line in self.complaints if line]
                 return lines[-1] if lines else f"exit code {self.process.returncode}"
-        return "no reason given"
+        return "unknown reason"
 
     async def kill(self) -> None:
         """Kill the process with SIGKILL to simulate a crash."""
@@ -470,7 +470,7 @@ def _sum_of(reports: Mapping[str, dict[str, Any]]) -> dict[str, Any]:
         raise ConfigError("the reports come from runs with different options: use a single run")
     if len(reports) != first["nodes"]:
         raise ConfigError(
-            f"found reports from only {len(reports)} of {first['nodes']} members: "
+            f"found reports from {len(reports)} of {first['nodes']} members: "
             f"{', '.join(sorted(reports))}"
         )
     elapsed_s = max(report["elapsed_s"] for report in reports.values())
@@ -542,13 +542,13 @@ def cluster(
         return
     if publishers > nodes - kill:
         raise ConfigError(
-            f"--publishers {publishers} of --nodes {nodes} with --kill {kill}: publishers are "
+            f"--publishers {publishers} with --nodes {nodes} and --kill {kill}: publishers are "
             "never killed, so at most nodes - kill can publish"
         )
     if restart and not kill:
         raise ConfigError("--restart requires --kill K")
     if kill and nodes - kill < 2:
-        raise ConfigError(f"--kill {kill} of --nodes {nodes}: at least two nodes must survive")
+        raise ConfigError(f"--kill {kill} with --nodes {nodes}: at least two nodes must survive")
     workload = Run(
         messages=messages,
         size=size,

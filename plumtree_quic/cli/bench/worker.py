@@ -200,7 +200,7 @@ class _Worker(Delegate):
             lambda: asyncio.StreamReaderProtocol(reader), sys.stdin
         )
         await self.node.start()
-        # Match `plumtree-quic node`.
+        # Use the same GC setup as `plumtree-quic node`.
         gc.freeze()
         self.tasks.append(asyncio.create_task(self._consume()))
         self.tell("ready", address=self.node.address, node_id=self.node.id)
@@ -261,8 +261,8 @@ class _Worker(Delegate):
                     stats=node.stats(),
                     health=health.status.value,
                     reasons=health.reasons,
-                    peers=[entry.node_id for entry in node.peers()],
-                    members={entry.node_id: entry.state.name for entry in node.members()},
+                    peers=[peer.node_id for peer in node.peers()],
+                    members={member.node_id: member.state.name for member in node.members()},
                 )
             case other:
                 self.tell("error", error=f"unknown op {other!r}")
