@@ -1,1 +1,4 @@
-"""QUIC transport: mutually authenticated links to peers over one UDP socket."""
+"""QUIC transport: mutually authenticated links to peers over one UDP socket.
+
+Throughout this package, `now` is monotonic time in seconds.
+"""

@@ -23,8 +23,6 @@ PATIENCE_S = 0.3
 class Relief:
     """Dials replacements for stuck links and decides which of the two to keep.
 
-    `now` is monotonic time in seconds.
-
     Args:
         dirty: the endpoint's set of links with data to send.
         avoid_large_packets: makes later links to a peer start with small packets.
@@ -52,8 +50,8 @@ class Relief:
     ) -> bool:
         """Return whether `link`, which has reached the peer, replaces its stuck link.
 
-        The peer is evidently reachable, so the stuck link is probed once more, and the caller must
-        call again at `link.recheck_at`. If the probe is still unacknowledged, the stuck link is
+        Since the peer is reachable, the stuck link is probed once more, and the caller must call
+        again at `link.recheck_at`. If the probe is still unacknowledged then, the stuck link is
         closed with `close_link` and its queued data is lost.
         """
         stuck = self._stuck[link]

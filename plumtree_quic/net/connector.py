@@ -19,7 +19,6 @@ class Connector:
     """Creates the links of one endpoint.
 
     Args:
-        settings: transport limits and timeouts.
         policy: returns the handshake policy for an expected identity (None for any).
         record: returns this node's own record.
         peer_record: returns the latest known record of a peer.
@@ -50,13 +49,9 @@ class Connector:
     def dial(
         self, address: Address, expected: NodeId | None, now: float, *, is_small: bool = False
     ) -> Link:
-        """Start a handshake with `address`.
+        """Start a handshake with `address`, accepting only `expected` (any identity if None).
 
-        Args:
-            address: the address to dial.
-            expected: the expected identity, or None to accept any.
-            now: monotonic time in seconds.
-            small_packets: whether the path is known to drop large packets.
+        Set `small_packets` if the path is known to drop large packets.
         """
         policy = self._policy(expected)
         choose = self._chooser(now, expected, is_small=is_small)
@@ -77,10 +72,8 @@ class Connector:
         """Create the server side of a link for a dialer whose address has been validated.
 
         Args:
-            address: the dialer's address.
             original_cid: the Destination Connection ID of the dialer's first Initial packet.
             retry_cid: the Source Connection ID of this node's Retry packet.
-            now: monotonic time in seconds.
             rtt_s: the RTT measured by the Retry.
             packet_bytes: the size of the datagram that triggered the Retry.
         """

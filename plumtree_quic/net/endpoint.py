@@ -50,10 +50,8 @@ class Endpoint:
 
     Args:
         credentials: returns this node's current credentials; called for every handshake.
-        settings: transport limits and timeouts.
         me: this node's ID. Defaults to the identity in its certificate.
         legacy_filter: converts a frame for a 0.1.0 peer, or returns None to drop it.
-        rng: source of randomness for backoff and jitter.
         record: returns this node's own record, for the Hello.
         peer_record: returns the latest known record of a peer, for the Hello.
         is_wanted: whether this node wants a link to a peer not passed to `maintain_link`.
@@ -150,14 +148,7 @@ class Endpoint:
     def dial(
         self, address: Address, peer: NodeId | None, now: float, *, is_small: bool = False
     ) -> Link:
-        """Make a single connection attempt to `address`.
-
-        Args:
-            address: the address to dial.
-            peer: the expected identity, or None to accept any.
-            now: monotonic time in seconds.
-            small_packets: whether the path is known to drop large packets.
-        """
+        """Make a single connection attempt; see `Connector.dial` for the arguments."""
         self._look_at_clock(now)
         # Strip a ReturnAddress from an older link: its local address may no longer exist.
         address = (address[0], address[1])
@@ -385,7 +376,7 @@ class Endpoint:
             self._hard_drop(link, now)
             return
         if link.state is LinkState.UP:
-            # Datagrams arrive in bursts, so `_process_received` handles their events together.
+            # Datagrams arrive in bursts, so `_process_fed_links` handles their events together.
             self._fed[link] = None
             self._fed_at = now
         else:
@@ -479,7 +470,7 @@ class Endpoint:
         return bool(self._events)
 
     def _take(self, link: Link, now: float) -> None:
-        """Process a link's events. None reaches the driver until the peer is accepted."""
+        """Process a link's events, holding them back from the driver until the peer is accepted."""
         try:
             events, hello_received, handshake_done = link.take_events(now)
             if handshake_done and link.state is LinkState.GREETING:
@@ -539,7 +530,6 @@ class Endpoint:
                     del self._by_cid[cid]
 
     def _on_hello(self, link: Link, now: float) -> None:
-        """Establish `link` if the peer's Hello is valid."""
         if not self._greeter.accept(link, now):
             return
         if link in self._relief and not self._relief.may_take_over(link, self._end, now):
@@ -563,7 +553,6 @@ class Endpoint:
         return link.state is LinkState.UP and self._pair_of[link.peer].up is link
 
     def _end(self, link: Link, code: int, reason: str, now: float) -> None:
-        """Close a link and report that it has ended."""
         link.close(code, reason, now)
         self._touched[link] = None
         self._on_ended(link, now)

@@ -19,7 +19,6 @@ class Greeter:
 
     Args:
         credentials: returns this node's credentials. Both sides must have the same cluster name.
-        settings: transport limits and timeouts.
         features: this node's feature flags. Both sides must agree on message signing.
         record: returns this node's own record.
         peer_record: returns the latest known record of a peer.

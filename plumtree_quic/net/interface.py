@@ -20,8 +20,10 @@ from plumtree_quic.net.engine import PathStats
 from plumtree_quic.net.settings import NetSettings
 
 OnDatagrams = Callable[[list[tuple[Any, Address]]], None]
-"""Driver callback for the datagrams read from a socket. The driver passes them to
-`Endpoint.receive_all` and then runs any work that is due. An empty list only wakes it up.
+"""Driver callback for the datagrams read from a socket.
+
+The driver passes them to `Endpoint.receive_all` and runs any work that is due. An empty list only
+wakes the driver.
 """
 
 

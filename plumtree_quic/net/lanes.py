@@ -178,7 +178,7 @@ class SendingLanes:
         return self.queued + self.engine.unacknowledged_bytes()
 
     def is_drained(self) -> bool:
-        """Whether everything is acknowledged, apart from frames still queued on the control lane."""
+        """Whether all data is acknowledged, except frames still queued on the control lane."""
         return (
             self.queued == self._lanes[Lane.CONTROL].queued
             and not self.engine.unacknowledged_bytes()

@@ -95,10 +95,9 @@ _MOVES: dict[LinkState, tuple[LinkState, ...]] = {
 
 @attrs.define(eq=False, slots=False, repr=False)
 class Link:
-    """One connection to one peer. `now` is monotonic time in seconds.
+    """One connection to one peer.
 
     Attributes:
-        address: the peer's current address.
         advertised_wanted: whether this node has told the peer that it wants a link.
         alert: the TLS alert with which the peer rejected the handshake, or None.
         announced: whether events go straight to the driver instead of `held_events`.
@@ -171,13 +170,13 @@ class Link:
     _idle_frames: int = 0
 
     def __attrs_post_init__(self) -> None:
-        engine, settings, dialled = self.engine, self._settings, self.dialled
-        self.state = LinkState.DIALLING if dialled else LinkState.GREETING
+        engine, settings, dialed = self.engine, self._settings, self.dialled
+        self.state = LinkState.DIALLING if dialed else LinkState.GREETING
         self.first_host = self.address[0]
         self._deadline = self._heard_at + settings.handshake_s
         self._packet_size = PacketSize(engine)
-        self._receiving = ReceivingLanes(dialled=dialled)
-        self._sending = sending = SendingLanes(engine, settings.lane_window, dialled=dialled)
+        self._receiving = ReceivingLanes(dialled=dialed)
+        self._sending = sending = SendingLanes(engine, settings.lane_window, dialled=dialed)
         self.room = sending.room
         self.backlog = sending.backlog
         self.progress = sending.progress
@@ -196,7 +195,7 @@ class Link:
 
     @property
     def proved(self) -> NodeId | None:
-        """The peer's node ID: only its identity before its Hello, and None before the handshake."""
+        """The peer's node ID: None before the handshake, and only its identity until its Hello."""
         return self._peer or self.engine.peer_id
 
     @property
@@ -518,7 +517,6 @@ class Link:
                 self._become_closing(now)
 
     def _watch_expiry(self, now: float) -> None:
-        """Schedule the link to close when the first of the two certificates expires."""
         theirs, ours = self.engine.peer_not_after, self.policy.credentials.leaf.not_valid_after_utc
         assert theirs is not None
         remaining = (min(theirs, ours) - self.policy.wall()).total_seconds()
@@ -601,7 +599,6 @@ class Link:
         self._deadline = now + self._settings.close_s
 
     def _note_close(self, event: ConnectionTerminated) -> None:
-        """Record which side closed the link first, and why."""
         if self._close_noted:
             return
         self._close_noted = True

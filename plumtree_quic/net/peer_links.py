@@ -13,8 +13,9 @@ from plumtree_quic.net.interface import Counters, Event, LinkDown, LinkReplaced,
 from plumtree_quic.net.link import CloseCode, Link, LinkState
 
 PAIR_LINKS_MAX = 32
-"""Limit on a peer's links in addition to the active one. Replacement links are exempt. A DNS name
-with many addresses can resolve to a single node, which then receives 16 dials at once.
+"""Limit on a peer's links in addition to the active one. Replacement links are exempt.
+
+A DNS name with many addresses can resolve to a single node, which then receives 16 dials at once.
 """
 
 
@@ -42,8 +43,6 @@ class Pairs:
     """Maintains one active link per peer.
 
     Args:
-        me: this node's ID.
-        counters: counts replaced links and links over `PEER_LINKS_MAX`.
         is_wanted: whether this node wants a link to a peer.
         emit: receives events for the driver.
         dirty: the endpoint's set of links with data to send.
@@ -103,7 +102,7 @@ class Pairs:
             self._touched[older] = None
 
     def choose(self, group: Pair, now: float) -> None:
-        """Choose between the active link and its candidates once the liveness check has a result."""
+        """Pick the active link or a candidate, once the liveness check has a result."""
         if group.up.state is not LinkState.UP or group.up.failed_to_answer:
             self._fail_over(group, now)
             return
@@ -123,20 +122,20 @@ class Pairs:
 
     def remove(self, link: Link, now: float) -> bool:
         """Remove a link that has ended. Return True if this disconnects the peer."""
-        pair = self.by_peer.get(link.peer)
-        if pair is None:
+        group = self.by_peer.get(link.peer)
+        if group is None:
             return False
-        for group in (pair.contenders, pair.draining):
-            if link in group:
-                group.remove(link)
+        for links in (group.contenders, group.draining):
+            if link in links:
+                links.remove(link)
                 return False
-        if pair.up is not link:
+        if group.up is not link:
             return False
-        if any(candidate.state is LinkState.UP for candidate in pair.contenders):
-            self._fail_over(pair, now)
+        if any(candidate.state is LinkState.UP for candidate in group.contenders):
+            self._fail_over(group, now)
             return False
         del self.by_peer[link.peer]
-        for other in pair.links()[1:]:
+        for other in group.links()[1:]:
             other.close(CloseCode.GOING_AWAY, "pair is down", now)
             self._touched[other] = None
         self._tell(
@@ -156,12 +155,10 @@ class Pairs:
         return (link.peer > self._me, link.hello.link_id)
 
     def _use_first(self, link: Link, now: float) -> None:
-        """Activate `link` for a peer that has no other link."""
         self.by_peer[link.peer] = Pair(link)
         self._tell_up(link, now)
 
     def _replace(self, group: Pair, link: Link, now: float) -> None:
-        """Activate `link` and drain the previous one."""
         older, group.up = group.up, link
         if link in group.contenders:
             group.contenders.remove(link)
@@ -209,7 +206,6 @@ class Pairs:
         self._note_up(link, now)
 
     def _release_events(self, link: Link) -> None:
-        """Emit the events that `link` was holding, and stop holding new ones."""
         link.announced = True
         for event in link.take_undecided():
             self._tell(event)

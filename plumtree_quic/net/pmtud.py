@@ -18,8 +18,6 @@ _FIRST_UID = 1_000
 class PacketSize:
     """Raises the packet size of one connection, and lowers it when large packets are lost.
 
-    `now` is monotonic time in seconds.
-
     Attributes:
         engine: the packet engine; replaced when the handshake completes.
         current_size: the current maximum packet size (PLPMTU), in bytes.
@@ -62,7 +60,7 @@ class PacketSize:
                     self.engine.probe_packet_size(size, uid)
 
     def on_acknowledged(self, uid: int) -> None:
-        """Handle the ACK of PING `uid`. A size is confirmed once all its probes are acknowledged."""
+        """Handle the ACK of PING `uid`. A size is confirmed once all its probes have arrived."""
         if uid not in self._waiting:
             return
         self._waiting.discard(uid)
@@ -87,6 +85,5 @@ class PacketSize:
 
 
 def _uids_of(size: int) -> range:
-    """Return the PING IDs of the probes for `size`."""
     first = _FIRST_UID + size * PACKET_PROBES
     return range(first, first + PACKET_PROBES)

@@ -36,12 +36,9 @@ class Wish:
 
 @attrs.define(eq=False)
 class Wishes:
-    """Tracks the desired links and schedules their dials. `now` is monotonic time in seconds.
+    """Tracks the desired links and schedules their dials.
 
     Args:
-        me: this node's ID.
-        settings: transport limits and timeouts.
-        rng: source of randomness for backoff and jitter.
         is_wanted: whether this node wants a link to a peer that was not passed to `add`.
 
     Attributes:

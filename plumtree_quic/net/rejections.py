@@ -65,8 +65,9 @@ _REFUSED_BY_HELLO = {
     CloseCode.OVERLOADED: "overloaded",
 }
 REFUSAL_REASONS = (*_REFUSED_AT.values(), *_REFUSED_BY_HELLO.values(), "by_peer")
-"""The reasons for a failed handshake. "by_peer" means that the peer rejected this node; all others
-are local rejections. `Endpoint.stats` reports each as refused_REASON.
+"""The reasons for a failed handshake, which `Endpoint.stats` reports as refused_REASON.
+
+"by_peer" means that the peer rejected this node; all others are local rejections.
 """
 _ALERTS = {number: name.lower() for name, number in vars(Alert).items() if name.isupper()}
 
@@ -76,9 +77,6 @@ class Refusals:
     """Counts and explains failed handshakes.
 
     Args:
-        me: this node's ID.
-        credentials: returns this node's credentials.
-        handshake_s: the handshake timeout.
         counters: `rejected` counts the peers that failed our certificate check.
         emit: receives events for the driver.
 
@@ -154,7 +152,6 @@ class Refusals:
         return DialFailed(link.address, expected, error, rejects_us(link), _never_fits(link))
 
     def _explain(self, link: Link) -> PlumtreeError:
-        """Return an error that says why a dial failed and how to fix it."""
         address = join_address(*link.address)
         failure = link.engine.failure
         if failure is not None:

@@ -20,8 +20,9 @@ from plumtree_quic.security.credentials import Credentials
 from plumtree_quic.security.identity import CheckFailed, check_chain
 
 CUT_AFTER_S = 10.0
-"""Grace period for replacing a link whose peer certificate no longer chains to a trust anchor.
-After that the link is closed. The value is an estimate.
+"""How long a link may stay open once its peer's certificate no longer chains to a trust anchor.
+
+This leaves time to replace the link. The value is an estimate.
 """
 # The fraction of links that may be replaced concurrently (at least one).
 AT_A_TIME = 0.05
@@ -31,8 +32,9 @@ LOOK_AGAIN_S = 0.05
 RETRY_S = (1.0, 30.0)
 
 JUMP_S = 60.0
-"""Smaller clock steps are treated as routine time synchronization. Certificate validity is only
-enforced to the minute anyway.
+"""Clock steps up to this size are treated as routine time synchronization.
+
+Certificate validity is only enforced to the minute anyway.
 """
 LOOK_AT_CLOCK_EVERY_S = 1.0
 
@@ -48,18 +50,7 @@ class _Replacement:
 
 @attrs.define(eq=False)
 class Trust:
-    """Decides which established links must be closed or replaced.
-
-    `now` is monotonic time in seconds.
-
-    Args:
-        credentials: returns this node's current credentials.
-        rng: source of randomness for jitter.
-        wall_clock: returns the current time.
-        admit: the admission policy.
-        is_revoked: whether a certificate path or an identity is revoked.
-        allow_own_identity: whether to accept a peer with this node's own identity.
-    """
+    """Decides which links must be closed or replaced. See `Endpoint` for the arguments."""
 
     _me: NodeId
     _credentials: Callable[[], Credentials]
@@ -172,10 +163,7 @@ class Trust:
     ) -> tuple[list[Link], list[Link]]:
         """Return the links to replace now and the links to close now.
 
-        Args:
-            links: the active link to each peer.
-            in_progress: the number of replacements being dialed.
-            now: monotonic time in seconds.
+        `links` are the active links, and `in_progress` counts the replacements being dialed.
         """
         to_replace: list[Link] = []
         to_close: list[Link] = []

@@ -88,7 +88,8 @@ class UdpSocket:
         self._unsent: deque[tuple[bytes, Address, tuple[Ancillary, ...]]] = deque()
         self._is_ipv6 = sock.family is socket.AF_INET6
         # Every datagram is read into this buffer and then copied. Allocating and shrinking a buffer
-        # per datagram would fragment the heap, wasting a tenth of the size of a full cache.
+        # per datagram would fragment the heap, adding a tenth to the memory of a full message
+        # cache.
         self._room = memoryview(bytearray(_DATAGRAM_BYTES))
         self.dropped = 0
         self.joins = False
@@ -126,7 +127,7 @@ class UdpSocket:
         return ipaddress.ip_address(self.address[0]).is_loopback
 
     def send(self, datagrams: list[tuple[bytes, Address]]) -> None:
-        """Send `datagrams`. If the socket would block, up to 1,024 are queued and the rest dropped."""
+        """Send `datagrams`. If the socket would block, queue up to 1,024 and drop the rest."""
         if not self._is_wildcard:
             self._send(datagrams, ())
             return
@@ -283,7 +284,7 @@ def leads_to(address: Address, bound: Address) -> bool:
     (host, port), (bound_host, bound_port) = address, bound
     if port != bound_port:
         return False
-    if bound_host != "::" and (bound_host != "0.0.0.0" or ":" in host):  # noqa: S104 - only compared, never bound
+    if bound_host != "::" and (bound_host != "0.0.0.0" or ":" in host):  # noqa: S104 - not a bind
         return host == bound_host
     target = ipaddress.ip_address(host)
     if target.is_loopback or target.is_unspecified:
@@ -299,7 +300,7 @@ def leads_to(address: Address, bound: Address) -> bool:
 
 
 def _canonical(name: tuple[str, int, int, int] | tuple[str, int]) -> Address:
-    """Normalize an address: unmap IPv4-mapped addresses, and add the scope ID to link-local ones."""
+    """Normalize an address: unmap IPv4-mapped ones, and add the scope ID to link-local ones."""
     host, port = name[0], name[1]
     if host.startswith(MAPPED) and "." in host:
         return (host[len(MAPPED) :], port)
@@ -330,7 +331,10 @@ def _explain(error: OSError, host: str, port: int) -> str:
         case errno.EADDRNOTAVAIL:
             return f"{address} is not an address of this machine; listen on a local address"
         case errno.EACCES:
-            return f"no permission to bind {address}: ports below 1024 are privileged; use a higher one"
+            return (
+                f"no permission to bind {address}: ports below 1024 are privileged; "
+                "use a higher port"
+            )
     return f"cannot bind {address}: {error.strerror or error}; give an IP address to listen on"
 
 

@@ -56,10 +56,7 @@ class AcceptBudget:
 class Strangers:
     """Admits incoming connections within the limits, and tracks the half-open ones.
 
-    Args:
-        settings: the limits.
-        counters: counts Retry packets, invalid tokens and connections over a limit.
-        on_limit: called with the address, the name of the limit it hit, and the current time.
+    `on_limit` is called with the address, the name of the limit it hit, and the current time.
     """
 
     _settings: NetSettings
@@ -93,11 +90,7 @@ class Strangers:
     ) -> tuple[bytes, float, int] | None:
         """Decide whether to accept an Initial packet that carries a token.
 
-        Args:
-            header: the packet's connection IDs and token.
-            address: the packet's source address.
-            links: the endpoint's number of connections, incoming and outgoing.
-            now: monotonic time in seconds.
+        `links` is the endpoint's number of connections, incoming and outgoing.
 
         Returns:
             The original Destination Connection ID, the RTT of the Retry in seconds, and the size of

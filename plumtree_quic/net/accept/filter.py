@@ -42,7 +42,7 @@ class Shape(Enum):
 
 @attrs.frozen
 class Verdict:
-    """The type and connection IDs of a datagram's first packet, and its token if it is an Initial."""
+    """The type, connection IDs and (for an Initial) token of a datagram's first packet."""
 
     shape: Shape
     destination_cid: bytes = b""

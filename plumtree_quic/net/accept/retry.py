@@ -23,7 +23,7 @@ HEAD = struct.Struct(">dH")
 
 
 class RetryTokens:
-    """Issues and validates the Retry tokens of one socket. `now` is monotonic time in seconds.
+    """Issues and validates the Retry tokens of one socket.
 
     Attributes:
         rtt_s: the RTT measured by the last valid token.

@@ -93,7 +93,7 @@ class PathStats:
 
 @attrs.frozen
 class StepResult:
-    """The result of one step of the certificate check. `reason` explains a failure or adds a note."""
+    """The result of one step of the certificate check. `reason` is the failure or a note."""
 
     step: int
     passed: bool
@@ -116,9 +116,10 @@ class Carriage:
 
 
 Choose = Callable[[NodeId, float, int, bool], Carriage]
-"""Selects the engine and packet sizes for a link. Receives the peer, the RTT in seconds (0 if
-unknown), the largest packet size known to get through, and whether the peer supports wire version
-1.2.
+"""Selects the engine and packet sizes for a link.
+
+The arguments are the peer, the RTT in seconds (0 if unknown), the largest packet size known to get
+through, and whether the peer supports wire version 1.2.
 """
 
 IsRevoked = Callable[["Sequence[x509.Certificate]", NodeId], bool]
@@ -197,7 +198,7 @@ class PingAcknowledged:
 
 @attrs.frozen
 class ConnectionTerminated:
-    """The connection ended. `reason_phrase` is always short and printable, even if peer-supplied."""
+    """The connection ended. `reason_phrase` is sanitized, even if it came from the peer."""
 
     error_code: int
     frame_type: int | None
@@ -282,7 +283,7 @@ class Engine(Protocol):
         """Set the maximum packet size. Allowed only after the handshake."""
 
     def probe_packet_size(self, size: int, uid: int) -> None:
-        """Send an MTU probe of `size` bytes. Its acknowledgment produces a PingAcknowledged event."""
+        """Send an MTU probe of `size` bytes. Its ACK produces a PingAcknowledged event."""
 
     @property
     def large_losses(self) -> int:
@@ -290,9 +291,7 @@ class Engine(Protocol):
 
     @property
     def is_stuck(self) -> bool:
-        """Whether the path seems to drop packets of the current size, which the engine cannot
-        lower.
-        """
+        """Whether the path seems to drop packets of the current size, which cannot be lowered."""
 
     def probe(self) -> None:
         """Retransmit unacknowledged data now. Called only when `is_black_holed` is true."""
@@ -332,7 +331,7 @@ class Engine(Protocol):
 
     @property
     def key_exchange(self) -> str:
-        """The negotiated TLS group, such as "X25519MLKEM768", or an empty string if not yet known."""
+        """The negotiated TLS group, such as "X25519MLKEM768"; empty until it is known."""
 
     @property
     def report(self) -> list[StepResult]:
@@ -401,7 +400,6 @@ class Handover:
             confirmed, it also has a timer and packets to send.
         is_confirmed: whether the handshake is already confirmed, as it is on the server.
         confirm: must be called when the peer confirms the handshake.
-        address: the peer's address.
         connection_id, peer_connection_id: the local and remote connection IDs.
         reset_token: the peer's stateless reset token, or empty if it has none.
         cipher_suite: the code of the negotiated cipher suite (RFC 8446, appendix B.4).

@@ -23,7 +23,7 @@ class Choice:
 
 
 def choose_engine(requested: str) -> Choice:
-    """Choose a node's engine from the value of the `engine` setting.
+    """Select a node's engine from the value of the `engine` setting.
 
     Raises:
         ConfigError: the requested engine is not installed or does not work.

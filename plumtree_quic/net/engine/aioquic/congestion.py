@@ -249,7 +249,7 @@ class LossTolerantCongestionControl(RenoCongestionControl):
         self._start_round(now)
 
     def _grow(self) -> None:
-        """Grow the window like NewReno, and faster with each round above the last congestion point."""
+        """Grow the window like NewReno, accelerating once it passes the last congestion point."""
         if self.congestion_window < self._ceiling:
             self._packets_to_add = PACKETS_PER_ROUND
         elif self._has_queue:

@@ -88,7 +88,7 @@ class AioquicEngine(GuardedConnection):
         space, keys: the 1-RTT packet number space and keys. Cached because each packet needs them a
             dozen times, and aioquic looks them up by epoch.
         coalescer: merges consecutive stream data into one event.
-        ack_only: the number of consecutive ACK-only packets sent.
+        ack_only_packets: the number of consecutive ACK-only packets sent.
         received_since_ack, received_bytes_since_ack: the packets and bytes received since the last
             ACK was sent.
     """
@@ -124,7 +124,7 @@ class AioquicEngine(GuardedConnection):
     # --- receiving --------------------------------------------------------------------------------
 
     def _take_datagram(self, data: bytes, addr: Address, now: float) -> None:
-        """Handle the common case, one 1-RTT packet on the only path, and pass the rest to aioquic."""
+        """Handle a 1-RTT packet on the only path here, and pass anything else to aioquic."""
         self.received_since_ack += 1
         self.received_bytes_since_ack += len(data)
         if not self._takes_short(data, addr):
@@ -191,11 +191,10 @@ class AioquicEngine(GuardedConnection):
         return bool(path.addr == addr and path.is_validated)
 
     def _take_packet(self, header: bytes, payload: bytes, number: int, now: float) -> None:
-        """Process a decrypted 1-RTT packet."""
-        space, received = self.space, self._arrivals
-        if number == received.following:
-            received.following = number + 1
-        elif not received.take(number):
+        space, tracker = self.space, self._arrivals
+        if number == tracker.following:
+            tracker.following = number + 1
+        elif not tracker.take(number):
             return
         if header[0] & _RESERVED_BITS:
             self.close(quic.QuicErrorCode.PROTOCOL_VIOLATION, 0, "reserved bits must be zero")
@@ -394,7 +393,7 @@ class AioquicEngine(GuardedConnection):
         try:
             super().handle_timer(now)
         except Exception as error:
-            raise EngineFailed(f"a timer failed: {error!r}"[:200])
+            raise EngineFailed(f"timer handling failed: {error!r}"[:200])
 
     @property
     def key_phase(self) -> int:

@@ -104,7 +104,7 @@ class _Flight:
         connection.received_since_ack = connection.received_bytes_since_ack = 0
 
     def take(self, stream: Any) -> bool:
-        """Packetize the pending data of `stream`. Return False if no more packets can be sent now."""
+        """Packetize the pending data of `stream`. Return False if no more can be sent now."""
         sender, connection = stream.sender, self._connection
         pending, buffer_start = sender._pending, sender._buffer_start
         highest = sender.highest_offset

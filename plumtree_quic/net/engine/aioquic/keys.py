@@ -74,7 +74,7 @@ class PacketKeys(CryptoPair):
         return self.open_packet(packet, encrypted_offset, expected_packet_number, mask)
 
     def masks(self, packets: list[bytes], encrypted_offset: int) -> list[bytes]:
-        """Return each packet's header protection mask. The packets must be long enough to sample."""
+        """Return each packet's header protection mask. Each must be long enough to sample."""
         hp = self.recv.hp
         assert hp is not None
         start = encrypted_offset + 4
@@ -163,9 +163,9 @@ class PacketKeys(CryptoPair):
     def _read_on(self, number: int) -> None:
         """Switch to the next read keys, which packet `number` was the first to use."""
         assert self._next is not None
-        last = CryptoContext(key_phase=self.recv.key_phase)
-        last.aead = self.recv.aead
-        self._last, self._last_until = last, None
+        previous = CryptoContext(key_phase=self.recv.key_phase)
+        previous.aead = self.recv.aead
+        self._last, self._last_until = previous, None
         apply_key_phase(self.recv, self._next, trigger="remote_update")
         self._next = None
         self._lowest = number

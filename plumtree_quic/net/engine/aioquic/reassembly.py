@@ -69,7 +69,6 @@ class Reassembly(QuicStreamReceiver):
             position += len(part)
 
     def _take(self) -> bytes:
-        """Remove and return the data before the first gap."""
         first = self._buffer_start
         if not len(self._ranges) or self._ranges[0].start != first:
             return b""

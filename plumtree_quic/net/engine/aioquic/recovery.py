@@ -58,7 +58,7 @@ class SentPacket:
 
     @property
     def delivery_handlers(self) -> list[tuple[Any, tuple[Any, ...]]]:
-        """The callbacks, with arguments, that aioquic runs when the packet is acknowledged or lost."""
+        """The callbacks and arguments that aioquic runs when the packet is acked or lost."""
         ranges = self.runs
         handlers = [
             (ranges[index].on_data_delivery, (ranges[index + 1], ranges[index + 2], False))

@@ -37,8 +37,7 @@ from plumtree_quic.security.signatures import key_id_of
 
 ALPN = "plumtree-quic/1"
 ALPN_NAMES = "plumtree-quic/1.2"
-"""Signals, before any Hello, that the peer supports wire version 1.2 and can parse every node ID.
-"""
+"""Signals before any Hello that the peer supports wire version 1.2 and can parse all node IDs."""
 ALPN_LOOK = "plumtree-quic/1.2-look"
 """Like ALPN_1_2, but the acceptor sends its Hello first, and the dialer then closes the link."""
 
@@ -149,7 +148,7 @@ class MutualTlsContext(tls.Context):
         super()._handle_reassembled_message(message_type, input_buf, output_buf)
 
     def _from_alert(self, description: int) -> CheckFailed:
-        """Map an alert raised by aioquic to a failed step. The alert's text never reaches the peer."""
+        """Map an alert raised by aioquic to a failed step, without exposing the alert's text."""
         if description == Alert.NO_APPLICATION_PROTOCOL:
             return CheckFailed(2, description, "application protocol")
         if description == Alert.DECRYPT_ERROR:

@@ -49,7 +49,7 @@ TABLES_CHECKED_EVERY = 1_024
 CLOSING_PTOS = 3
 # Limit on the peer's address changes.
 MOVES_MAX = 2
-# After a loss, check this soon whether everything has been acknowledged.
+# After a loss, wait this long before checking whether everything has been acknowledged.
 AGAIN_S = 0.001
 # Allowance for floating-point rounding in the core's timers.
 ROUNDING_S = 1e-6
@@ -117,9 +117,7 @@ class CoreEngine:
     # --- receiving --------------------------------------------------------------------------------
 
     def receive_datagram(self, data: bytes, addr: Address, now: float) -> None:
-        """See `Engine`. Events stay in the core until `next_event`, so that it can merge stream
-        data.
-        """
+        """See `Engine`. Events stay in the core until `next_event`, which merges stream data."""
         if data and data[0] & _LONG_HEADER:
             self._is_due = True
             self._handshake.receive_datagram(data, addr, now)
@@ -288,7 +286,6 @@ class CoreEngine:
         self.close_is_due = False
 
     def _is_answer_due(self, now: float) -> bool:
-        """Whether the packets received since the last transmit require a transmit now."""
         if not self._unanswered:
             return False
         return (
@@ -339,7 +336,7 @@ class CoreEngine:
             out.append((datagram[0], peer if destination == peer else self._address(destination)))
 
     def _address(self, core_address: Any) -> Address:
-        """Map an address from the core back to the socket's object, which may be a ReturnAddress."""
+        """Map an address from the core back to the socket's, which may be a ReturnAddress."""
         address = (core_address[0], core_address[1])
         return self._newcomer if address == self._newcomer else address
 
@@ -396,7 +393,7 @@ class CoreEngine:
         self.ping(uid)
 
     def set_packet_size(self, size: int) -> None:
-        """Do nothing. The core sets its own packet size and never lowers it; see `is_black_holed`."""
+        """Do nothing. The core sets its own packet size; see also `is_black_holed`."""
 
     def rekey(self) -> None:
         """Request a key update at the next permitted time."""
@@ -576,19 +573,15 @@ class CoreEngine:
     def release(self) -> None:
         """See `Engine`."""
         try:
-            path, unacknowledged = self.path(), self.unacknowledged_bytes()
-            acknowledged = {each: self.acknowledged_bytes(each) for each in self._outbox.lanes}
+            path, unacked = self.path(), self.unacknowledged_bytes()
+            acknowledged = {sid: self.acknowledged_bytes(sid) for sid in self._outbox.lanes}
         except BaseException as error:
             failed("releasing the connection", error)
-            path, unacknowledged, acknowledged = (
-                PathStats(0.0, 0.0, 0, 0, self._sent, 0, 0.0),
-                0,
-                {},
-            )
+            path, unacked, acknowledged = PathStats(0.0, 0.0, 0, 0, self._sent, 0, 0.0), 0, {}
         self._handshake.release()
         vars(self).update(
             path=lambda: path,
-            unacknowledged_bytes=lambda: unacknowledged,
+            unacknowledged_bytes=lambda: unacked,
             acknowledged_bytes=lambda stream_id: acknowledged.get(stream_id, 0),
             _core=None,
             _outbox=None,

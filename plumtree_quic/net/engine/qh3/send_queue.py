@@ -76,10 +76,10 @@ class Outbox:
         return self.lanes[stream_id]
 
     def hand_over(self, packet_bytes: int) -> bool:
-        """Pass the core what fits in the congestion window, by priority. Return False if nothing.
+        """Pass the core what fits in the congestion window. Return whether anything was passed.
 
-        Each call passes one packet's worth of data, or data from a single lane. If the core had
-        more than the window allows, it would hold back ACKs as well.
+        Each call passes one packet's worth of data, or data from a single lane, in priority order.
+        If the core had more than the window allows, it would hold back ACKs as well.
         """
         if not self.queued and not self.datagrams:
             return False
