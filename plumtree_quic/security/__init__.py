@@ -1,1 +1,1 @@
-"""Who may speak: identities, certificates, signatures and policies. The development CA."""
+"""X.509 identities, revocation, signatures, authorization policy and a development CA."""

@@ -1,8 +1,8 @@
-"""The security log: one record for each security event, in a file for the operator.
+"""The security audit log: one JSON line per security event.
 
-A record has a kind from KINDS, a time and flat fields. It never contains payloads, packets, or the
-unescaped text of a peer. One source can cause ten records a minute of each kind. The next record
-after that names the number of those left out.
+A record has a kind from KINDS, a timestamp and flat fields. It never contains payloads, packets or
+unescaped peer input. Records are rate-limited to ten per minute for each source and kind, and the
+next record reports how many were suppressed.
 """
 
 import json
@@ -14,41 +14,41 @@ from pathlib import Path
 import attrs
 
 KINDS: dict[str, str] = {
-    "bundle.malformed": "a member signed a bundle whose body does not fit its header",
-    "call.refused": "a request was rejected, because its sender may not call that handler",
+    "bundle.malformed": "a member signed a bundle whose body does not match its header",
+    "call.refused": "a request was rejected because its sender may not call that handler",
     "cert.expiring": "this node's certificate expires within a week, a day or an hour",
-    "clock.jump": "the wall clock jumped by over a minute, so certificates are checked again",
-    "credentials.refused": "new certificate, key, CA or list files are unusable; the old ones stay",
-    "credentials.revoked": "this node's own revocation lists or policy reject its certificate",
-    "credentials.rotated": "new certificate, key, CA or list files are in use",
-    "crl.unusable": "a CRL is unreadable, stale or from another CA, or a CA has none",
-    "handshake.rejected": "a handshake failed, because this node rejected the peer",
-    "identity.conflict": "another process runs with this node's identity",
-    "limit.hit": "a stranger or a peer has reached one of its limits",
-    "link.address_changed": "a peer sends from another address",
-    "link.not_admitted": "a link was closed, because the policy no longer admits its peer",
-    "link.untrusted": "a link was closed, because no trusted CA issued its peer's certificate",
-    "origin.equivocated": "a member signed two different messages with one number",
+    "clock.jump": "the wall clock jumped by over a minute, so certificates are revalidated",
+    "credentials.refused": "new certificate, key, CA or CRL files are unusable and were ignored",
+    "credentials.revoked": "this node's own CRLs or policy reject its certificate",
+    "credentials.rotated": "new certificate, key, CA or CRL files are in use",
+    "crl.unusable": "a CRL is unreadable, stale or from another CA, or a CA has no CRL",
+    "handshake.rejected": "a handshake failed because this node rejected the peer",
+    "identity.conflict": "another process is running with this node's identity",
+    "limit.hit": "a member or an unauthenticated peer reached a limit",
+    "link.address_changed": "a peer's address changed",
+    "link.not_admitted": "a link was closed because the policy no longer admits the peer",
+    "link.untrusted": "a link was closed because the peer's CA is not trusted",
+    "origin.equivocated": "a member signed two different messages with the same sequence number",
     "policy.changed": "a new policy is in use",
-    "policy.refused": "the policy file cannot be used; the old policy stays",
-    "publish.refused": "a message came from an identity that may not join, or not use its topic",
-    "quota.cut": "a link was closed, because its peer stayed above its limits",
-    "quota.demoted": "a peer is above its limits, so it is the parent of no origin any more",
-    "quota.throttled": "a peer is above one of its limits; the excess is ignored",
-    "revoked.closed": "a link was closed, because its peer's certificate is revoked",
+    "policy.refused": "the policy file is unusable; keeping the previous policy",
+    "publish.refused": "a message came from an identity that may not join or publish to its topic",
+    "quota.cut": "a link was closed because the peer kept exceeding its quota",
+    "quota.demoted": "a peer exceeded its quota and is no longer a parent in any broadcast tree",
+    "quota.throttled": "a peer exceeded a quota; the excess is dropped",
+    "revoked.closed": "a link was closed because the peer's certificate is revoked",
     "signature.refused": "a message with an unacceptable signature was rejected",
-    "stored.revoked": "stored messages were not delivered, because their signer is now rejected",
-    "stored.waiting": "a subscription waits for a CRL that covers the signer of a stored message",
+    "stored.revoked": "stored messages were not delivered because their signer is now rejected",
+    "stored.waiting": "a subscription is waiting for a CRL that covers a stored message's signer",
 }
-"""Every kind of event, and what it means, in words for the live page."""
+"""The event kinds, with their descriptions for the dashboard."""
 
 INTENDED = frozenset({"credentials.rotated", "policy.changed"})
-"""Events that the operator has caused. The log does not show them as warnings."""
+"""Events caused by the operator, which are not logged as warnings."""
 
 PER_MINUTE = 10
 SOURCES_MAX = 4_096
 TEXT_CHARACTERS_MAX = 300
-# Without all of it, nobody can verify a signature. That of the largest RSA key has 1,024.
+# Evidence is useless if truncated. The signature of the largest RSA key takes 1,024 characters.
 PROOF_CHARACTERS_MAX = 8_192
 _PROOFS = frozenset({"header", "signature", "held_header", "held_signature"})
 FILE_BYTES_MAX = 16 << 20
@@ -56,11 +56,11 @@ FILE_BYTES_MAX = 16 << 20
 
 @attrs.frozen
 class SecurityRecord:
-    """One event.
+    """A security event.
 
-    fields: plain values; texts are printable ASCII.
-    suppressed: the number of events of the same kind and source that were left out since the last
-      record.
+    Attributes:
+        fields: Scalar values. Strings are printable ASCII.
+        suppressed: The number of events of this kind and source suppressed since the last record.
     """
 
     kind: str
@@ -83,12 +83,11 @@ class _Source:
 
 
 class Audit:
-    """Makes the records, and writes them to a file if there is one.
+    """Rate-limits security events and optionally writes them to a file.
 
     Args:
-        path: a file of JSON lines with mode 0600. At 16 MiB it is renamed to ``path.1``, and a new
-            one begins. None: no file.
-        wall_ms: the wall clock in milliseconds since 1970.
+        path: The JSON Lines file, or None. It has mode 0600 and is rotated to ``path.1`` at 16 MiB.
+        wall_ms: Returns the Unix time in milliseconds.
     """
 
     def __init__(self, path: Path | None, wall_ms: Callable[[], int]) -> None:
@@ -98,36 +97,36 @@ class Audit:
         self.suppressed = 0
         self.write_errors = 0
         if path is not None:
-            # Report a file that cannot be written when the node starts, not with the first event.
+            # Fail at startup if the file is not writable, rather than at the first event.
             self._append(path, b"")
 
     def note(self, kind: str, fields: Mapping[str, object], now: float) -> SecurityRecord | None:
-        """Write and return the record of an event, or None if its source has caused too many."""
+        """Write and return the record for an event, or return None if it is rate-limited."""
         assert kind in KINDS, kind
         source = self._source(kind, fields)
-        told = source.told
-        while told and told[0] <= now - 60.0:
-            told.popleft()
-        if len(told) >= PER_MINUTE:
+        recent = source.told
+        while recent and recent[0] <= now - 60.0:
+            recent.popleft()
+        if len(recent) >= PER_MINUTE:
             source.suppressed += 1
             self.suppressed += 1
             return None
-        told.append(now)
-        plain = {str(name): _plain(name, value) for name, value in fields.items()}
-        record = SecurityRecord(kind, self._wall_ms(), plain, source.suppressed)
+        recent.append(now)
+        sanitized = {str(name): _plain(name, value) for name, value in fields.items()}
+        record = SecurityRecord(kind, self._wall_ms(), sanitized, source.suppressed)
         source.suppressed = 0
         if self._path is not None:
             try:
                 self._append(self._path, record.line().encode() + b"\n")
             except OSError:
-                # A full disk must not stop a node. The log and the delegate still get the event.
+                # A full disk must not stop the node. The logger and delegate still get the event.
                 self.write_errors += 1
         return record
 
     def _source(self, kind: str, fields: Mapping[str, object]) -> _Source:
-        who = next((fields[name] for name in ("peer", "origin", "address") if name in fields), "")
-        # Leave out the port, which changes with each attempt.
-        text = str(who)
+        peer = next((fields[name] for name in ("peer", "origin", "address") if name in fields), "")
+        # Ignore the port, which changes with every attempt.
+        text = str(peer)
         key = (kind, text.rpartition(":")[0] if "//" not in text and ":" in text else text)
         source = self._sources.get(key)
         if source is None:
@@ -154,5 +153,5 @@ class Audit:
 def _plain(name: str, value: object) -> str | int | float | bool | None:
     if value is None or isinstance(value, bool | int | float):
         return value
-    most = PROOF_CHARACTERS_MAX if name in _PROOFS else TEXT_CHARACTERS_MAX
-    return ascii(str(value))[1:-1][:most]
+    limit = PROOF_CHARACTERS_MAX if name in _PROOFS else TEXT_CHARACTERS_MAX
+    return ascii(str(value))[1:-1][:limit]

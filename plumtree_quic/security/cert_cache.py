@@ -1,13 +1,12 @@
-"""The key ring: certificates that sign bundles, records and facts, and the verdict on each
-signature.
+"""Cache of signing certificates, and validation of signed bundles, records and state updates.
 
-It checks who signed, whether the certificate is valid, and whether the dates fit. It keeps
-certificates by `key_id` while messages may still refer to them, so a bundle stays verifiable after
-its origin has rotated its key, left or died. gate.py makes messages wait for missing certificates.
+Certificates are cached by `key_id` for as long as messages may refer to them, so a bundle (a signed
+batch of messages) stays verifiable after its origin rotates its key, leaves or fails. verifier.py
+holds back messages whose certificate is not cached yet.
 
-A certificate must be valid at the time of the signature (`signed_at`), so old messages stay valid
-after it expires. A thief of an expired key can write any `signed_at`. Such messages are valid no
-longer than an honest one of that age would be (LIFE_MS). Revocation ignores `signed_at`.
+A certificate must be valid at signing time (`signed_at`), so old messages remain valid after it
+expires. An attacker with an expired key can backdate `signed_at`, but such a message ages out like
+any genuine one (LIFETIME_MS). Revocation applies regardless of `signed_at`.
 """
 
 import datetime
@@ -34,33 +33,30 @@ from plumtree_quic.security.identity import (
 from plumtree_quic.security.signatures import Kind, context, fact_kind, key_id_of, verify
 
 AHEAD_MS = 60_000
-"""A signature may be this far ahead of this node's clock."""
+"""How far a signing time may be ahead of the local clock."""
 LIFE_MS = 24 * 3600 * 1000
-"""The lifetime of a record or a fact. Nodes renew theirs twice within it."""
+"""The lifetime of a record or state update. Nodes renew theirs twice per lifetime."""
 KEYS_MAX = 16_384
-"""The most certificates in the key ring: for the 10,000 members of the largest table, some of which
-have rotated lately. Each takes about 8 KB."""
+"""The cache capacity: 10,000 members plus recent rotations, at about 8 KB per certificate."""
 KEYS_PER_IDENTITY_MAX = 1_000
-"""The most certificates of one identity, beside those of its living members. Otherwise a member
-that can get any number of them could push out those of all others. All instances of an identity may
-renew their certificates at the same time, and messages under the former ones are still on their
-way."""
-# After the retention window only late messages need a certificate.
+"""Stops one identity from evicting all others. Certificates of live members do not count. The limit
+still lets all instances rotate at once while older messages are in flight."""
+# Grace period for messages that arrive after the retention window.
 KEEP_EXTRA_S = 60.0
-# A store deletes a bundle up to 5 % after its retention, and checks its signer on every replay.
+# A store may keep a bundle 5% beyond its retention, and checks the signer on every replay.
 KEEP_SHARE = 1.1
 _AHEAD_S = AHEAD_MS // 1000
-# Marks a key of this node that was in use until the next sweep.
+# `used_at` of a local certificate, until the first `expire` call after it has been replaced.
 _UNTIL_NOW = float("inf")
 
 
 class Verdict(Enum):
-    """The result of checking a signature."""
+    """The result of checking a signed message. The values appear in logs and close reasons."""
 
     GOOD = "good"
     UNKNOWN_KEY = "signed under a certificate that is not known here"
     BAD_SIGNATURE = "not signed by the key that it names"
-    UNTRUSTED = "not signed by who is said to speak"
+    UNTRUSTED = "not signed by who is said to speak"  # untrusted chain or wrong identity
     OUT_OF_DATES = "signed outside of the certificate's validity"
     TOO_NEW = "signed in the future"
     TOO_OLD = "too old"
@@ -70,16 +66,18 @@ class Verdict(Enum):
 
     @property
     def is_strike(self) -> bool:
-        """Whether no honest peer forwards such a message."""
+        """Whether this verdict proves misbehavior: no honest peer forwards such a message."""
         return self is Verdict.BAD_SIGNATURE
 
 
 @attrs.define(eq=False)
 class _Span:
-    """The path of a certificate from first_s to last_s (seconds since 1970, inclusive).
+    """A certification path and the period for which it holds.
 
-    path: leaf to trusted CA; empty if there is none.
-    revoked: None if it is not known yet.
+    Attributes:
+        first_s, last_s: Inclusive bounds, in Unix seconds.
+        path: From leaf to trust anchor. Empty if no path is valid during the period.
+        revoked: None until checked.
     """
 
     first_s: int
@@ -90,12 +88,13 @@ class _Span:
 
 @attrs.define(eq=False)
 class Key:
-    """One signing certificate.
+    """A cached signing certificate.
 
-    not_before_s, not_after_s: the validity of the leaf, in seconds since 1970.
-    chain: the answer for a peer that requests this certificate, leaf first.
-    spans: the paths found with the trusted CAs of `generation`.
-    used_at: the last use, in monotonic seconds.
+    Attributes:
+        chain: The DER chain to send to peers that request this certificate, leaf first.
+        not_before_s, not_after_s: The leaf's validity period, in Unix seconds.
+        spans: The paths found with the trust anchors of `generation`.
+        used_at: The time of last use, in monotonic seconds.
     """
 
     key_id: bytes
@@ -113,7 +112,7 @@ class Key:
 
 @attrs.define
 class KeyCounters:
-    """Counts since the start of the node. From keys_good on, one for each verdict."""
+    """Counters since node start. The fields from `keys_good` on count one verdict each."""
 
     keys_signatures_checked: int = 0
     keys_chains_checked: int = 0
@@ -134,14 +133,14 @@ _COUNTER_OF = {verdict: f"keys_{verdict.name.lower()}" for verdict in Verdict}
 
 
 class KeyRing:
-    """The certificates that one node knows, and its verdicts on what they signed.
+    """Caches signing certificates and checks signed messages against them.
 
     Args:
-        credentials: this node's identity, and the CAs that it trusts.
-        wall_ms: the wall clock in milliseconds since 1970.
-        retention_s: the greatest age of a bundle.
-        is_revoked: whether any certificate on a path, or the NodeId, is revoked or denied. The key
-            ring asks once for each path, and again after `judge_again`.
+        credentials: The local identity and trust anchors.
+        wall_ms: Returns the Unix time in milliseconds.
+        retention_s: The maximum age of a bundle.
+        is_revoked: Whether a certificate on the path, or the NodeId, is revoked or denied. The
+            result is cached per path until `invalidate_revocation` is called.
     """
 
     def __init__(
@@ -156,7 +155,7 @@ class KeyRing:
         self._retention_ms = int(retention_s * 1000) + AHEAD_MS
         self._keep_s = retention_s * KEEP_SHARE + KEEP_EXTRA_S
         self._is_revoked = is_revoked
-        # In order of their last use, the oldest first. By identity, to limit the number of each.
+        # In LRU order, oldest first. The second index enforces the limit per identity.
         self._keys: OrderedDict[bytes, Key] = OrderedDict()
         self._of_member: dict[MemberKey, list[Key]] = {}
         self._kept: Collection[bytes] = ()
@@ -166,29 +165,28 @@ class KeyRing:
         self._own = b""
         self.use(credentials)
 
-    # --- what we trust --------------------------------------------------------------------------
+    # --- trust ------------------------------------------------------------------------------------
 
     def use(self, credentials: Credentials) -> None:
-        """Take other trusted CAs, or another certificate of this node. Every chain is checked
-        again.
+        """Switch to new trust anchors or a new local certificate. All chains are revalidated.
 
-        The previous certificate of this node stays while messages signed with it are on their way.
+        The previous local certificate stays cached for messages that are still in flight.
 
         Raises:
-            CheckFailed: peers would reject this node's certificate.
+            CheckFailed: Peers would reject the local certificate.
         """
         self._credentials = credentials
-        own = self._parse((credentials.leaf_der, *credentials.chain_der))
-        own.used_at = _UNTIL_NOW
+        local = self._parse((credentials.leaf_der, *credentials.chain_der))
+        local.used_at = _UNTIL_NOW
         self._context = {
             kind: context(kind, credentials.trust_domain, credentials.cluster) for kind in Kind
         }
         self._generation += 1
-        self._own = own.key_id
-        self._keep(own)
+        self._own = local.key_id
+        self._keep(local)
 
     def judge_again(self) -> None:
-        """Ask again for each path whether it is revoked."""
+        """Discard the cached revocation status of every path."""
         for key in self._keys.values():
             for span in key.spans:
                 span.revoked = None
@@ -196,52 +194,51 @@ class KeyRing:
     # --- certificates ---------------------------------------------------------------------------
 
     def offer(self, chain: Sequence[bytes], now: float) -> bool:
-        """Learn the certificates that a peer sent, leaf first, if they would do for a node. Return
-        whether the leaf is known now.
+        """Cache a peer's chain (leaf first) if it is valid. Return whether the leaf is now cached.
 
-        Their dates are checked with each signature, not here, because bundles outlive the
-        certificate that signed them. If the intermediates of a known leaf lead to no trusted CA,
-        others may replace them.
+        The validity period is checked per signature rather than here, because bundles outlive their
+        certificates. A cached chain that has no usable path can be replaced by one with other
+        intermediates.
         """
-        known = self._keys.get(key_id_of(chain[0])) if chain else None
-        if known is not None and (known.chain == tuple(chain) or self._is_useful(known)):
-            self._touch(known, now)
+        cached = self._keys.get(key_id_of(chain[0])) if chain else None
+        if cached is not None and (cached.chain == tuple(chain) or self._is_useful(cached)):
+            self._touch(cached, now)
             return True
         try:
             key = self._parse(tuple(chain))
         except CheckFailed:
             return False
         span = self._latest_path(key)
-        if span is None or (known is not None and self._revoked(key, span)):
-            return known is not None
+        if span is None or (cached is not None and self._revoked(key, span)):
+            return cached is not None
         key.chain = (chain[0], *self._worth_keeping(key, span.path))
         key.used_at = now
         self._keep(key)
         return True
 
     def chain(self, key_id: bytes) -> tuple[bytes, ...] | None:
-        """Return the certificate chain for a peer that requests this key, leaf first."""
+        """Return the chain to send to a peer that requests `key_id`, leaf first."""
         key = self._keys.get(key_id)
         return key.chain if key is not None else None
 
     def path_of(self, key_id: bytes) -> tuple[x509.Certificate, ...]:
-        """Return the path from this certificate to a trusted CA; empty if none is known."""
+        """Return the path from this certificate to a trust anchor, or () if none is known."""
         key = self._keys.get(key_id)
         span = self._latest_path(key) if key is not None else None
         return span.path if span is not None else ()
 
     def name_of(self, key_id: bytes) -> NodeId | None:
-        """Return the owner of this certificate."""
+        """Return the identity in this certificate, or None if it is not cached."""
         key = self._keys.get(key_id)
         return key.node_id if key is not None else None
 
-    def expire(self, now: float, kept: Collection[bytes] = ()) -> None:
-        """Forget certificates that nothing has used for a little over the retention window.
+    def expire(self, now: float, pinned: Collection[bytes] = ()) -> None:
+        """Evict certificates that have been unused for slightly longer than the retention window.
 
-        kept: the certificates that signed the records of living members. They stay, and that of
-            this node, too.
+        The local certificate and those in `pinned`, which signed the records of live members, are
+        never evicted.
         """
-        self._kept = kept
+        self._kept = pinned
         for key in list(self._keys.values()):
             if key.used_at == _UNTIL_NOW:
                 if key.key_id != self._own:
@@ -253,7 +250,7 @@ class KeyRing:
         return len(self._keys)
 
     def _parse(self, chain: tuple[bytes, ...]) -> Key:
-        """Steps 4, 5 and 10 of the check. Raises CheckFailed."""
+        """Apply steps 4, 5 and 10 of identity.CHECKS. Raises CheckFailed."""
         certificates = parse_certificates(chain)
         leaf = certificates[0]
         public_key = public_key_of(leaf)
@@ -271,23 +268,22 @@ class KeyRing:
         )
 
     def _worth_keeping(self, key: Key, path: tuple[x509.Certificate, ...]) -> list[bytes]:
-        """Return the intermediates on the path, and those that a trusted CA has signed.
+        """Drop intermediates that are neither on `path` nor issued by a trusted CA.
 
-        The latter may lead other nodes to a CA that only they trust, while a CA is being replaced.
-        All further certificates would only take space here and at other nodes.
+        Off-path ones let other nodes reach their own anchors during a CA rollover. Returns DER.
         """
-        vouching = (*self._credentials.anchors, *path)
-        leaf, *sent = key.certificates
+        trusted = (*self._credentials.anchors, *path)
+        leaf, *intermediates = key.certificates
         useful = [
-            each
-            for each in sent
-            if not is_issued_by(each, each)  # a root, which others have or do not trust
-            and (each in path or any(is_issued_by(each, issuer) for issuer in vouching))
+            cert
+            for cert in intermediates
+            if not is_issued_by(cert, cert)  # peers either have a root or do not trust it
+            and (cert in path or any(is_issued_by(cert, issuer) for issuer in trusted))
         ]
         key.certificates = (leaf, *useful)
-        return [each.public_bytes(serialization.Encoding.DER) for each in useful]
+        return [cert.public_bytes(serialization.Encoding.DER) for cert in useful]
 
-    # --- what is kept ---------------------------------------------------------------------------
+    # --- eviction ---------------------------------------------------------------------------------
 
     def _touch(self, key: Key, now: float) -> None:
         if key.key_id != self._own:
@@ -295,14 +291,14 @@ class KeyRing:
         self._keys.move_to_end(key.key_id)
 
     def _keep(self, key: Key) -> None:
-        former = self._keys.get(key.key_id)
-        if former is not None:
-            self._remove(former)
+        previous = self._keys.get(key.key_id)
+        if previous is not None:
+            self._remove(previous)
         siblings = self._of_member.get(key.member, ())
         if len(siblings) >= KEYS_PER_IDENTITY_MAX:
-            others = [each for each in siblings if not self._stays(each)]
-            if len(others) >= KEYS_PER_IDENTITY_MAX:
-                self._forget(min(others, key=lambda each: each.used_at))
+            evictable = [sibling for sibling in siblings if not self._stays(sibling)]
+            if len(evictable) >= KEYS_PER_IDENTITY_MAX:
+                self._forget(min(evictable, key=lambda sibling: sibling.used_at))
         self._keys[key.key_id] = key
         self._of_member.setdefault(key.member, []).append(key)
         self.counters.keys_learnt += 1
@@ -310,7 +306,7 @@ class KeyRing:
             self._make_room()
 
     def _make_room(self) -> None:
-        """Forget the certificate with the oldest use that is neither this node's nor in `kept`."""
+        """Evict the least recently used certificate that is not pinned."""
         for _ in range(len(self._keys)):
             key = next(iter(self._keys.values()))
             if not self._stays(key):
@@ -332,13 +328,12 @@ class KeyRing:
         if not siblings:
             del self._of_member[key.member]
 
-    # --- chains ---------------------------------------------------------------------------------
+    # --- path validation --------------------------------------------------------------------------
 
     def _span_at(self, key: Key, at_s: int) -> _Span:
-        """Return the path at one moment (step 9). Each path is computed once for each set of
-        trusted CAs.
+        """Return the path at time `at_s` (step 9), cached until the trust anchors change.
 
-        The path can change only when one of the certificates becomes valid or expires.
+        The result can only change when one of the certificates becomes valid or expires.
         """
         if key.generation != self._generation:
             key.generation = self._generation
@@ -354,25 +349,23 @@ class KeyRing:
             path = tuple(check_chain(leaf, issuers, anchors, when))
         except CheckFailed:
             path = ()
-        dated = (leaf, *issuers, *anchors)
-        changes = [_seconds(each.not_valid_before_utc) for each in dated]
-        changes += [_seconds(each.not_valid_after_utc) + 1 for each in dated]
+        certs = (leaf, *issuers, *anchors)
+        boundaries = [_seconds(item.not_valid_before_utc) for item in certs]
+        boundaries += [_seconds(item.not_valid_after_utc) + 1 for item in certs]
         span = _Span(
-            max((each for each in changes if each <= at_s), default=at_s),
-            min((each for each in changes if each > at_s), default=at_s + 1) - 1,
+            max((item for item in boundaries if item <= at_s), default=at_s),
+            min((item for item in boundaries if item > at_s), default=at_s + 1) - 1,
             path,
         )
         key.spans.append(span)
         return span
 
     def _latest_path(self, key: Key) -> _Span | None:
-        """Return the latest time until now at which the chain led to a trusted CA; None if it never
-        did.
-        """
+        """Return the most recent span with a valid path, or None if there has never been one."""
         until_s = min(self._wall_ms() // 1000 + _AHEAD_S, key.not_after_s)
         ends = {until_s}
-        for each in (*key.certificates[1:], *self._credentials.anchors):
-            end_s = _seconds(each.not_valid_after_utc)
+        for cert in (*key.certificates[1:], *self._credentials.anchors):
+            end_s = _seconds(cert.not_valid_after_utc)
             if key.not_before_s <= end_s < until_s:
                 ends.add(end_s)
         for end_s in sorted(ends, reverse=True):
@@ -392,21 +385,21 @@ class KeyRing:
             span.revoked = self._is_revoked(span.path or key.certificates[:1], key.node_id)
         return span.revoked
 
-    # --- verdicts -------------------------------------------------------------------------------
+    # --- signature checks -------------------------------------------------------------------------
 
     def check_bundle(self, bundle: Bundle, now: float) -> Verdict:
-        """Judge a bundle: its origin signed it, within the retention window, not in the future."""
+        """Check that a bundle was signed by its origin, within the retention window."""
         oldest_ms = self._wall_ms() - self._retention_ms
         return self._counted(self._check(bundle, Kind.BUNDLE, bundle.origin, oldest_ms, now))
 
-    def check_fact(self, fact: Fact, now: float) -> Verdict:
-        """Judge a fact: its signer signed it, within the lifetime of a record."""
+    def check_fact(self, update: Fact, now: float) -> Verdict:
+        """Check that a state update was signed by its declared signer, within LIFETIME_MS."""
         oldest_ms = self._wall_ms() - LIFE_MS - AHEAD_MS
-        kind = fact_kind(fact.state)
-        return self._counted(self._check(fact, kind, fact.signer, oldest_ms, now))
+        kind = fact_kind(update.state)
+        return self._counted(self._check(update, kind, update.signer, oldest_ms, now))
 
     def check_record(self, record: Record, now: float) -> Verdict:
-        """Judge a record: its subject signed it, with the certificate that it contains."""
+        """Check that a record was signed by its subject, with the certificate that it embeds."""
         return self._counted(self._check_record(record, now))
 
     def _check_record(self, record: Record, now: float) -> Verdict:
@@ -424,31 +417,30 @@ class KeyRing:
 
     def _check(
         self,
-        thing: Bundle | Fact | Record,
+        signed: Bundle | Fact | Record,
         kind: Kind,
-        speaker: MemberKey,
+        claimed_signer: MemberKey,
         oldest_ms: int,
         now: float,
     ) -> Verdict:
-        # Cheap checks first, so that most rejected messages need no check of their signature.
-        if thing.algorithm is SignatureAlgorithm.NONE:
+        # Run the cheap checks first, so that most rejections need no signature verification.
+        if signed.algorithm is SignatureAlgorithm.NONE:
             return Verdict.UNSIGNED
-        if thing.signed_at < oldest_ms:
+        if signed.signed_at < oldest_ms:
             return Verdict.TOO_OLD
-        if thing.signed_at > self._wall_ms() + AHEAD_MS:
+        if signed.signed_at > self._wall_ms() + AHEAD_MS:
             return Verdict.TOO_NEW
-        key = self._keys.get(thing.key_id)
+        key = self._keys.get(signed.key_id)
         if key is None:
             return Verdict.UNKNOWN_KEY
         member = key.member
-        if thing.instance:
-            # A certificate speaks for all instances of its identity.
-            member = member_key(key.node_id.with_instance(thing.instance))
-        if member != speaker:
+        if signed.instance:
+            # One certificate covers all instances of its identity.
+            member = member_key(key.node_id.with_instance(signed.instance))
+        if member != claimed_signer:
             return Verdict.UNTRUSTED
-        at_s = thing.signed_at // 1000
-        # If this clock is a little behind the CA's, a signature is older than its certificate
-        # (identity.py).
+        at_s = signed.signed_at // 1000
+        # A signature can predate its certificate if the signer's clock is slightly behind the CA's.
         span = self._span_at(key, min(max(at_s, key.not_before_s), key.not_after_s))
         if self._revoked(key, span):
             return Verdict.REVOKED
@@ -457,9 +449,9 @@ class KeyRing:
         if not span.path:
             return Verdict.UNTRUSTED
         self.counters.keys_signatures_checked += 1
-        header, body = thing.signed_parts
+        header, body = signed.signed_parts
         if not verify(
-            key.public_key, thing.algorithm, self._context[kind], header, body, thing.signature
+            key.public_key, signed.algorithm, self._context[kind], header, body, signed.signature
         ):
             return Verdict.BAD_SIGNATURE
         self._touch(key, now)

@@ -1,7 +1,7 @@
-"""Reads issuers, serial numbers and digests of certificates in the forms in which tools print them.
+"""Parsers for distinguished names, serial numbers and fingerprints as printed by common tools.
 
-openssl, keytool, certutil, step and Go print the parts of a name in different orders and with
-different spaces, and serial numbers in hex or in decimal.
+openssl, keytool, certutil, step and Go differ in attribute order and spacing, and print serial
+numbers in either hex or decimal.
 """
 
 import base64
@@ -22,7 +22,7 @@ _DIGEST_LABEL = re.compile(r"(?:pin-)?(?:sha-?256)?\W*(?:fingerprint)?\W*", re.I
 
 _ATTRIBUTE = re.compile(r"\s*([A-Za-z]\w*|(?:oid\.)?\d+(?:\.\d+)+)\s*=\s*(.*?)\s*", re.I | re.S)
 _SLASH = re.compile(r"/(?=(?:[A-Za-z]\w*|\d+(?:\.\d+)+)\s*=)")
-# A quoted text, an escaped character, or a run of plain ones. All others separate attributes.
+# Matches a quoted string, an escape, a run of ordinary characters, or a separator.
 _TOKENS = re.compile(r'"(?:[^"\\]|\\.)*"|\\.|[^,;+\n"\\]+|.', re.DOTALL)
 _ESCAPED = re.compile(r"((?:\\x?[0-9A-Fa-f]{2})+)|\\(.?)", re.DOTALL)
 
@@ -68,105 +68,101 @@ _TYPES: dict[str, ObjectIdentifier] = {
 def attributes_of(
     name: x509.Name | x509.RelativeDistinguishedName,
 ) -> frozenset[tuple[ObjectIdentifier, str | bytes]]:
-    """Return the attributes of a name, in a form that is equal for equal names in any order."""
-    # Case and runs of blanks are ignored (RFC 5280, section 7.1).
+    """Return the normalized attributes of a name, for order-independent comparison."""
+    # Ignore case and repeated whitespace (RFC 5280, section 7.1).
     return frozenset(
-        (each.oid, " ".join(unicodedata.normalize("NFKC", each.value).casefold().split()))
-        if isinstance(each.value, str)
-        else (each.oid, each.value)
-        for each in name
+        (attr.oid, " ".join(unicodedata.normalize("NFKC", attr.value).casefold().split()))
+        if isinstance(attr.value, str)
+        else (attr.oid, attr.value)
+        for attr in name
     )
 
 
 def parse_issuer(text: str) -> x509.Name:
-    """Parse a name that a tool has printed. Raises ValueError with the reason."""
+    """Parse a distinguished name from a tool's output. Raises ValueError."""
     text = _NAME_LABEL.sub("", tidy(text), count=1).strip()
-    pieces = _SLASH.split(text)[1:] if text.startswith("/") else _pieces(text)
+    parts = _SLASH.split(text)[1:] if text.startswith("/") else _pieces(text)
     attributes = []
-    for piece in pieces:
-        found = _ATTRIBUTE.fullmatch(piece)
-        if found is None:
-            raise ValueError(f"{piece.strip()!r} is not like CN=...")
-        kind = found[1].lower().removeprefix("oid.")
+    for part in parts:
+        match = _ATTRIBUTE.fullmatch(part)
+        if match is None:
+            raise ValueError(f"{part.strip()!r} is not of the form CN=...")
+        kind = match[1].lower().removeprefix("oid.")
         if kind not in _TYPES and not kind[0].isdigit():
-            raise ValueError(f"{found[1]!r} is no attribute of a name, as CN, O and C are")
+            raise ValueError(f"{match[1]!r} is not a name attribute such as CN, O or C")
         oid = ObjectIdentifier(kind) if kind[0].isdigit() else _TYPES[kind]
-        attributes.append(x509.NameAttribute(oid, _plain(found[2])))
+        attributes.append(x509.NameAttribute(oid, _plain(match[2])))
     if not attributes:
         raise ValueError("it is empty")
     return x509.Name(attributes)
 
 
 def _pieces(text: str) -> list[str]:
-    """Split a name into its attributes. A comma that no attribute follows belongs to the value
-    before it: some tools print such values without quotes.
-    """
-    pieces = [""]
+    """Split a name into attributes. Commas can be part of a value: some tools do not quote them."""
+    parts = [""]
     for token in _TOKENS.findall(text):
         if token in (",", ";", "+", "\n"):
-            pieces.append(token)
+            parts.append(token)
         else:
-            pieces[-1] += token
-    whole: list[str] = []
-    for piece in pieces:
-        if not whole or _ATTRIBUTE.fullmatch(piece[1:]):
-            whole.append(piece.lstrip(",;+\n"))
+            parts[-1] += token
+    merged: list[str] = []
+    for part in parts:
+        if not merged or _ATTRIBUTE.fullmatch(part[1:]):
+            merged.append(part.lstrip(",;+\n"))
         else:
-            whole[-1] += piece
-    return [piece.strip(" \t\n,;") for piece in whole if piece.strip(" \t\n,;")]
+            merged[-1] += part
+    return [part.strip(" \t\n,;") for part in merged if part.strip(" \t\n,;")]
 
 
 def _plain(value: str) -> str:
-    """Return the value of an attribute without quotes and escapes."""
     if re.fullmatch(r"#(?:[0-9A-Fa-f]{2}){2,}", value):
-        tag, _, *content = bytes.fromhex(value[1:])  # DER of a short string
+        tag, _, *content = bytes.fromhex(value[1:])  # a short DER string
         return bytes(content).decode("utf-16-be" if tag == 0x1E else "utf-8", "replace")
     if len(value) > 1 and value[0] == value[-1] == '"':
         value = value[1:-1].replace('""', '"')
 
-    def meant(found: re.Match[str]) -> str:
-        if found[1] is None:
-            return found[2]
-        content = bytes.fromhex(re.sub(r"\\x?", "", found[1]))
+    def decode_escape(match: re.Match[str]) -> str:
+        if match[1] is None:
+            return match[2]
+        content = bytes.fromhex(re.sub(r"\\x?", "", match[1]))
         try:
             return content.decode()
         except UnicodeDecodeError:
             return content.decode("latin-1")
 
-    return _ESCAPED.sub(meant, value)
+    return _ESCAPED.sub(decode_escape, value)
 
 
 # --- numbers ------------------------------------------------------------------------------------
 
 
 def parse_serial(text: str) -> tuple[int, ...]:
-    """Parse a serial number that a tool has printed. Return both numbers if it may be hex or
-    decimal.
+    """Parse a serial number from a tool's output. Return both values if its base is ambiguous.
 
-    It is hex with ``0x``, a letter, a leading zero or separated bytes. Digits alone may be either.
-    Raises ValueError for other texts.
+    A ``0x`` prefix, a letter, a leading zero or byte separators imply hex. Plain digits may be hex
+    or decimal. Raises ValueError for anything else.
     """
     text = _SERIAL_LABEL.sub("", tidy(text), count=1).lower()
-    if found := re.fullmatch(r"\d+ \(0x([0-9a-f]+)\)", text):
-        text = f"0x{found[1]}"  # openssl prints short ones in both ways
+    if match := re.fullmatch(r"\d+ \(0x([0-9a-f]+)\)", text):
+        text = f"0x{match[1]}"  # openssl prints short serials in both bases
     digits = re.sub(r"(?<=[0-9a-f])[: ](?=[0-9a-f])", "", text.removeprefix("0x"))
     if not re.fullmatch(r"[0-9a-f]{1,64}", digits):
-        raise ValueError("no serial number")
-    found_all = [int(digits, 16)]
+        raise ValueError("invalid serial number")
+    candidates = [int(digits, 16)]
     if digits == text and digits.isdigit() and not digits.startswith("0"):
-        found_all.append(int(digits))
-    fitting = tuple(dict.fromkeys(each for each in found_all if each < SERIAL_MAX))
-    if not fitting:
-        raise ValueError("no serial number")
-    return fitting
+        candidates.append(int(digits))
+    valid = tuple(dict.fromkeys(serial for serial in candidates if serial < SERIAL_MAX))
+    if not valid:
+        raise ValueError("invalid serial number")
+    return valid
 
 
 def parse_digest(text: str) -> bytes:
-    """Parse a SHA-256 digest that a tool has printed, in hex or base64. Raises ValueError."""
+    """Parse a hex or base64 SHA-256 digest from a tool's output. Raises ValueError."""
     text = tidy(text)
-    if found := re.search(r"(?:^|\W)([A-Za-z0-9+/]{43}=)\"?$", text):
-        return base64.b64decode(found[1])
+    if match := re.search(r"(?:^|\W)([A-Za-z0-9+/]{43}=)\"?$", text):
+        return base64.b64decode(match[1])
     digits = re.sub(r"[:\s]", "", _DIGEST_LABEL.sub("", text, count=1)).lower()
     if not re.fullmatch(r"[0-9a-f]{64}", digits):
-        raise ValueError("no SHA-256")
+        raise ValueError("invalid SHA-256 digest")
     return bytes.fromhex(digits)

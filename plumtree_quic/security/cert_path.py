@@ -1,7 +1,7 @@
-"""Finds the path from a certificate to a trusted CA, with OpenSSL's verifier (RFC 5280, section 6).
+"""Certification path building and validation with OpenSSL (RFC 5280, section 6).
 
 OpenSSL checks signatures, dates, CA flags, path lengths, name constraints, policies and critical
-extensions. identity.py checks the strength of keys and hashes, and the purpose of CAs.
+extensions. identity.py adds checks of key and hash strength and of each CA's extended key usage.
 """
 
 import datetime
@@ -22,44 +22,44 @@ from OpenSSL.crypto import (
     dump_certificate,
 )
 
-# A trusted CA need not be a root. X509_STRICT is not set, because it rejects CAs without keyUsage
-# and certificates without authorityKeyIdentifier, which RFC 5280 allows a verifier to accept.
+# A trust anchor need not be a root. X509_STRICT is not set because it rejects CAs without keyUsage
+# and certificates without authorityKeyIdentifier, both of which RFC 5280 lets a verifier accept.
 _FLAGS = X509StoreFlags.PARTIAL_CHAIN | X509StoreFlags.POLICY_CHECK
-# A stranger chooses the names in its certificates, and so the number of possible attempts.
+# An unauthenticated peer controls the names in its chain, and thus the number of candidate paths.
 ATTEMPTS_MAX = 16
 
 
 class NoPath(Exception):
-    """There is no path. The text is OpenSSL's reason."""
+    """No valid certification path exists. The message is OpenSSL's reason."""
 
 
 def find_paths(
     leaf: x509.Certificate,
-    sent: Sequence[x509.Certificate],
+    chain: Sequence[x509.Certificate],
     anchors: Sequence[x509.Certificate],
     when: datetime.datetime,
 ) -> Iterator[list[x509.Certificate]]:
-    """Yield the paths that are valid at `when`, leaf first, trusted CA last. Usually there is one.
+    """Yield the paths from `leaf` to a trust anchor that are valid at `when`, usually just one.
 
-    OpenSSL follows one certificate of each name. If several have the same name, as after the
-    renewal of a CA, the others are tried after it.
+    OpenSSL tries only one certificate per subject name. If several share a name, as they do after a
+    CA renewal, the alternatives are tried in turn.
 
     Raises:
-        NoPath: there is none; with the reason of the first attempt.
+        NoPath: No path is valid. The message comes from the first attempt.
     """
-    issuers = {each.issuer for each in (leaf, *sent)}
-    ends = [each for each in anchors if each.subject in issuers]
-    # Most strangers end here: comparing names takes a tenth of an attempt.
-    reason = "" if ends else "no trusted CA has issued it"
+    issuers = {cert.issuer for cert in (leaf, *chain)}
+    candidates = [cert for cert in anchors if cert.subject in issuers]
+    # Comparing names rejects most foreign chains at a tenth of the cost of a validation.
+    reason = "" if candidates else "not issued by a trusted CA"
     found = False
-    for some_sent, some_anchors in itertools.islice(_choices(sent, ends), ATTEMPTS_MAX):
+    for certs, trusted in itertools.islice(_choices(chain, candidates), ATTEMPTS_MAX):
         try:
-            path = _verify(leaf, some_sent, some_anchors, when)
+            path = _verify(leaf, certs, trusted, when)
         except X509StoreContextError as error:
             reason = reason or str(error)
         except (Error, ValueError, OverflowError) as error:
-            # OpenSSL cannot read each certificate and each year that cryptography reads.
-            reason = reason or f"OpenSSL cannot read it: {error}"
+            # OpenSSL rejects some certificates and dates that `cryptography` accepts.
+            reason = reason or f"OpenSSL cannot parse it: {error}"
         else:
             found = True
             yield path
@@ -68,45 +68,45 @@ def find_paths(
 
 
 def _choices(
-    sent: Sequence[x509.Certificate], anchors: Sequence[x509.Certificate]
+    chain: Sequence[x509.Certificate], anchors: Sequence[x509.Certificate]
 ) -> Iterator[tuple[Sequence[x509.Certificate], Sequence[x509.Certificate]]]:
     if not anchors:
         return
-    yield sent, anchors
-    ways = _one_of_each_name(sent)
-    if len(anchors) > 1 or len(ways) > 1:
-        for way, anchor in itertools.product(ways, anchors):
-            yield way, [anchor]
+    yield chain, anchors
+    combinations = _one_of_each_name(chain)
+    if len(anchors) > 1 or len(combinations) > 1:
+        for combination, anchor in itertools.product(combinations, anchors):
+            yield combination, [anchor]
 
 
 def _one_of_each_name(
     certificates: Sequence[x509.Certificate],
 ) -> list[tuple[x509.Certificate, ...]]:
     by_name: dict[x509.Name, list[x509.Certificate]] = {}
-    for each in certificates:
-        by_name.setdefault(each.subject, []).append(each)
+    for cert in certificates:
+        by_name.setdefault(cert.subject, []).append(cert)
     return list(itertools.product(*by_name.values()))
 
 
 def _verify(
     leaf: x509.Certificate,
-    sent: Sequence[x509.Certificate],
+    chain: Sequence[x509.Certificate],
     anchors: Sequence[x509.Certificate],
     when: datetime.datetime,
 ) -> list[x509.Certificate]:
     store = X509Store()
-    for each in anchors:
-        store.add_cert(_converted_anchor(each))
+    for cert in anchors:
+        store.add_cert(_converted_anchor(cert))
     store.set_time(when)
     store.set_flags(_FLAGS)
     context = X509StoreContext(
-        store, X509.from_cryptography(leaf), [X509.from_cryptography(each) for each in sent]
+        store, X509.from_cryptography(leaf), [X509.from_cryptography(cert) for cert in chain]
     )
-    # Return the same objects, so that their parsed parts can be used again.
-    known = {each.public_bytes(Encoding.DER): each for each in (*anchors, *sent, leaf)}
+    # Return the caller's objects, which have already cached their parsed fields.
+    by_der = {cert.public_bytes(Encoding.DER): cert for cert in (*anchors, *chain, leaf)}
     return [
-        known.get(dump_certificate(FILETYPE_ASN1, each)) or each.to_cryptography()
-        for each in context.get_verified_chain()
+        by_der.get(dump_certificate(FILETYPE_ASN1, cert)) or cert.to_cryptography()
+        for cert in context.get_verified_chain()
     ]
 
 

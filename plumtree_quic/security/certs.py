@@ -1,4 +1,4 @@
-"""A development CA: certificates with one command. In production, let SPIRE or Vault issue them."""
+"""A development CA that issues node certificates. In production, use SPIRE or Vault instead."""
 
 import datetime
 import os
@@ -23,20 +23,20 @@ __all__ = ["CA_DAYS", "DAYS_MAX", "KEY_TYPES", "LEAF_DAYS", "DevCa", "Issued", "
 KEY_TYPES = ("p256", "p384", "ed25519", "rsa")
 LEAF_DAYS = 365
 CRL_DAYS = 30
-"""A guess: long enough to be no burden, short enough that an overdue list is noticed."""
+"""Long enough not to be a burden, short enough that an overdue CRL is noticed."""
 CA_DAYS = 3650
-"""A guess: no development cluster lives for ten years."""
+"""Longer than any development cluster is likely to live."""
 DAYS_MAX = 3650
 
+# Assumed maximum clock skew between machines that share a development CA.
 _BACKDATED = datetime.timedelta(minutes=5)
-# The clocks of machines that share a development CA may differ by this much. A guess.
 
 _PrivateKey = ec.EllipticCurvePrivateKey | ed25519.Ed25519PrivateKey | rsa.RSAPrivateKey
 
 
 @attrs.frozen
 class Issued:
-    """The files that `DevCa.issue` wrote, now or earlier."""
+    """A certificate and key written by `DevCa.issue`."""
 
     node_id: NodeId
     cert_path: Path
@@ -45,10 +45,10 @@ class Issued:
 
 
 class DevCa:
-    """A CA with its key beside its certificate in `directory`: ``ca.crt`` and ``ca.key``.
+    """A development CA, stored in `directory` as ``ca.crt`` and ``ca.key``.
 
-    Its own certificate names its trust domain, as ``URI:spiffe://<trust-domain>`` (SPIFFE
-    X509-SVID, section 4.2). Its key is P-256.
+    Its key is P-256. Its certificate names the trust domain as ``URI:spiffe://<trust-domain>``
+    (SPIFFE X509-SVID, section 4.2).
     """
 
     def __init__(
@@ -67,16 +67,16 @@ class DevCa:
     def create(
         cls, directory: str | Path, *, trust_domain: str = "dev", days: int = CA_DAYS
     ) -> "DevCa":
-        """Make a CA in `directory`, and the directory if it does not exist.
+        """Create a CA in `directory`, creating the directory if necessary.
 
         Args:
-            directory: the place of ca.crt and ca.key.
-            trust_domain: the first part of every identity that the CA issues.
-            days: its validity, 1 to 3650.
+            directory: Where to write ca.crt and ca.key.
+            trust_domain: The trust domain of every identity that the CA issues.
+            days: The validity period, 1 to 3650.
 
         Raises:
-            ConfigError: a wrong trust domain or number of days.
-            CredentialsError: the directory has a CA already, or cannot be written.
+            ConfigError: The trust domain or the number of days is invalid.
+            CredentialsError: The directory already has a CA or is not writable.
         """
         directory = Path(directory)
         if NodeId.parse(f"spiffe://{trust_domain}/node/ca").trust_domain != trust_domain:
@@ -96,7 +96,7 @@ class DevCa:
 
     @classmethod
     def make(cls, directory: Path, trust_domain: str, days: int = CA_DAYS) -> "DevCa":
-        """Make a CA without writing it: `directory` is where `issue` would write certificates."""
+        """Create a CA in memory. `directory` is where `issue` will write certificates."""
         key = ec.generate_private_key(ec.SECP256R1())
         name = x509.Name([x509.NameAttribute(NameOID.COMMON_NAME, f"{trust_domain} CA")])
         now = _now()
@@ -125,16 +125,16 @@ class DevCa:
 
     @property
     def pem(self) -> bytes:
-        """The certificate of the CA."""
+        """The CA certificate in PEM format."""
         return self.cert.public_bytes(serialization.Encoding.PEM)
 
     @classmethod
     def open(cls, directory: str | Path) -> "DevCa":
-        """Open the CA in `directory` that an earlier `create` has made.
+        """Load the CA that `create` wrote to `directory`.
 
         Raises:
-            CredentialsError: ca.crt or ca.key is missing, unreadable or expired, they do not belong
-                together, or ca.crt names no trust domain.
+            CredentialsError: ca.crt or ca.key is missing or unreadable, the two do not match, or
+                the certificate has expired or names no trust domain.
         """
         directory = Path(directory)
         cert_path, key_path = directory / "ca.crt", directory / "ca.key"
@@ -145,24 +145,24 @@ class DevCa:
         except (ValueError, TypeError):
             raise CredentialsError(f"{key_path} is not a PEM private key") from None
         if not isinstance(key, ec.EllipticCurvePrivateKey) or key.public_key() != cert.public_key():
-            raise CredentialsError(f"{key_path} is not the key of {cert_path}")
+            raise CredentialsError(f"{key_path} does not match {cert_path}")
         if cert.not_valid_after_utc <= _now():
             raise CredentialsError(
                 f"{cert_path} expired at {cert.not_valid_after_utc:%Y-%m-%d %H:%M:%S} UTC; "
-                "move it and ca.key away and run again for a new CA"
+                "remove it and ca.key, then run the command again to create a new CA"
             )
         return cls(directory, _trust_domain(cert, cert_path), cert, key)
 
     @classmethod
     def open_or_create(cls, directory: str | Path, *, trust_domain: str | None = None) -> "DevCa":
-        """Open the CA in `directory`, or make one if there is neither ca.crt nor ca.key.
+        """Load the CA in `directory`, or create one if neither ca.crt nor ca.key exists.
 
         Args:
-            directory: the place of the CA.
-            trust_domain: None takes that of the existing CA, or "dev" for a new one.
+            directory: The CA's directory.
+            trust_domain: Defaults to that of the existing CA, or "dev" for a new one.
 
         Raises:
-            CredentialsError: as `open`, or the existing CA has another trust domain.
+            CredentialsError: As for `open`, or the existing CA has a different trust domain.
         """
         directory = Path(directory)
         if not any(os.path.lexists(directory / name) for name in ("ca.crt", "ca.key")):
@@ -170,32 +170,34 @@ class DevCa:
         ca = cls.open(directory)
         if trust_domain is not None and trust_domain != ca.trust_domain:
             raise CredentialsError(
-                f"{directory / 'ca.crt'} is of trust domain {ca.trust_domain!r}, not "
-                f"{trust_domain!r}; choose another directory for another trust domain"
+                f"{directory / 'ca.crt'} belongs to trust domain {ca.trust_domain!r}, not "
+                f"{trust_domain!r}; choose a separate directory for each trust domain"
             )
         return ca
 
     def check_issue(self, name: str, *, force: bool = False) -> NodeId:
-        """Return the identity that `issue` would give to `name`, and write nothing.
+        """Return the identity that `issue` would assign to `name`, without writing anything.
 
         Raises:
-            ConfigError: `name` cannot be part of an identity, or it is "ca".
-            CredentialsError: one of its files exists, and `force` is not set.
+            ConfigError: `name` is "ca" or is not valid in an identity.
+            CredentialsError: One of its files exists and `force` is not set.
         """
         check_name(name)
         node_id = NodeId.parse(f"spiffe://{self.trust_domain}/node/{name}")
         for path in self._paths(name):
             if os.path.lexists(path) and not force:
-                raise CredentialsError(f"{path} exists; --force overwrites it, or leave out {name}")
+                raise CredentialsError(
+                    f"{path} exists; use --force to overwrite it, or omit {name}"
+                )
         return node_id
 
     def issued(self, name: str) -> Issued | None:
-        """Return the files that were issued for `name` earlier, or None if there are none.
+        """Return the files previously issued for `name`, or None if there are none.
 
         Raises:
-            ConfigError: as `check_issue`.
-            CredentialsError: the files are unusable for this node: one is missing, another CA
-                issued them, or they are expired or revoked.
+            ConfigError: As for `check_issue`.
+            CredentialsError: One file is missing, or the certificate is expired, revoked, from
+                another CA or for another node.
         """
         node_id = self.check_issue(name, force=True)
         cert_path, key_path = self._paths(name)
@@ -203,39 +205,37 @@ class DevCa:
             return None
         crl_path = self.directory / "ca.crl"
         try:
-            own = QuicConfig(
+            credentials = QuicConfig(
                 cert_path,
                 key_path,
                 self.directory / "ca.crt",
                 crl_path=crl_path if crl_path.exists() else None,
             ).credentials
-            if own.node_id != node_id:
-                raise CredentialsError(f"{cert_path} is that of {own.node_id}")
-            if own.revocation.check(own.path, _now()).is_rejected:
+            if credentials.node_id != node_id:
+                raise CredentialsError(f"{cert_path} belongs to {credentials.node_id}")
+            if credentials.revocation.check(credentials.path, _now()).is_rejected:
                 raise CredentialsError(f"{cert_path} is revoked")
         except CredentialsError as error:
-            why = str(error).partition("; ")[0]
-            raise CredentialsError(
-                f"{why}; --force issues another pair for {name}, or leave it out"
-            ) from None
-        return Issued(node_id, cert_path, key_path, own.leaf.not_valid_after_utc)
+            reason = str(error).partition("; ")[0]
+            raise CredentialsError(f"{reason}; use --force to reissue it, or omit {name}") from None
+        return Issued(node_id, cert_path, key_path, credentials.leaf.not_valid_after_utc)
 
     def issue(
         self, name: str, *, key_type: str = "p256", days: int = LEAF_DAYS, force: bool = False
     ) -> Issued:
-        """Write NAME.crt and NAME.key, for ``spiffe://<trust-domain>/node/NAME``.
+        """Issue NAME.crt and NAME.key for ``spiffe://<trust-domain>/node/NAME``.
 
-        The key file has mode 0600 from the start. Each file appears complete or not at all.
+        Each file is written atomically, and the key file is created with mode 0600.
 
         Args:
-            name: letters a to z, digits, ``.``, ``_`` and ``-``.
+            name: Lowercase letters, digits, ``.``, ``_`` and ``-``.
             key_type: p256, p384, ed25519 or rsa (3072 bits, as strong as p256).
-            days: the validity, 1 to 3650, but never longer than that of the CA.
-            force: overwrite existing files.
+            days: The validity period, 1 to 3650, capped at the CA's expiry.
+            force: Overwrite existing files.
 
         Raises:
-            ConfigError: a wrong name, key type or number of days.
-            CredentialsError: a file exists and `force` is not set, or it cannot be written.
+            ConfigError: The name, key type or number of days is invalid.
+            CredentialsError: A file cannot be written, or it exists and `force` is not set.
         """
         node_id = self.check_issue(name, force=force)
         _check_days(days)
@@ -246,7 +246,7 @@ class DevCa:
         return Issued(node_id, cert_path, key_path, cert.not_valid_after_utc)
 
     def issue_pem(self, name: str) -> tuple[bytes, bytes]:
-        """Return a new certificate for `name` and its key, without writing them."""
+        """Return a new certificate and key for `name` as PEM, without writing them."""
         check_name(name)
         cert, key = self._sign(name, NodeId.parse(f"spiffe://{self.trust_domain}/node/{name}"))
         return cert.public_bytes(serialization.Encoding.PEM), _key_pem(key)
@@ -254,7 +254,7 @@ class DevCa:
     def _sign(
         self, name: str, node_id: NodeId, key_type: str = "p256", days: int = LEAF_DAYS
     ) -> tuple[x509.Certificate, _PrivateKey]:
-        """Make a key and a certificate for it; see `issue`."""
+        """Generate a key and a certificate for it."""
         key = _generate(key_type)
         now = _now()
         not_after = min(now + datetime.timedelta(days=days), self.cert.not_valid_after_utc)
@@ -291,17 +291,16 @@ class DevCa:
         return cert, key
 
     def revoke(self, *names: str, days: int = CRL_DAYS) -> Path:
-        """Add the certificates of `names` to the revocation list DIR/ca.crl.
+        """Add the certificates of `names` to the CRL, ``ca.crl``, and return its path.
 
         Args:
-            names: nodes of this CA. Their NAME.crt must exist. Without names, only the date of the
-                list is renewed.
-            days: the time after which the list must be renewed, 1 to 3650.
+            names: Nodes whose NAME.crt this CA issued. With no names, the CRL is only renewed.
+            days: The time until the CRL's nextUpdate, 1 to 3650.
 
         Raises:
-            ConfigError: a wrong name or number of days.
-            CredentialsError: a certificate is missing or another CA has issued it, or the list
-                cannot be read or written.
+            ConfigError: A name or the number of days is invalid.
+            CredentialsError: A certificate is missing or from another CA, or the CRL cannot be read
+                or written.
         """
         _check_days(days)
         path = self.directory / "ca.crl"
@@ -315,7 +314,7 @@ class DevCa:
                 cert = x509.load_pem_x509_certificate(pem)
                 cert.verify_directly_issued_by(self.cert)
             except (ValueError, TypeError, InvalidSignature):
-                raise CredentialsError(f"{cert_path} is not a certificate of this CA") from None
+                raise CredentialsError(f"{cert_path} was not issued by this CA") from None
             entries.setdefault(
                 cert.serial_number,
                 x509.RevokedCertificateBuilder()
@@ -342,18 +341,18 @@ class DevCa:
         return path
 
     def _read_list(self, path: Path) -> tuple[dict[int, x509.RevokedCertificate], int]:
-        """Return the entries of a revocation list by serial number, and the list's own number."""
+        """Return a CRL's entries by serial number, and its CRL number."""
         pem = read_file(path)
         try:
-            former = x509.load_pem_x509_crl(pem)
-            entries = {each.serial_number: each for each in former}
-            number = number_of(former)
+            crl = x509.load_pem_x509_crl(pem)
+            entries = {entry.serial_number: entry for entry in crl}
+            number = number_of(crl)
         except (ValueError, x509.InvalidVersion):
-            raise CredentialsError(f"{path} is damaged; remove it to begin a new one") from None
-        if not former.is_signature_valid(self._key.public_key()):
+            raise CredentialsError(f"{path} is damaged; remove it to start a new CRL") from None
+        if not crl.is_signature_valid(self._key.public_key()):
             raise CredentialsError(
-                f"{path} is not the list of {self.directory / 'ca.crt'}; move it away to "
-                "begin a new one"
+                f"{path} was not signed by {self.directory / 'ca.crt'}; remove it to "
+                "start a new CRL"
             )
         return entries, number
 
@@ -362,13 +361,13 @@ class DevCa:
 
 
 def check_name(name: str) -> None:
-    """Check the name of a node.
+    """Validate a node name.
 
     Raises:
-        ConfigError: `name` is "ca", or it is not one path segment of an identity.
+        ConfigError: `name` is "ca" or is not a single path segment of an identity.
     """
     if name == "ca":
-        raise ConfigError("name 'ca' is taken by the CA's own files; choose another")
+        raise ConfigError("name 'ca' is reserved for the CA's own files; choose another")
     if "/" in name:
         raise ConfigError(f"name {name!r}: '/' is not allowed; a name is one path segment")
     if not NodeId.parse(f"spiffe://dev/node/{name}").is_plain:
@@ -383,7 +382,7 @@ def _now() -> datetime.datetime:
 
 def _check_days(days: int) -> None:
     if not 1 <= days <= DAYS_MAX:
-        raise ConfigError(f"days is {days}; allowed are 1 to {DAYS_MAX}")
+        raise ConfigError(f"days is {days}; must be 1 to {DAYS_MAX}")
 
 
 def _generate(key_type: str) -> _PrivateKey:
@@ -396,11 +395,11 @@ def _generate(key_type: str) -> _PrivateKey:
             return ed25519.Ed25519PrivateKey.generate()
         case "rsa":
             return rsa.generate_private_key(public_exponent=65537, key_size=3072)
-    raise ConfigError(f"key type is {key_type!r}; allowed are {', '.join(KEY_TYPES)}")
+    raise ConfigError(f"key type is {key_type!r}; allowed: {', '.join(KEY_TYPES)}")
 
 
 def key_usage(*, ca: bool) -> x509.KeyUsage:
-    """Return what the key of a CA, or of a node, may be used for."""
+    """Return the keyUsage extension for a CA or node certificate."""
     return x509.KeyUsage(
         digital_signature=not ca,
         content_commitment=False,
@@ -429,7 +428,7 @@ def _trust_domain(cert: x509.Certificate, path: Path) -> str:
         return NodeId.parse(f"{uri}/node/ca").trust_domain
     except (x509.ExtensionNotFound, ValueError):
         raise CredentialsError(
-            f"{path} was not made by this command: it names no trust domain "
+            f"{path} was not created by this command: it names no trust domain "
             "(URI:spiffe://<trust-domain>)"
         ) from None
 
@@ -438,26 +437,26 @@ def _make_directory(directory: Path) -> None:
     try:
         directory.mkdir(parents=True, exist_ok=True)
     except OSError as error:
-        raise CredentialsError(f"cannot make directory {directory}: {error.strerror}") from None
+        raise CredentialsError(f"cannot create directory {directory}: {error.strerror}") from None
 
 
 def _write(path: Path, content: bytes, *, mode: int, replace: bool) -> None:
-    """Write `content` to `path` in one step, with `mode`. Overwrite a file only with `replace`."""
-    fresh = path.with_name(f".{path.name}.{secrets.token_hex(6)}")
+    """Write a file atomically with the given mode. Overwrite it only if `replace` is set."""
+    temp_path = path.with_name(f".{path.name}.{secrets.token_hex(6)}")
     try:
-        descriptor = os.open(fresh, os.O_WRONLY | os.O_CREAT | os.O_EXCL, mode)
+        descriptor = os.open(temp_path, os.O_WRONLY | os.O_CREAT | os.O_EXCL, mode)
         try:
             with os.fdopen(descriptor, "wb") as file:
                 file.write(content)
                 file.flush()
                 system.sync(file.fileno())
             if replace:
-                os.replace(fresh, path)
+                os.replace(temp_path, path)
             else:
-                os.link(fresh, path)  # unlike rename, fails when another was faster
+                os.link(temp_path, path)  # unlike rename, this fails if the target exists
         finally:
-            fresh.unlink(missing_ok=True)
+            temp_path.unlink(missing_ok=True)
     except FileExistsError:
-        raise CredentialsError(f"{path} exists; --force overwrites it") from None
+        raise CredentialsError(f"{path} exists; use --force to overwrite it") from None
     except OSError as error:
         raise CredentialsError(f"cannot write {path}: {error.strerror}") from None

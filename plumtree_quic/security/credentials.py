@@ -1,6 +1,7 @@
-"""The node's own certificate, key and CA. They are checked like those of a peer, and never change.
+"""Loading, validation and hot reloading of the node's certificate, key, trust anchors and CRLs.
 
-identity.py has the rules, and explain.py the texts of the errors.
+The local certificate is validated like a peer's. identity.py has the rules, and diagnostics.py the
+error messages.
 """
 
 import contextlib
@@ -45,17 +46,15 @@ PrivateKey = ec.EllipticCurvePrivateKey | ed25519.Ed25519PrivateKey | rsa.RSAPri
 
 CLUSTER_BYTES_MAX = 64
 FILE_BYTES_MAX = 1 << 20
-"""The largest certificate, key or CA file."""
+"""The maximum size of a certificate, key or CA file."""
 TOO_LARGE = "is too large to sign with"
 CAS_MAX = 1_024
-"""The most certificates in `ca_path`. The public Web PKI has about 150 roots."""
+"""The maximum number of certificates in `ca_path`. The Web PKI has about 150 roots."""
 
 
 @attrs.frozen(kw_only=True, eq=False)
 class Credentials:
-    """The identity of this node and the CAs that it trusts, at one moment. A rotation makes new
-    ones.
-    """
+    """An immutable snapshot of the node's identity and trust anchors, replaced on rotation."""
 
     leaf: x509.Certificate
     leaf_der: bytes = attrs.field(repr=False)
@@ -69,40 +68,39 @@ class Credentials:
     generation: int
     """Increases with every change."""
     link_generation: int = 1
-    """Increases when links must be replaced: with another certificate, key or CA, but not with
-    another revocation list."""
+    """Increases when links must be replaced: on a new certificate, key or CA, but not a new CRL."""
     revocation: Revocation = attrs.field(factory=Revocation)
     path: tuple[x509.Certificate, ...] = attrs.field(default=(), repr=False)
-    """The validated chain, from the leaf to the topmost trusted CA."""
+    """The validated chain, from the leaf to the topmost trust anchor."""
 
 
 Accept = Callable[[Credentials], None]
-"""Raises ConfigError for credentials that its node cannot use."""
+"""An extra check of new credentials. Raises ConfigError if the node cannot use them."""
 
 
 @attrs.frozen
 class _Files:
-    """The content of the files: PEM texts, and the CRLs."""
+    """The raw contents of the certificate, key and CA files, and the parsed CRLs."""
 
-    # One file may hold both the certificate and the key.
+    # Hidden from repr, because one file may contain both the certificate and the key.
     cert: bytes = attrs.field(repr=False)
     key: bytes = attrs.field(repr=False)
     ca: bytes = attrs.field(repr=False)
     lists: tuple[CrlFile, ...] = ()
     lists_problem: str = ""
-    """Why these lists are older than their files."""
+    """Why the CRLs could not be reread, or ""."""
 
     def has_same_keys_as(self, other: "_Files") -> bool:
-        """Whether the two differ in their revocation lists at most."""
+        """Whether everything but the CRLs is identical."""
         return (self.cert, self.key, self.ca) == (other.cert, other.key, other.ca)
 
 
 class QuicConfig:
-    """The identity and the trust of one node: its certificate, its key, and the CA of all nodes.
+    """A node's TLS credentials: its certificate, its private key and the cluster's CA.
 
-    The constructor checks the files as the handshake of a peer does, except for revocation.
-    `Node.health` reports a revoked certificate in `cert_path`. Certificates may be PEM, DER, PKCS#7
-    or PKCS#12, and keys PEM, DER or PKCS#12.
+    The constructor validates the files as a peer would during a handshake, except for revocation:
+    `Node.health` reports a revoked `cert_path`. Certificates may be PEM, DER, PKCS#7 or PKCS#12.
+    Keys may be PEM, DER or PKCS#12.
 
     Example::
 
@@ -110,26 +108,25 @@ class QuicConfig:
         print(quic.node_id)
 
     Args:
-        cert_path: the node's certificate, with its intermediates (at most 3). It names the
-            node: its subjectAltName has exactly one URI, ``spiffe://domain/path``.
-        key_path: its private key: P-256, P-384, P-521, Ed25519 or RSA with 2048 to 4096
-            bits.
-        ca_path: the certificates of the CAs that issue those of all nodes. While you replace a CA,
-            put the old and the new one into the file.
-        crl_path: certificate revocation lists (CRLs, PEM or DER), one from each root and
-            intermediate CA. A file, or a directory, whose hidden files are ignored.
-        crl_on_stale: what to do with a certificate of unknown status, which no current CRL from
-            its issuer covers. "open" accepts it with a warning, and "closed" rejects it.
-        key_password: the one password of an encrypted key and of all PKCS#12 files.
-        trust_domain: None takes the domain of the certificate.
-        cluster: the name of the cluster, 1 to 64 bytes of printable text. Nodes with different
-            names never link.
+        cert_path: The node's certificate and up to 3 intermediates. Its subjectAltName must have
+            exactly one URI, ``spiffe://domain/path``, which is the node's identity.
+        key_path: The private key: P-256, P-384, P-521, Ed25519 or RSA of 2048 to 4096 bits.
+        ca_path: The trust anchors: the CAs that issue node certificates. During a CA rollover,
+            include both the old and the new CA.
+        crl_path: A file or directory of certificate revocation lists (CRLs) in PEM or DER, one from
+            each root and intermediate CA. Hidden files are ignored.
+        crl_on_stale: How to treat a certificate that no current CRL from its issuer covers. "open"
+            accepts it with a warning, and "closed" rejects it.
+        key_password: The password for an encrypted key and for all PKCS#12 files.
+        trust_domain: Defaults to the certificate's trust domain.
+        cluster: The cluster name, 1 to 64 bytes of printable text. Nodes with different cluster
+            names never connect.
 
-    A running node reads its files once a second, and uses new content if it is good.
+    A running node rereads the files every second and applies changes that are valid.
 
     Raises:
-        CredentialsError: the certificate, key or CA cannot be used, or the lists cannot be read.
-        ConfigError: another argument is wrong, or Python runs with -O.
+        CredentialsError: The certificate, key or CA is unusable, or the CRLs cannot be read.
+        ConfigError: Another argument is invalid, or Python is running with -O.
     """
 
     _paths: tuple[Path, Path, Path] | None
@@ -142,7 +139,7 @@ class QuicConfig:
     _key_password: str | bytes | None
     _ca_fault: str = ""
     _lists_seen: object = None
-    # The result of the last `read_crls`: the files, and why they are not those on disk.
+    # The result of the last `read_crls`: the files, and the error if they could not be reread.
     _crls: tuple[tuple[CrlFile, ...], str] = ((), "")
 
     def __init__(
@@ -165,16 +162,16 @@ class QuicConfig:
         if crl_on_stale not in ON_STALE:
             raise ConfigError(f"crl_on_stale is {quote(crl_on_stale)}; allowed: 'open', 'closed'")
         if crl_on_stale == "closed" and crl_path is None:
-            raise ConfigError("crl_on_stale is 'closed' without lists; give crl_path, too")
+            raise ConfigError("crl_on_stale is 'closed' but there are no CRLs; set crl_path")
         self._paths = (Path(cert_path), Path(key_path), Path(ca_path))
         self._crl_path = Path(crl_path) if crl_path is not None else None
         self._crl_on_stale = crl_on_stale
         self._key_password = key_password
         if self._crl_path is not None:
             self._crls = read_crls(self._crl_path), ""
-        pems, key_status = self._read_files(STREAM_SECONDS_MAX)
+        contents, key_status = self._read_files(STREAM_SECONDS_MAX)
         self._load(
-            pems=pems,
+            pems=contents,
             names=(cert_path, key_path, ca_path),
             key_password=key_password,
             trust_domain=trust_domain,
@@ -185,25 +182,25 @@ class QuicConfig:
 
     @classmethod
     def from_settings(cls, settings: Settings) -> "QuicConfig":
-        """Make one from the settings of a node.
+        """Create a QuicConfig from a node's settings.
 
         Raises:
-            CredentialsError, ConfigError: as the constructor, and if a file is not named.
+            CredentialsError, ConfigError: As for the constructor, or a required path is not set.
         """
-        right = "what Settings.read() returns"
-        own = check_instance("settings", settings, Settings, right).node
-        files = {"cert": own.cert, "key": own.key, "ca": own.ca}
+        expected = "the result of Settings.read()"
+        node = check_instance("settings", settings, Settings, expected).node
+        files = {"cert": node.cert, "key": node.key, "ca": node.ca}
         cert, key, ca = (_named(name, path) for name, path in files.items())
         with settings.naming("cluster", "trust_domain", "crl_on_stale"):
             return cls(
                 cert,
                 key,
                 ca,
-                crl_path=own.crl,
-                crl_on_stale=own.crl_on_stale,
-                key_password=own.key_password,
-                trust_domain=own.trust_domain,
-                cluster=own.cluster,
+                crl_path=node.crl,
+                crl_on_stale=node.crl_on_stale,
+                key_password=node.key_password,
+                trust_domain=node.trust_domain,
+                cluster=node.cluster,
             )
 
     @classmethod
@@ -217,10 +214,10 @@ class QuicConfig:
         trust_domain: str | None = None,
         cluster: str = "default",
     ) -> "QuicConfig":
-        """Make one from PEM texts, for credentials that are on no disk.
+        """Create a QuicConfig from PEM data in memory.
 
         Raises:
-            CredentialsError, ConfigError: as the constructor.
+            CredentialsError, ConfigError: As for the constructor.
         """
         config = cls.__new__(cls)
         config._paths = config._key_password = None
@@ -235,123 +232,118 @@ class QuicConfig:
         return config
 
     def reload(self) -> bool:
-        """Read the files again. Return whether they differ from those in use.
+        """Reread the files and apply any changes. Return whether anything changed.
 
-        The certificate must name the same node. If a revocation list is unusable, the old one stays
-        in use, and nothing is raised. A running node does all this by itself (see
-        `Node.reload_credentials`).
+        The identity must not change. An unusable CRL does not raise: the previous one stays in use.
+        A running node reloads automatically (see `Node.reload_credentials`).
 
         Raises:
-            CredentialsError: the new certificate, key or CA cannot be used. The old ones stay in
-                use.
-            ConfigError: they came from `from_pem`, so there are no files.
+            CredentialsError: The new certificate, key or CA is unusable. The old ones stay in use.
+            ConfigError: The credentials came from `from_pem`, so there are no files.
         """
         return self.take()
 
-    def take(self, accept: Accept | None = None) -> bool:
-        """As `reload`, and `accept` may refuse the new content, too."""
+    def take(self, validate: Accept | None = None) -> bool:
+        """Like `reload`, but `validate` can also reject the new credentials."""
         if self._paths is None:
-            raise ConfigError("these credentials did not come from files; make a new QuicConfig")
+            raise ConfigError("these credentials did not come from files; create a new QuicConfig")
         self.read_crls()
-        pems, _ = self._read_files()
-        if pems == self._pems:
+        contents, _ = self._read_files()
+        if contents == self._pems:
             return False
-        self._adopt(self._with(pems, accept))
+        self._adopt(self._with(contents, validate))
         return True
 
-    def look(self, before: object = None, accept: Accept | None = None) -> tuple[object, str]:
-        """Read the files, and use their content if it is good. Never raises.
+    def look(self, previous: object = None, validate: Accept | None = None) -> tuple[object, str]:
+        """Reread the files and apply any valid changes. Never raises.
 
-        The CRLs are those of the last `read_crls`.
-
-        Some programs write these files in place, one after the other. So the node accepts a change
-        for the worse (a missing CA, an unusable list) only if two reads in a row find it.
+        The CRLs come from the last `read_crls` call. Some tools rewrite the files in place, one at
+        a time, so a regression (a missing CA or an unusable CRL) is applied only after two
+        consecutive reads agree.
 
         Args:
-            before: the first value that the previous call returned.
-            accept: may refuse the new content, too.
+            previous: The snapshot returned by the previous call.
+            validate: Can also reject the new credentials.
 
         Returns:
-            The content, which equals `before` if nothing has changed; and why a node could not
-                start with it, or would know of fewer revocations, or "".
+            A snapshot, which equals `previous` if nothing changed, and a problem or "". The problem
+            explains why a restart with these files would fail or miss revocations.
         """
         if self._paths is None:
             return None, ""
         self._ca_fault = self._fault_of_ca()
         try:
-            pems, _ = self._read_files()
+            contents, _ = self._read_files()
         except CredentialsError as error:
-            self._take_lists_alone(accept)
+            self._take_lists_alone(validate)
             return str(error), str(error)
-        if pems != self._pems:
+        if contents != self._pems:
             try:
-                other = self._with(pems, accept)
+                other = self._with(contents, validate)
             except ConfigError as error:
-                self._take_lists_alone(accept)
-                return pems, str(error)
-            if pems != before and other._is_worse_than(self):
-                return pems, ""
+                self._take_lists_alone(validate)
+                return contents, str(error)
+            if contents != previous and other._is_worse_than(self):
+                return contents, ""
             self._adopt(other)
         unusable = self._credentials.revocation.unusable
-        return pems, pems.lists_problem or "".join(unusable[:1]) or self._ca_fault
+        return contents, contents.lists_problem or "".join(unusable[:1]) or self._ca_fault
 
-    def _take_lists_alone(self, accept: Accept | None) -> None:
-        """Use new lists with the other files as they were: no revocation waits for their repair."""
-        pems = attrs.evolve(self._pems, lists=self._crls[0])
-        before, self._lists_seen = self._lists_seen, pems.lists
-        if pems != self._pems:
+    def _take_lists_alone(self, validate: Accept | None) -> None:
+        """Apply only the new CRLs, so that a broken certificate, key or CA delays no revocation."""
+        contents = attrs.evolve(self._pems, lists=self._crls[0])
+        previous, self._lists_seen = self._lists_seen, contents.lists
+        if contents != self._pems:
             with contextlib.suppress(ConfigError):
-                other = self._with(pems, accept)
-                if pems.lists == before or not other._is_worse_than(self):
+                other = self._with(contents, validate)
+                if contents.lists == previous or not other._is_worse_than(self):
                     self._adopt(other)
 
     @property
     def ca_fault(self) -> str:
-        """Why no CA vouches for the certificate any more, as of the last `look`, or ""."""
+        """Why the certificate no longer chains to a trust anchor, as of the last `poll`, or ""."""
         return self._ca_fault
 
     def _fault_of_ca(self) -> str:
-        """Return why the CAs cannot be used any more, or "": they expire, too, and often years
-        later.
-        """
-        own = self._credentials
+        """Revalidate the chain, because CAs expire too. Return the problem, or ""."""
+        creds = self._credentials
         now = datetime.datetime.now(datetime.UTC)
-        if now > own.leaf.not_valid_after_utc:
-            return ""  # Everybody sees that at the certificate itself.
-        chain = [x509.load_der_x509_certificate(each) for each in own.chain_der]
+        if now > creds.leaf.not_valid_after_utc:
+            return ""  # An expired leaf is reported separately.
+        chain = [x509.load_der_x509_certificate(der) for der in creds.chain_der]
         try:
-            check_chain(own.leaf, chain, own.anchors, now)
+            check_chain(creds.leaf, chain, creds.anchors, now)
         except CheckFailed as failed:
             cert_name, _, ca_name = self._names
             return explain(
-                failed, own.leaf, chain, own.anchors, cert_name=cert_name, ca_name=ca_name
+                failed, creds.leaf, chain, creds.anchors, cert_name=cert_name, ca_name=ca_name
             )
         return ""
 
-    def _with(self, pems: "_Files", accept: Accept | None) -> "QuicConfig":
-        """Return a copy with other contents of its files. Raises CredentialsError."""
+    def _with(self, contents: "_Files", validate: Accept | None) -> "QuicConfig":
+        """Return a validated copy with new file contents. Raises CredentialsError."""
         old = self._credentials
         other = QuicConfig.__new__(QuicConfig)
         other._load(
-            pems=pems,
+            pems=contents,
             names=self._names,
             key_password=self._key_password,
             trust_domain=old.trust_domain,
             cluster=old.cluster,
             unwise=(),
             generation=old.generation + 1,
-            link_generation=old.link_generation + (not pems.has_same_keys_as(self._pems)),
+            link_generation=old.link_generation + (not contents.has_same_keys_as(self._pems)),
             crl_on_stale=self._crl_on_stale,
             before=old.revocation,
         )
         if other.node_id != old.node_id:
             raise CredentialsError(
-                f"{self._names[0]} now names {other.node_id}, and this node is {old.node_id}; a "
-                "running node cannot become another one: restart it"
+                f"{self._names[0]} now names {other.node_id}, but this node is {old.node_id}; a "
+                "running node cannot change its identity: restart it"
             )
-        if accept is not None:
+        if validate is not None:
             try:
-                accept(other._credentials)
+                validate(other._credentials)
             except ConfigError as error:
                 raise CredentialsError(f"{self._names[0]} cannot be used: {error}")
         return other
@@ -359,9 +351,9 @@ class QuicConfig:
     def _adopt(self, other: "QuicConfig") -> None:
         self._pems, self._credentials, self._ca_fault = other._pems, other._credentials, ""
 
-    def _is_worse_than(self, former: "QuicConfig") -> bool:
-        """Whether a CA is missing, or a list unusable, that was good before."""
-        new, old = self._credentials, former._credentials
+    def _is_worse_than(self, previous: "QuicConfig") -> bool:
+        """Whether, compared with `previous`, a trust anchor is gone or a CRL has a new problem."""
+        new, old = self._credentials, previous._credentials
         return not set(old.anchors) <= set(new.anchors) or not (
             set(new.revocation.problems) <= set(old.revocation.problems)
         )
@@ -372,11 +364,11 @@ class QuicConfig:
             return False
         self.read_crls()
         try:
-            pems: _Files | None = self._read_files()[0]
+            contents: _Files | None = self._read_files()[0]
         except CredentialsError:
-            pems = None
-        changed = pems != self._looked_at
-        self._looked_at = pems
+            contents = None
+        changed = contents != self._looked_at
+        self._looked_at = contents
         return changed
 
     @property
@@ -385,32 +377,32 @@ class QuicConfig:
         return self._crl_path is not None
 
     def read_crls(self) -> None:
-        """Read, parse and verify the CRLs for the next `look`. Never raises.
+        """Read, parse and verify the CRLs for the next `poll`. Never raises.
 
-        This is slow for large CRLs, so a node calls it in a thread. If they cannot be read, the
-        previous ones stay, so that certificates can still be renewed.
+        This is slow for large CRLs, so the node calls it in a thread. If the CRLs cannot be read,
+        the previous ones are kept so that certificate rotation still works.
         """
         if self._crl_path is None:
             return
-        before, own = self._crls[0], self._credentials
+        previous, credentials = self._crls[0], self._credentials
         try:
-            files = read_crls(self._crl_path, before, wait_s=0.0)
+            files = read_crls(self._crl_path, previous, wait_s=0.0)
         except CredentialsError as error:
-            self._crls = before, f"{error}; keeping the previous CRLs"
+            self._crls = previous, f"{error}; keeping the previous CRLs"
             return
-        own.revocation.verify(set(files) - set(before), own.path[1:])
+        credentials.revocation.verify(set(files) - set(previous), credentials.path[1:])
         self._crls = files, ""
 
-    def _read_files(self, wait_s: float = 0.0) -> tuple["_Files", os.stat_result]:
-        """Return the content of the files, and the status of the key's file.
+    def _read_files(self, timeout_s: float = 0.0) -> tuple["_Files", os.stat_result]:
+        """Return the file contents and the key file's `stat` result.
 
-        wait_s: how long to wait for a pipe. A running node must not.
+        `timeout_s` is how long to wait for a pipe. A running node must not wait.
         """
         assert self._paths is not None
         cert_path, key_path, ca_path = self._paths
-        cert, _ = _read(cert_path, "cert_path", wait_s)
-        key, key_status = _read(key_path, "key_path", wait_s)
-        ca, _ = _read(ca_path, "ca_path", wait_s)
+        cert, _ = _read(cert_path, "cert_path", timeout_s)
+        key, key_status = _read(key_path, "key_path", timeout_s)
+        ca, _ = _read(ca_path, "ca_path", timeout_s)
         return _Files(cert, key, ca, *self._crls), key_status
 
     def _load(
@@ -430,15 +422,15 @@ class QuicConfig:
         _refuse_optimized()
         _check_cluster(check_text_type("cluster", cluster))
         if trust_domain is not None and not check_text_type("trust_domain", trust_domain):
-            raise ConfigError("trust_domain is empty; leave it out to take the certificate's")
+            raise ConfigError("trust_domain is empty; omit it to use the certificate's")
         if not isinstance(key_password, str | bytes | None):
-            raise refuse("key_password", type(key_password).__name__, "a text, bytes or None")
+            raise refuse("key_password", type(key_password).__name__, "a string, bytes or None")
         cert_name, key_name, ca_name = names
         certificates = load_certificates(pems.cert, cert_name, key_password)
         is_shared = is_pkcs12(pems.cert) or is_pkcs12(pems.ca)
         key = _private_key(pems.key, key_name, key_password, is_shared=is_shared)
-        anchors, left_out = load_anchors(pems.ca, ca_name, key_password)
-        unwise += left_out
+        anchors, skipped = load_anchors(pems.ca, ca_name, key_password)
+        unwise += skipped
         leaf, chain = _own_chain(certificates, key, cert_name, key_name)
         try:
             node_id, path = _judge(leaf, chain, anchors, trust_domain)
@@ -448,7 +440,7 @@ class QuicConfig:
             ) from None
         if before is None and (problem := why_too_large(leaf, chain)):
             unwise += (f"{cert_name} {TOO_LARGE}; {problem}",)
-            # Scripts that only validate new files often have no logging.
+            # Also use `warnings`: scripts that only validate files often do not configure logging.
             warnings.warn(unwise[-1], stacklevel=3)
         revocation = Revocation.load(
             pems.lists, anchors, intermediates=path[1:], on_stale=crl_on_stale, before=before
@@ -459,7 +451,7 @@ class QuicConfig:
         self._credentials = Credentials(
             leaf=leaf,
             leaf_der=_der(leaf),
-            chain_der=tuple(_der(each) for each in chain),
+            chain_der=tuple(_der(cert) for cert in chain),
             key=key,
             anchors=tuple(anchors),
             node_id=node_id,
@@ -473,13 +465,13 @@ class QuicConfig:
         self._pems = self._looked_at = pems
         self._names = names
         self.warnings = unwise
-        """Settings that work and are unwise. Each has been logged."""
+        """Non-fatal problems with the files. Each has been logged."""
         for warning in unwise:
             logger.warning("%s", warning, extra={"event": "credentials.warning"})
 
     @property
     def credentials(self) -> Credentials:
-        """The checked certificate, key and CAs."""
+        """The validated certificate, key and trust anchors."""
         return self._credentials
 
     @property
@@ -489,7 +481,7 @@ class QuicConfig:
 
     @property
     def trust_domain(self) -> str:
-        """The trust domain of all nodes that may link to this one."""
+        """The trust domain that every peer must belong to."""
         return self._credentials.trust_domain
 
     @property
@@ -504,7 +496,7 @@ class QuicConfig:
 def _named(name: str, path: str | None) -> str:
     if path is None:
         raise ConfigError(
-            f"PLUMTREE_{name.upper()} is not set, nor --{name} FILE, nor {name} in the [node] "
+            f"PLUMTREE_{name.upper()} is not set; set it, --{name} FILE, or {name} in the [node] "
             "table of a configuration file; for development certificates run: plumtree-quic certs "
             "NAME"
         )
@@ -514,33 +506,31 @@ def _named(name: str, path: str | None) -> str:
 def _refuse_optimized() -> None:
     if sys.flags.optimize:
         raise ConfigError(
-            "Python runs with -O (or PYTHONOPTIMIZE), which removes the assertions that guard "
-            "this library's invariants, security included; run it without"
+            "Python is running with -O (or PYTHONOPTIMIZE), which removes the assertions that "
+            "guard this library's invariants, including security checks; run it without -O"
         )
 
 
 def _check_cluster(cluster: str) -> None:
     if not 1 <= len(cluster.encode("utf-8", "replace")) <= CLUSTER_BYTES_MAX:
-        raise ConfigError(
-            f"cluster is {quote(cluster)}; allowed are 1 to {CLUSTER_BYTES_MAX} bytes"
-        )
+        raise ConfigError(f"cluster is {quote(cluster)}; must be 1 to {CLUSTER_BYTES_MAX} bytes")
     # Peers would reject this name, so a node must not start with it.
     if not cluster.isprintable():
-        raise ConfigError(f"cluster is {quote(cluster)}; allowed are printable characters only")
+        raise ConfigError(f"cluster is {quote(cluster)}; must contain only printable characters")
 
 
 def _pem(name: str, value: object) -> bytes:
     if isinstance(value, str):
         if "\n" not in value and value[:1] != "-" and os.path.isfile(value):
             raise ConfigError(
-                f"{name}={value!r} is the path of a file, and from_pem takes what is in it; use "
+                f"{name}={value!r} is a file path, but from_pem expects the contents; use "
                 "QuicConfig(cert_path, key_path, ca_path)"
             )
         return value.encode("utf-8", "replace")
     if isinstance(value, bytes | bytearray | memoryview):
         return bytes(value)
-    # The message leaves out the value, which may be a key.
-    raise refuse(name, type(value).__name__, "PEM, as a text or bytes")
+    # Omit the value, which may be a private key.
+    raise refuse(name, type(value).__name__, "PEM data, as a string or bytes")
 
 
 def _der(cert: x509.Certificate) -> bytes:
@@ -550,20 +540,20 @@ def _der(cert: x509.Certificate) -> bytes:
 # --- files --------------------------------------------------------------------------------------
 
 
-def _read(path: Path, argument: str, wait_s: float) -> tuple[bytes, os.stat_result]:
-    """Return the content and the status of a file."""
+def _read(path: Path, argument: str, timeout_s: float) -> tuple[bytes, os.stat_result]:
+    """Return the contents and `stat` result of a file."""
     try:
-        content, status = read_bytes(path, FILE_BYTES_MAX + 1, wait_s), path.stat()
+        content, status = read_bytes(path, FILE_BYTES_MAX + 1, timeout_s), path.stat()
     except FileNotFoundError:
         raise CredentialsError(
             f"{path} ({argument}) does not exist; "
             "for development certificates run: plumtree-quic certs NAME"
         ) from None
     except IsADirectoryError:
-        raise CredentialsError(f"{path} ({argument}) is a directory; name the file in it") from None
+        raise CredentialsError(f"{path} ({argument}) is a directory; specify a file") from None
     except PermissionError:
         raise CredentialsError(
-            f"{path} ({argument}) cannot be read by uid {os.geteuid()}; give that user the right"
+            f"{path} ({argument}) cannot be read by uid {os.geteuid()}; grant that user read access"
         ) from None
     except OSError as error:
         raise CredentialsError(f"{path} ({argument}) cannot be read: {error.strerror}") from None
@@ -572,21 +562,21 @@ def _read(path: Path, argument: str, wait_s: float) -> tuple[bytes, os.stat_resu
     return content, status
 
 
-def _readable_by_others(key_path: str, file: os.stat_result) -> tuple[str, ...]:
-    mode = stat.S_IMODE(file.st_mode)
-    # A file of another user that this process can read through its group was meant for it:
-    # Kubernetes mounts a Secret as root's file, with the group of the pod (fsGroup).
-    meant = 0o700 if file.st_uid == os.geteuid() else 0o740
-    if not mode & ~meant & 0o777:
+def _readable_by_others(key_path: str, status: os.stat_result) -> tuple[str, ...]:
+    mode = stat.S_IMODE(status.st_mode)
+    # Allow group read access to a file owned by another user, because Kubernetes mounts a Secret as
+    # root with the pod's group (fsGroup).
+    allowed = 0o700 if status.st_uid == os.geteuid() else 0o740
+    if not mode & ~allowed & 0o777:
         return ()
     return (
-        f"{key_path} is open to others than its owner (mode {mode:04o}); run: chmod 600 "
+        f"{key_path} is open to other users (mode {mode:04o}); run: chmod 600 "
         f"{key_path} (in Kubernetes: defaultMode: 0400 on the volume, and an fsGroup)",
     )
 
 
 def read_file(path: Path) -> bytes:
-    """Return a certificate, key or CRL file for a command. Raises CredentialsError."""
+    """Read a certificate, key or CRL file for the CLI. Raises CredentialsError."""
     try:
         content = read_bytes(path, CRL_FILE_BYTES_MAX + 1)
     except OSError as error:
@@ -599,47 +589,47 @@ def read_file(path: Path) -> bytes:
 def load_certificates(
     pem: bytes, name: str, password: str | bytes | None = None
 ) -> list[x509.Certificate]:
-    """Parse all certificates in a file, a node's own before CAs. Errors call the file `name`.
+    """Parse all certificates in the file `name`, end-entity certificates first.
 
     Raises:
-        CredentialsError: there is none, or one is damaged.
+        CredentialsError: There is no certificate, or one is damaged.
     """
-    found = read_certificates(pem, name, password)
-    if found.faults:
-        raise CredentialsError(f"{name}: {found.faults[0]}; copy the file again, or {NEW_CERT}")
-    return sorted(found.good, key=is_ca)
+    parsed = read_certificates(pem, name, password)
+    if parsed.faults:
+        raise CredentialsError(f"{name}: {parsed.faults[0]}; copy the file again, or {NEW_CERT}")
+    return sorted(parsed.good, key=is_ca)
 
 
 def load_anchors(
     pem: bytes, name: str, password: str | bytes | None = None
 ) -> tuple[list[x509.Certificate], tuple[str, ...]]:
-    """Parse the CAs in a file. Return them, and which other certificates were left out, and why.
+    """Parse the trust anchors in a file. Return them with a warning for each skipped certificate.
 
-    A node's certificate never becomes a trusted CA: its owner could then issue others.
+    A node certificate is never used as a trust anchor, because its owner could then issue others.
 
     Raises:
-        CredentialsError: the file has no CA, or it ends within a certificate.
+        CredentialsError: The file contains no CA or is truncated.
     """
-    found = read_certificates(pem, name, password)
-    if len(found.good) > CAS_MAX:
+    parsed = read_certificates(pem, name, password)
+    if len(parsed.good) > CAS_MAX:
         raise CredentialsError(
-            f"{name} holds {len(found.good):,} certificates, and the limit is {CAS_MAX:,}; keep "
+            f"{name} contains {len(parsed.good):,} certificates (the limit is {CAS_MAX:,}); keep "
             "only the CAs that issue your nodes' certificates"
         )
-    left_out = [f"{name}: {each}; the others count" for each in found.faults]
+    skipped = [f"{name}: {item}; using the other certificates" for item in parsed.faults]
     anchors = []
-    for each in found.good:
-        if is_ca(each):
-            anchors.append(each)
+    for item in parsed.good:
+        if is_ca(item):
+            anchors.append(item)
             continue
-        subject = ascii(each.subject.rfc4514_string())
-        left_out.append(
-            f"{name} holds a certificate that is no CA's ({subject}); give the certificate of the "
+        subject = ascii(item.subject.rfc4514_string())
+        skipped.append(
+            f"{name} contains a non-CA certificate ({subject}); use the certificate of the "
             "CA that issues your nodes' certificates"
         )
     if not anchors:
-        raise CredentialsError(left_out[-1])
-    return anchors, tuple(left_out)
+        raise CredentialsError(skipped[-1])
+    return anchors, tuple(skipped)
 
 
 def _private_key(
@@ -648,7 +638,7 @@ def _private_key(
     key = private_key_in(pem, name, password, is_shared=is_shared)
     if not isinstance(key, PrivateKey):
         raise CredentialsError(
-            f"{name} is a key of an unsupported kind; use P-256, P-384, P-521, Ed25519 or RSA"
+            f"{name} has an unsupported key type; use P-256, P-384, P-521, Ed25519 or RSA"
         )
     return key
 
@@ -657,49 +647,47 @@ def _is_pair(certificate: x509.Certificate, key: PrivateKey) -> bool:
     return public_key_of(certificate) == key.public_key()
 
 
-# --- the rules ----------------------------------------------------------------------------------
+# --- validation -----------------------------------------------------------------------------------
 
 
 def _own_chain(
     certificates: Sequence[x509.Certificate], key: PrivateKey, cert_name: str, key_name: str
 ) -> tuple[x509.Certificate, list[x509.Certificate]]:
-    """Return the certificate of `key`, and the intermediates to send with it."""
-    # Some tools put the CAs first, or sort them.
-    leaf, *chain = sorted(certificates, key=lambda each: not _is_pair(each, key))
+    """Return the certificate that matches `key`, and the intermediates to send with it."""
+    # The leaf is not always first: some tools put the CAs first or sort the file.
+    leaf, *chain = sorted(certificates, key=lambda cert: not _is_pair(cert, key))
     if not _is_pair(leaf, key):
-        raise CredentialsError(
-            f"{key_name} is not the key of {cert_name}; were they issued together?"
-        )
+        raise CredentialsError(f"{key_name} does not match {cert_name}; were they issued together?")
     return leaf, sent_along(chain, cert_name)
 
 
 def sent_along(chain: Sequence[x509.Certificate], cert_name: str) -> list[x509.Certificate]:
-    """Return the certificates that a node sends after its own, of those in its file.
+    """Return the certificates from `chain` that a node sends after its leaf.
 
     Raises:
-        CredentialsError: there are too many.
+        CredentialsError: There are too many.
     """
-    # The peer has its own root, so leave it out. It may need an intermediate, for not all nodes
-    # trust a CA of the same level.
-    chain = [each for each in chain if not is_issued_by(each, each)]
+    # Omit roots, which the peer must already have. Keep all intermediates, because nodes may have
+    # their trust anchors at different levels.
+    chain = [cert for cert in chain if not is_issued_by(cert, cert)]
     if 1 + len(chain) > CHAIN_CERTIFICATES_MAX:
         raise CredentialsError(
-            f"{cert_name} holds {1 + len(chain)} certificates; at most "
-            f"{CHAIN_CERTIFICATES_MAX} are sent, its own and 3 intermediates; leave out what "
-            "is not on its path, or put the upper intermediates into everybody's ca_path"
+            f"{cert_name} contains {1 + len(chain)} certificates; at most "
+            f"{CHAIN_CERTIFICATES_MAX} can be sent, the leaf and 3 intermediates; remove any that "
+            "are not on its path, or add the upper intermediates to every node's ca_path"
         )
     return chain
 
 
 def why_too_large(leaf: x509.Certificate, chain: Sequence[x509.Certificate]) -> str:
-    """Return why these certificates may not fit into a node's signed record, or ""."""
-    # Imported here, so that `plumtree-quic certs` does not load the codecs.
+    """Return why this chain might not fit in a node's signed record, or ""."""
+    # Imported lazily so that `plumtree-quic certs` does not load the codecs.
     from plumtree_quic.wire.signed import ADDRESS_BYTES_MAX, POLICY_DIGEST_BYTES, build_record
 
     key = public_key_of(leaf)
     signature_bytes = key.key_size // 8 if isinstance(key, rsa.RSAPublicKey) else 139  # P-521
     try:
-        # The other fields are as long as any setting can make them.
+        # Assume the maximum length for all other fields.
         build_record(
             node_id=parse_identity(leaf, None).with_instance("x" * INSTANCE_BYTES_MAX),
             epoch=1 << 40,
@@ -725,8 +713,8 @@ def _judge(
     anchors: Sequence[x509.Certificate],
     trust_domain: str | None,
 ) -> tuple[NodeId, list[x509.Certificate]]:
-    """Apply steps 4, 5, 8, 9 and 10 to this node's own certificate. Return its name and path."""
-    parse_certificates([_der(each) for each in (leaf, *chain)])
+    """Apply steps 4, 5, 8, 9 and 10 to the local certificate. Return its identity and path."""
+    parse_certificates([_der(cert) for cert in (leaf, *chain)])
     check_key(public_key_of(leaf))
     now = datetime.datetime.now(datetime.UTC)
     check_clock(now)

@@ -22,7 +22,7 @@ from plumtree_quic.security.issuers import Signature, normalized
 
 CRL_FILE_BYTES_MAX = 4 << 20
 FILES_MAX = 256
-# A running node reads all files once a second.
+# These totals are limited because a running node rereads all files every second.
 TOTAL_BYTES_MAX = 16 << 20
 CRLS_MAX = 1_024
 
@@ -32,18 +32,18 @@ _STRONG_HASHES = (hashes.SHA256, hashes.SHA384, hashes.SHA512, type(None))
 
 @attrs.define(eq=False)
 class Crl:
-    """One parsed CRL.
+    """A parsed CRL.
 
     Attributes:
-        source: the name of its file.
-        name: `issuer`, normalized for comparisons.
-        key_id: its authority key identifier, if it has one.
-        scope: its issuing distribution point, if it has one.
-        number: its CRL number, or 0.
-        flaw: why it cannot show that a certificate is good, or "". Its entries count regardless.
-        series: equal for CRLs from one CA that list the same kind of revocations.
-        digest: a hash of its issuer and serial numbers.
-        signer: the CA that signed it, once that is known.
+        source: The name of its file.
+        name: `issuer`, normalized for comparison.
+        key_id: The authority key identifier, if present.
+        scope: The issuing distribution point, if present.
+        number: The CRL number, or 0.
+        defect: Why it cannot prove a certificate good, or "". Its entries still apply.
+        series: Equal for CRLs from one CA that cover the same kind of revocations.
+        digest: A hash of the issuer and the serial numbers.
+        signer: The CA that signed it, once known.
     """
 
     source: str
@@ -66,7 +66,7 @@ class Crl:
         """Parse a CRL. For malformed input, `cryptography` raises exceptions of many types."""
         crl = x509.load_der_x509_crl(der)
         authority = extension_of(crl, x509.AuthorityKeyIdentifier)
-        scope, flaw = extension_of(crl, x509.IssuingDistributionPoint), _flaw_of(crl)
+        scope, defect = extension_of(crl, x509.IssuingDistributionPoint), _flaw_of(crl)
         serials = frozenset(entry.serial_number for entry in crl)
         return cls(
             source,
@@ -77,16 +77,16 @@ class Crl:
             number_of(crl),
             crl.last_update_utc,
             crl.next_update_utc,
-            flaw,
+            defect,
             serials,
-            (scope.public_bytes() if scope is not None else b"", flaw),
+            (scope.public_bytes() if scope is not None else b"", defect),
             hashlib.sha256(f"{crl.issuer.rfc4514_string()}{sorted(serials)}".encode()).digest(),
             Signature(crl),
         )
 
     @property
     def issued(self) -> tuple[datetime.datetime, int]:
-        """Sorts CRLs by age. Dates are whole seconds, so the CRL number breaks ties."""
+        """A sort key, oldest first. Dates are in whole seconds, so the CRL number breaks ties."""
         return self.last_update, self.number
 
     def is_signed_by(self, ca: x509.Certificate) -> bool:
@@ -97,12 +97,12 @@ class Crl:
         return True
 
     def names(self, ca: x509.Certificate) -> bool:
-        """Whether the CRL claims to be from `ca`."""
+        """Whether the CRL's issuer name and key identifier match `ca`."""
         name, key_id = _identify(ca)
         return name == self.name and (key_id == self.key_id or None in (key_id, self.key_id))
 
     def why_unusable(self, ca: x509.Certificate) -> str:
-        """Return why this CRL, which `ca` signed, shows no certificate to be good; or ""."""
+        """Return why this CRL, signed by `ca`, cannot prove a certificate good, or ""."""
         if not self.names(ca):
             return (
                 f"its issuer {name_of(self.issuer)} or key identifier differs from that of its CA "
@@ -125,7 +125,7 @@ class Crl:
         return ""
 
     def has_in_scope(self, certificate: x509.Certificate) -> bool:
-        """Whether its issuer would list `certificate` on this CRL (RFC 5280, section 6.3.3)."""
+        """Whether this CRL's scope covers `certificate` (RFC 5280, section 6.3.3)."""
         scope, names = self.scope, set[object]()
         if scope is not None:
             if is_ca(certificate) and scope.only_contains_user_certs:
@@ -135,13 +135,13 @@ class Crl:
             names = _point_names(scope)
         for point in extension_of(certificate, x509.CRLDistributionPoints) or ():
             if point.crl_issuer is None and (not names or names & _point_names(point)):
-                # With reasons, the CA lists other revocations elsewhere.
+                # A point that is limited to some reasons leaves other revocations to other CRLs.
                 return point.reasons is None
         return not names
 
 
 class CaIndex:
-    """Finds the CAs that a CRL names, without comparing it with all of them."""
+    """Looks up the possible issuers of a CRL by key identifier or name."""
 
     def __init__(self, cas: Iterable[x509.Certificate]) -> None:
         self._cas: dict[object, list[x509.Certificate]] = {}
@@ -151,18 +151,18 @@ class CaIndex:
                 self._cas.setdefault(key, []).append(ca)
 
     def candidates(self, crl: Crl) -> list[x509.Certificate]:
-        """Return the CAs with the CRL's key identifier. If either lacks one, the name decides."""
+        """Return the CAs that match the CRL's key identifier, or its issuer if either has no ID."""
         keys = (crl.key_id, (crl.name, None)) if crl.key_id else (crl.name,)
         return [ca for key in keys for ca in self._cas.get(key, ())]
 
 
 @attrs.frozen(eq=False)
 class CrlFile:
-    """One file of CRLs, PEM or DER.
+    """A file of CRLs in PEM or DER format.
 
     Attributes:
-        crls: those that parse.
-        is_damaged: whether it holds something that should be a CRL and does not parse.
+        crls: The CRLs that were parsed successfully.
+        is_damaged: Whether the file contains a CRL that cannot be parsed.
     """
 
     name: str
@@ -172,60 +172,59 @@ class CrlFile:
 
     @classmethod
     def parse(cls, name: str, content: bytes) -> "CrlFile":
-        """Parse a file. Raises CredentialsError if it holds too many CRLs."""
+        """Parse a file. Raises CredentialsError if it contains too many CRLs."""
         parts, crls = lists_in(content, name), []
         if len(parts) > CRLS_MAX:
-            raise CredentialsError(f"{name} (crl_path) holds more than {CRLS_MAX:,} CRLs")
+            raise CredentialsError(f"{name} (crl_path) contains more than {CRLS_MAX:,} CRLs")
         for part in parts:
             try:
                 crls.append(Crl.parse(name, part))
             except Exception:  # noqa: S112 - reported as damage
                 continue
-        # A PEM block that has lost its first line is not among the parts.
+        # `parts` omits a PEM block that has lost its BEGIN line.
         expected = max(len(parts), content.count(b"-----END X509 CRL"))
         return cls(name, content, tuple(crls), len(crls) < expected)
 
 
 def read_crls(
-    path: Path, before: Sequence[CrlFile] = (), wait_s: float = STREAM_SECONDS_MAX
+    path: Path, previous: Sequence[CrlFile] = (), wait_s: float = STREAM_SECONDS_MAX
 ) -> tuple[CrlFile, ...]:
-    """Read and parse the file `path`, or every file in that directory. This blocks.
+    """Read and parse the file at `path`, or every file in that directory. This call blocks.
 
-    before: the previous result. Files that have not changed are not parsed again.
-    wait_s: how long to wait for a pipe.
+    Files that are unchanged since `previous` are not parsed again. `timeout_s` applies to pipes.
 
     Raises:
-        CredentialsError: it is missing, unreadable or beyond a limit.
+        CredentialsError: The path is missing or unreadable, or exceeds a limit.
     """
-    known = {each.name: each for each in before}
+    cached = {entry.name: entry for entry in previous}
     files: list[CrlFile] = []
     for name, content in _read_contents(path, wait_s):
-        file = known.get(name)
+        file = cached.get(name)
         files.append(file if file and file.content == content else CrlFile.parse(name, content))
-        if sum(len(each.crls) for each in files) > CRLS_MAX:
-            raise CredentialsError(f"{path} (crl_path) holds more than {CRLS_MAX:,} CRLs")
+        if sum(len(entry.crls) for entry in files) > CRLS_MAX:
+            raise CredentialsError(f"{path} (crl_path) contains more than {CRLS_MAX:,} CRLs")
     return tuple(files)
 
 
-def _read_contents(path: Path, wait_s: float) -> list[tuple[str, bytes]]:
+def _read_contents(path: Path, timeout_s: float) -> list[tuple[str, bytes]]:
     try:
         files = _files_in(path) if path.is_dir() else [path]
         if len(files) > FILES_MAX:
-            raise CredentialsError(f"{path} (crl_path) holds more than {FILES_MAX} files")
+            raise CredentialsError(f"{path} (crl_path) contains more than {FILES_MAX} files")
         if not files:
-            raise CredentialsError(f"{path} (crl_path) holds no CRL; add one, even if it is empty")
+            raise CredentialsError(f"{path} (crl_path) contains no CRL; add one, even an empty one")
         contents = []
-        left = TOTAL_BYTES_MAX
+        remaining = TOTAL_BYTES_MAX
         for file in files:
-            content = b"" if file.is_dir() else read_bytes(file, CRL_FILE_BYTES_MAX + 1, wait_s)
+            content = b"" if file.is_dir() else read_bytes(file, CRL_FILE_BYTES_MAX + 1, timeout_s)
             if len(content) > CRL_FILE_BYTES_MAX:
                 raise CredentialsError(
                     f"{file} (crl_path) is larger than {CRL_FILE_BYTES_MAX >> 20} MiB"
                 )
-            left -= len(content)
-            if left < 0:
+            remaining -= len(content)
+            if remaining < 0:
                 raise CredentialsError(
-                    f"{path} (crl_path) holds more than {TOTAL_BYTES_MAX >> 20} MiB"
+                    f"{path} (crl_path) contains more than {TOTAL_BYTES_MAX >> 20} MiB"
                 )
             contents.append((str(file), content))
     except FileNotFoundError as error:
@@ -239,8 +238,8 @@ def _read_contents(path: Path, wait_s: float) -> list[tuple[str, bytes]]:
 
 
 def _files_in(directory: Path) -> list[Path]:
-    # Tools write to a hidden file first, and rename it when it is complete.
-    return sorted(each for each in directory.iterdir() if not each.name.startswith("."))
+    # Skip hidden files: tools write to one first and rename it when it is complete.
+    return sorted(path for path in directory.iterdir() if not path.name.startswith("."))
 
 
 def number_of(crl: x509.CertificateRevocationList) -> int:
@@ -250,7 +249,7 @@ def number_of(crl: x509.CertificateRevocationList) -> int:
 
 
 def name_of(name: x509.Name) -> str:
-    """Return a name in quotes, escaped for a message."""
+    """Return a quoted and escaped name for use in a message."""
     return ascii(name.rfc4514_string())
 
 
@@ -266,24 +265,24 @@ def _point_names(point: x509.DistributionPoint | x509.IssuingDistributionPoint) 
 
 
 def _flaw_of(crl: x509.CertificateRevocationList) -> str:
-    """Return why a certificate that `crl` does not list may still be revoked, or ""."""
-    full = "add the CA's full CRL"
+    """Return why a certificate that is absent from `crl` may still be revoked, or ""."""
+    hint = "add the CA's full CRL"
     if extension_of(crl, x509.DeltaCRLIndicator) is not None:
-        return f"is a delta CRL; {full}"
+        return f"is a delta CRL; {hint}"
     scope = extension_of(crl, x509.IssuingDistributionPoint)
     if scope is not None and (scope.indirect_crl or scope.only_contains_attribute_certs):
-        return f"is an indirect CRL, or one for attribute certificates; {full}"
+        return f"is an indirect CRL, or one for attribute certificates; {hint}"
     if scope is not None and scope.only_some_reasons:
-        return f"covers only some revocation reasons; {full}"
+        return f"covers only some revocation reasons; {hint}"
     if not isinstance(crl.signature_hash_algorithm, _STRONG_HASHES):
         return "is signed with a weak hash; use SHA-256, SHA-384 or SHA-512"
-    critical = [each for each in crl.extensions if each.critical and each.value is not scope]
+    critical = [ext for ext in crl.extensions if ext.critical and ext.value is not scope]
     try:
-        critical += [each for entry in crl for each in entry.extensions if each.critical]
+        critical += [ext for entry in crl for ext in entry.extensions if ext.critical]
     except Exception:
-        return "has an entry whose extensions do not parse; issue it again"
+        return "has an entry whose extensions cannot be parsed; reissue it"
     if critical:
         # RFC 5280, sections 5.2 and 5.3.
         oid = critical[0].oid.dotted_string
-        return f"has an unsupported critical extension ({oid}); issue it without that"
+        return f"has an unsupported critical extension ({oid}); reissue it without that extension"
     return ""

@@ -1,4 +1,4 @@
-"""Explains in words why a certificate was rejected, and what to do. identity.py has the rules."""
+"""Error messages for rejected certificates. The validation rules are in identity.py."""
 
 import datetime
 from collections.abc import Sequence
@@ -24,8 +24,8 @@ from plumtree_quic.security.identity import (
 NEW_CERT = "issue a new one (for development: plumtree-quic certs --force NAME)"
 _NEW_CERT_WITH = f"{NEW_CERT} with"
 
+# Step numbers in identity.CHECKS.
 _STEP_KEY, _STEP_DATES, _STEP_IDENTITY = 5, 8, 10
-# The steps of identity.py's CHECKS.
 
 _Extension = TypeVar("_Extension", bound=x509.ExtensionType)
 
@@ -39,12 +39,9 @@ def explain(
     cert_name: str,
     ca_name: str,
 ) -> str:
-    """Return one sentence that says what is wrong with `leaf`, and what to do.
+    """Return a sentence that explains why `leaf` was rejected and how to fix it.
 
-    Args:
-        failed: the error of the step that failed.
-        leaf, chain, anchors: the certificates that were checked.
-        cert_name, ca_name: the names of the files, or whatever the caller calls them.
+    `cert_name` and `ca_name` identify the certificate and CA files in the message.
     """
     text: str | None = None
     if failed.step == _STEP_KEY:
@@ -58,7 +55,7 @@ def explain(
     else:
         text = _about_usages(leaf)
     if text is None:
-        text = f"would be refused by every peer: {failed.reason}; {NEW_CERT}"
+        text = f"would be rejected by every peer: {failed.reason}; {NEW_CERT}"
     return f"{cert_name} {text}"
 
 
@@ -66,26 +63,26 @@ def _about_key(
     failed: CheckFailed, leaf: x509.Certificate, chain: Sequence[x509.Certificate]
 ) -> str:
     if failed.reason.startswith("issuer"):
-        kinds = ", ".join(describe_key(public_key_of(each)) for each in chain)
+        key_types = ", ".join(describe_key(public_key_of(cert)) for cert in chain)
         return (
-            f"is followed by an intermediate whose key is not allowed ({kinds}); allowed are EC "
-            "up to P-521, Ed25519 and RSA of 2048 to 4096 bits"
+            f"has an intermediate with an unsupported key ({key_types}); use EC up to P-521, "
+            "Ed25519 or RSA of 2048 to 4096 bits"
         )
     return (
-        f"has a key of kind {describe_key(public_key_of(leaf))}; allowed are P-256, P-384, P-521, "
-        f"Ed25519 and RSA of 2048 to 4096 bits; {NEW_CERT}"
+        f"has an unsupported key type, {describe_key(public_key_of(leaf))}; use P-256, P-384, "
+        f"P-521, Ed25519 or RSA of 2048 to 4096 bits; {NEW_CERT}"
     )
 
 
 def describe_key(public_key: object) -> str:
-    """Return the kind and the size of a public key."""
+    """Return the type and size of a public key."""
     if isinstance(public_key, ec.EllipticCurvePublicKey):
         curve = public_key.curve.name
         return {"secp256r1": "P-256", "secp384r1": "P-384", "secp521r1": "P-521"}.get(curve, curve)
     if isinstance(public_key, rsa.RSAPublicKey):
         exponent = public_key.public_numbers().e
-        odd = f" with an exponent of {exponent.bit_length()} bits" if exponent > 1 << 32 else ""
-        return f"RSA {public_key.key_size}{odd}"
+        suffix = f" with an exponent of {exponent.bit_length()} bits" if exponent > 1 << 32 else ""
+        return f"RSA {public_key.key_size}{suffix}"
     if public_key is None:
         return "unknown"
     return type(public_key).__name__.removesuffix("PublicKey")
@@ -95,10 +92,10 @@ def _about_dates(failed: CheckFailed, leaf: x509.Certificate) -> str:
     now = datetime.datetime.now(datetime.UTC)
     if failed.reason == CLOCK_IS_WRONG:
         return (
-            f"cannot be judged: this machine's clock says {_utc(now)}, which is before this "
-            "release was made; correct the clock"
+            f"cannot be validated: the system clock reads {_utc(now)}, which predates this "
+            "release; correct the clock"
         )
-    fix = f"this machine's clock says {_utc(now)}: correct the clock, or {NEW_CERT}"
+    fix = f"the system clock reads {_utc(now)}: correct the clock, or {NEW_CERT}"
     if now < leaf.not_valid_before_utc:
         return f"is not valid before {_utc(leaf.not_valid_before_utc)}; {fix}"
     return f"expired at {_utc(leaf.not_valid_after_utc)}; {fix}"
@@ -110,9 +107,9 @@ def _utc(moment: datetime.datetime) -> str:
 
 def _about_usages(leaf: x509.Certificate) -> str | None:
     if is_ca(leaf):
-        return f"is a CA certificate (CA:TRUE) and cannot be a node's; {NEW_CERT}"
+        return f"is a CA certificate (CA:TRUE) and cannot identify a node; {NEW_CERT}"
     usages = extension_of(leaf, x509.ExtendedKeyUsage)
-    lacking = [
+    missing = [
         name
         for name, oid in (
             ("serverAuth", ExtendedKeyUsageOID.SERVER_AUTH),
@@ -120,20 +117,20 @@ def _about_usages(leaf: x509.Certificate) -> str | None:
         )
         if usages is not None and oid not in usages
     ]
-    if lacking:
+    if missing:
         return (
-            f"lacks the extended key usage {' and '.join(lacking)}; a node both dials and "
-            f"accepts: {_NEW_CERT_WITH} extendedKeyUsage=serverAuth,clientAuth, or without any"
+            f"lacks the extended key usage {' and '.join(missing)}; a node is both TLS client and "
+            f"server: {_NEW_CERT_WITH} extendedKeyUsage=serverAuth,clientAuth, or with none"
         )
     usage = extension_of(leaf, x509.KeyUsage)
     if usage is None or not usage.digital_signature:
         return (
-            "lacks the key usage digitalSignature, which X509-SVID (section 4.3) asks for; "
+            "lacks the key usage digitalSignature, which X509-SVID (section 4.3) requires; "
             f"{_NEW_CERT_WITH} keyUsage=critical,digitalSignature"
         )
     if usage.key_cert_sign or usage.crl_sign:
         return (
-            "has a CA's key usage (keyCertSign or cRLSign) and is not a node's; "
+            "has a key usage that is reserved for CAs (keyCertSign or cRLSign); "
             f"{_NEW_CERT_WITH} keyUsage=critical,digitalSignature"
         )
     return None
@@ -141,26 +138,26 @@ def _about_usages(leaf: x509.Certificate) -> str | None:
 
 def _about_identity(leaf: x509.Certificate) -> str:
     uris = uris_of(leaf)
-    shape = "spiffe://<trust-domain>/<path>"
+    template = "spiffe://<trust-domain>/<path>"
     if not uris:
-        return f"names no node: its subjectAltName needs exactly one URI, {shape}; {NEW_CERT}"
+        return f"has no identity: its subjectAltName needs exactly one URI, {template}; {NEW_CERT}"
     if len(uris) > 1:
-        shown = ", ".join(ascii(each)[:80] for each in uris[:4])
-        return f"names {len(uris)} URIs ({shown}); exactly one is allowed; {NEW_CERT}"
+        listed = ", ".join(ascii(uri)[:80] for uri in uris[:4])
+        return f"has {len(uris)} URIs ({listed}); exactly one is allowed; {NEW_CERT}"
     try:
         node_id = NodeId.parse(uris[0])
     except ConfigError as error:
-        return f"names no node: {error}; {NEW_CERT}"
+        return f"has an invalid identity: {error}; {NEW_CERT}"
     if node_id.instance:
-        return f"names an instance ({node_id}), but it is for all of them; {NEW_CERT}"
+        return f"names an instance ({node_id}), but must name only an identity; {NEW_CERT}"
     return (
-        f"is of trust domain {node_id.trust_domain!r}, not the one that trust_domain asks for; "
-        "use a certificate of that domain or correct trust_domain"
+        f"belongs to trust domain {node_id.trust_domain!r}, which does not match trust_domain; "
+        "use a certificate from the configured domain, or correct trust_domain"
     )
 
 
 def public_key_of(cert: x509.Certificate) -> object:
-    """Return the public key of `cert`, or None if its kind or its bytes are unknown."""
+    """Return the public key of `cert`, or None if it is malformed or unsupported."""
     try:
         return cert.public_key()
     except (ValueError, UnsupportedAlgorithm):
@@ -176,7 +173,7 @@ def uris_of(cert: x509.Certificate) -> list[str]:
 def extension_of(
     cert: x509.Certificate | x509.CertificateRevocationList, kind: type[_Extension]
 ) -> _Extension | None:
-    """Return the extension of that kind, or None if it is missing or malformed."""
+    """Return the extension of the given type, or None if it is missing or malformed."""
     try:
         return cert.extensions.get_extension_for_class(kind).value
     except (x509.ExtensionNotFound, x509.DuplicateExtension, ValueError):
@@ -184,7 +181,7 @@ def extension_of(
 
 
 def is_ca(cert: x509.Certificate) -> bool:
-    """Whether a certificate says that it is a CA's."""
+    """Whether the certificate has the basic constraint CA:TRUE."""
     constraints = extension_of(cert, x509.BasicConstraints)
     return constraints is not None and constraints.ca
 
@@ -196,93 +193,90 @@ def _about_chain(
     ca_name: str,
     reason: str,
 ) -> str:
-    """Return why no path leads from `leaf` to a trusted CA, following the issuers as far as
-    possible.
-
-    reason: that of the verifier.
-    """
-    below, rest = leaf, list(chain)
+    """Explain why `leaf` has no path to a trust anchor. `reason` is OpenSSL's error."""
+    current, remaining = leaf, list(chain)
     path = [leaf]
     while True:
         try:
-            algorithm = below.signature_hash_algorithm
+            algorithm = current.signature_hash_algorithm
         except UnsupportedAlgorithm:
-            return f"was signed with an algorithm that is not known here; {NEW_CERT}"
-        who = "" if below is leaf else f"came through {_name(below.subject)}, which "
+            return f"was signed with an unsupported algorithm; {NEW_CERT}"
+        prefix = "" if current is leaf else f"chains through {_name(current.subject)}, which "
         if isinstance(algorithm, hashes.SHA1 | hashes.MD5):
-            return f"{who}was signed with {algorithm.name.upper()}; {NEW_CERT}, with SHA-256"
-        named = [each for each in (*anchors, *rest) if each.subject == below.issuer]
-        issuer = next((each for each in named if is_issued_by(below, each)), None)
+            return f"{prefix}was signed with {algorithm.name.upper()}; {NEW_CERT}, with SHA-256"
+        candidates = [ca for ca in (*anchors, *remaining) if ca.subject == current.issuer]
+        issuer = next((ca for ca in candidates if is_issued_by(current, ca)), None)
         if issuer is None:
-            if named:
+            if candidates:
                 return (
-                    f"{who}names {_name(below.issuer)} as its issuer, but that CA in {ca_name} "
-                    "has another key: they come from different CAs of one name; use the "
-                    f"certificate's own CA as ca_path, or {NEW_CERT}"
+                    f"{prefix}names {_name(current.issuer)} as its issuer, but that CA in "
+                    f"{ca_name} has a different key (two CAs share this name); use the issuing CA "
+                    f"as ca_path, or {NEW_CERT}"
                 )
-            if below.subject == below.issuer:
-                return f"{who}is signed by itself, not by a CA of {ca_name}; {NEW_CERT}"
-            held = ", ".join(_name(each.subject) for each in anchors[:4])
+            if current.subject == current.issuer:
+                return f"{prefix}is self-signed, not issued by a CA in {ca_name}; {NEW_CERT}"
+            anchor_names = ", ".join(_name(ca.subject) for ca in anchors[:4])
             return (
-                f"{who}was issued by {_name(below.issuer)}, which is not in {ca_name} (it holds "
-                f"{held}); use that CA as ca_path, add missing intermediates, or {NEW_CERT}"
+                f"{prefix}was issued by {_name(current.issuer)}, which is not in {ca_name} (it "
+                f"contains {anchor_names}); use that CA as ca_path, add missing intermediates, or "
+                f"{NEW_CERT}"
             )
-        flaw = _flaw_of_ca(issuer)
-        if flaw is not None:
-            where = f"{ca_name}: " if issuer in anchors else ""
-            return f"does not count: its CA {where}{_name(issuer.subject)} {flaw}"
+        problem = _flaw_of_ca(issuer)
+        if problem is not None:
+            source = f"{ca_name}: " if issuer in anchors else ""
+            return f"is not trusted: its CA {source}{_name(issuer.subject)} {problem}"
         path.append(issuer)
-        if issuer in anchors or issuer not in rest:
+        if issuer in anchors or issuer not in remaining:
             return _about_path(path, ca_name, reason)
-        below = issuer
-        rest.remove(issuer)
+        current = issuer
+        remaining.remove(issuer)
 
 
 def _about_path(path: Sequence[x509.Certificate], ca_name: str, reason: str) -> str:
-    """Return what forbids a path whose signatures and dates are valid."""
+    """Explain which constraint rejects a path whose signatures and dates are valid."""
     leaf, *issuers = path
-    for each in path:
+    for cert in path:
         unknown = [
             extension.oid.dotted_string
-            for extension in each.extensions
+            for extension in cert.extensions
             if extension.critical and isinstance(extension.value, x509.UnrecognizedExtension)
         ]
         if unknown:
-            whose = "" if each is leaf else f"does not count: its CA {_name(each.subject)} "
+            prefix = "" if cert is leaf else f"is not trusted: its CA {_name(cert.subject)} "
             return (
-                f"{whose}has a critical extension that is not known here ({', '.join(unknown)}), "
-                "so it must be refused (RFC 5280, section 4.2); issue it without, or not critical"
+                f"{prefix}has an unrecognized critical extension ({', '.join(unknown)}), so it "
+                "must be rejected (RFC 5280, section 4.2); omit it or make it non-critical"
             )
-    for above, ca in enumerate(issuers):
+    for depth, ca in enumerate(issuers):
         constraints = extension_of(ca, x509.BasicConstraints)
         allowed = None if constraints is None else constraints.path_length
-        if allowed is not None and above > allowed:
+        if allowed is not None and depth > allowed:
             return (
-                f"has {above} intermediates below {_name(ca.subject)}, whose pathLenConstraint "
-                f"allows {allowed}; issue it from a CA further up, or make that CA with "
-                f"pathlen:{above}"
+                f"has {depth} intermediates below {_name(ca.subject)}, whose pathLenConstraint "
+                f"allows {allowed}; issue it from a higher CA, or create that CA with "
+                f"pathlen:{depth}"
             )
-    limited = [ca for ca in issuers if extension_of(ca, x509.NameConstraints) is not None]
-    if limited and ("subtree" in reason or "constraint" in reason):
-        return _about_constraints(leaf, limited)
+    constrained = [ca for ca in issuers if extension_of(ca, x509.NameConstraints) is not None]
+    if constrained and ("subtree" in reason or "constraint" in reason):
+        return _about_constraints(leaf, constrained)
     return f"does not chain to {ca_name}: {reason}; {NEW_CERT}"
 
 
-def _about_constraints(leaf: x509.Certificate, limited: Sequence[x509.Certificate]) -> str:
+def _about_constraints(leaf: x509.Certificate, constrained: Sequence[x509.Certificate]) -> str:
     names = extension_of(leaf, x509.SubjectAlternativeName)
-    shown = ", ".join(_shown(each) for each in names or ()) or "no name"
+    listed = ", ".join(_shown(name) for name in names or ()) or "no name"
     rules = []
-    for ca in limited:
+    for ca in constrained:
         constraints = extension_of(ca, x509.NameConstraints)
         assert constraints is not None
-        trees = [f"permitted;{_shown(each)}" for each in constraints.permitted_subtrees or ()]
-        trees += [f"excluded;{_shown(each)}" for each in constraints.excluded_subtrees or ()]
-        rules.append(f"{_name(ca.subject)} has {', '.join(trees)}")
+        subtrees = [f"permitted;{_shown(name)}" for name in constraints.permitted_subtrees or ()]
+        subtrees += [f"excluded;{_shown(name)}" for name in constraints.excluded_subtrees or ()]
+        rules.append(f"{_name(ca.subject)} has {', '.join(subtrees)}")
     (uri, *_) = uris_of(leaf) or ["spiffe://TRUST-DOMAIN/"]
     domain = uri.removeprefix("spiffe://").partition("/")[0]
     return (
-        f"names {shown}, which the name constraints of its CA forbid ({' and '.join(rules)}); "
-        "issue it from a CA that may name it, or make the CA with "
+        f"names {listed}, which the name constraints of its CA forbid ({' and '.join(rules)}); "
+        "issue it from a CA that permits these names, or create the CA with "
         f"nameConstraints=critical,permitted;URI:{ascii(domain)[1:-1]}"
     )
 
@@ -297,37 +291,35 @@ def _flaw_of_ca(cert: x509.Certificate) -> str | None:
     now = datetime.datetime.now(datetime.UTC)
     if now >= cert.not_valid_after_utc:
         return (
-            f"expired at {_utc(cert.not_valid_after_utc)}, and this machine's clock says "
-            f"{_utc(now)}; correct the clock, or make a new CA"
+            f"expired at {_utc(cert.not_valid_after_utc)}, and the system clock reads "
+            f"{_utc(now)}; correct the clock, or create a new CA"
         )
     if now < cert.not_valid_before_utc:
         return (
-            f"is not valid before {_utc(cert.not_valid_before_utc)}, and this machine's clock "
-            f"says {_utc(now)}; correct the clock"
+            f"is not valid before {_utc(cert.not_valid_before_utc)}, and the system clock "
+            f"reads {_utc(now)}; correct the clock"
         )
     if not is_ca(cert):
-        return "is not a CA certificate (CA:TRUE); give the CA's own certificate as ca_path"
+        return "is not a CA certificate (CA:TRUE); set ca_path to the CA's own certificate"
     usage = extension_of(cert, x509.KeyUsage)
     if usage is not None and not usage.key_cert_sign:
         return (
-            "has a keyUsage without keyCertSign (RFC 5280, section 4.2.1.3); make the CA with "
+            "has a keyUsage without keyCertSign (RFC 5280, section 4.2.1.3); create the CA with "
             "keyUsage=critical,keyCertSign,cRLSign"
         )
     if not may_issue_nodes(cert):
         return (
-            "is for something else by its extendedKeyUsage; issue from a CA without that "
+            "has an extendedKeyUsage that excludes TLS clients; use a CA without that "
             "extension, or with clientAuth and serverAuth in it"
         )
     if not is_strong(public_key_of(cert)):
         return (
-            f"has a key of kind {describe_key(public_key_of(cert))}; a CA needs EC up to P-521, "
-            "Ed25519 or RSA of at least 2048 bits"
+            f"has an unsupported key type, {describe_key(public_key_of(cert))}; a CA needs EC up "
+            "to P-521, Ed25519 or RSA of at least 2048 bits"
         )
     return None
 
 
 def _name(name: x509.Name) -> str:
-    """Return a subject for people, escaped and shortened, because a certificate may contain any
-    text.
-    """
+    """Format a name for display. Certificates may contain any text, so escape and truncate it."""
     return ascii(name.rfc4514_string())[:100]

@@ -1,7 +1,7 @@
-"""Reads certificates, private keys and revocation lists in the forms in which tools save them.
+"""Parsing of certificate, private key and CRL files in common formats.
 
-It knows PEM, DER, PKCS#7 and PKCS#12, and the texts of Windows and Kubernetes: in UTF-16, with a
-byte order mark, in one line, or in base64 a second time. It does not judge what it reads.
+Supports PEM, DER, PKCS#7 and PKCS#12, including the variants that Windows and Kubernetes produce:
+UTF-16, byte order marks, joined lines and double base64 encoding. Validation happens elsewhere.
 """
 
 import base64
@@ -21,7 +21,7 @@ from cryptography.utils import CryptographyDeprecationWarning
 
 from plumtree_quic.errors import CredentialsError
 
-# All exceptions of cryptography for malformed input. Some of them are no ValueError.
+# Everything that `cryptography` raises for malformed input. Not all of it is a ValueError.
 _UNPARSABLE = (
     ValueError,
     TypeError,
@@ -34,12 +34,12 @@ _UNPARSABLE = (
 _BEGIN, _END, _DASHES = b"-----BEGIN ", b"-----END ", b"-----"
 _BYTE_ORDER_MARKS = {b"\xff\xfe": "utf-16", b"\xfe\xff": "utf-16", b"\xef\xbb\xbf": "utf-8-sig"}
 _BASE64 = re.compile(rb"[A-Za-z0-9+/]{16,}={0,2}")
-_SEQUENCE = b"\x30"  # the first byte of all DER that is read here
+_SEQUENCE = b"\x30"  # every DER structure read here starts with this tag
 _CERTIFICATES = ("CERTIFICATE", "X509 CERTIFICATE", "TRUSTED CERTIFICATE", "PKCS7", "PKCS12")
 _LIST = "X509 CRL"
 _LIST_NAME = re.compile(r"\.(crl|pem|der|r\d+)$", re.IGNORECASE)
 
-# Other files that people pass by mistake, by the end of the PEM label, and the remedy.
+# File types that are commonly passed by mistake: PEM label suffix -> (description, hint).
 _OTHERS = {
     "CERTIFICATE REQUEST": (
         "a certificate signing request",
@@ -49,10 +49,10 @@ _OTHERS = {
     "PUBLIC KEY": ("a public key", "use the private key and the certificate that belong to it"),
     "CERTIFICATE": ("a certificate", "cert and key swapped?"),
     "PKCS7": ("certificates (PKCS#7)", "cert and key swapped?"),
-    "CRL": ("a revocation list", "that is for crl_path"),
+    "CRL": ("a CRL", "pass it as crl_path"),
     "JAVA KEYSTORE": (
         "a Java keystore",
-        "turn it into PKCS#12: keytool -importkeystore -srckeystore OLD -destkeystore NEW.p12 "
+        "convert it to PKCS#12: keytool -importkeystore -srckeystore OLD -destkeystore NEW.p12 "
         "-deststoretype PKCS12",
     ),
     "SECRET": (
@@ -60,7 +60,7 @@ _OTHERS = {
         "save one of its values: kubectl get secret NAME -o jsonpath='{.data.tls\\.crt}' | "
         "base64 -d",
     ),
-    "HTML": ("a web page", "was it saved from the right address?"),
+    "HTML": ("a web page", "was it downloaded from the right URL?"),
     "JSON": (
         "JSON",
         "save it as PEM (a SPIFFE bundle: spire-server bundle show -format pem)",
@@ -70,12 +70,13 @@ _OTHERS = {
 
 @attrs.frozen
 class _Block:
-    """One PEM block, or a whole file that is no PEM.
+    """A PEM block, or an entire non-PEM file.
 
-    label: that of the PEM block, or the one that the file would have as PEM; "" if it is unknown.
-    content: the DER bytes.
-    whole: the block as PEM.
-    fault: why there is no content.
+    Attributes:
+        label: The PEM label, the equivalent label for a non-PEM file, or "" if unknown.
+        content: The DER bytes.
+        pem: The block in PEM form.
+        error: Why `content` is empty.
     """
 
     label: str
@@ -85,59 +86,56 @@ class _Block:
     fault: str = ""
 
 
-_CUT = "it has a first line and no last one"
+_CUT = "it has no END line"
 
 
 @attrs.frozen
 class Certificates:
-    """The certificates in a file. faults: one sentence for each that cannot be read."""
+    """The certificates in a file, with an error message for each one that cannot be parsed."""
 
     good: tuple[x509.Certificate, ...]
     faults: tuple[str, ...] = ()
 
 
-# --- what callers ask for -------------------------------------------------------------------------
+# --- entry points ---------------------------------------------------------------------------------
 
 
 def read_certificates(
     content: bytes, name: str, password: str | bytes | None = None
 ) -> Certificates:
-    """Return all certificates in a file. Errors call the file `name`.
+    """Return all certificates in a file. `name` identifies the file in error messages.
 
     Raises:
-        CredentialsError: no certificate can be read, or the file ends within one.
+        CredentialsError: No certificate can be parsed, or the file is truncated.
     """
     blocks = _blocks(content, name, "certificate")
-    good: list[x509.Certificate] = []
-    faults: list[str] = []
+    certificates: list[x509.Certificate] = []
+    errors: list[str] = []
     number = 0
     for block in blocks:
         if block.label not in _CERTIFICATES:
             continue
         number += 1
-        where = f"certificate {number} (line {block.line})"
+        location = f"certificate {number} (line {block.line})"
         if block.fault == _CUT and block is blocks[-1]:
-            raise CredentialsError(
-                f"{name} ends within {where}, so it is damaged or was not written whole; copy it "
-                "again"
-            )
+            raise CredentialsError(f"{name} is truncated in {location}; copy it again")
         try:
-            found = _certificates_of(block, name, _bytes(password))
-        except CredentialsError:  # a password that does not fit
+            parsed = _certificates_of(block, name, _bytes(password))
+        except CredentialsError:  # wrong password
             raise
         except _UNPARSABLE as error:
-            faults.append(f"{where} is damaged: {ascii(str(error))[1:-1][:100]}")
+            errors.append(f"{location} is damaged: {ascii(str(error))[1:-1][:100]}")
         else:
-            good += [each for each in found if each not in good]
-    if good:
-        return Certificates(tuple(good), tuple(faults))
-    if faults:
-        raise CredentialsError(f"{name}: {faults[0]}; copy the file again, or issue a new one")
-    raise CredentialsError(f"{name} holds {_instead(blocks, 'certificate')}")
+            certificates += [cert for cert in parsed if cert not in certificates]
+    if certificates:
+        return Certificates(tuple(certificates), tuple(errors))
+    if errors:
+        raise CredentialsError(f"{name}: {errors[0]}; copy the file again, or issue a new one")
+    raise CredentialsError(f"{name} contains {_instead(blocks, 'certificate')}")
 
 
 def is_pkcs12(content: bytes) -> bool:
-    """Whether this is a PKCS#12 file. Most have a password, also those without a key."""
+    """Whether this is a PKCS#12 file. Most have a password, even if they contain no key."""
     content = _unwrapped(content)
     return _BEGIN not in content and _label_of(content) == "PKCS12"
 
@@ -145,74 +143,71 @@ def is_pkcs12(content: bytes) -> bool:
 def private_key_in(
     content: bytes, name: str, password: str | bytes | None = None, *, is_shared: bool = False
 ) -> PrivateKeyTypes:
-    """Return the first private key in a file. Errors call the file `name`.
+    """Return the first private key in a file. `name` identifies the file in error messages.
 
-    is_shared: the password may be that of another file alone.
+    With `is_shared`, the password may be for another file, so an unencrypted key is accepted.
 
     Raises:
-        CredentialsError: there is no key, it is damaged, or the password is wrong.
+        CredentialsError: There is no key, the key is damaged, or the password is wrong.
     """
     blocks = _blocks(content, name, "private key")
     secret = _bytes(password)
     if blocks[0].label == "PKCS12":
         key = _pkcs12_in(blocks[0].content, name, secret).key
         if key is None:
-            raise CredentialsError(f"{name} holds certificates (PKCS#12) and no private key")
+            raise CredentialsError(f"{name} contains certificates (PKCS#12) but no private key")
         return key
-    block = next((each for each in blocks if each.label.endswith("PRIVATE KEY")), None)
+    block = next((item for item in blocks if item.label.endswith("PRIVATE KEY")), None)
     if block is None:
-        raise CredentialsError(f"{name} holds {_instead(blocks, 'private key')}")
+        raise CredentialsError(f"{name} contains {_instead(blocks, 'private key')}")
     if block.fault == _CUT:
-        raise CredentialsError(f"{name} ends within its private key; copy it again")
-    is_old = b"Proc-Type: 4,ENCRYPTED" in block.whole
-    is_encrypted = is_old or block.label.startswith("ENCRYPTED")
+        raise CredentialsError(f"{name} is truncated in its private key; copy it again")
+    is_legacy = b"Proc-Type: 4,ENCRYPTED" in block.whole
+    is_encrypted = is_legacy or block.label.startswith("ENCRYPTED")
     if is_encrypted and not secret:
-        raise CredentialsError(
-            f"{name} is encrypted; give its password as key_password or PLUMTREE_KEY_PASSWORD"
-        )
+        raise CredentialsError(f"{name} is encrypted; set key_password or PLUMTREE_KEY_PASSWORD")
     is_ssh = block.label.startswith("OPENSSH")
     if secret and not is_encrypted and not is_ssh:
         if not is_shared:
-            raise CredentialsError(f"{name} is not encrypted; leave key_password out")
+            raise CredentialsError(f"{name} is not encrypted; omit key_password")
         secret = None
     try:
         if is_ssh:
             return serialization.load_ssh_private_key(block.whole, secret)
-        if is_old:
+        if is_legacy:
             return serialization.load_pem_private_key(block.whole, secret)
         return serialization.load_der_private_key(block.content, secret)
     except UnsupportedAlgorithm:
         raise CredentialsError(
-            f"{name}: this kind of key is not supported; use P-256, P-384, P-521, Ed25519 or RSA"
+            f"{name}: unsupported key type; use P-256, P-384, P-521, Ed25519 or RSA"
         ) from None
     except (ValueError, TypeError):
         raise CredentialsError(
             f"{name} cannot be decrypted: {_wrong(secret)}"
             if is_encrypted
-            else f"{name} holds a damaged private key; copy it again, or issue a new certificate"
+            else f"{name} has a damaged private key; copy it again, or issue a new certificate"
         ) from None
 
 
 def lists_in(content: bytes, name: str) -> list[bytes]:
-    """Return every revocation list in a file, as DER, damaged ones included, for the parser to
-    report.
+    """Return the DER of every CRL in a file, including damaged ones for the parser to report.
 
-    Return none for a file with something else, such as a README or a certificate beside the lists.
-    Unknown content counts as a damaged list, and so does text in a file with the name of a list.
+    Other files, such as a README or a certificate, yield nothing. Unknown binary content counts as
+    a damaged CRL, as does text in a file that is named like a CRL.
     """
     content = _unwrapped(content)
     if _BEGIN in content:
-        return [each.content for each in _pem_blocks(content) if each.label == _LIST]
+        return [block.content for block in _pem_blocks(content) if block.label == _LIST]
     return [content] if _LIST_NAME.search(name) or not _is_text(content) else []
 
 
-# --- text and blocks ------------------------------------------------------------------------------
+# --- text and PEM blocks --------------------------------------------------------------------------
 
 
 def _bytes(password: str | bytes | None) -> bytes | None:
     if not isinstance(password, str):
         return password or None
-    with contextlib.suppress(UnicodeEncodeError):  # which would hold the password
+    with contextlib.suppress(UnicodeEncodeError):  # that error would contain the password
         return password.encode() or None
     raise CredentialsError("key_password is not valid UTF-8; save the env file as UTF-8")
 
@@ -225,11 +220,11 @@ def _is_text(content: bytes) -> bool:
 
 
 def _encoding_of(content: bytes) -> str:
-    """Return the encoding in which Windows has saved a text; "" for other files."""
+    """Detect the text encodings that Windows uses. Return "" for any other file."""
     for mark, encoding in _BYTE_ORDER_MARKS.items():
         if content.startswith(mark):
             return encoding
-    # In UTF-16, every second byte of plain letters is zero.
+    # In UTF-16, every other byte of ASCII text is zero.
     even, odd = content[:64:2].count(0), content[1:64:2].count(0)
     if abs(odd - even) < 24:
         return ""
@@ -237,14 +232,14 @@ def _encoding_of(content: bytes) -> str:
 
 
 def _unwrapped(content: bytes) -> bytes:
-    """Remove whatever a tool or a person has wrapped around PEM or DER."""
+    """Strip extra encoding, quoting and escaping from PEM or DER data."""
     if content.startswith(_SEQUENCE):
         return content
     encoding = _encoding_of(content)
     if encoding:
         content = content.decode(encoding, "replace").encode("ascii", "replace")
     if _BEGIN in content:
-        # JSON and .env files write the end of a line as two characters.
+        # JSON and .env files escape their newlines.
         return content.replace(b"\\r", b"").replace(b"\\n", b"\n")
     packed = b"".join(content.split()).strip(b"\"'")
     if _BASE64.fullmatch(packed):
@@ -255,21 +250,19 @@ def _unwrapped(content: bytes) -> bytes:
     return content
 
 
-def _blocks(content: bytes, name: str, wanted: str) -> list[_Block]:
-    """Return the PEM blocks of a file, or one block for a file that is no PEM. Raises
-    CredentialsError for an empty file.
-    """
+def _blocks(content: bytes, name: str, expected: str) -> list[_Block]:
+    """Return a file's PEM blocks, or a single block if it is not PEM. Rejects an empty file."""
     content = _unwrapped(content)
     if not content.strip():
-        raise CredentialsError(f"{name} is empty; it must hold a PEM {wanted}")
+        raise CredentialsError(f"{name} is empty; it must contain a PEM {expected}")
     if _BEGIN in content:
         return _pem_blocks(content)
     return [_Block(_label_of(content), content)]
 
 
 def _pem_blocks(content: bytes) -> list[_Block]:
-    before, *parts = content.split(_BEGIN)
-    line = 1 + before.count(b"\n")
+    preamble, *parts = content.split(_BEGIN)
+    line = 1 + preamble.count(b"\n")
     blocks = []
     for part in parts:
         blocks.append(_pem_block(part, line))
@@ -281,24 +274,24 @@ def _pem_block(part: bytes, line: int) -> _Block:
     label, _, rest = part.partition(_DASHES)
     name = label[:40].decode("ascii", "replace")
     end = _END + label + _DASHES
-    body, found, _ = rest.partition(end)
-    whole = b"".join((_BEGIN, label, _DASHES, body, end, b"\n"))
-    if not found:
-        return _Block(name, b"", whole, line, _CUT)
+    body, end_marker, _ = rest.partition(end)
+    pem = b"".join((_BEGIN, label, _DASHES, body, end, b"\n"))
+    if not end_marker:
+        return _Block(name, b"", pem, line, _CUT)
     try:
-        # Remove the line ends, because some tools join or indent lines.
-        return _Block(name, base64.b64decode(b"".join(body.split()), validate=True), whole, line)
+        # Strip all whitespace, because some tools join or indent lines.
+        return _Block(name, base64.b64decode(b"".join(body.split()), validate=True), pem, line)
     except binascii.Error as error:
-        return _Block(name, b"", whole, line, f"not base64: {error}")
+        return _Block(name, b"", pem, line, f"not base64: {error}")
 
 
-def _instead(blocks: Sequence[_Block], wanted: str) -> str:
-    """Return what a file contains instead of `wanted`, and the remedy."""
+def _instead(blocks: Sequence[_Block], expected: str) -> str:
+    """Describe what a file contains instead of `expected`, with a hint."""
     for block in blocks:
-        for label, (kind, cure) in _OTHERS.items():
+        for label, (kind, hint) in _OTHERS.items():
             if block.label.endswith(label):
-                return f"{kind} and no {wanted}; {cure}"
-    return f"no {wanted}, neither as PEM nor as DER; is it the right file?"
+                return f"{kind} but no {expected}; {hint}"
+    return f"no {expected} in PEM or DER format; is it the right file?"
 
 
 # --- DER ------------------------------------------------------------------------------------------
@@ -317,17 +310,17 @@ _PARSERS: tuple[tuple[str, Callable[[bytes], object]], ...] = (
 
 
 def _label_of(content: bytes) -> str:
-    """Return the label that a file which is no PEM would have as PEM."""
+    """Detect the type of a non-PEM file, and return the equivalent PEM label."""
     if not content.startswith(_SEQUENCE):
         if content.startswith(_JAVA_KEYSTORES):
             return "JAVA KEYSTORE"
         if _SECRET.search(content):
             return "SECRET"
         return {b"<": "HTML", b"{": "JSON"}.get(content.lstrip()[:1], "")
-    start = _value_of(content)
-    if start.startswith(_PKCS12_VERSION):
+    prefix = _value_of(content)
+    if prefix.startswith(_PKCS12_VERSION):
         return "PKCS12"
-    if start.startswith(_PKCS7_TYPE):
+    if prefix.startswith(_PKCS7_TYPE):
         return "PKCS7"
     try:
         serialization.load_der_private_key(content, None)
@@ -353,27 +346,25 @@ def _label_of(content: bytes) -> str:
 def _certificates_of(
     block: _Block, name: str, password: bytes | None
 ) -> Sequence[x509.Certificate]:
-    """Return the certificates of a block. Raises one of _UNPARSABLE, or CredentialsError for a
-    wrong password.
-    """
+    """Parse a block. Raises one of _PARSE_ERRORS, or CredentialsError for a wrong password."""
     if block.fault:
         raise ValueError(block.fault)
     if block.label == "PKCS12":
         store = _pkcs12_in(block.content, name, password)
-        found = [store.cert, *store.additional_certs]
-        ders = [_der(each.certificate) for each in found if each is not None]
+        entries = [store.cert, *store.additional_certs]
+        ders = [_der(item.certificate) for item in entries if item is not None]
     elif block.label == "PKCS7" or _value_of(block.content).startswith(_PKCS7_TYPE):
-        # Rare, and it loads the package email.
+        # Imported lazily: it is rarely needed and loads the `email` package.
         from cryptography.hazmat.primitives.serialization import pkcs7
 
         with warnings.catch_warnings():
-            warnings.simplefilter("ignore")  # that it is not sorted, as Windows leaves it
-            ders = [_der(each) for each in pkcs7.load_der_pkcs7_certificates(block.content)]
+            warnings.simplefilter("ignore")  # Windows writes the certificates unsorted
+            ders = [_der(item) for item in pkcs7.load_der_pkcs7_certificates(block.content)]
     elif block.label.startswith("TRUSTED"):
         ders = [_without_trust(block.content)]
     else:
         ders = [block.content]
-    return [_certificate(each) for each in ders]
+    return [_certificate(item) for item in ders]
 
 
 def _der(certificate: x509.Certificate) -> bytes:
@@ -382,22 +373,22 @@ def _der(certificate: x509.Certificate) -> bytes:
 
 def _certificate(der: bytes) -> x509.Certificate:
     with warnings.catch_warnings():
-        # Peers reject what the parser only warns of, such as a serial number below 1.
+        # Peers reject what the parser only warns about, such as a serial number below 1.
         warnings.simplefilter("error", CryptographyDeprecationWarning)
-        found = x509.load_der_x509_certificate(der)
-        # The parser reads these lazily. Errors must appear here.
-        _ = (found.extensions, found.subject, found.issuer, found.signature_hash_algorithm)
-        _ = (found.not_valid_before_utc, found.not_valid_after_utc)
-    return found
+        cert = x509.load_der_x509_certificate(der)
+        # These fields are parsed lazily, so force any errors now.
+        _ = (cert.extensions, cert.subject, cert.issuer, cert.signature_hash_algorithm)
+        _ = (cert.not_valid_before_utc, cert.not_valid_after_utc)
+    return cert
 
 
 def _wrong(password: bytes | None) -> str:
-    """Return the text for a wrong password, without the password."""
+    """Return an error message for a wrong password, without revealing the password."""
     text = password or b""
     if len(text) > 2 and text[0] == text[-1] and text[:1] in (b'"', b"'"):
-        return "key_password is wrong; Docker keeps the quotes of an env file, so write it without"
+        return "key_password is wrong; remove the quotes, which Docker keeps in env file values"
     if text != text.strip():
-        return "key_password is wrong; there is a space or a line end around it (echo writes one)"
+        return "key_password is wrong; it has leading or trailing whitespace (echo adds a newline)"
     return "key_password is wrong"
 
 
@@ -408,38 +399,38 @@ def _pkcs12_in(der: bytes, name: str, password: bytes | None) -> pkcs12.PKCS12Ke
         raise CredentialsError(
             f"{name} (PKCS#12) cannot be decrypted: {_wrong(password)}"
             if password
-            else f"{name} is PKCS#12 with a password; give it as key_password or "
-            f"PLUMTREE_KEY_PASSWORD, or make the file PEM: openssl pkcs12 -nodes -in {name} -out "
+            else f"{name} is password-protected PKCS#12; set key_password or "
+            f"PLUMTREE_KEY_PASSWORD, or convert it to PEM: openssl pkcs12 -nodes -in {name} -out "
             "NEW.pem"
         ) from None
 
 
 def _element(der: bytes) -> tuple[int, int]:
-    """Return where the value of the first DER element begins and ends."""
+    """Return the start and end offsets of the first DER element's value."""
     first = der[1] if len(der) > 1 else 0
-    begin = 2 + (first & 0x7F if first & 0x80 else 0)
-    end = begin + (int.from_bytes(der[2:begin]) if begin > 2 else first)
+    start = 2 + (first & 0x7F if first & 0x80 else 0)
+    end = start + (int.from_bytes(der[2:start]) if start > 2 else first)
     if end > len(der):
-        raise ValueError("it is cut off")
-    return begin, end
+        raise ValueError("it is truncated")
+    return start, end
 
 
 def _value_of(der: bytes) -> bytes:
-    """Return the beginning of a DER element's value. The element may be cut off."""
+    """Return the first bytes of a DER element's value. The element may be truncated."""
     return der[2 + (der[1] & 0x7F if len(der) > 1 and der[1] & 0x80 else 0) :][:32]
 
 
 def _without_trust(der: bytes) -> bytes:
-    """Return a certificate without the part that `openssl x509 -addtrust` has appended.
+    """Strip the trust settings that `openssl x509 -addtrust` appends to a certificate.
 
     Raises:
-        ValueError: that part says that the certificate must not be trusted.
+        ValueError: The settings mark the certificate as rejected.
     """
     _, end = _element(der)
     rest = der[end:]
     if rest:
-        begin, stop = _element(rest)
-        rest = rest[begin:stop]
+        start, stop = _element(rest)
+        rest = rest[start:stop]
     while rest:
         if rest[0] == _REJECTED_USES:
             raise ValueError("it is marked as rejected (openssl x509 -addreject)")

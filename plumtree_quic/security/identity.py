@@ -1,8 +1,8 @@
-"""Checks certificates step by step, and reads the NodeId that they prove.
+"""Certificate validation rules, and extraction of the SPIFFE identity (NodeId).
 
 Both sides of a handshake (net/engine/aioquic/tls.py) and the node's own credentials
-(credentials.py) run these functions. The order of the steps and the alerts are part of the security
-rules. A peer learns the alert and a fixed reason, never a detail.
+(credentials.py) go through these checks. The order of the steps and their alerts are part of the
+security design. A peer only learns the alert and a fixed reason, never any detail.
 """
 
 import datetime
@@ -23,34 +23,32 @@ from plumtree_quic.ids import NodeId
 from plumtree_quic.security.cert_path import NoPath, find_paths
 
 CHAIN_CERTIFICATES_MAX = 4
-"""A node's own certificate and three intermediates."""
+"""The leaf certificate plus three intermediates."""
 CHAIN_BYTES_MAX = 16_384
 RSA_BITS_MIN = 2048
 RSA_BITS_MAX = 4096
 RSA_EXPONENT_MAX = 1 << 32
-"""Usual keys have 65537, old ones 3. With an exponent as long as the modulus a check takes 60 times
-as long, and the owner of a certificate chooses it."""
+"""Keys normally use 65537 or 3. An exponent as long as the modulus verifies 60 times slower."""
 OWN_IDENTITY = "that is our own identity"
-"""The reason of step 12 when a peer has this node's own NodeId: the node dialled itself, or
-somebody copied its key."""
+"""Step 12 reason: the peer has our NodeId, so this node dialed itself or its key was copied."""
 
 UNREADABLE_KEY = "it cannot check our kind of key"
-"""The reason of step 3 when the acceptor is of release 0.1.0, and this node has a P-521 key."""
+"""Step 3 reason: the acceptor runs release 0.1.0, which does not support our P-521 key."""
 
 CLOCK_IS_WRONG = "our own clock is wrong"
-"""The reason of step 8 when this node's own clock cannot be right."""
+"""Step 8 reason: the local clock is earlier than CLOCK_MIN."""
 CLOCK_FLOOR = datetime.datetime(2026, 1, 1, tzinfo=datetime.UTC)
-"""This release did not exist before that day, so a clock with an earlier date has lost its time."""
+"""This release did not exist before this date, so an earlier clock must be wrong."""
 
 _HASHES = (hashes.SHA256, hashes.SHA384, hashes.SHA512)
-"""The hashes that a CA may sign with."""
+"""The hash algorithms allowed in CA signatures."""
 
-# Accept a new certificate even if this clock is a little behind that of the CA.
+# Accept a new certificate even if the local clock is slightly behind the CA's.
 NOT_BEFORE_GRACE = datetime.timedelta(seconds=60)
 
 
 class Alert:
-    """The TLS alert numbers (RFC 8446, section 6) of the check."""
+    """The TLS alert numbers that validation uses (RFC 8446, section 6)."""
 
     UNEXPECTED_MESSAGE = 10
     HANDSHAKE_FAILURE = 40
@@ -70,7 +68,7 @@ class Alert:
 
 @attrs.frozen
 class Check:
-    """One step of the check. fix: what the owner of a rejected certificate can do."""
+    """One validation step. `fix` is the advice for the owner of a rejected certificate."""
 
     step: int
     name: str
@@ -80,13 +78,13 @@ class Check:
 CHECKS: tuple[Check, ...] = (
     Check(1, "handshake messages are well-formed and in order", "is this a plumtree-quic node?"),
     Check(2, "application protocol and transport parameters", "is this a plumtree-quic node?"),
-    Check(3, "the acceptor asks for our certificate", "the peer must require client certificates"),
+    Check(3, "the acceptor requests our certificate", "the peer must require client certificates"),
     Check(4, "a certificate was sent and parses", "configure a certificate on the peer"),
     Check(5, "key type and size", "use P-256, P-384, P-521, Ed25519 or RSA of 2048 to 4096 bits"),
-    Check(6, "signature scheme fits the key", "the peer's TLS stack signs with a wrong scheme"),
+    Check(6, "signature scheme matches the key", "the peer's TLS stack uses the wrong scheme"),
     Check(7, "the peer holds the private key", "the peer's key does not match its certificate"),
     Check(8, "validity dates", "issue a new certificate, or set the clock"),
-    Check(9, "chain to our CA, and usages", "issue it from the same CA, with both usages"),
+    Check(9, "chain to our CA and key usages", "issue it from the same CA, with both usages"),
     Check(
         10,
         "exactly one identity in our trust domain",
@@ -95,22 +93,22 @@ CHECKS: tuple[Check, ...] = (
     Check(
         11,
         "not revoked",
-        "issue a new certificate; with crl_on_stale 'closed', a CA may lack a current CRL instead",
+        "issue a new certificate; with crl_on_stale 'closed', also check that the CRLs are current",
     ),
-    Check(12, "identity is the one meant, and admitted", "dial the right address, or admit it"),
+    Check(12, "identity is expected and admitted", "dial the right address, or admit it"),
     Check(13, "handshake finished with an identity", "is this a plumtree-quic node?"),
 )
-"""The steps in their order, as `plumtree-quic connect` prints them."""
+"""The steps in order, as printed by `plumtree-quic connect`."""
 
 
 class CheckFailed(Exception):
-    """A step of the check failed.
+    """A validation step failed.
 
     Attributes:
-        step: its number in CHECKS.
-        alert: the TLS alert for the peer.
-        reason: a fixed ASCII text of at most 32 bytes, safe to send.
-        detail: more, for this node's log. It may contain text of the peer, so escape it.
+        step: Its number in CHECKS.
+        alert: The TLS alert to send to the peer.
+        reason: A fixed ASCII string of at most 32 bytes that is safe to send.
+        detail: Extra information for the local log. Escape it: it may contain the peer's input.
     """
 
     def __init__(self, step: int, alert: int, reason: str, detail: str = "") -> None:
@@ -124,11 +122,11 @@ class CheckFailed(Exception):
 def parse_certificates(ders: Sequence[bytes]) -> list[x509.Certificate]:
     """Step 4: parse the certificates that a peer sent, leaf first.
 
-    There may be four of them, with 16 KiB in all. The step rejects certificates that the parser
-    only tolerates, such as one with a serial number below 1.
+    The limit is four certificates and 16 KiB in total. Certificates that the parser only warns
+    about, such as those with a serial number below 1, are rejected.
 
     Raises:
-        CheckFailed: there is none, there are too many, or one does not parse.
+        CheckFailed: The chain is empty, too large or malformed.
     """
     if not ders:
         raise CheckFailed(4, Alert.CERTIFICATE_REQUIRED, "no certificate was sent")
@@ -138,9 +136,9 @@ def parse_certificates(ders: Sequence[bytes]) -> list[x509.Certificate]:
         with warnings.catch_warnings():
             warnings.simplefilter("error", CryptographyDeprecationWarning)
             certificates = [x509.load_der_x509_certificate(der) for der in ders]
-            for each in certificates:
-                # The parser reads extensions lazily. All of them must be readable.
-                _ = each.extensions, each.not_valid_before_utc, each.not_valid_after_utc
+            for cert in certificates:
+                # These fields are parsed lazily, so force any errors now.
+                _ = cert.extensions, cert.not_valid_before_utc, cert.not_valid_after_utc
     except (ValueError, TypeError, x509.DuplicateExtension, UnsupportedAlgorithm) as error:
         raise CheckFailed(4, Alert.BAD_CERTIFICATE, "certificate does not parse", str(error))
     except (CryptographyDeprecationWarning, x509.InvalidVersion) as error:
@@ -149,11 +147,9 @@ def parse_certificates(ders: Sequence[bytes]) -> list[x509.Certificate]:
 
 
 def check_key(public_key: object) -> None:
-    """Step 5 for a node's key: P-256, P-384, P-521, Ed25519 or RSA with 2048 to 4096 bits.
+    """Step 5: raise CheckFailed unless the key is P-256/384/521, Ed25519 or 2048-4096-bit RSA.
 
-    Raises CheckFailed.
-
-    It comes before any signature is checked, because a check with a huge RSA key takes much CPU.
+    This precedes any signature verification, which a huge RSA key would make very expensive.
     """
     match public_key:
         case ec.EllipticCurvePublicKey() if isinstance(
@@ -174,10 +170,7 @@ def _is_usual(key: rsa.RSAPublicKey) -> bool:
 
 
 def check_issuer_keys(chain: Sequence[x509.Certificate]) -> None:
-    """Step 5 for the CAs that a peer sends: EC up to P-521, Ed25519 or RSA with 2048 to 4096 bits.
-
-    Raises CheckFailed.
-    """
+    """Step 5 for intermediates, with the same requirements as `check_key`. Raises CheckFailed."""
     for cert in chain:
         key = public_key_of(cert)
         if not is_strong(key) or (isinstance(key, rsa.RSAPublicKey) and not _is_usual(key)):
@@ -187,11 +180,10 @@ def check_issuer_keys(chain: Sequence[x509.Certificate]) -> None:
 
 
 def check_clock(now: datetime.datetime) -> None:
-    """The first part of step 8: a clock that was set back would make expired certificates valid
-    again.
+    """Step 8, first part: reject a clock that was reset, which would revive expired certificates.
 
     Raises:
-        CheckFailed: `now` is before CLOCK_FLOOR; the reason is CLOCK_IS_WRONG.
+        CheckFailed: `now` is before CLOCK_MIN. The reason is CLOCK_IS_WRONG.
     """
     if now < CLOCK_FLOOR:
         raise CheckFailed(8, Alert.CERTIFICATE_EXPIRED, CLOCK_IS_WRONG)
@@ -203,56 +195,55 @@ def check_chain(
     anchors: Sequence[x509.Certificate],
     now: datetime.datetime,
 ) -> list[x509.Certificate]:
-    """Steps 5 (of the issuers), 8 and 9: dates, usages, and a path to a trusted CA.
-
-    Return the path, leaf first, trusted CA last.
+    """Steps 5 (for intermediates), 8 and 9: validate dates, key usages and the path.
 
     Args:
-        leaf: the node's certificate. Its key has been checked.
-        chain: the intermediates that the peer sent.
-        anchors: the trusted CA certificates.
-        now: the wall clock, with a time zone.
+        leaf: The node's certificate, whose key has already been checked.
+        chain: The intermediates that the peer sent.
+        anchors: The trust anchors.
+        now: The current time, timezone-aware.
+
+    Returns:
+        The path from the leaf to a trust anchor.
 
     Raises:
-        CheckFailed: a step failed.
+        CheckFailed: A step failed.
     """
     check_issuer_keys(chain)
     if now > leaf.not_valid_after_utc:
         raise CheckFailed(8, Alert.CERTIFICATE_EXPIRED, "certificate expired")
-    # Subtract dates here: Python has no date one minute before the year 1.
+    # Compare the difference: subtracting the grace period from a date in year 1 would overflow.
     if leaf.not_valid_before_utc - now > NOT_BEFORE_GRACE:
         raise CheckFailed(8, Alert.CERTIFICATE_EXPIRED, "certificate not yet valid")
     try:
         _check_usages(leaf)
     except (ValueError, x509.DuplicateExtension) as error:
         raise CheckFailed(9, Alert.BAD_CERTIFICATE, "extensions do not parse", str(error))
-    flaw = ""
+    problem = ""
     try:
         for path in find_paths(leaf, chain, anchors, max(now, leaf.not_valid_before_utc)):
-            flaw = _flaw_of(path)
-            if not flaw:
+            problem = _flaw_of(path)
+            if not problem:
                 return path
     except (NoPath, ValueError, UnsupportedAlgorithm) as error:
-        flaw = flaw or str(error)
-    raise CheckFailed(9, Alert.UNKNOWN_CA, "no path to a trusted CA", flaw)
+        problem = problem or str(error)
+    raise CheckFailed(9, Alert.UNKNOWN_CA, "no path to a trusted CA", problem)
 
 
 def _flaw_of(path: Sequence[x509.Certificate]) -> str:
-    """Return what is wrong with a path that OpenSSL accepts, or "". OpenSSL checks neither key
-    strength nor purpose.
-    """
+    """Check key strength and CA purpose, which OpenSSL does not. Return the problem, or ""."""
     *signed, anchor = path
-    for each in signed:
+    for cert in signed:
         # Ed25519 has a built-in hash.
-        if not isinstance(each.signature_hash_algorithm, (*_HASHES, NoneType)):
-            return f"signed with {each.signature_hash_algorithm.name}"
+        if not isinstance(cert.signature_hash_algorithm, (*_HASHES, NoneType)):
+            return f"signed with {cert.signature_hash_algorithm.name}"
     if not is_strong(public_key_of(anchor)):
         return f"the CA's key is {_describe(public_key_of(anchor))}"
     return "" if all(map(may_issue_nodes, path[1:])) else "a CA on the path is not for TLS clients"
 
 
 def is_strong(ca_key: object) -> bool:
-    """Whether a CA's key is strong enough to sign certificates of nodes."""
+    """Whether a CA key is strong enough to sign node certificates."""
     match ca_key:
         case ec.EllipticCurvePublicKey():
             return isinstance(ca_key.curve, ec.SECP256R1 | ec.SECP384R1 | ec.SECP521R1)
@@ -262,10 +253,7 @@ def is_strong(ca_key: object) -> bool:
 
 
 def may_issue_nodes(ca: x509.Certificate) -> bool:
-    """Whether a CA's extensions allow it to sign certificates of nodes.
-
-    An extendedKeyUsage for something else, such as mail or code, does not.
-    """
+    """Whether a CA's basic constraints and extended key usage allow issuing node certificates."""
     extensions = ca.extensions
     try:
         if not extensions.get_extension_for_class(x509.BasicConstraints).value.ca:
@@ -285,7 +273,7 @@ def _check_usages(leaf: x509.Certificate) -> None:
         if extensions.get_extension_for_class(x509.BasicConstraints).value.ca:
             raise CheckFailed(9, Alert.BAD_CERTIFICATE, "a CA is not a node")
     except x509.ExtensionNotFound:
-        pass  # an end entity may leave it out (RFC 5280, section 4.2.1.9)
+        pass  # optional for end-entity certificates (RFC 5280, section 4.2.1.9)
     try:
         usage = extensions.get_extension_for_class(x509.KeyUsage).value
     except x509.ExtensionNotFound:
@@ -295,7 +283,7 @@ def _check_usages(leaf: x509.Certificate) -> None:
     try:
         purposes = extensions.get_extension_for_class(x509.ExtendedKeyUsage).value
     except x509.ExtensionNotFound:
-        return  # without it a key is for everything (X509-SVID, section 4.4)
+        return  # no extension means no restriction (X509-SVID, section 4.4)
     for purpose, name in (
         (ExtendedKeyUsageOID.SERVER_AUTH, "serverAuth is missing"),
         (ExtendedKeyUsageOID.CLIENT_AUTH, "clientAuth is missing"),
@@ -305,13 +293,12 @@ def _check_usages(leaf: x509.Certificate) -> None:
 
 
 def parse_identity(leaf: x509.Certificate, trust_domain: str | None) -> NodeId:
-    """Step 10: return the only URI in the subjectAltName, as a NodeId of `trust_domain`.
+    """Step 10: return the single URI in the subjectAltName as a NodeId.
 
-    trust_domain: None accepts any domain, for the node's own certificate, which defines it.
+    A `trust_domain` of None accepts any domain: the node's own certificate defines it.
 
     Raises:
-        CheckFailed: there is no URI or more than one, it is no well-formed identity, or it belongs
-            to another trust domain.
+        CheckFailed: There is not exactly one URI, or it is malformed or in another trust domain.
     """
     try:
         names = leaf.extensions.get_extension_for_class(x509.SubjectAlternativeName).value
@@ -337,24 +324,23 @@ def parse_identity(leaf: x509.Certificate, trust_domain: str | None) -> NodeId:
     return node_id
 
 
-def check_meant(node_id: NodeId, own: NodeId | None, expected: NodeId | None) -> None:
-    """The first half of step 12: the peer is not this node itself, and it is the node that was
-    dialled.
+def check_meant(node_id: NodeId, local_id: NodeId | None, expected: NodeId | None) -> None:
+    """Step 12, first part: check that the peer is the node we dialed, and not this node itself.
 
-    own: this node's identity; None if other processes may have it, too.
-    expected: None if any node may answer. Its instance name is compared later, with the hello.
+    `local_id` is None if other instances may share our identity. `expected` is None to accept any
+    peer; its instance name is compared later, against the Hello.
 
     Raises:
-        CheckFailed: for this node's own NodeId, the reason is OWN_IDENTITY.
+        CheckFailed: The peer is unexpected. If it has our NodeId, the reason is OWN_IDENTITY.
     """
-    if node_id == own:
+    if node_id == local_id:
         raise CheckFailed(12, Alert.ACCESS_DENIED, OWN_IDENTITY)
     if expected is not None and node_id != expected.identity:
         raise CheckFailed(12, Alert.ACCESS_DENIED, "not the identity we dialled", node_id)
 
 
 def is_issued_by(cert: x509.Certificate, issuer: x509.Certificate) -> bool:
-    """Whether `issuer` has the name and the key that signed `cert`. A root issues itself."""
+    """Whether `issuer` issued `cert`, by name and signature. A root is its own issuer."""
     if cert.issuer != issuer.subject:
         return False
     try:
@@ -365,9 +351,7 @@ def is_issued_by(cert: x509.Certificate, issuer: x509.Certificate) -> bool:
 
 
 def public_key_of(cert: x509.Certificate) -> object:
-    """Return the public key of `cert`, or the parser's error for an unknown kind, which `check_key`
-    rejects.
-    """
+    """Return the public key of `cert`, or the parse error, which `check_key` then rejects."""
     try:
         return cert.public_key()
     except (ValueError, UnsupportedAlgorithm) as error:

@@ -1,7 +1,7 @@
 """Determines which CA issued a certificate or a CRL.
 
-The key decides. Names only narrow the search, and are compared by value: tools encode the same name
-in different ASN.1 string types.
+The signature decides. Names only narrow the search, and are compared by value because tools encode
+the same name in different ASN.1 string types.
 """
 
 import functools
@@ -16,15 +16,15 @@ from cryptography.hazmat.primitives.asymmetric.utils import Prehashed
 
 from plumtree_quic.security.cert_fields import attributes_of
 
-# A signature remembers its result for this many CAs.
+# The number of CAs for which a signature caches its verification result.
 RESULTS_MAX = 1_024
 
 
 class Signature:
-    """The signature of a certificate or a CRL, which is verified once for each CA.
+    """The signature on a certificate or CRL, with the verification result cached per CA.
 
-    The signed bytes are hashed in the constructor, so the cost of a verification does not depend on
-    their size. Ed25519 is the exception: it has no separate hash step.
+    The signed bytes are hashed once, in the constructor, so verification cost is independent of
+    their size. Ed25519 is the exception, because it has no separate hash step.
     """
 
     def __init__(self, signed: x509.Certificate | x509.CertificateRevocationList) -> None:
@@ -40,7 +40,7 @@ class Signature:
             self._data = digest.finalize()
 
     def is_by(self, ca: x509.Certificate) -> bool:
-        """Whether the key of `ca` made this signature."""
+        """Whether this signature verifies with the public key of `ca`."""
         result = self._results.get(ca)
         if result is None:
             if len(self._results) >= RESULTS_MAX:
@@ -71,33 +71,33 @@ class Signature:
 
 @functools.lru_cache(maxsize=4_096)
 def normalized(name: x509.Name) -> tuple[object, ...]:
-    """Return a value that is equal for names that match (RFC 5280, section 7.1)."""
+    """Return a comparison key that is equal for matching names (RFC 5280, section 7.1)."""
     return tuple(map(attributes_of, name.rdns))
 
 
 def complete_path(
     path: Sequence[x509.Certificate], anchors: Sequence[x509.Certificate]
 ) -> list[x509.Certificate]:
-    """Extend `path` (leaf first) up to the topmost of the trusted CAs above it.
+    """Extend `path` (leaf first) up to the topmost trust anchor above it.
 
-    Path validation stops at the first trusted CA. If that is an intermediate, a CRL or a deny list
-    can still reject it, or a CA above it.
+    Path validation stops at the first trust anchor. If that is an intermediate, a CRL or deny list
+    can still reject it or a CA above it.
     """
-    whole = list(path)
-    while (issuer := _issuer_of(whole[-1], tuple(anchors))) is not None and issuer not in whole:
-        whole.append(issuer)
-    return whole
+    chain = list(path)
+    while (issuer := _issuer_of(chain[-1], tuple(anchors))) is not None and issuer not in chain:
+        chain.append(issuer)
+    return chain
 
 
 @functools.lru_cache(maxsize=1_024)
 def _issuer_of(
     certificate: x509.Certificate, anchors: tuple[x509.Certificate, ...]
 ) -> x509.Certificate | None:
-    """Return the trusted CA that issued `certificate`. A trusted root is its own issuer."""
+    """Return the trust anchor that issued `certificate`. A trusted root is its own issuer."""
     name = normalized(certificate.issuer)
-    candidates = [each for each in anchors if normalized(each.subject) == name]
+    candidates = [ca for ca in anchors if normalized(ca.subject) == name]
     # Prefer a root to a cross-certificate with the same key, which is only an alternative path.
-    candidates.sort(key=lambda each: (each != certificate, each.subject != each.issuer))
+    candidates.sort(key=lambda ca: (ca != certificate, ca.subject != ca.issuer))
     with suppress(UnsupportedAlgorithm, ValueError):
         signature = Signature(certificate)
         return next(filter(signature.is_by, candidates), None)

@@ -1,6 +1,6 @@
-"""The policy: which identities may join, relay, publish, and call or serve handlers.
+"""Authorization policy: which identities may join, relay, publish, and call or serve handlers.
 
-Every member relays every topic, and so can read it: there are no rules for reading.
+There are no read permissions: every member relays every topic and can therefore read it.
 
 A policy file is TOML, which policy_file.py parses::
 
@@ -13,33 +13,33 @@ A policy file is TOML, which policy_file.py parses::
     [[allow]]
     identities = ["/ns/prod/sa/billing"]
     may = ["publish"]
-    topics = ["invoices", "audit.*"]            # for publish only; all topics without it
+    topics = ["invoices", "audit.*"]            # publish only; default: all topics
 
     [[allow]]
     identities = ["/ns/prod/sa/billing"]
     may = ["serve"]
-    handlers = ["payments.charge"]              # for call and serve only; all without it
+    handlers = ["payments.charge"]              # call and serve only; default: all handlers
 
     [[deny]]
     identities = ["/node/old-*"]
     may = ["join"]
 
     [deny_certificates]
-    sha256 = ["..."]          # of the certificate, in hex
-    spki_sha256 = ["..."]     # of its public key, in any certificate
+    sha256 = ["..."]          # certificate fingerprint, in hex
+    spki_sha256 = ["..."]     # public key hash; matches any certificate with that key
     identities = ["spiffe://prod/node/stolen", "spiffe://prod/api#one-process"]
 
     [[deny_certificates.serials]]
-    issuer = "CN=prod CA"     # as any tool prints it; a missing attribute matches any value
-    serials = ["1f:04:2b"]    # hex or decimal; digits alone match both
+    issuer = "CN=prod CA"     # any common format; omitted attributes match any value
+    serials = ["1f:04:2b"]    # hex or decimal; plain digits match both
 
-An action needs a rule that allows it, and no rule that denies it. Nodes deliver no messages from an
-identity that may not join. In patterns ``*`` stands for any characters within a segment, also none,
-and ``**`` for one segment or more. Segments are separated by ``/`` in identities and by ``.`` in
-topics and handlers. What denies identities ignores case.
+An action is permitted if some rule allows it and no rule denies it. Messages from an identity that
+may not join are never delivered. In patterns, ``*`` matches zero or more characters within a
+segment and ``**`` matches one or more segments. The separator is ``/`` in identities and ``.`` in
+topics and handlers. Denied identities are matched case-insensitively.
 
-Patterns match identities, so all instances of one may do the same. Only ``deny_certificates`` can
-name a single instance. That stops one process, but it may return under another name.
+Patterns match identities, so all instances of an identity have the same permissions. Only
+``deny_certificates`` can name a single instance, which can still return under another name.
 """
 
 import hashlib
@@ -61,23 +61,23 @@ from plumtree_quic.security.rules import ACTIONS, RPC_ACTIONS, Rule, compile_pat
 
 __all__ = ["ACTIONS", "Policy", "Rule"]
 
-# Recent answers are cached, so that a bundle costs one lookup. Only members' identities are asked
-# for.
+# Decisions are cached so that a bundle costs one lookup. Only members' identities are looked up.
 ANSWERS_MAX = 65_536
 
 logger = logging.getLogger("plumtree_quic")
 
 
 def _lower(names: Iterable[str]) -> frozenset[str]:
-    return frozenset(each.lower() for each in names)
+    return frozenset(name.lower() for name in names)
 
 
 @attrs.frozen
 class Policy:
-    """The rules of one node.
+    """A node's authorization rules.
 
-    private_handlers: patterns of the handlers that need the rights "call" and "serve".
-    warnings: rules that may be mistakes. `from_toml` has logged each.
+    Attributes:
+        private_handlers: Patterns for the handlers that require "call" and "serve" permission.
+        warnings: Likely mistakes in the rules. `from_toml` logs each of them.
 
     Example::
 
@@ -101,7 +101,9 @@ class Policy:
     def __attrs_post_init__(self) -> None:
         # Without private handlers, nodes do not check requests at all.
         rules = (*self.allow, *self.deny)
-        if not self.private_handlers and any(x in each.may for each in rules for x in RPC_ACTIONS):
+        if not self.private_handlers and any(
+            action in rule.may for rule in rules for action in RPC_ACTIONS
+        ):
             raise ConfigError(
                 f"{self.name} has rules for 'call' or 'serve', but no private_handlers; list the "
                 'handlers to protect at the top of the file: private_handlers = ["payments.**"]'
@@ -109,43 +111,41 @@ class Policy:
 
     @classmethod
     def default(cls, own: NodeId) -> "Policy":
-        """The default: identities that differ from this node's only in their last segment may do
-        everything.
-        """
+        """Return the default policy: allow all identities that share the parent path of `own`."""
         return cls(allow=(Rule((_siblings(own),), frozenset(ACTIONS)),))
 
     @classmethod
     def from_toml(cls, text: str, name: str, own: NodeId) -> "Policy":
-        """Parse the text of a policy file. Errors call the file `name`.
+        """Parse the contents of a policy file. `name` identifies the file in error messages.
 
         Raises:
-            ConfigError: the text is no TOML, has an unknown key or a wrong value, or does not let
-                this node (`own`) join.
+            ConfigError: The text is not valid TOML, has an unknown key or an invalid value, or does
+                not allow this node (`own`) to join.
         """
         policy = cls(**parse_policy(text, name, own.trust_domain))
         if not policy.may_join(own):
-            hints = [each for each in policy.warnings if "can match no identity" in each]
+            hints = [message for message in policy.warnings if "can match no identity" in message]
             hint = hints[0] if hints else policy._cure(own)
-            raise ConfigError(f"{name} does not let this node itself join ({own}); {hint}")
+            raise ConfigError(f"{name} does not allow this node to join ({own}); {hint}")
         for warning in policy.warnings:
             logger.warning("%s", warning, extra={"event": "policy.warning"})
         return policy
 
-    def _cure(self, own: NodeId) -> str:
-        """Say how to let this node join that the policy refuses."""
+    def _cure(self, local_id: NodeId) -> str:
+        """Suggest a change that would allow this node to join."""
         if not self.allow:
-            rule = f'{{identities = ["{_siblings(own)}"], may = ["join", "relay", "publish"]}}'
-            return f"at the top of the file, write what holds without one: allow = [{rule}]"
-        if any(rule.concerns(own, "join", None) for rule in self.allow):
-            return "take out what denies it"
-        return f'add "{_siblings(own)}" to the identities of an [[allow]], for example'
+            rule = f'{{identities = ["{_siblings(local_id)}"], may = ["join", "relay", "publish"]}}'
+            return f"add the default rule at the top of the file: allow = [{rule}]"
+        if any(rule.concerns(local_id, "join", None) for rule in self.allow):
+            return "remove the entry that denies it"
+        return f'add "{_siblings(local_id)}" to the identities of an [[allow]] rule, for example'
 
     def may_join(self, node_id: NodeId) -> bool:
-        """Whether this node links with `node_id`."""
+        """Whether `node_id` may join the cluster and connect to this node."""
         return self._may(node_id, "join", None)
 
     def may_relay(self, node_id: NodeId) -> bool:
-        """Whether `node_id` may forward messages of other members."""
+        """Whether `node_id` may forward other members' messages."""
         return self._may(node_id, "relay", None)
 
     def may_publish(self, node_id: NodeId, topics: Sequence[str]) -> bool:
@@ -153,11 +153,11 @@ class Policy:
         return all(self._may(node_id, "publish", topic) for topic in topics)
 
     def may_call(self, node_id: NodeId, handler: str) -> bool:
-        """Whether `node_id` may send requests to `handler`. The delegate has the name ""."""
+        """Whether `node_id` may send requests to `handler`. The name "" denotes the delegate."""
         return self._may(node_id, "call", handler)
 
     def may_serve(self, node_id: NodeId, handler: str) -> bool:
-        """Whether `node_id` may receive requests to `handler`."""
+        """Whether `node_id` may receive requests for `handler`."""
         return self._may(node_id, "serve", handler)
 
     def is_private(self, handler: str) -> bool:
@@ -165,9 +165,9 @@ class Policy:
         return bool(self._private.find(handler))
 
     def explain(self, node_id: NodeId, action: str, name: str | None = None) -> tuple[bool, str]:
-        """Return whether `node_id` may do `action` once it has joined, and what decides that.
+        """Return whether a member may perform `action`, and the rule or reason that decides.
 
-        name: the topic or the handler.
+        `name` is the topic or handler.
         """
         if self.denies((), node_id):
             return False, "deny_certificates.identities"
@@ -181,13 +181,13 @@ class Policy:
 
     @cached_property
     def digest(self) -> bytes:
-        """The SHA-256 of the rules, regardless of their order, layout and comments."""
+        """The SHA-256 of the rules, independent of their order, formatting and comments."""
         rules = [
             sorted(
                 repr([_ordered(x) for x in (r.identities, r.may, r.topics, r.handlers)])
-                for r in each
+                for r in group
             )
-            for each in (self.allow, self.deny)
+            for group in (self.allow, self.deny)
         ]
         lists = (
             self.private_handlers,
@@ -199,7 +199,7 @@ class Policy:
         return hashlib.sha256(repr([rules, *map(_ordered, lists)]).encode()).digest()
 
     def denies(self, path: Sequence[x509.Certificate], node_id: NodeId) -> bool:
-        """Whether the policy denies a certificate on `path`, its key, `node_id` or its identity."""
+        """Whether `node_id`, its identity, or a key or certificate on `path` is denied."""
         denied = self.denied_identities
         if denied and not denied.isdisjoint((node_id.lower(), node_id.identity.lower())):
             return True
@@ -213,7 +213,7 @@ class Policy:
         )
 
     def _denies_serial(self, certificate: x509.Certificate) -> bool:
-        # The issuer in a rule may lack attributes.
+        # The issuer in a rule may omit attributes.
         return any(
             attributes_of(parse_issuer(issuer)) <= attributes_of(certificate.issuer)
             for issuer in self._issuers_by_serial.get(certificate.serial_number, ())
@@ -231,14 +231,14 @@ class Policy:
         return compile_patterns(self.private_handlers)
 
     def _may(self, node_id: NodeId, action: str, name: str | None) -> bool:
-        question = (node_id, action, name)
-        answer = self._answers.get(question)
-        if answer is None:
-            answer, _ = self.explain(*question)
+        query = (node_id, action, name)
+        allowed = self._answers.get(query)
+        if allowed is None:
+            allowed, _ = self.explain(*query)
             if len(self._answers) >= ANSWERS_MAX:
                 self._answers.clear()
-            self._answers[question] = answer
-        return answer
+            self._answers[query] = allowed
+        return allowed
 
 
 def _ordered(values: Iterable[object] | None) -> list[str] | None:
@@ -246,13 +246,13 @@ def _ordered(values: Iterable[object] | None) -> list[str] | None:
 
 
 def spki_sha256_of(certificate: x509.Certificate) -> bytes:
-    """Return the SHA-256 of the certificate's public key, as `spki_sha256` has it."""
+    """Return the SHA-256 of the certificate's SubjectPublicKeyInfo, as used by `spki_sha256`."""
     key = certificate.public_key()
     return hashlib.sha256(
         key.public_bytes(Encoding.DER, PublicFormat.SubjectPublicKeyInfo)
     ).digest()
 
 
-def _siblings(own: NodeId) -> str:
-    """Return the pattern of identities that differ from this one only in their last segment."""
-    return f"{own.path.rpartition('/')[0]}/*"
+def _siblings(local_id: NodeId) -> str:
+    """Return a pattern for the identities that differ from `local_id` only in the last segment."""
+    return f"{local_id.path.rpartition('/')[0]}/*"

@@ -1,7 +1,4 @@
-"""Parses a policy file, and finds the entries that are probably mistakes.
-
-policy.py describes the format.
-"""
+"""Parses and lints policy files. The format is described in policy.py."""
 
 import difflib
 import re
@@ -19,39 +16,39 @@ from plumtree_quic.security.rules import ALL_ACTIONS, RPC_ACTIONS, Rule, compile
 
 POLICY_BYTES_MAX = 1 << 20
 RULES_MAX = 256
-"""The most allow rules, and the most deny rules."""
+"""The limit on allow rules and, separately, on deny rules."""
 PATTERNS_MAX = 1_024
-"""The most patterns in one list."""
+"""The limit on patterns per list."""
 DENIED_MAX = 10_000
-"""The most entries in one list of `deny_certificates`."""
+"""The limit on entries per list in `deny_certificates`."""
 ENTRY_LENGTH_MAX = 4_096
 
 _HANDLER_PATTERN = re.compile(r"[A-Za-z0-9._*-]*")
 
 
 def parse_policy(text: str, name: str, trust_domain: str | None) -> dict[str, Any]:
-    """Return the arguments of `Policy`. Errors call the file `name`.
+    """Parse a policy file into keyword arguments for `Policy`.
 
-    trust_domain: that of the cluster, if it is known.
+    `name` identifies the file in error messages. `trust_domain` is the cluster's, if known.
 
     Raises:
-        ConfigError: the text is not TOML, or has an unknown key or an invalid value.
+        ConfigError: The text is not valid TOML, or has an unknown key or an invalid value.
     """
     if len(check_text_type("text", text)) > POLICY_BYTES_MAX:
         raise ConfigError(f"{name} is larger than {POLICY_BYTES_MAX >> 20} MiB")
-    given = parse_toml(text, name)
-    if not given:
-        raise ConfigError(f"{name} has no rules, so it lets nobody join; is it the right file?")
-    if {"node", "plumtree"} & given.keys():
-        raise ConfigError(f"{name} is a configuration file; name it with --config")
-    _check_keys(given, ("allow", "deny", "deny_certificates", "private_handlers"), name)
-    denied, where = given.get("deny_certificates", {}), f"{name}: deny_certificates"
+    document = parse_toml(text, name)
+    if not document:
+        raise ConfigError(f"{name} has no rules, so no node could join; is it the right file?")
+    if {"node", "plumtree"} & document.keys():
+        raise ConfigError(f"{name} is a configuration file; pass it with --config")
+    _check_keys(document, ("allow", "deny", "deny_certificates", "private_handlers"), name)
+    denied, label = document.get("deny_certificates", {}), f"{name}: deny_certificates"
     if not isinstance(denied, dict):
-        raise ConfigError(f"{where} is not a table; write [deny_certificates]")
-    _check_keys(denied, ("sha256", "spki_sha256", "identities", "serials"), where)
+        raise ConfigError(f"{label} is not a table; write [deny_certificates]")
+    _check_keys(denied, ("sha256", "spki_sha256", "identities", "serials"), label)
     warnings: list[str] = []
-    private = _patterns(given, "private_handlers", f"{name}: private_handlers", warnings) or ()
-    allow, deny = (_rules(given, kind, name, warnings) for kind in ("allow", "deny"))
+    private = _patterns(document, "private_handlers", f"{name}: private_handlers", warnings) or ()
+    allow, deny = (_rules(document, kind, name, warnings) for kind in ("allow", "deny"))
     _check_coverage(allow, private, name, warnings)
     return {
         "allow": allow,
@@ -62,120 +59,122 @@ def parse_policy(text: str, name: str, trust_domain: str | None) -> dict[str, An
         "denied_identities": _identities(
             denied.get("identities", []), name, trust_domain, warnings
         ),
-        "denied_serials": _serials(denied.get("serials", []), f"{where}.serials", warnings),
+        "denied_serials": _serials(denied.get("serials", []), f"{label}.serials", warnings),
         "name": name,
         "warnings": tuple(warnings),
     }
 
 
-def _check_keys(given: dict[str, Any], allowed: Sequence[str], where: str) -> None:
-    for key in given:
+def _check_keys(table: dict[str, Any], allowed: Sequence[str], label: str) -> None:
+    for key in table:
         if key == "private_handlers" and key not in allowed:
             raise ConfigError(
-                f"{where} has {key}; move it to the top of the file, above all tables"
+                f"{label} has {key}; move it to the top of the file, above all tables"
             )
         if key not in allowed:
-            near = difflib.get_close_matches(key, allowed, 1)
-            hint = f"; did you mean {near[0]}?" if near else f"; allowed: {', '.join(allowed)}"
-            raise ConfigError(f"{where} has no setting {quote_name(key)!r}{hint}")
+            close = difflib.get_close_matches(key, allowed, 1)
+            hint = f"; did you mean {close[0]}?" if close else f"; allowed: {', '.join(allowed)}"
+            raise ConfigError(f"{label} has no setting {quote_name(key)!r}{hint}")
 
 
-def _texts(value: object, where: str, limit: int = PATTERNS_MAX) -> tuple[str, ...]:
-    if not isinstance(value, list) or not all(isinstance(each, str) for each in value):
-        raise ConfigError(f"{where} is not a list of strings")
+def _texts(value: object, label: str, limit: int = PATTERNS_MAX) -> tuple[str, ...]:
+    if not isinstance(value, list) or not all(isinstance(item, str) for item in value):
+        raise ConfigError(f"{label} is not a list of strings")
     if len(value) > limit:
-        raise ConfigError(f"{where} has {len(value):,} entries, and the limit is {limit:,}")
-    if any(len(each) > ENTRY_LENGTH_MAX for each in value):
+        raise ConfigError(f"{label} has {len(value):,} entries; the limit is {limit:,}")
+    if any(len(item) > ENTRY_LENGTH_MAX for item in value):
         raise ConfigError(
-            f"{where} has an entry above the limit of {ENTRY_LENGTH_MAX:,} characters"
+            f"{label} has an entry longer than the limit of {ENTRY_LENGTH_MAX:,} characters"
         )
-    return tuple(tidy(each) for each in value)
+    return tuple(tidy(item) for item in value)
 
 
-def _rules(given: dict[str, Any], kind: str, name: str, warnings: list[str]) -> tuple[Rule, ...]:
-    tables, where = given.get(kind, []), f"{name}: {kind}"
-    if not isinstance(tables, list) or not all(isinstance(each, dict) for each in tables):
-        raise ConfigError(f"{where} is not a list of rules; write [[{kind}]]")
+def _rules(document: dict[str, Any], kind: str, name: str, warnings: list[str]) -> tuple[Rule, ...]:
+    tables, label = document.get(kind, []), f"{name}: {kind}"
+    if not isinstance(tables, list) or not all(isinstance(table, dict) for table in tables):
+        raise ConfigError(f"{label} is not a list of rules; write [[{kind}]]")
     if len(tables) > RULES_MAX:
-        raise ConfigError(f"{where} has {len(tables)} rules, and the limit is {RULES_MAX}")
+        raise ConfigError(f"{label} has {len(tables)} rules; the limit is {RULES_MAX}")
     return tuple(
-        _rule(each, f"{where}[{number}]", warnings, denies=kind == "deny")
-        for number, each in enumerate(tables)
+        _rule(table, f"{label}[{number}]", warnings, denies=kind == "deny")
+        for number, table in enumerate(tables)
     )
 
 
-def _rule(given: dict[str, Any], where: str, warnings: list[str], *, denies: bool) -> Rule:
-    _check_keys(given, ("identities", "may", "topics", "handlers"), where)
+def _rule(table: dict[str, Any], label: str, warnings: list[str], *, denies: bool) -> Rule:
+    _check_keys(table, ("identities", "may", "topics", "handlers"), label)
     for key in ("identities", "may"):
-        if not given.get(key):
-            raise ConfigError(f"{where} has no {key}")
-    identities = _texts(given["identities"], f"{where}.identities")
+        if not table.get(key):
+            raise ConfigError(f"{label} has no {key}")
+    identities = _texts(table["identities"], f"{label}.identities")
     for pattern in identities:
         if not pattern.startswith("/"):
             path = "/" + pattern.removeprefix("spiffe://").partition("/")[2]
-            like = path if pattern.startswith("spiffe://") else "/node/*"
+            example = path if pattern.startswith("spiffe://") else "/node/*"
             raise ConfigError(
-                f"{where}.identities: {quote(pattern)} is no path; it begins with '/', like "
-                f"{like!r}"
+                f"{label}.identities: {quote(pattern)} is not a path; start it with '/', as in "
+                f"{example!r}"
             )
-        if why := _why_vain(pattern):
-            problem = f"{where}.identities: {quote(pattern)} can match no identity: {why}"
+        if reason := _why_vain(pattern):
+            problem = f"{label}.identities: {quote(pattern)} can match no identity: {reason}"
             if denies:
                 raise ConfigError(problem)
             warnings.append(problem)
         elif re.search(r"[-_]\.\*", pattern):
-            right = pattern.replace(".*", "*")
+            suggestion = pattern.replace(".*", "*")
             warnings.append(
-                f"{where}.identities: {quote(pattern)} needs a literal dot; write {right!r}"
+                f"{label}.identities: {quote(pattern)} needs a literal dot; write {suggestion!r}"
             )
-    may = frozenset(_texts(given["may"], f"{where}.may"))
+    may = frozenset(_texts(table["may"], f"{label}.may"))
     if unknown := may.difference(ALL_ACTIONS):
-        raise ConfigError(f"{where}.may: {quote(min(unknown))} is none of {', '.join(ALL_ACTIONS)}")
-    if "topics" in given and "publish" not in may:
-        raise ConfigError(f"{where}.topics is of use beside 'publish' alone")
-    if "handlers" in given and may.isdisjoint(RPC_ACTIONS):
-        raise ConfigError(f"{where}.handlers applies only to 'call' and 'serve'; add one to may")
+        raise ConfigError(
+            f"{label}.may: {quote(min(unknown))} is not one of {', '.join(ALL_ACTIONS)}"
+        )
+    if "topics" in table and "publish" not in may:
+        raise ConfigError(f"{label}.topics applies only to 'publish'; add it to may")
+    if "handlers" in table and may.isdisjoint(RPC_ACTIONS):
+        raise ConfigError(f"{label}.handlers applies only to 'call' and 'serve'; add one to may")
     return Rule(
-        # A stray capital letter must not make a deny rule miss.
-        tuple(each.lower() for each in identities) if denies else identities,
+        # A stray capital letter must not defeat a deny rule.
+        tuple(identity.lower() for identity in identities) if denies else identities,
         may,
-        _patterns(given, "topics", f"{where}.topics", warnings),
+        _patterns(table, "topics", f"{label}.topics", warnings),
         ignores_case=denies,
-        handlers=_patterns(given, "handlers", f"{where}.handlers", warnings),
+        handlers=_patterns(table, "handlers", f"{label}.handlers", warnings),
     )
 
 
 def _patterns(
-    given: dict[str, Any], key: str, where: str, warnings: list[str]
+    table: dict[str, Any], key: str, label: str, warnings: list[str]
 ) -> tuple[str, ...] | None:
     """Return the topic or handler patterns under `key`, or None if it is missing."""
-    if key not in given:
+    if key not in table:
         return None
-    patterns = _texts(given[key], where)
+    patterns = _texts(table[key], label)
     if not patterns:
-        warnings.append(f'{where} is empty, so it matches nothing; write ["**"] to match all')
+        warnings.append(f'{label} is empty, so it matches nothing; write ["**"] to match all')
     for pattern in patterns:
         try:
             check_text(pattern.replace("*", ""), TOPIC_BYTES_MAX)
         except ConfigError as error:
-            what = "topic" if key == "topics" else "handler"
-            raise ConfigError(f"{where}: {quote(pattern)} can match no {what}: {error}")
+            noun = "topic" if key == "topics" else "handler"
+            raise ConfigError(f"{label}: {quote(pattern)} can match no {noun}: {error}")
         problem = lint_pattern(pattern)
         if not problem and key != "topics" and not _HANDLER_PATTERN.fullmatch(pattern):
-            problem = "matches no handler; names have only letters, digits, '.', '_' and '-'"
+            problem = "matches no handler; names contain only letters, digits, '.', '_' and '-'"
         if problem:
-            warnings.append(f"{where}: {quote(pattern)} {problem}")
+            warnings.append(f"{label}: {quote(pattern)} {problem}")
     return patterns
 
 
 def _check_coverage(
     allow: Sequence[Rule], private: Sequence[str], name: str, warnings: list[str]
 ) -> None:
-    """Find rules that look as if they restricted a handler, although every member may use it."""
+    """Warn about rules that appear to restrict a handler that is in fact open to all members."""
     is_private = compile_patterns(private).find
     for number, rule in enumerate(allow):
         for pattern in rule.handlers or ():
-            # With * as an ordinary character, these are examples of what the pattern matches.
+            # Build sample names that the pattern matches, treating * as a literal character.
             examples = (pattern.replace("**", ".".join("*" * depth)) for depth in (1, 2, 8))
             if pattern.strip("*") and not all(map(is_private, examples)):
                 warnings.append(
@@ -185,77 +184,76 @@ def _check_coverage(
 
 
 def _why_vain(pattern: str) -> str:
-    """Return why no identity can match this pattern; "" if one can."""
+    """Return why no identity can match this pattern, or "" if one can."""
     if "#" in pattern:
-        return "patterns match no single instance; deny_certificates.identities can name one"
+        return "patterns cannot name an instance; use deny_certificates.identities"
     for segment in pattern[1:].split("/"):
         try:
             NodeId.parse(f"spiffe://domain/{segment.replace('*', 'x')}")
         except ConfigError:
             if not segment:
-                return "it has a slash too many"
+                return "it has an extra slash"
             if re.search(r"[,;\s]", segment):
-                return "write each pattern in quotes of its own"
+                return "quote each pattern separately"
             return (
-                f"{segment!r} has other characters than letters, digits, '.', '_' and '-'; the "
+                f"{segment!r} has characters other than letters, digits, '.', '_' and '-'; the "
                 "wildcards are * and **"
             )
         if segment.startswith(".*"):
-            return f"* alone stands for any characters; write {pattern.replace('.*', '*')!r}"
+            return f"a bare * matches any characters; write {pattern.replace('.*', '*')!r}"
     return ""
 
 
-def _digests(value: object, where: str) -> frozenset[bytes]:
-    out = []
-    for number, text in enumerate(_texts(value, where, DENIED_MAX)):
+def _digests(value: object, label: str) -> frozenset[bytes]:
+    digests = []
+    for number, text in enumerate(_texts(value, label, DENIED_MAX)):
         try:
-            out.append(parse_digest(text))
+            digests.append(parse_digest(text))
         except ValueError:
             raise ConfigError(
-                f"{where}[{number}] is not the SHA-256 of something, 64 hex digits; "
-                "`plumtree-quic certs inspect FILE` prints that of a certificate and of its key"
+                f"{label}[{number}] is not a SHA-256 digest (64 hex digits); "
+                "`plumtree-quic certs inspect FILE` prints the certificate and key digests"
             ) from None
-    return frozenset(out)
+    return frozenset(digests)
 
 
-def _serials(value: object, where: str, warnings: list[str]) -> frozenset[tuple[str, int]]:
-    if not isinstance(value, list) or not all(isinstance(each, dict) for each in value):
-        raise ConfigError(f"{where} is not a list of tables; write [[deny_certificates.serials]]")
-    out: set[tuple[str, int]] = set()
-    for number, given in enumerate(value):
-        here = f"{where}[{number}]"
-        _check_keys(given, ("issuer", "serials"), here)
-        issuer = given.get("issuer")
+def _serials(value: object, label: str, warnings: list[str]) -> frozenset[tuple[str, int]]:
+    if not isinstance(value, list) or not all(isinstance(item, dict) for item in value):
+        raise ConfigError(f"{label} is not a list of tables; write [[deny_certificates.serials]]")
+    denied: set[tuple[str, int]] = set()
+    for number, table in enumerate(value):
+        entry = f"{label}[{number}]"
+        _check_keys(table, ("issuer", "serials"), entry)
+        issuer = table.get("issuer")
         try:
             name = parse_issuer(issuer if isinstance(issuer, str) else "").rfc4514_string()
         except ValueError as error:
             raise ConfigError(
-                f"{here}.issuer: {quote(issuer)} is not the name of a CA, like 'CN=prod CA': "
-                f"{error}"
+                f"{entry}.issuer: {quote(issuer)} is not a CA name such as 'CN=prod CA': {error}"
             ) from None
-        serials = given.get("serials", [])
+        serials = table.get("serials", [])
         if serials == []:
-            warnings.append(f"{here} has no serials, so it denies nothing; list them in serials")
-        if isinstance(serials, list) and any(type(each) is int for each in serials):
+            warnings.append(f"{entry} has no serials, so it denies nothing; list them in serials")
+        if isinstance(serials, list) and any(type(item) is int for item in serials):
             raise ConfigError(
-                f'{here}.serials: write each serial number in quotes, like "0x1f042b"'
+                f'{entry}.serials: write each serial number in quotes, like "0x1f042b"'
             )
-        for text in _texts(serials, f"{here}.serials", DENIED_MAX):
+        for text in _texts(serials, f"{entry}.serials", DENIED_MAX):
             try:
-                meant = parse_serial(text)
+                candidates = parse_serial(text)
             except ValueError:
                 raise ConfigError(
-                    f"{here}.serials: {quote(text)} is no serial number, in hex (1f:04:2b, "
-                    "0x1f042b) or in decimal"
+                    f"{entry}.serials: {quote(text)} is not a serial number in hex (1f:04:2b, "
+                    "0x1f042b) or decimal"
                 ) from None
-            if len(meant) > 1:
-                one, other = (f"0x{each:x}" for each in meant)
+            if len(candidates) > 1:
+                as_hex, as_decimal = (f"0x{item:x}" for item in candidates)
                 warnings.append(
-                    f"{here}.serials: {text!r} may be hex or decimal, so both certificates are "
-                    f"denied; write {one!r} or {other!r} to deny one of them"
+                    f"{entry}.serials: {text!r} may be hex or decimal, so both certificates are "
+                    f"denied; write {as_hex!r} or {as_decimal!r} to deny one of them"
                 )
-            out.update((name, each) for each in meant)
-    return frozenset(out)
+            denied.update((name, item) for item in candidates)
+    return frozenset(denied)
 
 
 def _identities(
@@ -263,13 +261,13 @@ def _identities(
 ) -> frozenset[str]:
     texts = _texts(value, f"{name}: deny_certificates.identities", DENIED_MAX)
     try:
-        found = [NodeId.parse(text.lower()) for text in texts]
+        node_ids = [NodeId.parse(text.lower()) for text in texts]
     except ConfigError as error:
         raise ConfigError(f"{name}: deny_certificates.identities: {error}")
     warnings += [
-        f"{name}: deny_certificates.identities: {each} can be no member here; the trust domain of "
+        f"{name}: deny_certificates.identities: {node_id} cannot be a member; the trust domain of "
         f"this cluster is {trust_domain}"
-        for each in found
-        if trust_domain not in (None, each.trust_domain)
+        for node_id in node_ids
+        if trust_domain not in (None, node_id.trust_domain)
     ]
-    return frozenset(map(str, found))
+    return frozenset(map(str, node_ids))

@@ -1,7 +1,7 @@
-"""Decides whether a certificate chain is good, revoked or of unknown status.
+"""CRL-based revocation checking: is a chain good, revoked or of unknown status?
 
-`Revocation.check` is the only place that decides this: for handshakes, signatures, stored messages,
-the node's own chain and the command line. crl.py parses the CRLs, and policy.py has the deny lists.
+`Revocation.check` makes this decision for handshakes, signatures, stored messages, the node's own
+chain and the CLI. crl.py parses CRLs, and policy.py implements the deny lists.
 """
 
 import datetime
@@ -27,12 +27,12 @@ class Status(Enum):
     UNKNOWN = "unknown"
     """No current CRL from its issuer covers it."""
     REVOKED = "revoked"
-    """A CRL signed by its issuer lists it, even a stale one."""
+    """A CRL signed by its issuer lists it, even if that CRL is stale."""
 
 
 @attrs.frozen
 class Result:
-    """The status of a chain. reason: unless it is good, the problem, a semicolon and the fix."""
+    """The revocation status of a chain. Unless it is good, `reason` has the form "problem; fix"."""
 
     status: Status
     reason: str = ""
@@ -44,11 +44,11 @@ class Revocation:
     """The CRLs in use.
 
     Attributes:
-        lists: those in the files, and earlier ones that nothing has replaced.
-        problems: one sentence each, for the operator. None of them stops a node from starting.
-        unusable: the problems that would make a restarted node know of fewer revocations.
-        unread: the damaged files that were never read whole, with their problems. They may revoke
-            any certificate, so every status is unknown.
+        crls: The CRLs in the files, plus earlier ones that have not been superseded.
+        problems: Warnings for the operator. None of them prevents a node from starting.
+        unusable: The problems that would cause a restarted node to miss revocations.
+        unread: The problem with each damaged file that has never been read successfully. Such a
+            file might revoke any certificate, so no chain counts as good.
     """
 
     lists: tuple[Crl, ...] = ()
@@ -58,40 +58,40 @@ class Revocation:
     unusable: tuple[str, ...] = ()
     unread: dict[str, str] = attrs.field(factory=dict)
     _is_configured: bool = False
-    # CAs that were removed from ca_path while the node ran. Their CRLs may be removed, too.
+    # CAs that were removed from ca_path at run time. Their CRLs may be removed too.
     _retired: frozenset[x509.Certificate] = frozenset()
 
-    # --- the decision ---------------------------------------------------------------------------
+    # --- checking ---------------------------------------------------------------------------------
 
     def check(self, path: Sequence[x509.Certificate], now: datetime.datetime) -> Result:
-        """Return the status of a chain, leaf first.
+        """Return the status of a chain, given leaf first.
 
-        The chain is extended to the topmost trusted CA, which needs no CRL itself.
+        The chain is extended to the topmost trust anchor, which does not need a CRL itself.
         """
-        is_closed = self.on_stale == "closed"
-        if not self._is_configured and not is_closed:
+        fail_closed = self.on_stale == "closed"
+        if not self._is_configured and not fail_closed:
             return Result(Status.GOOD)
-        whole = complete_path(path, self.anchors)
-        top = whole[-1]
-        for certificate, ca in zip_longest(whole, whole[1:]):
+        certs = complete_path(path, self.anchors)
+        top = certs[-1]
+        for certificate, ca in zip_longest(certs, certs[1:]):
             for crl in self.lists:
                 if certificate.serial_number in crl.serials and self._is_from(crl, certificate, ca):
-                    what = "the certificate"
-                    if certificate is not whole[0]:
-                        what = f"the CA {name_of(certificate.subject)}"
-                    reason = f"{crl.source} revokes {what}; issue a new one"
+                    subject = "the certificate"
+                    if certificate is not certs[0]:
+                        subject = f"the CA {name_of(certificate.subject)}"
+                    reason = f"{crl.source} revokes {subject}; issue a new one"
                     return Result(Status.REVOKED, reason, is_rejected=True)
         reasons = list(self.unread.values())
-        reasons += (self._why_unknown(certificate, ca, now) for certificate, ca in pairwise(whole))
+        reasons += (self._why_unknown(certificate, ca, now) for certificate, ca in pairwise(certs))
         if top not in self.anchors:
             reasons.append(f"{name_of(top.issuer)} is not a trusted CA; add it to ca_path")
         reason = next(filter(None, reasons), "")
-        return Result(Status.UNKNOWN, reason, is_closed) if reason else Result(Status.GOOD)
+        return Result(Status.UNKNOWN, reason, fail_closed) if reason else Result(Status.GOOD)
 
     def _is_from(
         self, crl: Crl, certificate: x509.Certificate, ca: x509.Certificate | None
     ) -> bool:
-        """Whether `crl` is from the issuer of `certificate`. ca: that issuer, if it is known."""
+        """Whether `crl` is from the issuer of `certificate`. `ca` is that issuer, if known."""
         if ca is not None:
             return crl.is_signed_by(ca)
         if crl.name != normalized(certificate.issuer):
@@ -99,7 +99,7 @@ class Revocation:
         if certificate in self.anchors:
             # A root can revoke itself.
             return crl.is_signed_by(certificate)
-        # The issuer has left ca_path, so only its name is left. Stored messages outlive a CA.
+        # The issuer was removed from ca_path, so compare by name. Stored messages outlive CAs.
         return crl.signer not in self.anchors
 
     def _why_unknown(
@@ -118,7 +118,7 @@ class Revocation:
         return min(reasons)
 
     def stale(self, now: datetime.datetime) -> tuple[str, ...]:
-        """Return a sentence for each CA and scope whose CRLs are all stale or not yet valid."""
+        """Return a warning for each CA and scope whose CRLs are all stale or not yet valid."""
         reasons: dict[object, list[str]] = {}
         for crl in self.lists:
             series = crl.name, crl.key_id, crl.signer, crl.series
@@ -137,16 +137,16 @@ class Revocation:
         on_stale: str = "open",
         before: "Revocation | None" = None,
     ) -> "Revocation":
-        """Combine CRL files with the CAs that this node knows.
+        """Build the revocation state from CRL files and the known CAs.
 
         Args:
-            files: from `read_crls`; empty if no CRLs are configured.
-            anchors: the trusted CAs.
-            intermediates: the node's own. A CRL from any other CA is verified when a peer presents
-                that CA's certificate.
-            on_stale: see `ON_STALE`.
-            before: the CRLs in use so far. Each stays in use until a newer one replaces it, so a
-                damaged, deleted or rolled back file never lifts a revocation.
+            files: The result of `read_crls`, or empty if no CRLs are configured.
+            anchors: The trust anchors.
+            intermediates: The node's own intermediates. A CRL from any other CA is verified when a
+                peer presents that CA's certificate.
+            on_stale: See `ON_STALE`.
+            previous: The state so far. Each of its CRLs stays in use until it is superseded, so a
+                damaged, deleted or rolled-back file never lifts a revocation.
         """
         before = before or cls()
         if not files:
@@ -161,25 +161,25 @@ class Revocation:
             for file in files
             if (damage := _damage_of(file, index, had_crls=file.name in had_crls))
         }
-        lists = [crl for file in files for crl in file.crls]
+        crls = [crl for file in files for crl in file.crls]
         unusable = list(damaged.values())
         notes = [note for file in files if file.name not in damaged for note in _notes_on(file)]
-        for old, is_rolled_back in _not_replaced(before.lists, lists):
+        for old, is_rolled_back in _not_replaced(before.lists, crls):
             is_trusted = old.signer in trusted
             if not is_trusted and (not old.serials or _is_retired(old, retired, anchors)):
                 continue
-            lists.append(old)
+            crls.append(old)
             if old.source not in damaged:
-                what = "is older than before" if is_rolled_back else "a CRL has disappeared"
-                # An intermediate that is out of use leaves a shared file for good.
-                is_fault = is_trusted or is_rolled_back or old.source not in names
-                (unusable if is_fault else notes).append(
-                    f"{old.source}: {what}; restore it (its revocations apply until a restart)"
+                problem = "was rolled back" if is_rolled_back else "a CRL has disappeared"
+                # The CRL of a retired intermediate is expected to disappear from a shared file.
+                is_error = is_trusted or is_rolled_back or old.source not in names
+                (unusable if is_error else notes).append(
+                    f"{old.source}: {problem}; restore it (its revocations apply until a restart)"
                 )
-        covered = {ca for crl in lists for ca in index.candidates(crl) if _is_usable(crl, ca)}
+        covered = {ca for crl in crls for ca in index.candidates(crl) if _is_usable(crl, ca)}
         notes += [_no_crl_from(ca) for ca in issuers if ca not in covered]
         return cls(
-            tuple(lists),
+            tuple(crls),
             tuple(anchors),
             on_stale,
             problems=tuple(dict.fromkeys((*unusable, *notes))),
@@ -190,9 +190,9 @@ class Revocation:
         )
 
     def verify(self, files: Iterable[CrlFile], cas: Iterable[x509.Certificate] = ()) -> None:
-        """Verify the CRLs in `files` with `cas` and the CAs known so far. The CRLs keep the result.
+        """Verify the CRLs in `files` against `cas` and the known CAs, and cache the results.
 
-        Call this in a thread before `load`, which then has nothing left to verify.
+        Call this in a worker thread before `load`, so that `load` has nothing left to verify.
         """
         signers = (crl.signer for crl in self.lists if crl.signer is not None)
         index = CaIndex((*cas, *self.anchors, *signers))
@@ -202,7 +202,7 @@ class Revocation:
 
 
 def _is_usable(crl: Crl, ca: x509.Certificate) -> bool:
-    """Whether `crl` can show a certificate from `ca` to be good."""
+    """Whether `crl` can establish that a certificate issued by `ca` is not revoked."""
     return crl.names(ca) and crl.is_signed_by(ca) and not crl.why_unusable(ca)
 
 
@@ -214,7 +214,7 @@ def _no_crl_from(ca: x509.Certificate) -> str:
 
 
 def _damage_of(file: CrlFile, issuers: CaIndex, *, had_crls: bool) -> str:
-    """Return why `file` may hide revocations, or ""."""
+    """Return why `file` may be missing revocations, or ""."""
     if file.is_damaged or (had_crls and not file.crls):
         return "is not a valid CRL (PEM or DER); copy it again"
     for crl in file.crls:
@@ -225,41 +225,41 @@ def _damage_of(file: CrlFile, issuers: CaIndex, *, had_crls: bool) -> str:
 
 def _notes_on(file: CrlFile) -> Iterator[str]:
     if not file.crls:
-        yield f"{file.name}: is not a file with CRLs; move it out of crl_path"
+        yield f"{file.name}: contains no CRLs; move it out of crl_path"
     for crl in file.crls:
         if crl.signer is None:
             yield (
                 f"{file.name}: its CA {name_of(crl.issuer)} is not in ca_path; it applies only to "
                 "peers that present that CA's certificate"
             )
-        elif why := crl.why_unusable(crl.signer):
-            yield f"{file.name}: {why}"
+        elif reason := crl.why_unusable(crl.signer):
+            yield f"{file.name}: {reason}"
 
 
-def _not_replaced(former: Sequence[Crl], fresh: Sequence[Crl]) -> list[tuple[Crl, bool]]:
-    """Return each former CRL that nothing replaces, and whether an older one took its place."""
+def _not_replaced(previous: Sequence[Crl], loaded: Sequence[Crl]) -> list[tuple[Crl, bool]]:
+    """Return each previous CRL that is not superseded, and whether it was rolled back."""
     by_issuer: dict[object, list[Crl]] = {}
     by_series: dict[object, list[Crl]] = {}
-    for crl in (*fresh, *former):
+    for crl in (*loaded, *previous):
         by_issuer.setdefault(crl.name, []).append(crl)
         by_series.setdefault((crl.name, crl.key_id, crl.series), []).append(crl)
-    current = set(fresh)
+    current = set(loaded)
 
-    def replaces(new: Crl, old: Crl) -> bool:
-        # A former CRL can replace another, so that rollbacks do not accumulate.
+    def supersedes(new: Crl, old: Crl) -> bool:
+        # A previous CRL can supersede another one, so that rollbacks do not accumulate.
         is_newer = new.issued >= old.issued if new in current else new.issued > old.issued
         return is_newer and _succeeds(new, old)
 
     kept = []
-    for old in former:
+    for old in previous:
         series = by_series[old.name, old.key_id, old.series]
-        if not any(replaces(each, old) for each in chain(series, by_issuer[old.name])):
-            kept.append((old, any(each in current and _succeeds(each, old) for each in series)))
+        if not any(supersedes(crl, old) for crl in chain(series, by_issuer[old.name])):
+            kept.append((old, any(crl in current and _succeeds(crl, old) for crl in series)))
     return kept
 
 
 def _succeeds(new: Crl, old: Crl) -> bool:
-    """Whether `new` is from the CA of `old`, and would list everything that `old` lists."""
+    """Whether `new` is from the same CA as `old` and covers everything that `old` does."""
     if new.key_id != old.key_id and None not in (new.key_id, old.key_id):
         return False
     if new.series != old.series and (new.flaw or not new.serials >= old.serials):
@@ -270,5 +270,5 @@ def _succeeds(new: Crl, old: Crl) -> bool:
 def _is_retired(
     crl: Crl, retired: frozenset[x509.Certificate], anchors: Sequence[x509.Certificate]
 ) -> bool:
-    """Whether the CA of `crl` has left ca_path, and no trusted CA vouches for it."""
+    """Whether the issuer of `crl` was removed from ca_path and no longer chains to an anchor."""
     return crl.signer in retired and len(complete_path([crl.signer], anchors)) == 1

@@ -1,4 +1,4 @@
-"""One allow or deny rule of a policy."""
+"""Allow and deny rules of the authorization policy."""
 
 from collections.abc import Iterable
 
@@ -8,13 +8,13 @@ from plumtree_quic.config.patterns import PatternTree
 from plumtree_quic.ids import NodeId
 
 ACTIONS = ("join", "relay", "publish")
-"""The rights that every member has under the default policy."""
+"""The actions that the default policy allows every member."""
 RPC_ACTIONS = ("call", "serve")
 ALL_ACTIONS = (*ACTIONS, *RPC_ACTIONS)
 
 
 def compile_patterns(patterns: Iterable[str], separator: str = ".") -> PatternTree[bool]:
-    """Return a tree whose `find` is true for the texts that one of `patterns` matches."""
+    """Return a tree whose `find` result is truthy for strings that match any of `patterns`."""
     tree: PatternTree[bool] = PatternTree(separator)
     for pattern in patterns:
         tree.add(pattern, True)
@@ -23,11 +23,13 @@ def compile_patterns(patterns: Iterable[str], separator: str = ".") -> PatternTr
 
 @attrs.frozen
 class Rule:
-    """One rule that allows or denies.
+    """An allow or deny rule.
 
-    topics: for "publish" only; None stands for all topics.
-    ignores_case: whether `identities`, in lower case, also match those with capital letters.
-    handlers: for "call" and "serve" only; None stands for all handlers.
+    Attributes:
+        may: The actions that the rule applies to.
+        topics: Topic patterns for "publish". None matches all topics.
+        ignores_case: Match case-insensitively. `identities` must then be lowercase.
+        handlers: Handler patterns for "call" and "serve". None matches all handlers.
     """
 
     identities: tuple[str, ...]
@@ -47,10 +49,7 @@ class Rule:
         return trees
 
     def concerns(self, node_id: NodeId, action: str, topic: str | None) -> bool:
-        """Whether this rule applies to `node_id` doing `action`.
-
-        topic: the topic for "publish", or the handler for "call" and "serve". None matches any.
-        """
+        """Whether the rule matches `node_id` doing `action` on a topic or handler (None: any)."""
         path = node_id.path.lower() if self.ignores_case else node_id.path
         if action not in self.may or not self._trees["identities"].find(path):
             return False

@@ -1,7 +1,7 @@
-"""Signs and verifies bundles, records and facts. keyring.py decides which certificates are valid.
+"""Signing and signature verification for bundles, records and state updates.
 
-A signature covers a tag for the kind of message, the trust domain, the cluster, and the message as
-it is on the wire (docs/wire.md).
+A signature covers a domain separation tag, the trust domain, the cluster name and the message's
+wire encoding (docs/wire.md). cert_cache.py decides whether the signer's certificate is valid.
 """
 
 import hashlib
@@ -24,23 +24,23 @@ _PSS = padding.PSS(padding.MGF1(hashes.SHA256()), salt_length=32)
 
 
 class Kind(Enum):
-    """What is signed. A signature of one kind is invalid for every other."""
+    """Domain separation tags: a signature of one kind is invalid for any other."""
 
     BUNDLE = b"plumtree-quic/1 bundle"
     RECORD = b"plumtree-quic/1 record"
     FACT = b"plumtree-quic/1 fact"
-    """A member states that it is alive, or that it leaves."""
+    """A member announces that it is alive or leaving."""
     ACCUSATION = b"plumtree-quic/1 accusation"
-    """A member states that another one is silent."""
+    """A member reports that it suspects another."""
 
 
 def fact_kind(state: MemberState) -> Kind:
-    """Return the kind of a fact with this state."""
+    """Return the signature kind for a state update with this state."""
     return Kind.ACCUSATION if state is MemberState.SUSPECT else Kind.FACT
 
 
 def key_id_of(leaf_der: bytes) -> bytes:
-    """Return the name of a signing certificate: the first 16 bytes of SHA-256 over its DER."""
+    """Return the ID of a signing certificate: the first 16 bytes of the SHA-256 of its DER."""
     return hashlib.sha256(leaf_der).digest()[:KEY_ID_BYTES]
 
 
@@ -52,7 +52,7 @@ _OF_CURVES: dict[type[ec.EllipticCurve], SignatureAlgorithm] = {
 
 
 def algorithm_of(public_key: object) -> SignatureAlgorithm | None:
-    """Return the algorithm for this kind of key; None for an unknown kind."""
+    """Return the signature algorithm for this key, or None if the key type is unsupported."""
     match public_key:
         case ec.EllipticCurvePublicKey():
             return _OF_CURVES.get(type(public_key.curve))
@@ -64,17 +64,16 @@ def algorithm_of(public_key: object) -> SignatureAlgorithm | None:
 
 
 class Signer:
-    """Signs with the key of one certificate.
+    """Signs messages with the private key of one certificate.
 
     Attributes:
-        algorithm: the algorithm of its key.
-        key_id: the name of the certificate in signed messages.
-        chain: the certificate and its intermediates, as DER.
+        key_id: Identifies the certificate in signed messages.
+        chain: The certificate and its intermediates, as DER.
     """
 
     def __init__(self, credentials: Credentials) -> None:
         algorithm = algorithm_of(credentials.key.public_key())
-        assert algorithm is not None, "credentials admit no other kind of key"
+        assert algorithm is not None, "credentials only contain supported key types"
         self.algorithm = algorithm
         self.key_id = key_id_of(credentials.leaf_der)
         self.chain = (credentials.leaf_der, *credentials.chain_der)
@@ -84,7 +83,7 @@ class Signer:
         }
 
     def sign(self, kind: Kind) -> Callable[[bytes, bytes], bytes]:
-        """Return the function that the `build_` functions of `wire` take as `sign`."""
+        """Return the `sign` callback for the `wire.build_*` functions."""
         prefix = self._context[kind]
         key = self._key
 
@@ -101,9 +100,7 @@ class Signer:
 
 
 def context(kind: Kind, trust_domain: str, cluster: str) -> bytes:
-    """Return the bytes that a signature covers before header and body: kind, trust domain and
-    cluster, each with an end mark.
-    """
+    """Return the prefix that is signed along with a message's header and body."""
     domain, name = trust_domain.encode(), cluster.encode()
     return b"".join((kind.value, bytes((0, len(domain))), domain, bytes((len(name),)), name))
 
@@ -119,11 +116,11 @@ def verify(
     """Whether `signature` is valid for `public_key`. Never raises.
 
     Args:
-        public_key: that of a checked certificate. Any other object gives False.
-        algorithm: the algorithm that the message names. It must fit the key.
-        prefix: the result of `context`.
-        header, body: the message's `signed_parts`.
-        signature: the signature that arrived.
+        public_key: The key of a validated certificate. Unsupported types never verify.
+        algorithm: The algorithm that the message declares. It must match the key.
+        prefix: The result of `signing_context`.
+        header, body: The message's `signed_parts`.
+        signature: The received signature.
     """
     if algorithm is not algorithm_of(public_key):
         return False

@@ -1,12 +1,12 @@
-"""Verifies what a link brings before the protocol sees it. No I/O.
+"""Verifies incoming frames before they reach the protocol core. Performs no I/O.
 
-The driver passes every decoded message to `admit`, and gives the protocol what `admit` returns. If
-a signature's certificate is unknown, the message waits, within limits, while this node requests the
-certificate on the same link. The peer must have it, because it verified the message itself.
+The driver passes every decoded frame to `admit` and hands the result to the core. A frame signed
+with an unknown certificate waits in a bounded queue while the certificate is requested over the
+same link. The peer must have the certificate, because it verified the frame itself.
 
-An invalid signature is a strike against the link: no honest peer forwards one. Other rejected
-messages (unknown, expired or revoked certificates, times in the future) are counted, and are no
-strikes, for clocks of honest peers differ by a second.
+An invalid signature earns the link a strike (a penalty point), because no honest peer forwards one.
+Other rejections (unknown, expired or revoked certificates, future timestamps) are only counted,
+because honest peers can disagree about them, for example through clock skew.
 """
 
 from collections import OrderedDict
@@ -40,19 +40,19 @@ from plumtree_quic.security.cert_cache import Verdict
 from plumtree_quic.security.policy import Policy
 from plumtree_quic.security.signatures import key_id_of
 
-# How much may wait for certificates on each link.
+# Per-link limits on frames that are waiting for a certificate.
 WAITING_MAX = 64
 WAITING_BYTES_MAX = 1 << 20
 WAITING_S = 2.0
-# The most certificates that one frame may request, and one answer may have (docs/wire.md).
+# Limits on one certificate request and one reply (docs/wire.md).
 WANTED_MAX = 64
 CERTIFICATES_BYTES_MAX = 30_720
-# Wait this long before the same certificate is requested on the same link again.
+# Minimum interval between requests for the same certificate on one link.
 ASK_AGAIN_S = 2.0
-# Facts that were verified lately, for each one arrives over several links. A large cluster may have
-# 80,000; a forgotten one is verified again. A guess.
+# Verified state updates are cached because each arrives over several links. The size is an
+# estimate: a large cluster may have 80,000 updates, but a miss only costs another verification.
 FACTS_REMEMBERED_MAX = 4_096
-# The rate at which a link gets certificates. An honest peer requests each new one once.
+# Per-link rate limit for serving certificates. An honest peer requests each one only once.
 SERVED_PER_S = 64.0
 SERVED_BURST = 256.0
 
@@ -61,78 +61,76 @@ _Signed = TypeVar("_Signed", Bundle, Fact, Record)
 
 
 class Verifier(Protocol):
-    """Judges signatures: a KeyRing, or that of the simulator."""
+    """Checks signatures. Implemented by CertificateCache and by the simulator."""
 
     def check_bundle(self, bundle: Bundle, now: float) -> Verdict:
-        """Judge a bundle."""
+        """Check a bundle's signature."""
 
     def check_record(self, record: Record, now: float) -> Verdict:
-        """Judge a record, and learn the certificates in it."""
+        """Check a record's signature and cache its certificates."""
 
-    def check_fact(self, fact: Fact, now: float) -> Verdict:
-        """Judge a fact."""
+    def check_fact(self, update: Fact, now: float) -> Verdict:
+        """Check a state update's signature."""
 
     def offer(self, chain: Sequence[bytes], now: float) -> bool:
-        """Judge certificates from a peer, and learn them if they are good."""
+        """Cache a peer's certificate chain if it is valid. Return whether the leaf is cached."""
 
     def chain(self, key_id: bytes) -> tuple[bytes, ...] | None:
-        """Return the certificate chain for a peer that requests this key."""
+        """Return the chain to send to a peer that requests `key_id`."""
 
     def name_of(self, key_id: bytes) -> NodeId | None:
-        """Return the owner of this certificate, if it is known."""
+        """Return the identity in this certificate, or None if it is not cached."""
 
 
 class Unsigned:
-    """The verifier of a cluster that does not sign. It rejects whatever is signed."""
+    """The checker for clusters with signing disabled. It rejects anything that is signed."""
 
     def check_bundle(self, bundle: Bundle, now: float) -> Verdict:  # noqa: ARG002
-        """Judge a bundle."""
+        """Accept only an unsigned bundle."""
         return _judge_unsigned(bundle)
 
     def check_record(self, record: Record, now: float) -> Verdict:  # noqa: ARG002
-        """Judge a record."""
+        """Accept only an unsigned record."""
         return _judge_unsigned(record)
 
-    def check_fact(self, fact: Fact, now: float) -> Verdict:  # noqa: ARG002
-        """Judge a fact."""
-        return _judge_unsigned(fact)
+    def check_fact(self, update: Fact, now: float) -> Verdict:  # noqa: ARG002
+        """Accept only an unsigned state update."""
+        return _judge_unsigned(update)
 
     def offer(self, chain: Sequence[bytes], now: float) -> bool:  # noqa: ARG002
-        """Learn no certificates."""
+        """Ignore the chain."""
         return False
 
     def chain(self, key_id: bytes) -> None:
-        """Return no chain."""
+        """Return None: no certificates are cached."""
 
     def name_of(self, key_id: bytes) -> None:
-        """Know no owner."""
+        """Return None: no certificates are cached."""
 
 
-def _judge_unsigned(thing: Bundle | Record | Fact) -> Verdict:
-    return Verdict.GOOD if thing.algorithm is SignatureAlgorithm.NONE else Verdict.UNTRUSTED
+def _judge_unsigned(signed: Bundle | Record | Fact) -> Verdict:
+    return Verdict.GOOD if signed.algorithm is SignatureAlgorithm.NONE else Verdict.UNTRUSTED
 
 
-def _own_alone(message: Message, key: MemberKey) -> Message | None:
-    """Return the part of `message` that concerns the peer itself, for a peer that may not relay.
-    Return None if there is none.
+def _own_alone(frame: Message, key: MemberKey) -> Message | None:
+    """Filter a frame from a peer that may not relay. Return None if nothing is left.
 
-    DigestHashes are questions, so they pass. Of a Digest, only the peer's own rows pass.
+    Only bundles, announcements and digest entries of the peer's own origin pass. DigestHashes
+    frames are queries, so they pass unchanged.
     """
-    match message:
+    match frame:
         case Gossip(bundle=bundle) | Chunk(bundle=bundle) | Repair(bundle=bundle):
-            return message if bundle.origin == key else None
+            return frame if bundle.origin == key else None
         case IHave(announcements):
-            return IHave(tuple(each for each in announcements if each.origin == key))
+            return IHave(tuple(item for item in announcements if item.origin == key))
         case Digest(rows):
-            return attrs.evolve(message, rows=tuple(each for each in rows if each.origin == key))
-    return message
+            return attrs.evolve(frame, rows=tuple(item for item in rows if item.origin == key))
+    return frame
 
 
 @attrs.frozen
 class Refusal:
-    """Something that was rejected: what it was, why, and the certificate and the instance that it
-    names.
-    """
+    """A rejected item: its kind, the verdict, and the certificate and instance that it names."""
 
     what: str
     verdict: Verdict
@@ -142,12 +140,13 @@ class Refusal:
 
 @attrs.define
 class Admitted:
-    """The result of `admit` for one message.
+    """The result of `admit` for one frame.
 
-    messages: what the protocol may see, in order.
-    checked: the number of signatures and certificates that were checked for it.
-    replies: the answers for the same link.
-    refusals: what was rejected.
+    Attributes:
+        frames: The frames to hand to the core, in order.
+        checked: The number of signatures and certificates that were verified.
+        replies: The frames to send back on the same link.
+        rejections: The items that were rejected.
     """
 
     messages: list[Message] = attrs.field(factory=list)
@@ -157,13 +156,13 @@ class Admitted:
 
     @property
     def strikes(self) -> int:
-        """The number of refusals that no honest peer would have caused."""
+        """The number of rejections that no honest peer would have caused."""
         return sum(refusal.verdict.is_strike for refusal in self.refusals)
 
 
 @attrs.define
 class GateCounters:
-    """Counts since the start of the node."""
+    """Counters since node start."""
 
     gate_waited: int = 0
     gate_wait_expired: int = 0
@@ -177,7 +176,7 @@ class GateCounters:
 
 @attrs.frozen
 class _Waiting:
-    """A message that waits for the certificates `key_ids`."""
+    """A frame that is waiting for the certificates in `key_ids`."""
 
     until: float
     message: Message
@@ -194,30 +193,29 @@ class _Link:
 
 
 class Gate:
-    """Verifies the messages of all links of one node.
+    """Verifies the frames from all of a node's links.
 
     Args:
-        verifier: judges signatures.
-        seen: whether all messages of a bundle were delivered or rejected before. The gate does not
-            verify such a copy, for it can change only the tree of its origin.
-        differs: whether this node has other contents for a bundle that was seen. The gate then
-            verifies the copy: either the link is lying, or the origin has signed two contents with
-            one number.
+        checker: Checks signatures.
+        seen: Whether every message of a bundle was already delivered or rejected. Such a duplicate
+            is not verified, because it can only affect the shape of its origin's tree.
+        differs: Whether a duplicate differs from the local copy. If so, it is verified: either the
+            peer forged it or the origin equivocated (reused a sequence number).
     """
 
     def __init__(
         self,
-        verifier: Verifier,
+        checker: Verifier,
         *,
         seen: Callable[[Bundle], bool],
         differs: Callable[[Bundle], bool],
     ) -> None:
-        self._verifier = verifier
+        self._verifier = checker
         self._seen = seen
         self._differs = differs
         self._policy: Policy | None = None
         self._links: dict[NodeId, _Link] = {}
-        # The peers with waiting messages.
+        # The peers that have pending frames, as an ordered set.
         self._waiting: dict[NodeId, None] = {}
         self._facts: OrderedDict[bytes, None] = OrderedDict()
         self.counters = GateCounters()
@@ -225,60 +223,58 @@ class Gate:
     # --- inputs ---------------------------------------------------------------------------------
 
     def link_up(self, peer: NodeId) -> None:
-        """Start with a new link to `peer`."""
+        """Reset the state for a new link to `peer`."""
         self._links[peer] = _Link()
         self._waiting.pop(peer, None)
 
     def link_down(self, peer: NodeId) -> None:
-        """Forget the link to `peer`, and the messages that waited for its certificates."""
+        """Discard the state of the link to `peer`, including its pending frames."""
         self._links.pop(peer, None)
         self._waiting.pop(peer, None)
 
-    def check_hello(self, own: NodeId, hello: Hello, now: float) -> tuple[Hello, Verdict]:
-        """Judge the record in a Hello. The endpoint has compared its subject with the certificate.
+    def check_hello(self, local_id: NodeId, hello: Hello, now: float) -> tuple[Hello, Verdict]:
+        """Check the record in a Hello. The endpoint has already matched it to the TLS identity.
 
-        The peer may show this node's own older record (`yours`). Without a good signature of this
-        node, the returned Hello does not contain it.
+        The peer may include an older record of this node (`yours`). That record is removed from the
+        returned Hello unless it has a valid signature from this node.
         """
         verdict = self._judge(self._verifier.check_record, hello.record, now)
         yours = hello.yours
         if yours is not None and (
-            yours.node_id != own or self._verifier.check_record(yours, now) is not Verdict.GOOD
+            yours.node_id != local_id or self._verifier.check_record(yours, now) is not Verdict.GOOD
         ):
             hello = attrs.evolve(hello, yours=None)
         return hello, verdict
 
-    def admit(self, peer: NodeId, message: Message, now: float) -> Admitted:
-        """Judge a message that arrived on the link to `peer`."""
+    def admit(self, peer: NodeId, frame: Message, now: float) -> Admitted:
+        """Verify a frame that was received from `peer`."""
         policy = self._policy
-        out = Admitted()
+        result = Admitted()
         if policy is not None and not policy.may_relay(peer):
-            allowed = _own_alone(message, member_key(peer))
+            allowed = _own_alone(frame, member_key(peer))
             if allowed is None:
-                out.refusals.append(Refusal("relayed bundle", Verdict.NOT_ALLOWED, b""))
+                result.refusals.append(Refusal("relayed bundle", Verdict.NOT_ALLOWED, b""))
                 self.counters.gate_refused += 1
-                return out
-            message = allowed
-        match message:
+                return result
+            frame = allowed
+        match frame:
             case Gossip(bundle=bundle) | Chunk(bundle=bundle) | Repair(bundle=bundle):
-                self._admit_bundle(peer, message, bundle, now, out)
+                self._admit_bundle(peer, frame, bundle, now, result)
             case Facts() | Ping() | Ack() | Records():
-                self._admit_facts(peer, message, now, out)
+                self._admit_facts(peer, frame, now, result)
             case CertificatesWanted(key_ids):
-                self._serve(peer, key_ids, now, out)
+                self._serve(peer, key_ids, now, result)
             case Certificates(chains):
-                self._on_certificates(peer, chains, now, out)
+                self._on_certificates(peer, chains, now, result)
             case _:
-                out.messages.append(message)
-        if out.refusals:
-            self.counters.gate_refused += len(out.refusals)
-            self.counters.gate_strikes += out.strikes
-        return out
+                result.messages.append(frame)
+        if result.refusals:
+            self.counters.gate_refused += len(result.refusals)
+            self.counters.gate_strikes += result.strikes
+        return result
 
     def name_of(self, bundle: Bundle) -> NodeId | None:
-        """Return the origin of an admitted bundle, by its certificate. Return None if the
-        certificate is unknown by now, or the cluster does not sign.
-        """
+        """Return a bundle's origin, or None if its certificate was evicted or signing is off."""
         identity = self._verifier.name_of(bundle.key_id)
         if identity is None:
             return None
@@ -286,13 +282,13 @@ class Gate:
         return node_id if member_key(node_id) == bundle.origin else None
 
     def next_deadline(self) -> float | None:
-        """The time at which `advance` has work, or None."""
+        """Return the time at which `advance` must next be called, or None."""
         if not self._waiting:
             return None
         return min(self._links[peer].waiting[0].until for peer in self._waiting)
 
     def advance(self, now: float) -> None:
-        """Drop messages that have waited for too long. Other links bring them again."""
+        """Drop pending frames that have timed out. Other links will deliver them again."""
         for peer in tuple(self._waiting):
             link = self._links[peer]
             while link.waiting and link.waiting[0].until <= now:
@@ -302,84 +298,82 @@ class Gate:
                 del self._waiting[peer]
 
     def use_policy(self, policy: Policy) -> None:
-        """Use another policy for who may join and relay. Without one, all members may."""
+        """Set the policy for joining and relaying. Until one is set, every member may do both."""
         self._policy = policy
         self.judge_again()
 
     def judge_again(self) -> None:
-        """Verify everything again after a change of CAs, revocation lists or policy."""
+        """Discard cached results after a change of trust anchors, CRLs or policy."""
         self._facts.clear()
 
     def _judge(
-        self, check: Callable[[_Signed, float], Verdict], thing: _Signed, now: float
+        self, check: Callable[[_Signed, float], Verdict], item: _Signed, now: float
     ) -> Verdict:
-        """Return the verdict of `check`, unless the policy denies the one process that signed."""
-        verdict, policy = check(thing, now), self._policy
-        if verdict is Verdict.GOOD and thing.instance and policy is not None:
-            # Only a record names its member, also in a cluster that does not sign.
-            name = (
-                thing.node_id if isinstance(thing, Record) else self._verifier.name_of(thing.key_id)
-            )
-            if name is not None and policy.denies((), name.with_instance(thing.instance)):
+        """Return the verdict of `check`, or NOT_ALLOWED if the policy denies the instance."""
+        verdict, policy = check(item, now), self._policy
+        if verdict is Verdict.GOOD and item.instance and policy is not None:
+            # A record carries its NodeId, so this also works with signing disabled.
+            name = item.node_id if isinstance(item, Record) else self._verifier.name_of(item.key_id)
+            if name is not None and policy.denies((), name.with_instance(item.instance)):
                 return Verdict.NOT_ALLOWED
         return verdict
 
     # --- bundles --------------------------------------------------------------------------------
 
     def _admit_bundle(
-        self, peer: NodeId, message: Message, bundle: Bundle, now: float, out: Admitted
+        self, peer: NodeId, frame: Message, bundle: Bundle, now: float, result: Admitted
     ) -> None:
         if self._seen(bundle) and not self._differs(bundle):
-            out.messages.append(message)
+            result.messages.append(frame)
             return
-        out.checked += 1
+        result.checked += 1
         verdict = self._judge(self._verifier.check_bundle, bundle, now)
         if verdict is Verdict.GOOD:
-            out.messages.append(message)
+            result.messages.append(frame)
         elif verdict is Verdict.UNKNOWN_KEY:
-            self._wait(peer, message, {bundle.key_id}, len(bundle.raw), now, out)
+            self._wait(peer, frame, {bundle.key_id}, len(bundle.raw), now, result)
         else:
-            out.refusals.append(Refusal("bundle", verdict, bundle.key_id, bundle.instance))
+            result.refusals.append(Refusal("bundle", verdict, bundle.key_id, bundle.instance))
 
-    # --- records and facts ----------------------------------------------------------------------
+    # --- records and state updates ----------------------------------------------------------------
 
     def _admit_facts(
-        self, peer: NodeId, message: Facts | Ping | Ack | Records, now: float, out: Admitted
+        self, peer: NodeId, frame: Facts | Ping | Ack | Records, now: float, result: Admitted
     ) -> None:
-        # Records first: they bring the certificates that verify the facts beside them.
+        # Check records first: they carry the certificates for the updates in the same frame.
         records: tuple[Record, ...] = ()
-        if isinstance(message, Records):
-            records = self._good_records(message.records, now, out)
-        good: list[Fact] = []
-        waiting: list[Fact] = []
-        for fact in message.facts:
-            out.checked += fact.raw not in self._facts
-            verdict = self._check_fact(fact, now)
+        if isinstance(frame, Records):
+            records = self._good_records(frame.records, now, result)
+        valid: list[Fact] = []
+        pending: list[Fact] = []
+        for update in frame.facts:
+            result.checked += update.raw not in self._facts
+            verdict = self._check_fact(update, now)
             if verdict is Verdict.GOOD:
-                good.append(fact)
+                valid.append(update)
             elif verdict is Verdict.UNKNOWN_KEY:
-                waiting.append(fact)
+                pending.append(update)
             else:
-                out.refusals.append(Refusal("fact", verdict, fact.key_id, fact.instance))
-        if len(good) == len(message.facts) and not isinstance(message, Records):
-            out.messages.append(message)
-        elif isinstance(message, Records):
-            out.messages.append(attrs.evolve(message, records=records, facts=tuple(good)))
+                result.refusals.append(Refusal("fact", verdict, update.key_id, update.instance))
+        if len(valid) == len(frame.facts) and not isinstance(frame, Records):
+            result.messages.append(frame)
+        elif isinstance(frame, Records):
+            result.messages.append(attrs.evolve(frame, records=records, facts=tuple(valid)))
         else:
-            # A Ping needs its answer, even without its facts.
-            out.messages.append(attrs.evolve(message, facts=tuple(good)))
-        if waiting:
-            size = sum(len(fact.raw) for fact in waiting)
-            keys = {fact.key_id for fact in waiting}
-            self._wait(peer, Facts(tuple(waiting)), keys, size, now, out)
+            # A Ping must be acknowledged even if its updates were rejected.
+            result.messages.append(attrs.evolve(frame, facts=tuple(valid)))
+        if pending:
+            size = sum(len(update.raw) for update in pending)
+            keys = {update.key_id for update in pending}
+            self._wait(peer, Facts(tuple(pending)), keys, size, now, result)
 
     def _good_records(
-        self, records: tuple[Record, ...], now: float, out: Admitted
+        self, records: tuple[Record, ...], now: float, result: Admitted
     ) -> tuple[Record, ...]:
-        good: list[Record] = []
+        valid: list[Record] = []
         for record in records:
-            # The record and its certificate chain.
-            out.checked += 2
+            # One check for the record and one for its chain.
+            result.checked += 2
             verdict = self._judge(self._verifier.check_record, record, now)
             policy = self._policy
             if (
@@ -389,18 +383,18 @@ class Gate:
             ):
                 verdict = Verdict.NOT_ALLOWED
             if verdict is Verdict.GOOD:
-                good.append(record)
+                valid.append(record)
             else:
-                out.refusals.append(Refusal("record", verdict, record.key_id, record.instance))
-        return tuple(good)
+                result.refusals.append(Refusal("record", verdict, record.key_id, record.instance))
+        return tuple(valid)
 
-    def _check_fact(self, fact: Fact, now: float) -> Verdict:
-        if fact.raw in self._facts:
-            self._facts.move_to_end(fact.raw)
+    def _check_fact(self, update: Fact, now: float) -> Verdict:
+        if update.raw in self._facts:
+            self._facts.move_to_end(update.raw)
             return Verdict.GOOD
-        verdict = self._judge(self._verifier.check_fact, fact, now)
+        verdict = self._judge(self._verifier.check_fact, update, now)
         if verdict is Verdict.GOOD:
-            self._facts[fact.raw] = None
+            self._facts[update.raw] = None
             if len(self._facts) > FACTS_REMEMBERED_MAX:
                 self._facts.popitem(last=False)
         return verdict
@@ -410,83 +404,84 @@ class Gate:
     def _wait(
         self,
         peer: NodeId,
-        message: Message,
+        frame: Message,
         key_ids: set[bytes],
         size: int,
         now: float,
-        out: Admitted,
+        result: Admitted,
     ) -> None:
         link = self._links.get(peer)
         if link is None:
             return
         if len(link.waiting) >= WAITING_MAX or link.waiting_bytes + size > WAITING_BYTES_MAX:
-            # The bundle is not marked as seen, so another link's announcement makes this node fetch
-            # it.
+            # The bundle is not marked as seen, so an IHAVE on another link will trigger a fetch.
             self.counters.gate_wait_refused += 1
             return
         self.counters.gate_waited += 1
-        link.waiting.append(_Waiting(now + WAITING_S, message, frozenset(key_ids), size))
+        link.waiting.append(_Waiting(now + WAITING_S, frame, frozenset(key_ids), size))
         link.waiting_bytes += size
         self._waiting[peer] = None
-        for key_id in [key for key, until in link.asked.items() if until <= now]:
+        for key_id in [key for key, retry_at in link.asked.items() if retry_at <= now]:
             del link.asked[key_id]
-        unasked = [key for key in sorted(key_ids) if key not in link.asked]
-        room = WANTED_MAX - len(link.asked)
-        asking = tuple(unasked[: max(0, room)])
-        if asking:
-            link.asked.update(dict.fromkeys(asking, now + ASK_AGAIN_S))
-            self.counters.gate_certificates_asked += len(asking)
-            out.replies.append(CertificatesWanted(asking))
+        unrequested = [key for key in sorted(key_ids) if key not in link.asked]
+        capacity = WANTED_MAX - len(link.asked)
+        requested = tuple(unrequested[: max(0, capacity)])
+        if requested:
+            link.asked.update(dict.fromkeys(requested, now + ASK_AGAIN_S))
+            self.counters.gate_certificates_asked += len(requested)
+            result.replies.append(CertificatesWanted(requested))
 
-    def _serve(self, peer: NodeId, key_ids: tuple[bytes, ...], now: float, out: Admitted) -> None:
+    def _serve(
+        self, peer: NodeId, key_ids: tuple[bytes, ...], now: float, result: Admitted
+    ) -> None:
         link = self._links.get(peer)
         if link is None:
             return
         chains: list[tuple[bytes, ...]] = []
-        room = CERTIFICATES_BYTES_MAX - 16
+        remaining = CERTIFICATES_BYTES_MAX - 16
         for key_id in dict.fromkeys(key_ids):
             chain = self._verifier.chain(key_id)
             if chain is None or not link.served.take(now):
                 continue
-            size = 4 + sum(len(each) + 4 for each in chain)
-            if size > room:
-                out.replies.append(Certificates(tuple(chains)))
-                chains, room = [], CERTIFICATES_BYTES_MAX - 16
+            size = 4 + sum(len(der) + 4 for der in chain)
+            if size > remaining:
+                result.replies.append(Certificates(tuple(chains)))
+                chains, remaining = [], CERTIFICATES_BYTES_MAX - 16
             chains.append(chain)
-            room -= size
+            remaining -= size
             self.counters.gate_certificates_served += 1
         if chains:
-            out.replies.append(Certificates(tuple(chains)))
+            result.replies.append(Certificates(tuple(chains)))
 
     def _on_certificates(
-        self, peer: NodeId, chains: tuple[tuple[bytes, ...], ...], now: float, out: Admitted
+        self, peer: NodeId, chains: tuple[tuple[bytes, ...], ...], now: float, result: Admitted
     ) -> None:
         link = self._links.get(peer)
         if link is None or not link.asked:
             return
-        learnt = False
+        added = False
         for chain in chains:
-            # Ignore chains that were not requested, for each one costs a verification.
+            # Ignore unsolicited chains, because each would cost a validation.
             if link.asked.pop(key_id_of(chain[0]), None) is None:
                 continue
-            out.checked += 2
+            result.checked += 2
             if self._verifier.offer(chain, now):
-                learnt = True
+                added = True
             else:
                 self.counters.gate_certificates_refused += 1
-        if not learnt:
+        if not added:
             return
-        waiting, link.waiting = link.waiting, []
+        pending, link.waiting = link.waiting, []
         link.waiting_bytes = 0
         self._waiting.pop(peer, None)
-        for entry in waiting:
+        for entry in pending:
             if any(self._verifier.chain(key_id) is None for key_id in entry.key_ids):
                 link.waiting.append(entry)
                 link.waiting_bytes += entry.size
                 self._waiting[peer] = None
                 continue
-            freed = self.admit(peer, entry.message, now)
-            out.messages += freed.messages
-            out.checked += freed.checked
-            out.replies += freed.replies
-            out.refusals += freed.refusals
+            released = self.admit(peer, entry.message, now)
+            result.messages += released.messages
+            result.checked += released.checked
+            result.replies += released.replies
+            result.refusals += released.refusals
