@@ -1,16 +1,17 @@
-"""Every setting: those of the protocol (`PlumtreeConfig`) and those of a node (`NodeSettings`).
+"""Protocol settings (`PlumtreeConfig`) and node settings (`NodeSettings`).
 
-Configurations are frozen, and they check their values when they are made. `ConfigError` names the
-field, the value and what is allowed. `attrs.evolve` makes a changed copy and checks it again.
+Configuration objects are immutable and validated on construction. A `ConfigError` names the field,
+the value and the allowed values. `attrs.evolve` returns a modified, revalidated copy.
 
-Durations are seconds as float. In texts they may have a unit: ``200ms``, ``1.5s``, ``2m``, ``1h``.
-``none`` stands for None. Spaces and quotes that env files and shells leave around a text are
-removed, and paths are expanded.
+Durations are floats in seconds. As strings they may have a unit: ``200ms``, ``1.5s``, ``2m``,
+``1h``. ``none`` means None. Whitespace and quotes left by env files and shells are stripped, and
+paths are expanded.
 
-A setting can stand in four places, and the first one counts: an argument of the command line, the
-environment, the configuration file, the preset. `Settings` has every setting and its place. The
-variable of a field is ``PLUMTREE_<FIELD>``, or ``PLUMTREE_<GROUP>__<FIELD>`` within a group
-(``PLUMTREE_SYNC__SYNC_INTERVAL=1m``). ``PLUMTREE_PRESET`` names the preset, and ``PLUMTREE_CONFIG``
+Settings come from four sources, in order of precedence: command-line arguments, the environment,
+the configuration file and the preset. `Settings` records each value and its source. A field's
+environment variable is ``PLUMTREE_<FIELD>``, or ``PLUMTREE_<SECTION>__<FIELD>`` within a section
+(``PLUMTREE_SYNC__SYNC_INTERVAL=1m``). ``PLUMTREE_PRESET`` selects the preset, and
+``PLUMTREE_CONFIG`` names a TOML configuration file::
 names the file, which is TOML::
 
     [node]
@@ -22,9 +23,8 @@ names the file, which is TOML::
 
     [plumtree.sync]
     sync_interval = "1m"
-
-Sources of the defaults: "guide" is the deployment guide of the Rust crate memberlist-plumtree, from
-which names and presets come. "guess" marks a value that nobody has measured.
+Setting names and presets follow the deployment guide of the Rust crate memberlist-plumtree.
+Defaults marked "(guide)" come from there, and those marked "(estimate)" have not been measured.
 """
 
 from plumtree_quic.config.node import NodeSettings, flag_of, variable_of

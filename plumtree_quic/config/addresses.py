@@ -1,4 +1,4 @@
-"""Reads addresses as people write them, checks them, and writes them again."""
+"""Parsing, validation and formatting of host:port addresses."""
 
 import ipaddress
 import re
@@ -12,37 +12,34 @@ from plumtree_quic.errors import ConfigError, is_document, quote, redact
 Address = tuple[str, int]
 
 USUAL_PORT = 7946
-"""The default port of a node."""
 HOST_CHARACTERS_MAX = 255
-"""The longest name of a seed: the limit of DNS (RFC 1035, section 2.3.4)."""
+"""The DNS limit on the length of a name (RFC 1035, section 2.3.4)."""
 
-# Letters of any language, for the resolver encodes them.
+# Non-ASCII letters are allowed, because the resolver applies IDNA encoding.
 _NAME = re.compile(r"\w[\w-]*(\.\w[\w-]*)*\.?")
 _NUMBERS = re.compile(r"[\d.]+", re.ASCII)
 _LIKE_IPV6 = re.compile(r"[0-9A-Fa-f:.]*(%.*)?", re.ASCII)
 _SHOWN_CHARACTERS = 300
 
 
-def parse_address(text: str, usual_port: int = USUAL_PORT) -> Address:
-    """Split "host:port", "[v6]:port" or ":port".
-
-    usual_port: for the text of the error.
+def parse_address(text: str, example_port: int = USUAL_PORT) -> Address:
+    """Parse "host:port", "[v6]:port" or ":port". `example_port` appears only in errors.
 
     Raises:
-        ConfigError: the text is none of these, or the port is not from 0 to 65,535.
+        ConfigError: The address is malformed, or the port is not between 0 and 65,535.
     """
     host, separator, port = text.rpartition(":")
     bracketed = host.startswith("[") and host.endswith("]")
-    plain = host[1:-1] if bracketed else host
+    bare_host = host[1:-1] if bracketed else host
     if (
         separator
         and _is_port(port)
-        and (_is_ipv6(plain) if bracketed else not host or _is_host(host))
+        and (_is_ipv6(bare_host) if bracketed else not host or _is_host(host))
     ):
-        return (plain, int(port))
+        return (bare_host, int(port))
     raise ConfigError(
-        f"{_shown(text)} is not host:port (like 10.0.0.5:{usual_port} or [::1]:{usual_port}): "
-        f"{_why_not(redact(text)[:_SHOWN_CHARACTERS], usual_port)}"
+        f"{_shown(text)} is not host:port (like 10.0.0.5:{example_port} or [::1]:{example_port}): "
+        f"{_why_not(redact(text)[:_SHOWN_CHARACTERS], example_port)}"
     )
 
 
@@ -58,10 +55,10 @@ def _is_ipv6(text: str) -> bool:
 
 
 def _is_host(text: str) -> bool:
-    """Whether `text` is an IPv4 address, or may be a name."""
+    """Whether `text` is an IPv4 address or a plausible host name."""
     if not _NUMBERS.fullmatch(text):
         return _NAME.fullmatch(text) is not None
-    # The system would read 010.0.0.5 as 8.0.0.5, and look up 10.0.0.256 as a name.
+    # The OS would read 010.0.0.5 as 8.0.0.5, and look up 10.0.0.256 as a name.
     try:
         return ipaddress.ip_address(text).version == 4
     except ValueError:
@@ -69,65 +66,65 @@ def _is_host(text: str) -> bool:
 
 
 def _shown(text: str) -> str:
-    """Quote an invalid address, without the user name, password or token before its host."""
+    """Quote an invalid address, hiding any credentials before the host."""
     return quote(re.sub(r"\A(\w+://)?.*@", r"\1***@", text))
 
 
-def _why_not(text: str, usual_port: int) -> str:
-    """Return what is wrong with an address, and how to write it."""
+def _why_not(text: str, example_port: int) -> str:
+    """Explain what is wrong with an address and how to fix it."""
     host, separator, port = text.rpartition(":")
-    if why := _why_no_text(text):
-        return why
+    if reason := _why_no_text(text):
+        return reason
     if text.isdigit():
-        return f"it is a port alone; write :{text}, or the host before it"
+        return f"it is only a port; write :{text} or HOST:{text}"
     if _is_ipv6(text) or (text.count(":") > 1 and _LIKE_IPV6.fullmatch(text)):
-        return f"write an IPv6 address in brackets, like [::1]:{usual_port}"
+        return f"write an IPv6 address in brackets, like [::1]:{example_port}"
     if ":" in host and not host.startswith("["):
-        return "it has more than one port; give one address, or separate several by commas"
+        return "it has more than one port; use one address, or separate several with commas"
     if not separator or text.endswith("]"):
         bare = text if text.endswith("]") or _is_host(text) else "host"
-        return f"it has no port; the usual one is {usual_port}: {bare}:{usual_port}"
+        return f"it has no port; the default is {example_port}: {bare}:{example_port}"
     if not _is_port(port):
-        return f"a port is a number up to 65535 (the usual one is {usual_port}), not {port[:20]!r}"
+        return f"the port must be a number up to 65535 (default: {example_port}), not {port[:20]!r}"
     return _why_no_host(host)
 
 
 def _why_no_text(text: str) -> str:
-    """Return what `text` is instead of an address; "" if it is nothing known."""
+    """Explain what `text` appears to be instead of an address, or return ""."""
     if is_document(text):
-        return "it has several lines or fields; give one address"
-    if why := unfilled(text):
-        return why
+        return "it has several lines or fields; specify one address"
+    if reason := unfilled(text):
+        return reason
     if url := re.search(r"://(?:.*@)?([^/?]*)", text):
-        return f"it is a URL; write {url[1] or 'the host and the port'} alone"
+        return f"it is a URL; use just {url[1] or 'the host and port'}"
     if "@" in text:
-        return "it has a user name or a password; write the host and the port alone"
+        return "it contains a user name or password; use just the host and port"
     if set(text) & set("\"'`\u201c\u201d\u2018\u2019"):
-        return "it has quotes; write it without"
+        return "it contains quotes; remove them"
     if "#" in text:
-        return "it has a comment behind the value; put that into a line of its own"
+        return "it has a trailing comment; move that to its own line"
     if text.strip() != text or not text.isprintable():
-        return "it has a space or a line end; write it without"
+        return "it contains whitespace; remove it"
     if re.search(r"[\s,;|]", text):
-        return "it is more than one address; give one"
+        return "it is more than one address; specify only one"
     if "/" in text:
-        return f"there is a path or a mask behind it; write {text.partition('/')[0]}"
+        return f"it ends with a path or netmask; write {text.partition('/')[0]}"
     return ""
 
 
 def _why_no_host(host: str) -> str:
     if host.startswith("["):
-        return "only an IPv6 address stands in brackets"
+        return "brackets are only for IPv6 addresses"
     if _NUMBERS.fullmatch(host):
-        return f"{host} is no IPv4 address, which is four numbers up to 255 without leading zeros"
-    return f"{quote(host)} is no name of a host"
+        return f"{host} is not an IPv4 address (four numbers up to 255, without leading zeros)"
+    return f"{quote(host)} is not a valid host name"
 
 
 def numeric_address(text: str) -> Address | None:
-    """Return the address in `text` without asking DNS, or None. Never raises.
+    """Parse an IP address and port without using DNS, or return None. Never raises.
 
-    Addresses from other nodes are dialled only in this form, because the event loop would wait for
-    the look-up of a name.
+    Addresses received from other nodes are dialed only in this form, because a DNS lookup would
+    block the event loop.
     """
     try:
         host, port = parse_address(text)
@@ -143,36 +140,35 @@ def join_address(host: str, port: int) -> str:
 
 
 def advertised_address(advertise: str, port: int) -> str:
-    """Return "host:port" for other nodes to dial. If `advertise` has no port, take `port`, the
-    bound one.
+    """Return the "host:port" for other nodes to dial. The port defaults to the bound `port`.
 
     Raises:
-        ConfigError: `advertise` is neither "host" nor "host:port", or nobody could dial it.
+        ConfigError: `advertise` is neither "host" nor "host:port", or cannot be dialed.
     """
     if _is_ipv6(advertise) or (_is_host(advertise) and not holds_pem(advertise)):
-        host, given = advertise, port
+        host, advertised_port = advertise, port
     elif advertise.startswith("[") and _is_ipv6(advertise[1:-1]):
-        host, given = advertise[1:-1], port
+        host, advertised_port = advertise[1:-1], port
     elif ":" not in advertise:
         raise _not_dialable(advertise, _why_no_text(advertise) or _why_no_host(advertise))
     else:
-        host, given = parse_address(advertise)
-        if not given:
-            raise _not_dialable(advertise, "nobody has port 0; without one it is that of `listen`")
-    if why := _why_undialable(host):
-        raise _not_dialable(advertise, why)
-    return join_address(host, given)
+        host, advertised_port = parse_address(advertise)
+        if not advertised_port:
+            raise _not_dialable(advertise, "port 0 is invalid; omit it to use the `listen` port")
+    if reason := _why_undialable(host):
+        raise _not_dialable(advertise, reason)
+    return join_address(host, advertised_port)
 
 
-def _not_dialable(advertise: str, why: str) -> ConfigError:
+def _not_dialable(advertise: str, reason: str) -> ConfigError:
     return ConfigError(
-        f"advertise={_shown(advertise)} is not an address that others can dial ({why}): give this "
-        f"host's own, like 10.0.0.5 or 10.0.0.5:{USUAL_PORT}"
+        f"advertise={_shown(advertise)} is not an address that others can dial ({reason}): use "
+        f"this host's address, like 10.0.0.5 or 10.0.0.5:{USUAL_PORT}"
     )
 
 
 def _why_undialable(host: str) -> str:
-    """Return why no other machine can reach a node at `host`; "" if one may."""
+    """Return why other machines cannot reach a node at `host`, or ""."""
     if not host:
         return "there is no host"
     try:
@@ -181,15 +177,14 @@ def _why_undialable(host: str) -> str:
         return ""
     if isinstance(address, ipaddress.IPv6Address):
         if address.is_link_local and address.scope_id is None:
-            return "a link-local address needs its interface behind a %"
+            return "a link-local address needs a %interface suffix"
         address = address.ipv4_mapped or address
     if address.is_unspecified or str(address).startswith("0."):
-        return "it stands for every address of a machine"
-    return "it is that of many machines" if _is_of_many(host) else ""
+        return "it is a wildcard address"
+    return "it is a multicast or broadcast address" if _is_of_many(host) else ""
 
 
 def _is_of_many(host: str) -> bool:
-    """Whether `host` is a multicast or the broadcast address."""
     try:
         return ipaddress.ip_address(host).is_multicast or host == "255.255.255.255"
     except ValueError:
@@ -197,7 +192,7 @@ def _is_of_many(host: str) -> bool:
 
 
 def check_seed(seed: str) -> None:
-    """Raise ConfigError for a seed that nobody can dial."""
+    """Raise ConfigError if the seed cannot be dialed."""
     host, port = parse_address(seed)
     if len(host) > HOST_CHARACTERS_MAX:
         raise ConfigError(
@@ -206,12 +201,12 @@ def check_seed(seed: str) -> None:
         )
     if not (host and port) or _is_of_many(host):
         raise ConfigError(
-            f"{seed!r} cannot be dialled; a seed is a host and a port, like 10.0.0.5:{USUAL_PORT}"
+            f"{seed!r} cannot be dialed; a seed is a host and a port, like 10.0.0.5:{USUAL_PORT}"
         )
 
 
 def check_seeds(seeds: object) -> tuple[str, ...]:
-    """Take a list of at most SEEDS_MAX "host:port" that can be dialed."""
+    """Validate a list of at most SEEDS_MAX "host:port" seeds."""
     checked = check_texts("seeds", seeds, f"10.0.0.5:{USUAL_PORT}", SEEDS_MAX + 1)
     check_seed_count(checked)
     for seed in checked:
@@ -220,16 +215,13 @@ def check_seeds(seeds: object) -> tuple[str, ...]:
 
 
 def check_addresses(settings: Settings) -> None:
-    """Check the addresses in `settings`, with their places in the errors.
-
-    So a wrong seed is reported now, not after the first failed dials.
-    """
-    own = settings.node
+    """Validate the addresses in `settings` up front, naming the source of any invalid one."""
+    node = settings.node
     with settings.naming("listen"):
-        parse_address(own.listen)
-    for seed in own.seeds:
+        parse_address(node.listen)
+    for seed in node.seeds:
         with settings.naming("seeds"):
             check_seed(seed)
-    if own.advertise is not None:
+    if node.advertise is not None:
         with settings.naming("advertise"):
-            advertised_address(own.advertise, 0)
+            advertised_address(node.advertise, 0)

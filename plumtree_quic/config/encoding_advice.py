@@ -1,4 +1,4 @@
-"""Suggests an expression that turns a given value into bytes, for the error about a payload."""
+"""Suggests how to serialize a value, for the error about a payload that is not bytes."""
 
 import contextlib
 import dataclasses
@@ -8,14 +8,14 @@ from typing import Any
 
 import attrs
 
-# Objects that serialize themselves, by an attribute that identifies them.
+# Types with their own serializer, keyed by an attribute that identifies them.
 _SERIALIZERS = {
     "model_dump_json": "{}.model_dump_json().encode()",  # pydantic 2
     "__fields_set__": "{}.json().encode()",  # pydantic 1
     "SerializeToString": "{}.SerializeToString()",  # Protocol Buffers
     "__struct_fields__": "msgspec.json.encode({})",
 }
-# The `default` of json.dumps for what a value contains, from the most faithful to the least.
+# Candidates for the `default` argument of json.dumps, from most to least faithful.
 _DEFAULTS: dict[str, Callable[[Any], object] | None] = {
     "": None,
     ", default=dataclasses.asdict": dataclasses.asdict,
@@ -26,7 +26,7 @@ _DEFAULTS: dict[str, Callable[[Any], object] | None] = {
 
 
 def suggest_encoding(name: str, value: object) -> str:
-    """Return an expression that encodes `value`, which is called `name`; or "" if none is known."""
+    """Return an expression that encodes the variable `name`, or "" if none is known."""
     if value is None:
         return 'b""'
     if isinstance(value, str):
@@ -34,18 +34,18 @@ def suggest_encoding(name: str, value: object) -> str:
     for attribute, expression in _SERIALIZERS.items():
         if hasattr(type(value), attribute):
             return expression.format(name)
-    # Trying is the only way to know, and it runs the application's code, which may raise anything.
+    # The only way to know is to try, which runs application code that may raise anything.
     with contextlib.suppress(Exception):
-        expression, plain = _as_plain(name, value)
+        expression, converted = _as_plain(name, value)
         for option, default in _DEFAULTS.items():
             with contextlib.suppress(Exception):
-                json.dumps(plain, default=default)
+                json.dumps(converted, default=default)
                 return f"json.dumps({expression}{option}).encode()"
     return ""
 
 
 def _as_plain(name: str, value: Any) -> tuple[str, object]:
-    """Return an expression that makes `value` a type of JSON, and its result. Raises TypeError."""
+    """Return an expression that converts `value` to a JSON type, and its result. May raise."""
     if dataclasses.is_dataclass(type(value)):
         return f"dataclasses.asdict({name})", dataclasses.asdict(value)
     if attrs.has(type(value)):

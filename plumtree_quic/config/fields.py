@@ -1,4 +1,4 @@
-"""Makes fields of configurations. Each field checks its values, and says what it allows."""
+"""Factories for validated attrs fields of the configuration classes."""
 
 import functools
 import math
@@ -14,19 +14,19 @@ _T = TypeVar("_T")
 
 
 def refusal(field: str, value: object, allowed: str) -> ConfigError:
-    """Return the error that names a field, its value and what is allowed."""
+    """Return an error that names the field, its value and the allowed values."""
     return ConfigError(f"{field} is {quote(value)}; allowed: {allowed}")
 
 
 def _to_float(value: object) -> object:
-    """Accept whole numbers for a float. The field's check judges all other values."""
+    """Convert an int to a float, and leave other values for the validator."""
     return float(value) if type(value) is int and value.bit_length() < 1_000 else value
 
 
 def number_field(
     default: float, low: float, high: float, unit: str, *, or_zero: bool = False
 ) -> Any:
-    """A float from `low` to `high`. or_zero: 0 is allowed, too."""
+    """A float from `low` to `high`. With `or_zero`, 0 is also allowed."""
     zero = "0, or " if or_zero else ""
     allowed = f"{zero}{low:g} to {high:g} {unit}"
 
@@ -41,42 +41,42 @@ def number_field(
 
 
 def seconds_field(default: float, low: float, high: float, *, or_zero: bool = False) -> Any:
-    """A duration in seconds. Texts may give it a unit, like ``200ms``."""
+    """A duration in seconds. Strings may have a unit, as in ``200ms``."""
     return number_field(default, low, high, "s", or_zero=or_zero)
 
 
 def count_field(default: int | None, low: int, high: int, *, optional: bool = False) -> Any:
-    """A whole number from `low` to `high`. optional: None is allowed, too."""
+    """An integer from `low` to `high`. With `optional`, None is also allowed."""
     allowed = f"{low} to {high}" + (", or None" if optional else "")
 
     def check(_instance: object, field: "attrs.Attribute[Any]", value: object) -> None:
         if optional and value is None:
             return
         if type(value) is not int or not low <= value <= high:
-            raise refusal(field.name, value, f"a whole number, {allowed}")
+            raise refusal(field.name, value, f"an integer, {allowed}")
 
     return attrs.field(default=default, validator=check)
 
 
 def among(values: tuple[object, ...]) -> Any:
-    """Return a check that allows these values alone."""
+    """Return a validator that allows only these values."""
     allowed = ", ".join(repr(value) for value in values)
 
     def check(_instance: object, field: "attrs.Attribute[Any]", value: object) -> None:
-        if not any(type(value) is type(each) and value == each for each in values):
+        if not any(type(value) is type(choice) and value == choice for choice in values):
             raise refusal(field.name, value, allowed)
 
     return check
 
 
 def choice_field(default: object, values: tuple[object, ...]) -> Any:
-    """One of a few values."""
+    """One of a fixed set of values."""
     return attrs.field(default=default, validator=among(values))
 
 
 def text_field(default: str, bytes_max: int) -> Any:
-    """A text of at most `bytes_max` bytes without control characters."""
-    allowed = f"a text of at most {bytes_max} bytes without control characters"
+    """A string of at most `bytes_max` bytes without control characters."""
+    allowed = f"a string of at most {bytes_max} bytes without control characters"
 
     def check(_instance: object, field: "attrs.Attribute[Any]", value: object) -> None:
         if type(value) is not str:
@@ -95,7 +95,7 @@ def flag_field(default: bool) -> Any:
 
 
 def is_part(_instance: object, field: "attrs.Attribute[Any]", value: object) -> None:
-    """Check that a field holds a configuration of its own type."""
+    """Validate that a section field holds an instance of its declared type."""
     kind = field.type
     assert isinstance(kind, type)
     if type(value) is not kind:
@@ -103,19 +103,19 @@ def is_part(_instance: object, field: "attrs.Attribute[Any]", value: object) -> 
 
 
 class UnknownSetting(ConfigError, TypeError):
-    """An argument that is no setting. It is a TypeError, too, as for any unknown argument."""
+    """An unknown setting. Also a TypeError, like any unexpected keyword argument."""
 
 
 def name_the_nearest(cls: type[_T]) -> type[_T]:
-    """Let the constructor's error name the setting that is nearest to a misspelt argument."""
-    make: Any = cls.__init__
+    """Make the constructor suggest the closest setting for a misspelled argument."""
+    original_init: Any = cls.__init__
     names = {field.name: field.name for field in attrs.fields(cls)}  # type: ignore[arg-type]
 
-    @functools.wraps(make)
-    def check_and_make(self: _T, **settings: Any) -> None:
+    @functools.wraps(original_init)
+    def checked_init(self: _T, **settings: Any) -> None:
         for name in settings.keys() - names.keys():
             raise UnknownSetting(str(unknown(f"{cls.__name__} has no setting", name, names)))
-        make(self, **settings)
+        original_init(self, **settings)
 
-    cls.__init__ = check_and_make  # type: ignore[assignment]
+    cls.__init__ = checked_init  # type: ignore[assignment]
     return cls

@@ -1,4 +1,4 @@
-"""The setting `socket_group`: groups of this host, and what they may do with the node."""
+"""The `socket_group` setting: Unix groups and their permissions on the node."""
 
 import json
 import re
@@ -8,43 +8,43 @@ from plumtree_quic.config.raw import unknown
 from plumtree_quic.errors import ConfigError
 
 RIGHTS = ("publish", "subscribe", "request", "operate")
-"""What a process may do with a node. `operate`: change or end it."""
+"""The permissions of a local process. `operate` allows changing or stopping the node."""
 _BY_DEFAULT = RIGHTS[:3]
 
 
 def read_groups(entries: Iterable[str]) -> dict[str, tuple[str, ...]]:
-    """Return the rights of each group, in the order of RIGHTS. An entry is ``GROUP``, or
-    ``GROUP=RIGHT,RIGHT``.
+    """Parse ``GROUP`` or ``GROUP=RIGHT,RIGHT`` entries into permissions, in PERMISSIONS order.
 
     Raises:
-        ConfigError: an entry is neither, or names an unknown right.
+        ConfigError: An entry is malformed or names an unknown permission.
     """
-    found: dict[str, set[str]] = {}
+    groups: dict[str, set[str]] = {}
     for entry in entries:
         group, equals, listed = entry.partition("=")
-        rights = listed.lower().split(",") if equals else _BY_DEFAULT
-        if not re.fullmatch(r"[^\s,;=/]+", group) or "" in rights:
+        permissions = listed.lower().split(",") if equals else _BY_DEFAULT
+        if not re.fullmatch(r"[^\s,;=/]+", group) or "" in permissions:
             raise ConfigError(
-                f"socket_group {entry!r} must be a group with its rights, like web or "
-                "web=publish,subscribe; blanks separate several groups"
+                f"socket_group {entry!r} must be a group with optional permissions, like web or "
+                "web=publish,subscribe; separate groups with spaces"
             )
-        for right in rights:
-            if right not in RIGHTS:
-                what = f"socket_group {entry!r}: allowed are {', '.join(RIGHTS)}, and not"
-                raise unknown(what, right, {each: each for each in RIGHTS})
-        found.setdefault(group, set()).update(rights)
-    return {group: tuple(each for each in RIGHTS if each in has) for group, has in found.items()}
+        for permission in permissions:
+            if permission not in RIGHTS:
+                prefix = f"socket_group {entry!r}: expected one of {', '.join(RIGHTS)}, got"
+                raise unknown(prefix, permission, {item: item for item in RIGHTS})
+        groups.setdefault(group, set()).update(permissions)
+    return {
+        group: tuple(item for item in RIGHTS if item in granted)
+        for group, granted in groups.items()
+    }
 
 
 def split_groups(text: str) -> tuple[str, ...]:
-    """Return the entries in a text. Blanks, semicolons and lines separate them, or it is a list as
-    in JSON.
-    """
+    """Split a JSON list, or entries separated by whitespace or semicolons."""
     try:
         entries = json.loads(text)
     except ValueError:
         entries = None
-    if isinstance(entries, list) and all(isinstance(each, str) for each in entries):
+    if isinstance(entries, list) and all(isinstance(entry, str) for entry in entries):
         text = ";".join(entries)
     text = re.sub(r"\s*([=,])\s*", r"\1", text)
-    return tuple(dict.fromkeys(each for each in re.split(r"[\s;]+", text) if each))
+    return tuple(dict.fromkeys(entry for entry in re.split(r"[\s;]+", text) if entry))

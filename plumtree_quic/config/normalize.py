@@ -1,8 +1,8 @@
-"""Cleans values from env files, shells and web pages: spaces, quotes, lists and paths.
+"""Normalization of setting values: whitespace, quotes, lists and paths.
 
-`docker --env-file` keeps quotes and comments, Windows line ends leave a carriage return at each
-value, and only a shell replaces ``$HOME``. Arguments, variables and configuration files have the
-same rules.
+`docker --env-file` keeps quotes and comments, Windows line endings leave a carriage return on each
+value, and only a shell expands ``$HOME``. The same rules apply to arguments, environment variables
+and configuration files.
 """
 
 import ipaddress
@@ -17,7 +17,7 @@ import attrs
 
 from plumtree_quic.errors import ConfigError, is_document, quote, redact
 
-# Characters that str.strip() keeps: zero-width ones, marks of writing direction, a byte order mark.
+# Characters that str.strip() keeps: zero-width characters, direction marks, the BOM and NUL.
 _INVISIBLE = "\u200b\u200c\u200d\u200e\u200f\u2060\ufeff\0"
 _BLANKS = _INVISIBLE + "".join(filter(str.isspace, map(chr, range(0x3001))))
 _PAIRS = {'"': '"', "'": "'", "\u201c": "\u201d", "\u2018": "\u2019", "\u201e": "\u201c"}
@@ -33,50 +33,48 @@ _EXPONENT = re.compile(r"\d+(?:\.\d+)?e\+?\d{1,2}", re.ASCII | re.IGNORECASE)
 
 
 def tidy(text: str) -> str:
-    """Return `text` without blanks, line ends, invisible characters and quotes around it."""
+    """Strip surrounding whitespace, invisible characters and quotes from `text`."""
     while True:
-        shorter = text.strip(_BLANKS)
-        if len(shorter) > 1 and _PAIRS.get(shorter[0]) == shorter[-1]:
-            inner = shorter[1:-1]
-            if shorter[0] not in inner and shorter[-1] not in inner:
-                shorter = inner
-        if shorter == text:
+        stripped = text.strip(_BLANKS)
+        if len(stripped) > 1 and _PAIRS.get(stripped[0]) == stripped[-1]:
+            inner = stripped[1:-1]
+            if stripped[0] not in inner and stripped[-1] not in inner:
+                stripped = inner
+        if stripped == text:
             return text
-        text = shorter
+        text = stripped
 
 
 def plain_text(text: str) -> str:
-    """Return `text` tidied, with letters and blanks as most keyboards write them, because two nodes
-    compare such texts byte by byte.
-    """
+    """Clean `text` and normalize its Unicode form and spaces, since nodes compare it bytewise."""
     return unicodedata.normalize("NFC", re.sub(r"[^\S\r\n]", " ", tidy(text)))
 
 
 def unfilled(text: str) -> str:
-    """Return the placeholder in `text`, with the remedy; "" if there is none.
+    """Describe an unexpanded placeholder in `text`, with a hint, or return "".
 
-    An example is ``$(POD_IP)``, which only Kubernetes replaces, if it knows the variable.
+    An example is ``$(POD_IP)``, which Kubernetes expands only if it knows the variable.
     """
-    found = _UNFILLED.search(redact(text))
-    if found is None:
+    match = _UNFILLED.search(redact(text))
+    if match is None:
         return ""
-    if found[0].startswith("$("):
-        cure = "Kubernetes does so for variables that stand above this one under env:"
-    elif found[0].startswith("{{"):
-        cure = "run the template through its tool first"
+    if match[0].startswith("$("):
+        hint = "Kubernetes only expands variables that are defined earlier under env:"
+    elif match[0].startswith("{{"):
+        hint = "render the template first"
     else:
-        cure = "a shell does so; docker --env-file, systemd and TOML do not"
-    return f"nobody has put a value in the place of {found[0]} ({cure})"
+        hint = "a shell expands it; docker --env-file, systemd and TOML do not"
+    return f"the placeholder {match[0]} was not expanded ({hint})"
 
 
 # --- lists --------------------------------------------------------------------------------------
 
 
 def split_list(text: str) -> tuple[str, ...]:
-    """Return the entries of a list in a text, each once.
+    """Split a string into its unique entries.
 
-    Commas, semicolons, blanks and lines separate them. Brackets and quotes, as in JSON and YAML,
-    are removed.
+    Entries are separated by commas, semicolons or whitespace. JSON- and YAML-style brackets and
+    quotes are removed.
     """
     text = tidy(text)
     if text.startswith("["):
@@ -84,21 +82,21 @@ def split_list(text: str) -> tuple[str, ...]:
             entries = json.loads(text)
         except (ValueError, RecursionError):
             entries = None
-        if isinstance(entries, list) and all(isinstance(each, str) for each in entries):
+        if isinstance(entries, list) and all(isinstance(entry, str) for entry in entries):
             text = " ".join(entries)
         elif _is_list(text):
             text = text[1:-1]
-    found = (tidy(each) for each in _SEPARATORS.split(text))
-    return tuple(dict.fromkeys(each for each in found if each))
+    cleaned = (tidy(entry) for entry in _SEPARATORS.split(text))
+    return tuple(dict.fromkeys(entry for entry in cleaned if entry))
 
 
 def _is_list(text: str) -> bool:
-    """Whether the brackets around `text` are those of a list, not of an IPv6 address."""
+    """Whether the brackets around `text` enclose a list rather than an IPv6 address."""
     depth = 0
-    for at, each in enumerate(text):
-        depth += (each == "[") - (each == "]")
+    for index, char in enumerate(text):
+        depth += (char == "[") - (char == "]")
         if depth == 0:
-            return at == len(text) - 1 and not _is_ip(text[1:-1])
+            return index == len(text) - 1 and not _is_ip(text[1:-1])
     return False
 
 
@@ -111,17 +109,17 @@ def _is_ip(text: str) -> bool:
 
 
 def host_names(text: str) -> tuple[str, ...]:
-    """Return the hosts in a list. Of URLs and of hosts with a port, return the host."""
+    """Return the host names in a list, without URL schemes and ports."""
     names = []
-    for each in split_list(text):
+    for entry in split_list(text):
         try:
-            host = urlsplit(each if "://" in each else f"//{each}").hostname
+            host = urlsplit(entry if "://" in entry else f"//{entry}").hostname
         except ValueError:
             host = None
-        if _is_ip(each):
-            host = each
+        if _is_ip(entry):
+            host = entry
         if not host:
-            raise ConfigError(f"{quote(each)} is no host name, like node-5.example")
+            raise ConfigError(f"{quote(entry)} is not a host name such as node-5.example")
         names.append(host)
     return tuple(dict.fromkeys(names))
 
@@ -131,27 +129,27 @@ def host_names(text: str) -> tuple[str, ...]:
 
 @attrs.frozen
 class Place:
-    """The place of a file or directory. note: why the path was taken literally; usually ""."""
+    """An expanded path. If it was taken literally instead, `note` says why."""
 
     path: str
     note: str = ""
 
 
 def expand_path(text: str, environ: Mapping[str, str] | None = None) -> Place:
-    """Return the path that `text` means: tidied, with ``~`` and ``$NAME`` replaced as in a shell.
+    """Clean `text` and expand ``~`` and ``$NAME`` as a shell would.
 
-    If only the literal path exists, it is taken, because earlier versions made folders named ``~``.
+    If only the literal path exists, it is used: earlier versions created directories named ``~``.
 
     Raises:
-        ConfigError: a variable is not set, or `text` is no path.
+        ConfigError: A variable is not set, or `text` is not a path.
     """
-    known = os.environ if environ is None else {**os.environ, **environ}
+    variables = os.environ if environ is None else {**os.environ, **environ}
     if holds_pem(text):
-        raise ConfigError("holds the PEM text itself; write that into a file, and name the file")
+        raise ConfigError("contains PEM data; save it to a file and pass the path")
     if "\0" in text:
-        raise ConfigError(f"is {quote(text)}, and no path has a zero byte")
+        raise ConfigError(f"is {quote(text)}, but a path cannot contain a NUL byte")
     try:
-        path = _expanded(tidy(text), known)
+        path = _expanded(tidy(text), variables)
     except ConfigError:
         if text and os.path.lexists(text):
             return Place(text)
@@ -160,67 +158,65 @@ def expand_path(text: str, environ: Mapping[str, str] | None = None) -> Place:
         return Place(path)
     return Place(
         text,
-        f"{text!r} is used as it is written, for it exists, as earlier versions made it; it means "
-        f"{path!r}: move it there",
+        f"using {text!r} literally because it exists, probably from an earlier version; move it to "
+        f"the expanded path {path!r}",
     )
 
 
-def _expanded(path: str, known: Mapping[str, str]) -> str:
+def _expanded(path: str, variables: Mapping[str, str]) -> str:
     _check_path_text(path)
 
-    def value_of(found: re.Match[str]) -> str:
-        name = found[1] or found[2]
-        if known.get(name):
-            return known[name]
-        if _is_there(path, found.end()):
-            return found[0]
+    def substitute(match: re.Match[str]) -> str:
+        name = match[1] or match[2]
+        if variables.get(name):
+            return variables[name]
+        if _is_there(path, match.end()):
+            return match[0]
         raise ConfigError(
-            f"is {path!r}, and the variable {name} is not set; set it, or write the whole path"
+            f"is {path!r}, but the variable {name} is not set; set it or use the full path"
         )
 
-    filled = _VARIABLE.sub(value_of, path)
-    if not filled.startswith("~"):
-        return filled
-    user, slash, rest = filled.partition("/")
-    home = (user == "~" and known.get("HOME")) or os.path.expanduser(user)
+    expanded = _VARIABLE.sub(substitute, path)
+    if not expanded.startswith("~"):
+        return expanded
+    user, slash, rest = expanded.partition("/")
+    home = (user == "~" and variables.get("HOME")) or os.path.expanduser(user)
     if home.startswith("~"):
         raise ConfigError(
-            f"is {path!r}, and there is no user {user[1:]!r}; write ./{path} for a file of that "
+            f"is {path!r}, but there is no user {user[1:]!r}; write ./{path} for a file of that "
             "name"
         )
     return home.rstrip("/") + slash + rest or "/"
 
 
 def _check_path_text(path: str) -> None:
-    """Raise ConfigError for texts that are no path, or more than one."""
-    if any(each in path for each in "\b\t\n\f\r"):
-        # "C:\temp" in TOML has a tab.
+    """Raise ConfigError if the string is clearly not a single path."""
+    if any(char in path for char in "\b\t\n\f\r"):
+        # In TOML, "C:\temp" contains a tab.
         raise ConfigError(
-            f"is {quote(path)}, with a tab or a line end in it; in TOML write paths with "
+            f"is {quote(path)}, which contains a tab or newline; in TOML, put paths with "
             "backslashes in single quotes"
         )
     if is_document(path):
-        raise ConfigError("holds the content of a file; write that into a file, and name the file")
+        raise ConfigError("looks like file contents; save them to a file and pass the path")
     if "://" in path:
-        raise ConfigError(f"is the URL {quote(path)}; write the path of a file on this machine")
+        raise ConfigError(f"is the URL {quote(path)}; use the path of a local file")
     if redact(path) != path:
-        raise ConfigError(f"is {quote(path)}, which holds a password; write the path alone")
+        raise ConfigError(f"is {quote(path)}, which contains a password; pass only the path")
     comment = path.find(" #")
     if comment >= 0 and not _is_there(path, comment):
         raise ConfigError(
-            f"is {quote(path[:comment])}, with a comment behind the value; put the comment into a "
+            f"is {quote(path[:comment])}, followed by a comment; move the comment to a "
             "line of its own"
         )
-    left = _UNFILLED.search(_VARIABLE.sub("", path))
-    if left is not None and not _is_there(path, path.find(left[0])):
-        raise ConfigError(f"is {path!r}: {unfilled(left[0])}")
+    placeholder = _UNFILLED.search(_VARIABLE.sub("", path))
+    if placeholder is not None and not _is_there(path, path.find(placeholder[0])):
+        raise ConfigError(f"is {path!r}: {unfilled(placeholder[0])}")
 
 
-def _is_there(path: str, at: int) -> bool:
-    """Whether `path` exists up to the end of the name at offset `at`, so that it is meant
-    literally.
-    """
-    end = path.find("/", at)
+def _is_there(path: str, offset: int) -> bool:
+    """Whether `path` exists literally, up to the end of the component at `offset`."""
+    end = path.find("/", offset)
     return os.path.lexists(path if end < 0 else path[:end])
 
 
@@ -228,10 +224,10 @@ def _is_there(path: str, at: int) -> bool:
 
 
 def why_no_number(text: str) -> str:
-    """Return how to write a number that no setting accepts; "" without an idea."""
-    if found := _SIZE.fullmatch(text):
-        factor = (1024 if found[3] else 1000) ** " kmgt".index((found[2] or " ").lower())
-        return f"; write {int(found[1].replace('_', '')) * factor}"
+    """Suggest how to rewrite an unparsable number, or return ""."""
+    if match := _SIZE.fullmatch(text):
+        factor = (1024 if match[3] else 1000) ** " kmgt".index((match[2] or " ").lower())
+        return f"; write {int(match[1].replace('_', '')) * factor}"
     if _EXPONENT.fullmatch(text) and float(text).is_integer():
         return f"; write {float(text):.0f}"
     if re.fullmatch(r"\d{1,3}([ ,.']\d{3})+", text, re.ASCII):
@@ -242,9 +238,7 @@ def why_no_number(text: str) -> str:
 
 
 def holds_pem(text: str) -> bool:
-    """Whether `text` is a key or a certificate, also in base64, as a Secret of Kubernetes is,
-    or without its first and last line.
-    """
-    # DER begins with 0x30 and a length, which is "MC" to "MI" in base64.
+    """Whether `text` looks like PEM data, possibly base64-encoded again or without its armor."""
+    # DER starts with 0x30 and a length, which is "MC" to "MI" in base64.
     is_bare = re.fullmatch(r"M[C-I][A-Za-z0-9+/=\s]{62,}", tidy(text)) is not None
     return is_bare or "-----BEGIN " in text or "LS0tLS1CRUdJTi" in text

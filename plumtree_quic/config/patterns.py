@@ -1,7 +1,7 @@
-"""Patterns of topics and identities, as policy files and subscriptions use them.
+"""Wildcard matching of topics and identities, for subscriptions and policy files.
 
-A pattern is compared segment by segment. ``*`` stands for any characters within a segment, also
-none, and ``**`` for one segment or more.
+Patterns are matched segment by segment. ``*`` matches zero or more characters within a segment, and
+``**`` matches one or more segments.
 """
 
 from collections.abc import Hashable, Iterable, Iterator
@@ -10,19 +10,19 @@ from typing import Generic, TypeVar
 import attrs
 
 SUBSCRIPTION_PATTERNS_MAX = 65_536
-"""The most topics and patterns of one subscription."""
+"""The maximum number of topics and patterns per subscription."""
 NODE_SEGMENTS_MAX = 524_288
-"""The most segments in the patterns of all subscriptions of a node. Each takes about 400 bytes."""
+"""The limit on pattern segments across a node's subscriptions. Each takes about 400 bytes."""
 GUEST_SEGMENTS_MAX = 65_536
-"""The same for each other local user, whose subscriptions do not count toward the node's."""
-# A tree remembers the results for this many texts, so that a topic in use costs one lookup.
+"""The same limit for each other OS user, counted separately from the node's."""
+# Results are cached for this many strings, so that an active topic costs one lookup.
 FOUND_MAX = 1_024
 
 _T = TypeVar("_T", bound=Hashable)
 
 
 class Topic(str):
-    """A topic that is taken literally: ``Topic("a.*")`` is the topic "a.*", and no pattern.
+    """A literal topic: ``Topic("a.*")`` is the topic "a.*", not a pattern.
 
     Example::
 
@@ -36,11 +36,13 @@ class Topic(str):
 
 @attrs.frozen(cache_hash=True)
 class _Shape:
-    """What wildcard segments share if they differ only in the text at their ends, such as ``eu-*``
-    and ``us-*``. One dictionary lookup tests all segments of a shape.
+    """The structure shared by wildcard segments like ``eu-*`` and ``us-*``.
 
-    head, tail: the number of characters before the first ``*`` and after the last.
-    middle: the texts between the wildcards.
+    Such segments differ only in their prefix and suffix, so one dictionary lookup tests them all.
+
+    Attributes:
+        head, tail: The number of characters before the first ``*`` and after the last.
+        middle: The literals between the wildcards.
     """
 
     head: int
@@ -48,23 +50,26 @@ class _Shape:
     tail: int
 
     def ends_of(self, segment: str) -> str | None:
-        """Return the head and tail of `segment`, joined; None if it does not have this shape."""
-        at, end = self.head, len(segment) - self.tail
-        # The first match of each part is enough, so no topic can cause backtracking.
+        """Return the joined head and tail of `segment`, or None if it does not fit the shape."""
+        offset, end = self.head, len(segment) - self.tail
+        # The first match of each part is sufficient, so no topic can cause backtracking.
         for part in self.middle:
-            at = segment.find(part, at)
-            if at < 0:
+            offset = segment.find(part, offset)
+            if offset < 0:
                 return None
-            at += len(part)
-        return segment[: self.head] + segment[end:] if at <= end else None
+            offset += len(part)
+        return segment[: self.head] + segment[end:] if offset <= end else None
 
 
 @attrs.define(eq=False)
 class _Branch(Generic[_T]):
-    """All patterns that begin with the same segments.
+    """A trie node: all patterns that start with the same segments.
 
-    items: what is stored under the pattern that ends here. literal, wild: the branches for the next
-    segment, by its text, or by its shape and ends. is_deep: whether this segment is ``**``.
+    Attributes:
+        is_globstar: Whether this segment is ``**``.
+        items: The items stored under the pattern that ends here.
+        literal: The children for literal segments.
+        wild: The children for wildcard segments, by shape and then by head and tail.
     """
 
     is_deep: bool = False
@@ -73,7 +78,7 @@ class _Branch(Generic[_T]):
     wild: dict[_Shape, dict[str, "_Branch[_T]"]] = attrs.field(factory=dict)
 
 
-# The shape of ``**``, and of no other segment.
+# Only ``**`` has this shape.
 _DEEP = _Shape(0, ("",), 0)
 
 
@@ -83,14 +88,10 @@ def count_segments(patterns: Iterable[str]) -> int:
 
 
 class PatternTree(Generic[_T]):
-    """Finds the items whose patterns match a text.
+    """A trie that finds the items whose patterns match a string.
 
-    The time depends on how many patterns match the text's first segments, and on how many shapes
-    their wildcards have. It is at most the number of segments in all patterns times that in the
-    text.
-
-    Args:
-        separator: stands between two segments.
+    Lookup time depends on how many patterns match the leading segments, and on their wildcard
+    shapes. The worst case is the segment count of all patterns times that of the string.
     """
 
     def __init__(self, separator: str = ".") -> None:
@@ -110,7 +111,7 @@ class PatternTree(Generic[_T]):
         branch.items[item] = None
 
     def remove(self, pattern: str, item: _T) -> None:
-        """Remove an item that `add` has stored under this pattern."""
+        """Remove an item that was added under this pattern."""
         self._found.clear()
         branch, path = self._root, []
         for shape, key in self._segments(pattern):
@@ -127,16 +128,16 @@ class PatternTree(Generic[_T]):
                 del parent.wild[shape]
 
     def find(self, text: str) -> tuple[_T, ...]:
-        """Return the items with a pattern that matches `text`, each once."""
-        found = self._found.get(text)
-        if found is None:
+        """Return the unique items that have a pattern matching `text`."""
+        items = self._found.get(text)
+        if items is None:
             if len(self._found) >= FOUND_MAX:
                 self._found.clear()
-            found = self._found[text] = tuple(self._search(text))
-        return found
+            items = self._found[text] = tuple(self._search(text))
+        return items
 
     def _segments(self, pattern: str) -> Iterator[tuple[_Shape | None, str]]:
-        """Yield the shape and the ends of each segment; for a literal one, None and its text."""
+        """Yield (shape, head + tail) for each wildcard segment, and (None, text) for a literal."""
         for segment in pattern.split(self._separator):
             if "*" not in segment or isinstance(pattern, Topic):
                 yield None, segment
@@ -145,11 +146,11 @@ class PatternTree(Generic[_T]):
                 yield _Shape(len(head), tuple(middle), len(tail)), head + tail
 
     def _search(self, text: str) -> Iterable[_T]:
-        # All branches that match the segments so far, each once, however many ways lead to it.
+        # The set of branches that match the segments so far. Deduplication bounds the work.
         reached: dict[_Branch[_T], None] = {self._root: None}
         for segment in text.split(self._separator):
-            before, reached = reached, {}
-            for branch in before:
+            previous, reached = reached, {}
+            for branch in previous:
                 if branch.is_deep:
                     reached[branch] = None
                 if (literal := branch.literal.get(segment)) is not None:

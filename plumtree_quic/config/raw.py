@@ -1,4 +1,4 @@
-"""A setting as it was written, with its place, and its conversion into a value."""
+"""Raw setting values with their sources, and their conversion to typed values."""
 
 import contextlib
 import difflib
@@ -25,34 +25,36 @@ if TYPE_CHECKING:
 PREFIX = "PLUMTREE_"
 
 VALUE_CHARACTERS_MAX = 4_096
-"""The longest value of a setting: the longest path on Linux."""
+"""The maximum length of a value, equal to PATH_MAX on Linux."""
 HOSTS_CHARACTERS_MAX = 512 << 10
-"""The same for a list of hosts. It holds the most seeds with the longest names."""
+"""The maximum length of a host list, enough for SEEDS_MAX seeds with the longest names."""
 
-# Kubernetes sets these variables in every pod if a Service's name begins with "plumtree". A port
-# that an operator has set may have the same name, but another value.
+# Kubernetes injects these variables into every pod if a Service's name starts with "plumtree". The
+# value is matched too, because an operator's own port variable may have the same name.
 _KUBERNETES = re.compile(
     r"PLUMTREE_(\w+_)?(SERVICE_HOST=|SERVICE_PORT(_\w+)?="
     r"|PORT_\d+_(TCP|UDP|SCTP)_(PROTO|PORT|ADDR)="
     r"|PORT(_\d+_(TCP|UDP|SCTP))?=(tcp|udp|sctp)://)",
     re.ASCII,
 )
-# A number as in TOML, and a unit.
+# A TOML number with an optional unit.
 _DURATION = re.compile(
     r"((?:\d+(?:_\d+)*(?:\.\d+)?|\.\d+)(?:[eE][+-]?\d{1,2})?)\s*(us|ms|s|m|h)?\Z", re.ASCII
 )
 _UNIT_S = {"us": 1e-6, "ms": 1e-3, "s": 1.0, "m": 60.0, "h": 3600.0, None: 1.0}
 
-_SPOKEN = {int: "a whole number", float: "a number", bool: "true or false", str: "a text"}
+_SPOKEN = {int: "an integer", float: "a number", bool: "true or false", str: "a string"}
 
 
 @attrs.frozen
 class Written:
-    """A value as it was written, and its place: ``--listen``, ``PLUMTREE_LISTEN``, the key of a
-    file.
+    """A raw setting value and its source.
 
-    subject: the beginning of a sentence about the value: the place, unless that contains the value.
-    note: a remark for the log; usually "".
+    Attributes:
+        place: The source, such as ``--listen``, ``PLUMTREE_LISTEN`` or a key in a file.
+        subject: The name used in errors. Defaults to `place`; override it if `place` includes
+            the value.
+        note: A warning to log, or "".
     """
 
     value: object = attrs.field(repr=False)
@@ -65,13 +67,12 @@ class Written:
         return self.place
 
     def meant(self, kind: str, environ: Mapping[str, str]) -> Self:
-        """Return the same with its text cleaned: without spaces and quotes around it, and with a
-        full path.
+        """Return a copy with surrounding whitespace and quotes stripped and paths expanded.
 
-        kind: "path", "secret", "domain", "hosts", or "text" for all else.
+        `kind` is "path", "secret", "domain", "hosts" or "text".
 
         Raises:
-            ConfigError: the text has no meaning. The message begins with its place.
+            ConfigError: The value is invalid. The message starts with its source.
         """
         self._check(kind)
         text, note = self.value, ""
@@ -79,10 +80,10 @@ class Written:
             return self
         try:
             if kind == "secret":
-                text = text.rstrip("\r\n")  # any other character may be meant
+                text = text.rstrip("\r\n")  # any other character may be part of the secret
             elif kind == "path":
-                place = expand_path(text, environ)
-                text, note = place.path, place.note
+                expanded = expand_path(text, environ)
+                text, note = expanded.path, expanded.note
             else:
                 if re.search("[\udc80-\udcff]", text):
                     raise ConfigError(
@@ -91,37 +92,37 @@ class Written:
                 text = tidy(text) if kind == "hosts" else plain_text(text)
                 if kind == "domain":
                     text = text.removeprefix("spiffe://").removesuffix("/")
-                if why := unfilled(text):
-                    raise ConfigError(f"is {quote(text)}: {why}")
+                if problem := unfilled(text):
+                    raise ConfigError(f"is {quote(text)}: {problem}")
                 if " #" in text:
                     note = (
-                        f"{quote(text)} has a # in it; docker --env-file takes a comment for the "
-                        "value"
+                        f"{quote(text)} contains a #; docker --env-file treats a trailing comment "
+                        "as part of the value"
                     )
         except ConfigError as error:
             raise ConfigError(f"{self.subject} {error}")
         return attrs.evolve(self, value=text, note=note)
 
     def _check(self, kind: str) -> None:
-        """Reject a value that is too long, or that would expose a secret if it were used."""
+        """Reject a value that is too long or that would leak a secret if it were used."""
         values = self.value if isinstance(self.value, list | tuple) else [self.value]
-        texts = [each for each in values if isinstance(each, str)]
+        texts = [value for value in values if isinstance(value, str)]
         limit = HOSTS_CHARACTERS_MAX if kind == "hosts" else VALUE_CHARACTERS_MAX
         if kind == "secret" and type(self.value) is not str:
-            raise ConfigError(f"{self.subject} must be a text")
+            raise ConfigError(f"{self.subject} must be a string")
         if kind != "secret" and any(map(holds_pem, texts)):
             raise ConfigError(
-                f"{self.subject} holds the PEM text itself; write that into a file, and name the "
-                "file as key, cert or ca"
+                f"{self.subject} contains PEM data; save it to a file and set key, cert or ca to "
+                "its path"
             )
         if sum(map(len, texts)) > limit:
             raise ConfigError(f"{self.subject} is too long: the limit is {limit:,} characters")
 
     def read(self, field: "attrs.Attribute[Any]") -> object:
-        """Return the value for `field`. A text is converted; the field checks all other values.
+        """Convert a string to the type of `field`. Other values are left for the field to validate.
 
         Raises:
-            ConfigError: the text is not of the field's kind.
+            ConfigError: The string cannot be converted.
         """
         text = self.value
         if type(text) is not str:
@@ -138,7 +139,7 @@ class Written:
                 return None
             kind = options[0]
         assert isinstance(kind, type)
-        # Raise outside the handler, because the converter's error quotes the text.
+        # Raise outside the handler, because the converter's error includes the value.
         with contextlib.suppress(TypeError, ValueError):
             return _converter().structure(text.strip(), kind)
         hint = why_no_number(text.strip()) if kind in (int, float) else ""
@@ -147,17 +148,17 @@ class Written:
 
 @functools.cache
 def _converter() -> "TSConverter":
-    # It is slow to import, and a node that is configured in Python does not need it.
+    # Imported lazily: it is slow to load, and a node configured in Python does not need it.
     from typed_settings.converters import TSConverter
 
     return TSConverter()
 
 
 def parse_duration(text: str) -> float:
-    """Return the seconds in ``200ms``, ``1.5s``, ``2m``, ``1h`` or a bare number of seconds.
+    """Parse ``200ms``, ``1.5s``, ``2m``, ``1h`` or a bare number, and return seconds.
 
     Raises:
-        ConfigError: `text` is none of these.
+        ConfigError: `text` is not a duration.
     """
     match = _DURATION.match(text.strip())
     if match is None:
@@ -166,22 +167,18 @@ def parse_duration(text: str) -> float:
 
 
 def is_of_kubernetes(name: str, value: str) -> bool:
-    """Whether Kubernetes sets this variable for a Service whose name begins with "plumtree"."""
+    """Whether Kubernetes injected this variable for a Service named "plumtree..."."""
     return _KUBERNETES.match(f"{name}={value}") is not None
 
 
-def unknown(what: str, name: str, known: Mapping[str, str]) -> ConfigError:
-    """Return the error for an unknown name, with the nearest known one.
-
-    known: known names, each with the text to show for it.
-    """
+def unknown(prefix: str, name: str, known: Mapping[str, str]) -> ConfigError:
+    """Return the error for an unknown name. `known` maps valid names to their display form."""
     name = quote_name(name)
     if name == "key_password":
-        # The password must not be in files, which others may read, or in arguments, which other
-        # users see.
-        return ConfigError(f"{what} {name}; it is read from {PREFIX}KEY_PASSWORD alone")
+        # Other users can often read configuration files and command-line arguments.
+        return ConfigError(f"{prefix} {name}; it can only be set with {PREFIX}KEY_PASSWORD")
     # Ignore case and the common prefix when comparing.
-    keys = {each.removeprefix(PREFIX).lower(): shown for each, shown in known.items()}
+    keys = {key.removeprefix(PREFIX).lower(): display for key, display in known.items()}
     nearest = difflib.get_close_matches(name.removeprefix(PREFIX).lower(), keys, n=1)
     hint = f"; did you mean {keys[nearest[0]]}?" if nearest else ""
-    return ConfigError(f"{what} {name}{hint}")
+    return ConfigError(f"{prefix} {name}{hint}")

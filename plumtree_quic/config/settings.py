@@ -1,4 +1,4 @@
-"""All settings that a node starts with, each with the place where it is written."""
+"""A node's effective settings, each with its source."""
 
 import contextlib
 import os
@@ -19,11 +19,11 @@ from plumtree_quic.errors import ConfigError, quote, redact
 
 @attrs.frozen
 class Setting:
-    """One effective value. The value of a secret is None.
+    """The effective value of one setting. Secrets are reported as None.
 
-    table, key: its place in a configuration file.
-    place: where it is written: ``--listen``, ``PLUMTREE_LISTEN``, ``node.toml [node] listen``,
-    ``preset lan`` or ``default``.
+    Attributes:
+        table, key: Its location in a configuration file.
+        place: Its source, such as ``--listen``, ``node.toml [node] listen`` or ``preset lan``.
     """
 
     table: str
@@ -35,10 +35,11 @@ class Setting:
 
 @attrs.frozen
 class Settings:
-    """All settings that a node starts with, and the place where each one is written.
+    """All of a node's settings, and the source of each.
 
-    places: by path, like ``node.listen`` or ``sync.enabled``.
-    warnings: settings that work and are unwise; `Node.from_settings` logs each.
+    Attributes:
+        places: The sources by setting path, such as ``node.listen`` or ``sync.enabled``.
+        warnings: Non-fatal problems. `Node.from_settings` logs each of them.
     """
 
     node: NodeSettings
@@ -53,93 +54,95 @@ class Settings:
         environ: Mapping[str, str] | None = None,
         arguments: Mapping[str, Written] | None = None,
     ) -> Self:
-        """Read each setting from the first place that has it: `arguments`, `environ` (by default
-        that of the process), the configuration file that one of these names, the preset.
+        """Read the settings from arguments, environment, configuration file and preset.
 
-        An empty variable counts as unset, unless it sets a field of PlumtreeConfig.
+        Earlier sources take precedence. An empty variable counts as unset, unless it sets a field
+        of PlumtreeConfig.
 
-        arguments: by path, like ``{"node.listen": Written("127.0.0.1:0", "--listen")}``.
+        Args:
+            environ: Defaults to `os.environ`.
+            arguments: Values by path, like ``{"node.listen": Written("127.0.0.1:0", "--listen")}``.
 
         Raises:
-            ConfigError: the file cannot be read; a table, key or variable is unknown (the message
-                names the nearest one); a value is not allowed. The message begins with the place.
+            ConfigError: The file cannot be read, a name is unknown, or a value is invalid. The
+                message starts with the source, and suggests the closest match for an unknown name.
         """
         environ = os.environ if environ is None else environ
-        written = read_all(PlumtreeConfig, arguments or {}, environ)
+        raw = read_all(PlumtreeConfig, arguments or {}, environ)
         return cls(
-            node=_settle(written),
-            config=apply(PlumtreeConfig, written),
-            preset=str(written["preset"].value) if "preset" in written else "default",
-            places={path: each.place for path, each in written.items()},
-            warnings=tuple(f"{each.place}: {each.note}" for each in written.values() if each.note),
+            node=_settle(raw),
+            config=apply(PlumtreeConfig, raw),
+            preset=str(raw["preset"].value) if "preset" in raw else "default",
+            places={path: entry.place for path, entry in raw.items()},
+            warnings=tuple(f"{entry.place}: {entry.note}" for entry in raw.values() if entry.note),
         )
 
     @contextlib.contextmanager
     def naming(self, *keys: str) -> Iterator[None]:
-        """Let a ConfigError about one of these fields of `node` begin with the field's place.
+        """Prefix a ConfigError raised in the block with the source of these `node` fields.
 
-        With several `keys`, the places of those that the message names.
+        With several `keys`, only the fields that the message mentions are included.
         """
-        places = {key: self.places[f"node.{key}"] for key in keys if f"node.{key}" in self.places}
-        with naming_places(places, always=len(keys) == 1):
+        sources = {key: self.places[f"node.{key}"] for key in keys if f"node.{key}" in self.places}
+        with naming_places(sources, always=len(keys) == 1):
             yield
 
     def __iter__(self) -> Iterator[Setting]:
-        """Return every setting, in the order of a configuration file."""
+        """Yield every setting, in configuration file order."""
         for field in attrs.fields(NodeSettings):
-            value, place = getattr(self.node, field.name), self.places.get(f"node.{field.name}")
+            value, source = getattr(self.node, field.name), self.places.get(f"node.{field.name}")
             is_secret = not field.repr and value is not None
-            shown = None if is_secret else _redacted(value)
-            yield Setting("node", field.name, shown, place or "default", is_secret)
+            display = None if is_secret else _redacted(value)
+            yield Setting("node", field.name, display, source or "default", is_secret)
         yield Setting("plumtree", "preset", self.preset, self.places.get("preset", "default"))
         preset, default = make_preset(PlumtreeConfig, self.preset), PlumtreeConfig()
         for path in sorted(PROTOCOL_PATHS, key=lambda path: "." in path):
-            part, dot, key = path.rpartition(".")
-            value, of_preset, of_default = (
-                getattr(getattr(config, part) if dot else config, key)
+            section, dot, key = path.rpartition(".")
+            value, preset_value, default_value = (
+                getattr(getattr(config, section) if dot else config, key)
                 for config in (self.config, preset, default)
             )
-            unwritten = "default" if of_preset == of_default else f"preset {self.preset}"
-            yield Setting(f"plumtree{dot}{part}", key, value, self.places.get(path, unwritten))
+            fallback = "default" if preset_value == default_value else f"preset {self.preset}"
+            yield Setting(f"plumtree{dot}{section}", key, value, self.places.get(path, fallback))
 
 
 def _redacted(value: object) -> object:
-    """Return a value without the credentials that a wrong one, such as a URL, may have."""
+    """Remove any credentials from a value, such as a URL that was passed by mistake."""
     return redact(value) if isinstance(value, str) else value
 
 
-def _settle(written: Paths) -> NodeSettings:
-    """Return the settings of the node. An empty text stands for the default."""
+def _settle(raw: Paths) -> NodeSettings:
+    """Build the node settings. An empty string selects the default."""
     values: dict[str, Any] = {}
     for field in attrs.fields(NodeSettings):
-        each = written.get(f"node.{field.name}")
-        if each is None or each.value == "":
+        entry = raw.get(f"node.{field.name}")
+        if entry is None or entry.value == "":
             continue
         if field.name == "seeds":
-            values["seeds"] = _entries(each, split_list, '["10.0.0.5:7946"]')
+            values["seeds"] = _entries(entry, split_list, '["10.0.0.5:7946"]')
         elif field.name == "socket_group":
-            values["socket_group"] = _entries(each, split_groups, '["web", "ops=operate"]')
+            values["socket_group"] = _entries(entry, split_groups, '["web", "ops=operate"]')
         elif field.name == "http_names":
-            with naming_places({field.name: each.place}, always=True):
-                names = _entries(each, host_names, '["node-5.example"]')
+            with naming_places({field.name: entry.place}, always=True):
+                names = _entries(entry, host_names, '["node-5.example"]')
                 values["http_names"] = ",".join(names)
-        elif type(each.value) is not str:
-            raise refusal(each.subject, each.value, "a text")
+        elif type(entry.value) is not str:
+            raise refusal(entry.subject, entry.value, "a string")
         else:
-            values[field.name] = each.value
-    with naming_places({name: written[f"node.{name}"].place for name in values}):
+            values[field.name] = entry.value
+    with naming_places({name: raw[f"node.{name}"].place for name in values}):
         return NodeSettings(**values)
 
 
 def _entries(
-    written: Written, split: Callable[[str], tuple[str, ...]], like: str
+    raw: Written, split: Callable[[str], tuple[str, ...]], example: str
 ) -> tuple[str, ...]:
-    """Return the entries of a list, or of one text. `split` finds those in a text."""
-    value = [written.value] if type(written.value) is str else written.value
-    if not isinstance(value, list | tuple) or not all(type(each) is str for each in value):
-        raise refusal(written.subject, written.value, f"a list like {like}")
-    for each in value:
-        if why := unfilled(each):
-            raise ConfigError(f"{written.subject} has {quote(each)}: {why}")
+    """Return the unique entries of a string or list of strings, using `split` on each string."""
+    value = [raw.value] if type(raw.value) is str else raw.value
+    if not isinstance(value, list | tuple) or not all(type(item) is str for item in value):
+        raise refusal(raw.subject, raw.value, f"a list like {example}")
+    for item in value:
+        if problem := unfilled(item):
+            raise ConfigError(f"{raw.subject} has {quote(item)}: {problem}")
     # Redact first, because a password may contain a separator.
-    return tuple(dict.fromkeys(entry for each in value for entry in split(redact(each))))
+    return tuple(dict.fromkeys(entry for item in value for entry in split(redact(item))))

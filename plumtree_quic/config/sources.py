@@ -1,6 +1,6 @@
-"""Reads settings from arguments, environment, file and preset. The first place that has one counts.
+"""Merges settings from arguments, environment, file and preset, in that order of precedence.
 
-`PlumtreeConfig` uses these functions to read itself, so they take the class as an argument.
+These functions take the `PlumtreeConfig` class as an argument because protocol.py imports them.
 """
 
 import contextlib
@@ -27,17 +27,14 @@ PRESETS = ("default", "lan", "wan", "large_cluster")
 _Config = TypeVar("_Config", bound="PlumtreeConfig")
 
 Paths = dict[str, Written]
-"""What is written of each setting, by its path: "preset", "sync.enabled", "node.listen".
+"""Raw values by path, such as "sync.enabled", "node.listen" or "config" (the file name)."""
 
-The path "config" names the configuration file.
-"""
-
-# Variables of the test suite.
+# Variables used by the test suite.
 _SUITE = ("PLUMTREE_ARTEFACTS", "PLUMTREE_FLOOD_SCALE", "PLUMTREE_NO_SKIPS")
 
 
 def paths_of(config: type[Any]) -> tuple[str, ...]:
-    """Return the path of every setting of the protocol: ``field``, or ``part.field``."""
+    """Return the path of every protocol setting: ``field`` or ``section.field``."""
     paths: list[str] = []
     for field in attrs.fields(attrs.resolve_types(config)):
         if attrs.has(field.type):
@@ -57,7 +54,7 @@ _NODE_VARIABLES = {
     **{variable_of(field): f"node.{field.name}" for field in attrs.fields(NodeSettings)},
 }
 NODE_ENVIRONMENT = tuple(sorted((*_NODE_VARIABLES, *_SUITE)))
-"""Variables that set no field of PlumtreeConfig: those of the node, and of the test suite."""
+"""The variables that belong to the node or the test suite rather than to PlumtreeConfig."""
 
 _NODE_KEYS = {
     field.name: f"node.{field.name}"
@@ -67,7 +64,7 @@ _NODE_KEYS = {
 
 
 def _keys_of(config: type[Any]) -> dict[str, dict[str, str]]:
-    """Return the path of each key in each table of a configuration file."""
+    """Map each table and key of a configuration file to its setting path."""
     return {
         "node": _NODE_KEYS,
         "plumtree": {path: path for path in ("preset", *paths_of(config))},
@@ -85,30 +82,30 @@ _KINDS = {
     for field in attrs.fields(NodeSettings)
     if field.metadata["metavar"] in ("FILE", "PATH", "DIR")
 }
-"""The kinds of settings that are more than a text, as `Written.meant` takes them."""
+"""The `kind` argument of `Written.normalized` for settings that are not plain text."""
 
 
 def read_all(
     config: type[Any], arguments: Mapping[str, Written], environ: Mapping[str, str]
 ) -> Paths:
-    """Return each setting that is written anywhere, from the first place that has it."""
-    above = tidy_all({**_of_environment(config, environ), **arguments}, environ)
-    file = above.get("config")
+    """Return every explicit setting, from the source with the highest precedence."""
+    overrides = tidy_all({**_of_environment(config, environ), **arguments}, environ)
+    file = overrides.get("config")
     if file is None or not file.value:
-        return above
-    below = tidy_all(_of_file(config, file), environ)
-    if not below:
-        above["config"] = attrs.evolve(file, note=f"{file.value} is empty, so it sets nothing")
-    return {**below, **above}
+        return overrides
+    from_file = tidy_all(_of_file(config, file), environ)
+    if not from_file:
+        overrides["config"] = attrs.evolve(file, note=f"{file.value} is empty, so it sets nothing")
+    return {**from_file, **overrides}
 
 
-def tidy_all(written: Paths, environ: Mapping[str, str]) -> Paths:
-    """Return the settings without the spaces and quotes around their texts, and with full paths."""
-    return {path: each.meant(_KINDS.get(path, "text"), environ) for path, each in written.items()}
+def tidy_all(raw: Paths, environ: Mapping[str, str]) -> Paths:
+    """Strip whitespace and quotes from all values, and expand paths."""
+    return {path: entry.meant(_KINDS.get(path, "text"), environ) for path, entry in raw.items()}
 
 
 def _of_environment(config: type[Any], environ: Any) -> Paths:
-    written: Paths = {}
+    raw: Paths = {}
     variables = _NODE_VARIABLES | {
         PREFIX + path.upper().replace(".", "__"): path for path in paths_of(config)
     }
@@ -117,13 +114,13 @@ def _of_environment(config: type[Any], environ: Any) -> Paths:
         raise ConfigError(f"environ is of type {kind}: must be a mapping, like os.environ")
     for name, value in environ.items():
         if not isinstance(name, str) or (name.startswith(PREFIX) and not isinstance(value, str)):
-            # The message leaves out the value, which may be a password.
+            # Omit the value, which may be a password.
             raise ConfigError(
-                f"environ: {quote(name)} and its value must be texts, as in os.environ"
+                f"environ: {quote(name)} and its value must be strings, as in os.environ"
             )
-        if found := re.match(rf"\W+{PREFIX}\w*", name):
+        if match := re.match(rf"\W+{PREFIX}\w*", name):
             raise ConfigError(
-                f"there is a variable {found[0]!r}: the characters before {PREFIX} come from a "
+                f"invalid variable {match[0]!r}: the characters before {PREFIX} come from a "
                 "file that is not plain text; save it as UTF-8 without a byte order mark"
             )
         if not name.startswith(PREFIX) or name in _SUITE:
@@ -133,31 +130,31 @@ def _of_environment(config: type[Any], environ: Any) -> Paths:
             if is_of_kubernetes(name, value):
                 continue
             known = (*variables, *_SUITE)
-            raise unknown("unknown environment variable", name, {each: each for each in known})
+            raise unknown("unknown environment variable", name, {key: key for key in known})
         if tidy(value) or name not in _NODE_VARIABLES:
-            written[path] = Written(value, name)
-    return written
+            raw[path] = Written(value, name)
+    return raw
 
 
 def _of_file(config: type[Any], file: Written) -> Paths:
-    path, tables_known = str(file.value), _keys_of(config)
+    path, known_tables = str(file.value), _keys_of(config)
     try:
         tables = parse_toml(read_text(Path(path)), path)
     except ConfigError as error:
         raise ConfigError(f"{file.place}: {error}")
-    written: Paths = {}
+    raw: Paths = {}
     if {"allow", "deny", "deny_certificates"} & tables.keys():
-        raise ConfigError(f"{file.place}: {path} is a policy; name it with --policy")
+        raise ConfigError(f"{file.place}: {path} is a policy file; pass it with --policy")
     for name, table in tables.items():
-        if name in tables_known and isinstance(table, dict):
-            written |= read_table(config, path, name, table)
+        if name in known_tables and isinstance(table, dict):
+            raw |= read_table(config, path, name, table)
             continue
-        known = {key: f"[{other}] {key}" for other, keys in tables_known.items() for key in keys}
-        known |= {part: f"[plumtree.{part}]" for part in _parts_of(config)}
-        known |= {each: f"[{each}]" for each in tables_known}
-        what, shown = ("table", f"[{name}]") if isinstance(table, dict) else ("key", name)
-        raise unknown(f"{path}: unknown {what}", shown, known)
-    return written
+        known = {key: f"[{other}] {key}" for other, keys in known_tables.items() for key in keys}
+        known |= {section: f"[plumtree.{section}]" for section in _parts_of(config)}
+        known |= {table_name: f"[{table_name}]" for table_name in known_tables}
+        noun, display = ("table", f"[{name}]") if isinstance(table, dict) else ("key", name)
+        raise unknown(f"{path}: unknown {noun}", display, known)
+    return raw
 
 
 def read_table(
@@ -165,61 +162,63 @@ def read_table(
 ) -> Paths:
     """Return the settings in the table ``[name]`` of a configuration file."""
     tables = _keys_of(config)
-    keys, parts = tables[name], _parts_of(config) if name == "plumtree" else ()
+    keys, sections = tables[name], _parts_of(config) if name == "plumtree" else ()
     values: dict[str, object] = {}
     for key, value in table.items():
-        if key not in parts:
+        if key not in sections:
             values[key] = value
         elif isinstance(value, dict):
-            values |= {f"{key}.{inner}": each for inner, each in value.items()}
+            values |= {f"{key}.{inner}": item for inner, item in value.items()}
         else:
             raise ConfigError(f"{file}: {key} is {quote(value)}; allowed: a table [{name}.{key}]")
     for key in values:
         if key not in keys:
-            known = {each: f"[{other}] {each}" for other in tables for each in tables[other]}
-            known |= {each: each for each in (*keys, *parts)}
+            known = {item: f"[{other}] {item}" for other in tables for item in tables[other]}
+            known |= {item: item for item in (*keys, *sections)}
             raise unknown(f"{file}: unknown key", key, known)
-    written = {}
+    raw = {}
     for key, value in values.items():
-        part, dot, inner = key.rpartition(".")
-        written[keys[key]] = Written(value, f"{file} [{name}{dot}{part}] {inner}")
-    return written
+        section, dot, inner = key.rpartition(".")
+        raw[keys[key]] = Written(value, f"{file} [{name}{dot}{section}] {inner}")
+    return raw
 
 
 def make_preset(cls: type[_Config], name: str) -> _Config:
-    """Return the preset `name`, one of PRESETS."""
-    made: _Config = cls() if name == "default" else getattr(cls, name)()
-    return made
+    """Return the preset called `name`, which must be in PRESETS."""
+    config: _Config = cls() if name == "default" else getattr(cls, name)()
+    return config
 
 
-def apply(cls: type[_Config], written: Paths) -> _Config:
-    """Return the preset with the changes that are written."""
-    preset = written.get("preset", Written("default", "default"))
+def apply(cls: type[_Config], raw: Paths) -> _Config:
+    """Return the selected preset with the explicit settings applied."""
+    preset = raw.get("preset", Written("default", "default"))
     if preset.value not in PRESETS:
         raise refusal(preset.subject, preset.value, ", ".join(PRESETS))
     base = make_preset(cls, str(preset.value))
     changes: dict[str, Any] = {}
-    parts: dict[str, dict[str, Any]] = {}
+    sections: dict[str, dict[str, Any]] = {}
     for path in paths_of(cls):
-        if path not in written:
+        if path not in raw:
             continue
-        part, dot, key = path.rpartition(".")
-        field = getattr(attrs.fields(type(getattr(base, part) if dot else base)), key)
-        (parts.setdefault(part, {}) if dot else changes)[key] = written[path].read(field)
-    for part, inner in parts.items():
-        places = {key: written[f"{part}.{key}"].place for key in inner}
-        with naming_places(places):
-            changes[part] = attrs.evolve(getattr(base, part), **inner)
-    with naming_places({key: written[key].place for key in changes if key in written}):
+        section, dot, key = path.rpartition(".")
+        field = getattr(attrs.fields(type(getattr(base, section) if dot else base)), key)
+        (sections.setdefault(section, {}) if dot else changes)[key] = raw[path].read(field)
+    for section, inner in sections.items():
+        sources = {key: raw[f"{section}.{key}"].place for key in inner}
+        with naming_places(sources):
+            changes[section] = attrs.evolve(getattr(base, section), **inner)
+    with naming_places({key: raw[key].place for key in changes if key in raw}):
         return attrs.evolve(base, **changes)
 
 
 @contextlib.contextmanager
-def naming_places(places: Mapping[str, str], *, always: bool = False) -> Iterator[None]:
-    """Let a ConfigError begin with the places of the fields that it names, or with all."""
+def naming_places(sources: Mapping[str, str], *, always: bool = False) -> Iterator[None]:
+    """Prefix a ConfigError with the sources of the fields it mentions, or of all if `always`."""
     try:
         yield
     except ConfigError as error:
-        told = str(error)
-        named = [place for key, place in places.items() if always or re.search(rf"\b{key}\b", told)]
-        raise type(error)(f"{', '.join(named)}: {told}" if named else told)
+        text = str(error)
+        mentioned = [
+            source for key, source in sources.items() if always or re.search(rf"\b{key}\b", text)
+        ]
+        raise type(error)(f"{', '.join(mentioned)}: {text}" if mentioned else text)

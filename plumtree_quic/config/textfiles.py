@@ -1,8 +1,9 @@
-"""Reads text and TOML files as people save them, or names the wrong line and the remedy.
+"""Tolerant reading of text and TOML files, with error messages that point to the mistake.
 
-Windows writes byte order marks, UTF-16 and other line ends. Text from web pages has curly quotes
-and unusual spaces. Unambiguous texts are read, and all others raise an error that names the
-character. No error quotes a line, a key or a value: the file may hold another program's passwords.
+Windows produces byte order marks, UTF-16 and CRLF line endings, and text copied from web pages has
+curly quotes and unusual spaces. Unambiguous input is accepted. Anything else raises an error that
+names the offending character. Errors never quote a line, key or value, because the file may contain
+another program's passwords.
 """
 
 import codecs
@@ -18,16 +19,16 @@ from typing import Any
 from plumtree_quic.errors import ConfigError
 
 CONFIG_BYTES_MAX = 1 << 20
-"""The largest configuration file."""
+"""The maximum size of a configuration file."""
 STREAM_SECONDS_MAX = 5.0
-"""How long to read a pipe or a device that is given as a file."""
+"""The timeout for reading a pipe or device that is passed as a file."""
 # tomllib needs quadratic time and memory for a dotted key, and recurses into nested values.
 TOML_DEPTH_MAX = 32
-"""The most levels of dotted keys, arrays and inline tables in one TOML statement."""
+"""The maximum nesting of dotted keys, arrays and inline tables in one TOML statement."""
 TOML_DOTS_MAX = 100_000
-"""The most dots outside strings and comments. Each may make a table, which costs tomllib 1 KB."""
+"""The maximum number of dots outside strings and comments. Each can cost tomllib a 1 KB table."""
 
-# The longer marks first, because that of UTF-32 begins with that of UTF-16.
+# Longer marks come first, because the UTF-32 BOM starts with the UTF-16 BOM.
 _MARKS = (
     (codecs.BOM_UTF8, "utf-8-sig"),
     (codecs.BOM_UTF32_LE, "utf-32"),
@@ -43,7 +44,7 @@ _TOKEN = re.compile(
     r"|#[^\n]*|[\[\]{}.,\n]",
     re.DOTALL,
 )
-# The messages of tomllib that go on with a key or a character of the file.
+# The tomllib messages that quote a key or character from the file.
 _QUOTING = re.compile(
     r"(Cannot (?:declare|redefine|mutate)|Duplicate inline)|Found invalid character|Illegal char"
 )
@@ -64,12 +65,12 @@ def read_text(
     *,
     wait_s: float = STREAM_SECONDS_MAX,
 ) -> str:
-    """Return the text of a file, with ``\n`` as its only line end.
+    """Return the text of a file with normalized line endings.
 
-    what: its kind, for errors. wait_s: as in `read_bytes`.
+    `description` labels the file in error messages. `timeout_s` applies to pipes.
 
     Raises:
-        ConfigError: it cannot be read, is larger than `bytes_max`, or is no text.
+        ConfigError: The file is unreadable, larger than `bytes_max`, or not text.
     """
     name = f"{path} ({what})" if what else str(path)
     try:
@@ -81,23 +82,23 @@ def read_text(
     return decode(content, name)
 
 
-def read_bytes(path: Path, size: int, wait_s: float = STREAM_SECONDS_MAX) -> bytes:
-    """Return the first `size` bytes of a file, a pipe or a device.
+def read_bytes(path: Path, size: int, timeout_s: float = STREAM_SECONDS_MAX) -> bytes:
+    """Return the first `size` bytes of a file, pipe or device.
 
     Raises:
-        OSError: it cannot be read, or is a pipe or a device that has not ended after `wait_s`.
+        OSError: It cannot be read, or is a pipe or device that is still open after `timeout_s`.
     """
     if not (path.is_fifo() or path.is_char_device()):
         with path.open("rb") as file:
             return file.read(size)
-    deadline, content = time.monotonic() + wait_s, bytearray()
-    # Without O_NONBLOCK, opening a FIFO waits for a writer forever.
+    deadline, content = time.monotonic() + timeout_s, bytearray()
+    # Without O_NONBLOCK, opening a FIFO blocks until there is a writer.
     with open(os.open(path, os.O_RDONLY | os.O_NONBLOCK | os.O_NOCTTY), "rb", 0) as stream:
         poller = select.poll()
         poller.register(stream, select.POLLIN)
         while len(content) < size:
             if not poller.poll(max(0.0, deadline - time.monotonic()) * 1000):
-                reason = f"it is a pipe or a device, and did not end within {wait_s:g} s"
+                reason = f"it is a pipe or device and did not reach EOF within {timeout_s:g} s"
                 raise TimeoutError(errno.ETIMEDOUT, reason, str(path))
             chunk = stream.read(min(size - len(content), 65_536))
             if chunk == b"":
@@ -109,18 +110,18 @@ def read_bytes(path: Path, size: int, wait_s: float = STREAM_SECONDS_MAX) -> byt
 def _cure(error: OSError) -> str:
     match error:
         case IsADirectoryError():
-            return "; name the file in it"
+            return "; specify a file"
         case PermissionError():
-            return f"; let uid {os.geteuid()} read it, and enter the directories above it"
+            return f"; give uid {os.geteuid()} access to it and its parent directories"
     return ""
 
 
 def decode(content: bytes, name: str) -> str:
-    """Return the text in `content`, with ``\n`` as its only line end.
+    """Decode `content` and normalize its line endings.
 
-    It may be UTF-8 or UTF-16, with or without a byte order mark. Raises ConfigError for all else.
+    Accepts UTF-8 and UTF-16, with or without a byte order mark. Raises ConfigError otherwise.
     """
-    encoding = next((each for mark, each in _MARKS if content.startswith(mark)), "")
+    encoding = next((codec for mark, codec in _MARKS if content.startswith(mark)), "")
     if not encoding and content[:2].count(0) == 1:
         # In UTF-16, every other byte of ASCII text is zero.
         encoding = "utf-16-be" if content[0] == 0 else "utf-16-le"
@@ -131,14 +132,14 @@ def decode(content: bytes, name: str) -> str:
     else:
         if "\0" not in text:
             return re.sub(r"(?<!\r)\r+\n|\r", "\n", text)
-        problem = "it has zero bytes, so it is not a text file"
-    # Outside the handler, because a chained UnicodeDecodeError would hold the whole content.
+        problem = "it contains NUL bytes, so it is not a text file"
+    # Raise outside the handler: a chained UnicodeDecodeError would contain the whole file.
     raise ConfigError(f"{name} cannot be read: {problem}")
 
 
 def _not_text(error: UnicodeDecodeError) -> str:
     if error.encoding not in ("utf-8", "utf-8-sig"):
-        return f"it begins as {error.encoding.upper()} and goes on as something else; save it anew"
+        return f"it starts as {error.encoding.upper()} but changes encoding; save it as UTF-8"
     lines = re.split(r"\r\n|\r|\n", error.object[: error.start].decode())
     return (
         f"line {len(lines)} is not UTF-8 text (column {len(lines[-1]) + 1}); save it as UTF-8, or: "
@@ -150,7 +151,7 @@ def _not_text(error: UnicodeDecodeError) -> str:
 
 
 def parse_toml(text: str, name: str) -> dict[str, Any]:
-    """Return the tables of a TOML file. Errors call the file `name`. Raises ConfigError."""
+    """Parse TOML. `name` identifies the file in error messages. Raises ConfigError."""
     text = text.removeprefix("\ufeff")
     _check_limits(text, name)
     try:
@@ -160,13 +161,13 @@ def parse_toml(text: str, name: str) -> dict[str, Any]:
     except (ValueError, RecursionError) as error:
         # Numbers with thousands of digits raise ValueError.
         message = str(error)
-    # Outside the handler, because a chained TOMLDecodeError would quote the file.
+    # Raise outside the handler: a chained TOMLDecodeError would quote the file.
     raise ConfigError(f"{name} is not valid TOML: {_explain(text, message)}")
 
 
 def _check_limits(text: str, name: str) -> None:
     """Raise ConfigError for a text that exceeds TOML_DEPTH_MAX or TOML_DOTS_MAX."""
-    depth, dots, opened = 0, 0, [0]
+    depth, dots, stack = 0, 0, [0]
     for token in _TOKEN.finditer(text):
         match token[0]:
             case ".":
@@ -174,11 +175,11 @@ def _check_limits(text: str, name: str) -> None:
                 dots += 1
             case "[" | "{":
                 depth += 1
-                opened.append(depth)
-            case "]" | "}" if len(opened) > 1:
-                depth = opened.pop() - 1
+                stack.append(depth)
+            case "]" | "}" if len(stack) > 1:
+                depth = stack.pop() - 1
             case "," | "\n":
-                depth = opened[-1]
+                depth = stack[-1]
         if dots > TOML_DOTS_MAX:
             raise ConfigError(
                 f"{name} has too many dotted keys and decimals: the limit is {TOML_DOTS_MAX:,} dots"
@@ -192,21 +193,21 @@ def _check_limits(text: str, name: str) -> None:
 
 
 def _explain(text: str, message: str) -> str:
-    """Return the parser's message without what it quotes, and the real mistake if it is found."""
+    """Return the parser's message without any file content, plus a hint if one applies."""
     lines = text.split("\n")
-    place = _PLACE.search(message)
-    reason = message[: place.start()] if place else message
+    position = _PLACE.search(message)
+    reason = message[: position.start()] if position else message
     if quoting := _QUOTING.match(reason):
         reason = "A key or table is defined twice" if quoting[1] else "Invalid character"
-    if place is None:
+    if position is None:
         return reason + (_twice(lines) if "overwrite" in reason else _at_the_end(lines))
-    number, column = int(place[1]), int(place[2])
+    number, column = int(position[1]), int(position[2])
     line = lines[number - 1] if number <= len(lines) else ""
     return f"line {number}: {reason} (column {column}){_fault(line, column)}"
 
 
 def _at_the_end(lines: list[str]) -> str:
-    """The parser failed after the last line, so look for a missing or open value."""
+    """Look for a missing or unterminated value after the parser failed at the end of the file."""
     for number, line in enumerate(lines, 1):
         entry = _ENTRY.match(line)
         if entry is not None and (not entry[3] or _is_open(entry[3])):
@@ -219,59 +220,59 @@ def _is_open(value: str) -> bool:
 
 
 def _twice(lines: list[str]) -> str:
-    """Find the key or the table that appears twice."""
+    """Return a hint that locates a duplicate key, or ""."""
     seen: dict[tuple[str, str], int] = {}
     table = ""
     for number, line in enumerate(lines, 1):
         if header := _TABLE.match(line):
             table = str(number) if header[1].startswith("[[") else header[1]
         elif (entry := _ENTRY.match(line)) and (first := seen.get((table, entry[1]))):
-            return f"; a key stands in line {first} and again in line {number}: take one out"
+            return f"; the same key is on lines {first} and {number}: remove one"
         elif entry is not None:
             seen[table, entry[1]] = number
     return ""
 
 
 def _fault(line: str, column: int) -> str:
-    """Return what is wrong with this line of TOML, after a semicolon; "" if nothing was found."""
+    """Return a hint about this line of TOML, prefixed with a semicolon, or ""."""
     if line.strip().startswith("```"):
-        return "; it is of the page that this was copied from: delete the lines with ```"
+        return "; this is a Markdown code fence: delete the lines with ```"
     if _ENV_FILE.match(line):
         return (
-            "; this is an env file: give it to docker --env-file or systemd's EnvironmentFile, or "
+            "; this is an env file: pass it to docker --env-file or systemd's EnvironmentFile, or "
             "load it in a shell: set -a; . FILE"
         )
-    odd = next((each for each in line[column - 1 :] + line if _is_odd(each)), None)
-    if odd is not None:
-        what = f"; it has U+{ord(odd):04X}, {unicodedata.name(odd, 'a control character').lower()}"
-        if odd in _QUOTES:
-            return f"""{what}: type plain quotes, " or '"""
-        return f"{what}, which looks like nothing or a space: delete it, or type a plain space"
+    bad = next((char for char in line[column - 1 :] + line if _is_odd(char)), None)
+    if bad is not None:
+        hint = f"; it has U+{ord(bad):04X}, {unicodedata.name(bad, 'a control character').lower()}"
+        if bad in _QUOTES:
+            return f"""{hint}: use straight quotes, " or '"""
+        return f"{hint}, which is invisible or looks like a space: delete it or use a plain space"
     entry = _ENTRY.match(line)
     if entry is None:
         if line.startswith("-----BEGIN "):
-            return "; this is a certificate, a key or a revocation list"
+            return "; this is a certificate, a key or a CRL"
         if line.lstrip().startswith(("{", "---")):
             return "; this looks like JSON or YAML: TOML has lines like key = value"
         return ""
     _, sign, value = entry.groups()
     if sign == ":" and not value.startswith("="):
-        return "; TOML has = between key and value"
+        return "; TOML uses = between key and value"
     if value.lower() in ("true", "false", "yes", "no", "on", "off"):
-        return "; write true or false in small letters"
+        return "; write true or false in lowercase"
     if "\\" in value and value.startswith('"'):
-        return "; a backslash has a meaning in double quotes: use single quotes"
+        return "; a backslash starts an escape in double quotes: use single quotes"
     if not value:
         return "; there is no value"
     if _is_open(value):
         return "; the quote is not closed"
     if value[0] not in "\"'[{":
-        return '; a text needs quotes: key = "value"'
+        return '; strings must be quoted: key = "value"'
     return ""
 
 
 def _is_odd(character: str) -> bool:
-    """Whether `character` looks like one that TOML accepts, or is invisible."""
+    """Whether `character` is invisible or easily mistaken for one that TOML accepts."""
     if character in _QUOTES:
         return True
     return not character.isascii() and not character.isprintable()
