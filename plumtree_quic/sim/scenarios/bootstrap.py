@@ -1,6 +1,6 @@
-"""Starts many nodes at once that know only a few seeds, as after an outage.
+"""Cold start scenario: many nodes start at once and know only a few seeds, as after an outage.
 
-Seeds must not be overloaded, and the number of a node's links must not grow with the cluster.
+The seeds must not be overloaded, and a node's link count must not grow with the cluster size.
 """
 
 import attrs
@@ -12,25 +12,25 @@ from plumtree_quic.sim.cluster import Cluster
 from plumtree_quic.sim.network import End
 
 LOOK_S = 0.01
-"""How often to look how many members each node knows."""
+"""The interval at which each node's member count is sampled."""
 SETTLED_S = 10.0
-"""After this time unwanted links are closed, and wrong suspicions would have shown."""
+"""By this time surplus links have closed and any false suspicions have appeared."""
 
 
 @attrs.frozen(kw_only=True)
 class Bootstrap:
-    """The result.
+    """The result of `bootstrap`.
 
     Attributes:
-        seconds: virtual time until all nodes knew each other; None: it was not enough.
-        sizes: how many different numbers of members nodes have seen (as in section 7.1 of Rapid).
-        seed_bytes_per_joiner: the bytes that the busiest seed sent, divided by the joiners.
-        seed_bytes_most: the most bytes that a seed sent to one joiner on a join link.
-        bytes_per_node: the bytes that a node sent on average.
-        overlay_links_most: the most links for the overlay that one node had at a time.
-        join_links_most: the most joiners that one node served at a time.
-        turned_away: how many links were refused for lack of room.
-        suspected: how often a node was suspected or declared failed. All were alive.
+        seconds: Virtual time until membership converged, or None on timeout.
+        sizes: The number of distinct cluster sizes that nodes saw (Rapid paper, section 7.1).
+        seed_bytes_per_joiner: Bytes sent by the busiest seed, divided by the number of joiners.
+        seed_bytes_max: The most bytes that a seed sent to one joiner over a join link.
+        bytes_per_node: Average bytes sent per node.
+        overlay_links_max: The peak number of overlay links on any node.
+        join_links_max: The peak number of joiners served by any node.
+        shed: The number of links shed because a node was at capacity.
+        suspected: The number of suspicions and failure declarations, all of them false.
     """
 
     seconds: float | None
@@ -45,13 +45,13 @@ class Bootstrap:
 
 
 def bootstrap(cluster: Cluster, nodes: int, *, seeds: int = 3, within_s: float = 60.0) -> Bootstrap:
-    """Start `nodes` nodes at once in an empty cluster, and run until they know each other.
+    """Start `nodes` nodes at once in an empty cluster, and run until membership converges.
 
-    Bytes are counted until then, everything else until links have settled.
+    Bytes are counted until convergence, and everything else until the links have stabilized.
     """
     sent: dict[str, int] = {}
     served: dict[tuple[NodeId, NodeId], int] = {}
-    note = cluster.network.on_frame
+    original_hook = cluster.network.on_frame
 
     def on_frame(now: float, source: End, target: End, lane: Lane | None, body: bytes) -> None:
         name = source.owner.id.name
@@ -60,20 +60,20 @@ def bootstrap(cluster: Cluster, nodes: int, *, seeds: int = 3, within_s: float =
         if seed is not None and not (source.wanted_by_peer or seed.core.overlay.wants(source.peer)):
             pair = (source.owner.id, source.peer)
             served[pair] = served.get(pair, 0) + len(body)
-        note(now, source, target, lane, body)
+        original_hook(now, source, target, lane, body)
 
     started_at = cluster.time.now
     hosts = cluster.grow(nodes, seeds=seeds)
     seed_hosts = {host.id: host for host in hosts[:seeds]}
     cluster.network.on_frame = on_frame
     sizes: dict[int, None] = {}
-    agreed = False
-    while not agreed and cluster.time.now < started_at + within_s:
+    converged = False
+    while not converged and cluster.time.now < started_at + within_s:
         cluster.run(LOOK_S)
         sizes.update((host.core.table.alive_count(), None) for host in hosts)
-        agreed = cluster.agreed()
-    seconds = cluster.time.now - started_at if agreed else None
-    cluster.network.on_frame = note
+        converged = cluster.agreed()
+    seconds = cluster.time.now - started_at if converged else None
+    cluster.network.on_frame = original_hook
     cluster.run(SETTLED_S)
     return Bootstrap(
         seconds=seconds,
@@ -86,7 +86,6 @@ def bootstrap(cluster: Cluster, nodes: int, *, seeds: int = 3, within_s: float =
         join_links_most=max(host.join_links_most for host in hosts),
         turned_away=sum(host.core.turned_away for host in hosts),
         suspected=sum(
-            type(effect) in (MemberSuspected, MemberFailed)
-            for _, _, effect in cluster.journal.facts
+            type(event) in (MemberSuspected, MemberFailed) for _, _, event in cluster.journal.facts
         ),
     )

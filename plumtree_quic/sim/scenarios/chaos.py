@@ -1,13 +1,13 @@
-"""Chaos in virtual time: nodes with stores are killed, cut off, slowed down and overloaded.
+"""Chaos test: nodes with durable stores are killed, partitioned, throttled and overloaded.
 
-`python -m plumtree_quic.sim --chaos --seed N` runs it. Each node has a reader that logs messages
-and acknowledges them. After a restart the reader goes on at its place in the store. The rules:
+Run it with `python -m plumtree_quic.sim --chaos --seed N`. Each node has a durable consumer that
+logs and acknowledges messages, and resumes from the store after a restart. The invariants:
 
-- once: a reader gets no message twice in one life of its node.
-- again: in a later life it gets only messages that it has not acknowledged, and they are marked.
-- order: in one life it gets the messages of each origin in ascending order.
-- same: in the end each log has all accepted messages of other nodes, and all messages that any
-  other log has. A message may be missing only if its origin was killed before its own store had it.
+- once: a consumer receives no message twice between restarts.
+- again: only unacknowledged messages are redelivered after a restart, and they are marked as such.
+- order: between restarts, each origin's messages arrive in ascending order.
+- same: every log ends up with all accepted messages from other nodes, and all messages in any other
+  log. A message may be missing only if its origin was killed before storing it.
 """
 
 import asyncio
@@ -37,30 +37,30 @@ from plumtree_quic.sim.scenarios.randomized import Outcome, broken_rule
 from plumtree_quic.store.contract import Kept
 
 CHAOS = Weather(latency_s=(0.05, 0.15), jitter_s=0.05, loss=0.2)
-"""100 ms between any two nodes, give or take a half, and a fifth of all packets lost."""
+"""50 to 150 ms of latency between any two nodes, and 20% packet loss."""
 CHAOS_S = 60.0
 PARTITION_S = (1.0, 30.0)
 DOWN_S = (0.5, 20.0)
 FULL_DISK_S = (0.5, 20.0)
-# Long enough for all that a quota does: a peer is cut after 15 s.
+# Long enough to reach every stage of quota enforcement: a peer is disconnected after 15 s.
 QUOTA_S = (5.0, 40.0)
 SLOW_LINKS_S = (5.0, 20.0)
 SLOW_BYTES_PER_S = (20e3, 200e3)
-# How often a node publishes a large message, or as many messages as links and members take.
+# The probability of also publishing a large message, or a burst that triggers backpressure.
 LARGE_SHARE = 0.02
 LARGE_BYTES = (70_000, 300_000)
 BURST_SHARE = 0.02
 BURST_BYTES, BURST_MESSAGES = 8_000, 60
-# After the chaos, nodes have this long to agree. The waits between dials grow up to a minute.
+# The time allowed for convergence after the faults stop. Redial backoff grows to a minute.
 AFTER_S = 240.0
 READER = "log"
 BUFFER = 50
-# How long a reader waits for a message that may be lost. A node can be killed after some of its
-# messages have left and before its full disk had them: then nobody has the others. AFTER_S is
-# longer than two such waits, one for each start of the node.
+# How long a consumer waits for a message that may be lost. If a node with a full disk is killed
+# after sending only some of its messages, the rest are gone for good. RECOVERY_S must exceed two
+# such timeouts, one for each start of the node.
 HOLD_S = 100.0
 QUIET_S = 2.0
-# How long a reader needs for a message, and how long until it acknowledges it.
+# A consumer's processing time per message, and its delay before acknowledging.
 THINK_S = (0.0, 0.01)
 ACK_S = (0.0, 0.5)
 SETTLE_EVERY_S = 0.25
@@ -70,10 +70,13 @@ _Id = tuple[MemberKey, int, int]
 
 @attrs.define(eq=False)
 class _Log:
-    """What one node's reader got, over all lives of the node.
+    """What one node's consumer received, across restarts.
 
-    ids: the messages. holes: the numbers that were reported as lost. acked: the messages whose
-    acknowledgement is safe in the store. again: how many messages were read again.
+    Attributes:
+        ids: The messages received.
+        gaps: The messages reported as lost.
+        acked: The messages whose acknowledgment is durable.
+        redelivered: The number of redeliveries.
     """
 
     ids: dict[_Id, None] = attrs.field(factory=dict)
@@ -83,7 +86,7 @@ class _Log:
 
 
 class _Reader:
-    """The reader of one life of a node: it logs each message and acknowledges it later."""
+    """The consumer for one run of a node. It logs each message and acknowledges it later."""
 
     def __init__(self, host: Host, log: _Log) -> None:
         self._host = host
@@ -113,28 +116,28 @@ class _Reader:
             chunks=Chunks(host.config.max_message_size, host.config.storage.retention),
             signers=StoredSigners(host.driver.keys.check_stored, host.driver.offences),
             clock=host.now,
-            # The driver has no ledger before its start.
+            # Look this up lazily: the driver has no `persistence` until it starts.
             when_safe=lambda ticket: host.driver.ledger.when_safe(ticket),  # noqa: PLW0108
         )
         host.consumer = self._on_safe
         host.loop.create_task(self._read())
         host.loop.call_soon(self._settle)
 
-    def _on_safe(self, kept: Kept) -> None:
-        self._handed_at = kept.next_at
-        self._catching.offer(kept)
+    def _on_safe(self, stored: Kept) -> None:
+        self._handed_at = stored.next_at
+        self._catching.offer(stored)
 
     def _settle(self) -> None:
-        """Give up what will not come, and read on."""
-        ledger, catching, now = self._host.driver.ledger, self._catching, self._host.now()
-        catching.settle_chunks(ledger.seen_through, now)
-        if self._messages.is_waiting and catching.is_live:
-            settle_order(self._host.driver, self._messages, catching.chunks, now)
-        catching.pull()
+        """Skip messages that will never arrive, and continue reading from the store."""
+        persistence, catch_up, now = self._host.driver.ledger, self._catching, self._host.now()
+        catch_up.settle_chunks(persistence.seen_through, now)
+        if self._messages.is_waiting and catch_up.is_live:
+            settle_order(self._host.driver, self._messages, catch_up.chunks, now)
+        catch_up.pull()
         self._host.loop.call_later(SETTLE_EVERY_S, self._settle)
 
     async def _read(self) -> None:
-        had: set[_Id] = set()
+        received: set[_Id] = set()
         newest: dict[MemberKey, tuple[int, int]] = {}
         async for item in self._messages:
             origin = member_key(item.origin)
@@ -144,12 +147,12 @@ class _Reader:
                 continue
             await asyncio.sleep(self._rng.uniform(*THINK_S))
             key = (origin, item.epoch, item.seq)
-            if key in had:
-                raise Violation(f"once: {self._host.name} reads {item.id} twice in one life")
+            if key in received:
+                raise Violation(f"once: {self._host.name} got {item.id} twice without a restart")
             if key[1:] <= newest.get(origin, (0, 0)):
-                raise Violation(f"order: {self._host.name} reads {item.id} after {newest[origin]}")
+                raise Violation(f"order: {self._host.name} got {item.id} after {newest[origin]}")
             self._check_again(item, key)
-            had.add(key)
+            received.add(key)
             newest[origin] = key[1:]
             self._log.ids[key] = None
             self._host.loop.create_task(self._acknowledge(item, key))
@@ -159,9 +162,9 @@ class _Reader:
         if key in log.ids:
             log.again += 1
             if not message.redelivered:
-                raise Violation(f"again: {name} reads {message.id} again, and it is not marked")
+                raise Violation(f"again: {name} got {message.id} again, not marked as redelivered")
             if key in log.acked:
-                raise Violation(f"again: {name} reads {message.id}, which it had acknowledged")
+                raise Violation(f"again: {name} got {message.id} after acknowledging it")
 
     async def _acknowledge(self, message: Message, key: _Id) -> None:
         await asyncio.sleep(self._rng.uniform(*ACK_S))
@@ -170,7 +173,7 @@ class _Reader:
 
 
 class Logs:
-    """The readers of a cluster with disks. Make this before the first node."""
+    """Attaches a consumer to every node of a cluster with disks. Create it before any node."""
 
     def __init__(self, cluster: Cluster) -> None:
         self._cluster = cluster
@@ -182,68 +185,65 @@ class Logs:
 
     @property
     def again(self) -> int:
-        """How many messages were read again after a restart."""
+        """The number of messages redelivered after a restart."""
         return sum(log.again for log in self._logs.values())
 
     def missing(self) -> list[str]:
-        """Return the messages that logs lack and must have."""
-        due = dict.fromkeys(_accepted(self._cluster.accepted), "accepted")
-        lost = {key for log in self._logs.values() for key in log.holes if key not in due}
+        """Describe each message that is missing from a log that must contain it."""
+        expected = dict.fromkeys(_accepted(self._cluster.accepted), "accepted")
+        lost = {key for log in self._logs.values() for key in log.holes if key not in expected}
         for name, log in self._logs.items():
             for key in log.ids:
                 if key not in lost:
-                    due.setdefault(key, f"read by {name}")
-        own = {host.core.key: name for name, host in self._cluster.hosts.items()}
+                    expected.setdefault(key, f"read by {name}")
+        names = {host.core.key: name for name, host in self._cluster.hosts.items()}
         return [
-            f"{name} lacks {own.get(key[0])}/{key[1]}/{key[2]}, {why}"
+            f"{name} lacks {names.get(key[0])}/{key[1]}/{key[2]}, {reason}"
             for name, log in self._logs.items()
-            for key, why in due.items()
-            if key not in log.ids and own.get(key[0]) != name
+            for key, reason in expected.items()
+            if key not in log.ids and names.get(key[0]) != name
         ]
 
 
 def draw_chaos(rng: Random, names: tuple[str, ...]) -> Storm:
-    """Draw all that goes wrong until CHAOS_S: kills, several at once now and then, partitions, full
-    disks, slow links, and peers above their quota.
-    """
-    blows: list[Blow] = []
-    at = 0.0
-    while (at := at + rng.expovariate(1 / 8)) < CHAOS_S:
+    """Generate CHAOS_S of random crashes, partitions, disk faults, slow links and quota abuse."""
+    faults: list[Blow] = []
+    time = 0.0
+    while (time := time + rng.expovariate(1 / 8)) < CHAOS_S:
         for name in rng.sample(names, rng.choice((1, 1, 1, 2, len(names)))):
-            blows.append(Blow(at, "crash", (name,), rng.uniform(*DOWN_S)))
-    at = 0.0
-    while (at := at + rng.expovariate(1 / 20)) < CHAOS_S:
+            faults.append(Blow(time, "crash", (name,), rng.uniform(*DOWN_S)))
+    time = 0.0
+    while (time := time + rng.expovariate(1 / 20)) < CHAOS_S:
         side = tuple(rng.sample(names, rng.randrange(1, len(names))))
-        blows.append(Blow(at, "partition", side, rng.uniform(*PARTITION_S)))
-    at = 0.0
-    while (at := at + rng.expovariate(1 / 15)) < CHAOS_S:
+        faults.append(Blow(time, "partition", side, rng.uniform(*PARTITION_S)))
+    time = 0.0
+    while (time := time + rng.expovariate(1 / 15)) < CHAOS_S:
         kind: Kind = rng.choice(("full_disk", "busy_disk"))
-        blows.append(Blow(at, kind, (rng.choice(names),), rng.uniform(*FULL_DISK_S)))
-    at = 0.0
-    while (at := at + rng.expovariate(1 / 10)) < CHAOS_S:
+        faults.append(Blow(time, kind, (rng.choice(names),), rng.uniform(*FULL_DISK_S)))
+    time = 0.0
+    while (time := time + rng.expovariate(1 / 10)) < CHAOS_S:
         kind = rng.choice(("flood", "debt"))
-        blows.append(Blow(at, kind, tuple(rng.sample(names, 2)), rng.uniform(*QUOTA_S)))
-    at = 0.0
-    while (at := at + rng.expovariate(1 / 20)) < CHAOS_S:
+        faults.append(Blow(time, kind, tuple(rng.sample(names, 2)), rng.uniform(*QUOTA_S)))
+    time = 0.0
+    while (time := time + rng.expovariate(1 / 20)) < CHAOS_S:
         slow = attrs.evolve(CHAOS, bandwidth=rng.uniform(*SLOW_BYTES_PER_S))
-        blows.append(Blow(at, "weather", weather=slow))
-        at += rng.uniform(*SLOW_LINKS_S)
-        if at < CHAOS_S:  # it is calm afterwards
-            blows.append(Blow(at, "weather", weather=CHAOS))
-    return Storm(CHAOS_S, tuple(sorted(blows, key=lambda blow: blow.at)))
+        faults.append(Blow(time, "weather", weather=slow))
+        time += rng.uniform(*SLOW_LINKS_S)
+        if time < CHAOS_S:  # the network is restored at CHAOS_S anyway
+            faults.append(Blow(time, "weather", weather=CHAOS))
+    return Storm(CHAOS_S, tuple(sorted(faults, key=lambda fault: fault.at)))
 
 
 def weather_chaos(seed: int) -> Outcome:
-    """Run the chaos of this seed."""
+    """Execute the chaos run for this seed."""
     rng = Random(f"chaos {seed}")
     nodes = rng.randrange(5, 10)
     config = PlumtreeConfig.lan(
         graft_timeout=0.5,
         lane_window=rng.choice((139_264, 262_144)),
         max_message_size=4 << 20,
-        # How long a message waits for others to share its bundle.
         linger=rng.choice((0.0, 0.2)),
-        # Small caches, so that nodes need their stores.
+        # Small caches force repairs from the store.
         message_cache_ttl=rng.choice((2.0, 30.0)),
         message_cache_max_size=rng.choice((20, 10_000)),
         sync=attrs.evolve(PlumtreeConfig().sync, sync_interval=5.0),
@@ -255,7 +255,7 @@ def weather_chaos(seed: int) -> Outcome:
     violation = broken_rule(lambda: _run(cluster, logs, rng, nodes))
     options = (
         f"{len(cluster.identities)} nodes, {len(cluster.accepted)} bundles accepted, "
-        f"{len(cluster.journal.crashes)} kills, {logs.again} messages read again, cache of "
+        f"{len(cluster.journal.crashes)} kills, {logs.again} redeliveries, cache of "
         f"{config.message_cache_ttl:g} s and {config.message_cache_max_size}"
     )
     return Outcome(seed, options, cluster.report(), violation, chaos=True)
@@ -285,37 +285,35 @@ def _run(cluster: Cluster, logs: Logs, rng: Random, nodes: int) -> None:
     )
     if not done:
         missing = logs.missing()
-        raise Violation(f"same: {len(missing)} are lacking after {AFTER_S:g} s: {missing[:3]}")
-    # Nothing more may come.
+        raise Violation(f"same: {len(missing)} messages missing after {AFTER_S:g} s: {missing[:3]}")
+    # Keep running to catch late violations.
     cluster.run(10.0)
 
 
 def _burst(host: Host, rng: Random) -> None:
-    """Publish until a link is full, or a member lacks too much."""
+    """Publish until backpressure sets in, from a full link or a lagging member."""
     for _ in range(BURST_MESSAGES):
         if not host.driver.publisher.has_room:
             return
         host.queue(rng.randbytes(BURST_BYTES))
 
 
-def _join(pieces: Sequence[Kept]) -> list[Message]:
-    """Return the large message of these pieces."""
-    first, origin = pieces[0].bundle, pieces[0].origin
-    payload = b"".join(wire.open_piece(kept.bundle) for kept in pieces)
+def _join(chunks: Sequence[Kept]) -> list[Message]:
+    """Reassemble a large message from its chunks."""
+    first, origin = chunks[0].bundle, chunks[0].origin
+    payload = b"".join(wire.open_piece(stored.bundle) for stored in chunks)
     return [Message(origin, first.epoch, first.first, first.topics[0], payload, 0, 0.0)]
 
 
 def _accepted(bundles: Sequence[Bundle]) -> Iterator[_Id]:
-    """The messages in these bundles. A large message has the number of its first piece, and counts
-    when all of its pieces are here.
-    """
-    pieces: Counter[_Id] = Counter()
+    """Yield message IDs. A chunked message has its first chunk's ID, and counts if complete."""
+    chunk_counts: Counter[_Id] = Counter()
     for bundle in bundles:
         if not bundle.is_chunk:
             for seq in range(bundle.first, bundle.last + 1):
                 yield bundle.origin, bundle.epoch, seq
             continue
-        large = (bundle.origin, bundle.epoch, bundle.run[0])
-        pieces[large] += 1
-        if pieces[large] == bundle.chunk_count:
-            yield large
+        message_id = (bundle.origin, bundle.epoch, bundle.run[0])
+        chunk_counts[message_id] += 1
+        if chunk_counts[message_id] == bundle.chunk_count:
+            yield message_id

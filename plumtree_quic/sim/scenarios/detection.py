@@ -1,6 +1,6 @@
-"""Scenarios of failure detection: which nodes are suspected or declared failed, and how soon.
+"""Failure detection scenarios: false positives and detection latency.
 
-Each scenario starts with nodes that know each other. The same seed gives the same result.
+Each scenario starts from a converged cluster and is deterministic for a given seed.
 """
 
 import math
@@ -18,33 +18,35 @@ from plumtree_quic.sim.host import Host
 from plumtree_quic.sim.journal import Violation
 
 STALL_S_MAX = 5.0
-"""An unwell node stands still for up to so long, again and again."""
+"""The longest stall of a degraded node. Such a node stalls repeatedly."""
 STALL_GAP_S_MAX = 20.0
-"""Between two stalls it runs for up to so long. So it stands still for a fifth of the time."""
+"""The longest interval between stalls. A degraded node is stalled a fifth of the time."""
 BAD_PATHS = ("silent", "deaf", "cut", "flapping", "lossy")
-"""Faults of the paths between one node and some others. Nothing passes from it (silent), to it
-(deaf) or in either direction (cut), or nothing for every other second (flapping) or at three of ten
-moments (lossy)."""
+"""Faults on the paths between one node and some of the others.
+
+Packets are dropped outbound (silent), inbound (deaf), in both directions (cut), every other second
+(flapping) or 30% of the time (lossy).
+"""
 UNREACHED = 3
-"""How many others have a bad path to the one node."""
+"""The number of peers affected by a bad path."""
 FLAP_S = 1.0
 LOSSY_SHARE = 0.3
-# Shorter than any wait for an answer, so that repeated packets may pass.
+# Shorter than any timeout, so that retransmissions can get through.
 LOSSY_S = 0.02
-# The longest time until all nodes know of a crash, and how long nodes have to recover from it.
+# The deadline for all nodes to detect a crash, and the recovery time afterward.
 KNOWN_S_MAX = 120.0
 SETTLE_S = 5.0
 
 
 @attrs.frozen
 class Verdicts:
-    """The result of a run in which nobody crashed.
+    """The result of a run in which no node crashed.
 
     Attributes:
-        failed_healthy, failed_unwell: how often a node declared such a member failed.
-        suspected_healthy, suspected_unwell: how often a node was told of such a suspicion.
-        accusations, probes_failed, pings, refutations: counters of all nodes together.
-        stretch_max: the most by which a node's local health stretched its waits.
+        failed_healthy, failed_degraded: MemberFailed events about healthy and degraded members.
+        suspected_healthy, suspected_degraded: The same for MemberSuspected events.
+        suspicions, probes_failed, pings, refutations: Counters, summed over all nodes.
+        health_multiplier_max: The highest Lifeguard local health multiplier on any node.
     """
 
     failed_healthy: int
@@ -60,13 +62,13 @@ class Verdicts:
 
 @attrs.frozen
 class CrashTimes:
-    """How long it took until nodes knew of each crash, in seconds.
+    """The detection latency of each crash, in seconds.
 
     Attributes:
-        suspected_s: until the first survivor was told of a suspicion.
-        known_to_all_s: until the last survivor had declared the dead node failed.
-        known_to_healthy_s: the same, without survivors that stand still now and then.
-        failed_healthy: how often a living node that never stands still was declared failed.
+        suspected_s: Until the first survivor suspected the crashed node.
+        known_to_all_s: Until the last survivor declared it failed.
+        known_to_healthy_s: The same, ignoring degraded survivors.
+        failed_healthy: The number of times a healthy, live node was declared failed.
     """
 
     suspected_s: tuple[float, ...]
@@ -84,11 +86,11 @@ def stalls(
     gap_s_max: float = STALL_GAP_S_MAX,
     config: PlumtreeConfig | None = None,
 ) -> Verdicts:
-    """Let some nodes stand still at random."""
+    """Stall some nodes at random."""
     cluster = Cluster(seed=seed, config=config)
     hosts = cluster.converged(nodes)
-    ill = _fall_ill(cluster, hosts, unwell, gap_s_max, Random(f"{seed} stalls"))
-    return _watch(cluster, ill, seconds)
+    degraded_keys = _fall_ill(cluster, hosts, unwell, gap_s_max, Random(f"{seed} stalls"))
+    return _watch(cluster, degraded_keys, seconds)
 
 
 def losses(
@@ -98,7 +100,7 @@ def losses(
     seconds: float = 1800.0,
     config: PlumtreeConfig | None = None,
 ) -> Verdicts:
-    """Lose a fifth of all packets."""
+    """Drop 20% of all packets."""
     cluster = Cluster(seed=seed, config=config)
     cluster.converged(nodes)
     cluster.network.weather = attrs.evolve(cluster.weather, loss=0.2)
@@ -113,30 +115,30 @@ def bad_paths(
     seconds: float = 40.0,
     config: PlumtreeConfig | None = None,
 ) -> Verdicts:
-    """Break the paths between one node, which counts as unwell, and some others.
+    """Break the paths between one node, which counts as degraded, and some of the others.
 
-    The remaining nodes hear it all the time. kind: one of BAD_PATHS.
+    The remaining nodes can reach it throughout. `kind` is one of BAD_PATHS.
     """
     cluster = Cluster(seed=seed, config=config)
     hosts = cluster.converged(nodes)
     rng = Random(f"{seed} paths")
-    one, others = hosts[0].name, [host.name for host in hosts[1 : 1 + UNREACHED]]
-    away, back = [(one, other) for other in others], [(other, one) for other in others]
-    ways = {"silent": away, "deaf": back}.get(kind, away + back)
+    target, others = hosts[0].name, [host.name for host in hosts[1 : 1 + UNREACHED]]
+    outbound, inbound = [(target, other) for other in others], [(other, target) for other in others]
+    directions = {"silent": outbound, "deaf": inbound}.get(kind, outbound + inbound)
     step_s = {"flapping": FLAP_S, "lossy": LOSSY_S}.get(kind, seconds)
     ends_at = cluster.time.now + seconds
 
-    def shut(closed: bool) -> None:
-        over = cluster.time.now >= ends_at
-        for way in ways:
-            if not over and (rng.random() < LOSSY_SHARE if kind == "lossy" else closed):
-                cluster.cut(*way)
+    def toggle(blocked: bool) -> None:
+        finished = cluster.time.now >= ends_at
+        for direction in directions:
+            if not finished and (rng.random() < LOSSY_SHARE if kind == "lossy" else blocked):
+                cluster.cut(*direction)
             else:
-                cluster.mend(*way)
-        if not over:
-            cluster.time.after(step_s, shut, not closed)
+                cluster.mend(*direction)
+        if not finished:
+            cluster.time.after(step_s, toggle, not blocked)
 
-    shut(True)
+    toggle(True)
     return _watch(cluster, [member_key(hosts[0].id)], seconds + SETTLE_S)
 
 
@@ -148,18 +150,18 @@ def crashes(
     count: int = 100,
     config: PlumtreeConfig | None = None,
 ) -> CrashTimes:
-    """Kill healthy nodes one after the other. Each starts again when all others know of it."""
+    """Crash healthy nodes one at a time, restarting each once all others have detected it."""
     rng = Random(f"{seed} crashes")
     cluster = Cluster(seed=seed, config=config)
     hosts = cluster.converged(nodes)
-    ill = _fall_ill(cluster, hosts, unwell, STALL_GAP_S_MAX, Random(f"{seed} stalls"))
-    healthy = [host.name for host in hosts if member_key(host.id) not in ill]
+    stalling = _fall_ill(cluster, hosts, unwell, STALL_GAP_S_MAX, Random(f"{seed} stalls"))
+    healthy = [host.name for host in hosts if member_key(host.id) not in stalling]
     suspected: list[float] = []
     known_to_all: list[float] = []
     known_to_healthy: list[float] = []
     failed_healthy = 0
     for _ in range(count):
-        # A random moment between the probes.
+        # Crash at a random point in the probe cycle.
         cluster.run(SETTLE_S + rng.uniform(0.0, 5.0))
         name = rng.choice(healthy)
         dead = member_key(cluster.hosts[name].id)
@@ -168,20 +170,20 @@ def crashes(
         cluster.crash(name)
         survivors = {id(host.life): member_key(host.id) for host in cluster.hosts.values()}
         if not cluster.run(KNOWN_S_MAX, _is_known(cluster, dead, since, nodes - 1), look_s=0.5):
-            raise Violation(f"the crash of {name} is not known to all after {KNOWN_S_MAX:g} s")
+            raise Violation(f"not all nodes detected the crash of {name} in {KNOWN_S_MAX:g} s")
         first = math.inf
         times: dict[MemberKey, float] = {}
-        for at, life, fact in cluster.journal.facts[since:]:
-            if _is_of(fact, MemberSuspected, dead):
-                first = min(first, at - crashed_at)
-            elif _is_of(fact, MemberFailed, dead):
-                times[survivors[id(life)]] = at - crashed_at
-            elif isinstance(fact, MemberFailed):
-                failed_healthy += member_key(fact.node_id) not in ill
+        for time, process, event in cluster.journal.facts[since:]:
+            if _is_of(event, MemberSuspected, dead):
+                first = min(first, time - crashed_at)
+            elif _is_of(event, MemberFailed, dead):
+                times[survivors[id(process)]] = time - crashed_at
+            elif isinstance(event, MemberFailed):
+                failed_healthy += member_key(event.node_id) not in stalling
         suspected.append(first)
         known_to_all.append(max(times.values()))
-        known_to_healthy.append(max(at for key, at in times.items() if key not in ill))
-        cluster.start(name, *[each for each in healthy if each != name][:3])
+        known_to_healthy.append(max(time for key, time in times.items() if key not in stalling))
+        cluster.start(name, *[other for other in healthy if other != name][:3])
         cluster.run(60.0, cluster.agreed, look_s=0.5)
     return CrashTimes(
         tuple(suspected), tuple(known_to_all), tuple(known_to_healthy), failed_healthy
@@ -189,19 +191,19 @@ def crashes(
 
 
 def _is_known(cluster: Cluster, dead: MemberKey, since: int, count: int) -> Callable[[], bool]:
-    """Return a function that tells whether `count` nodes have declared a member failed."""
-    facts = cluster.journal.facts
-    return lambda: sum(_is_of(fact, MemberFailed, dead) for _, _, fact in facts[since:]) >= count
+    """Return a predicate: have `count` nodes declared the member failed?"""
+    events = cluster.journal.facts
+    return lambda: sum(_is_of(event, MemberFailed, dead) for _, _, event in events[since:]) >= count
 
 
-def _is_of(fact: Effect, kind: type[MemberFailed | MemberSuspected], key: MemberKey) -> bool:
-    return isinstance(fact, kind) and member_key(fact.node_id) == key
+def _is_of(event: Effect, kind: type[MemberFailed | MemberSuspected], key: MemberKey) -> bool:
+    return isinstance(event, kind) and member_key(event.node_id) == key
 
 
 def _fall_ill(
     cluster: Cluster, hosts: Sequence[Host], count: int, gap_s_max: float, rng: Random
 ) -> dict[MemberKey, None]:
-    """Let `count` of the nodes stand still at random, and return their keys."""
+    """Make `count` of the nodes stall at random, and return their keys."""
 
     def stall(host: Host) -> None:
         if not host.alive:
@@ -210,48 +212,48 @@ def _fall_ill(
         host.pause(seconds)
         cluster.time.after(seconds + rng.uniform(0.0, gap_s_max), stall, host)
 
-    ill = rng.sample(list(hosts), count)
-    for host in ill:
+    degraded = rng.sample(list(hosts), count)
+    for host in degraded:
         cluster.time.after(rng.uniform(0.0, gap_s_max), stall, host)
-    return {member_key(host.id): None for host in ill}
+    return {member_key(host.id): None for host in degraded}
 
 
-def _watch(cluster: Cluster, ill: Iterable[MemberKey], seconds: float) -> Verdicts:
-    """Run for `seconds`, and count suspicions and failures."""
-    unwell = dict.fromkeys(ill)
-    stretch_max = 1
+def _watch(cluster: Cluster, degraded_keys: Iterable[MemberKey], seconds: float) -> Verdicts:
+    """Run for `seconds` and count suspicions and failures."""
+    degraded = dict.fromkeys(degraded_keys)
+    multiplier_max = 1
 
-    def look() -> None:
-        nonlocal stretch_max
+    def sample() -> None:
+        nonlocal multiplier_max
         worst = max(host.core.swim.health.score for host in cluster.hosts.values())
-        stretch_max = max(stretch_max, 1 + worst)
-        cluster.time.after(1.0, look)
+        multiplier_max = max(multiplier_max, 1 + worst)
+        cluster.time.after(1.0, sample)
 
-    look()
+    sample()
     before = _count(cluster)
-    began = len(cluster.journal.facts)
+    start = len(cluster.journal.facts)
     cluster.run(seconds)
-    counted = _count(cluster)
-    counted.subtract(before)
-    told = {(kind, is_ill): 0 for kind in (MemberFailed, MemberSuspected) for is_ill in (0, 1)}
-    for _, _, fact in cluster.journal.facts[began:]:
-        if isinstance(fact, MemberFailed | MemberSuspected):
-            told[type(fact), int(member_key(fact.node_id) in unwell)] += 1
+    counts = _count(cluster)
+    counts.subtract(before)
+    events = {(kind, flag): 0 for kind in (MemberFailed, MemberSuspected) for flag in (0, 1)}
+    for _, _, event in cluster.journal.facts[start:]:
+        if isinstance(event, MemberFailed | MemberSuspected):
+            events[type(event), int(member_key(event.node_id) in degraded)] += 1
     return Verdicts(
-        failed_healthy=told[MemberFailed, 0],
-        failed_unwell=told[MemberFailed, 1],
-        suspected_healthy=told[MemberSuspected, 0],
-        suspected_unwell=told[MemberSuspected, 1],
-        accusations=counted["accusations_made"],
-        probes_failed=counted["probes_failed"],
-        pings=counted["pings_sent"],
-        refutations=counted["refutations"],
-        stretch_max=stretch_max,
+        failed_healthy=events[MemberFailed, 0],
+        failed_unwell=events[MemberFailed, 1],
+        suspected_healthy=events[MemberSuspected, 0],
+        suspected_unwell=events[MemberSuspected, 1],
+        accusations=counts["accusations_made"],
+        probes_failed=counts["probes_failed"],
+        pings=counts["pings_sent"],
+        refutations=counts["refutations"],
+        stretch_max=multiplier_max,
     )
 
 
 def _count(cluster: Cluster) -> Counter[str]:
-    """Add up what all nodes have counted of their members."""
+    """Sum the SWIM counters of all nodes."""
     total: Counter[str] = Counter()
     for host in cluster.hosts.values():
         total.update(attrs.asdict(host.core.swim.counters))

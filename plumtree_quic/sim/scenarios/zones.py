@@ -1,6 +1,6 @@
-"""Measures how often messages cross between zones, and how a zone recovers that loses its bridges.
+"""Measures cross-zone traffic, and how a zone recovers from losing its bridges.
 
-One copy of each message should cross into each zone. A bridge is a node that gets such copies.
+One copy of each message should enter each zone. A bridge is a node that receives that copy.
 """
 
 from collections.abc import Callable
@@ -15,23 +15,25 @@ from plumtree_quic.sim.faults import CALM, Weather
 from plumtree_quic.sim.host import Host
 
 GAP_S = 0.05
-"""The time between two broadcasts."""
+"""The interval between broadcasts."""
 ARRIVED_S = 3.0
-"""The time for announcements after the last broadcast, and for the grafts that they cause."""
+"""The time allowed after the last broadcast for IHAVEs and the grafts they trigger."""
 HEALED_S = 60.0
-"""The longest time that a zone without bridges may take to recover."""
+"""The deadline for a zone to recover after losing its bridges."""
 SETTLED_S = 20.0
-"""After this time all nodes know of the killed ones, and have other links instead."""
+"""By this time all nodes have detected the crashes and replaced their links."""
 
 
 @attrs.frozen
 class Crossings:
-    """The result of `cross_borders`.
+    """The result of `measure_crossings`.
 
-    crossed: for each broadcast, how many pushed copies crossed between zones. lost, lost_after: the
-    missing deliveries before and after the bridges were killed. bridges: how many there were.
-    healed_s: how long it took after that until all nodes had the broadcasts of that moment; None:
-    more than HEALED_S. crossed_after: as crossed, for later broadcasts of the same origins.
+    Attributes:
+        crossed: For each broadcast, the number of pushed copies that crossed a zone boundary.
+        lost, lost_after: Missing deliveries before and after the bridges were killed.
+        bridges: The number of bridges killed.
+        healed_s: Time until the broadcasts sent right after the kill arrived, or None on timeout.
+        crossed_after: Like `crossed`, for later broadcasts from the same origins.
     """
 
     crossed: tuple[int, ...]
@@ -43,19 +45,19 @@ class Crossings:
 
 
 def zones_by_number(zones: int) -> Callable[[str], str]:
-    """Return a function that puts the nodes n000, n001, ... into so many zones in turn."""
+    """Return a function that assigns the nodes n000, n001, ... to zones round-robin."""
     return lambda name: f"z{int(name.lstrip('n')) % zones}"
 
 
 def bridges(cluster: Cluster, zone: str, origin: MemberKey) -> list[Host]:
-    """Return the nodes of `zone` that get the messages of this origin from another zone."""
-    found = []
+    """Return the nodes in `zone` whose parent in this origin's tree is in another zone."""
+    result = []
     for host in cluster.hosts.values():
         if host.config.zone == zone:
             parent = host.core.broadcasts.trees.parent(origin)
             if parent is not None and cluster.network.zones[parent] != zone:
-                found.append(host)
-    return found
+                result.append(host)
+    return result
 
 
 def cross_borders(
@@ -68,13 +70,13 @@ def cross_borders(
     weather: Weather = CALM,
     seed: int = 0,
 ) -> Crossings:
-    """Count border crossings, first messages included; then kill every bridge of one zone.
+    """Count zone crossings, including those of the first messages, then kill one zone's bridges.
 
     Args:
-        nodes, zones: how many. All zones have the same size.
-        broadcasts: how many there are, by `origins` nodes in turn.
-        config: of all nodes; `large_cluster` by default.
-        weather, seed: as for `Cluster`.
+        nodes, zones: The number of nodes and of equally sized zones.
+        broadcasts, origins: The number of broadcasts and of nodes that take turns sending them.
+        config: The configuration of all nodes. Defaults to `large_cluster`.
+        conditions, seed: As for `Cluster`.
     """
     zone_of = zones_by_number(zones)
     cluster = Cluster(
@@ -85,33 +87,33 @@ def cross_borders(
     )
     cluster.converged(nodes)
     rng = Random(f"{seed} origins")
-    # Origins are in other zones than the one that will lose its bridges.
-    doomed_zone = zone_of("n000")
-    names = [name for name in cluster.hosts if zone_of(name) != doomed_zone]
-    chosen = rng.sample(names, origins)
-    _broadcast_in_turn(cluster, chosen, broadcasts)
+    # Choose origins outside the zone that will lose its bridges.
+    target_zone = zone_of("n000")
+    names = [name for name in cluster.hosts if zone_of(name) != target_zone]
+    publishers = rng.sample(names, origins)
+    _broadcast_in_turn(cluster, publishers, broadcasts)
     crossed = tuple(cluster.journal.crossings())
     lost = cluster.report().lost
 
-    doomed: dict[str, None] = {}
-    for name in chosen:
-        for host in bridges(cluster, doomed_zone, cluster.hosts[name].core.key):
-            doomed[host.name] = None
-    for name in doomed:
+    victims: dict[str, None] = {}
+    for name in publishers:
+        for host in bridges(cluster, target_zone, cluster.hosts[name].core.key):
+            victims[host.name] = None
+    for name in victims:
         cluster.crash(name)
     since, killed_at = cluster.journal.published(), cluster.time.now
-    for name in chosen:
+    for name in publishers:
         cluster.hosts[name].publish()
     healed = cluster.run(HEALED_S, lambda: cluster.settled(since))
     healed_s = cluster.time.now - killed_at if healed else None
     cluster.run(SETTLED_S)
 
     after = cluster.journal.published()
-    _broadcast_in_turn(cluster, chosen, broadcasts // 2)
+    _broadcast_in_turn(cluster, publishers, broadcasts // 2)
     return Crossings(
         crossed=crossed,
         lost=lost,
-        bridges=len(doomed),
+        bridges=len(victims),
         healed_s=healed_s,
         crossed_after=tuple(cluster.journal.crossings(after)),
         lost_after=cluster.report(since).lost,
