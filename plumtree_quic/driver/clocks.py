@@ -90,10 +90,7 @@ def _boottime() -> Callable[[], float] | None:
 class Clocks:
     """Detects jumps between the machine's clocks.
 
-    Args:
-        monotonic: the clock that timers use, in seconds.
-        wall: the wall clock, in seconds.
-        boottime: a clock that keeps running during suspend, or None if there is none.
+    All clocks return seconds. `boottime` keeps running during suspend, and is None if unavailable.
     """
 
     def __init__(
@@ -149,7 +146,6 @@ class Clocks:
         return _Reading(before, self._wall(), boot, self._monotonic())
 
     def _read_closely(self) -> _Reading:
-        """Return the first reading that is fast enough, or the fastest of READS_MAX."""
         best = self._read()
         for _ in range(READS_MAX - 1):
             if best.width_s <= CLOSE_S:

@@ -1,4 +1,4 @@
-"""Backward compatibility: filters out of outgoing frames what a 0.1.0 node cannot parse.
+"""Backward compatibility: strips anything that a 0.1.0 node cannot parse from outgoing frames.
 
 A 0.1.0 node closes the link when it receives a P-521 signature, or a node ID that has an instance,
 contains uppercase letters or exceeds 128 bytes. Links below wire version 1.2 therefore carry

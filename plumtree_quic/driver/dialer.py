@@ -27,7 +27,7 @@ logger = logging.getLogger("plumtree_quic")
 # Minimum backoff after a seed rejects this node's certificate. Matches the backoff for members in
 # net/settings.py.
 REFUSED_FLOOR_S = 30.0
-# An estimate: more than the dials between two attempts at one seed, at one dial per second.
+# Failures to remember. An estimate: enough to span a seed's retry interval at one dial per second.
 FAILURES_MAX = 256
 # Starting a handshake takes about 2 ms of CPU. Pause for DIAL_PAUSE_S after this many, so that a
 # long seed list does not block the event loop.
@@ -43,21 +43,14 @@ class Dialler:
 
     Args:
         core: decides which peers to dial, and is notified of the results.
-        endpoint: creates the links.
-        loop: the event loop.
-        own_addresses: this node's own addresses.
         make_resolver: creates the DNS resolver, given a callback for slow lookups.
-        perform: performs effects of the core.
         on_seed_result: wakes a pending `join` when a seed responds or turns out to be this node.
         schedule_turn: schedules a driver turn, which sends queued frames.
-        report_error: logs the current exception.
-        counters: counts failed dials.
 
     Attributes:
         own_seeds: seeds that turned out to be this node.
         seed_addresses: the addresses that each seed last resolved to.
         last_seed_error: the error of the most recent failed seed dial.
-        seed_errors: the most recent error for each seed.
         dials: seed dials in progress, which `poll` checks.
     """
 
@@ -172,7 +165,6 @@ class Dialler:
                 self._find(address, ("link", peer), on_resolved, on_error)
 
     def _note_unknown(self, address: str, peer: NodeId, error: LinkError) -> None:
-        """Record that a member's advertised host name did not resolve, and schedule a retry."""
         self._keep_failure(address, DialFailed((address, 0), peer, error))
         if peer not in self._retries:
             retry_at = self._loop.time() + LOOKUP_RETRY_S
@@ -242,8 +234,7 @@ class Dialler:
         self._ask_for_turn()
 
     def _dial_found(self, address: str, resolved: list[Address]) -> None:
-        # Track configured seeds only. Other addresses come from peers, so their number is
-        # unbounded.
+        # Track configured seeds only: peers could supply any number of other addresses.
         is_seed = address in self._seeds
         if is_seed:
             self.places[address] = tuple(join_address(*candidate[:2]) for candidate in resolved)
@@ -280,7 +271,7 @@ class Dialler:
         *,
         urgent: bool = False,
     ) -> None:
-        """Resolve `address`, and pass the result to `on_resolved`: at once if it is numeric.
+        """Resolve `address`, and pass the result to `on_resolved`, immediately if it is an IP.
 
         Repeated requests by the same `caller` for a pending name result in a single callback.
         """
@@ -366,7 +357,6 @@ class Dialler:
             del self.dials[link]
 
     def _end_dial(self, link: LinkFace) -> str:
-        """Stop tracking one dial, and return its seed."""
         seed = self.dials.pop(link)
         self._dials_to[seed].remove(link)
         if not self._dials_to[seed]:
@@ -396,7 +386,6 @@ class Dialler:
             self._perform(self._core.unreachable(peer, now), now)
 
     def _keep_failure(self, address: str, event: DialFailed) -> None:
-        """Record and log a failed dial."""
         previous = self._failures.pop(address, None)
         self._failures[address] = event
         if len(self._failures) > FAILURES_MAX:

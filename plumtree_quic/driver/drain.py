@@ -36,11 +36,8 @@ class Farewell:
 
     Args:
         core: returns the current core, which a new epoch replaces.
-        endpoint: owns the links.
         publisher: holds the unsent messages.
         persistence: holds the uncommitted messages.
-        loop: the event loop.
-        perform: performs effects of the core.
         schedule_turn: schedules a driver turn, which sends queued frames.
 
     Attributes:
@@ -118,7 +115,6 @@ class Farewell:
         return await self._until(lambda: self._ledger.is_safe(ticket), deadline)
 
     async def _is_acknowledged(self, deadline: float) -> bool:
-        """Wait until the peers have acknowledged everything written so far."""
         in_flight = [
             (link, lane, written)
             for link in self._endpoint.links()
@@ -147,7 +143,6 @@ class Farewell:
         return True
 
     async def _has_everybody_all(self, deadline: float) -> None:
-        """Wait until every member has all of this node's messages, or until `deadline`."""
         while not self._closed and (remaining := deadline - self._loop.time()) > 0:
             now = self._loop.time()
             poll, effects = self._core().published.ask_everybody(min(remaining, ASKED_S), now)

@@ -134,7 +134,6 @@ class Sink:
         direct: a point-to-point message arrived.
         link_up: a link came up, the initial member sync ended, or a seed turned out to be this
             node.
-        link_down: the link to the given member went down.
         security_event: writes to the security log.
         epoch_changed: the node replaced its epoch. The new one may be lower.
         superseded: another process is running with this node's ID, so this one must stop.
@@ -158,13 +157,9 @@ class Machine:
     """The driver's operating system dependencies. The simulator overrides the defaults.
 
     Attributes:
-        open_socket: binds a socket.
         loop: the event loop, or None for the running loop. Only the `async` methods require a full
             asyncio loop.
-        clocks: detects system suspend and wall clock steps.
         wall_ms: returns Unix time in milliseconds, for signatures.
-        rng: the random number generator.
-        make_resolver: creates the DNS resolver.
     """
 
     open_socket: OpenSocket = attrs.field(factory=lambda: UdpSocket.bind)
@@ -180,7 +175,6 @@ class Driver:
 
     Args:
         keys: the node's identity, signer and signature verifier.
-        config: the protocol settings.
         make_endpoint: creates the endpoint, which owns the links.
         listen: the ``(host, port)`` to bind. Port 0 picks a free port.
         advertise: the ``host:port`` that peers should dial. Defaults to the bound address.
@@ -192,7 +186,6 @@ class Driver:
         store: an open message store.
         recovered: the result of the store's `open`.
         machine: operating system dependencies. Defaults to the real ones.
-        make_core: creates the protocol core.
 
     Attributes:
         closed: True before `start` and after `close`.
@@ -295,7 +288,6 @@ class Driver:
         self._turn()
 
     def _make_links(self) -> None:
-        """Create the endpoint and the components built directly on it."""
         self.engine = choose_engine(self._config.engine)
         is_loopback = self._socket.is_loopback
         settings = NetSettings(
@@ -349,7 +341,6 @@ class Driver:
         self.direct.send(transfer.peer, Direct(DirectKind.PIECES_WANTED, transfer.seq, flag))
 
     def _make_parts(self) -> None:
-        """Create the core and the components that depend on it."""
         self.ledger = Ledger(
             self._store,
             self.keys,
@@ -491,7 +482,6 @@ class Driver:
     # --- publishing and delivery ------------------------------------------------------------------
 
     def _publish(self, bundle: Bundle, on_durable: Callable[[], None], now: float) -> None:
-        """Broadcast a local bundle, and call `on_durable` once it is stored."""
         self._perform(self.core.broadcast(bundle, now), now)
         self.ledger.broadcast(bundle, on_durable)
 
@@ -636,7 +626,6 @@ class Driver:
             self.farewell.turns.wake()
 
     def _next_deadline(self, now: float) -> float:
-        """Return the time of the next timer-driven turn."""
         deadline = min(
             self._pressure.due, self.publisher.next_deadline(now), self.piece_collector.due
         )
@@ -964,17 +953,15 @@ class Driver:
 
 
 def _address_to_dial(advertise: str | None, bound: Address) -> str:
-    """Return the address to advertise to peers."""
     if advertise is not None:
         return advertised_address(advertise, bound[1])
     if bound[0] in ("0.0.0.0", "::"):  # noqa: S104 - compared against, not bound
         raise ConfigError(
-            f"listening on {bound[0]}:{bound[1]} requires an advertise address that peers can dial:"
-            "pass advertise='10.0.0.5' (or PLUMTREE_ADVERTISE_ADDR)"
+            f"listening on {bound[0]}:{bound[1]} requires an advertise address that peers can "
+            "dial: pass advertise='10.0.0.5' (or PLUMTREE_ADVERTISE_ADDR)"
         )
     return join_address(*bound)
 
 
 make_driver: ContextVar[Callable[..., Driver]] = ContextVar("make_driver", default=Driver)
-"""The driver factory that a node calls on startup. Tests replace it to run nodes without sockets.
-"""
+"""The factory that a node calls on startup. Tests replace it to run nodes without sockets."""

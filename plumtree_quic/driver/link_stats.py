@@ -69,8 +69,7 @@ class LinkMeter:
         if code != 0 and reason not in _PROCESS_ENDS and not is_silent:
             return has_unacked, None
         if not has_unacked:
-            # Other nodes also push to the peer, so it is only known to be current as of its last
-            # frame.
+            # Other nodes push to the peer too, so it is up to date only as of its last frame.
             return has_unacked, self._heard_at(link)
         # All unacknowledged data was sent after this time.
         return has_unacked, max(
@@ -78,7 +77,7 @@ class LinkMeter:
         )
 
     def _heard_at(self, link: LinkFace) -> float:
-        """Return when the peer sent the last packet that this node received."""
+        """Return the latest time at which the peer is known to have been running."""
         active_at, sent_at = link.fresh_at, self._came_at - self._rtt_s
         return active_at if active_at > sent_at else sent_at
 
@@ -91,5 +90,4 @@ def mean_crossing_s(link: LinkFace) -> float:
 
 
 def _owes(link: LinkFace) -> bool:
-    """Return whether any bundle pushed on `link` is unacknowledged."""
     return any(link.acknowledged(lane) < link.written(lane) for lane in (Lane.GOSSIP, Lane.BULK))

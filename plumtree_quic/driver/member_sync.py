@@ -15,11 +15,7 @@ SYNC_MAX_S = 10.0
 
 @attrs.define(eq=False)
 class MemberSync:
-    """A node's initial member sync. Later membership changes do not restart it.
-
-    Attributes:
-        is_pending: the member list is incomplete, and the sync has not timed out.
-    """
+    """A node's initial member sync, which is pending until it completes or times out."""
 
     is_pending: bool = False
     _began_at: float = 0.0
@@ -34,7 +30,7 @@ class MemberSync:
         self._seeds_until = now + OTHER_SEEDS_S
 
     def advance(self, core: Core, now: float, *, is_dialling: bool) -> None:
-        """End the sync if it is complete or timed out. `is_dialing`: seed dials are pending."""
+        """End the sync if it is complete or has timed out. Pending seed dials delay completion."""
         members = core.table.alive_count()
         if members > self._members:
             self._members, self._grew_at = members, now

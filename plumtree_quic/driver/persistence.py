@@ -45,12 +45,7 @@ EXPIRE_EVERY_S_MIN = 1.0
 
 @attrs.define
 class LedgerCounters:
-    """Totals since the node started.
-
-    Attributes:
-        ranges_unserved: repair ranges dropped because the link's queue was full or the link closed.
-        repairs_from_store: bundles read from the store and sent as repairs.
-    """
+    """Repair ranges dropped (queue full or link closed), and bundles served from the store."""
 
     ranges_unserved: int = 0
     repairs_from_store: int = 0
@@ -69,12 +64,9 @@ class Ledger:
     """Stores a node's bundles, delivers them once durable, and serves repairs from the store.
 
     Args:
-        store: the open store, or None.
         keys: provides the node's ID and the certificate chains that are stored with bundles.
         broadcasts: returns the core's current Plumtree instance, which a new epoch replaces.
         endpoint: owns the links on which repairs are sent.
-        loop: the event loop.
-        wall_ms: returns Unix time in milliseconds.
         deliver: passes a bundle to the application. Raises WireError if it is malformed.
         penalties: notified of malformed bundles.
     """

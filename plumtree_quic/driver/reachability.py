@@ -24,7 +24,6 @@ class Reach:
 
     Args:
         address: the address that this node advertises.
-        endpoint: makes the dials.
         send: sends a frame to a peer.
 
     Attributes:

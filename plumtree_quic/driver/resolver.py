@@ -132,8 +132,7 @@ def resolve(name: str, family: int) -> Found:
     try:
         infos = socket.getaddrinfo(host, int(port), family=family, type=socket.SOCK_DGRAM)
     except Exception as error:
-        # The name may come from a peer, and getaddrinfo raises many exception types for invalid
-        # ones.
+        # A peer can send any string, and getaddrinfo raises many different exception types.
         return _unresolved(name, error)
     addresses = dict.fromkeys((str(info[4][0]), int(port)) for info in infos)
     return list(addresses)[:ADDRESSES_PER_NAME_MAX] or _unresolved(name, OSError("no address"))

@@ -31,19 +31,12 @@ class Alarm:
     """Schedules a driver's next turn.
 
     Args:
-        loop: the event loop.
-        clocks: detects system suspend and wall clock steps.
         core: returns the current core, which a new epoch replaces.
-        endpoint: owns the links.
         idle_s: the idle timeout of a link.
-        measures: records event loop lag.
         next_deadline: returns when the next turn is due.
         on_fire: called when the timer fires. It must call `mark_fired`.
         on_pause: called with the seconds for which the process or machine was paused.
         on_clock_step: called with the size of a wall clock step in seconds, negative if backward.
-
-    Attributes:
-        fires_at: when the timer fires next.
     """
 
     _loop: Loop
@@ -70,8 +63,7 @@ class Alarm:
         if now - (previous - HEARTBEAT_S) > BUSY_S or (
             (self._endpoint.next_deadline() or 0.0) < now + SOON_S
         ):
-            # Recompute exact deadlines. Under load this is skipped, since another turn follows
-            # soon.
+            # Recompute exact deadlines. Skipped under load, since another turn follows soon.
             self._endpoint.settle_timers()
             self._core().swim.settle_timers(now)
         deadline = self._next(now)

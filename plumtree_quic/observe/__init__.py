@@ -1,1 +1,1 @@
-"""Health rules and measurements of a node. Sans-I/O."""
+"""Health checks and measurements. Nothing in this package does I/O or reads a clock."""

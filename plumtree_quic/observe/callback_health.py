@@ -38,8 +38,7 @@ class Trouble:
 class Work:
     """Tracks a callback's recent behavior. Times are monotonic seconds.
 
-    Attributes:
-        started_at: when it started on the current message, or None while it is idle.
+    `started_at` is when it started on the current message, or None while it is idle.
     """
 
     said: str

@@ -24,8 +24,8 @@ BUNDLES_MIN = 50
 # At this Lifeguard score, failure detection is seven times slower. An estimate: a single refutation
 # or a half-second callback should not alert an operator.
 LOCAL_HEALTH_DEGRADED = 6
-# Warn when 1/4 of a certificate's lifetime remains, and fail at 1/20. This is never premature, even
-# for short-lived certificates: cert-manager renews with a third remaining, SPIRE with half.
+# Cap the expiry thresholds at 1/4 and 1/20 of a certificate's lifetime, so that short-lived ones
+# are not reported early: cert-manager renews with a third remaining, SPIRE with half.
 LIFE_DEGRADED = 4
 LIFE_UNHEALTHY = 20
 # Report a subscription when its buffer is this full and its oldest message is UNREAD_S old. This
@@ -102,8 +102,6 @@ class Facts:
         callback_issues: problems with the application's handlers and subscribers.
         pause_s: the longest event loop stall in the last minute.
         local_health: the current Lifeguard local health score.
-        not_before, not_after: the certificate's validity period.
-        wall: the current wall clock time.
         clocks_ahead, clocks_behind: nodes whose clocks are more than a minute off from this one.
         non_members: those nodes with clock skew that are not live members.
         clock_jump_s: the latest local clock step, negative if backward.
@@ -172,12 +170,12 @@ _BAD, _POOR = HealthStatus.UNHEALTHY, HealthStatus.DEGRADED
 
 
 def _connectivity(snapshot: Facts, limits: HealthConfig) -> Iterator[_Found]:
-    """A lone first node is healthy, unless a seed rejected it and `join` has given up."""
+    """A lone first node is healthy, unless a seed rejected it and `join` has finished."""
     alive, links = snapshot.alive - len(snapshot.deaf), snapshot.links
     last = f" (last: {snapshot.dial_error})" if snapshot.dial_error else ""
     if links == 0 and alive + snapshot.dead > 0:
         others = "1 other member is alive" if alive == 1 else f"{alive} other members are alive"
-        detail = others if alive else "other members were known (none responds now)"
+        detail = others if alive else "this node had peers earlier"
         yield (
             _BAD,
             f"no links, although {detail}: check UDP connectivity to the other members, and test "
@@ -201,7 +199,7 @@ def _reach(snapshot: Facts, _limits: HealthConfig) -> Iterator[_Found]:
     if snapshot.undialable:
         yield (
             _POOR,
-            f"no other member can dial this node at its advertised address "
+            "no other member can dial this node at its advertised address "
             f"{snapshot.undialable}, so it can connect only to members that it can dial itself: "
             "advertise a reachable address (PLUMTREE_ADVERTISE_ADDR)",
         )

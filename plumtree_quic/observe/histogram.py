@@ -23,7 +23,7 @@ class Histogram:
     total: float = 0.0
 
     def observe(self, value: float, times: int = 1) -> None:
-        """Record `value`, `times` times."""
+        """Record `times` occurrences of `value`."""
         self.counts[bisect_left(self.bounds, value)] += times
         self.total += value * times
 

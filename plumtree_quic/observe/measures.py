@@ -70,7 +70,6 @@ class Measures:
         ihave_batch_size: announcements per outgoing IHAVE frame.
         loop_lag: how late the event loop ran the node's timers, in seconds.
         pauses: the longest lag above 0.1 s in the last minute.
-        grafts: see `GraftTimes`.
     """
 
     delivery_latency: Histogram = attrs.field(factory=partial(Histogram, LATENCY_S))

@@ -26,9 +26,8 @@ NAMES_MAX = 5
 class Lost:
     """Members that failed together and have not returned.
 
-    Attributes:
-        known: the total of lost and live members, including this node.
-        age_s: seconds since the first of them failed.
+    `known` counts lost and live members, including this node. `age_s` is the time since the first
+    failure.
     """
 
     members: tuple[NodeId, ...]

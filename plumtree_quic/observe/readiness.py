@@ -2,8 +2,8 @@
 
 A node that cannot reach any other member is unready, but only for a limited time. It may be the
 cluster's first or last member, and a network failure isolates all nodes at once. If they stayed
-unready, an orchestrator that starts members one at a time would wait forever, and a service with
-only healthy members would have no endpoints left.
+unready, an orchestrator that starts members one at a time would wait forever, and a service whose
+members are all working would have no endpoints left.
 """
 
 from collections.abc import Iterator
@@ -64,7 +64,7 @@ def _company(snapshot: Facts) -> Iterator[str]:
         snapshot.met or (snapshot.seeds and not snapshot.is_seed)
     ) and snapshot.alone_s < START_ALONE_S:
         yield (
-            f"no other member has responded yet; this node becomes ready "
+            "no other member has responded yet; this node becomes ready "
             f"{START_ALONE_S:.0f} s after startup, since it may be the first member"
         )
 

@@ -41,7 +41,6 @@ class Cluster:
 
     Args:
         config: the settings of every node. Defaults to the LAN preset.
-        conditions: the initial network conditions.
         seed: seeds all random number generators.
         zone_of: maps a node's name to its zone. By default, there is one zone.
         disks: whether each node has a store that survives restarts.

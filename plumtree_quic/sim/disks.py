@@ -28,7 +28,6 @@ class Disk:
     """The store of one process run. See `MessageStore` for the interface.
 
     Args:
-        time: the simulation's clock.
         rng: the source of commit and read latencies.
         saved: the committed data, including that of previous runs.
     """

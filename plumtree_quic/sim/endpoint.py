@@ -106,7 +106,6 @@ class Link:
         policy: which peer the dial accepts.
         alert: the TLS alert with which the peer rejected this node's certificate.
         has_bulk_in_flight: whether chunks or pieces are unacknowledged.
-        key_id: the ID of the peer's key.
         end: the local end of the simulated connection, once it is established.
     """
 

@@ -14,7 +14,7 @@ class Weather:
         latency_s: the range from which each pair of nodes draws its one-way latency.
         inter_zone_s: the additional latency between zones.
         jitter_s: the maximum random delay added to a packet.
-        loss: the fraction of packets lost. Lanes retransmit them, but datagrams do not.
+        loss: the fraction of packets lost. Frames are retransmitted, but datagrams are not.
         duplicate: the fraction of datagrams that arrive twice.
         replay: the fraction of datagrams and pushed bundles that arrive again up to 5 s later.
         bandwidth: bytes per second in each direction of a link, or None for no limit.

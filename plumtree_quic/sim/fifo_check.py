@@ -29,12 +29,7 @@ _Item = tuple[MemberKey, int, int]
 
 @attrs.define(eq=False)
 class _Reader:
-    """One ordered subscriber.
-
-    Attributes:
-        delivered, released: the number of messages that entered and left the hold-back queue.
-        positions: the last (epoch, seq) released for each origin.
-    """
+    """One ordered subscriber. `positions` holds the last (epoch, seq) released for each origin."""
 
     back: HoldBack[_Item]
     delivered: int = 0

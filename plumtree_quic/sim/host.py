@@ -144,7 +144,6 @@ class Host:
 
     Attributes:
         location: the name of the address at which it listens.
-        driver: the node's driver.
         run: its entry in the journal.
         strikes, rejections: the violations that it has detected in other nodes.
         superseded: the epoch of the newer process with the same ID that made it stop, if any.
@@ -357,7 +356,6 @@ class Host:
         self.die()
 
     def _stop_for(self, other: Superseded) -> None:
-        """Stop because a newer process has the same node ID."""
         if self.superseded is None:
             self.superseded = other.epoch
             self._note_fact(other)

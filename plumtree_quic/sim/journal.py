@@ -81,7 +81,6 @@ class Story:
     """How one bundle spread through the cluster.
 
     Attributes:
-        published_at: when it was broadcast.
         copies: the copies received across all nodes, including duplicates.
         crossings: the pushed copies that crossed a zone boundary.
         hop: the highest hop count of a delivered copy.
@@ -143,7 +142,7 @@ class Report:
         """Return the report as text."""
         p50, p99, p100 = (f"{1000 * seconds:.1f}" for seconds in self.latency_s)
         crashes = [
-            f"crash of {d.name}: suspected by all {_after(d.suspected_s)}, failed for all "
+            f"crash of {d.name}: suspected by all {_after(d.suspected_s)}, declared dead by all "
             f"{_after(d.failed_s)}"
             for d in self.detections
         ]
@@ -151,8 +150,8 @@ class Report:
             f"{self.nodes} nodes, {self.published} messages, {self.virtual_s:.1f} s of virtual "
             f"time, {self.frames} frames",
             f"delivered {self.delivered} of {self.expected}, lost {self.lost}",
-            f"RMR {self.rmr:.4f} after each origin's first bundle, {self.rmr_total:.4f} in all",
-            f"last hop {self.hop_last}, of first bundles {self.hop_flooded}",
+            f"RMR {self.rmr:.4f} after each origin's first bundle, {self.rmr_total:.4f} overall",
+            f"last hop {self.hop_last} ({self.hop_flooded} for first bundles)",
             f"latency p50 {p50} ms, p99 {p99} ms, max {p100} ms",
             f"{self.grafts} grafts, {self.repairs} repairs, {self.prunes} prunes, "
             f"{self.strikes} strikes",
@@ -164,8 +163,8 @@ class Report:
 class Journal:
     """Observes one run of a cluster."""
 
-    def __init__(self, announced_within_s: float) -> None:
-        self._interval_s = announced_within_s + TOLD_SLACK_S
+    def __init__(self, announce_timeout_s: float) -> None:
+        self._interval_s = announce_timeout_s + TOLD_SLACK_S
         self._published: list[Story] = []
         self._streams: dict[tuple[MemberKey, int], dict[int, int]] = {}
         self._hash = hashlib.blake2b(digest_size=16)
@@ -454,4 +453,4 @@ def _show(item: Story) -> str:
 
 
 def _after(seconds: float | None) -> str:
-    return "at no point" if seconds is None else f"after {seconds:.2f} s"
+    return "(not reached)" if seconds is None else f"after {seconds:.2f} s"

@@ -66,12 +66,16 @@ class SimRing:
     """A simulated node's signature verifier, with the same results as `CertificateCache`."""
 
     def __init__(
-        self, authority: Authority, own: SimKey, wall_ms: Callable[[], int], accepted_age_s: float
+        self,
+        authority: Authority,
+        own_key: SimKey,
+        wall_ms: Callable[[], int],
+        accepted_age_s: float,
     ) -> None:
         self._authority = authority
         self._wall_ms = wall_ms
         self._accepted_age_ms = int(accepted_age_s * 1000) + AHEAD_MS
-        self._known: dict[bytes, None] = {own.key_id: None}
+        self._known: dict[bytes, None] = {own_key.key_id: None}
         # The keys of all members, if preloaded. The mapping is shared between nodes.
         self._met: Mapping[bytes, SimKey] = {}
         self.revoked: set[bytes] = set()

@@ -13,7 +13,7 @@ from plumtree_quic.sim.network import Time
 if TYPE_CHECKING:
     from plumtree_quic.sim.host import Host
 
-# Timers fire this much late, so that floating-point rounding never makes them early.
+# Timers are delayed by this much, so that floating-point rounding never makes them early.
 ROUNDING_S = 1e-9
 TIMERS_AT_ONCE_MAX = 1_000
 _NEVER = float("inf")

@@ -176,7 +176,6 @@ class End:
         owner: the node at this end.
         peer: the ID of the node at the other end.
         up: whether this end still considers the link open.
-        other: the other end.
         base_rtt_s: the round-trip time without jitter.
         trace_id: the owner's ID as bytes, for the trace hash.
         journal_state: what the journal tracks for this end.
@@ -362,7 +361,6 @@ class End:
                 self._leave(lane, body, bandwidth)
 
     def _go_on(self) -> None:
-        """Resume sending once the previous frame is fully transmitted."""
         self._transmitting = False
         self._transmit()
 
@@ -409,15 +407,15 @@ class End:
             time.after(wait, self._arrive, lane)
             return
         lane.attempts = 0
-        flight, now = lane.flight, time.now
-        while flight and flight[0][0] <= now and other.up:
-            body = flight.popleft()[1]
+        in_flight, now = lane.flight, time.now
+        while in_flight and in_flight[0][0] <= now and other.up:
+            body = in_flight.popleft()[1]
             self._arrived[lane.lane] += len(body) + FRAME_OVERHEAD_BYTES
             other.heard_at = now
             message = network.decode(other._decoder, lane.lane, body)
             network.on_frame(now, self, other, lane.lane, body)
             owner.frame(other, message)
-            if flight and not owner.awake():
+            if in_flight and not owner.awake():
                 # A slow process handles one frame at a time.
                 break
         owner.read()
@@ -425,13 +423,12 @@ class End:
             if not self._acking:
                 self._acking = True
                 time.at(now + other.latency_s, self._take_ack, tuple(self._arrived))
-            if flight:
-                time.at(flight[0][0], self._arrive, lane)
+            if in_flight:
+                time.at(in_flight[0][0], self._arrive, lane)
 
     # --- acknowledgments --------------------------------------------------------------------------
 
     def _take_ack(self, arrived: tuple[int, ...]) -> None:
-        """Receive an acknowledgment and the credit that comes with it."""
         network = self.network
         if self.link.broken or not self.up:
             return
@@ -455,7 +452,6 @@ class End:
             owner.fresh(self)
 
     def _take_credit(self) -> None:
-        """Credit all acknowledged bytes, except on held lanes."""
         self._credited = self._acked
         if self._held:
             self._credited = tuple(
@@ -639,13 +635,9 @@ class Network:
     """The paths between nodes, with their latencies and faults.
 
     Args:
-        time: the clock.
-        seed: seeds the network's random number generator.
-        conditions: the initial network conditions.
         on_frame: called for each frame or datagram that arrives. The lane is None for datagrams.
 
     Attributes:
-        zones: the zone of each node.
         stalled: nodes that are alive but do not read their gossip, sync and bulk lanes.
         is_intact: whether there are no cuts or partitions, so that path checks can be skipped.
     """

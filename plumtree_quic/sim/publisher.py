@@ -7,12 +7,7 @@ from plumtree_quic.sim.host import Host
 
 
 class Publisher:
-    """Broadcasts up to `rate` messages of `size` bytes per second, until the time `until`.
-
-    Attributes:
-        sent: the number of messages accepted.
-        longest_wait_s: the longest time that one call was blocked.
-    """
+    """Broadcasts `size`-byte messages, at most `rate` per second, until the time `until`."""
 
     def __init__(self, host: Host, *, rate: float, until: float, size: int = 1_024) -> None:
         self.host = host

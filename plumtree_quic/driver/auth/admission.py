@@ -30,13 +30,9 @@ class Admission:
     """Admission control for one node.
 
     Args:
-        keys: the node's identity and signature verifier.
         policy: controls which nodes may join, relay and publish.
         validate: an optional further check, called before an authorized bundle is forwarded.
         core: returns the current core, which a new epoch replaces.
-        penalties: notified of violations.
-        counters: counts received copies of bundles.
-        perform: performs effects of the core.
         pause: withholds a peer's flow-control credit on a lane until the given time.
 
     Attributes:

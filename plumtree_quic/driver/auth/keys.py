@@ -34,7 +34,7 @@ class SignerFace(Protocol):
 
     @property
     def key_id(self) -> bytes:
-        """The ID that identifies the certificate in signed messages."""
+        """The certificate's ID, as it appears in signed messages."""
 
     @property
     def chain(self) -> tuple[bytes, ...]:
@@ -51,7 +51,6 @@ class Keys:
         node_id: the node's ID, whose identity the signer proves.
         key: the member key, a short form of the ID.
         signer: None if the cluster does not sign messages.
-        verifier: verifies other nodes' signatures.
         retired_chains: stored certificate chains that no longer lead to a trusted CA, by key ID.
         unknown_reasons: why the revocation status of some certificates could not be determined.
     """
@@ -208,7 +207,6 @@ class CertifiedKeys(Keys):
         return result.reason if result.is_rejected else ""
 
     def _check(self, path: Sequence[x509.Certificate], node_id: NodeId) -> Result:
-        """Check a chain against the policy's deny lists and the CRLs."""
         credentials = self._quic.credentials
         if self._policy.denies(complete_path(path, credentials.anchors), node_id):
             return self._denied()

@@ -27,7 +27,6 @@ class Offences:
 
     Args:
         keys: maps key IDs to signer names.
-        counters: counts the violations.
         log_event: writes to the security log.
         name_of: returns the node ID for a member key, if known.
 
@@ -92,7 +91,7 @@ class Offences:
         )
 
     def published(self, origin: NodeId, bundle: Bundle) -> None:
-        """Log a bundle whose origin the policy does not allow to join, or to publish its topics."""
+        """Log a bundle that the policy denies, because of its origin or its topics."""
         self._counters.bundles_not_allowed += 1
         fields = {"origin": origin, "topics": ", ".join(bundle.topics), "messages": bundle.count}
         self._tell("publish.refused", fields)
@@ -103,9 +102,7 @@ class Offences:
         self._tell("stored.revoked", {"origin": origin, "messages": count, "reason": reason})
 
     def stored_waiting(self, origin: NodeId, reason: str) -> None:
-        """Log that a subscription is waiting for the revocation status of a stored message's
-        signer.
-        """
+        """Log that a subscription is blocked until the revocation status of `origin` is known."""
         self._tell("stored.waiting", {"origin": origin, "reason": reason})
 
     def equivocated(self, effect: Equivocated, origin: NodeId | None) -> None:

@@ -137,9 +137,7 @@ class PeerQuota:
 
     Attributes:
         exceeded: the limit that the peer last exceeded.
-        dropped: the number of dropped frames.
         logged_at: when throttling was last written to the security log.
-        paused_until: when the latest pause ends.
     """
 
     above: str = ""
@@ -213,9 +211,7 @@ class PeerQuota:
         return Step.PAUSE
 
     def note_signatures(self, count: int, now: float) -> None:
-        """Charge signature checks after the fact. Signed frames are dropped until any debt is
-        repaid.
-        """
+        """Charge signature checks. Signed frames are dropped while the peer is in debt."""
         self._signatures.spend(count, now)
         self._in_debt = self._signatures.level <= 0
 

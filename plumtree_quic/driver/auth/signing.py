@@ -34,7 +34,6 @@ class Author:
     """Builds signed messages with the node's identity and current epoch.
 
     Args:
-        keys: the node's identity and signing key.
         config: provides the zone and the compression settings.
         epoch: the node's start time in milliseconds; see MessageId.
         recovered: the stored state, which identifies the last message of the previous run.
@@ -81,7 +80,7 @@ class Author:
         return record.epoch > self.epoch
 
     def sign(self, kind: Kind, signer: SignerFace | None = None) -> wire.Signed:
-        """Return the keyword arguments that make `wire.build_*` sign a `kind` of message.
+        """Return the keyword arguments that make `wire.build_*` sign a message of this `kind`.
 
         `signer` overrides the node's current signer.
         """
@@ -116,7 +115,11 @@ class Author:
     def record_with(
         self, app_data: Said, incarnation: int = 0, signer: SignerFace | None = None
     ) -> Record:
-        """Build a record that includes all of `app_data`, optionally with another `signer`."""
+        """Build a record that includes all of `app_data`, optionally with another `signer`.
+
+        Raises:
+            ConfigError: the record would be too large.
+        """
         signer, me = signer or self._keys.signer, self._keys.node_id
         valid_ms = INSTANCE_VALID_MS if me.instance else RECORD_VALID_MS
         return wire.build_record(

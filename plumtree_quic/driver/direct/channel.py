@@ -19,15 +19,7 @@ from plumtree_quic.proto.core import Core
 
 @attrs.define(eq=False)
 class DirectLane:
-    """Sends frames on the direct lane of a node's links.
-
-    Args:
-        endpoint: owns the links.
-        schedule_turn: schedules a driver turn, which sends queued frames.
-
-    Attributes:
-        waiting: blocked senders, by peer.
-    """
+    """Sends frames on the direct lane of a node's links. `waiting` holds the blocked senders."""
 
     _endpoint: EndpointFace
     _ask_for_turn: Callable[[], None]
@@ -86,13 +78,7 @@ class _Use:
 
 @attrs.define(eq=False)
 class KeptLinks:
-    """Keeps links open while requests are using them.
-
-    Args:
-        core: returns the current core, whose overlay also keeps links open.
-        endpoint: owns the links.
-        schedule_turn: schedules a driver turn, which notifies the peers.
-    """
+    """Keeps links open while requests are using them, even if the overlay does not need them."""
 
     _core: Callable[[], Core]
     _endpoint: EndpointFace

@@ -18,9 +18,7 @@ from plumtree_quic.ids import NodeId
 from plumtree_quic.messages import LINK_MESSAGES_MAX, NODE_MESSAGES_MAX, Piece
 
 STALLED_S = 10.0
-"""Abort a peer's transfers if it sends no requested piece for this long. An estimate: 40 times the
-longest that a full link can delay a piece.
-"""
+"""Abort a peer's transfers if no piece arrives for this long. An estimate: 40 times BLOCKED_S."""
 
 _Key = tuple[NodeId, bool, int]
 """(peer, is_reply, sequence number of the call)."""
@@ -33,7 +31,6 @@ class Collecting:
     Args:
         peer: the sender.
         is_reply, seq: identify the transfer, as in `Piece`.
-        size: the payload size in bytes.
         payload: resolves to the payload, or to None if the transfer stalls.
 
     Attributes:
@@ -85,7 +82,6 @@ class PieceCollector:
     Args:
         bytes_max: the maximum payload size. The memory limits are multiples of it.
         request_pieces: asks the sender to start a transfer.
-        counters: counts received and dropped pieces.
 
     Attributes:
         due: when `advance` must next be called. Infinity while no transfer is active.
@@ -131,7 +127,6 @@ class PieceCollector:
         self._ask_for_next(now)
 
     def _ask_for_next(self, now: float) -> None:
-        """Start every waiting transfer that fits, oldest first."""
         is_full = {False: False, True: False}
         for key, transfer in tuple(self._waiting.items()):
             is_reply, size = transfer.is_reply, transfer.size

@@ -24,16 +24,10 @@ ROOM_LEFT_BYTES = 2 * wire.PIECE_BYTES
 
 @attrs.define(eq=False)
 class Sending:
-    """A large call or reply that is being sent.
+    """A large call or reply that is being sent to `peer`.
 
-    Args:
-        peer: the receiver.
-        is_reply, seq: identify the transfer, as in `Piece`.
-        payload: the data to send.
-        on_sent: called after the last piece is sent.
-
-    Attributes:
-        sent: the offset of the next piece.
+    `is_reply` and `seq` identify the transfer, as in `Piece`. `sent` is the offset of the next
+    piece, and `on_sent` is called after the last one.
     """
 
     peer: NodeId
@@ -90,16 +84,7 @@ class _Turns:
 
 @attrs.define(eq=False)
 class PieceSender:
-    """Sends a node's large calls and replies.
-
-    Args:
-        endpoint: owns the links.
-        schedule_turn: schedules a driver turn, which calls `advance`.
-        counters: counts sent pieces.
-
-    Attributes:
-        busy: the queues of peers with unfinished transfers.
-    """
+    """Sends a node's large calls and replies. `busy` holds the peers with active transfers."""
 
     _endpoint: EndpointFace
     _ask_for_turn: Callable[[], None]

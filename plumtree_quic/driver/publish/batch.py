@@ -1,4 +1,4 @@
-"""Batches a node's outgoing messages into bundles.
+"""Batches a node's outgoing messages into bundles, the unit that is signed and gossiped.
 
 Each message is validated before it is added. One that peers could not decode raises an error for
 its own caller, so it cannot corrupt a bundle that holds other callers' messages.
@@ -16,7 +16,12 @@ _PAYLOAD_BYTES_MAX = wire.PAYLOAD_BYTES_MAX
 
 
 def check_message(topic: str, payload: bytes, trace: bytes, bytes_max: int) -> None:
-    """Check that peers can decode this message, and that its payload is at most `bytes_max`."""
+    """Check that peers can decode this message, and that its payload is at most `bytes_max`.
+
+    Raises:
+        ConfigError: an argument has the wrong type, or the topic is invalid.
+        MessageTooLarge: the payload exceeds `bytes_max`.
+    """
     if not isinstance(payload, bytes):
         raise ConfigError(f"a payload must be bytes, not {type(payload).__name__}")
     if len(payload) > bytes_max:

@@ -1,8 +1,8 @@
 """Paces large payloads, so that they do not starve small messages. No I/O.
 
-Chunks and pieces are sent in short bursts. Once a burst is acknowledged, the sender idles for
-IDLE_RATIO times as long as the burst took. This reserves a share of bandwidth and CPU for small
-messages, however few there are. All of a node's large broadcasts share one pacer.
+Broadcast chunks and RPC pieces are sent in short bursts. Once a burst is acknowledged, the sender
+idles for IDLE_RATIO times as long as the burst took. This reserves a share of bandwidth and CPU for
+small messages, however few there are. All of a node's large broadcasts share one pacer.
 """
 
 from collections.abc import Callable
@@ -17,8 +17,7 @@ REST_SHARE = 1.0
 class Pace:
     """Alternates bursts of pieces with idle periods.
 
-    Args:
-        timeout_s: the longest wait for a burst to be acknowledged, and the longest idle period.
+    `timeout_s` limits both the wait for a burst's acknowledgment and the idle period.
     """
 
     def __init__(self, timeout_s: float) -> None:

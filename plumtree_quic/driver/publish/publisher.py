@@ -43,7 +43,6 @@ class _Large:
         uncommitted: the number of chunks that are not stored yet.
         done: resolved when all chunks are stored.
         trace, headers: in packed form, or empty.
-        next_index: the index of the next chunk to send.
     """
 
     topic: str
@@ -63,14 +62,9 @@ class Publisher:
 
     Args:
         config: the linger time and the size limits of a bundle.
-        signer: builds and signs the bundles.
         flow: end-to-end flow control, which tracks whether members are keeping up.
-        backpressure: tracks whether links are writable.
-        endpoint: owns the links.
-        loop: the event loop.
         publish: sends a bundle, and calls the given callback once it is durable.
         schedule_turn: schedules a driver turn, which calls `advance`.
-        counters, measures: record what is published.
 
     Attributes:
         stall: tracks how long broadcasts have been blocked.
@@ -168,12 +162,10 @@ class Publisher:
     ) -> tuple[int, int, bool]:
         """Queue the first payload, and as many of the following ones as fit in the same bundle.
 
-        `trace` and `headers` are the results of `wire.pack_trace` and `wire.pack_headers`, or
-        empty.
+        `trace` and `headers` are packed by `wire.pack_trace` and `wire.pack_headers`, or empty.
 
         Returns:
-            The last sequence number, the number of payloads accepted, and whether the bundle filled
-            up.
+            The last sequence number, the number accepted, and whether the bundle filled up.
 
         Raises:
             ConfigError, MessageTooLarge: peers could not decode the message. Nothing was queued.
@@ -259,7 +251,6 @@ class Publisher:
         return first, self._next_seq - 1, done
 
     def _may_send_piece(self, now: float) -> bool:
-        """Return whether flow control, backpressure and pacing all allow another chunk."""
         return (
             self.has_room
             and self.flow.has_room(Lane.BULK)
@@ -270,7 +261,6 @@ class Publisher:
         )
 
     def _have_arrived(self) -> bool:
-        """Return whether all uncongested neighbors have acknowledged the last burst."""
         links = self._endpoint.links()
         return all(
             link.acknowledged(Lane.BULK) >= written or link not in links
