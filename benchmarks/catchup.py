@@ -25,7 +25,7 @@ from collections import Counter
 from rich.console import Console
 from rich.table import Table
 
-from plumtree_quic.cli.bench.cluster import percentile_ms, swarm
+from plumtree_quic.cli.bench.cluster import local_cluster, percentile_ms
 
 PATIENCE_S = 180.0
 PERCENTILES = (0.5, 0.99)
@@ -169,7 +169,7 @@ def named(percentiles):
 
 
 async def measure(options):
-    async with swarm() as made:
+    async with local_cluster() as made:
         return await Bench(made, options).run()
 
 

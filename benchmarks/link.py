@@ -31,7 +31,7 @@ from aioquic.quic.configuration import QuicConfiguration
 from plumtree_quic.ids import member_key
 from plumtree_quic.messages import Direct, DirectKind, Gossip, Lane, Repair
 from plumtree_quic.net.endpoint import Endpoint
-from plumtree_quic.net.interface import LinkUp, Received
+from plumtree_quic.net.interface import FrameReceived, LinkUp
 from plumtree_quic.net.settings import NetSettings
 from plumtree_quic.net.udp import UdpSocket
 from plumtree_quic.security.certs import DevCa
@@ -81,8 +81,8 @@ class End:
             NetSettings(lane_window=WINDOW_BYTES, loopback=True, datagram_bytes_max=packet_bytes),
             rng=random.Random(seed),
             record=lambda: record,
-            yours=lambda peer: None,
-            wanted=lambda peer: True,
+            peer_record=lambda peer: None,
+            is_wanted=lambda peer: True,
         )
         self.link = None
         self.lanes = lanes
@@ -96,7 +96,7 @@ class End:
 
     def take_events(self):
         for event in self.endpoint.poll():
-            if isinstance(event, Received):
+            if isinstance(event, FrameReceived):
                 self._on_received(event.message)
             elif isinstance(event, LinkUp):
                 self.link = event.link

@@ -21,13 +21,13 @@ from plumtree_quic.config import PlumtreeConfig
 from plumtree_quic.ids import NodeId, member_key
 from plumtree_quic.messages import Digest, DigestHashes, Gossip, Prune
 from plumtree_quic.proto.broadcast.plumtree import Plumtree
-from plumtree_quic.proto.broadcast.streams import SETTLING_BUNDLES
+from plumtree_quic.proto.broadcast.streams import CONVERGENCE_BUNDLES
 from plumtree_quic.proto.effects import Push, Send
 from plumtree_quic.wire import build_bundle, parse_bundle
 
 PAYLOAD = bytes(64)
 # So many bundles of a tree are announced at once (proto/broadcast/streams.py), and so many follow.
-SETTLING = SETTLING_BUNDLES
+SETTLING = CONVERGENCE_BUNDLES
 LATER = 8
 GAP_S = 0.001
 HOP = 3

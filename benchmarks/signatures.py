@@ -17,10 +17,10 @@ from pathlib import Path
 import attrs
 
 from plumtree_quic.ids import member_key
-from plumtree_quic.security.cert_cache import KeyRing, Verdict
+from plumtree_quic.security.cert_cache import CertificateCache, SignatureVerdict
 from plumtree_quic.security.certs import DevCa
 from plumtree_quic.security.credentials import QuicConfig
-from plumtree_quic.security.signatures import Kind, Signer, context, verify
+from plumtree_quic.security.signatures import SignatureKind, Signer, signing_context, verify
 from plumtree_quic.wire import build_bundle, parse_bundle
 
 KEY_TYPES = ("p256", "p384", "ed25519", "rsa")
@@ -71,7 +71,10 @@ def measure(key_type, rounds):
             made[name] = quic.credentials
     signer, origin = Signer(made["origin"]), member_key(made["origin"].node_id)
     public_key = made["origin"].key.public_key()
-    prefix, sign = context(Kind.BUNDLE, "bench", "default"), signer.sign(Kind.BUNDLE)
+    prefix, sign = (
+        signing_context(SignatureKind.BUNDLE, "bench", "default"),
+        signer.sign(SignatureKind.BUNDLE),
+    )
     payload = bytes(range(PAYLOAD_BYTES))
     signature = sign(b"", payload)
 
@@ -82,14 +85,14 @@ def measure(key_type, rounds):
         assert verify(public_key, signer.algorithm, prefix, b"", payload, signature)
 
     def learn():
-        ring = KeyRing(made["receiver"], wall_ms=wall_ms, retention_s=60.0)
-        assert ring.offer(signer.chain, 0.0)
+        ring = CertificateCache(made["receiver"], wall_ms=wall_ms, retention_s=60.0)
+        assert ring.add_chain(signer.chain, 0.0)
 
     def own_ring():
-        KeyRing(made["receiver"], wall_ms=wall_ms, retention_s=60.0)
+        CertificateCache(made["receiver"], wall_ms=wall_ms, retention_s=60.0)
 
-    ring = KeyRing(made["receiver"], wall_ms=wall_ms, retention_s=3600.0)
-    assert ring.offer(signer.chain, 0.0)
+    ring = CertificateCache(made["receiver"], wall_ms=wall_ms, retention_s=3600.0)
+    assert ring.add_chain(signer.chain, 0.0)
     signed = {
         "algorithm": signer.algorithm,
         "key_id": signer.key_id,
@@ -112,7 +115,7 @@ def measure(key_type, rounds):
         header, body = bundle.signed_parts
 
         def judge(bundle=bundle):
-            assert ring.check_bundle(bundle, 0.0) is Verdict.GOOD
+            assert ring.check_bundle(bundle, 0.0) is SignatureVerdict.GOOD
 
         cost.origin_us[count] = best_us(lambda h=header, b=body: sign(h, b), rounds) / count
         cost.receiver_us[count] = best_us(judge, rounds) / count

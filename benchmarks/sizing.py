@@ -291,12 +291,12 @@ class Cluster:
     def _to_come_bytes(self) -> float:
         """Return what the cache of a node will take in the end beside what it has."""
         from plumtree_quic.proto.broadcast.cache import CACHE_BYTES_MAX
-        from plumtree_quic.proto.broadcast.plumtree import REPAIR_S
+        from plumtree_quic.proto.broadcast.plumtree import REPAIR_WINDOW_S
 
         rate, config, stats = self._load.rate, self._config, self._nodes[0].stats()
         if not rate:
             return 0.0
-        most = max(config.message_cache_max_size, rate * REPAIR_S)
+        most = max(config.message_cache_max_size, rate * REPAIR_WINDOW_S)
         kept = min(rate * config.message_cache_ttl, most)
         each_bytes = stats["cache_bytes"] / stats["cache_messages"]
         return max(0.0, min(kept * each_bytes, CACHE_BYTES_MAX) - stats["cache_bytes"])

@@ -18,7 +18,7 @@ import json
 from rich.console import Console
 from rich.table import Table
 
-from plumtree_quic.cli.bench.cluster import swarm
+from plumtree_quic.cli.bench.cluster import local_cluster
 
 # The guide's figures (memberlist-plumtree), held against ours.
 GOSSIP_FORMULA = "payload x tree edges x 1.15"
@@ -70,7 +70,7 @@ class Bench:
 
 
 async def measure(options):
-    async with swarm() as made:
+    async with local_cluster() as made:
         await made.start(options.nodes)
         bench = Bench(made.live(), options.size)
         edges = options.nodes - 1

@@ -139,8 +139,8 @@ class Causes:
         SendingLanes.add, AioquicEngine.datagrams_to_send = _enqueue, datagrams_to_send
 
     def of_node(self, node: Node) -> Counter[str]:
-        found = Counter(self.of.get(node._life.parts.driver, ()))
-        for link in node._life.parts.driver.endpoint.links():
+        found = Counter(self.of.get(node._lifecycle.parts.driver, ()))
+        for link in node._lifecycle.parts.driver.endpoint.links():
             found.update(self.of.get(link.engine, ()))
         return found
 
@@ -160,7 +160,7 @@ def _due(driver: Driver) -> str:
         "announcements": due(tree._announcer.next_deadline()),
         "repair, comparison": due(tree.next_deadline()),
         "members": due(core.swim.wake_at),
-        "flow": due(core.published.flow.next_deadline()),
+        "flow": due(core.tracker.flow.next_deadline()),
         "core, other": due(core.next_deadline()),
     }
     return next((cause for cause, is_due in causes.items() if is_due), "nothing due")

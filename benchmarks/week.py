@@ -30,18 +30,18 @@ from plumtree_quic.ids import MemberKey, NodeId, instance_of, member_key
 from plumtree_quic.messages import (
     Ack,
     Bundle,
-    Fact,
-    Facts,
     Gossip,
     Hello,
     MemberState,
     Ping,
     Record,
     Records,
+    StateUpdate,
+    StateUpdates,
 )
 from plumtree_quic.proto.core import Core
 from plumtree_quic.proto.effects import Deliver, Effect, SendDatagram
-from plumtree_quic.wire import build_bundle, build_fact, build_record, parse_bundle
+from plumtree_quic.wire import build_bundle, build_record, build_update, parse_bundle
 
 DAY_S = 86_400.0
 HOUR_S = 3_600.0
@@ -110,8 +110,8 @@ def _fact(
     incarnation: int,
     state: MemberState,
     signer: MemberKey | None = None,
-) -> Fact:
-    return build_fact(
+) -> StateUpdate:
+    return build_update(
         subject=subject, epoch=epoch, incarnation=incarnation, state=state, signer=signer or subject
     )
 
@@ -138,13 +138,13 @@ class World:
             make_record=lambda incarnation: attrs.evolve(
                 _record(ME, 1, self.wall_ms()), incarnation=incarnation
             ),
-            make_fact=lambda *about: _fact(*about, self.core.key),
+            make_update=lambda *about: _fact(*about, self.core.key),
             wall_ms=self.wall_ms,
             decode=parse_bundle,
-            keeps_s=KEEPS_S,
+            max_age_s=KEEPS_S,
         )
         self.core.start(0.0)
-        self.core.broadcasts.arrival.returned()
+        self.core.broadcasts.baseline.mark_rejoined()
         self._perform(self.core.link_up(PEER, _hello(_record(PEER, 1, BEGIN_MS)), 0.0))
 
     def wall_ms(self) -> int:
@@ -190,7 +190,7 @@ class World:
         if rng.random() < 0.05:
             signed_ms -= int(1000 * HOUR_S)
         # It begins above the newest record of this name that the node shows it.
-        former = self.core.yours(node_id)
+        former = self.core.record_of(node_id)
         record = _record(node_id, max(signed_ms, former.epoch + 1 if former else 1), signed_ms)
         leaves = rng.random() < 0.5
         is_met = leaves or rng.random() < 0.5
@@ -222,7 +222,7 @@ class World:
     def _bring(self, peer: NodeId, origin: NodeId, bundle: Bundle) -> bool:
         """Return whether the node delivers it."""
         before = self.delivered
-        self.core.origin_named(origin)
+        self.core.add_origin(origin)
         self._perform(self.core.receive(peer, Gossip(1, bundle), self.now))
         return self.delivered > before
 
@@ -238,9 +238,9 @@ class World:
             # Its monitors notice that it is silent.
             near = [each for each in self._alive if self.core.overlay.is_monitor(each, node_id)]
             facts = [_fact(*about, MemberState.SUSPECT, member_key(each)) for each in near[:3]]
-        self._perform(self.core.receive(PEER, Facts(tuple(facts)), self.now))
+        self._perform(self.core.receive(PEER, StateUpdates(tuple(facts)), self.now))
         if job.is_linked:
-            self._perform(self.core.link_down(node_id, self.now, owed=False))
+            self._perform(self.core.link_down(node_id, self.now, had_in_flight=False))
         if len(self._seen) % 64 == 0:
             self.members_most = max(self.members_most, sum(1 for _ in self.core.table))
 

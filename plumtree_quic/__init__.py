@@ -124,7 +124,7 @@ __all__ = [
 ]
 
 # Imported lazily, so that commands such as `plumtree-quic certs` do not load the QUIC stack.
-_HOME = {
+_LAZY_EXPORTS = {
     "AsyncClient": "plumtree_quic.client.asynchronous",
     "BlockingNode": "plumtree_quic.node.blocking",
     "BlockingReceipt": "plumtree_quic.node.blocking",
@@ -178,9 +178,9 @@ _MOVED = {
 if not TYPE_CHECKING:  # otherwise type checkers would accept any attribute name
 
     def __getattr__(name: str) -> Any:
-        if name not in _HOME:
+        if name not in _LAZY_EXPORTS:
             raise AttributeError(f"module {__name__!r} has no attribute {name!r}")
-        value = getattr(importlib.import_module(_HOME[name]), name)
+        value = getattr(importlib.import_module(_LAZY_EXPORTS[name]), name)
         globals()[name] = value
         return value
 
@@ -189,7 +189,7 @@ def __dir__() -> list[str]:
     return sorted(__all__)
 
 
-class _Moved:
+class _MovedModuleFinder:
     """An import finder and loader for the deprecated module paths in `_MOVED`."""
 
     def find_spec(self, name: str, _path: Any = None, _target: Any = None) -> ModuleSpec | None:
@@ -217,7 +217,7 @@ class _UnsupportedPlatform(PlumtreeError, ImportError):
     """The library cannot run on this operating system."""
 
 
-class _NotOnWindows:
+class _WindowsImportGuard:
     """An import finder that raises a clear error before a Unix-only import can fail."""
 
     def find_spec(self, name: str, _path: Any = None, _target: Any = None) -> None:
@@ -230,6 +230,6 @@ class _NotOnWindows:
             )
 
 
-sys.meta_path.append(_Moved())
+sys.meta_path.append(_MovedModuleFinder())
 if sys.platform == "win32":
-    sys.meta_path.insert(0, _NotOnWindows())
+    sys.meta_path.insert(0, _WindowsImportGuard())

@@ -23,7 +23,7 @@ def main() -> int:
 
 
 def _run() -> int:
-    _open_what_the_caller_closed()
+    _reopen_closed_stdio()
     missing = [name for name in ("click", "rich") if importlib.util.find_spec(name) is None]
     if missing:
         print(
@@ -37,7 +37,7 @@ def _run() -> int:
     return run(sys.argv[1:])
 
 
-def _open_what_the_caller_closed() -> None:
+def _reopen_closed_stdio() -> None:
     """Open the null device for any standard stream that the parent closed (`<&-`).
 
     Otherwise the next socket would get file descriptor 0 and be read as standard input.

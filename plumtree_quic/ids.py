@@ -12,8 +12,8 @@ from plumtree_quic.errors import ConfigError, quote
 __all__ = [
     "IDENTITY_BYTES_MAX",
     "INSTANCE_BYTES_MAX",
+    "LEGACY_ID_BYTES_MAX",
     "NODE_ID_BYTES_MAX",
-    "PLAIN_BYTES_MAX",
     "ZONE_BYTES_MAX",
     "MemberKey",
     "MessageId",
@@ -28,7 +28,7 @@ IDENTITY_BYTES_MAX = 2_048
 TRUST_DOMAIN_BYTES_MAX = 255
 INSTANCE_BYTES_MAX = 63
 NODE_ID_BYTES_MAX = IDENTITY_BYTES_MAX + 1 + INSTANCE_BYTES_MAX
-PLAIN_BYTES_MAX = 128
+LEGACY_ID_BYTES_MAX = 128
 """The longest identity that release 0.1.0 supports."""
 ZONE_BYTES_MAX = 64
 
@@ -39,7 +39,7 @@ _TRUST_DOMAIN = re.compile(r"[a-z0-9]([a-z0-9._-]*[a-z0-9])?\Z")
 _SEGMENT = re.compile(r"[A-Za-z0-9._-]+\Z")
 _INSTANCE = re.compile(r"[a-z0-9]([a-z0-9._-]*[a-z0-9])?\Z")
 _TO_INSTANCE = str.maketrans({":": "-", "[": None, "]": None, "%": "-"})
-_PLAIN = re.compile(r"[a-z0-9:/._-]+\Z")
+_LEGACY_ID = re.compile(r"[a-z0-9:/._-]+\Z")
 
 MemberKey = NewType("MemberKey", bytes)
 """The first 16 bytes of SHA-256(NodeId). Identifies a node in state updates and bundles."""
@@ -122,7 +122,7 @@ class NodeId(str):
     @property
     def is_plain(self) -> bool:
         """Whether this ID is compatible with release 0.1.0."""
-        return len(self) <= PLAIN_BYTES_MAX and _PLAIN.match(self) is not None
+        return len(self) <= LEGACY_ID_BYTES_MAX and _LEGACY_ID.match(self) is not None
 
     @property
     def trust_domain(self) -> str:

@@ -162,7 +162,7 @@ class Intervals:
         ends[low:high] = new_ends
 
 
-class _Numbered(Protocol):
+class _HasRange(Protocol):
     @property
     def first(self) -> int: ...
 
@@ -170,10 +170,10 @@ class _Numbered(Protocol):
     def last(self) -> int: ...
 
 
-_T = TypeVar("_T", bound=_Numbered)
+_T = TypeVar("_T", bound=_HasRange)
 
 
-class Shelf(Generic[_T]):
+class BundleIndex(Generic[_T]):
     """The bundles of one (origin, epoch), sorted by sequence number.
 
     Optimized for appending the newest bundle and removing the oldest.
@@ -182,27 +182,27 @@ class Shelf(Generic[_T]):
         held: the sequence numbers of all indexed messages, as needed for a digest.
     """
 
-    __slots__ = ("_entries", "_firsts", "_skip", "held")
+    __slots__ = ("_entries", "_firsts", "_head", "held")
 
     def __init__(self) -> None:
         self._firsts: list[int] = []
         self._entries: list[_T] = []
         # Entries before this index are deleted lazily, to avoid shifting the list each time.
-        self._skip = 0
+        self._head = 0
         self.held = Intervals()
 
     def find(self, seq: int) -> _T | None:
         """Return the bundle that holds message `seq`."""
-        index = bisect_right(self._firsts, seq, self._skip) - 1
-        if index < self._skip:
+        index = bisect_right(self._firsts, seq, self._head) - 1
+        if index < self._head:
             return None
         entry = self._entries[index]
         return entry if seq <= entry.last else None
 
     def between(self, first: int, last: int) -> Iterator[_T]:
         """Return the bundles that hold any of first .. last, ascending."""
-        index = bisect_right(self._firsts, first, self._skip) - 1
-        if index < self._skip or self._entries[index].last < first:
+        index = bisect_right(self._firsts, first, self._head) - 1
+        if index < self._head or self._entries[index].last < first:
             index += 1
         while index < len(self._entries) and self._firsts[index] <= last:
             yield self._entries[index]
@@ -216,7 +216,7 @@ class Shelf(Generic[_T]):
             firsts.append(first)
             self._entries.append(entry)
         else:
-            index = bisect_left(firsts, first, self._skip)
+            index = bisect_left(firsts, first, self._head)
             firsts.insert(index, first)
             self._entries.insert(index, entry)
         self.held.add(first, entry.last)
@@ -224,17 +224,17 @@ class Shelf(Generic[_T]):
     def drop(self, entry: _T) -> None:
         """Remove `entry`, which must be present. Removing the first entry is fastest."""
         first = entry.first
-        index = bisect_left(self._firsts, first, self._skip)
-        if index == self._skip:
+        index = bisect_left(self._firsts, first, self._head)
+        if index == self._head:
             # Release the bundle now, but keep its slot until a batch of slots can be deleted.
             self._entries[index] = self._entries[-1]
-            self._skip += 1
-            if self._skip == len(self._firsts) or (
-                self._skip >= 64 and self._skip * 2 >= len(self._firsts)
+            self._head += 1
+            if self._head == len(self._firsts) or (
+                self._head >= 64 and self._head * 2 >= len(self._firsts)
             ):
-                del self._firsts[: self._skip]
-                del self._entries[: self._skip]
-                self._skip = 0
+                del self._firsts[: self._head]
+                del self._entries[: self._head]
+                self._head = 0
         else:
             del self._firsts[index]
             del self._entries[index]

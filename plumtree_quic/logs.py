@@ -39,7 +39,12 @@ WINDOW_S = 60.0
 TEXT_CHARACTERS_MAX = 1_000
 TRACEBACK_CHARACTERS_MAX = 8_000
 
-_KNOWN = frozenset(vars(logging.makeLogRecord({}))) | {"message", "asctime", "event", "taskName"}
+_STANDARD_FIELDS = frozenset(vars(logging.makeLogRecord({}))) | {
+    "message",
+    "asctime",
+    "event",
+    "taskName",
+}
 
 
 class JsonLines(logging.Formatter):
@@ -72,12 +77,12 @@ class TextLines(logging.Formatter):
         suppressed = getattr(record, "suppressed", 0)
         if suppressed:
             text += f" ({suppressed} similar messages suppressed)"
-        return _visible(text)
+        return _escape(text)
 
     def format(self, record: logging.LogRecord) -> str:
         """Return the line and its traceback, indented and escaped because it may quote a peer."""
         first, *rest = super().format(record).split("\n")
-        return "\n".join((first, *(f"  {_visible(line)}" for line in rest)))
+        return "\n".join((first, *(f"  {_escape(line)}" for line in rest)))
 
 
 class LogLines(TextLines):
@@ -138,8 +143,8 @@ def _summary(error: BaseException | None) -> str:
 
 @attrs.define
 class _Window:
-    ends: float
-    told: int = 0
+    ends_at: float
+    logged: int = 0
     by_peer: Counter[str] = attrs.field(factory=Counter)
     suppressed: int = 0
 
@@ -165,15 +170,15 @@ class Limit(logging.Filter):
         kind = getattr(record, "event", f"{record.pathname}:{record.lineno}")
         now = self._clock()
         window = self._windows.setdefault(kind, _Window(now + WINDOW_S))
-        if now >= window.ends:
-            window.ends = now + WINDOW_S
-            window.told = 0
+        if now >= window.ends_at:
+            window.ends_at = now + WINDOW_S
+            window.logged = 0
             window.by_peer.clear()
         peer = str(getattr(record, "peer", None) or "")
-        if window.told >= LINES_MAX or (peer and window.by_peer[peer] >= LINES_PER_PEER_MAX):
+        if window.logged >= LINES_MAX or (peer and window.by_peer[peer] >= LINES_PER_PEER_MAX):
             window.suppressed += 1
             return False
-        window.told += 1
+        window.logged += 1
         if peer:
             window.by_peer[peer] += 1
         if window.suppressed:
@@ -194,8 +199,8 @@ def _event_of(record: logging.LogRecord) -> str:
 def _fields_of(record: logging.LogRecord) -> dict[str, object]:
     fields: dict[str, object] = {**_current_span()}
     for name, value in vars(record).items():
-        if name not in _KNOWN and name not in fields:
-            fields[name] = _plain(value)
+        if name not in _STANDARD_FIELDS and name not in fields:
+            fields[name] = _to_json_value(value)
     return fields
 
 
@@ -203,13 +208,13 @@ def _quoted(text: str) -> str:
     return text if text.isprintable() and " " not in text else json.dumps(text, ensure_ascii=True)
 
 
-def _visible(text: str) -> str:
+def _escape(text: str) -> str:
     return "".join(
         char if char.isprintable() else char.encode("unicode_escape").decode() for char in text
     )
 
 
-def _plain(value: object) -> object:
+def _to_json_value(value: object) -> object:
     if value is None or isinstance(value, bool | int | float):
         return value
     return str(value)[:TEXT_CHARACTERS_MAX]

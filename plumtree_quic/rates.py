@@ -13,7 +13,7 @@ class TokenBucket:
     rate: float
     burst: float
     level: float = attrs.field(init=False)
-    at: float | None = None
+    updated_at: float | None = None
 
     def __attrs_post_init__(self) -> None:
         self.level = self.burst
@@ -33,8 +33,8 @@ class TokenBucket:
 
     def refill(self, now: float) -> None:
         """Add the tokens accrued up to `now`."""
-        if self.at is None:
-            self.at = now
-        elif now > self.at:
-            self.level = min(self.burst, self.level + (now - self.at) * self.rate)
-            self.at = now
+        if self.updated_at is None:
+            self.updated_at = now
+        elif now > self.updated_at:
+            self.level = min(self.burst, self.level + (now - self.updated_at) * self.rate)
+            self.updated_at = now

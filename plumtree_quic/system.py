@@ -132,7 +132,7 @@ def _try_option(sock: socket.socket, level: int, option: int, value: int) -> Non
             sock.setsockopt(level, option, value)
 
 
-def forbid_fragments(sock: socket.socket) -> None:
+def set_dont_fragment(sock: socket.socket) -> None:
     """Set the Don't Fragment bit, so that oversized packets are dropped (RFC 9000, section 14).
 
     Otherwise MTU probes would succeed through fragmentation, and every full-size packet after them
@@ -156,7 +156,7 @@ def enable_segmentation(sock: socket.socket) -> bool:
     return True
 
 
-def report_destinations(sock: socket.socket) -> None:
+def enable_pktinfo(sock: socket.socket) -> None:
     """Request the local destination address of each received datagram, for `reply_from`."""
     if sock.family is socket.AF_INET6:  # also covers IPv4, as mapped addresses
         _try_option(sock, socket.IPPROTO_IPV6, _IPV6_RECVPKTINFO, 1)

@@ -5,23 +5,23 @@ from collections import OrderedDict
 from collections.abc import Awaitable, Callable
 from typing import Any
 
-from plumtree_quic.client.feed import MESSAGE_BYTES
+from plumtree_quic.client.feed import MESSAGE_OVERHEAD_BYTES
 from plumtree_quic.client.frames import FrameWriter, pack
 from plumtree_quic.errors import ConfigError, LocalProtocolError
 from plumtree_quic.intervals import Intervals
 from plumtree_quic.node import Gap, Message, Node, OrderedSubscription, Subscription
 from plumtree_quic.node.node import driver_of
-from plumtree_quic.node.pubsub.subscription import AtGap
+from plumtree_quic.node.pubsub.subscription import GapReached
 
 ACKS_MAX = 16_384
 """The maximum number of unacknowledged messages per subscription."""
 # The maximum number of ranges of the client's own broadcasts to track for echo suppression. Beyond
 # this, the oldest ones are echoed back to the client.
-_SENT_MAX = 65_536
+_OWN_RANGES_MAX = 65_536
 # How often to check whether the subscription has closed while the client is not reading.
-_LOOK_S = 1.0
+_POLL_INTERVAL_S = 1.0
 # Messages are written in batches of about this size.
-_SOME_BYTES = 64 << 10
+_BATCH_BYTES = 64 << 10
 
 
 class Forwarder:
@@ -50,25 +50,27 @@ class Forwarder:
         self._messages = messages
         self._own = own
         # The client's own broadcasts that have not reached this subscription yet.
-        self._sent = Intervals()
+        self._own_pending = Intervals()
         self._window = window
-        self._unread = 0
-        self._has_read = asyncio.Event()
+        self._unread_bytes = 0
+        self._credit_received = asyncio.Event()
         self._is_stopped = False
-        self._places = 0
+        self._last_ack_id = 0
         self._acks: OrderedDict[int, Callable[[], Awaitable[None]]] = OrderedDict()
 
-    def note_sent(self, topic: str, first: int, last: int) -> None:
+    def on_published(self, topic: str, first: int, last: int) -> None:
         """Record the client's own broadcasts, so that they are not echoed back to it."""
-        if not self._own and self._messages.wants(topic):
-            self._sent.add(first, last)
-            if len(self._sent) > _SENT_MAX:
-                self._sent.remove(self._sent.lowest, self._sent.end_of(self._sent.lowest))
+        if not self._own and self._messages.matches(topic):
+            self._own_pending.add(first, last)
+            if len(self._own_pending) > _OWN_RANGES_MAX:
+                self._own_pending.remove(
+                    self._own_pending.lowest, self._own_pending.end_of(self._own_pending.lowest)
+                )
 
-    def note_read(self, size: int) -> None:
+    def on_read(self, size: int) -> None:
         """Record that the client has read `size` bytes, which reopens the window."""
-        self._unread -= size
-        self._has_read.set()
+        self._unread_bytes -= size
+        self._credit_received.set()
 
     @property
     def unacknowledged(self) -> int:
@@ -98,8 +100,8 @@ class Forwarder:
         is_done = False
         while not is_done:
             while not self._may_send:
-                self._has_read.clear()
-                await self._has_read.wait()
+                self._credit_received.clear()
+                await self._credit_received.wait()
             frames, is_done = await self._next_frames()
             if frames:
                 await self._send(b"".join(frames))
@@ -108,10 +110,10 @@ class Forwarder:
 
     async def _send(self, frames: bytes) -> None:
         """Write `frames` once the socket is writable. Fail if the subscription closes first."""
-        while not self._writer.has_room:
+        while not self._writer.is_writable:
             try:
-                async with asyncio.timeout(_LOOK_S):
-                    await self._writer.room()
+                async with asyncio.timeout(_POLL_INTERVAL_S):
+                    await self._writer.wait_writable()
             except TimeoutError:
                 if not self._messages.is_open:
                     raise LocalProtocolError("the subscription was closed because nothing was read")
@@ -119,21 +121,21 @@ class Forwarder:
 
     @property
     def _may_send(self) -> bool:
-        if self._is_stopped and self._places:
+        if self._is_stopped and self._last_ack_id:
             return False
-        return self._window is None or self._unread < self._window
+        return self._window is None or self._unread_bytes < self._window
 
     async def _next_frames(self) -> tuple[list[bytes], bool]:
         """Return (frames, whether the subscription has ended). Waits if no message is pending."""
         messages, size = self._messages, 0
         frames: list[bytes] = []
-        while size < _SOME_BYTES and self._may_send and (messages.pending or not frames):
+        while size < _BATCH_BYTES and self._may_send and (messages.pending or not frames):
             try:
                 item = await anext(messages)
-                frame = self._frame(item) if self._may_send else b""  # `stop` may have been called
+                frame = self._encode(item) if self._may_send else b""  # `stop` may have been called
             except StopAsyncIteration:
                 return frames, True
-            except AtGap:
+            except GapReached:
                 frame = pack({"number": self._number, "gap": True})
             if frame:
                 frames.append(frame)
@@ -144,12 +146,12 @@ class Forwarder:
         """Close the node's subscription."""
         self._messages.close()
 
-    def _frame(self, item: Message | Gap) -> bytes:
+    def _encode(self, item: Message | Gap) -> bytes:
         """Encode an item for the client. Returns b"" for a suppressed echo."""
         if isinstance(item, Gap):
             return pack({"number": self._number, "gap": True})
-        if self._sent and self._is_own(item):
-            self._sent.remove(item.seq, item.seq)
+        if self._own_pending and self._is_own(item):
+            self._own_pending.remove(item.seq, item.seq)
             if item._acknowledge is not None:
                 item.ack()  # otherwise the durable subscription would redeliver it
             return b""
@@ -167,22 +169,24 @@ class Forwarder:
         if item.redelivered:
             fields["redelivered"] = True
         if item._acknowledge is not None:
-            self._places = fields["place"] = self._places + 1
-            self._acks[self._places] = item._acknowledge
+            self._last_ack_id = fields["place"] = self._last_ack_id + 1
+            self._acks[self._last_ack_id] = item._acknowledge
             if len(self._acks) > ACKS_MAX:
                 self._acks.popitem(last=False)
-        self._unread += len(item.payload) + MESSAGE_BYTES
+        self._unread_bytes += len(item.payload) + MESSAGE_OVERHEAD_BYTES
         return pack({"number": self._number, "message": fields}, item.payload)
 
     def _is_own(self, message: Message) -> bool:
-        if message.origin != self._node.id or not self._sent.covers(message.seq, message.seq):
+        if message.origin != self._node.id or not self._own_pending.covers(
+            message.seq, message.seq
+        ):
             return False
         driver = driver_of(self._node)
         # The store also holds messages from earlier epochs.
-        return driver is not None and driver.author.epoch == message.epoch
+        return driver is not None and driver.signer.epoch == message.epoch
 
 
-def read_window(window: object) -> int | None:
+def parse_window(window: object) -> int | None:
     """Validate the `window` field of a subscribe call."""
     if window is None or (type(window) is int and window > 0):
         return window

@@ -17,17 +17,17 @@ from functools import partial
 from itertools import accumulate
 from typing import Any
 
-from plumtree_quic.admin.client_feed import Forwarder, read_window
-from plumtree_quic.admin.client_quota import LARGE_BYTES, Budget, Unread, seconds_for
+from plumtree_quic.admin.client_feed import Forwarder, parse_window
+from plumtree_quic.admin.client_quota import LARGE_BYTES, MemoryBudget, ReplyBacklog, upload_timeout
 from plumtree_quic.admin.peercred import NO_ID
-from plumtree_quic.admin.permissions import Access, Rights
-from plumtree_quic.api.subscribe import Wanted
+from plumtree_quic.admin.permissions import AccessControl, Permissions
+from plumtree_quic.api.subscribe import SubscribeOptions
 from plumtree_quic.client.frames import (
-    CALL_BYTES,
+    BATCH_BYTES_MAX,
     READ_BYTES,
     RECV_BYTES,
     VERSION,
-    Frame,
+    ClientFrame,
     FrameReader,
     FrameWriter,
     pack,
@@ -43,13 +43,13 @@ from plumtree_quic.errors import (
     ReplyLost,
 )
 from plumtree_quic.node import Node, Receipt
-from plumtree_quic.node.node import broadcast_noting, driver_of, subscribe_to
+from plumtree_quic.node.node import broadcast_with_callback, driver_of, subscribe_to
 from plumtree_quic.node.pubsub.receipt import covered_through
-from plumtree_quic.node.pubsub.subscription import raise_at_gap
+from plumtree_quic.node.pubsub.subscription import raise_on_gap
 
 logger = logging.getLogger("plumtree_quic")
 
-PROGRAMS_MAX = 256
+CLIENTS_MAX = 256
 """Connection limit for the node's owner. Other users have a separate limit."""
 CALLS_MAX = 512
 CALL_BYTES_MAX = 4 << 20
@@ -66,14 +66,14 @@ RECEIPTS_MAX = 1_024
 """The number of recent broadcasts for which a client can query coverage."""
 
 # These ops refer to earlier calls on this connection, so they cannot be deferred or retried.
-_BOUND = ("ack", "covered")
+_CONNECTION_BOUND_OPS = ("ack", "covered")
 
 
 class _NothingSent(Exception):
     """The node left while a broadcast was still queued, so it can be retried on another node."""
 
 
-class ProgramServer:
+class ClientListener:
     """Accepts and serves local clients.
 
     Args:
@@ -85,40 +85,40 @@ class ProgramServer:
     def __init__(
         self,
         node: Node,
-        access: Access,
+        access: AccessControl,
         leaving: asyncio.Event,
     ) -> None:
         self._node = node
         self._access = access
-        self._is_finishing = False
-        self._is_leaving = lambda: leaving.is_set() or self._is_finishing
+        self._is_draining = False
+        self._is_leaving = lambda: leaving.is_set() or self._is_draining
         # Separate budgets for the owner, guests who may send payloads, and other guests, so that a
         # stalled upload cannot block the connection and acks of a more privileged user.
-        self._budgets: defaultdict[tuple[bool, bool], Budget] = defaultdict(
-            partial(Budget, node.config.max_message_size)
+        self._budgets: defaultdict[tuple[bool, bool], MemoryBudget] = defaultdict(
+            partial(MemoryBudget, node.config.max_message_size)
         )
         self._owner_sessions: set[asyncio.Task[None]] = set()
         self._server: asyncio.Server | None = None
         self._sessions: set[asyncio.Task[None]] = set()
-        self._programs: set[_Session] = set()
+        self._clients: set[_ClientSession] = set()
 
     async def start(self, sock: socket.socket) -> None:
         """Start accepting clients on `sock`."""
         self._server = await asyncio.start_unix_server(self._serve, sock=sock, limit=READ_BYTES)
 
-    def finish(self) -> bool:
+    def drain(self) -> bool:
         """Stop sending messages that need an ack, and return whether any acks are outstanding.
 
         During a graceful shutdown, the node polls this before it rejects broadcasts and closes its
         store.
         """
-        self._is_finishing = True
+        self._is_draining = True
         forwarders = [
-            forwarder for client in self._programs for forwarder in client.forwarders.values()
+            forwarder for client in self._clients for forwarder in client.forwarders.values()
         ]
         for forwarder in forwarders:
             forwarder.stop()
-        is_writing = any(client.acks_running for client in self._programs)
+        is_writing = any(client.acks_in_progress for client in self._clients)
         return is_writing or any(forwarder.unacknowledged for forwarder in forwarders)
 
     async def close(self) -> None:
@@ -141,20 +141,22 @@ class ProgramServer:
                 is_owner = permissions.uid is None
                 if is_owner:
                     self._owner_sessions.add(task)
-                if is_owner and len(self._owner_sessions) > PROGRAMS_MAX:
+                if is_owner and len(self._owner_sessions) > CLIENTS_MAX:
                     logger.warning(
                         "refused a connection: %d clients are already connected",
-                        PROGRAMS_MAX,
+                        CLIENTS_MAX,
                         extra={"event": "program.refused"},
                     )
                     return
-                budget = self._budgets[is_owner, bool(permissions.held & {"publish", "request"})]
-                client = _Session(self._node, reader, writer, self._is_leaving, permissions, budget)
-                self._programs.add(client)
+                budget = self._budgets[is_owner, bool(permissions.granted & {"publish", "request"})]
+                client = _ClientSession(
+                    self._node, reader, writer, self._is_leaving, permissions, budget
+                )
+                self._clients.add(client)
                 try:
                     await client.run()
                 finally:
-                    self._programs.discard(client)
+                    self._clients.discard(client)
         except (ConnectionError, EOFError, asyncio.CancelledError):
             pass  # the client disconnected, or we are closing
         except ValueError as error:
@@ -171,7 +173,7 @@ class ProgramServer:
             writer.close()
 
 
-class _Session:
+class _ClientSession:
     """The calls and subscriptions of one connected client."""
 
     def __init__(
@@ -180,27 +182,29 @@ class _Session:
         reader: asyncio.StreamReader,
         writer: asyncio.StreamWriter,
         is_leaving: Callable[[], bool],
-        permissions: Rights,
-        budget: Budget,
+        permissions: Permissions,
+        budget: MemoryBudget,
     ) -> None:
         self._node = node
         self._budget = budget
-        self._unread = Unread(node.config.max_message_size)
-        self._rights = permissions
+        self._backlog = ReplyBacklog(node.config.max_message_size)
+        self._permissions = permissions
         self._frames = FrameReader(reader, 0)
         self._writer = FrameWriter(writer)
         self._is_leaving = is_leaving
         # Calls and subscriptions are keyed by call number.
         self._calls: dict[int, asyncio.Task[None]] = {}
-        self._call_bytes = self.acks_running = 0
+        self._call_bytes = self.acks_in_progress = 0
         self._call_ended = asyncio.Event()
         self.forwarders: dict[int, Forwarder] = {}
         self._forwarding: dict[int, asyncio.Task[None]] = {}
         self._receipts: OrderedDict[int, Receipt] = OrderedDict()
         # (topic, first seq, last seq) of recent broadcasts, to suppress echoes on subscriptions
         # that start before the node has delivered them.
-        self._sent: deque[tuple[str, int, int]] = deque(maxlen=RECEIPTS_MAX)
-        self._does: dict[str, Callable[[int, dict[str, Any], bytes], Awaitable[Frame]]] = {
+        self._recent_broadcasts: deque[tuple[str, int, int]] = deque(maxlen=RECEIPTS_MAX)
+        self._handlers: dict[
+            str, Callable[[int, dict[str, Any], bytes], Awaitable[ClientFrame]]
+        ] = {
             "publish": self._publish,
             "covered": self._covered,
             "subscribe": self._subscribe,
@@ -234,18 +238,18 @@ class _Session:
             if hello.get("version") != VERSION:
                 raise ValueError(f"got version {hello.get('version')!r:.20}, expected {VERSION}")
             # A batch of small messages may be larger than the maximum message size.
-            self._frames.rest_bytes_max = max(size_max, CALL_BYTES)
+            self._frames.body_bytes_max = max(size_max, BATCH_BYTES_MAX)
             while True:
                 while len(self._calls) >= CALLS_MAX or self._call_bytes > CALL_BYTES_MAX:
                     self._call_ended.clear()
                     await self._call_ended.wait()
-                frame = self._frames.next_here()
+                frame = self._frames.next_buffered()
                 if frame is not None:
-                    self._take(*frame)
+                    self._dispatch(*frame)
                 elif (size := await self._frames.next_size()) <= LARGE_BYTES:
-                    self._take(*await self._frames.next())
+                    self._dispatch(*await self._frames.next())
                 else:
-                    await self._take_large(size)
+                    await self._read_large_call(size)
         finally:
             tasks = [*self._calls.values(), *self._forwarding.values()]
             for task in tasks:
@@ -259,23 +263,23 @@ class _Session:
 
     # --- calls ----------------------------------------------------------------------------------
 
-    async def _take_large(self, size: int) -> None:
+    async def _read_large_call(self, size: int) -> None:
         """Reserve memory for a large call, then read and dispatch it."""
-        await self._budget.take(size)
+        await self._budget.acquire(size)
         task = None
         try:
-            async with asyncio.timeout(seconds_for(size)):
+            async with asyncio.timeout(upload_timeout(size)):
                 frame = await self._frames.next()
-            task = self._take(*frame)
+            task = self._dispatch(*frame)
         except TimeoutError:
             raise ValueError(f"timed out waiting for an announced frame of {size} bytes")
         finally:
             if task is None:
-                self._budget.give_back(size)
+                self._budget.release(size)
             else:
-                task.add_done_callback(lambda _: self._budget.give_back(size))
+                task.add_done_callback(lambda _: self._budget.release(size))
 
-    def _take(self, fields: dict[str, Any], payload: bytes) -> asyncio.Task[None] | None:
+    def _dispatch(self, fields: dict[str, Any], payload: bytes) -> asyncio.Task[None] | None:
         """Start a call and return its task, or None for the inline ops "cancel" and "read"."""
         number, op = fields.get("number"), fields.get("op")
         if type(number) is not int:
@@ -293,32 +297,32 @@ class _Session:
             if type(size) is not int or size < 0:
                 raise ValueError("read needs a number of bytes")
             if forwarder is not None:
-                forwarder.note_read(size)
+                forwarder.on_read(size)
             return None
         if number in self._calls or number in self._forwarding:
             raise ValueError(f"number {number} is in use")
-        task = asyncio.create_task(self._carry_out(number, fields, payload))
+        task = asyncio.create_task(self._execute(number, fields, payload))
         self._calls[number] = task
         size = self._frames.last_size if self._frames.last_size <= LARGE_BYTES else 0
         self._call_bytes += size
-        task.add_done_callback(partial(self._end_call, number, size))
+        task.add_done_callback(partial(self._on_call_done, number, size))
         return task
 
-    def _end_call(self, number: int, size: int, _: object) -> None:
+    def _on_call_done(self, number: int, size: int, _: object) -> None:
         del self._calls[number]
         self._call_bytes -= size
         self._call_ended.set()
 
-    async def _carry_out(self, number: int, fields: dict[str, Any], payload: bytes) -> None:
+    async def _execute(self, number: int, fields: dict[str, Any], payload: bytes) -> None:
         try:
             try:
-                if self._is_leaving() and not self._is_bound(fields.get("op")):
+                if self._is_leaving() and not self._must_serve(fields.get("op")):
                     await self._writer.send(pack({"number": number, "later": True}))
                     return
-                handler = self._does.get(str(fields.get("op")))
+                handler = self._handlers.get(str(fields.get("op")))
                 if handler is None:
                     raise ConfigError(f"unknown op {fields.get('op')!r:.40}")
-                self._rights.check(fields["op"])
+                self._permissions.check(fields["op"])
                 result, result_payload = await handler(number, fields, payload)
             except _NothingSent:
                 await self._writer.send(pack({"number": number, "later": True}))
@@ -346,25 +350,25 @@ class _Session:
             if number in self.forwarders and number not in self._forwarding:
                 self.forwarders.pop(number).close()
 
-    def _is_bound(self, op: object) -> bool:
+    def _must_serve(self, op: object) -> bool:
         """Return whether this node must serve the call even though it is leaving."""
         # Deferring this call could block the subscriber until it is too late to ack.
         has_pending_acks = any(forwarder.unacknowledged for forwarder in self.forwarders.values())
-        return op in _BOUND or (has_pending_acks and op != "subscribe")
+        return op in _CONNECTION_BOUND_OPS or (has_pending_acks and op != "subscribe")
 
     async def _send_reply(self, fields: dict[str, Any], payload: bytes) -> None:
         """Send a reply once the socket is writable. Raises ConnectionError."""
         try:
-            self._unread.add(len(payload))
+            self._backlog.add(len(payload))
         except LocalProtocolError as error:
-            self._end_slow(error)
+            self._disconnect_slow(error)
             raise ConnectionAbortedError
         try:
             await self._writer.send(pack(fields, payload))
         finally:
-            self._unread.remove(len(payload))
+            self._backlog.remove(len(payload))
 
-    def _end_slow(self, error: PlumtreeError) -> None:
+    def _disconnect_slow(self, error: PlumtreeError) -> None:
         logger.warning(
             "disconnected a client that was reading too slowly: %s",
             error,
@@ -373,7 +377,7 @@ class _Session:
         # The client reconnects, and treats the disconnect as a possible gap in its messages.
         self._writer.abort()
 
-    async def _publish(self, number: int, fields: dict[str, Any], payload: bytes) -> Frame:
+    async def _publish(self, number: int, fields: dict[str, Any], payload: bytes) -> ClientFrame:
         topic, sizes = fields.get("topic", ""), fields.get("sizes")
         payloads = [payload] if sizes is None else _split(payload, sizes)
         is_sequenced = False
@@ -381,12 +385,12 @@ class _Session:
         def on_sequenced(first: int, last: int) -> None:
             nonlocal is_sequenced
             is_sequenced = True
-            self._sent.append((topic, first, last))
+            self._recent_broadcasts.append((topic, first, last))
             for forwarder in self.forwarders.values():
-                forwarder.note_sent(topic, first, last)
+                forwarder.on_published(topic, first, last)
 
         try:
-            receipt = await broadcast_noting(
+            receipt = await broadcast_with_callback(
                 self._node,
                 payloads,
                 topic,
@@ -406,7 +410,7 @@ class _Session:
         message_id = receipt.id
         return {"origin": message_id.origin, "epoch": message_id.epoch, "seq": message_id.seq}, b""
 
-    async def _covered(self, _number: int, fields: dict[str, Any], _payload: bytes) -> Frame:
+    async def _covered(self, _number: int, fields: dict[str, Any], _payload: bytes) -> ClientFrame:
         first = self._receipts.get(fields["publish"])
         last = self._receipts.get(fields.get("through", fields["publish"]))
         if first is None or last is None:
@@ -420,7 +424,7 @@ class _Session:
         missing = json.dumps(coverage.missing).encode()
         return {"count": coverage.count}, missing
 
-    async def _request(self, _number: int, fields: dict[str, Any], payload: bytes) -> Frame:
+    async def _request(self, _number: int, fields: dict[str, Any], payload: bytes) -> ClientFrame:
         reply = await self._node.request(
             fields["node_id"],
             payload,
@@ -430,7 +434,9 @@ class _Session:
         )
         return {}, reply
 
-    async def _request_any(self, _number: int, fields: dict[str, Any], payload: bytes) -> Frame:
+    async def _request_any(
+        self, _number: int, fields: dict[str, Any], payload: bytes
+    ) -> ClientFrame:
         # The request comes from a client, so this node's own handlers are eligible too.
         reply = await self._node.request_any_reply(
             payload,
@@ -442,7 +448,9 @@ class _Session:
         )
         return {"origin": reply.origin}, reply.payload
 
-    async def _request_all(self, number: int, fields: dict[str, Any], payload: bytes) -> Frame:
+    async def _request_all(
+        self, number: int, fields: dict[str, Any], payload: bytes
+    ) -> ClientFrame:
         replies = self._node.request_all(
             payload,
             handler=fields["handler"],
@@ -467,7 +475,7 @@ class _Session:
                 task.cancel()
         return {}, b""
 
-    async def _members(self, _number: int, fields: dict[str, Any], _payload: bytes) -> Frame:
+    async def _members(self, _number: int, fields: dict[str, Any], _payload: bytes) -> ClientFrame:
         members = [
             {
                 "node_id": member.node_id,
@@ -484,13 +492,13 @@ class _Session:
         ]
         return {}, json.dumps(members).encode()
 
-    async def _health(self, _number: int, _fields: dict[str, Any], _payload: bytes) -> Frame:
+    async def _health(self, _number: int, _fields: dict[str, Any], _payload: bytes) -> ClientFrame:
         health = self._node.health()
         return {"status": health.status.value}, json.dumps(health.reasons).encode()
 
     # --- subscriptions --------------------------------------------------------------------------
 
-    async def _subscribe(self, number: int, fields: dict[str, Any], _payload: bytes) -> Frame:
+    async def _subscribe(self, number: int, fields: dict[str, Any], _payload: bytes) -> ClientFrame:
         if len(self.forwarders) >= SUBSCRIPTIONS_MAX:
             raise LocalProtocolError(
                 f"a client can have at most {SUBSCRIPTIONS_MAX} subscriptions: combine several "
@@ -499,8 +507,8 @@ class _Session:
         patterns, literal = fields.get("topics"), fields.get("literal_topics", [])
         if not isinstance(patterns, list | None) or not isinstance(literal, list):
             raise ConfigError("topics and literal_topics must be lists of strings")
-        window = read_window(fields.get("window"))
-        options = Wanted.read(
+        window = parse_window(fields.get("window"))
+        options = SubscribeOptions.parse(
             topic=[*(patterns or ()), *map(Topic, literal)] if literal else patterns,
             own=True,
             buffer=MESSAGES_MAX,
@@ -510,8 +518,8 @@ class _Session:
             ack=fields.get("ack", "auto"),
             name=fields.get("name", "default"),
             when_full="wait" if window is not None else None,
-            on_gap=raise_at_gap if fields.get("gaps") else None,
-            uid=self._rights.uid,
+            on_gap=raise_on_gap if fields.get("gaps") else None,
+            uid=self._permissions.uid,
         )
         if options.name and options.uid == NO_ID:
             raise NotAllowed(
@@ -533,20 +541,20 @@ class _Session:
         )
         driver = driver_of(self._node)
         assert driver is not None  # otherwise subscribe_to would have raised
-        for topic, first, last in self._sent:
-            if not driver.publisher.is_safe(last):
-                forwarder.note_sent(topic, first, last)
+        for topic, first, last in self._recent_broadcasts:
+            if not driver.publisher.is_durable(last):
+                forwarder.on_published(topic, first, last)
         return {}, b""
 
-    async def _ack(self, _number: int, fields: dict[str, Any], _payload: bytes) -> Frame:
+    async def _ack(self, _number: int, fields: dict[str, Any], _payload: bytes) -> ClientFrame:
         forwarder = self.forwarders.get(fields["subscription"])
         if forwarder is None:
             raise LocalProtocolError("this subscription has ended; the message will be redelivered")
-        self.acks_running += 1
+        self.acks_in_progress += 1
         try:
             await forwarder.acknowledge(fields.get("place"))
         finally:
-            self.acks_running -= 1
+            self.acks_in_progress -= 1
         return {}, b""
 
     def _forward(self, number: int) -> None:
@@ -565,7 +573,7 @@ class _Session:
         except ConnectionError:
             return
         except PlumtreeError as error:
-            self._end_slow(error)
+            self._disconnect_slow(error)
         except Exception:
             _log_failure("subscription")
         self._writer.abort()

@@ -12,8 +12,8 @@ from pathlib import Path
 from typing import Any
 
 from plumtree_quic import system
-from plumtree_quic.admin.peercred import pid_of
-from plumtree_quic.client.access_errors import why_closed
+from plumtree_quic.admin.peercred import get_peer_pid
+from plumtree_quic.client.access_errors import explain_permission_error
 from plumtree_quic.errors import ConfigError, LinkError, NotAllowed, PlumtreeError
 
 SOCKET_NAME = "admin.sock"
@@ -21,12 +21,12 @@ CONDITIONS = ("healthy", "ready", "converged", "peers=N")
 """The conditions that `plumtree-quic wait` accepts."""
 # A working node answers a ping immediately. This timeout lets a command report an unresponsive node
 # within 5 s of starting, even on a busy machine.
-SIGN_S = 3.0
+PING_TIMEOUT_S = 3.0
 # The response timeout, extended by one second for every 64 KiB of payload.
-ANSWER_S = 30.0
-_ANSWER_BYTES_PER_S = 65_536
+RESPONSE_TIMEOUT_S = 30.0
+_PAYLOAD_BYTES_PER_S = 65_536
 # Extra time for the process to exit after its shutdown_timeout.
-_ENDED_S = 2.0
+_EXIT_GRACE_S = 2.0
 
 
 class NodeFrozen(LinkError):
@@ -59,8 +59,12 @@ def check_condition(text: str) -> None:
         raise ConfigError(f"{text!r}: must be healthy, ready, converged or peers=N (e.g. peers=3)")
 
 
-def ask(
-    path: Path, request: dict[str, Any], payload: bytes = b"", *, patience_s: float = ANSWER_S
+def send_request(
+    path: Path,
+    request: dict[str, Any],
+    payload: bytes = b"",
+    *,
+    timeout_s: float = RESPONSE_TIMEOUT_S,
 ) -> dict[str, Any]:
     """Send a request to a running node and block until it responds.
 
@@ -74,11 +78,11 @@ def ask(
         NotAllowed: this user lacks the required permission.
         PlumtreeError: the node rejected the request. Carries the node's error message.
     """
-    ping_timeout_s = min(SIGN_S, patience_s)
+    ping_timeout_s = min(PING_TIMEOUT_S, timeout_s)
     with _connect(path, ping_timeout_s) as connection, connection.makefile("rb") as lines:
-        connection.settimeout(patience_s + len(payload) / _ANSWER_BYTES_PER_S)
+        connection.settimeout(timeout_s + len(payload) / _PAYLOAD_BYTES_PER_S)
         _send(connection, request, payload)
-        return _checked(_read(lines.readline, path))
+        return _check_response(_read(lines.readline, path))
 
 
 def leave(path: Path) -> bool:
@@ -91,9 +95,9 @@ def leave(path: Path) -> bool:
     """
     with _connect(path) as connection, connection.makefile("rb") as lines:
         _send(connection, {"op": "leave"})
-        response = _checked(_read(lines.readline, path))
+        response = _check_response(_read(lines.readline, path))
         # The node sends nothing more, and closes the socket as its last step.
-        connection.settimeout(response["within_s"] + _ENDED_S)
+        connection.settimeout(response["within_s"] + _EXIT_GRACE_S)
         try:
             lines.readline()
         except TimeoutError:
@@ -127,25 +131,25 @@ def stream(
         connection.settimeout(None)
         request = {"op": "subscribe", "topic": topic, "order": order, "since": since, "own": own}
         _send(connection, request)
-        _checked(_read(lines.readline, path))
+        _check_response(_read(lines.readline, path))
         for line in lines:
             value = json.loads(line)
-            yield _checked(value) if "ok" in value else value
+            yield _check_response(value) if "ok" in value else value
 
 
-def _connect(path: Path, ping_timeout_s: float = SIGN_S) -> socket.socket:
+def _connect(path: Path, ping_timeout_s: float = PING_TIMEOUT_S) -> socket.socket:
     """Connect to the node and check that it responds within `ping_timeout_s`."""
     connection = _open(path, ping_timeout_s)
     try:
-        _greet(connection, path)
+        _ping(connection, path)
     except BaseException:
         connection.close()
         raise
-    connection.settimeout(ANSWER_S)
+    connection.settimeout(RESPONSE_TIMEOUT_S)
     return connection
 
 
-def _greet(connection: socket.socket, path: Path) -> None:
+def _ping(connection: socket.socket, path: Path) -> None:
     """Ping the node. Version 0.1 nodes reply with an error, which serves equally well."""
     _send(connection, {"op": "ping"})
     try:
@@ -154,13 +158,13 @@ def _greet(connection: socket.socket, path: Path) -> None:
             if not byte:
                 raise ConnectionResetError
     except TimeoutError:
-        raise _frozen(connection, path)
+        raise _frozen_error(connection, path)
     except ConnectionError:
         raise LinkError(f"the node at {path} closed the connection (is it run by another user?)")
 
 
-def _frozen(connection: socket.socket, path: Path) -> NodeFrozen:
-    pid = pid_of(connection)
+def _frozen_error(connection: socket.socket, path: Path) -> NodeFrozen:
+    pid = get_peer_pid(connection)
     subject = f"the node at {path}" + (f" (process {pid})" if pid else "")
     text = f"{subject} has not responded for {connection.gettimeout():.3g} s: "
     if not pid:
@@ -185,7 +189,7 @@ def _open(path: Path, ping_timeout_s: float) -> socket.socket:
         connection.connect(str(path))
     except PermissionError:
         connection.close()
-        raise LinkError(why_closed(path))
+        raise LinkError(explain_permission_error(path))
     except (TimeoutError, BlockingIOError):
         connection.close()
         raise NodeFrozen(
@@ -196,19 +200,19 @@ def _open(path: Path, ping_timeout_s: float) -> socket.socket:
         connection.close()
         raise LinkError(
             f"no node is listening at {path}: it crashed or was killed; check the end of its log "
-            f"and restart it{_others(path)}"
+            f"and restart it{_other_nodes_hint(path)}"
         )
     except OSError as error:
         connection.close()
         raise LinkError(
             f"no node is listening at {path} ({error.strerror}): start one with "
             f"`plumtree-quic node --state-dir {path.parent}`, or select another directory with "
-            f"--state-dir{_others(path)}"
+            f"--state-dir{_other_nodes_hint(path)}"
         )
     return connection
 
 
-def _others(path: Path) -> str:
+def _other_nodes_hint(path: Path) -> str:
     """Return a hint that lists subdirectories with a socket, such as those of other workers."""
     directories = sorted(
         str(socket_file.parent) for socket_file in path.parent.glob(f"*/{SOCKET_NAME}")
@@ -242,7 +246,7 @@ def _read(readline: Any, path: Path) -> dict[str, Any]:
     return value
 
 
-def _checked(response: dict[str, Any]) -> dict[str, Any]:
+def _check_response(response: dict[str, Any]) -> dict[str, Any]:
     if not response.pop("ok"):
         error_type = NotAllowed if response.get("kind") == "NotAllowed" else PlumtreeError
         raise error_type(response.get("error", "refused"))

@@ -22,17 +22,25 @@ from typing import Any
 
 from cryptography.hazmat.primitives.hashes import SHA256
 
-from plumtree_quic.admin.client_sessions import ProgramServer
+from plumtree_quic.admin.client_sessions import ClientListener
 from plumtree_quic.admin.control_client import socket_path
-from plumtree_quic.admin.permissions import Access, Refused, Rights
-from plumtree_quic.admin.reports import lacks, members, peers, pulse, status, tree, update_order
+from plumtree_quic.admin.permissions import AccessControl, PermissionDenied, Permissions
+from plumtree_quic.admin.reports import (
+    members,
+    peers,
+    pulse,
+    status,
+    tree,
+    unmet_conditions,
+    update_order,
+)
 from plumtree_quic.api.results import Reply
-from plumtree_quic.client.frames import socket_of
+from plumtree_quic.client.frames import control_socket_path
 from plumtree_quic.errors import ConfigError, MessageTooLarge, PlumtreeError
 from plumtree_quic.node import Gap, Message, Node, OrderedSubscription, Subscription
 from plumtree_quic.node.node import (
     credentials_of,
-    directory_of,
+    instance_dir_of,
     read_crls_of,
     service_of,
     state_dir_of,
@@ -47,7 +55,7 @@ _LINE_BYTES_MAX = 128 * 1024
 # A subscriber that falls further behind is disconnected with an error. The values are not tuned.
 _SUBSCRIPTION_MESSAGES_MAX = 1_024
 _SUBSCRIPTION_BYTES_MAX = 64 << 20
-_VIEWS = {"status": status, "members": members, "peers": peers, "tree": tree, "pulse": pulse}
+_REPORTS = {"status": status, "members": members, "peers": peers, "tree": tree, "pulse": pulse}
 
 
 class StateDirInUse(ConfigError):
@@ -68,16 +76,16 @@ class ControlServer:
     def __init__(self, node: Node, state_dir: str | Path, groups: Sequence[str] = ()) -> None:
         self._node = node
         self._state_dir = Path(state_dir)
-        self._access = Access(groups)
+        self._access = AccessControl(groups)
         self.path = socket_path(state_dir)
         self._server: asyncio.Server | None = None
         self._sessions: set[asyncio.Task[None]] = set()
         self.leave_asked = asyncio.Event()
-        self._programs = ProgramServer(node, self._access, self.leave_asked)
+        self._clients = ClientListener(node, self._access, self.leave_asked)
 
     async def start(self) -> None:
         """Create the sockets. Raises ConfigError if another process is serving them."""
-        instance_dir = directory_of(self._node)
+        instance_dir = instance_dir_of(self._node)
         if instance_dir is not None:
             self.path = socket_path(instance_dir)
         path = self.path
@@ -90,33 +98,33 @@ class ControlServer:
         if path.exists():
             if not stat.S_ISSOCK(path.lstat().st_mode):
                 raise ConfigError(f"{path} exists and is not a socket; move or delete it")
-            if _answers(path):
+            if _is_listening(path):
                 raise StateDirInUse(
                     f"another node is using the state directory {path.parent}; give each node "
                     "its own state directory"
                 )
             path.unlink()
         is_shared = self._node.id.instance != ""
-        self._access.open_directories(self._state_dir, path.parent, is_shared=is_shared)
+        self._access.grant_directory_access(self._state_dir, path.parent, is_shared=is_shared)
         self._server = await asyncio.start_unix_server(
             self._serve, sock=self._bind(path), limit=_LINE_BYTES_MAX
         )
         # We own the control socket, so any existing client socket is stale.
-        self.programs_path.unlink(missing_ok=True)
-        await self._programs.start(self._bind(self.programs_path))
-        wait_for_clients(self._node, self._programs.finish)
+        self.client_socket_path.unlink(missing_ok=True)
+        await self._clients.start(self._bind(self.client_socket_path))
+        wait_for_clients(self._node, self._clients.drain)
 
     @property
-    def programs_path(self) -> Path:
+    def client_socket_path(self) -> Path:
         """The path of the socket for local clients."""
-        return socket_of(self.path.parent)
+        return control_socket_path(self.path.parent)
 
     async def close(self) -> None:
         """Remove the sockets and close all sessions."""
         if self._server is None:
             return
-        self.programs_path.unlink(missing_ok=True)
-        await self._programs.close()
+        self.client_socket_path.unlink(missing_ok=True)
+        await self._clients.close()
         self._server.close()
         for task in tuple(self._sessions):
             task.cancel()
@@ -127,7 +135,7 @@ class ControlServer:
     def _bind(self, path: Path) -> socket.socket:
         sock = _bind(path, self._access.socket_mode)
         try:
-            self._access.give_socket(path)
+            self._access.set_socket_group(path)
         except ConfigError:
             sock.close()
             path.unlink()
@@ -141,19 +149,19 @@ class ControlServer:
         try:
             async with self._access.admit(writer) as permissions:
                 while line := await reader.readline():
-                    await self._answer(line, reader, writer, permissions)
+                    await self._handle_request(line, reader, writer, permissions)
         except (ConnectionError, EOFError, ValueError, asyncio.CancelledError):
             pass  # the peer disconnected or sent an overlong line, or we are closing
         finally:
             self._sessions.discard(task)
             writer.close()
 
-    async def _answer(
+    async def _handle_request(
         self,
         line: bytes,
         reader: asyncio.StreamReader,
         writer: asyncio.StreamWriter,
-        permissions: Rights,
+        permissions: Permissions,
     ) -> None:
         try:
             request = json.loads(line)
@@ -164,8 +172,8 @@ class ControlServer:
             if request.get("op") == "subscribe":
                 await self._subscribe(request, reader, writer)
                 return
-            response = {"ok": True, **await self._run(request, reader)}
-        except Refused as error:
+            response = {"ok": True, **await self._dispatch(request, reader)}
+        except PermissionDenied as error:
             await _write(writer, {"ok": False, "error": str(error), "kind": "NotAllowed"})
             # A raw payload may follow, so the rest of the stream cannot be parsed.
             raise ConnectionAbortedError
@@ -173,19 +181,21 @@ class ControlServer:
             response = {"ok": False, "error": str(error) or type(error).__name__}
         await _write(writer, response)
 
-    async def _run(self, request: dict[str, Any], reader: asyncio.StreamReader) -> dict[str, Any]:
+    async def _dispatch(
+        self, request: dict[str, Any], reader: asyncio.StreamReader
+    ) -> dict[str, Any]:
         node = self._node
         match request.get("op"):
             case "ping":
                 return {}
             case "status" | "members" | "peers" | "tree" | "pulse" as view:
-                return _VIEWS[view](node)
+                return _REPORTS[view](node)
             case "update_order":
                 return {"update_order": update_order(node)}
             case "lacks":
-                return {"lacks": lacks(node, str(request.get("wanted")))}
+                return {"lacks": unmet_conditions(node, str(request.get("wanted")))}
             case "publish":
-                payload = await self._payload(request, reader)
+                payload = await self._read_payload(request, reader)
                 topic, headers = str(request.get("topic", "")), request.get("headers")
                 receipt = await node.broadcast(payload, topic, headers=headers)
                 return {"id": str(receipt.id)}
@@ -196,7 +206,7 @@ class ControlServer:
                 await node.describe(**data)
                 return {}
             case "request":
-                return await _ask(node, request, await self._payload(request, reader))
+                return await _send_rpc(node, request, await self._read_payload(request, reader))
             case "reload":
                 await read_crls_of(node)
                 reloaded = node.reload_credentials()
@@ -209,7 +219,7 @@ class ControlServer:
                     "reloaded": reloaded,
                     "not_after": not_after,
                     "sha256": fingerprint,
-                    "cas": _cas(node),
+                    "cas": _trusted_cas(node),
                 }
             case "drain":
                 return {"acknowledged": await node.drain()}
@@ -220,7 +230,7 @@ class ControlServer:
             case other:
                 raise ValueError(f"unknown op {other!r}")
 
-    async def _payload(self, request: dict[str, Any], reader: asyncio.StreamReader) -> bytes:
+    async def _read_payload(self, request: dict[str, Any], reader: asyncio.StreamReader) -> bytes:
         size = request.get("bytes")
         if size is None:
             try:
@@ -246,7 +256,7 @@ class ControlServer:
         reader: asyncio.StreamReader,
         writer: asyncio.StreamWriter,
     ) -> None:
-        async with self._subscription(request) as messages:
+        async with self._open_subscription(request) as messages:
             # The client sends nothing more. Watch for EOF so that the subscription ends even if no
             # message ever arrives.
             eof = asyncio.ensure_future(reader.read(1))
@@ -254,12 +264,15 @@ class ControlServer:
             try:
                 await _write(writer, {"ok": True})
                 async for item in messages:
-                    await _write(writer, _gap(item) if isinstance(item, Gap) else _message(item))
+                    await _write(
+                        writer,
+                        _encode_gap(item) if isinstance(item, Gap) else _encode_message(item),
+                    )
             finally:
                 eof.cancel()
                 await asyncio.gather(eof, return_exceptions=True)
 
-    def _subscription(self, request: dict[str, Any]) -> Subscription | OrderedSubscription:
+    def _open_subscription(self, request: dict[str, Any]) -> Subscription | OrderedSubscription:
         topic, order = request.get("topic"), request.get("order", "unordered")
         topics = topic if topic is None or isinstance(topic, list) else str(topic)
         since = request.get("since")
@@ -279,7 +292,7 @@ class ControlServer:
         return subscribe()
 
 
-async def _ask(node: Node, request: dict[str, Any], payload: bytes) -> dict[str, Any]:
+async def _send_rpc(node: Node, request: dict[str, Any], payload: bytes) -> dict[str, Any]:
     """Send an RPC request to the member `to`, to all members (`all`), or to any member."""
     options = {
         "handler": str(request.get("handler", "")),
@@ -288,27 +301,27 @@ async def _ask(node: Node, request: dict[str, Any], payload: bytes) -> dict[str,
     }
     if request.get("all"):
         replies = [result async for result in node.request_all(payload, own=True, **options)]
-        return {"replies": [_reply(result) for result in replies]}
+        return {"replies": [_encode_reply(result) for result in replies]}
     if request.get("to") is None:
-        return _reply(await node.request_any_reply(payload, own=True, **options))
+        return _encode_reply(await node.request_any_reply(payload, own=True, **options))
     reply = await node.request(request["to"], payload, **options)
     return {"payload": base64.b64encode(reply).decode()}
 
 
-def _reply(reply: Reply) -> dict[str, Any]:
+def _encode_reply(reply: Reply) -> dict[str, Any]:
     if reply.error is not None:
         return {"origin": reply.origin, "error": str(reply.error)}
     return {"origin": reply.origin, "payload": base64.b64encode(reply.payload).decode()}
 
 
-def _cas(node: Node) -> list[dict[str, str]]:
+def _trusted_cas(node: Node) -> list[dict[str, str]]:
     return [
         {"subject": ca.subject.rfc4514_string(), "sha256": ca.fingerprint(SHA256()).hex()}
         for ca in credentials_of(node).anchors
     ]
 
 
-def _message(message: Message) -> dict[str, Any]:
+def _encode_message(message: Message) -> dict[str, Any]:
     return {
         "id": str(message.id),
         "origin": message.origin,
@@ -319,7 +332,7 @@ def _message(message: Message) -> dict[str, Any]:
     }
 
 
-def _gap(gap: Gap) -> dict[str, Any]:
+def _encode_gap(gap: Gap) -> dict[str, Any]:
     return {"gap": {"origin": gap.origin, "epoch": gap.epoch, "first": gap.first, "last": gap.last}}
 
 
@@ -342,7 +355,7 @@ def _bind(path: Path, mode: int) -> socket.socket:
     return sock
 
 
-def _answers(path: Path) -> bool:
+def _is_listening(path: Path) -> bool:
     with socket.socket(socket.AF_UNIX, socket.SOCK_STREAM) as probe:
         probe.settimeout(1.0)
         try:

@@ -19,9 +19,9 @@ from plumtree_quic.errors import PlumtreeError
 from plumtree_quic.ids import NodeId
 from plumtree_quic.messages import MemberState
 from plumtree_quic.node import Branch, ClusterEvent, Member, Node, Peer
-from plumtree_quic.node.supervisor import Supervised
-from plumtree_quic.observe.health import ends_soon
-from plumtree_quic.observe.histogram import bound_of
+from plumtree_quic.node.supervisor import SupervisedTask
+from plumtree_quic.observe.health import expires_soon
+from plumtree_quic.observe.histogram import quantile_bound
 from plumtree_quic.observe.losses import LOSSES
 from plumtree_quic.security.audit import KINDS
 
@@ -31,7 +31,7 @@ ZONES_MAX = 20
 EVENTS_MAX = 50
 DETAIL_CHARACTERS_MAX = 300
 # Keep five minutes of history, so that operators can see what happened before they opened the page.
-SAMPLE_EVERY_S = 2.0
+SAMPLE_INTERVAL_S = 2.0
 SAMPLES_MAX = 150
 # Latencies cover the last minute.
 LATENCY_SAMPLES = 30
@@ -42,7 +42,7 @@ _RATES = {
     "bytes_in": "net_bytes_in",
     "bytes_out": "net_bytes_out",
 }
-_MEMBERSHIP = {
+_MEMBER_EVENT_TEXT = {
     "on_member_joined": "joined",
     "on_member_left": "left",
     "on_member_failed": "failed: it stopped responding and did not refute the suspicion",
@@ -68,11 +68,13 @@ class Recorder:
         self._node = node
         self._samples: deque[_Sample] = deque(maxlen=SAMPLES_MAX)
         self._events: deque[dict[str, Any]] = deque(maxlen=EVENTS_MAX)
-        self._tasks: list[Supervised] = []
+        self._tasks: list[SupervisedTask] = []
 
     def start(self) -> None:
         """Start recording, until `close` is called or the node stops."""
-        self._tasks = [Supervised("live page", job) for job in (self._count, self._listen)]
+        self._tasks = [
+            SupervisedTask("live page", job) for job in (self._record_samples, self._record_events)
+        ]
 
     async def close(self) -> None:
         """Stop recording."""
@@ -80,15 +82,15 @@ class Recorder:
             task.cancel()
         await asyncio.gather(*(job.task for job in self._tasks), return_exceptions=True)
 
-    async def _count(self) -> None:
+    async def _record_samples(self) -> None:
         try:
             while True:
                 self._samples.append(_sample(self._node))
-                await asyncio.sleep(SAMPLE_EVERY_S)
+                await asyncio.sleep(SAMPLE_INTERVAL_S)
         except PlumtreeError:
             return  # the node has stopped
 
-    async def _listen(self) -> None:
+    async def _record_events(self) -> None:
         with contextlib.suppress(PlumtreeError):  # the node has stopped
             async for event in self._node.events():
                 entry = _event(event)
@@ -137,7 +139,7 @@ def view(node: Node, recorder: Recorder) -> dict[str, Any]:
     branches = node.tree()
     # A link is active if we push on it or if it leads to our parent in some tree.
     active = {branch.parent for branch in branches} | {key for key in links if links[key].eager}
-    shown = _worth_showing(members, links, node)
+    shown = _members_to_show(members, links, node)
     local = next(member for member in members if member.node_id == node.id)
     expires_at = stats["certificate_not_after"]
     lifetime_s = expires_at - stats["certificate_not_before"]
@@ -152,7 +154,7 @@ def view(node: Node, recorder: Recorder) -> dict[str, Any]:
         "health": {"status": health.status.value, "reasons": list(health.reasons)},
         "not_ready": list(node.readiness()),
         "certificate_ends": expires_at,
-        "certificate_ends_soon": ends_soon(
+        "certificate_ends_soon": expires_soon(
             expires_at - time.time(), lifetime_s, node.config.health
         ),
         "members": [
@@ -162,15 +164,15 @@ def view(node: Node, recorder: Recorder) -> dict[str, Any]:
         "members_known": len(members),
         "zones": _zones(members),
         "trees": [_branch(branch) for branch in branches[:BRANCHES_MAX]],
-        "every_s": SAMPLE_EVERY_S,
+        "every_s": SAMPLE_INTERVAL_S,
         "rates": recorder.rates(),
         "messages_delivered": stats["messages_delivered"],
         "messages_broadcast": stats["messages_accepted"],
-        "lost": _lost(stats),
+        "lost": _count_lost(stats),
         "lost_lately": recorder.lost(),
         "latency_ms": {
-            "half": _within_ms(0.5, latencies),
-            "most": _within_ms(0.99, latencies),
+            "half": _percentile_ms(0.5, latencies),
+            "most": _percentile_ms(0.99, latencies),
         },
         "events": recorder.events(),
     }
@@ -181,17 +183,17 @@ def _sample(node: Node) -> _Sample:
     return _Sample(
         time.monotonic(),
         tuple(stats[key] for key in _RATES.values()),
-        _lost(stats),
+        _count_lost(stats),
         node.measures().delivery_latency.cumulative(),
     )
 
 
-def _lost(stats: Mapping[str, int]) -> int:
+def _count_lost(stats: Mapping[str, int]) -> int:
     # Bundles that the policy rejects are already counted in tree_refused.
     return sum(stats.get(reason, 0) for reason in LOSSES if reason != "bundles_not_allowed")
 
 
-def _worth_showing(
+def _members_to_show(
     members: Sequence[Member], links: Mapping[NodeId, Peer], node: Node
 ) -> list[Member]:
     """Return all members or, in a large cluster, this node, its neighbors and failing members."""
@@ -243,17 +245,17 @@ def _zones(members: Iterable[Member]) -> list[dict[str, Any]]:
     ]
 
 
-def _within_ms(quantile: float, latencies: Sequence[tuple[float, int]]) -> float | None:
-    bound = bound_of(quantile, latencies)
+def _percentile_ms(quantile: float, latencies: Sequence[tuple[float, int]]) -> float | None:
+    bound = quantile_bound(quantile, latencies)
     return None if bound is None else bound * 1000
 
 
 def _event(event: ClusterEvent) -> dict[str, Any] | None:
     """Format an event for display, or return None for routine events."""
     at = time.time() - (time.monotonic() - event.at)
-    if event.kind in _MEMBERSHIP:
+    if event.kind in _MEMBER_EVENT_TEXT:
         assert event.node_id is not None
-        name, description = event.node_id.name, _MEMBERSHIP[event.kind]
+        name, description = event.node_id.name, _MEMBER_EVENT_TEXT[event.kind]
         return {
             "at": at,
             "kind": "member",

@@ -13,11 +13,11 @@ from plumtree_quic.errors import (
 
 __all__ = ["exit_status"]
 
-FAILED, WRONG, CONFLICT = 1, 2, 3
+FAILED, MISCONFIGURED, CONFLICT = 1, 2, 3
 
 # Errors that may clear up without a configuration change: a port still held by an earlier process,
 # an address that is not up yet, a full or missing disk, too many open files.
-_PASSING = frozenset(
+_TRANSIENT_ERRNOS = frozenset(
     {
         errno.EADDRINUSE,
         errno.EADDRNOTAVAIL,
@@ -52,20 +52,20 @@ def exit_status(error: BaseException) -> int:
     if isinstance(error, IdentityConflict):
         return CONFLICT
     if isinstance(error, LinkError) and isinstance(error.__context__, PermissionError):
-        return WRONG  # privileged port
-    if isinstance(error, StoreError) and _is_damage(error):
-        return WRONG
+        return MISCONFIGURED  # privileged port
+    if isinstance(error, StoreError) and _is_store_damaged(error):
+        return MISCONFIGURED
     if not isinstance(error, ConfigError) or isinstance(error, CredentialsError | StateDirInUse):
         return FAILED
     cause: BaseException | None = error
     while cause is not None:
-        if isinstance(cause, OSError) and cause.errno in _PASSING:
+        if isinstance(cause, OSError) and cause.errno in _TRANSIENT_ERRNOS:
             return FAILED
         cause = cause.__cause__ or cause.__context__
-    return WRONG
+    return MISCONFIGURED
 
 
-def _is_damage(error: StoreError) -> bool:
+def _is_store_damaged(error: StoreError) -> bool:
     from plumtree_quic.store.sqlite_schema import StoreDamaged  # avoid loading SQLite early
 
     return isinstance(error, StoreDamaged)

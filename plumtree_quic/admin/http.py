@@ -24,7 +24,7 @@ from plumtree_quic.admin.reports import status
 from plumtree_quic.config.addresses import Address, parse_address
 from plumtree_quic.errors import ConfigError, LinkError, PlumtreeError
 from plumtree_quic.node import HealthStatus, Node
-from plumtree_quic.node.instance import is_taken, next_ports
+from plumtree_quic.node.instance import is_address_in_use, next_ports
 
 try:
     from aiohttp import web
@@ -43,28 +43,28 @@ HTTP_PORT = 9464
 """The port used in examples."""
 
 # Connections are closed after this long, even mid-response. Matches Prometheus's scrape timeout.
-REQUEST_S = 10.0
+REQUEST_TIMEOUT_S = 10.0
 CONNECTIONS_MAX = 64
 # Connections accepted per event loop iteration. Each takes up to a millisecond, so the rest wait in
 # the kernel's backlog while the node handles its packets.
-ACCEPTED_AT_ONCE = 4
-WAITING_MAX = 128
+ACCEPT_BATCH = 4
+LISTEN_BACKLOG = 128
 # Limit on buffered response bytes across all connections. A large cluster's status is a few MB.
 UNREAD_BYTES_MAX = 16 << 20
 HEADER_BYTES_MAX = 8_190
 HEADERS_MAX = 64
 # A response is cached for this multiple of the time it took to build. That caps each path at 2% of
 # the event loop, regardless of the number of clients or the size of the cluster.
-KEPT_TIMES = 50
+CACHE_TTL_FACTOR = 50
 
 _LOOPBACK = ("localhost", "127.0.0.1", "::1")
-_PAGE = {
+_STATIC_FILES = {
     "/": ("index.html", "text/html"),
     "/page.css": ("page.css", "text/css"),
     "/page.js": ("page.js", "text/javascript"),
     "/icon.svg": ("icon.svg", "image/svg+xml"),
 }
-_SECURITY = {
+_SECURITY_HEADERS = {
     # Trusted Types make the browser reject any attempt to turn text into markup.
     "Content-Security-Policy": "default-src 'none'; script-src 'self'; style-src 'self'; "
     "img-src 'self'; connect-src 'self'; base-uri 'none'; form-action 'none'; "
@@ -78,20 +78,20 @@ _SECURITY = {
     "Server": "plumtree-quic",
 }
 # Otherwise aiohttp logs a traceback for every malformed request.
-_SILENT = logging.Logger("plumtree_quic.http", level=logging.CRITICAL + 1)
+_NULL_LOGGER = logging.Logger("plumtree_quic.http", level=logging.CRITICAL + 1)
 
 
 @attrs.frozen
-class _Answer:
+class _Response:
     status: int
     body: bytes
     content_type: str
 
 
 @attrs.frozen
-class _Kept:
-    answer: _Answer
-    until: float
+class _CacheEntry:
+    response: _Response
+    expires_at: float
 
 
 class HttpServer:
@@ -120,14 +120,16 @@ class HttpServer:
     ) -> None:
         self._node = node
         self.probes_only = probes_only
-        self._at = served_at(listen, probes_only=probes_only)
-        self._names = {_plain_host(name) for name in (*_LOOPBACK, self._at[0], *names)} - {""}
+        self._bind_address = listen_address(listen, probes_only=probes_only)
+        self._allowed_hosts = {
+            _normalize_host(name) for name in (*_LOOPBACK, self._bind_address[0], *names)
+        } - {""}
         self._recorder = None if probes_only else Recorder(node)
-        self._page = {} if probes_only else _read_page()
-        self._kept: dict[str, _Kept] = {}
+        self._static = {} if probes_only else _load_static_files()
+        self._cache: dict[str, _CacheEntry] = {}
         self._server: asyncio.Server | None = None
-        self._requests: web.Server | None = None
-        self._open: dict[_Connection, None] = {}
+        self._web_server: web.Server | None = None
+        self._connections: dict[_Connection, None] = {}
         self.address = ""
 
     async def start(self) -> None:
@@ -136,18 +138,18 @@ class HttpServer:
         Raises:
             ConfigError, LinkError: see `open_server`.
         """
-        self._names.add(_plain_host(parse_address(self._node.address)[0]))
-        self._requests = web.Server(self._respond)
+        self._allowed_hosts.add(_normalize_host(parse_address(self._node.address)[0]))
+        self._web_server = web.Server(self._respond)
         try:
             shared = bool(self._node.id.instance)
-            self._server = await open_server(self._accept, self._at, shared=shared)
+            self._server = await open_server(self._accept, self._bind_address, shared=shared)
         except PlumtreeError:
-            await self._requests.shutdown(0)
+            await self._web_server.shutdown(0)
             raise
         for sock in self._server.sockets:
             # asyncio also uses `backlog` as its accept batch size, so set the real one here.
             with sock.dup() as listening:
-                listening.listen(WAITING_MAX)
+                listening.listen(LISTEN_BACKLOG)
         host, port = self._server.sockets[0].getsockname()[:2]
         self.address = f"[{host}]:{port}" if ":" in host else f"{host}:{port}"
         if self._recorder is not None:
@@ -157,18 +159,18 @@ class HttpServer:
         """Stop the server and close all its connections."""
         if self._recorder is not None:
             await self._recorder.close()
-        if self._server is None or self._requests is None:
+        if self._server is None or self._web_server is None:
             return
         self._server.close()
-        for connection in tuple(self._open):
+        for connection in tuple(self._connections):
             connection.abort()
-        await self._requests.shutdown(0)
+        await self._web_server.shutdown(0)
         await self._server.wait_closed()
 
     @property
     def connections(self) -> int:
         """The number of open connections."""
-        return len(self._open)
+        return len(self._connections)
 
     @property
     def is_exposed(self) -> bool:
@@ -179,30 +181,32 @@ class HttpServer:
     # --- connections ----------------------------------------------------------------------------
 
     def _accept(self) -> "_Connection":
-        if len(self._open) >= CONNECTIONS_MAX:
+        if len(self._connections) >= CONNECTIONS_MAX:
             # Drop the oldest, so that health checks succeed even if others hog every slot.
-            next(iter(self._open)).abort()
-        assert self._requests is not None
-        connection = _Connection(self._requests, self._open)
-        self._open[connection] = None
+            next(iter(self._connections)).abort()
+        assert self._web_server is not None
+        connection = _Connection(self._web_server, self._connections)
+        self._connections[connection] = None
         return connection
 
     async def _respond(self, request: web.BaseRequest) -> web.Response:
         try:
-            result = self._answer(request)
+            result = self._route(request)
         except PlumtreeError as error:
-            result = _say(503, str(error))
+            result = _text(503, str(error))
         except Exception:
             logger.exception(
                 "failed to handle a request for %s", request.path, extra={"event": "http.error"}
             )
-            result = _say(500, "internal error; see the node's log")
-        self._make_room(len(result.body))
-        return _respond_with(result)
+            result = _text(500, "internal error; see the node's log")
+        self._limit_buffered(len(result.body))
+        return _to_aiohttp(result)
 
-    def _make_room(self, size: int) -> None:
+    def _limit_buffered(self, size: int) -> None:
         """Close the connections with the most unread bytes until `size` more bytes fit."""
-        unread = sorted(((conn.unread, conn) for conn in self._open), key=lambda pair: -pair[0])
+        unread = sorted(
+            ((conn.unsent_bytes, conn) for conn in self._connections), key=lambda pair: -pair[0]
+        )
         total = size + sum(count for count, _ in unread)
         for count, connection in unread:
             if total <= UNREAD_BYTES_MAX or not count:
@@ -210,57 +214,59 @@ class HttpServer:
             connection.abort()
             total -= count
 
-    def _answer(self, request: web.BaseRequest) -> _Answer:
+    def _route(self, request: web.BaseRequest) -> _Response:
         hosts = request.headers.getall("Host", [])
-        if len(hosts) != 1 or not self._is_ours(hosts[0], request):
+        if len(hosts) != 1 or not self._is_allowed_host(hosts[0], request):
             host = ascii(hosts[0][:200]) if hosts else "(none)"
-            return _say(
+            return _text(
                 421,
                 f"unknown host {host}; to allow it, start the node with "
                 "--http-names HOST (PLUMTREE_HTTP_NAMES)",
             )
         if request.method not in ("GET", "HEAD"):
-            return _say(405, "only GET and HEAD are allowed; use the Unix socket to modify a node")
+            return _text(405, "only GET and HEAD are allowed; use the Unix socket to modify a node")
         path = request.path
-        if path in self._page:
-            return self._page[path]
+        if path in self._static:
+            return self._static[path]
         node = self._node
         match path:
             case "/healthz":
-                return self._keep(path, partial(_health, node))
+                return self._cached(path, partial(_health, node))
             case "/readyz":
-                return self._keep(path, partial(_readiness, node))
+                return self._cached(path, partial(_readiness, node))
             case "/metrics":
-                accept = _format(request.headers.get("Accept", ""))
-                return self._keep(path + accept, partial(_metrics, node, accept))
+                accept = _metrics_format(request.headers.get("Accept", ""))
+                return self._cached(path + accept, partial(_metrics, node, accept))
             case "/status" if self._recorder is not None:
-                return self._keep(path, lambda: _json(200, status(node)))
+                return self._cached(path, lambda: _json(200, status(node)))
             case "/view" if self._recorder is not None:
                 recorder = self._recorder
-                return self._keep(path, lambda: _json(200, view(node, recorder)))
+                return self._cached(path, lambda: _json(200, view(node, recorder)))
         paths = PROBES if self._recorder is None else ("/", *PROBES, "/status")
-        return _say(404, f"not found; this address serves {', '.join(paths)}")
+        return _text(404, f"not found; this address serves {', '.join(paths)}")
 
-    def _is_ours(self, header: str, request: web.BaseRequest) -> bool:
-        host = _plain_host(_without_port(header))
-        if host in self._names:
+    def _is_allowed_host(self, header: str, request: web.BaseRequest) -> bool:
+        host = _normalize_host(_without_port(header))
+        if host in self._allowed_hosts:
             return True
         # The server may be bound to a wildcard address, so use this connection's local address.
         transport = request.transport
         sockname = transport.get_extra_info("sockname") if transport is not None else None
-        return sockname is not None and host == _plain_host(sockname[0])
+        return sockname is not None and host == _normalize_host(sockname[0])
 
-    def _keep(self, key: str, build: Callable[[], _Answer]) -> _Answer:
+    def _cached(self, key: str, build: Callable[[], _Response]) -> _Response:
         now = time.monotonic()
-        entry = self._kept.get(key)
-        if entry is None or now >= entry.until:
+        entry = self._cache.get(key)
+        if entry is None or now >= entry.expires_at:
             result = build()
             built_at = time.monotonic()
-            entry = self._kept[key] = _Kept(result, built_at + KEPT_TIMES * (built_at - now))
-        return entry.answer
+            entry = self._cache[key] = _CacheEntry(
+                result, built_at + CACHE_TTL_FACTOR * (built_at - now)
+            )
+        return entry.response
 
 
-def served_at(listen: str, *, probes_only: bool) -> Address:
+def listen_address(listen: str, *, probes_only: bool) -> Address:
     """Parse `listen` into (host, port), applying the default host. Raises ConfigError."""
     host, port = parse_address(listen, HTTP_PORT)
     return (host or ("" if probes_only else "127.0.0.1"), port)
@@ -284,7 +290,7 @@ async def open_server(
         try:
             return await _open_server(accept, host, candidate)
         except LinkError as error:
-            if not is_taken(error):
+            if not is_address_in_use(error):
                 raise
     return await _open_server(accept, host, last)
 
@@ -295,7 +301,7 @@ async def _open_server(
     prefix = f"cannot serve HTTP at {host}:{port}"
     try:
         return await asyncio.get_running_loop().create_server(
-            accept, host, port, backlog=ACCEPTED_AT_ONCE
+            accept, host, port, backlog=ACCEPT_BATCH
         )
     except OSError as error:
         # Avoid asyncio's message, which repeats the address. Negative codes are resolver errors.
@@ -309,13 +315,13 @@ async def _open_server(
 class _Connection(web.RequestHandler):
     """An aiohttp connection with a deadline."""
 
-    __slots__ = ("_deadline", "_open", "_wire")
+    __slots__ = ("_connections", "_deadline", "_raw_transport")
 
     def __init__(self, server: web.Server, connections: "dict[_Connection, None]") -> None:
         super().__init__(
             server,
             loop=asyncio.get_running_loop(),
-            logger=_SILENT,
+            logger=_NULL_LOGGER,
             access_log=None,  # type: ignore[arg-type]  # aiohttp documents None as valid
             max_line_size=HEADER_BYTES_MAX,
             max_field_size=HEADER_BYTES_MAX,
@@ -324,21 +330,21 @@ class _Connection(web.RequestHandler):
             lingering_time=0,
             read_bufsize=HEADER_BYTES_MAX,
         )
-        self._open = connections
-        self._wire: asyncio.Transport | None = None
+        self._connections = connections
+        self._raw_transport: asyncio.Transport | None = None
         self._deadline: asyncio.TimerHandle | None = None
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
         assert isinstance(transport, asyncio.Transport)
-        self._wire = transport
-        self._deadline = asyncio.get_running_loop().call_later(REQUEST_S, self.abort)
+        self._raw_transport = transport
+        self._deadline = asyncio.get_running_loop().call_later(REQUEST_TIMEOUT_S, self.abort)
         super().connection_made(transport)
-        if self not in self._open:
+        if self not in self._connections:
             # A burst of new connections evicted this one before it was established.
             transport.abort()
 
     def connection_lost(self, exc: BaseException | None) -> None:
-        self._open.pop(self, None)
+        self._connections.pop(self, None)
         if self._deadline is not None:
             self._deadline.cancel()
         super().connection_lost(exc)
@@ -351,25 +357,25 @@ class _Connection(web.RequestHandler):
         message: str | None = None,  # noqa: ARG002  (aiohttp's signature)
     ) -> web.StreamResponse:
         """Send an error that neither echoes the request nor reveals the server software."""
-        return _respond_with(_say(status, "malformed or unsupported HTTP request"))
+        return _to_aiohttp(_text(status, "malformed or unsupported HTTP request"))
 
     @property
-    def unread(self) -> int:
+    def unsent_bytes(self) -> int:
         """The number of response bytes still buffered."""
-        return self._wire.get_write_buffer_size() if self._wire is not None else 0
+        return self._raw_transport.get_write_buffer_size() if self._raw_transport is not None else 0
 
     def abort(self) -> None:
         """Close the connection immediately, discarding any unsent data."""
-        self._open.pop(self, None)
-        if self._wire is not None:
-            self._wire.abort()
+        self._connections.pop(self, None)
+        if self._raw_transport is not None:
+            self._raw_transport.abort()
 
 
 # --- responses ------------------------------------------------------------------------------------
 
 
-def _respond_with(result: _Answer) -> web.Response:
-    headers = {**_SECURITY, "Content-Type": result.content_type}
+def _to_aiohttp(result: _Response) -> web.Response:
+    headers = {**_SECURITY_HEADERS, "Content-Type": result.content_type}
     if result.status == 405:
         headers["Allow"] = "GET, HEAD"
     response = web.Response(status=result.status, body=result.body, headers=headers)
@@ -377,42 +383,42 @@ def _respond_with(result: _Answer) -> web.Response:
     return response
 
 
-def _say(status_: int, text: str) -> _Answer:
-    return _Answer(status_, text.encode() + b"\n", "text/plain; charset=utf-8")
+def _text(status_: int, text: str) -> _Response:
+    return _Response(status_, text.encode() + b"\n", "text/plain; charset=utf-8")
 
 
-def _json(status_: int, value: object) -> _Answer:
-    return _Answer(status_, json.dumps(value).encode() + b"\n", "application/json")
+def _json(status_: int, value: object) -> _Response:
+    return _Response(status_, json.dumps(value).encode() + b"\n", "application/json")
 
 
-def _health(node: Node) -> _Answer:
+def _health(node: Node) -> _Response:
     health = node.health()
     is_ok = health.status is not HealthStatus.UNHEALTHY
     body = {"status": health.status.value, "reasons": list(health.reasons)}
     return _json(200 if is_ok else 503, body)
 
 
-def _readiness(node: Node) -> _Answer:
+def _readiness(node: Node) -> _Response:
     reasons = node.readiness()
     return _json(503 if reasons else 200, {"ready": not reasons, "reasons": list(reasons)})
 
 
-def _metrics(node: Node, accept: str) -> _Answer:
+def _metrics(node: Node, accept: str) -> _Response:
     body, content_type = render(node, accept)
-    return _Answer(200, body, content_type)
+    return _Response(200, body, content_type)
 
 
-def _format(accept: str) -> str:
+def _metrics_format(accept: str) -> str:
     """Reduce an Accept header to one of two formats, so that at most two responses are cached."""
     openmetrics = "application/openmetrics-text"
     return f"{openmetrics}; version=1.0.0" if openmetrics in accept else ""
 
 
-def _read_page() -> dict[str, _Answer]:
+def _load_static_files() -> dict[str, _Response]:
     directory = files("plumtree_quic.admin") / "page"
     return {
-        path: _Answer(200, (directory / name).read_bytes(), f"{content_type}; charset=utf-8")
-        for path, (name, content_type) in _PAGE.items()
+        path: _Response(200, (directory / name).read_bytes(), f"{content_type}; charset=utf-8")
+        for path, (name, content_type) in _STATIC_FILES.items()
     }
 
 
@@ -426,7 +432,7 @@ def _without_port(text: str) -> str:
     return text.partition(":")[0]
 
 
-def _plain_host(host: str) -> str:
+def _normalize_host(host: str) -> str:
     """Lowercase a name and strip its trailing dot, or compress an IP address."""
     host = host.strip(" []").partition("%")[0]
     try:

@@ -21,10 +21,10 @@ from prometheus_client.core import (
 from prometheus_client.exposition import choose_encoder
 from prometheus_client.registry import Collector
 
-from plumtree_quic.driver.counters import END_REASONS
+from plumtree_quic.driver.counters import LINK_DOWN_REASONS
 from plumtree_quic.errors import PlumtreeError
 from plumtree_quic.messages import Lane, MemberState
-from plumtree_quic.net.rejections import REFUSAL_REASONS
+from plumtree_quic.net.rejections import REJECTION_REASONS
 from plumtree_quic.node import HealthStatus, Node
 from plumtree_quic.observe.histogram import Histogram
 from plumtree_quic.observe.losses import DELAYS, LOSSES
@@ -37,7 +37,7 @@ _LANES = tuple(lane.name.lower() for lane in Lane)
 
 
 @attrs.frozen
-class _Reading:
+class _StatsMetric:
     """A metric taken from `Node.stats()`.
 
     `source` is the stats key, or a mapping from each value of `label` to a stats key.
@@ -62,43 +62,43 @@ class _Reading:
         return family
 
 
-_READINGS = (
+_STATS_METRICS = (
     # --- messages
-    _Reading(
+    _StatsMetric(
         "plumtree_messages_broadcast_total",
         "Messages broadcast by this node",
         "messages_accepted",
     ),
-    _Reading(
+    _StatsMetric(
         "plumtree_messages_delivered_total",
         "Messages from other nodes delivered to this node",
         "messages_delivered",
     ),
-    _Reading(
+    _StatsMetric(
         "plumtree_messages_received_total",
         "Message copies received by eager push, as chunks, or as repairs",
         {"gossip": "copies_gossip", "bulk": "copies_bulk", "sync": "copies_repair"},
         "lane",
     ),
-    _Reading(
+    _StatsMetric(
         "plumtree_messages_duplicate_total",
         "Duplicate message copies received",
         "messages_duplicate",
     ),
-    _Reading(
+    _StatsMetric(
         "plumtree_losses_total",
         "Messages lost or rejected before reaching some or all of the application",
         {reason: reason for reason in LOSSES},
         "reason",
     ),
-    _Reading(
+    _StatsMetric(
         "plumtree_delays_total",
         "Events that cause retransmission or late delivery",
         {reason: reason for reason in DELAYS},
         "reason",
     ),
     # --- requests
-    _Reading(
+    _StatsMetric(
         "plumtree_requests_total",
         "Incoming RPC requests",
         {
@@ -108,163 +108,169 @@ _READINGS = (
         },
         "result",
     ),
-    _Reading(
+    _StatsMetric(
         "plumtree_request_pieces_total",
         "Pieces of large requests and replies",
         {"sent": "pieces_sent", "received": "pieces_received", "dropped": "pieces_dropped"},
         "result",
     ),
-    _Reading(
+    _StatsMetric(
         "plumtree_request_pieces_stalled_total",
         "Large requests and replies whose transfer stalled",
         "pieces_stalled",
     ),
-    _Reading(
+    _StatsMetric(
         "plumtree_request_pieces_bytes",
         "Bytes of large requests and replies being received or queued",
         "pieces_held_bytes",
     ),
-    _Reading("plumtree_handlers_running", "Requests being handled", "handlers_running"),
-    _Reading("plumtree_handlers_waiting", "Requests queued for a handler slot", "handlers_waiting"),
-    _Reading(
+    _StatsMetric("plumtree_handlers_running", "Requests being handled", "handlers_running"),
+    _StatsMetric(
+        "plumtree_handlers_waiting", "Requests queued for a handler slot", "handlers_waiting"
+    ),
+    _StatsMetric(
         "plumtree_handler_errors_total", "Handler calls that raised an exception", "handler_errors"
     ),
-    _Reading(
+    _StatsMetric(
         "plumtree_handlers_overdue_total",
         "Handlers still running 5 s after the caller stopped waiting",
         "handlers_overdue",
     ),
     # --- flow control
-    _Reading(
+    _StatsMetric(
         "plumtree_members_behind",
         "Lagging members that this node no longer waits for when publishing",
         "members_behind",
     ),
-    _Reading(
+    _StatsMetric(
         "plumtree_members_left_behind_total",
         "Times this node stopped waiting for a lagging member",
         "members_left_behind",
     ),
-    _Reading(
+    _StatsMetric(
         "plumtree_members_caught_up_total",
         "Times a lagging member caught up",
         "members_caught_up",
     ),
-    _Reading(
+    _StatsMetric(
         "plumtree_fell_behind_total",
         "Times a publisher stopped waiting for this node",
         "fell_behind",
     ),
     # broadcast tree
-    _Reading(
+    _StatsMetric(
         "plumtree_gossip_sent_total",
         "Bundles pushed, counted once per link",
         "bundles_sent",
     ),
-    _Reading("plumtree_ihave_sent_total", "IHAVE announcements sent", "announcements_sent"),
-    _Reading(
+    _StatsMetric("plumtree_ihave_sent_total", "IHAVE announcements sent", "announcements_sent"),
+    _StatsMetric(
         "plumtree_ihave_received_total", "IHAVE announcements received", "announcements_received"
     ),
-    _Reading("plumtree_graft_sent_total", "Grafts sent", "grafts_sent"),
-    _Reading("plumtree_graft_received_total", "Grafts received", "grafts_received"),
-    _Reading(
+    _StatsMetric("plumtree_graft_sent_total", "Grafts sent", "grafts_sent"),
+    _StatsMetric("plumtree_graft_received_total", "Grafts received", "grafts_received"),
+    _StatsMetric(
         "plumtree_graft_success_total",
         "Message ranges recovered by a graft",
         "graft_successes",
     ),
-    _Reading(
+    _StatsMetric(
         "plumtree_graft_failed_total",
         "Message ranges that no announcer supplied and that were left to anti-entropy",
         "grafts_failed",
     ),
-    _Reading("plumtree_graft_retries_total", "Message ranges requested again", "graft_retries"),
-    _Reading("plumtree_graft_refused_total", "Grafts rejected by a peer", "grafts_refused"),
-    _Reading("plumtree_prune_sent_total", "Prunes sent", "prunes_sent"),
-    _Reading("plumtree_prune_received_total", "Prunes received", "prunes_received"),
-    _Reading(
+    _StatsMetric("plumtree_graft_retries_total", "Message ranges requested again", "graft_retries"),
+    _StatsMetric("plumtree_graft_refused_total", "Grafts rejected by a peer", "grafts_refused"),
+    _StatsMetric("plumtree_prune_sent_total", "Prunes sent", "prunes_sent"),
+    _StatsMetric("plumtree_prune_received_total", "Prunes received", "prunes_received"),
+    _StatsMetric(
         "plumtree_peer_promotions_total",
         "Links promoted from lazy to eager",
         "eager_promotions",
     ),
-    _Reading(
+    _StatsMetric(
         "plumtree_peer_demotions_total",
         "Links demoted from eager to lazy",
         "eager_demotions",
     ),
-    _Reading(
+    _StatsMetric(
         "plumtree_parent_changes_total",
         "Times this node's parent in a broadcast tree changed",
         "parents_changed",
     ),
-    _Reading("plumtree_peer_count", "Established links", "links"),
-    _Reading("plumtree_eager_peers", "Links used for eager push", "links_eager"),
-    _Reading("plumtree_lazy_peers", "Links used only for announcements", "links_lazy"),
-    _Reading(
+    _StatsMetric("plumtree_peer_count", "Established links", "links"),
+    _StatsMetric("plumtree_eager_peers", "Links used for eager push", "links_eager"),
+    _StatsMetric("plumtree_lazy_peers", "Links used only for announcements", "links_lazy"),
+    _StatsMetric(
         "plumtree_pending_grafts", "Message ranges announced but not yet received", "missing_ranges"
     ),
-    _Reading("plumtree_ihave_queue_size", "Queued IHAVE announcements", "announcements_owed"),
-    _Reading("plumtree_cache_size", "Messages in the repair cache", "cache_messages"),
-    _Reading("plumtree_cache_bytes", "Bytes in the repair cache", "cache_bytes"),
-    _Reading(
+    _StatsMetric("plumtree_ihave_queue_size", "Queued IHAVE announcements", "announcements_owed"),
+    _StatsMetric("plumtree_cache_size", "Messages in the repair cache", "cache_messages"),
+    _StatsMetric("plumtree_cache_bytes", "Bytes in the repair cache", "cache_bytes"),
+    _StatsMetric(
         "plumtree_seen_map_size",
         "Streams (one per origin and epoch) tracked for deduplication",
         "streams",
     ),
     # compression
-    _Reading(
+    _StatsMetric(
         "plumtree_compression_messages_total",
         "Messages compressed by this node",
         "packed_messages",
     ),
-    _Reading("plumtree_compression_bytes_in_total", "Bytes before compression", "packed_bytes_in"),
-    _Reading(
+    _StatsMetric(
+        "plumtree_compression_bytes_in_total", "Bytes before compression", "packed_bytes_in"
+    ),
+    _StatsMetric(
         "plumtree_compression_bytes_saved_total", "Bytes saved by compression", "packed_bytes_saved"
     ),
     # --- links
-    _Reading("plumtree_peer_added_total", "Links established", "links_up"),
-    _Reading("plumtree_peer_removed_total", "Links closed", "links_down"),
-    _Reading(
+    _StatsMetric("plumtree_peer_added_total", "Links established", "links_up"),
+    _StatsMetric("plumtree_peer_removed_total", "Links closed", "links_down"),
+    _StatsMetric(
         "plumtree_quic_disconnections_total",
         "Links closed, by reason",
-        {reason: f"links_down_{reason}" for reason in END_REASONS},
+        {reason: f"links_down_{reason}" for reason in LINK_DOWN_REASONS},
         "reason",
     ),
-    _Reading(
+    _StatsMetric(
         "plumtree_quic_connections",
         "QUIC connections, including those still handshaking",
         "net_links",
     ),
-    _Reading("plumtree_quic_bytes_sent_total", "Bytes of UDP payload sent", "net_bytes_out"),
-    _Reading("plumtree_quic_bytes_received_total", "Bytes of UDP payload received", "net_bytes_in"),
-    _Reading("plumtree_quic_datagrams_sent_total", "UDP datagrams sent", "net_datagrams_out"),
-    _Reading(
+    _StatsMetric("plumtree_quic_bytes_sent_total", "Bytes of UDP payload sent", "net_bytes_out"),
+    _StatsMetric(
+        "plumtree_quic_bytes_received_total", "Bytes of UDP payload received", "net_bytes_in"
+    ),
+    _StatsMetric("plumtree_quic_datagrams_sent_total", "UDP datagrams sent", "net_datagrams_out"),
+    _StatsMetric(
         "plumtree_quic_datagrams_received_total", "UDP datagrams received", "net_datagrams_in"
     ),
-    _Reading(
+    _StatsMetric(
         "plumtree_quic_migrations_total",
         "Times a peer's address changed on an established link",
         "net_moved",
     ),
-    _Reading(
+    _StatsMetric(
         "plumtree_handshakes_begun_total",
         "Handshakes started, outbound and inbound",
         {"dialled": "net_dialled", "accepted": "net_accepted"},
         "side",
     ),
-    _Reading("plumtree_handshakes_total", "Successful handshakes", "net_greeted"),
-    _Reading(
+    _StatsMetric("plumtree_handshakes_total", "Successful handshakes", "net_greeted"),
+    _StatsMetric(
         "plumtree_handshakes_refused_total",
         "Handshakes rejected by this node or by the peer",
-        {reason: f"net_refused_{reason}" for reason in REFUSAL_REASONS},
+        {reason: f"net_refused_{reason}" for reason in REJECTION_REASONS},
         "reason",
     ),
-    _Reading(
+    _StatsMetric(
         "plumtree_dials_failed_total",
         "Failed dials",
         {"refused": "dials_refused", "unreachable": "dials_failed"},
         "reason",
     ),
-    _Reading(
+    _StatsMetric(
         "plumtree_refusals_total",
         "Incoming packets, links and frames that were rejected",
         {
@@ -278,36 +284,36 @@ _READINGS = (
         },
         "reason",
     ),
-    _Reading(
+    _StatsMetric(
         "plumtree_quota_pauses_total",
         "Times flow-control credit was withheld from a peer that exceeded its quota",
         "lanes_paused",
     ),
-    _Reading(
+    _StatsMetric(
         "plumtree_lane_sent_bytes_total",
         "Bytes of frames sent, by lane",
         {lane: f"net_lane_{lane}_sent" for lane in _LANES},
         "lane",
     ),
-    _Reading(
+    _StatsMetric(
         "plumtree_lane_received_bytes_total",
         "Bytes of frames received, by lane",
         {lane: f"net_lane_{lane}_received" for lane in _LANES},
         "lane",
     ),
-    _Reading(
+    _StatsMetric(
         "plumtree_lane_backlog_bytes",
         "Bytes of frames queued for sending, by lane",
         {lane: f"net_lane_{lane}_backlog" for lane in _LANES},
         "lane",
     ),
     # --- signatures and credentials
-    _Reading(
+    _StatsMetric(
         "plumtree_signatures_checked_total",
         "Signatures verified",
         "keys_signatures_checked",
     ),
-    _Reading(
+    _StatsMetric(
         "plumtree_signature_verdicts_total",
         "Signature verification results",
         {
@@ -326,80 +332,82 @@ _READINGS = (
         },
         "verdict",
     ),
-    _Reading(
+    _StatsMetric(
         "plumtree_certificate_issued_timestamp_seconds",
         "Start of the validity period of this node's certificate, in Unix time",
         "certificate_not_before",
     ),
-    _Reading(
+    _StatsMetric(
         "plumtree_certificate_expiry_timestamp_seconds",
         "Expiry of this node's certificate, in Unix time",
         "certificate_not_after",
     ),
-    _Reading(
+    _StatsMetric(
         "plumtree_files_unusable",
         "1 if a certificate, CRL or policy file currently on disk is unusable",
         "files_unusable",
     ),
-    _Reading("plumtree_strikes_total", "Protocol violations recorded against peers", "strikes"),
+    _StatsMetric("plumtree_strikes_total", "Protocol violations recorded against peers", "strikes"),
     # --- sync and store
-    _Reading(
+    _StatsMetric(
         "plumtree_sync_digests_total",
         "Anti-entropy digests",
         {"sent": "digests_sent", "received": "digests_received"},
         "direction",
     ),
-    _Reading(
+    _StatsMetric(
         "plumtree_sync_repairs_sent_total",
         "Bundles retransmitted on request, from the cache or the store",
         {"cache": "repairs_sent", "store": "repairs_from_store"},
         "source",
     ),
-    _Reading("plumtree_store_messages", "Messages in the store", "store_messages"),
-    _Reading("plumtree_store_bytes", "Bytes of messages in the store", "store_bytes"),
-    _Reading("plumtree_store_waiting", "Changes waiting to be written to disk", "store_waiting"),
-    _Reading("plumtree_store_commits_total", "Transactions committed", "store_commits"),
-    _Reading(
+    _StatsMetric("plumtree_store_messages", "Messages in the store", "store_messages"),
+    _StatsMetric("plumtree_store_bytes", "Bytes of messages in the store", "store_bytes"),
+    _StatsMetric(
+        "plumtree_store_waiting", "Changes waiting to be written to disk", "store_waiting"
+    ),
+    _StatsMetric("plumtree_store_commits_total", "Transactions committed", "store_commits"),
+    _StatsMetric(
         "plumtree_store_errors_total",
         "Store I/O errors",
         {"commit": "store_commit_errors", "read": "store_read_errors"},
         "operation",
     ),
-    _Reading(
+    _StatsMetric(
         "plumtree_store_evicted_total",
         "Messages evicted from the store by the age or size limit",
         "store_evicted",
     ),
     # --- failure detection
-    _Reading(
+    _StatsMetric(
         "plumtree_probes_total",
         "SWIM probes of neighbors, sent and failed",
         {"sent": "swim_pings_sent", "failed": "swim_probes_failed"},
         "result",
     ),
-    _Reading(
+    _StatsMetric(
         "plumtree_accusations_total", "Suspicions raised by this node", "swim_accusations_made"
     ),
-    _Reading(
+    _StatsMetric(
         "plumtree_refutations_total",
         "Times this node refuted a suspicion about itself",
         "swim_refutations",
     ),
-    _Reading(
+    _StatsMetric(
         "plumtree_members_failed_total", "Members this node declared failed", "swim_members_failed"
     ),
-    _Reading(
+    _StatsMetric(
         "plumtree_members_missing",
         "Members lost in a failure of at least half the cluster that have not returned",
         "members_missing",
     ),
-    _Reading(
+    _StatsMetric(
         "plumtree_local_health_score",
         "Lifeguard local health score, from 0 (best) to 8 (worst)",
         "local_health",
     ),
     # process
-    _Reading(
+    _StatsMetric(
         "plumtree_errors_total",
         "Errors in the node, in the application's delegate, and in writing the security log",
         {"node": "errors", "delegate": "delegate_errors", "security_log": "security_log_errors"},
@@ -470,7 +478,7 @@ def _families(
     states: Mapping[MemberState, int] | None,
 ) -> Iterator[Metric]:
     """Yield every metric except health. Arguments that are None produce no samples."""
-    for metric in _READINGS:
+    for metric in _STATS_METRICS:
         yield metric.family(stats)
     members = GaugeMetricFamily(
         "plumtree_members", "Known members, including this node", labels=["state"]

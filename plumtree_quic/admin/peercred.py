@@ -8,10 +8,10 @@ from typing import NamedTuple
 from plumtree_quic import system
 from plumtree_quic.system import NO_ID
 
-__all__ = ["NO_ID", "Peer", "peer_of", "pid_of", "why_untrusted"]
+__all__ = ["NO_ID", "PeerUser", "get_peer_pid", "get_peer_user", "untrusted_reason"]
 
 
-class Peer(NamedTuple):
+class PeerUser(NamedTuple):
     """The user and groups of a process at the time it connected.
 
     `uid` is NO_ID if the user is not mapped into our user namespace.
@@ -21,7 +21,7 @@ class Peer(NamedTuple):
     gids: frozenset[int]
 
 
-def why_untrusted() -> str:
+def untrusted_reason() -> str:
     """Return why peer credentials cannot be trusted on this system, or "" if they can."""
     try:
         first, second = socket.socketpair()
@@ -43,20 +43,20 @@ def why_untrusted() -> str:
     return ""
 
 
-def peer_of(connection: socket.socket) -> Peer:
+def get_peer_user(connection: socket.socket) -> PeerUser:
     """Return the peer's credentials. Check `untrusted_reason` first. Raises OSError."""
     uid, gids, has_all_groups = system.peer_credentials(connection)
     if uid == system.overflow_id("uid"):
         uid = NO_ID
     if not has_all_groups:
         gids += _groups_of_user(uid, gids[0])
-    return Peer(uid, frozenset(gids) - {system.overflow_id("gid")})
+    return PeerUser(uid, frozenset(gids) - {system.overflow_id("gid")})
 
 
-def pid_of(connection: socket.socket) -> int:
+def get_peer_pid(connection: socket.socket) -> int:
     """Return the peer's process ID, or 0 if it is unknown."""
     try:
-        return 0 if why_untrusted() else system.peer_pid(connection)
+        return 0 if untrusted_reason() else system.peer_pid(connection)
     except OSError:  # macOS fails here once the peer has closed its end
         return 0
 

@@ -20,15 +20,15 @@ from pathlib import Path
 import attrs
 
 from plumtree_quic import system
-from plumtree_quic.admin.peercred import NO_ID, Peer, peer_of, why_untrusted
-from plumtree_quic.config.groups import RIGHTS, read_groups
+from plumtree_quic.admin.peercred import NO_ID, PeerUser, get_peer_user, untrusted_reason
+from plumtree_quic.config.groups import PERMISSIONS, parse_groups
 from plumtree_quic.errors import ConfigError, NotAllowed
 
 logger = logging.getLogger("plumtree_quic")
 
 # The permission that each op requires. _ANY accepts any permission; unlisted ops need `operate`.
 _ANY = ""
-_NEEDS = {
+_REQUIRED_PERMISSION = {
     "publish": "publish",
     "covered": "publish",
     "subscribe": "subscribe",
@@ -40,50 +40,50 @@ _NEEDS = {
     **dict.fromkeys(("health", "lacks", "members", "peers"), _ANY),
     **dict.fromkeys(("pulse", "status", "tree", "update_order"), _ANY),
 }
-GUESTS_MAX = 240
+GUEST_CONNECTIONS_MAX = 240
 """Connection limit shared fairly among guests. The owner's connections do not count."""
 # Processes without any permission may connect briefly, to receive an explanatory error.
-_STRANGERS_MAX = 16
-_STRANGER_S = 5.0
+_UNAUTHORIZED_MAX = 16
+_UNAUTHORIZED_TIMEOUT_S = 5.0
 
 
-class Refused(NotAllowed):
+class PermissionDenied(NotAllowed):
     """The process lacks permission for this call. Its payload has not been read."""
 
 
 @attrs.frozen
-class Rights:
+class Permissions:
     """The permissions of one connected process.
 
     `uid` is None for the node's owner. `hint` is appended to the error when a call is denied.
     """
 
-    held: frozenset[str]
+    granted: frozenset[str]
     uid: int | None
-    why: str = ""
+    hint: str = ""
 
     def check(self, op: object) -> None:
         """Raise PermissionDenied unless the process may call `op`."""
-        required = _NEEDS.get(str(op), "operate")
-        if required == _ANY and not self.held:
-            raise Refused(f"{op!s:.40} requires permission to use this node: {self.why}")
-        if required != _ANY and required not in self.held:
-            raise Refused(
-                f"{op!s:.40} requires the {required!r} permission on this node: {self.why}"
+        required = _REQUIRED_PERMISSION.get(str(op), "operate")
+        if required == _ANY and not self.granted:
+            raise PermissionDenied(f"{op!s:.40} requires permission to use this node: {self.hint}")
+        if required != _ANY and required not in self.granted:
+            raise PermissionDenied(
+                f"{op!s:.40} requires the {required!r} permission on this node: {self.hint}"
             )
 
 
-_ALL = Rights(frozenset(RIGHTS), None)
+_OWNER_PERMISSIONS = Permissions(frozenset(PERMISSIONS), None)
 
 
 @attrs.frozen
 class _Group:
     gid: int
     name: str
-    rights: frozenset[str]
+    permissions: frozenset[str]
 
 
-class Access:
+class AccessControl:
     """Grants other users access to one node's sockets.
 
     Args:
@@ -94,7 +94,7 @@ class Access:
     """
 
     def __init__(self, groups: Sequence[str] = ()) -> None:
-        untrusted = why_untrusted()
+        untrusted = untrusted_reason()
         if groups and untrusted:
             raise ConfigError(
                 f"socket_group needs peer credentials to tell users apart, but {untrusted}; remove "
@@ -103,16 +103,16 @@ class Access:
         self._has_credentials = not untrusted
         self._groups = [
             _Group(_gid_of(name), name, frozenset(rights))
-            for name, rights in read_groups(groups).items()
+            for name, rights in parse_groups(groups).items()
         ]
         # Maps each guest connection's timeout, which can close it, to its uid. Oldest first.
         self._guests: dict[asyncio.Timeout, int] = {}
-        self._strangers = 0
+        self._unauthorized = 0
 
     # --- connections ------------------------------------------------------------------------------
 
     @contextlib.asynccontextmanager
-    async def admit(self, writer: asyncio.StreamWriter) -> AsyncIterator[Rights]:
+    async def admit(self, writer: asyncio.StreamWriter) -> AsyncIterator[Permissions]:
         """Admit a connection and yield its permissions.
 
         Raises:
@@ -122,33 +122,35 @@ class Access:
                 was evicted in favor of another user.
         """
         try:
-            peer = peer_of(writer.get_extra_info("socket")) if self._has_credentials else None
+            peer = get_peer_user(writer.get_extra_info("socket")) if self._has_credentials else None
         except OSError:
-            peer = Peer(NO_ID, frozenset())
+            peer = PeerUser(NO_ID, frozenset())
         if peer is None or peer.uid in (os.geteuid(), 0):
-            yield _ALL
+            yield _OWNER_PERMISSIONS
             return
-        permissions = self._rights_of(peer)
-        is_unauthorized = not permissions.held
+        permissions = self._permissions_of(peer)
+        is_unauthorized = not permissions.granted
         if is_unauthorized:
             logger.warning(
                 "user %s may not use this node: access is limited to its owner, root and the "
                 "groups in socket_group",
-                _user(peer.uid),
+                _user_name(peer.uid),
                 extra={"event": "admin.refused", "uid": peer.uid},
             )
-            if not self._groups or self._strangers >= _STRANGERS_MAX:
+            if not self._groups or self._unauthorized >= _UNAUTHORIZED_MAX:
                 raise ConnectionRefusedError  # without groups, there is nothing to explain
-        if len(self._guests) >= GUESTS_MAX and (is_unauthorized or not self._evict_for(peer.uid)):
+        if len(self._guests) >= GUEST_CONNECTIONS_MAX and (
+            is_unauthorized or not self._evict_for(peer.uid)
+        ):
             logger.warning(
                 "refused a connection: other users already have %d connections",
-                GUESTS_MAX,
+                GUEST_CONNECTIONS_MAX,
                 extra={"event": "program.refused"},
             )
             raise ConnectionRefusedError
-        timeout = asyncio.timeout(_STRANGER_S if is_unauthorized else None)
+        timeout = asyncio.timeout(_UNAUTHORIZED_TIMEOUT_S if is_unauthorized else None)
         self._guests[timeout] = peer.uid
-        self._strangers += is_unauthorized
+        self._unauthorized += is_unauthorized
         try:
             async with timeout:
                 yield permissions
@@ -158,7 +160,7 @@ class Access:
             raise ConnectionAbortedError
         finally:
             self._guests.pop(timeout, None)
-            self._strangers -= is_unauthorized
+            self._unauthorized -= is_unauthorized
             if writer.transport.get_write_buffer_size():
                 # `close` would keep the socket open, uncounted, until the peer reads its data.
                 writer.transport.abort()
@@ -174,24 +176,24 @@ class Access:
                     timeout.reschedule(0)
                 logger.warning(
                     "other users have %d connections; evicted one from user %s, who has the most",
-                    GUESTS_MAX,
-                    _user(other_uid),
+                    GUEST_CONNECTIONS_MAX,
+                    _user_name(other_uid),
                     extra={"event": "program.refused", "uid": other_uid},
                 )
                 return True
         return False
 
-    def _rights_of(self, peer: Peer) -> Rights:
+    def _permissions_of(self, peer: PeerUser) -> Permissions:
         groups = [group for group in self._groups if group.gid in peer.gids]
         if groups:
             names = ", ".join(group.name for group in groups)
-            granted = frozenset().union(*(group.rights for group in groups))
-            listed = ", ".join(name for name in RIGHTS if name in granted)
-            return Rights(granted, peer.uid, f"socket_group grants {names} only {listed}")
-        user = _user(peer.uid)
+            granted = frozenset().union(*(group.permissions for group in groups))
+            listed = ", ".join(name for name in PERMISSIONS if name in granted)
+            return Permissions(granted, peer.uid, f"socket_group grants {names} only {listed}")
+        user = _user_name(peer.uid)
         names = ", ".join(group.name for group in self._groups)
         command = system.ADD_TO_GROUP.format(group="GROUP", user=user)
-        return Rights(
+        return Permissions(
             frozenset(),
             peer.uid,
             f"user {user} is not in any socket_group ({names}); add the user with `{command}` and "
@@ -200,7 +202,7 @@ class Access:
 
     # --- files ----------------------------------------------------------------------------------
 
-    def open_directories(self, state_dir: Path, node_dir: Path, *, is_shared: bool) -> None:
+    def grant_directory_access(self, state_dir: Path, node_dir: Path, *, is_shared: bool) -> None:
         """Adjust directory modes so that the groups can reach the node's sockets.
 
         Args:
@@ -217,7 +219,7 @@ class Access:
         for directory in dict.fromkeys((state_dir, node_dir)):
             if stat.S_IMODE(directory.stat().st_mode) & 0o011 == 0:
                 _check_files(directory)
-            self._open_directory(directory, 0o5 if is_shared and directory == state_dir else 0o1)
+            self._grant_access(directory, 0o5 if is_shared and directory == state_dir else 0o1)
         self._check_parents(state_dir)
 
     @property
@@ -229,18 +231,18 @@ class Access:
         """
         return (0o600, 0o660, 0o666)[min(len(self._groups), 2)]
 
-    def give_socket(self, path: Path) -> None:
+    def set_socket_group(self, path: Path) -> None:
         """Change the socket file's group if exactly one is configured. Raises ConfigError."""
         if len(self._groups) == 1 and path.lstat().st_gid != self._groups[0].gid:
-            with self._naming(path):
+            with self._explain_errors(path):
                 os.chown(path, -1, self._groups[0].gid, follow_symlinks=False)
 
-    def _open_directory(self, directory: Path, bits: int) -> None:
+    def _grant_access(self, directory: Path, bits: int) -> None:
         """Grant the groups the permission `bits` on `directory`.
 
         A single group becomes the directory's group, unless another group already has access.
         """
-        with self._naming(directory), _opened(directory) as fd:
+        with self._explain_errors(directory), _directory_fd(directory) as fd:
             info, gid = os.fstat(fd), self._groups[0].gid
             mode = stat.S_IMODE(info.st_mode)
             if len(self._groups) == 1 and (info.st_gid == gid or not mode & 0o070):
@@ -253,11 +255,11 @@ class Access:
                 os.fchmod(fd, new_mode)
 
     @contextlib.contextmanager
-    def _naming(self, path: Path) -> Iterator[None]:
+    def _explain_errors(self, path: Path) -> Iterator[None]:
         try:
             yield
         except OSError as error:
-            name, user = self._groups[0].name, _user(os.geteuid())
+            name, user = self._groups[0].name, _user_name(os.geteuid())
             command = system.ADD_TO_GROUP.format(group=name, user=user)
             raise ConfigError(
                 f"socket_group: user {user} cannot assign {path} to group {name} "
@@ -282,7 +284,7 @@ class Access:
 
 
 @contextlib.contextmanager
-def _opened(directory: Path) -> Iterator[int]:
+def _directory_fd(directory: Path) -> Iterator[int]:
     fd = os.open(directory, os.O_RDONLY | os.O_DIRECTORY | os.O_CLOEXEC)
     try:
         yield fd
@@ -313,7 +315,7 @@ def _gid_of(name: str) -> int:
         )
 
 
-def _user(uid: int) -> str:
+def _user_name(uid: int) -> str:
     try:
         return pwd.getpwuid(uid).pw_name
     except KeyError:

@@ -13,7 +13,7 @@ from plumtree_quic.observe.losses import DELAYS, LOSSES
 
 def status(node: Node) -> dict[str, Any]:
     """Return the node's health, members, links and counters."""
-    return {**_head(node), **members(node), **peers(node), "stats": node.stats()}
+    return {**_summary(node), **members(node), **peers(node), "stats": node.stats()}
 
 
 def members(node: Node) -> dict[str, Any]:
@@ -64,7 +64,7 @@ def pulse(node: Node) -> dict[str, Any]:
     states = [member.state.name.lower() for member in node.members()]
     stats = node.stats()
     return {
-        **_head(node),
+        **_summary(node),
         **peers(node),
         "at": time.monotonic(),
         "members": {state: states.count(state) for state in dict.fromkeys(states)},
@@ -122,7 +122,7 @@ def update_order(node: Node) -> list[str]:
     )
 
 
-def lacks(node: Node, condition: str) -> list[str]:
+def unmet_conditions(node: Node, condition: str) -> list[str]:
     """Return the reasons why `condition` does not hold yet, one sentence each.
 
     `condition` is "healthy", "ready", "converged" (see `Node.unsettled`), or "peers=N" for N other
@@ -140,7 +140,7 @@ def lacks(node: Node, condition: str) -> list[str]:
     return [f"{alive} of {required} other members are alive"] if alive < required else []
 
 
-def _head(node: Node) -> dict[str, Any]:
+def _summary(node: Node) -> dict[str, Any]:
     health = node.health()
     return {
         "node_id": node.id,

@@ -12,14 +12,14 @@ from types import TracebackType
 from typing import TYPE_CHECKING, Self
 
 from plumtree_quic.admin.control_server import ControlServer
-from plumtree_quic.concurrency.fork import Held, is_disowned, watch
+from plumtree_quic.concurrency.fork import OpenResource, is_disowned, watch
 from plumtree_quic.config import Settings
 from plumtree_quic.config.addresses import parse_address
 from plumtree_quic.config.arguments import check_instance
 from plumtree_quic.errors import ConfigError, PlumtreeError
 from plumtree_quic.node import Node
 from plumtree_quic.node.node import service_of
-from plumtree_quic.node.supervisor import Supervised
+from plumtree_quic.node.supervisor import SupervisedTask
 
 if TYPE_CHECKING:
     from plumtree_quic.admin.http import HttpServer
@@ -64,14 +64,14 @@ class AdminServer:
         check_instance("settings", settings, Settings, "the result of Settings.read()")
         self._is_open = False
         self._node = node
-        self._following: Supervised | None = None
+        self._node_watcher: SupervisedTask | None = None
         watch(self, self._after_fork)
         self.control: ControlServer | None = None
         self.http: list[HttpServer] = []
-        with self._attempt("the control socket"):
+        with self._guard("the control socket"):
             self.control = _control_server(node, settings)
         for key in ("http", "http_probes"):
-            with self._attempt(key):
+            with self._guard(key):
                 self.http += _http_servers(node, settings, key)
         self.leave_asked = self.control.leave_asked if self.control else asyncio.Event()
         service_of(node).has_own_server |= not isinstance(self, AutomaticServer)
@@ -99,44 +99,44 @@ class AdminServer:
         if service.automatic is not self:
             await service.close_automatic()
         self._is_open = True
-        self._following = Supervised("admin server", self._follow_node)
+        self._node_watcher = SupervisedTask("admin server", self._watch_node)
         for server in self.http:
-            with self._attempt("http_probes" if server.probes_only else "http"):
+            with self._guard("http_probes" if server.probes_only else "http"):
                 await server.start()
         if self.control is not None:
-            with self._attempt("the control socket"):
+            with self._guard("the control socket"):
                 await self.control.start()
 
-    def _attempt(self, component: str) -> contextlib.AbstractContextManager[None]:  # noqa: ARG002
+    def _guard(self, component: str) -> contextlib.AbstractContextManager[None]:  # noqa: ARG002
         """Return a context for creating or starting a server. Subclasses may suppress errors."""
         return contextlib.nullcontext()
 
     async def close(self) -> None:
         """Stop all servers."""
-        if self._following is not None:
-            self._following.cancel()
+        if self._node_watcher is not None:
+            self._node_watcher.cancel()
         for server in self.http:
             await server.close()
         if self.control is not None:
             await self.control.close()
         self._is_open = False
 
-    async def _follow_node(self) -> None:
+    async def _watch_node(self) -> None:
         """Set `leave_asked` when the node stops, as it does if its identity is taken over."""
         await self._node.wait_closed()
         self.leave_asked.set()
 
-    def _after_fork(self) -> Iterable[Held] | None:
+    def _after_fork(self) -> Iterable[OpenResource] | None:
         """Return the sockets that a forked child must release (see `concurrency.fork.watch`)."""
         if not self._is_open:
             return None
-        held: list[Held] = [
+        held: list[OpenResource] = [
             (socket.SOCK_STREAM, parse_address(server.address)[1])
             for server in self.http
             if server.address
         ]
         if self.control is not None:
-            held += [self.control.path, self.control.programs_path]
+            held += [self.control.path, self.control.client_socket_path]
         return held
 
 
@@ -144,7 +144,7 @@ class AutomaticServer(AdminServer):
     """The server started by `Node.run` and `Node.lifespan`. Failures are logged, not raised."""
 
     @contextlib.contextmanager
-    def _attempt(self, component: str) -> Iterator[None]:
+    def _guard(self, component: str) -> Iterator[None]:
         try:
             yield
         except (PlumtreeError, OSError) as error:

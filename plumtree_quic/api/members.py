@@ -6,7 +6,7 @@ from typing import Any
 import attrs
 
 from plumtree_quic import wire
-from plumtree_quic.config.arguments import check_node_id, refuse
+from plumtree_quic.config.arguments import check_node_id, invalid_argument
 from plumtree_quic.ids import NodeId
 from plumtree_quic.messages import MemberState
 
@@ -104,6 +104,6 @@ def check_among(among: object) -> tuple[NodeId, ...] | None:
     if among is None:
         return None
     if isinstance(among, str | bytes | Member) or not isinstance(among, Iterable):
-        raise refuse("among", among, "a list of members, like node.members(identity=...)")
+        raise invalid_argument("among", among, "a list of members, like node.members(identity=...)")
     ids = (item.node_id if isinstance(item, Member) else item for item in among)
     return tuple(dict.fromkeys(check_node_id("among", item) for item in ids))

@@ -14,9 +14,9 @@ from plumtree_quic.config.arguments import (
     check_count,
     check_flag,
     check_number,
-    check_text_type,
+    check_string,
     check_topic,
-    refuse,
+    invalid_argument,
 )
 from plumtree_quic.config.pattern_lint import lint_subscription
 from plumtree_quic.config.patterns import SUBSCRIPTION_PATTERNS_MAX, Topic
@@ -39,7 +39,7 @@ OnGap = Callable[[], object]
 
 
 @attrs.frozen(kw_only=True)
-class Wanted:
+class SubscribeOptions:
     """The validated arguments of `Node.subscribe`.
 
     Attributes:
@@ -65,7 +65,7 @@ class Wanted:
     uid: int | None = None
 
     @classmethod
-    def read(
+    def parse(
         cls,
         *,
         topic: object,
@@ -80,11 +80,11 @@ class Wanted:
         when_full: object = None,
         on_gap: object = None,
         uid: int | None = None,
-    ) -> "Wanted":
+    ) -> "SubscribeOptions":
         """Validate the arguments. Raises ConfigError."""
         is_manual = check_choice("ack", ack, ("auto", "manual")) == "manual"
         if name is not None or is_manual:
-            name = check_text_type("name", name)
+            name = check_string("name", name)
         if is_manual and not name:
             raise ConfigError(f'name={name!r}: ack="manual" requires a non-empty name')
         since_ms = _since_ms(since)
@@ -109,7 +109,7 @@ class Wanted:
             expected = "seconds, 0 or more"
             gap_timeout = check_number("gap_timeout", gap_timeout, expected)
             if gap_timeout == float("inf"):
-                raise refuse("gap_timeout", gap_timeout, expected)
+                raise invalid_argument("gap_timeout", gap_timeout, expected)
         return cls(
             topic=_topics(topic),
             own=check_flag("own", own),
@@ -126,7 +126,7 @@ class Wanted:
         )
 
 
-def check_store(options: Wanted, *, has_store: bool) -> None:
+def check_store(options: SubscribeOptions, *, has_store: bool) -> None:
     """Raise ConfigError if the subscription needs a store and the node has none."""
     if options.is_stored and not has_store:
         raise ConfigError(
@@ -141,7 +141,7 @@ def _topics(value: object) -> str | tuple[str, ...] | None:
         return None
     if isinstance(value, str | bytes | bytearray) or not isinstance(value, Collection):
         topic = _topic(value)
-        _warn_of_foreign_syntax([topic])
+        _warn_about_foreign_wildcards([topic])
         return topic
     if not value:
         raise ConfigError(f"topic={value!r} matches no topic; pass None for all topics")
@@ -153,11 +153,11 @@ def _topics(value: object) -> str | tuple[str, ...] | None:
     # Sort patterns first: a pattern subsumes the literal topic with the same text.
     patterns_first = sorted(map(_topic, value), key=lambda entry: isinstance(entry, Topic))
     topics = tuple(dict.fromkeys(patterns_first))
-    _warn_of_foreign_syntax(topics)
+    _warn_about_foreign_wildcards(topics)
     return topics
 
 
-def _warn_of_foreign_syntax(topics: Collection[str]) -> None:
+def _warn_about_foreign_wildcards(topics: Collection[str]) -> None:
     for warning in lint_subscription(topics):
         logger.warning(
             "%s. If it is meant literally, wrap it in Topic()",
@@ -185,11 +185,11 @@ def _since_ms(since: object) -> int | None:
     seconds = check_number("since", since, expected)
     # Allow a day of clock skew. Anything later is a mistake, such as a value in milliseconds.
     if seconds >= time.time() + 86_400:
-        raise refuse("since", since, expected)
+        raise invalid_argument("since", since, expected)
     return int(seconds * 1000)
 
 
-TOLD_EVERY_S = 60.0
+DROP_LOG_INTERVAL_S = 60.0
 
 
 class DropLog:
@@ -197,14 +197,14 @@ class DropLog:
 
     def __init__(self, topic: object) -> None:
         self._topic = topic
-        self._told_at = float("-inf")
+        self._logged_at = float("-inf")
 
-    def tell(self, behind: int, dropped: int) -> None:
+    def warn(self, behind: int, dropped: int) -> None:
         """Warn that the subscription is `behind` messages behind, with `dropped` lost in total."""
         now = time.monotonic()
-        if now - self._told_at < TOLD_EVERY_S:
+        if now - self._logged_at < DROP_LOG_INTERVAL_S:
             return
-        self._told_at = now
+        self._logged_at = now
         logger.warning(
             "a subscription is %d messages behind: %d dropped so far",
             behind,

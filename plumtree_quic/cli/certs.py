@@ -18,15 +18,15 @@ from plumtree_quic.cli.flags import file_path
 from plumtree_quic.errors import ConfigError, CredentialsError
 from plumtree_quic.security.certs import CRL_DAYS, DAYS_MAX, KEY_TYPES, LEAF_DAYS, DevCa, check_name
 from plumtree_quic.security.credentials import (
+    chain_size_problem,
+    intermediates_to_send,
     load_anchors,
     load_certificates,
     read_file,
-    sent_along,
-    why_too_large,
 )
 from plumtree_quic.security.crl import read_crls
 from plumtree_quic.security.diagnostics import (
-    NEW_CERT,
+    REISSUE_HINT,
     describe_key,
     explain,
     extension_of,
@@ -197,36 +197,36 @@ def _inspect(path: Path, ca_file: str | None, crl: str | None, trust_domain: str
     leaf, *chain = _load(path)
     click.echo(str(path))
     uris = uris_of(leaf)
-    _line("identity", ", ".join(_shown(uri) for uri in uris) or "none")
-    _line("subject", _shown(leaf.subject.rfc4514_string()))
-    _line("issuer", _shown(leaf.issuer.rfc4514_string()))
-    _line("serial", f"{leaf.serial_number:x}")
-    _line("valid", _validity(leaf))
-    _line("key", describe_key(public_key_of(leaf)))
-    _line("usages", ", ".join(_usages(leaf)) or "none")
-    _line("chain", f"{len(chain)} intermediates" if chain else "no intermediates")
-    _line("SHA-256", leaf.fingerprint(hashes.SHA256()).hex())
-    _line("key SHA-256", spki_sha256_of(leaf).hex())
+    _print_field("identity", ", ".join(_sanitize(uri) for uri in uris) or "none")
+    _print_field("subject", _sanitize(leaf.subject.rfc4514_string()))
+    _print_field("issuer", _sanitize(leaf.issuer.rfc4514_string()))
+    _print_field("serial", f"{leaf.serial_number:x}")
+    _print_field("valid", _validity(leaf))
+    _print_field("key", describe_key(public_key_of(leaf)))
+    _print_field("usages", ", ".join(_usages(leaf)) or "none")
+    _print_field("chain", f"{len(chain)} intermediates" if chain else "no intermediates")
+    _print_field("SHA-256", leaf.fingerprint(hashes.SHA256()).hex())
+    _print_field("key SHA-256", spki_sha256_of(leaf).hex())
     constraints = extension_of(leaf, x509.BasicConstraints)
     if constraints is not None and constraints.ca:
-        _line("check", "skipped: this is a CA certificate, not a node certificate")
+        _print_field("check", "skipped: this is a CA certificate, not a node certificate")
         return True
     ca_path = Path(ca_file) if ca_file is not None else path.parent / "ca.crt"
     if ca_file is None and not ca_path.exists():
         # Without a CA we can still check everything else, such as expiry.
-        if not _check(path, leaf, chain, None, None, trust_domain):
+        if not _validate(path, leaf, chain, None, None, trust_domain):
             return False
-        _line("check", f"incomplete: {ca_path} not found; specify the CA with --ca FILE")
+        _print_field("check", f"incomplete: {ca_path} not found; specify the CA with --ca FILE")
         return True
     default_crl = ca_path.parent / "ca.crl"
     crl_path = Path(crl) if crl is not None else default_crl if default_crl.exists() else None
-    if not _check(path, leaf, chain, ca_path, crl_path, trust_domain):
+    if not _validate(path, leaf, chain, ca_path, crl_path, trust_domain):
         return False
-    _line("check", f"accepted by every node that trusts {ca_path}, subject to its policy")
+    _print_field("check", f"accepted by every node that trusts {ca_path}, subject to its policy")
     return True
 
 
-def _check(
+def _validate(
     path: Path,
     leaf: x509.Certificate,
     chain: Sequence[x509.Certificate],
@@ -242,7 +242,7 @@ def _check(
     if ca_path is not None:
         anchors, skipped = load_anchors(read_file(ca_path), str(ca_path), _password())
         for warning in skipped:
-            _line("CA", _shown(warning))
+            _print_field("CA", _sanitize(warning))
     now = datetime.datetime.now(datetime.UTC)
     cert_path: list[x509.Certificate] = []
     # Ignore a root certificate in the file, as a node does.
@@ -257,32 +257,32 @@ def _check(
         parse_identity(leaf, trust_domain)
     except CheckFailed as failure:
         reason = explain(failure, leaf, chain, anchors, cert_name=str(path), ca_name=str(ca_path))
-        _refused(failure.step, failure.alert, reason)
+        _print_rejection(failure.step, failure.alert, reason)
         return False
     try:
-        problem = why_too_large(leaf, sent_along(chain, str(path)))
+        problem = chain_size_problem(leaf, intermediates_to_send(chain, str(path)))
     except CredentialsError as error:
         problem = str(error)
     if problem:
-        _line("check", f"REJECTED when the node loads it: {problem}")
+        _print_field("check", f"REJECTED when the node loads it: {problem}")
         return False
     if crl_path is None:
         return True
     revocation = Revocation.load(read_crls(crl_path), anchors, intermediates=cert_path[1:])
     result = revocation.check(cert_path, now)
     for problem in dict.fromkeys(filter(None, (*revocation.problems, result.reason))):
-        _line("CRL", _shown(problem))
+        _print_field("CRL", _sanitize(problem))
     if result.is_rejected:
         reason = f"{path} is revoked: nodes started with --crl {crl_path} reject it"
-        _refused(_STEP_REVOKED, Alert.CERTIFICATE_REVOKED, f"{reason}; {NEW_CERT}")
+        _print_rejection(_STEP_REVOKED, Alert.CERTIFICATE_REVOKED, f"{reason}; {REISSUE_HINT}")
         return False
     return True
 
 
-def _refused(step_number: int, alert: int, reason: str) -> None:
+def _print_rejection(step_number: int, alert: int, reason: str) -> None:
     step = next(check for check in CHECKS if check.step == step_number)
-    _line("check", f"REJECTED at step {step.step}, {step.name} (TLS alert {alert})")
-    _line("", reason)
+    _print_field("check", f"REJECTED at step {step.step}, {step.name} (TLS alert {alert})")
+    _print_field("", reason)
 
 
 def _load(path: Path) -> list[x509.Certificate]:
@@ -333,10 +333,10 @@ def _usages(cert: x509.Certificate) -> list[str]:
     return usages
 
 
-def _line(label: str, text: str) -> None:
+def _print_field(label: str, text: str) -> None:
     click.echo(f"  {label:<11} {text}")
 
 
-def _shown(text: str) -> str:
+def _sanitize(text: str) -> str:
     """Escape and truncate untrusted text from a certificate."""
     return ascii(text)[1:-1][:160]

@@ -19,9 +19,9 @@ from plumtree_quic.config import Setting
 if TYPE_CHECKING:
     from plumtree_quic.cli.preflight import Finding
 
-_WORDS = {"pass": ("pass", "green"), "warning": ("warn", "yellow"), "failure": ("FAIL", "red")}
+_LABELS = {"pass": ("pass", "green"), "warning": ("warn", "yellow"), "failure": ("FAIL", "red")}
 # The column where a finding's message starts, after the result and the check name.
-_COLUMN = 22
+_MESSAGE_COLUMN = 22
 
 
 @click.group()
@@ -46,40 +46,40 @@ def show(as_json: bool, **flags: Any) -> None:
             tables.setdefault(setting.table, {})[setting.key] = {**value, "from": setting.place}
         click.echo(json.dumps(tables))
         return
-    lines = [(setting, _line(setting)) for setting in settings]
+    lines = [(setting, _toml_line(setting)) for setting in settings]
     width = min(44, max(len(line) for _, line in lines))
     table = ""
     for setting, line in lines:
         if setting.table != table:
             click.echo(f"{'' if not table else chr(10)}[{setting.table}]")
             table = setting.table
-        click.echo(f"{line:<{width}}  # {_visible(setting.place)}")
+        click.echo(f"{line:<{width}}  # {_escape(setting.place)}")
 
 
-def _line(setting: Setting) -> str:
+def _toml_line(setting: Setting) -> str:
     """Format a setting as a line of TOML, or as a comment if it is unset or secret."""
     if setting.is_secret:
         return f"# {setting.key}: never shown"
     if setting.value is None and setting.table == "node":
         return f"# {setting.key}: none"
-    return f"{setting.key} = {_toml(setting.value)}"
+    return f"{setting.key} = {_toml_value(setting.value)}"
 
 
-def _toml(value: object) -> str:
+def _toml_value(value: object) -> str:
     match value:
         case None:
             return '"none"'
         case bool():
             return str(value).lower()
         case str():
-            return '"' + _visible(value.replace("\\", "\\\\").replace('"', '\\"')) + '"'
+            return '"' + _escape(value.replace("\\", "\\\\").replace('"', '\\"')) + '"'
         case tuple():
-            return "[" + ", ".join(_toml(item) for item in value) + "]"
+            return "[" + ", ".join(_toml_value(item) for item in value) + "]"
         case _:
             return str(value)
 
 
-def _visible(text: str) -> str:
+def _escape(text: str) -> str:
     """Apply TOML escapes to control characters and characters that stdout cannot encode."""
     is_utf = (sys.stdout.encoding or "utf-8").lower().startswith("utf")
     return "".join(
@@ -88,7 +88,7 @@ def _visible(text: str) -> str:
     )
 
 
-def _unlogged(findings: "Iterator[Finding]") -> "Iterator[Finding]":
+def _without_logging(findings: "Iterator[Finding]") -> "Iterator[Finding]":
     """Suppress logging while the checks run; it would only repeat the findings."""
     logging.disable(logging.CRITICAL)
     try:
@@ -97,13 +97,13 @@ def _unlogged(findings: "Iterator[Finding]") -> "Iterator[Finding]":
         logging.disable(logging.NOTSET)
 
 
-def _beside(text: str) -> str:
+def _wrap(text: str) -> str:
     """Wrap and indent `text` on a terminal. Otherwise keep it on one line, for `grep`."""
     if not sys.stdout.isatty():
         return text
-    width = max(shutil.get_terminal_size().columns - _COLUMN, 20)
+    width = max(shutil.get_terminal_size().columns - _MESSAGE_COLUMN, 20)
     lines = textwrap.wrap(text, width, break_long_words=False, break_on_hyphens=False)
-    return f"\n{' ' * _COLUMN}".join(lines)
+    return f"\n{' ' * _MESSAGE_COLUMN}".join(lines)
 
 
 @config.command(short_help="Run preflight checks on this host.")
@@ -124,23 +124,28 @@ def check(as_json: bool, timeout: float, **flags: Any) -> int:
     check fails. The command changes nothing and does not join the cluster.
     """
     # Imported here because it loads the QUIC stack, which `show` does not need.
-    from plumtree_quic.cli.preflight import walk
+    from plumtree_quic.cli.preflight import run_checks
 
     settings = read_settings(flags)
-    counts = dict.fromkeys(_WORDS, 0)
+    counts = dict.fromkeys(_LABELS, 0)
     findings = []
-    for finding in _unlogged(walk(settings, timeout)):
-        severity = finding.verdict.value
+    for finding in _without_logging(run_checks(settings, timeout)):
+        severity = finding.severity.value
         counts[severity] += 1
         findings.append(
-            {"check": finding.check, "verdict": severity, "said": finding.said, "fix": finding.fix}
+            {
+                "check": finding.check,
+                "verdict": severity,
+                "said": finding.message,
+                "fix": finding.fix,
+            }
         )
         if not as_json:
-            label, color = _WORDS[severity]
-            message = _beside(finding.said)
+            label, color = _LABELS[severity]
+            message = _wrap(finding.message)
             click.echo(f"{click.style(label, fg=color)}  {finding.check:<14}  {message}")
             if finding.fix:
-                click.echo(f"{'fix:':>20}  {_beside(finding.fix)}")
+                click.echo(f"{'fix:':>20}  {_wrap(finding.fix)}")
     if as_json:
         click.echo(json.dumps({"ok": not counts["failure"], "findings": findings}))
     else:

@@ -19,7 +19,7 @@ import click
 
 from plumtree_quic.cli.flags import file_path, seconds
 from plumtree_quic.config.addresses import parse_address
-from plumtree_quic.config.normalize import tidy
+from plumtree_quic.config.normalize import clean
 from plumtree_quic.errors import ConfigError
 from plumtree_quic.ids import NodeId
 from plumtree_quic.messages import Feature, Record
@@ -30,22 +30,25 @@ from plumtree_quic.net.link import CloseCode, Link
 from plumtree_quic.net.settings import NetSettings
 from plumtree_quic.security.credentials import Credentials, QuicConfig
 from plumtree_quic.security.diagnostics import explain
-from plumtree_quic.security.identity import CHECKS, OWN_IDENTITY, Check, CheckFailed
+from plumtree_quic.security.identity import CHECKS, OWN_IDENTITY, CheckFailed, ValidationStep
 from plumtree_quic.wire import build_record
 
 Address = tuple[str, int]
 
-LET_IN = Check(14, "the peer accepts us and sends its Hello", "")
-CLOSE_S = 0.2
+PEER_ACCEPTS = ValidationStep(14, "the peer accepts us and sends its Hello", "")
+CLOSE_TIMEOUT_S = 0.2
 _DATAGRAM_BYTES = 65_535
 # Step numbers in security.identity.CHECKS.
-_ABOUT_CERTIFICATE = (5, 8, 9, 10)
-_MEANT = 12
+_CERTIFICATE_STEPS = (5, 8, 9, 10)
+_EXPECTED_PEER_STEP = 12
 
-_MISMATCH = "compare both certificates with `plumtree-quic certs inspect`"
+_COMPARE_HINT = "compare both certificates with `plumtree-quic certs inspect`"
 _ALERTS: dict[int, tuple[str, str]] = {
     40: ("handshake_failure", "run compatible versions of plumtree-quic on both sides"),
-    42: ("bad_certificate", f"our certificate has another trust domain or no node ID; {_MISMATCH}"),
+    42: (
+        "bad_certificate",
+        f"our certificate has another trust domain or no node ID; {_COMPARE_HINT}",
+    ),
     43: ("unsupported_certificate", "disallowed key type or key usage; reissue our certificate"),
     44: (
         "certificate_revoked",
@@ -55,7 +58,7 @@ _ALERTS: dict[int, tuple[str, str]] = {
         "certificate_expired",
         "our certificate is not valid according to the peer's clock; renew it or fix the clocks",
     ),
-    46: ("certificate_unknown", _MISMATCH),
+    46: ("certificate_unknown", _COMPARE_HINT),
     47: ("illegal_parameter", "run compatible versions of plumtree-quic on both sides"),
     48: ("unknown_ca", "the peer does not trust our CA; issue both certificates from the same CA"),
     49: ("access_denied", "the peer's policy denies us, or the peer has the same identity"),
@@ -68,26 +71,26 @@ _ALERTS: dict[int, tuple[str, str]] = {
 """Name and suggested fix for each TLS alert (RFC 8446, section 6) that a peer may send."""
 
 
-class Silence(Enum):
+class DialResponse(Enum):
     """What came back from a dialed address."""
 
-    NONE = "answered"
-    NOTHING = "no response"
-    CLOSED = "the port is closed"
-    FOREIGN = "not a plumtree-quic node"
+    ANSWERED = "answered"
+    NO_RESPONSE = "no response"
+    PORT_CLOSED = "the port is closed"
+    OTHER_SERVICE = "not a plumtree-quic node"
     UNREACHABLE = "unreachable"
 
 
 @attrs.frozen
-class Attempt:
+class DialAttempt:
     """The result of one dial. `response` is ANSWERED if both sides started a handshake."""
 
     address: Address
     link: Link
     up: bool
     error: str
-    silence: Silence
-    seconds: float
+    response: DialResponse
+    elapsed_s: float
 
 
 @click.command(no_args_is_help=True)
@@ -122,7 +125,7 @@ class Attempt:
 @click.option(
     "--trust-domain",
     metavar="DOMAIN",
-    type=tidy,
+    type=clean,
     envvar="PLUMTREE_TRUST_DOMAIN",
     help="SPIFFE trust domain. Default: taken from the certificate.",
 )
@@ -132,7 +135,7 @@ class Attempt:
 @click.option(
     "--cluster",
     metavar="NAME",
-    type=tidy,
+    type=clean,
     envvar="PLUMTREE_CLUSTER",
     default="default",
     show_default=True,
@@ -179,20 +182,20 @@ def connect(
     expected = NodeId.parse(expect) if expect is not None else None
     self_test()
     click.echo(f"connecting as {credentials.node_id}, cluster {cluster!a}")
-    attempt: Attempt | None = None
+    attempt: DialAttempt | None = None
     for address, family in resolve(host, port):
         attempt = dial(address, family, credentials, expected, timeout)
         if attempt.link.features & Feature.UNSIGNED:
             attempt = dial(address, family, credentials, expected, timeout, signs=False)
-        if attempt.silence is Silence.NONE:
+        if attempt.response is DialResponse.ANSWERED:
             break
-        problem, fix = why_silent(attempt, timeout)
-        click.echo(f"FAIL  {_shown_address(attempt.address)}: {problem}")
+        problem, fix = explain_no_response(attempt, timeout)
+        click.echo(f"FAIL  {_format_address(attempt.address)}: {problem}")
         click.echo(f"      fix: {fix}")
     assert attempt is not None
-    if attempt.silence is not Silence.NONE:
+    if attempt.response is not DialResponse.ANSWERED:
         return 1
-    _tell_steps(attempt, credentials, ca_file)
+    _print_steps(attempt, credentials, ca_file)
     return 0 if attempt.up else 1
 
 
@@ -219,7 +222,7 @@ def dial(
     *,
     is_instance: bool = False,
     signs: bool = True,
-) -> Attempt:
+) -> DialAttempt:
     """Perform a handshake up to the peer's Hello, then close. Call `self_test` first.
 
     Args:
@@ -244,25 +247,25 @@ def _dial(
     features: int,
     *,
     meets_self: bool,
-) -> Attempt:
+) -> DialAttempt:
     started_at = time.monotonic()
     endpoint = Endpoint(
         lambda: credentials,
         NetSettings(
             handshake_s=timeout_s,
-            welcome_s=timeout_s,
-            close_s=CLOSE_S,
-            only_looks=True,
+            hello_timeout_s=timeout_s,
+            close_s=CLOSE_TIMEOUT_S,
+            inspect_only=True,
             loopback=ipaddress.ip_address(address[0].partition("%")[0]).is_loopback,
         ),
         rng=Random(),
-        record=lambda: _bare_record(credentials),
-        yours=_nothing,
-        wanted=_unwanted,
+        record=lambda: _placeholder_record(credentials),
+        peer_record=_no_state,
+        is_wanted=_never_desired,
         features=features,
-        meets_self=meets_self,
+        allow_own_identity=meets_self,
     )
-    response = Silence.NOTHING
+    response = DialResponse.NO_RESPONSE
     error = ""
     up = False
     with socket.socket(family, socket.SOCK_DGRAM) as sock:
@@ -273,7 +276,7 @@ def _dial(
             sock.connect(address)
         except OSError as failure:
             reason = failure.strerror or str(failure)
-            return Attempt(address, link, False, reason, Silence.UNREACHABLE, 0.0)
+            return DialAttempt(address, link, False, reason, DialResponse.UNREACHABLE, 0.0)
         done = False
         while not done:
             now = time.monotonic()
@@ -294,25 +297,30 @@ def _dial(
                 response = _receive(sock, endpoint, address, response)
             except ConnectionRefusedError:
                 # ICMP errors can be forged, so ignore them once we have had a response.
-                if response is Silence.NOTHING:
-                    return Attempt(
-                        address, link, False, "", Silence.CLOSED, time.monotonic() - started_at
+                if response is DialResponse.NO_RESPONSE:
+                    return DialAttempt(
+                        address,
+                        link,
+                        False,
+                        "",
+                        DialResponse.PORT_CLOSED,
+                        time.monotonic() - started_at,
                     )
             except OSError as failure:
-                if response is Silence.NOTHING:
+                if response is DialResponse.NO_RESPONSE:
                     reason = failure.strerror or str(failure)
-                    return Attempt(address, link, False, reason, Silence.UNREACHABLE, 0.0)
+                    return DialAttempt(address, link, False, reason, DialResponse.UNREACHABLE, 0.0)
         now = time.monotonic()
         seconds = now - started_at
         link.close(CloseCode.GOING_AWAY, "connect", now)
         with contextlib.suppress(OSError):
             _send(sock, endpoint.transmit(now))
-    return Attempt(address, link, up, error, response, seconds)
+    return DialAttempt(address, link, up, error, response, seconds)
 
 
 def _receive(
-    sock: socket.socket, endpoint: Endpoint, address: Address, response: Silence
-) -> Silence:
+    sock: socket.socket, endpoint: Endpoint, address: Address, response: DialResponse
+) -> DialResponse:
     """Feed all pending datagrams to `endpoint` and classify the response."""
     with contextlib.suppress(BlockingIOError):
         while True:
@@ -320,9 +328,9 @@ def _receive(
             filtered = endpoint.counters.filtered
             endpoint.receive(data, address, time.monotonic())
             if endpoint.counters.filtered == filtered:
-                response = Silence.NONE
-            elif response is Silence.NOTHING:
-                response = Silence.FOREIGN
+                response = DialResponse.ANSWERED
+            elif response is DialResponse.NO_RESPONSE:
+                response = DialResponse.OTHER_SERVICE
     return response
 
 
@@ -337,35 +345,35 @@ def _send(sock: socket.socket, datagrams: list[tuple[bytes, Address]]) -> None:
                 raise
 
 
-def _bare_record(credentials: Credentials) -> Record:
+def _placeholder_record(credentials: Credentials) -> Record:
     """Return an unsigned placeholder record. It is never sent."""
     return build_record(
         node_id=credentials.node_id, epoch=1, incarnation=0, addresses=(), valid_until=1
     )
 
 
-def _nothing(_peer: NodeId) -> None:
+def _no_state(_peer: NodeId) -> None:
     return None
 
 
-def _unwanted(_peer: NodeId) -> bool:
+def _never_desired(_peer: NodeId) -> bool:
     return False
 
 
 # --- output ---------------------------------------------------------------------------------------
 
 
-def why_silent(attempt: Attempt, timeout_s: float) -> tuple[str, str]:
+def explain_no_response(attempt: DialAttempt, timeout_s: float) -> tuple[str, str]:
     """Describe why no node responded, as (problem, suggested fix)."""
-    match attempt.silence:
-        case Silence.CLOSED:
+    match attempt.response:
+        case DialResponse.PORT_CLOSED:
             return (
                 "the port is closed: the host is up, but nothing is listening",
                 "start the node, or correct the port",
             )
-        case Silence.UNREACHABLE:
+        case DialResponse.UNREACHABLE:
             return f"unreachable: {attempt.error}", "check the address and the route to it"
-        case Silence.FOREIGN:
+        case DialResponse.OTHER_SERVICE:
             return (
                 "responded, but is not a plumtree-quic node",
                 "correct the address: another UDP service is listening there",
@@ -377,9 +385,9 @@ def why_silent(attempt: Attempt, timeout_s: float) -> tuple[str, str]:
             )
 
 
-def _tell_steps(attempt: Attempt, credentials: Credentials, ca_name: str) -> None:
+def _print_steps(attempt: DialAttempt, credentials: Credentials, ca_name: str) -> None:
     link = attempt.link
-    address = _shown_address(attempt.address)
+    address = _format_address(attempt.address)
     click.echo(f"{address} responded")
     results = {result.step: result for result in link.engine.report}
     failure = link.engine.failure
@@ -397,30 +405,30 @@ def _tell_steps(attempt: Attempt, credentials: Credentials, ca_name: str) -> Non
             assert failure is not None
             click.echo(f"FAIL  {check.step:>2}  {check.name}{remark}")
             click.echo(f"          sent TLS alert {failure.alert}{_alert_name(failure.alert)}")
-            click.echo(f"          {_why(attempt, failure, credentials, ca_name)}")
-            click.echo(f"          fix: {_fix(check, failure)}")
+            click.echo(f"          {_explain_failure(attempt, failure, credentials, ca_name)}")
+            click.echo(f"          fix: {_suggest_fix(check, failure)}")
     if attempt.up:
-        click.echo(f"pass  {LET_IN.step}  {LET_IN.name}")
+        click.echo(f"pass  {PEER_ACCEPTS.step}  {PEER_ACCEPTS.name}")
         hello = link.hello
         assert hello is not None
         click.echo(
             f"{link.peer} would accept us: cluster {hello.cluster!a}, wire version "
-            f"{'.'.join(map(str, link.version))}, {attempt.seconds * 1000:.0f} ms"
+            f"{'.'.join(map(str, link.version))}, {attempt.elapsed_s * 1000:.0f} ms"
         )
         click.echo(f"key exchange: {link.engine.key_exchange}")
         if link.features & Feature.UNSIGNED:
             click.echo('its cluster does not sign messages: nodes need sign = "off" to join')
         return
     if failure is not None:
-        click.echo(f"----  {LET_IN.step}  {LET_IN.name}: not reached")
+        click.echo(f"----  {PEER_ACCEPTS.step}  {PEER_ACCEPTS.name}: not reached")
     else:
-        _tell_refusal(attempt, credentials)
+        _print_rejection(attempt, credentials)
     click.echo(f"cannot establish a link to {address}")
 
 
-def _tell_refusal(attempt: Attempt, credentials: Credentials) -> None:
+def _print_rejection(attempt: DialAttempt, credentials: Credentials) -> None:
     link = attempt.link
-    click.echo(f"FAIL  {LET_IN.step}  {LET_IN.name}")
+    click.echo(f"FAIL  {PEER_ACCEPTS.step}  {PEER_ACCEPTS.name}")
     hello = link.hello
     if link.alert is not None:
         name, fix = _ALERTS.get(link.alert, ("unknown alert", "check the peer's log"))
@@ -446,10 +454,12 @@ def _tell_refusal(attempt: Attempt, credentials: Credentials) -> None:
             click.echo("          fix: check the peer's log")
 
 
-def _why(attempt: Attempt, failure: CheckFailed, credentials: Credentials, ca_name: str) -> str:
+def _explain_failure(
+    attempt: DialAttempt, failure: CheckFailed, credentials: Credentials, ca_name: str
+) -> str:
     """Describe in one sentence what is wrong with the peer's certificate."""
     certificates = attempt.link.engine.peer_certificates
-    if failure.step in _ABOUT_CERTIFICATE and certificates:
+    if failure.step in _CERTIFICATE_STEPS and certificates:
         leaf, *chain = certificates
         return explain(
             failure,
@@ -463,12 +473,12 @@ def _why(attempt: Attempt, failure: CheckFailed, credentials: Credentials, ca_na
         return f"the peer has the same identity as this node, {credentials.node_id}"
     detail = ascii(failure.detail)[1:-1][:200]
     expected = attempt.link.policy.expected
-    if failure.step == _MEANT and expected is not None and detail:
+    if failure.step == _EXPECTED_PEER_STEP and expected is not None and detail:
         return f"expected {expected}, but the peer is {detail}"
     return detail or failure.reason
 
 
-def _fix(check: Check, failure: CheckFailed) -> str:
+def _suggest_fix(check: ValidationStep, failure: CheckFailed) -> str:
     if failure.reason == OWN_IDENTITY:
         return "give each node its own certificate, and check that this is not our own address"
     return check.fix
@@ -479,6 +489,6 @@ def _alert_name(alert: int) -> str:
     return f" ({entry[0]})" if entry is not None else ""
 
 
-def _shown_address(address: Address) -> str:
+def _format_address(address: Address) -> str:
     host, port = address
     return f"[{host}]:{port}" if ":" in host else f"{host}:{port}"

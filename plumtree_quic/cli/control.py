@@ -11,11 +11,11 @@ import time
 import click
 
 from plumtree_quic.admin.control_client import (
-    ANSWER_S,
     CONDITIONS,
+    RESPONSE_TIMEOUT_S,
     NodeFrozen,
-    ask,
     check_condition,
+    send_request,
     socket_path,
     stream,
 )
@@ -26,13 +26,13 @@ from plumtree_quic.config.pattern_lint import lint_subscription
 from plumtree_quic.errors import LinkError, MessageTooLarge, PlumtreeError, quote_name
 from plumtree_quic.wire import MESSAGE_BYTES_MAX, pack_headers
 
-POLL_S = 0.1
+POLL_INTERVAL_S = 0.1
 # Hex digits of a SHA-256 fingerprint to print; enough to tell a cluster's CAs apart.
-SHA256_SHOWN = 16
+FINGERPRINT_DIGITS = 16
 # Upper bound for a drain: half of the largest allowed shutdown_timeout.
-DRAIN_S = 150.0
+DRAIN_TIMEOUT_S = 150.0
 
-with_state_dir = click.option(
+state_dir_option = click.option(
     "--state-dir",
     metavar="DIR",
     type=file_path,
@@ -43,7 +43,9 @@ with_state_dir = click.option(
 as_json = click.option("--json", "as_json", is_flag=True, help="Print the result as JSON.")
 
 
-def read_pairs(_: click.Context, param: click.Parameter, values: tuple[str, ...]) -> dict[str, str]:
+def parse_pairs(
+    _: click.Context, param: click.Parameter, values: tuple[str, ...]
+) -> dict[str, str]:
     """Parse the NAME=VALUE entries of a repeatable option or argument."""
     pairs: dict[str, str] = {}
     for position, entry in enumerate(values, 1):
@@ -61,12 +63,12 @@ def read_pairs(_: click.Context, param: click.Parameter, values: tuple[str, ...]
 def _check_headers(
     context: click.Context, param: click.Parameter, values: tuple[str, ...]
 ) -> dict[str, str]:
-    headers = read_pairs(context, param, values)
+    headers = parse_pairs(context, param, values)
     pack_headers(headers)
     return headers
 
 
-with_headers = click.option(
+header_option = click.option(
     "--header",
     "headers",
     metavar="NAME=VALUE",
@@ -93,9 +95,9 @@ def read_message(message: str | None) -> bytes:
 
 
 @click.command()
-@with_state_dir
+@state_dir_option
 @click.option("--topic", default="", help="Topic, at most 255 bytes. Default: none.")
-@with_headers
+@header_option
 @as_json
 @click.argument("message", required=False)
 def publish(
@@ -104,12 +106,12 @@ def publish(
     """Broadcast MESSAGE. Reads stdin if MESSAGE is omitted or '-'."""
     payload = read_message(message)
     request = {"op": "publish", "topic": topic, "headers": headers, "bytes": len(payload)}
-    response = ask(socket_path(state_dir), request, payload)
+    response = send_request(socket_path(state_dir), request, payload)
     click.echo(json.dumps(response) if as_json else response["id"])
 
 
 @click.command()
-@with_state_dir
+@state_dir_option
 @click.option(
     "--topic",
     "topics",
@@ -159,7 +161,7 @@ def subscribe(
             missing = f"{gap['first']} to {gap['last']} of {gap['origin']}/{gap['epoch']}"
             click.echo(f"gap: {missing} did not arrive in time", err=True)
         else:
-            text = escaped(base64.b64decode(message["payload"]))
+            text = escape_payload(base64.b64decode(message["payload"]))
             topic = f"[{message['topic']}] " if message.get("topic") else ""
             click.echo(f"{message['id']} {topic}{text}")
         if count is not None and received >= count:
@@ -170,9 +172,9 @@ def subscribe(
 
 
 @click.command()
-@with_state_dir
+@state_dir_option
 @as_json
-@click.argument("data", metavar="KEY=VALUE...", nargs=-1, required=True, callback=read_pairs)
+@click.argument("data", metavar="KEY=VALUE...", nargs=-1, required=True, callback=parse_pairs)
 def describe(state_dir: str, as_json: bool, data: dict[str, str]) -> None:
     """Set metadata on a node, such as version=1.4, and announce it to the cluster.
 
@@ -180,13 +182,13 @@ def describe(state_dir: str, as_json: bool, data: dict[str, str]) -> None:
     Use KEY= to remove a key.
     """
     changes = {key: value or None for key, value in data.items()}
-    response = ask(socket_path(state_dir), {"op": "describe", "data": changes})
+    response = send_request(socket_path(state_dir), {"op": "describe", "data": changes})
     if as_json:
         click.echo(json.dumps(response))
 
 
 @click.command()
-@with_state_dir
+@state_dir_option
 @as_json
 def reload(state_dir: str, as_json: bool) -> None:
     """Reload a node's certificate, key, CA and revocation lists.
@@ -198,7 +200,7 @@ def reload(state_dir: str, as_json: bool) -> None:
     The output includes abbreviated SHA-256 fingerprints of the certificate and CAs in use. Compare
     them with the output of `plumtree-quic certs inspect`.
     """
-    response = ask(socket_path(state_dir), {"op": "reload"})
+    response = send_request(socket_path(state_dir), {"op": "reload"})
     if as_json:
         click.echo(json.dumps(response))
     else:
@@ -207,15 +209,15 @@ def reload(state_dir: str, as_json: bool) -> None:
         )
         click.echo(f"{outcome}; the certificate in use expires {response['not_after']}")
         if sha256 := response.get("sha256"):  # not reported by 0.1.0 nodes
-            click.echo(f"certificate in use: SHA-256 {sha256[:SHA256_SHOWN]}")
+            click.echo(f"certificate in use: SHA-256 {sha256[:FINGERPRINT_DIGITS]}")
         for ca in response["cas"]:
             # The subject is untrusted and may contain terminal escape sequences.
             subject = ascii(ca["subject"])[1:-1]
-            click.echo(f"CA in use: {subject}, SHA-256 {ca['sha256'][:SHA256_SHOWN]}")
+            click.echo(f"CA in use: {subject}, SHA-256 {ca['sha256'][:FINGERPRINT_DIGITS]}")
 
 
 @click.command()
-@with_state_dir
+@state_dir_option
 @as_json
 def drain(state_dir: str, as_json: bool) -> None:
     """Stop accepting broadcasts and flush the pending ones. The node remains a member.
@@ -225,7 +227,9 @@ def drain(state_dir: str, as_json: bool) -> None:
     cannot be undone: restart the node to broadcast again.
     """
     path = socket_path(state_dir)
-    done = ask(path, {"op": "drain"}, patience_s=ANSWER_S + DRAIN_S)["acknowledged"]
+    done = send_request(path, {"op": "drain"}, timeout_s=RESPONSE_TIMEOUT_S + DRAIN_TIMEOUT_S)[
+        "acknowledged"
+    ]
     if as_json:
         click.echo(json.dumps({"drained": done}))
     elif done:
@@ -238,7 +242,7 @@ def drain(state_dir: str, as_json: bool) -> None:
 
 
 @click.command()
-@with_state_dir
+@state_dir_option
 @as_json
 def leave(state_dir: str, as_json: bool) -> None:
     """Make a node drain, leave the cluster and exit. Returns once it has stopped."""
@@ -252,7 +256,7 @@ def leave(state_dir: str, as_json: bool) -> None:
 
 
 @click.command()
-@with_state_dir
+@state_dir_option
 @click.argument("condition", metavar="|".join(CONDITIONS))
 @click.option(
     "--timeout",
@@ -282,7 +286,9 @@ def wait(state_dir: str, condition: str, timeout: str, as_json: bool) -> None:
             # Do not let an unresponsive process hold us past the deadline.
             remaining_s = max(1.0, deadline - time.monotonic())
             request = {"op": "lacks", "wanted": condition}
-            unmet = ask(path, request, patience_s=min(ANSWER_S, remaining_s))["lacks"]
+            unmet = send_request(path, request, timeout_s=min(RESPONSE_TIMEOUT_S, remaining_s))[
+                "lacks"
+            ]
         except NodeFrozen as error:
             unmet, is_suspended = [str(error)], error.is_stopped
             if not is_suspended and not has_warned:
@@ -294,7 +300,7 @@ def wait(state_dir: str, condition: str, timeout: str, as_json: bool) -> None:
             raise click.UsageError(str(error))
         if not unmet or is_suspended or time.monotonic() >= deadline:
             break
-        time.sleep(min(POLL_S, max(0.0, deadline - time.monotonic())))
+        time.sleep(min(POLL_INTERVAL_S, max(0.0, deadline - time.monotonic())))
     waited_s = time.monotonic() - started_at
     if as_json:
         response = {
@@ -311,7 +317,7 @@ def wait(state_dir: str, condition: str, timeout: str, as_json: bool) -> None:
         raise PlumtreeError(f"not {condition} after {after}: {'; '.join(unmet)}")
 
 
-def escaped(payload: bytes) -> str:
+def escape_payload(payload: bytes) -> str:
     """Decode a payload as one line of text, with terminal control characters escaped."""
     text = payload.decode("utf-8", "backslashreplace")
     return "".join(char if char.isprintable() else ascii(char)[1:-1] for char in text)

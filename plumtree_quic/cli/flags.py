@@ -14,7 +14,7 @@ from plumtree_quic.config import (
     Written,
     flag_of,
     parse_duration,
-    unknown,
+    unknown_name_error,
 )
 from plumtree_quic.config.normalize import expand_path
 from plumtree_quic.errors import ConfigError, quote
@@ -116,7 +116,7 @@ def read_settings(flags: dict[str, Any]) -> Settings:
         path = name.strip().lower().replace("__", ".")
         if path not in PROTOCOL_PATHS and path != "preset":
             known = {key: key for key in PROTOCOL_PATHS}
-            raise unknown("--set: unknown field", path, _FLAGS | known)
+            raise unknown_name_error("--set: unknown field", path, _FLAGS | known)
         source = f"--set {quote(field)}"
         arguments[path] = Written(value, source, f"{source}: {path}")
     return Settings.read(arguments=arguments)

@@ -133,7 +133,7 @@ def run(arguments: Sequence[str]) -> int:
     except click.ClickException as error:
         # A stray argument may be part of a secret: --header authorization=Bearer TOKEN.
         message = re.sub(r"(?s)(unexpected extra arguments?) \(.*", r"\1", error.format_message())
-        _tell(message.rstrip(".") + _hint(error))
+        _print_error(message.rstrip(".") + _hint(error))
         return error.exit_code
     except click.Abort:
         return 130
@@ -142,12 +142,12 @@ def run(arguments: Sequence[str]) -> int:
     except OSError as error:
         if not isinstance(error, BrokenPipeError):  # a closed pipe (`| head`) needs no message
             prefix = f"{error.filename}: " if error.filename else ""
-            _tell(f"{prefix}{error.strerror or error}")
+            _print_error(f"{prefix}{error.strerror or error}")
         # Keep the final flush from raising again at exit (Python's "Note on SIGPIPE").
         os.dup2(os.open(os.devnull, os.O_WRONLY), sys.stdout.fileno())
         return 1
     except PlumtreeError as error:
-        _tell(str(error))
+        _print_error(str(error))
         if isinstance(error, IdentityConflict):
             # A distinct code, because restarting would make the two processes evict each other
             # in a loop.
@@ -157,7 +157,7 @@ def run(arguments: Sequence[str]) -> int:
     return result if isinstance(result, int) else 0
 
 
-def _tell(text: str) -> None:
+def _print_error(text: str) -> None:
     """Print an error on one line, with secrets redacted and control characters escaped."""
     safe = "".join(char if char.isprintable() else ascii(char)[1:-1] for char in redact(text))
     click.echo(f"error: {safe}", err=True)

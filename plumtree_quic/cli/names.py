@@ -2,12 +2,12 @@
 
 from pathlib import Path
 
-from plumtree_quic.admin.control_client import ask
+from plumtree_quic.admin.control_client import send_request
 from plumtree_quic.errors import ConfigError
 from plumtree_quic.ids import NodeId
 
 
-def has_name(node_id: str, name: str) -> bool:
+def matches_name(node_id: str, name: str) -> bool:
     """Return whether `name` equals `node_id` or is a suffix that follows a "/" or "#"."""
     return node_id == name or (name != "" and node_id.endswith((f"/{name}", f"#{name}")))
 
@@ -20,10 +20,12 @@ def find_member(path: Path, name: str) -> str:
     """
     if "://" in name:
         return NodeId.parse(name)
-    members = [NodeId(member["node_id"]) for member in ask(path, {"op": "members"})["members"]]
-    matches = [member for member in members if has_name(member, name)]
+    members = [
+        NodeId(member["node_id"]) for member in send_request(path, {"op": "members"})["members"]
+    ]
+    matches = [member for member in members if matches_name(member, name)]
     # Fall back to ignoring the instance name, which is enough if a service has one worker.
-    matches = matches or [member for member in members if has_name(member.identity, name)]
+    matches = matches or [member for member in members if matches_name(member.identity, name)]
     if len(matches) == 1:
         return str(matches[0])
     if matches:

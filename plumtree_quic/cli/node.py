@@ -12,11 +12,11 @@ from typing import TYPE_CHECKING, Any
 import click
 
 import plumtree_quic
-from plumtree_quic.admin.exits import WRONG, exit_status
+from plumtree_quic.admin.exits import MISCONFIGURED, exit_status
 from plumtree_quic.admin.server import AdminServer
-from plumtree_quic.cli.control import escaped
+from plumtree_quic.cli.control import escape_payload
 from plumtree_quic.cli.flags import read_settings, settings_flags
-from plumtree_quic.cli.shutdown import Ending
+from plumtree_quic.cli.shutdown import SignalHandler
 from plumtree_quic.config import Settings
 from plumtree_quic.errors import (
     ConfigError,
@@ -38,8 +38,8 @@ if TYPE_CHECKING:
     from plumtree_quic.admin.http import HttpServer
 
 # Logger for this command's own messages.
-_told = logging.getLogger("plumtree_quic.cli.node")
-_LISTENS = "node.listens"
+_logger = logging.getLogger("plumtree_quic.cli.node")
+_LISTENING_EVENT = "node.listens"
 
 # A dial fails after 5 s, so the first timeout is long enough to report why. The last matches the
 # maximum backoff between dials to a seed.
@@ -74,30 +74,44 @@ def node(print_messages: bool, read_stdin: bool, topic: str, verbose: bool, **fl
     except PlumtreeError as error:
         if (flags["log_format"] or os.environ.get("PLUMTREE_LOG_FORMAT")) != "json":
             raise
-        _open_log("json", verbose)
+        _configure_logging("json", verbose)
         return _fail(error)
-    _open_log(settings.node.log_format, verbose or settings.node.log_level == "info")
+    _configure_logging(settings.node.log_format, verbose or settings.node.log_level == "info")
     try:
-        _serve(settings, prints=print_messages, reads=read_stdin or sys.stdin.isatty(), topic=topic)
+        _serve(
+            settings,
+            print_messages=print_messages,
+            read_stdin=read_stdin or sys.stdin.isatty(),
+            topic=topic,
+        )
     except (PlumtreeError, OSError) as error:
         # Report usage errors like any other command does. Runtime errors go to the log.
-        is_misuse = isinstance(error, ConfigError) and exit_status(error) == WRONG
+        is_misuse = isinstance(error, ConfigError) and exit_status(error) == MISCONFIGURED
         if (is_misuse and settings.node.log_format != "json") or isinstance(error, BrokenPipeError):
             raise
         return _fail(error)
     return 0
 
 
-def _serve(settings: Settings, *, prints: bool, reads: bool, topic: str) -> None:
+def _serve(settings: Settings, *, print_messages: bool, read_stdin: bool, topic: str) -> None:
     if len(topic.encode("utf-8", "surrogateescape")) > TOPIC_BYTES_MAX:
         raise ConfigError(
             f"--topic {quote(topic)} is too long: the limit is {TOPIC_BYTES_MAX} bytes"
         )
-    tracing = _open_tracing(settings)
+    tracing = _configure_tracing(settings)
     try:
         tracer = tracing.get_tracer("plumtree_quic") if tracing is not None else None
-        with Ending() as signals:
-            asyncio.run(_run(settings, signals, tracer, prints=prints, reads=reads, topic=topic))
+        with SignalHandler() as signals:
+            asyncio.run(
+                _run(
+                    settings,
+                    signals,
+                    tracer,
+                    print_messages=print_messages,
+                    read_stdin=read_stdin,
+                    topic=topic,
+                )
+            )
     finally:
         if tracing is not None:
             from plumtree_quic.node.tracing import flush
@@ -108,28 +122,28 @@ def _serve(settings: Settings, *, prints: bool, reads: bool, topic: str) -> None
 def _fail(error: Exception) -> int:
     # The node has already logged an identity conflict.
     if not isinstance(error, IdentityConflict):
-        _say(str(error), logging.ERROR, event="node.failed")
+        _log(str(error), logging.ERROR, event="node.failed")
     return exit_status(error)
 
 
-class _TextLines(LogLines):
+class _TextFormatter(LogLines):
     """Text log format that leaves the "listens on" line undecorated, because scripts parse it."""
 
     def format(self, record: logging.LogRecord) -> str:
         """Format the record, including any traceback."""
-        if getattr(record, "event", "") == _LISTENS:
+        if getattr(record, "event", "") == _LISTENING_EVENT:
             return record.getMessage()
         return super().format(record)
 
 
-def _open_log(log_format: str, verbose: bool) -> None:
+def _configure_logging(log_format: str, verbose: bool) -> None:
     """Log to stderr in `log_format`, which is "text" or "json"."""
     handler = logging.StreamHandler()
-    handler.setFormatter(JsonLines() if log_format == "json" else _TextLines())
+    handler.setFormatter(JsonLines() if log_format == "json" else _TextFormatter())
     handler.addFilter(Limit())
     logging.basicConfig(level=logging.INFO if verbose else logging.WARNING, handlers=[handler])
     # Show membership changes and this command's messages even without --verbose.
-    for logger in (_told, members_logger):
+    for logger in (_logger, members_logger):
         logger.handlers, logger.propagate = [handler], False
         logger.setLevel(logging.INFO)
     log_uncaught()
@@ -137,7 +151,7 @@ def _open_log(log_format: str, verbose: bool) -> None:
     logging.getLogger("quic").setLevel(logging.ERROR)
 
 
-def _open_tracing(settings: Settings) -> "TracerProvider | None":
+def _configure_tracing(settings: Settings) -> "TracerProvider | None":
     exporter = settings.node.tracing
     if exporter is None:
         return None
@@ -149,31 +163,31 @@ def _open_tracing(settings: Settings) -> "TracerProvider | None":
         return make_provider(exporter)
 
 
-class _Narrator(Delegate):
+class _ReloadLogger(Delegate):
     """Logs certificate and policy reloads."""
 
     def on_security_event(self, kind: str, fields: Mapping[str, object]) -> None:
         # The node logs the details of any problem. These lines tell the operator the outcome.
         if kind == "credentials.rotated":
             text = f"reloaded the certificate files; the certificate expires {fields['not_after']}"
-            _say(text, event="files.taken")
+            _log(text, event="files.taken")
         elif kind == "credentials.refused":
             text = "keeping the previous certificate files; fix the new ones before restarting"
-            _say(text, logging.WARNING, event="files.refused")
+            _log(text, logging.WARNING, event="files.refused")
         elif kind == "policy.changed":
-            _say("reloaded the policy", event="files.taken")
+            _log("reloaded the policy", event="files.taken")
 
 
 async def _run(
     settings: Settings,
-    signals: Ending,
+    signals: SignalHandler,
     tracer: "Tracer | None",
     *,
-    prints: bool,
-    reads: bool,
+    print_messages: bool,
+    read_stdin: bool,
     topic: str,
 ) -> None:
-    node = Node.from_settings(settings, join=True, delegate=_Narrator(), tracer=tracer)
+    node = Node.from_settings(settings, join=True, delegate=_ReloadLogger(), tracer=tracer)
     seeds = settings.node.seeds
     admin = AdminServer(node, settings)
     stop = admin.leave_asked
@@ -188,28 +202,28 @@ async def _run(
     try:
         if admin.control is not None:
             await admin.control.start()
-        _say(f"{node.id} listens on {node.address}", event=_LISTENS)
+        _log(f"{node.id} listens on {node.address}", event=_LISTENING_EVENT)
         version = f"plumtree-quic {plumtree_quic.__version__}, process {os.getpid()}"
         engine = f"packet engine: {node.engine.name} ({node.engine.reason})"
-        _say(f"{version}; {engine}", event="node.started")
-        if prints:
-            tasks.append(loop.create_task(_print(node.subscribe(), stop)))
+        _log(f"{version}; {engine}", event="node.started")
+        if print_messages:
+            tasks.append(loop.create_task(_print_messages(node.subscribe(), stop)))
         joined = asyncio.Event()
         if seeds:
             join_task = loop.create_task(_join(node, seeds, joined))
             tasks.append(join_task)
         else:
             joined.set()
-        if reads:
-            _read_lines(loop, node, topic, joined, tasks)
+        if read_stdin:
+            _start_stdin_reader(loop, node, topic, joined, tasks)
         # Start HTTP after the join has begun, so that the node does not report ready too early.
         await _start_http(admin.http)
-        watch_task = loop.create_task(_until_closed(node, stop))
+        watch_task = loop.create_task(_stop_when_closed(node, stop))
         tasks.append(watch_task)
         await stop.wait()
-        signals.begin(node.config.shutdown_timeout)
+        signals.start_deadline(node.config.shutdown_timeout)
         if not watch_task.done():
-            _say("leaving", event="node.leaving")
+            _log("leaving", event="node.leaving")
         await node.leave()
         conflict = (
             watch_task.exception() if watch_task.done() and not watch_task.cancelled() else None
@@ -230,11 +244,11 @@ async def _start_http(servers: "list[HttpServer]") -> None:
     for server in servers:
         await server.start()
         if server.probes_only:
-            _say(f"health and metrics at http://{server.address}", event="http.started")
+            _log(f"health and metrics at http://{server.address}", event="http.started")
             continue
-        _say(f"live page at http://{server.address}/", event="http.started")
+        _log(f"live page at http://{server.address}/", event="http.started")
         if server.is_exposed:
-            _say(
+            _log(
                 "anyone who can reach this address can list the cluster's members and addresses; "
                 "use --http-probes to expose only health and metrics",
                 logging.WARNING,
@@ -242,7 +256,7 @@ async def _start_http(servers: "list[HttpServer]") -> None:
             )
 
 
-async def _until_closed(node: Node, stop: asyncio.Event) -> None:
+async def _stop_when_closed(node: Node, stop: asyncio.Event) -> None:
     """Set `stop` if the node shuts itself down because another process took its identity."""
     try:
         async for _ in node.events():
@@ -260,22 +274,22 @@ async def _join(node: Node, seeds: tuple[str, ...], joined: asyncio.Event) -> No
         try:
             count = await node.join(seeds, timeout=timeout_s)
         except JoinError as error:
-            _say(str(error), logging.WARNING, event="join.failed")
+            _log(str(error), logging.WARNING, event="join.failed")
             timeout_s = next(timeouts, timeout_s)
         except IdentityConflict:
             return  # the node logs the conflict and stops
         except PlumtreeError as error:
-            _say(str(error), logging.ERROR, event="join.failed")
+            _log(str(error), logging.ERROR, event="join.failed")
             return
         else:
             # The seed list may include this node.
             other_seeds = len({*seeds}) - (node.id in node.seeds())
             if count:
-                _say(f"joined through {count} of {other_seeds} seeds", event="join.done")
+                _log(f"joined through {count} of {other_seeds} seeds", event="join.done")
             elif node.peer_count():
-                _say("joined", event="join.done")
+                _log("joined", event="join.done")
             elif other_seeds:
-                _say(
+                _log(
                     f"none of the {other_seeds} other seeds responded; running alone and retrying",
                     logging.WARNING,
                     event="join.failed",
@@ -284,35 +298,35 @@ async def _join(node: Node, seeds: tuple[str, ...], joined: asyncio.Event) -> No
             return
 
 
-async def _print(subscription: Subscription, stop: asyncio.Event) -> None:
+async def _print_messages(subscription: Subscription, stop: asyncio.Event) -> None:
     """Print messages until the node stops. Stop the node if stdout is closed."""
     try:
         async with subscription:
             async for message in subscription:
-                print(render(message), flush=True)
+                print(format_message(message), flush=True)
     except BrokenPipeError:
         # Keep the final flush from raising again at exit (Python's "Note on SIGPIPE").
         os.dup2(os.open(os.devnull, os.O_WRONLY), sys.stdout.fileno())
         stop.set()
     except OSError as error:
         text = f"cannot write to standard output: {error.strerror}"
-        _say(text, logging.ERROR, event="stdout.failed")
+        _log(text, logging.ERROR, event="stdout.failed")
         os.dup2(os.open(os.devnull, os.O_WRONLY), sys.stdout.fileno())
         stop.set()
     except IdentityConflict:
         stop.set()  # the node logs the conflict and stops
     except PlumtreeError as error:
-        _say(str(error), logging.ERROR, event="print.ended")
+        _log(str(error), logging.ERROR, event="print.ended")
         stop.set()
 
 
-def render(message: Message) -> str:
+def format_message(message: Message) -> str:
     """Format a message as one line, escaping the untrusted payload."""
     topic = f" [{message.topic}]" if message.topic else ""
-    return f"{message.origin.name}{topic}: {escaped(message.payload)}"
+    return f"{message.origin.name}{topic}: {escape_payload(message.payload)}"
 
 
-def _read_lines(
+def _start_stdin_reader(
     loop: asyncio.AbstractEventLoop,
     node: Node,
     topic: str,
@@ -341,7 +355,7 @@ def _read_lines(
             enqueue([partial_line] if partial_line else [])
         except OSError as error:  # for example, the terminal was closed
             text = f"cannot read standard input: {error.strerror}; no more lines will be sent"
-            _say(text, logging.WARNING, event="stdin.failed")
+            _log(text, logging.WARNING, event="stdin.failed")
         except RuntimeError:
             return  # the event loop is closed, so the node has stopped
 
@@ -360,20 +374,20 @@ async def _broadcast_lines(
         lines = await batches.get()
         if not joined.is_set():
             # Lines sent before joining would be lost: new members do not receive older messages.
-            _say("holding input until a seed responds", event="stdin.waits")
+            _log("holding input until a seed responds", event="stdin.waits")
             await joined.wait()
         for line in lines:
             try:
                 await node.broadcast(line.rstrip(b"\r"), topic=topic)
             except MessageTooLarge as error:
-                _say(f"not sent: {error}", logging.WARNING, event="stdin.refused")
+                _log(f"not sent: {error}", logging.WARNING, event="stdin.refused")
             except PlumtreeError as error:
                 text = f"no more lines will be sent: {error}"
-                _say(text, logging.WARNING, event="stdin.refused")
+                _log(text, logging.WARNING, event="stdin.refused")
                 return
         in_flight.release()
 
 
-def _say(text: str, level: int = logging.INFO, *, event: str, **fields: object) -> None:
+def _log(text: str, level: int = logging.INFO, *, event: str, **fields: object) -> None:
     # The terminal may be gone (SIGHUP). logging ignores write errors, so the node can still leave.
-    _told.log(level, "%s", text, extra={"event": event, **fields}, stacklevel=2)
+    _logger.log(level, "%s", text, extra={"event": event, **fields}, stacklevel=2)

@@ -10,7 +10,7 @@ from plumtree_quic.security.policy import Policy
 from plumtree_quic.security.policy_file import POLICY_BYTES_MAX, parse_policy
 from plumtree_quic.security.rules import ALL_ACTIONS, RPC_ACTIONS
 
-_UNNAMED = ("join", "relay")
+_ACTIONS_WITHOUT_NAME = ("join", "relay")
 
 
 @click.group()
@@ -32,8 +32,10 @@ def explain(file: str, identity: str, action: str | None, name: str | None) -> i
 
     Exits with 0 if the action (by default, join) is allowed, 1 if it is denied, and 2 on error.
     """
-    if action is not None and (name is None) != (action in _UNNAMED):
-        problem = "takes no name" if action in _UNNAMED else "needs a topic or handler name"
+    if action is not None and (name is None) != (action in _ACTIONS_WITHOUT_NAME):
+        problem = (
+            "takes no name" if action in _ACTIONS_WITHOUT_NAME else "needs a topic or handler name"
+        )
         raise click.UsageError(f"{action} {problem}")
     text = read_text(Path(file), POLICY_BYTES_MAX, "policy")
     domain = None if identity.startswith("/") else NodeId.parse(identity).trust_domain
@@ -41,10 +43,10 @@ def explain(file: str, identity: str, action: str | None, name: str | None) -> i
     node_id = NodeId.parse(identity if domain else _with_domain(identity, rules))
     for warning in rules.warnings:
         click.echo(f"warning: {warning}", err=True)
-    is_allowed = _show(rules, node_id, action or "join", name)
+    is_allowed = _print_decision(rules, node_id, action or "join", name)
     if action is None and is_allowed:
-        _show(rules, node_id, "relay", None)
-        _show_rules(rules, node_id)
+        _print_decision(rules, node_id, "relay", None)
+        _print_rules(rules, node_id)
     return 0 if is_allowed else 1
 
 
@@ -58,7 +60,7 @@ def _with_domain(path: str, rules: Policy) -> str:
     return f"spiffe://{domain}{path}"
 
 
-def _show(rules: Policy, node_id: NodeId, action: str, name: str | None) -> bool:
+def _print_decision(rules: Policy, node_id: NodeId, action: str, name: str | None) -> bool:
     is_allowed, reason = rules.explain(node_id, "join")
     if action != "join" and not is_allowed:
         reason = f"it may not join: {reason}"
@@ -71,8 +73,10 @@ def _show(rules: Policy, node_id: NodeId, action: str, name: str | None) -> bool
     return is_allowed
 
 
-def _show_rules(rules: Policy, node_id: NodeId) -> None:
-    for action in (candidate for candidate in ALL_ACTIONS if candidate not in _UNNAMED):
+def _print_rules(rules: Policy, node_id: NodeId) -> None:
+    for action in (
+        candidate for candidate in ALL_ACTIONS if candidate not in _ACTIONS_WITHOUT_NAME
+    ):
         for kind, verb, rule_list in (
             ("allow", "allows", rules.allow),
             ("deny", "denies", rules.deny),
@@ -80,9 +84,9 @@ def _show_rules(rules: Policy, node_id: NodeId) -> None:
             for index, rule in enumerate(rule_list):
                 if rule.concerns(node_id, action, None):
                     names = rule.handlers if action in RPC_ACTIONS else rule.topics
-                    click.echo(f"{action}: {kind}[{index}] {verb} {_listed(names)}")
-    click.echo(f"private handlers: {_listed(rules.private_handlers)}")
+                    click.echo(f"{action}: {kind}[{index}] {verb} {_format_patterns(names)}")
+    click.echo(f"private handlers: {_format_patterns(rules.private_handlers)}")
 
 
-def _listed(patterns: tuple[str, ...] | None) -> str:
+def _format_patterns(patterns: tuple[str, ...] | None) -> str:
     return "all" if patterns is None else ", ".join(map(ascii, patterns)) or "none"

@@ -18,9 +18,9 @@ from pathlib import Path
 import attrs
 
 from plumtree_quic import system
-from plumtree_quic.admin.control_client import ask, socket_path
-from plumtree_quic.admin.permissions import Access
-from plumtree_quic.cli.connect import Attempt, Silence, dial, resolve, why_silent
+from plumtree_quic.admin.control_client import send_request, socket_path
+from plumtree_quic.admin.permissions import AccessControl
+from plumtree_quic.cli.connect import DialAttempt, DialResponse, dial, explain_no_response, resolve
 from plumtree_quic.config import NodeSettings, PlumtreeConfig, Settings
 from plumtree_quic.config.addresses import (
     Address,
@@ -34,31 +34,31 @@ from plumtree_quic.config.textfiles import read_text
 from plumtree_quic.errors import ConfigError, LinkError, PlumtreeError, StoreError
 from plumtree_quic.net.engine.selection import choose_engine
 from plumtree_quic.net.engine.selftest import self_test
-from plumtree_quic.net.udp import BUFFER_BYTES, leads_to, open_socket
+from plumtree_quic.net.udp import BUFFER_BYTES, open_socket, reaches_socket
 from plumtree_quic.node import Node
-from plumtree_quic.node.instance import is_taken, open_next
+from plumtree_quic.node.instance import bind_first_free, is_address_in_use
 from plumtree_quic.node.state_dir import read_epoch
 from plumtree_quic.node.state_dir_permissions import writable_by_others
-from plumtree_quic.security.audit import Audit
+from plumtree_quic.security.audit import AuditLog
 from plumtree_quic.security.cert_fields import attributes_of, parse_issuer
 from plumtree_quic.security.credentials import TOO_LARGE, Credentials, QuicConfig
 from plumtree_quic.security.identity import OWN_IDENTITY
 from plumtree_quic.security.policy import Policy
 from plumtree_quic.security.policy_file import POLICY_BYTES_MAX
 from plumtree_quic.store.factory import STORE_FILE
-from plumtree_quic.store.sqlite_schema import examine
+from plumtree_quic.store.sqlite_schema import verify_file
 
 # Warn early enough to leave time for fixing a broken renewal.
-DAYS_LEFT = 30
+EXPIRY_WARNING_DAYS = 30
 # One UDP socket serves all links. The store, logs and watched files need a few descriptors, and
 # each admin client needs one. The usual Linux default should be ample.
-OPEN_FILES = 1_024
+OPEN_FILES_MIN = 1_024
 # Space for the epoch file, the known peers and the store's journal.
 STATE_BYTES = 16 << 20
-SEEDS_AT_ONCE = 8
+CONCURRENT_DIALS_MAX = 8
 
 
-class Verdict(Enum):
+class Severity(Enum):
     """The result of a check."""
 
     PASSED = "pass"
@@ -71,12 +71,12 @@ class Finding:
     """One line of the report. `fix` is the suggested fix, or "" if the check passed."""
 
     check: str
-    verdict: Verdict
-    said: str
+    severity: Severity
+    message: str
     fix: str = ""
 
 
-def walk(settings: Settings, timeout_s: float = 5.0) -> Iterator[Finding]:
+def run_checks(settings: Settings, timeout_s: float = 5.0) -> Iterator[Finding]:
     """Run all checks and yield the findings. `timeout_s` limits the handshake with each seed.
 
     Raises:
@@ -84,65 +84,65 @@ def walk(settings: Settings, timeout_s: float = 5.0) -> Iterator[Finding]:
     """
     check_addresses(settings)
     for warning in settings.warnings:
-        yield _unwise("settings", warning)
-    credentials = yield from _credentials(settings)
+        yield _warning("settings", warning)
+    credentials = yield from _check_credentials(settings)
     if credentials is not None:
-        yield from _whole(settings)
+        yield from _check_node_settings(settings)
         if settings.node.policy is not None:
-            yield from _policy(settings.node.policy, credentials)
-    yield from _extras(settings)
-    yield from _tracing(settings)
-    is_running = credentials is not None and _runs(settings.node, credentials)
-    addresses = yield from _port(settings.node, runs=is_running)
-    yield from asyncio.run(_http(settings, runs=is_running))
-    yield from socket_buffers()
-    yield from _state_dir(settings, runs=is_running)
-    yield from _store(settings)
+            yield from _check_policy(settings.node.policy, credentials)
+    yield from _check_extras(settings)
+    yield from _check_tracing(settings)
+    is_running = credentials is not None and _is_running(settings.node, credentials)
+    addresses = yield from _check_port(settings.node, is_running=is_running)
+    yield from asyncio.run(_check_http(settings, is_running=is_running))
+    yield from check_socket_buffers()
+    yield from _check_state_dir(settings, is_running=is_running)
+    yield from _check_store(settings)
     if settings.node.socket_group:
-        yield _socket_groups(settings)
-    max_rtt_s = yield from _seeds(settings, addresses, credentials, timeout_s)
+        yield _check_socket_groups(settings)
+    max_rtt_s = yield from _check_seeds(settings, addresses, credentials, timeout_s)
     if max_rtt_s is not None:
-        yield from _timeouts(settings.config, max_rtt_s)
-    yield _open_files()
-    yield clock(system.is_clock_synchronized())
+        yield from _check_timeouts(settings.config, max_rtt_s)
+    yield _check_open_files()
+    yield check_clock(system.is_clock_synchronized())
 
 
 def _passed(check: str, message: str) -> Finding:
-    return Finding(check, Verdict.PASSED, message)
+    return Finding(check, Severity.PASSED, message)
 
 
-def _refused(check: str, error: Exception) -> Finding:
+def _failure(check: str, error: Exception) -> Finding:
     """Convert an error to a finding. Our error messages have the form "problem; fix"."""
     message, _, fix = str(error).partition("; ")
-    return Finding(check, Verdict.FAILURE, message, fix or "correct this and run the check again")
+    return Finding(check, Severity.FAILURE, message, fix or "correct this and run the check again")
 
 
-def _taken(check: str, error: LinkError, *, runs: bool) -> Finding:
+def _bind_failure(check: str, error: LinkError, *, is_running: bool) -> Finding:
     """Report a bind error. A port in use is only a warning if this node is already running."""
-    if not (runs and is_taken(error)):
-        return _refused(check, error)
+    if not (is_running and is_address_in_use(error)):
+        return _failure(check, error)
     message = str(error).partition("; ")[0]
     return Finding(
-        check, Verdict.WARNING, message, "none needed if the running node owns this port"
+        check, Severity.WARNING, message, "none needed if the running node owns this port"
     )
 
 
-def _unwise(check: str, warning: str) -> Finding:
+def _warning(check: str, warning: str) -> Finding:
     message, _, fix = warning.partition("; ")
-    return Finding(check, Verdict.WARNING, message, fix or "correct this unless it is intentional")
+    return Finding(check, Severity.WARNING, message, fix or "correct this unless it is intentional")
 
 
 # --- files ----------------------------------------------------------------------------------------
 
 
-def _credentials(settings: Settings) -> Generator[Finding, None, Credentials | None]:
+def _check_credentials(settings: Settings) -> Generator[Finding, None, Credentials | None]:
     try:
         quic = QuicConfig.from_settings(settings)
     except ConfigError as error:
-        yield _refused("certificate", error)
+        yield _failure("certificate", error)
         return None
     credentials, now = quic.credentials, datetime.datetime.now(datetime.UTC)
-    yield _days_left(
+    yield _check_expiry(
         "certificate",
         f"{credentials.node_id}, cluster {credentials.cluster!a}; certificate and key match",
         credentials.leaf.not_valid_after_utc - now,
@@ -152,9 +152,9 @@ def _credentials(settings: Settings) -> Generator[Finding, None, Credentials | N
         name = ascii(anchor.subject.rfc4514_string())[1:-1]
         if anchor.not_valid_after_utc <= now:  # not our own CA, or loading would have failed
             message = f"{settings.node.ca} contains {name}, which has expired and is ignored"
-            yield Finding("CA", Verdict.WARNING, message, "remove it from the file")
+            yield Finding("CA", Severity.WARNING, message, "remove it from the file")
             continue
-        yield _days_left(
+        yield _check_expiry(
             "CA",
             f"{settings.node.ca} contains {name}",
             anchor.not_valid_after_utc - now,
@@ -169,60 +169,62 @@ def _credentials(settings: Settings) -> Generator[Finding, None, Credentials | N
         if message.endswith(TOO_LARGE):
             signs = settings.config.sign == "all"
             yield Finding(
-                "certificate", Verdict.FAILURE if signs else Verdict.WARNING, message, fix
+                "certificate", Severity.FAILURE if signs else Severity.WARNING, message, fix
             )
         else:
             yield Finding(
-                "key file" if warning in key_warnings else "CA", Verdict.WARNING, message, fix
+                "key file" if warning in key_warnings else "CA", Severity.WARNING, message, fix
             )
     if not key_warnings:
         yield _passed("key file", f"{settings.node.key} is accessible only to its owner")
     if settings.node.crl is not None:
-        yield from _revocation(credentials, settings.node.crl, now)
+        yield from _check_revocation(credentials, settings.node.crl, now)
     return credentials
 
 
-def _days_left(check: str, message: str, remaining: datetime.timedelta, fix: str) -> Finding:
+def _check_expiry(check: str, message: str, remaining: datetime.timedelta, fix: str) -> Finding:
     if remaining <= datetime.timedelta():
-        return Finding(check, Verdict.FAILURE, f"{message}; it has expired", fix)
+        return Finding(check, Severity.FAILURE, f"{message}; it has expired", fix)
     days = (
         f"{remaining.days} days left"
         if remaining.days
         else f"{remaining.seconds // 3600} hours left"
     )
-    if remaining < datetime.timedelta(days=DAYS_LEFT):
-        return Finding(check, Verdict.WARNING, f"{message}; {days}", fix)
+    if remaining < datetime.timedelta(days=EXPIRY_WARNING_DAYS):
+        return Finding(check, Severity.WARNING, f"{message}; {days}", fix)
     return _passed(check, f"{message}; {days}")
 
 
-def _revocation(credentials: Credentials, crl: str, now: datetime.datetime) -> Iterator[Finding]:
+def _check_revocation(
+    credentials: Credentials, crl: str, now: datetime.datetime
+) -> Iterator[Finding]:
     revocation = credentials.revocation
     result = revocation.check(credentials.path, now)
-    problems = (result.reason, *revocation.problems, *revocation.stale(now))
+    problems = (result.reason, *revocation.problems, *revocation.stale_warnings(now))
     for problem in dict.fromkeys(filter(None, problems)):
         is_fatal = result.is_rejected and problem == result.reason
         message, _, fix = problem.partition("; ")
-        severity = Verdict.FAILURE if is_fatal else Verdict.WARNING
+        severity = Severity.FAILURE if is_fatal else Severity.WARNING
         yield Finding("revocation", severity, message, fix)
     if not any(problems):
         yield _passed("revocation", f"{crl} is up to date and does not list our certificate")
 
 
-def _whole(settings: Settings) -> Iterator[Finding]:
+def _check_node_settings(settings: Settings) -> Iterator[Finding]:
     """Construct a node to validate the settings together, including policy and addresses."""
     # Omit the settings that would make the node create files.
     node = attrs.evolve(settings.node, security_log=None, state_dir=None)
     try:
         Node.from_settings(attrs.evolve(settings, node=node))
     except PlumtreeError as error:
-        yield _refused("settings", error)
+        yield _failure("settings", error)
     else:
         yield _passed("settings", "the configuration is valid")
     if settings.node.security_log is not None:
-        yield _security_log(settings.node.security_log)
+        yield _check_security_log(settings.node.security_log)
 
 
-def _policy(file: str, credentials: Credentials) -> Iterator[Finding]:
+def _check_policy(file: str, credentials: Credentials) -> Iterator[Finding]:
     """Report likely mistakes in the policy. `_check_node_settings` reports an invalid one."""
     try:
         policy = Policy.from_toml(
@@ -230,11 +232,11 @@ def _policy(file: str, credentials: Credentials) -> Iterator[Finding]:
         )
     except ConfigError:
         return
-    yield from (_unwise("policy", warning) for warning in policy.warnings)
+    yield from (_warning("policy", warning) for warning in policy.warnings)
     if policy.denies(credentials.path, credentials.node_id):
         yield Finding(
             "policy",
-            Verdict.FAILURE,
+            Severity.FAILURE,
             f"{file} denies our own certificate",
             "issue a new certificate",
         )
@@ -244,102 +246,102 @@ def _policy(file: str, credentials: Credentials) -> Iterator[Finding]:
         if not any(issuer_attributes <= ca for ca in ca_names):
             yield Finding(
                 "policy",
-                Verdict.WARNING,
+                Severity.WARNING,
                 f"{file} denies certificates issued by {issuer!a}, but no known CA has that name",
                 "check the issuer of a denied certificate: `openssl x509 -noout -issuer -in FILE`",
             )
 
 
-def _security_log(log: str) -> Finding:
+def _check_security_log(log: str) -> Finding:
     """Open the log as a node would. Remove the file afterward if it did not exist before."""
     path = Path(os.path.realpath(log))
     try:
         existed = path.exists()
-        Audit(path, lambda: 0)
+        AuditLog(path, lambda: 0)
         if not existed:
             path.unlink()
     except OSError as error:
         return Finding(
             "security log",
-            Verdict.FAILURE,
+            Severity.FAILURE,
             f"{log} cannot be written: {error.strerror}",
             f"choose a file that uid {os.geteuid()} can write, in an existing directory",
         )
     return _passed("security log", f"{log} is writable")
 
 
-def _runs(node: NodeSettings, credentials: Credentials) -> bool:
+def _is_running(node: NodeSettings, credentials: Credentials) -> bool:
     """Return whether this node is already running. Named instances never conflict."""
     if node.state_dir is None or node.instance is not None:
         return False
     try:
-        status = ask(socket_path(Path(node.state_dir)), {"op": "status"})
+        status = send_request(socket_path(Path(node.state_dir)), {"op": "status"})
     except PlumtreeError:
         return False
     return bool(status["node_id"] == credentials.node_id)
 
 
-def _state_dir(settings: Settings, *, runs: bool) -> Iterator[Finding]:
+def _check_state_dir(settings: Settings, *, is_running: bool) -> Iterator[Finding]:
     if settings.node.state_dir is None:
         yield Finding(
             "state_dir",
-            Verdict.WARNING,
+            Severity.WARNING,
             "not set: status, drain and leave cannot reach this node, and after a restart it "
             "knows only its seeds",
             "set one with --state-dir DIR",
         )
         return
     directory = Path(settings.node.state_dir)
-    yield from (_unwise("state_dir", warning) for warning in writable_by_others(directory))
-    if runs:
+    yield from (_warning("state_dir", warning) for warning in writable_by_others(directory))
+    if is_running:
         yield Finding(
             "state_dir",
-            Verdict.WARNING,
+            Severity.WARNING,
             f"this node is already running in {directory}",
             "restart it to apply changed settings",
         )
         return
     try:
-        status = ask(socket_path(directory), {"op": "status"})
+        status = send_request(socket_path(directory), {"op": "status"})
     except LinkError:
         pass  # no node is using it, as expected
     except PlumtreeError as error:
-        yield _refused("state_dir", error)
+        yield _failure("state_dir", error)
         return
     else:
         # Named instances can share a state directory.
         if settings.node.instance is None:
             yield Finding(
                 "state_dir",
-                Verdict.FAILURE,
+                Severity.FAILURE,
                 f"{status['node_id']} is already using {directory}",
                 "give each node its own directory, or stop that node first",
             )
             return
-    existing = _existing(directory)
-    finding = _writable("state_dir", existing, f"{directory} is writable")
-    if finding.verdict is Verdict.PASSED:
+    existing = _nearest_existing(directory)
+    finding = _check_writable("state_dir", existing, f"{directory} is writable")
+    if finding.severity is Severity.PASSED:
         try:
             read_epoch(directory)
         except ConfigError as error:
-            yield _refused("state_dir", error)
+            yield _failure("state_dir", error)
             return
         free = shutil.disk_usage(existing).free
         storage = settings.config.storage
         needed = STATE_BYTES + (storage.max_bytes if storage.enabled else 0)
-        message = f"{finding.said}; {free / 1e6:,.0f} MB free"
+        message = f"{finding.message}; {free / 1e6:,.0f} MB free"
         finding = _passed("state_dir", message)
         if free < needed:
             finding = Finding(
                 "state_dir",
-                Verdict.WARNING,
+                Severity.WARNING,
                 f"{message}, but the node may need {needed / 1e6:,.0f} MB",
                 "free up disk space or lower storage.max_bytes",
             )
     yield finding
 
 
-def _store(settings: Settings) -> Iterator[Finding]:
+def _check_store(settings: Settings) -> Iterator[Finding]:
     node = settings.node
     if not settings.config.storage.enabled or node.state_dir is None or node.instance is not None:
         return  # each named instance keeps its store in a subdirectory
@@ -347,35 +349,35 @@ def _store(settings: Settings) -> Iterator[Finding]:
     if not path.exists():
         return
     try:
-        examine(path, settings.config.storage.max_bytes)
+        verify_file(path, settings.config.storage.max_bytes)
     except StoreError as error:
-        yield _refused("store", error)
+        yield _failure("store", error)
     else:
         yield _passed("store", f"{path} is intact")
 
 
-def _existing(directory: Path) -> Path:
+def _nearest_existing(directory: Path) -> Path:
     return next(path for path in (directory, *directory.absolute().parents) if path.exists())
 
 
-def _socket_groups(settings: Settings) -> Finding:
+def _check_socket_groups(settings: Settings) -> Finding:
     """Check that the socket's group can be set, using a temporary file."""
     node = settings.node
     try:
         with settings.naming("socket_group"):
-            access = Access(node.socket_group)
+            access = AccessControl(node.socket_group)
             if node.state_dir is None:
                 raise ConfigError(
                     "the sockets are created in the state directory; set state_dir too"
                 )
-            with tempfile.NamedTemporaryFile(dir=_existing(Path(node.state_dir))) as file:
-                access.give_socket(Path(file.name))
+            with tempfile.NamedTemporaryFile(dir=_nearest_existing(Path(node.state_dir))) as file:
+                access.set_socket_group(Path(file.name))
     except (ConfigError, OSError) as error:
-        return _refused("socket_group", error)
+        return _failure("socket_group", error)
     return _passed("socket_group", f"{', '.join(node.socket_group)} can use the node's sockets")
 
 
-def _writable(check: str, directory: Path, message: str) -> Finding:
+def _check_writable(check: str, directory: Path, message: str) -> Finding:
     """Write a test file to detect permission, read-only, quota and disk space problems."""
     try:
         with tempfile.TemporaryFile(dir=directory) as file:
@@ -384,7 +386,7 @@ def _writable(check: str, directory: Path, message: str) -> Finding:
     except OSError as error:
         return Finding(
             check,
-            Verdict.FAILURE,
+            Severity.FAILURE,
             f"{directory} cannot be written: {error.strerror}",
             f"grant uid {os.geteuid()} write permission, or choose another directory",
         )
@@ -394,7 +396,7 @@ def _writable(check: str, directory: Path, message: str) -> Finding:
 # --- local host -----------------------------------------------------------------------------------
 
 
-def _extras(settings: Settings) -> Iterator[Finding]:
+def _check_extras(settings: Settings) -> Iterator[Finding]:
     """Report optional packages that the settings require but that are not installed."""
     node = settings.node
     for is_required, modules, extra in (
@@ -405,17 +407,17 @@ def _extras(settings: Settings) -> Iterator[Finding]:
         if missing:
             yield Finding(
                 "packages",
-                Verdict.FAILURE,
+                Severity.FAILURE,
                 f"{', '.join(missing)} not installed",
                 f"pip install 'plumtree-quic[{extra}]'",
             )
     try:
         choose_engine(settings.config.engine)
     except ConfigError as error:
-        yield _refused("packages", error)
+        yield _failure("packages", error)
 
 
-def _tracing(settings: Settings) -> Iterator[Finding]:
+def _check_tracing(settings: Settings) -> Iterator[Finding]:
     exporter = settings.node.tracing
     if exporter is None or find_spec("opentelemetry") is None:
         return  # `_check_extras` reports the missing package
@@ -425,49 +427,51 @@ def _tracing(settings: Settings) -> Iterator[Finding]:
         with settings.naming("tracing"):
             find_exporter(exporter)
     except ConfigError as error:
-        yield _refused("tracing", error)
+        yield _failure("tracing", error)
     else:
         yield _passed("tracing", f"the exporter {exporter} is installed")
 
 
 @attrs.frozen
-class _Own:
+class _LocalAddresses:
     """The addresses that the node would bind and advertise."""
 
     bound: Address
     advertised: str
 
 
-def _port(node: NodeSettings, *, runs: bool) -> Generator[Finding, None, _Own]:
+def _check_port(
+    node: NodeSettings, *, is_running: bool
+) -> Generator[Finding, None, _LocalAddresses]:
     address, advertise = parse_address(node.listen), node.advertise
     port, listen = address[1], node.listen
     try:
         if node.instance is None:
             sock = open_socket(*address)
         else:
-            sock, advertise = open_next(address, advertise)
+            sock, advertise = bind_first_free(address, advertise)
     except LinkError as error:
-        yield _taken("port", error, runs=runs)
+        yield _bind_failure("port", error, is_running=is_running)
     else:
         with sock:
             if port:
                 port = sock.getsockname()[1]
-        listen = _free(node.listen, address, port)
+        listen = _effective_address(node.listen, address, port)
         yield _passed("port", f"UDP {listen} is free")
-    return _Own(
+    return _LocalAddresses(
         (address[0], port), listen if advertise is None else advertised_address(advertise, port)
     )
 
 
-def _free(listen: str, address: Address, port: int) -> str:
+def _effective_address(listen: str, address: Address, port: int) -> str:
     """Return `listen`, with the port replaced if the node would fall back to another one."""
     return listen if address[1] in (0, port) else join_address(address[0], port)
 
 
-async def _http(settings: Settings, *, runs: bool) -> list[Finding]:
+async def _check_http(settings: Settings, *, is_running: bool) -> list[Finding]:
     """Bind both HTTP addresses at the same time, as a node would."""
     try:
-        from plumtree_quic.admin.http import open_server, served_at
+        from plumtree_quic.admin.http import listen_address, open_server
     except ConfigError:
         return []  # `_check_extras` reports the missing package
     node, findings = settings.node, []
@@ -477,22 +481,22 @@ async def _http(settings: Settings, *, runs: bool) -> list[Finding]:
                 continue
             try:
                 with settings.naming(key):
-                    address = served_at(listen, probes_only=key == "http_probes")
+                    address = listen_address(listen, probes_only=key == "http_probes")
                 server = await open_server(
                     asyncio.Protocol, address, shared=node.instance is not None
                 )
                 stack.callback(server.close)
             except LinkError as error:
-                findings.append(_taken(key, error, runs=runs))
+                findings.append(_bind_failure(key, error, is_running=is_running))
             except PlumtreeError as error:
-                findings.append(_refused(key, error))
+                findings.append(_failure(key, error))
             else:
-                bound = _free(listen, address, server.sockets[0].getsockname()[1])
+                bound = _effective_address(listen, address, server.sockets[0].getsockname()[1])
                 findings.append(_passed(key, f"TCP {bound} is free"))
     return findings
 
 
-def socket_buffers(requested_bytes: int = BUFFER_BYTES) -> Iterator[Finding]:
+def check_socket_buffers(requested_bytes: int = BUFFER_BYTES) -> Iterator[Finding]:
     """Check that the kernel grants the socket buffer sizes that a node requests."""
     with socket.socket(socket.AF_INET, socket.SOCK_DGRAM) as probe:
         for option, name, which in (
@@ -507,7 +511,7 @@ def socket_buffers(requested_bytes: int = BUFFER_BYTES) -> Iterator[Finding]:
                 continue
             yield Finding(
                 name,
-                Verdict.WARNING,
+                Severity.WARNING,
                 f"{granted:,} of {requested_bytes:,} bytes: bursts will cause packet loss",
                 system.RAISE_BUFFER.format(
                     which=which, size=requested_bytes, twice=2 * requested_bytes
@@ -515,34 +519,34 @@ def socket_buffers(requested_bytes: int = BUFFER_BYTES) -> Iterator[Finding]:
             )
 
 
-def _open_files() -> Finding:
+def _check_open_files() -> Finding:
     limit, _ = resource.getrlimit(resource.RLIMIT_NOFILE)
-    if limit == resource.RLIM_INFINITY or limit >= OPEN_FILES:
+    if limit == resource.RLIM_INFINITY or limit >= OPEN_FILES_MIN:
         return _passed("open files", "no limit" if limit < 0 else f"{limit:,} allowed")
     return Finding(
         "open files",
-        Verdict.WARNING,
+        Severity.WARNING,
         f"{limit:,} allowed: a few admin clients could exhaust them",
-        f"ulimit -n {OPEN_FILES} (systemd: LimitNOFILE={OPEN_FILES})",
+        f"ulimit -n {OPEN_FILES_MIN} (systemd: LimitNOFILE={OPEN_FILES_MIN})",
     )
 
 
-def clock(is_synchronized: bool | None) -> Finding:
+def check_clock(is_synchronized: bool | None) -> Finding:
     """Check clock synchronization, which certificates, records and stores depend on."""
     now = f"{datetime.datetime.now(datetime.UTC):%Y-%m-%d %H:%M:%S} UTC"
     if is_synchronized:
         return _passed("clock", f"{now}, synchronized by a time service")
     problem = "cannot be checked on this system" if is_synchronized is None else "is not reported"
     return Finding(
-        "clock", Verdict.WARNING, f"{now}; synchronization {problem}", system.SYNCHRONIZE_CLOCK
+        "clock", Severity.WARNING, f"{now}; synchronization {problem}", system.SYNCHRONIZE_CLOCK
     )
 
 
 # --- seeds ----------------------------------------------------------------------------------------
 
 
-def _seeds(
-    settings: Settings, local: _Own, credentials: Credentials | None, timeout_s: float
+def _check_seeds(
+    settings: Settings, local: _LocalAddresses, credentials: Credentials | None, timeout_s: float
 ) -> Generator[Finding, None, float | None]:
     """Check each seed, and return the highest measured round-trip time in seconds."""
     seeds = settings.node.seeds
@@ -552,8 +556,10 @@ def _seeds(
     if credentials is not None:
         self_test()
     max_rtt_s = None
-    with ThreadPoolExecutor(SEEDS_AT_ONCE) as pool:
-        results = pool.map(lambda seed: _seed(seed, settings, local, credentials, timeout_s), seeds)
+    with ThreadPoolExecutor(CONCURRENT_DIALS_MAX) as pool:
+        results = pool.map(
+            lambda seed: _check_seed(seed, settings, local, credentials, timeout_s), seeds
+        )
         for finding, rtt_s in results:
             yield finding
             if rtt_s is not None:
@@ -561,15 +567,19 @@ def _seeds(
     if max_rtt_s is None:
         yield Finding(
             "timeouts",
-            Verdict.WARNING,
+            Severity.WARNING,
             "not checked: no seed responded, so the round-trip time is unknown",
             "check again when a seed is running",
         )
     return max_rtt_s
 
 
-def _seed(
-    seed: str, settings: Settings, local: _Own, credentials: Credentials | None, timeout_s: float
+def _check_seed(
+    seed: str,
+    settings: Settings,
+    local: _LocalAddresses,
+    credentials: Credentials | None,
+    timeout_s: float,
 ) -> tuple[Finding, float | None]:
     check, advertised = "seed", local.advertised
     host, port = local.bound
@@ -578,17 +588,17 @@ def _seed(
             (address, family)
             for address, family in ([] if seed == advertised else resolve(*parse_address(seed)))
             if address != numeric_address(advertised)
-            and not leads_to(address, (host or "::", port))
+            and not reaches_socket(address, (host or "::", port))
         ]
     except ConfigError as error:
         message, _, fix = str(error).partition(": ")
-        return Finding(check, Verdict.FAILURE, message, fix), None
+        return Finding(check, Severity.FAILURE, message, fix), None
     if not addresses:
         # It is common for all nodes to share one seed list.
         return _passed(check, f"{seed} is our own address and will be skipped"), None
     if credentials is None:
         fix = "correct the certificate first"
-        return Finding(check, Verdict.WARNING, f"{seed} resolves, but was not dialed", fix), None
+        return Finding(check, Severity.WARNING, f"{seed} resolves, but was not dialed", fix), None
     handshake = partial(
         dial,
         credentials=credentials,
@@ -597,10 +607,10 @@ def _seed(
         is_instance=settings.node.instance is not None,
         signs=settings.config.sign == "all",
     )
-    attempt: Attempt | None = None
+    attempt: DialAttempt | None = None
     for address, family in addresses:
         attempt = handshake(address, family)
-        if attempt.silence is Silence.NONE:
+        if attempt.response is DialResponse.ANSWERED:
             break
     assert attempt is not None
     if attempt.up:
@@ -609,52 +619,56 @@ def _seed(
         rtt_s = min(sample.link.path().rtt_s for sample in (attempt, *repeats) if sample.up)
         message = f"{seed} is {attempt.link.peer} and accepts us; round trip {rtt_s * 1000:.1f} ms"
         return _passed(check, message), rtt_s
-    if attempt.silence is not Silence.NONE:
-        message, fix = why_silent(attempt, timeout_s)
+    if attempt.response is not DialResponse.ANSWERED:
+        message, fix = explain_no_response(attempt, timeout_s)
         # The seeds may not be up yet if this is the first node. The node keeps retrying.
-        is_transient = attempt.silence in (Silence.CLOSED, Silence.NOTHING)
-        severity = Verdict.WARNING if is_transient else Verdict.FAILURE
+        is_transient = attempt.response in (DialResponse.PORT_CLOSED, DialResponse.NO_RESPONSE)
+        severity = Severity.WARNING if is_transient else Severity.FAILURE
         return Finding(check, severity, f"{seed}: {message}", fix), None
     failure = attempt.link.engine.failure
     if failure is not None and failure.reason == OWN_IDENTITY:
         return Finding(
             check,
-            Verdict.FAILURE,
+            Severity.FAILURE,
             f"{seed} has the same identity as this node, {credentials.node_id}",
             "stop it first if it is this node, or give each node its own certificate",
         ), None
     return Finding(
         check,
-        Verdict.FAILURE,
+        Severity.FAILURE,
         f"{seed} responded, but the handshake failed: {attempt.error}",
         f"run `plumtree-quic connect {seed}` with the same files to see which step fails",
     ), None
 
 
 @attrs.frozen
-class _Rule:
+class _TimeoutRule:
     """The setting `field` should be at least `round_trips` times the round-trip time."""
 
     field: str
     round_trips: int
-    why: str
+    consequence: str
 
 
-_RULES = (
+_TIMEOUT_RULES = (
     # From the deployment guide: "graft_timeout > 2 * max_network_rtt + processing_time".
-    _Rule("graft_timeout", 2, "messages in flight are requested again and arrive twice"),
+    _TimeoutRule("graft_timeout", 2, "messages in flight are requested again and arrive twice"),
     # SWIM, section 3.1: a protocol period "has to be at least three times the round-trip estimate".
     # A shorter setting has no effect, because the link's own timeouts take precedence
     # (docs/architecture.md).
-    _Rule("probe_timeout", 3, "it has no effect, as a probe waits three link timeouts anyway"),
+    _TimeoutRule(
+        "probe_timeout", 3, "it has no effect, as a probe waits three link timeouts anyway"
+    ),
     # The two ends of a link send their IHAVEs up to half an interval apart (WAIT_SHARE_MIN in
     # proto/broadcast/lazy_push.py). The first must arrive before the other end sends its own.
-    _Rule("ihave_interval", 1, "both ends of a link announce the same messages to each other"),
+    _TimeoutRule(
+        "ihave_interval", 1, "both ends of a link announce the same messages to each other"
+    ),
 )
 
 
-def _timeouts(config: PlumtreeConfig, rtt_s: float) -> Iterator[Finding]:
-    for rule in _RULES:
+def _check_timeouts(config: PlumtreeConfig, rtt_s: float) -> Iterator[Finding]:
+    for rule in _TIMEOUT_RULES:
         value, minimum = getattr(config, rule.field), rule.round_trips * rtt_s
         message = (
             f"{rule.field} is {value * 1000:.0f} ms, or {value / rtt_s:.1f} round trips "
@@ -667,7 +681,7 @@ def _timeouts(config: PlumtreeConfig, rtt_s: float) -> Iterator[Finding]:
         is_fatal = rule.field == "graft_timeout" and value < rtt_s
         yield Finding(
             "timeouts",
-            Verdict.FAILURE if is_fatal else Verdict.WARNING,
-            f"{message}: {rule.why}",
+            Severity.FAILURE if is_fatal else Severity.WARNING,
+            f"{message}: {rule.consequence}",
             f"set {rule.field} to {minimum * 1000:.0f}ms or more, or start from the wan preset",
         )

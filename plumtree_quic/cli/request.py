@@ -5,8 +5,8 @@ import sys
 
 import click
 
-from plumtree_quic.admin.control_client import ANSWER_S, ask, socket_path
-from plumtree_quic.cli.control import escaped, read_message, with_headers, with_state_dir
+from plumtree_quic.admin.control_client import RESPONSE_TIMEOUT_S, send_request, socket_path
+from plumtree_quic.cli.control import escape_payload, header_option, read_message, state_dir_option
 from plumtree_quic.cli.flags import seconds
 from plumtree_quic.cli.names import find_member
 from plumtree_quic.errors import LinkError, PlumtreeError
@@ -14,7 +14,7 @@ from plumtree_quic.wire import CALL_SECONDS_MAX, check_handler_name
 
 
 @click.command()
-@with_state_dir
+@state_dir_option
 @click.option("--handler", required=True, metavar="NAME", help="Handler to call.")
 @click.option(
     "--to",
@@ -32,7 +32,7 @@ from plumtree_quic.wire import CALL_SECONDS_MAX, check_handler_name
     metavar="DURATION",
     help="How long to wait for replies.",
 )
-@with_headers
+@header_option
 @click.argument("message", required=False)
 def request(
     state_dir: str,
@@ -65,14 +65,14 @@ def request(
         "headers": headers,
         "bytes": len(payload),
     }
-    response = ask(path, command, payload, patience_s=timeout_s + ANSWER_S)
+    response = send_request(path, command, payload, timeout_s=timeout_s + RESPONSE_TIMEOUT_S)
     if not is_all:
         reply = base64.b64decode(response["payload"])
         if sys.stdout.isatty():
             if "origin" in response:
                 click.echo(f"from {response['origin']}:", err=True)
             for line in reply.removesuffix(b"\n").split(b"\n"):
-                click.echo(escaped(line))
+                click.echo(escape_payload(line))
         else:
             sys.stdout.buffer.write(reply)
         sys.stdout.flush()
@@ -81,7 +81,7 @@ def request(
         if "error" in result:
             click.echo(f"{result['origin']}: {result['error']}", err=True)
         else:
-            click.echo(f"{result['origin']} {escaped(base64.b64decode(result['payload']))}")
+            click.echo(f"{result['origin']} {escape_payload(base64.b64decode(result['payload']))}")
     if not response["replies"]:
         raise LinkError(f"no live member has a handler {handler!r}")
     if all("error" in result for result in response["replies"]):

@@ -14,10 +14,10 @@ from plumtree_quic.node import Node
 from plumtree_quic.node.node import driver_of
 
 # timeout(1) signals the process and then its group. Signals this close together count as one.
-SAME_S = 0.25
+SIGNAL_DEBOUNCE_S = 0.25
 
 
-class Ending:
+class SignalHandler:
     """Handles signals and enforces the shutdown deadline. Enter it outside the event loop."""
 
     def __init__(self) -> None:
@@ -48,10 +48,10 @@ class Ending:
             now = time.monotonic()
             if first_signal_at is None:
                 first_signal_at = now
-            elif signum != signal.SIGHUP and now - first_signal_at >= SAME_S:
+            elif signum != signal.SIGHUP and now - first_signal_at >= SIGNAL_DEBOUNCE_S:
                 driver = driver_of(node)
-                unsent = driver.farewell.unsent() if driver is not None else 0
-                _exit(f"forced exit with {unsent} bytes unsent", 128 + signum)
+                unsent = driver.drain.unsent_bytes() if driver is not None else 0
+                _force_exit(f"forced exit with {unsent} bytes unsent", 128 + signum)
             stop.set()
 
         loop = asyncio.get_running_loop()
@@ -60,26 +60,26 @@ class Ending:
             if signal.getsignal(signum) is not signal.SIG_IGN:
                 loop.add_signal_handler(signum, on_signal, signum)
 
-    def begin(self, timeout_s: float) -> None:
+    def start_deadline(self, timeout_s: float) -> None:
         """Force the process to exit after `timeout_s`.
 
         The node normally stops sooner. This guards against a hung disk or a blocked event loop.
         """
         text = f"forced exit after shutdown_timeout ({timeout_s:g} s) with writes still pending"
-        self._timer = threading.Timer(timeout_s, _exit, (text, 1))
+        self._timer = threading.Timer(timeout_s, _force_exit, (text, 1))
         self._timer.daemon = True
         self._timer.start()
 
 
-def _exit(text: str, code: int) -> None:
+def _force_exit(text: str, code: int) -> None:
     """Exit without leaving the cluster. Peers will detect this as a failure."""
     with contextlib.suppress(OSError):
         # Avoid sys.stderr and log handlers, whose locks may never be released.
-        os.write(2, f"{_as_logged(text)}\n".encode())
+        os.write(2, f"{_format_log_line(text)}\n".encode())
     os._exit(code)
 
 
-def _as_logged(text: str) -> str:
+def _format_log_line(text: str) -> str:
     record = logging.makeLogRecord(
         {"levelno": logging.ERROR, "levelname": "ERROR", "msg": text, "event": "node.killed"}
     )

@@ -24,18 +24,27 @@ from plumtree_quic.config import PRESETS
 from plumtree_quic.errors import ConfigError
 from plumtree_quic.sim.cluster import Cluster
 from plumtree_quic.sim.scenarios import randomized
-from plumtree_quic.sim.scenarios.catalog import SCENARIOS, Figure, Outcome, Run, origin_of, play
-from plumtree_quic.sim.scenarios.chaos import weather_chaos
+from plumtree_quic.sim.scenarios.catalog import (
+    SCENARIOS,
+    Metric,
+    ScenarioResult,
+    ScenarioRun,
+    origin_of,
+    run_scenario,
+)
+from plumtree_quic.sim.scenarios.chaos import run_chaos
 
 
-def _about() -> str:
+def _scenario_list() -> str:
     return "\b\n" + "\n".join(
-        f"{name:<10} {scenario.about}" for name, scenario in SCENARIOS.items()
+        f"{name:<10} {scenario.description}" for name, scenario in SCENARIOS.items()
     )
 
 
 @click.command(
-    epilog=_about(), context_settings={"help_option_names": ["-h", "--help"]}, no_args_is_help=True
+    epilog=_scenario_list(),
+    context_settings={"help_option_names": ["-h", "--help"]},
+    no_args_is_help=True,
 )
 @click.argument("scenario", type=click.Choice(list(SCENARIOS)), metavar="SCENARIO")
 @click.option(
@@ -114,17 +123,17 @@ def sim(
     def report(text: str) -> None:
         console.print(f"[dim]{time.monotonic() - started_at:7.1f} s[/]  {text}")
 
-    run = Run(
+    run = ScenarioRun(
         nodes=nodes if nodes is not None else definition.nodes,
         seed=seed,
         preset=preset,
-        share=share,
+        fraction=share,
         rings=rings,
         seconds=seconds,
-        say=report,
+        on_progress=report,
     )
     if trace is None:
-        outcome = play(definition, run)
+        outcome = run_scenario(definition, run)
     else:
         trace_path = Path(trace)
         try:
@@ -132,8 +141,8 @@ def sim(
         except OSError as error:
             raise ConfigError(f"--trace {trace} cannot be written: {error.strerror}")
         with trace_file:
-            run.on_cluster = _follow(trace_file)
-            outcome = play(definition, run)
+            run.on_cluster = _trace_to(trace_file)
+            outcome = run_scenario(definition, run)
     elapsed_s = time.monotonic() - started_at
     rss_mb = system.peak_rss_mb()
     if run.cluster is None and (pictures is not None or trace is not None):
@@ -146,19 +155,19 @@ def sim(
     if as_json:
         click.echo(json.dumps(_summary(scenario, run, outcome, elapsed_s, rss_mb)))
     else:
-        _show(Console(highlight=False), scenario, run, outcome, elapsed_s, rss_mb)
-    return 0 if outcome.holds else 1
+        _print_results(Console(highlight=False), scenario, run, outcome, elapsed_s, rss_mb)
+    return 0 if outcome.passed else 1
 
 
-def _follow(file: IO[str]) -> Callable[[Cluster], None]:
+def _trace_to(file: IO[str]) -> Callable[[Cluster], None]:
     def on_cluster(cluster: Cluster) -> None:
-        cluster.journal.tell = lambda line: print(line, file=file)
+        cluster.journal.log = lambda line: print(line, file=file)
 
     return on_cluster
 
 
 def _summary(
-    scenario: str, run: Run, outcome: Outcome, seconds: float, rss_mb: float
+    scenario: str, run: ScenarioRun, outcome: ScenarioResult, seconds: float, rss_mb: float
 ) -> dict[str, object]:
     cluster = run.cluster
     return {
@@ -166,41 +175,50 @@ def _summary(
         "nodes": run.nodes,
         "seed": run.seed,
         "preset": run.preset,
-        "holds": outcome.holds,
+        "holds": outcome.passed,
         "violation": outcome.violation,
-        "missed": [figure.name for figure in outcome.figures if not figure.holds],
+        "missed": [figure.name for figure in outcome.metrics if not figure.passed],
         "figures": {
             figure.name: figure.value if math.isfinite(figure.value) else None
-            for figure in outcome.figures
+            for figure in outcome.metrics
         },
-        "virtual_s": round(cluster.time.now - cluster.began, 3) if cluster is not None else 0.0,
+        "virtual_s": round(cluster.time.now - cluster.started_at, 3)
+        if cluster is not None
+        else 0.0,
         "elapsed_s": round(seconds, 3),
         "rss_mb": round(rss_mb, 1),
         "trace": cluster.journal.trace() if cluster is not None else "",
     }
 
 
-def _show(
-    console: Console, scenario: str, run: Run, outcome: Outcome, seconds: float, rss_mb: float
+def _print_results(
+    console: Console,
+    scenario: str,
+    run: ScenarioRun,
+    outcome: ScenarioResult,
+    seconds: float,
+    rss_mb: float,
 ) -> None:
     table = Table(title=f"{scenario}: {run.nodes} nodes, seed {run.seed}, preset {run.preset}")
     table.add_column("metric")
     table.add_column("value", justify="right")
     table.add_column("bound", justify="right")
-    for figure in outcome.figures:
-        bound = "" if figure.bound is None else _bound(figure)
-        table.add_row(figure.name, f"{_number(figure.value)} {figure.unit}".rstrip(), bound)
+    for figure in outcome.metrics:
+        bound = "" if figure.bound is None else _format_bound(figure)
+        table.add_row(figure.name, f"{_format_number(figure.value)} {figure.unit}".rstrip(), bound)
     console.print(table)
     cluster = run.cluster
     if cluster is not None:
-        virtual_s = cluster.time.now - cluster.began
+        virtual_s = cluster.time.now - cluster.started_at
         console.print(
             f"{virtual_s:.0f} s of virtual time in {seconds:.0f} s, {rss_mb:.0f} MiB, "
             f"trace {cluster.journal.trace()}"
         )
     if outcome.violation:
         console.print(f"invariant violated: {outcome.violation}", markup=False)
-    options = f"--nodes {run.nodes} --seed {run.seed} --preset {run.preset} --share {run.share:g}"
+    options = (
+        f"--nodes {run.nodes} --seed {run.seed} --preset {run.preset} --share {run.fraction:g}"
+    )
     if run.rings is not None:
         options += f" --rings {run.rings}"
     if run.seconds is not None:
@@ -208,13 +226,13 @@ def _show(
     console.print(f"replay: plumtree-quic sim {scenario} {options}", soft_wrap=True)
 
 
-def _bound(figure: Figure) -> str:
+def _format_bound(figure: Metric) -> str:
     sign = "\u2265" if figure.at_least else "\u2264"
-    verdict = "" if figure.holds else "  MISSED"
-    return f"{sign} {_number(figure.bound or 0.0)}{verdict}"
+    verdict = "" if figure.passed else "  MISSED"
+    return f"{sign} {_format_number(figure.bound or 0.0)}{verdict}"
 
 
-def _number(value: float) -> str:
+def _format_number(value: float) -> str:
     if value == math.inf:
         return "never"
     return f"{value:,.0f}" if float(value).is_integer() else f"{value:.4g}"
@@ -236,12 +254,12 @@ def seeds(
 
     Runs are deterministic for a given seed.
     """
-    seed_range = range(seed, seed + count) if minutes is None else _for_minutes(minutes, seed)
+    seed_range = (
+        range(seed, seed + count) if minutes is None else _seeds_for_duration(minutes, seed)
+    )
     is_single = minutes is None and count == 1
     runs = failed = deliveries = 0
-    for outcome in _run_all(
-        weather_chaos if chaos else randomized.weather_a_storm, seed_range, jobs
-    ):
+    for outcome in _run_all(run_chaos if chaos else randomized.run_randomized, seed_range, jobs):
         runs += 1
         deliveries += outcome.report.delivered
         click.echo(f"seed {outcome.seed}: {outcome.violation or 'ok'}")
@@ -256,7 +274,7 @@ def seeds(
     context.exit(1 if failed else 0)
 
 
-def _for_minutes(minutes: float, seed: int) -> Iterator[int]:
+def _seeds_for_duration(minutes: float, seed: int) -> Iterator[int]:
     deadline = time.monotonic() + 60 * minutes
     while time.monotonic() < deadline:
         yield seed
@@ -264,14 +282,14 @@ def _for_minutes(minutes: float, seed: int) -> Iterator[int]:
 
 
 def _run_all(
-    run_seed: Callable[[int], randomized.Outcome], seeds: Iterable[int], jobs: int
-) -> Iterator[randomized.Outcome]:
+    run_seed: Callable[[int], randomized.RunResult], seeds: Iterable[int], jobs: int
+) -> Iterator[randomized.RunResult]:
     """Run the seeds in up to `jobs` processes and yield the outcomes in seed order."""
     if jobs <= 1:
         yield from map(run_seed, seeds)
         return
     with concurrent.futures.ProcessPoolExecutor(jobs) as pool:
-        running: deque[concurrent.futures.Future[randomized.Outcome]] = deque()
+        running: deque[concurrent.futures.Future[randomized.RunResult]] = deque()
         for seed in seeds:
             running.append(pool.submit(run_seed, seed))
             if len(running) > jobs:

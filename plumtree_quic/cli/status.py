@@ -20,22 +20,22 @@ from rich.padding import Padding
 from rich.table import Table
 from rich.text import Text
 
-from plumtree_quic.admin.control_client import ask, socket_path
-from plumtree_quic.cli.control import as_json, with_state_dir
-from plumtree_quic.cli.names import has_name
+from plumtree_quic.admin.control_client import send_request, socket_path
+from plumtree_quic.cli.control import as_json, state_dir_option
+from plumtree_quic.cli.names import matches_name
 from plumtree_quic.ids import NodeId
 
-_COLOURS = {"healthy": "green", "degraded": "yellow", "unhealthy": "red"}
+_HEALTH_COLORS = {"healthy": "green", "degraded": "yellow", "unhealthy": "red"}
 # Console width for piped output, wider than any line.
-_ENDLESS = 1_000_000
+_UNLIMITED_WIDTH = 1_000_000
 
 
-def output() -> Console:
+def stdout_console() -> Console:
     """Return a console for stdout: terminal width on a terminal, otherwise unlimited."""
-    return Console() if sys.stdout.isatty() else Console(width=_ENDLESS, height=25)
+    return Console() if sys.stdout.isatty() else Console(width=_UNLIMITED_WIDTH, height=25)
 
 
-def shortened(text: str, width: int) -> str:
+def elide(text: str, width: int) -> str:
     """Elide the middle of `text` to fit `width`. The end is kept, since pod names differ there."""
     if len(text) <= width:
         return text
@@ -53,10 +53,10 @@ class _Cell:
         return Measurement.get(console, options, Text(self.text))
 
     def __rich_console__(self, console: Console, options: ConsoleOptions) -> RenderResult:
-        yield Text(" ".join(shortened(word, options.max_width) for word in self.text.split(" ")))
+        yield Text(" ".join(elide(word, options.max_width) for word in self.text.split(" ")))
 
 
-def short_names(node_ids: Iterable[str]) -> Callable[[str], str]:
+def name_shortener(node_ids: Iterable[str]) -> Callable[[str], str]:
     """Return a function that strips the common prefix of `node_ids`, up to a "/" or "#"."""
     ids = list(node_ids)
     prefix = os.path.commonprefix(ids)  # noqa: RUF071 - trimmed to a separator below
@@ -65,17 +65,17 @@ def short_names(node_ids: Iterable[str]) -> Callable[[str], str]:
 
 
 @click.command()
-@with_state_dir
+@state_dir_option
 @as_json
 def status(state_dir: str, as_json: bool) -> None:
     """Show a node's health, members and links. With --json, also include its counters."""
-    response = _ask(state_dir, "status", as_json)
+    response = _query(state_dir, "status", as_json)
     if response is not None:
-        show_status(output(), response)
+        show_status(stdout_console(), response)
 
 
 @click.command()
-@with_state_dir
+@state_dir_option
 @click.option(
     "--identity",
     metavar="ID",
@@ -98,17 +98,17 @@ def members(state_dir: str, identity: str | None, update_order: bool, as_json: b
     if identity is not None and "://" in identity:
         name = NodeId.parse(identity).identity
     op = "update_order" if update_order else "members"
-    response = ask(socket_path(state_dir), {"op": op})
+    response = send_request(socket_path(state_dir), {"op": op})
     if name is not None:
         response[op] = [
-            member for member in response[op] if has_name(_id_of(member).identity, name)
+            member for member in response[op] if matches_name(_id_of(member).identity, name)
         ]
     if as_json:
         click.echo(json.dumps(response))
     elif update_order:
         click.echo("\n".join(response[op]))
     else:
-        output().print(_member_table(response[op]))
+        stdout_console().print(_member_table(response[op]))
 
 
 def _id_of(member: dict[str, Any] | str) -> NodeId:
@@ -117,7 +117,7 @@ def _id_of(member: dict[str, Any] | str) -> NodeId:
 
 def _member_table(members: list[dict[str, Any]]) -> Table:
     """Build the member table, omitting optional columns that would be empty."""
-    shorten = short_names(_id_of(member).identity for member in members)
+    shorten = name_shortener(_id_of(member).identity for member in members)
     has_instances = any(_id_of(member).instance for member in members)
     columns = ("member", *(["instance"] if has_instances else []), "state", "zone", "address")
     has_data = any(member.get("data") for member in members)
@@ -128,7 +128,7 @@ def _member_table(members: list[dict[str, Any]]) -> Table:
     table = _table(*columns, "started", "seed", *(["policy"] if has_policy else []), *extra_columns)
     for member in members:
         node_id = _id_of(member)
-        _add(
+        _add_row(
             table,
             shorten(node_id.identity),
             *([node_id.instance] if has_instances else []),
@@ -139,12 +139,12 @@ def _member_table(members: list[dict[str, Any]]) -> Table:
             "seed" if member["seed"] else "",
             *([member["policy_digest"][:8] or "-"] if has_policy else []),
             *([", ".join(member["handlers"])] if has_handlers else []),
-            *([_data_text(member["data"])] if has_data else []),
+            *([_format_metadata(member["data"])] if has_data else []),
         )
     return table
 
 
-def _data_text(data: dict[str, Any]) -> str:
+def _format_metadata(data: dict[str, Any]) -> str:
     """Format a member's metadata on one line, escaping control characters."""
     text = ", ".join(
         f"{key}={value if isinstance(value, str) else json.dumps(value)}"
@@ -154,18 +154,18 @@ def _data_text(data: dict[str, Any]) -> str:
 
 
 @click.command()
-@with_state_dir
+@state_dir_option
 @as_json
 def peers(state_dir: str, as_json: bool) -> None:
     """List a node's links. Messages are pushed on eager links and announced on lazy links."""
-    response = _ask(state_dir, "peers", as_json)
+    response = _query(state_dir, "peers", as_json)
     if response is not None:
-        shorten = short_names(peer["node_id"] for peer in response["peers"])
-        output().print(link_table(response["peers"], shorten))
+        shorten = name_shortener(peer["node_id"] for peer in response["peers"])
+        stdout_console().print(link_table(response["peers"], shorten))
 
 
 @click.command()
-@with_state_dir
+@state_dir_option
 @as_json
 def tree(state_dir: str, as_json: bool) -> None:
     """Show a node's position in each origin's broadcast tree, most recently active first.
@@ -173,11 +173,11 @@ def tree(state_dir: str, as_json: bool) -> None:
     "from" is the parent that delivers the origin's messages, and "to" lists the children they are
     pushed to. "hops" and "age" describe the latest message.
     """
-    response = _ask(state_dir, "tree", as_json)
+    response = _query(state_dir, "tree", as_json)
     if response is None:
         return
     branches = response["branches"]
-    shorten = short_names(
+    shorten = name_shortener(
         node_id
         for branch in branches
         for node_id in (branch["origin"], branch["parent"], *branch["children"])
@@ -191,16 +191,16 @@ def tree(state_dir: str, as_json: bool) -> None:
         )
         children = ", ".join(map(shorten, branch["children"])) or "-"
         age = f"{branch['age_s']:,.1f} s"
-        _add(table, shorten(branch["origin"]), parent, children, str(branch["hops"]), age)
+        _add_row(table, shorten(branch["origin"]), parent, children, str(branch["hops"]), age)
     if branches:
-        output().print(table)
+        stdout_console().print(table)
     else:
         click.echo("no messages received yet")
 
 
 def show_status(console: Console, response: dict[str, Any]) -> None:
     """Print the status header and one line per member."""
-    console.print(*head(response), sep="\n")
+    console.print(*status_header(response), sep="\n")
     groups = Counter(
         entry["key_exchange"] for entry in response["peers"] if entry.get("key_exchange")
     )
@@ -208,25 +208,26 @@ def show_status(console: Console, response: dict[str, Any]) -> None:
         counts = ", ".join(f"{group} ({count})" for group, count in groups.most_common())
         console.print(Text(f"links by key exchange: {counts}"))
     links = {entry["node_id"]: entry for entry in response["peers"]}
-    shorten = short_names(entry["node_id"] for entry in response["members"])
+    shorten = name_shortener(entry["node_id"] for entry in response["members"])
     table = _table("member", "state", "zone", "address", "link", "rtt ms")
     for member in response["members"]:
         # A link to a failed member lingers for a few seconds but is unusable.
         link = None if member["state"] == "dead" else links.get(member["node_id"])
         is_self = member["node_id"] == response["node_id"]
-        _add(
+        _add_row(
             table,
             shorten(member["node_id"]),
             member["state"],
             member["zone"],
-            ", ".join(member["addresses"]) + (" (cannot be dialed)" if _doubt(link) else ""),
+            ", ".join(member["addresses"])
+            + (" (cannot be dialed)" if _undialable_note(link) else ""),
             "self" if is_self else "-" if link is None else "eager" if link["eager"] else "lazy",
             f"{link['rtt_ms']:.1f}" if link else "",
         )
     console.print(table)
 
 
-def head(response: dict[str, Any]) -> list[RenderableType]:
+def status_header(response: dict[str, Any]) -> list[RenderableType]:
     """Render the node's ID and health, followed by the indented reasons."""
     health = response["health"]
     name = f"{response['node_id']}  {response['address']}  health: "
@@ -241,18 +242,18 @@ def head(response: dict[str, Any]) -> list[RenderableType]:
     ]
     # They do not report their packet engine either.
     engine = f"  engine: {response['engine']['name']}" if "engine" in response else ""
-    return [Text.assemble(name, (health, _COLOURS[health]), engine), *reasons]
+    return [Text.assemble(name, (health, _HEALTH_COLORS[health]), engine), *reasons]
 
 
 def link_table(links: list[dict[str, Any]], shorten: Callable[[str], str]) -> Table:
     """Build a table with one row per link."""
     table = _table("peer", "zone", "address", "link", "rtt ms", "key exchange")
     for link in links:
-        _add(
+        _add_row(
             table,
             shorten(link["node_id"]),
             link["zone"],
-            link["address"] + _doubt(link),
+            link["address"] + _undialable_note(link),
             "eager" if link["eager"] else "lazy",
             f"{link['rtt_ms']:.1f}",
             link.get("key_exchange", ""),  # nodes before 0.3.0 do not report it
@@ -260,7 +261,7 @@ def link_table(links: list[dict[str, Any]], shorten: Callable[[str], str]) -> Ta
     return table
 
 
-def _doubt(link: dict[str, Any] | None) -> str:
+def _undialable_note(link: dict[str, Any] | None) -> str:
     """Return a note if a peer's advertised address is unreachable."""
     # Older nodes do not report this field.
     address = link.get("undialable") if link is not None else None
@@ -277,14 +278,14 @@ def _table(*columns: str) -> Table:
     return table
 
 
-def _add(table: Table, *cells: str) -> None:
+def _add_row(table: Table, *cells: str) -> None:
     """Add a row as plain text, so that rich does not interpret markup or emoji codes in it."""
     table.add_row(*map(_Cell, cells))
 
 
-def _ask(state_dir: str, op: str, as_json: bool) -> dict[str, Any] | None:
+def _query(state_dir: str, op: str, as_json: bool) -> dict[str, Any] | None:
     """Query the node and return the response. With `as_json`, print it and return None."""
-    response = ask(socket_path(state_dir), {"op": op})
+    response = send_request(socket_path(state_dir), {"op": op})
     if not as_json:
         return response
     click.echo(json.dumps(response))

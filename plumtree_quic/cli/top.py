@@ -20,12 +20,12 @@ from rich.markup import escape
 from rich.table import Table
 from rich.text import Text
 
-from plumtree_quic.admin.control_client import ask, socket_path
-from plumtree_quic.cli.control import as_json, with_state_dir
-from plumtree_quic.cli.status import head, link_table, output, short_names
-from plumtree_quic.observe.histogram import bound_of
+from plumtree_quic.admin.control_client import send_request, socket_path
+from plumtree_quic.cli.control import as_json, state_dir_option
+from plumtree_quic.cli.status import link_table, name_shortener, status_header, stdout_console
+from plumtree_quic.observe.histogram import quantile_bound
 
-EVERY_S = 1.0
+REFRESH_INTERVAL_S = 1.0
 # Rates and latencies are computed over this window.
 WINDOW_S = 10
 # (JSON key, column title, counter) for each rate.
@@ -37,11 +37,11 @@ _RATES = (
     ("bytes_in", "KB in", "net_bytes_in"),
     ("bytes_out", "KB out", "net_bytes_out"),
 )
-_SHARES = (("p50", 0.5), ("p99", 0.99))
+_PERCENTILES = (("p50", 0.5), ("p99", 0.99))
 
 
 @click.command()
-@with_state_dir
+@state_dir_option
 @as_json
 def top(state_dir: str, as_json: bool) -> None:
     """Monitor a node's health, rates, latencies and links. Press q or Ctrl-C to quit.
@@ -51,13 +51,13 @@ def top(state_dir: str, as_json: bool) -> None:
     """
     path = socket_path(state_dir)
     if as_json or not sys.stdout.isatty():
-        before = _pulse(path)
-        time.sleep(EVERY_S)
-        now = _pulse(path)
+        before = _fetch_sample(path)
+        time.sleep(REFRESH_INTERVAL_S)
+        now = _fetch_sample(path)
         if as_json:
-            click.echo(json.dumps({**now, **rates(before, now)}))
+            click.echo(json.dumps({**now, **compute_rates(before, now)}))
         else:
-            output().print(frame(before, now, len(now["peers"])))
+            stdout_console().print(render_screen(before, now, len(now["peers"])))
         return
     # Turn SIGTERM into SystemExit so that the terminal is restored.
     previous_handler = signal.signal(signal.SIGTERM, lambda signum, _: sys.exit(128 + signum))
@@ -70,18 +70,18 @@ def top(state_dir: str, as_json: bool) -> None:
 
 def _watch(path: Path) -> None:
     console = Console()
-    samples = deque([_pulse(path)], maxlen=WINDOW_S + 1)
-    with _keys() as read_key, Live(console=console, screen=True, auto_refresh=False) as live:
+    samples = deque([_fetch_sample(path)], maxlen=WINDOW_S + 1)
+    with _key_reader() as read_key, Live(console=console, screen=True, auto_refresh=False) as live:
         while True:
-            screen = frame(samples[0], samples[-1], console.height - 14)
+            screen = render_screen(samples[0], samples[-1], console.height - 14)
             live.update(screen, refresh=True)
-            if read_key(EVERY_S) in ("q", "Q"):
+            if read_key(REFRESH_INTERVAL_S) in ("q", "Q"):
                 return
-            samples.append(_pulse(path))
+            samples.append(_fetch_sample(path))
 
 
 @contextlib.contextmanager
-def _keys() -> Iterator[Callable[[float], str]]:
+def _key_reader() -> Iterator[Callable[[float], str]]:
     """Yield a function that waits for a key press and returns the key, or "" on timeout."""
     if not sys.stdin.isatty():
 
@@ -104,11 +104,11 @@ def _keys() -> Iterator[Callable[[float], str]]:
         termios.tcsetattr(sys.stdin, termios.TCSADRAIN, saved_mode)
 
 
-def _pulse(path: Path) -> dict[str, Any]:
-    return ask(path, {"op": "pulse"})
+def _fetch_sample(path: Path) -> dict[str, Any]:
+    return send_request(path, {"op": "pulse"})
 
 
-def rates(before: dict[str, Any], now: dict[str, Any]) -> dict[str, Any]:
+def compute_rates(before: dict[str, Any], now: dict[str, Any]) -> dict[str, Any]:
     """Compute per-second rates and latency percentiles between two samples.
 
     Each percentile is the upper bound of its histogram bucket. It is None if no message arrived or
@@ -123,14 +123,14 @@ def rates(before: dict[str, Any], now: dict[str, Any]) -> dict[str, Any]:
         (bound, count - earlier)
         for (bound, count), (_, earlier) in zip(now["latency"], before["latency"], strict=True)
     ]
-    bounds = {name: bound_of(quantile, buckets) for name, quantile in _SHARES}
+    bounds = {name: quantile_bound(quantile, buckets) for name, quantile in _PERCENTILES}
     latency_ms = {name: bound and bound * 1000 for name, bound in bounds.items()}
     return {"per_second": per_second, "latency_ms": latency_ms}
 
 
-def frame(before: dict[str, Any], now: dict[str, Any], links_max: int) -> RenderableType:
+def render_screen(before: dict[str, Any], now: dict[str, Any], links_max: int) -> RenderableType:
     """Render the screen, listing at most `links_max` links, slowest first."""
-    summary = rates(before, now)
+    summary = compute_rates(before, now)
     table = Table(box=None, pad_edge=False)
     row = []
     for name, title, _ in _RATES:
@@ -147,13 +147,13 @@ def frame(before: dict[str, Any], now: dict[str, Any], links_max: int) -> Render
     expiry = Text(f"certificate: {days:,.1f} days left", style="bold red" if days < 7 else "")
     links = sorted(now["peers"], key=lambda link: -link["rtt_ms"])
     parts: list[RenderableType] = [
-        *head(now),
+        *status_header(now),
         Text.assemble(f"members: {states}   links: {len(links)}   ", expiry),
         "",
         Text("rates per second; latency from signing to delivery", style="dim"),
         table,
         "",
-        link_table(links[: max(1, links_max)], short_names(link["node_id"] for link in links)),
+        link_table(links[: max(1, links_max)], name_shortener(link["node_id"] for link in links)),
     ]
     if len(links) > max(1, links_max):
         parts.append(Text(f"and {len(links) - max(1, links_max)} more", style="dim"))

@@ -5,11 +5,11 @@ import os
 from plumtree_quic.errors import ConfigError, is_document, quote, redact
 
 # Default subscription buffer limits, the same as for `Node.subscribe`.
-BUFFER = 262_144
-BUFFER_BYTES = 256 << 20
+DEFAULT_BUFFER = 262_144
+DEFAULT_BUFFER_BYTES = 256 << 20
 
 
-def directory_of(state_dir: str | os.PathLike[str] | None) -> str:
+def resolve_state_dir(state_dir: str | os.PathLike[str] | None) -> str:
     """Return `state_dir` or $PLUMTREE_STATE_DIR. Raises ConfigError if neither is usable."""
     directory = state_dir if state_dir is not None else os.environ.get("PLUMTREE_STATE_DIR")
     if not directory:

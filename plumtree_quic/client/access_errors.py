@@ -9,10 +9,10 @@ from pathlib import Path
 from plumtree_quic.system import ADD_TO_GROUP
 
 
-def why_closed(path: Path) -> str:
+def explain_permission_error(path: Path) -> str:
     """Explain a PermissionError for `path`, a socket in a state directory."""
-    user = _name_of_user(os.geteuid())
-    denied, mode_bit = _closed_at(path)
+    user = _user_name(os.geteuid())
+    denied, mode_bit = _first_inaccessible(path)
     if denied not in (path, path.parent):
         return f"user {user} cannot access {denied}, which contains the node's state directory"
     try:
@@ -20,19 +20,19 @@ def why_closed(path: Path) -> str:
     except OSError as error:  # the node has just exited
         return f"no node is listening at {path} ({error.strerror})"
     if info.st_mode & (mode_bit << 3):
-        group = _name_of_group(info.st_gid)
+        group = _group_name(info.st_gid)
         command = ADD_TO_GROUP.format(group=group, user=user)
         return (
             f"this node is restricted to group {group}: add this user with `{command}`, "
             "then log in again and retry"
         )
     return (
-        f"the node at {path.parent} is restricted to user {_name_of_user(info.st_uid)}: start it "
+        f"the node at {path.parent} is restricted to user {_user_name(info.st_uid)}: start it "
         "with --socket-group to give a group access"
     )
 
 
-def _closed_at(path: Path) -> tuple[Path, int]:
+def _first_inaccessible(path: Path) -> tuple[Path, int]:
     """Return the first inaccessible path component, and the S_I*OTH bit needed to access it."""
     effective = os.access in os.supports_effective_ids
     for parent in reversed(path.absolute().parents):
@@ -41,14 +41,14 @@ def _closed_at(path: Path) -> tuple[Path, int]:
     return path, stat.S_IWOTH
 
 
-def _name_of_user(uid: int) -> str:
+def _user_name(uid: int) -> str:
     try:
         return pwd.getpwuid(uid).pw_name
     except KeyError:
         return str(uid)
 
 
-def _name_of_group(gid: int) -> str:
+def _group_name(gid: int) -> str:
     try:
         return grp.getgrgid(gid).gr_name
     except KeyError:

@@ -9,7 +9,7 @@ Payload = bytes | bytearray | memoryview
 _FOREVER_S = 1e9
 
 
-def seconds(timeout: object) -> float:
+def parse_timeout(timeout: object) -> float:
     """Return a timeout in seconds. Raises ConfigError if it is invalid."""
     if isinstance(timeout, int | float) and 0 <= timeout < _FOREVER_S and timeout is not True:
         return timeout
@@ -20,7 +20,7 @@ def seconds(timeout: object) -> float:
     return _FOREVER_S if checked is None else min(checked, _FOREVER_S)
 
 
-def payload_of(payload: object) -> bytes:
+def parse_payload(payload: object) -> bytes:
     """Return a payload as bytes. Raises ConfigError if it is invalid."""
     if type(payload) is bytes:
         return payload
@@ -29,7 +29,7 @@ def payload_of(payload: object) -> bytes:
     return check_bytes("payload", payload)
 
 
-def topic_of(topic: object) -> str:
+def parse_topic(topic: object) -> str:
     """Return a topic as a string. Raises ConfigError if it is invalid."""
     if type(topic) is str:
         return topic  # the node validates the contents
@@ -38,7 +38,7 @@ def topic_of(topic: object) -> str:
     return check_topic(topic)
 
 
-def headers_of(headers: Mapping[str, str] | None) -> dict[str, str] | None:
+def parse_headers(headers: Mapping[str, str] | None) -> dict[str, str] | None:
     """Return headers as a JSON-serializable dict. Raises ConfigError if they are invalid."""
     if headers is None:
         return None
@@ -48,7 +48,7 @@ def headers_of(headers: Mapping[str, str] | None) -> dict[str, str] | None:
     return dict(headers)
 
 
-def ids_of(among: Any) -> list[str] | None:
+def parse_member_ids(among: Any) -> list[str] | None:
     """Return the node IDs in `among`. Raises ConfigError if it is not a collection."""
     if among is None:
         return None

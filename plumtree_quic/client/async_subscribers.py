@@ -12,17 +12,17 @@ from typing import Any
 from plumtree_quic.api.message import Message, with_blocking_ack
 from plumtree_quic.client import hosts
 from plumtree_quic.client.connection import Connection
-from plumtree_quic.client.subscribers import Subscriber, error_of
+from plumtree_quic.client.subscribers import Subscriber, capture_error
 from plumtree_quic.concurrency.loop_thread import running_loop
-from plumtree_quic.concurrency.threads import Workers
+from plumtree_quic.concurrency.threads import DaemonThreadPool
 from plumtree_quic.errors import PlumtreeError
 
 logger = logging.getLogger("plumtree_quic")
 
 # Messages go to a thread in batches, because a thread switch costs as much as many short calls.
-_BATCH = 256
+_BATCH_MAX = 256
 
-_caller: contextvars.ContextVar["SubscriberTask | None"] = contextvars.ContextVar(
+_current_subscriber: contextvars.ContextVar["SubscriberTask | None"] = contextvars.ContextVar(
     "subscriber", default=None
 )
 
@@ -38,12 +38,12 @@ class SubscriberTask:
         self._connect = connect
         self._loop = asyncio.get_running_loop()
         self._context = subscriber.context.copy()
-        self._context.run(_caller.set, self)
+        self._context.run(_current_subscriber.set, self)
         self._batch: deque[Message | None] = deque()
         self._is_stopped = self._is_calling = False
         self._feed = subscriber.new_feed()
         self._connection = connect()
-        self._connection.follow(self._feed)
+        self._connection.add_feed(self._feed)
         self.task = self._loop.create_task(self._supervise(), context=self._context.copy())
 
     def stop(self) -> None:
@@ -53,20 +53,20 @@ class SubscriberTask:
             self.task.cancel()
 
     @property
-    def is_caller(self) -> bool:
+    def is_current(self) -> bool:
         """Whether the calling code is running inside this subscriber."""
-        return _caller.get() is self
+        return _current_subscriber.get() is self
 
     async def _supervise(self) -> None:
         name = self._subscriber.name
-        thread = None if self._subscriber.is_async else Workers(1, name)
+        thread = None if self._subscriber.is_async else DaemonThreadPool(1, name)
         try:
             while not self._is_stopped:
                 try:
                     await self._step(thread)
                     continue
                 except PlumtreeError as error:
-                    self._subscriber.report_end(error)
+                    self._subscriber.log_subscription_error(error)
                     self._feed = self._subscriber.new_feed()
                 except Exception:
                     logger.exception(
@@ -75,30 +75,30 @@ class SubscriberTask:
                     if thread is not None:
                         # The thread failed to start. `_batch` keeps its messages for the next one.
                         thread.shutdown()
-                        thread = Workers(1, name)
-                await asyncio.sleep(hosts.RETRY_S)
+                        thread = DaemonThreadPool(1, name)
+                await asyncio.sleep(hosts.RETRY_DELAY_S)
         finally:
             self._is_stopped = True
-            self._connection.end(self._feed)
+            self._connection.close_feed(self._feed)
             if thread is not None:
                 thread.shutdown()
 
-    async def _step(self, thread: Workers | None) -> None:
+    async def _step(self, thread: DaemonThreadPool | None) -> None:
         feed, batch = self._feed, self._batch
         while not batch and not feed.pending:
-            if feed.is_over():
+            if feed.check_closed():
                 self._is_stopped = True
                 return
             self._connection = self._connect()
-            self._connection.follow(feed)
-            await self._connection.wait_for(feed, math.inf)
+            self._connection.add_feed(feed)
+            await self._connection.wait_readable(feed, math.inf)
         self._is_calling = True
         try:
             if thread is None:
                 await self._call_async(feed.pop())
             else:
                 # Leave durable messages in the feed, which drops them if their session closes.
-                size = 1 if feed.wanted.name else _BATCH
+                size = 1 if feed.options.name else _BATCH_MAX
                 while feed.pending and len(batch) < size:
                     batch.append(feed.pop())
                 await self._loop.run_in_executor(thread, self._call_batch)
@@ -107,7 +107,7 @@ class SubscriberTask:
 
     async def _call_async(self, message: Message | None) -> None:
         async def call() -> BaseException | None:
-            return await error_of(self._subscriber.call(message))
+            return await capture_error(self._subscriber.call(message))
 
         # A task per call isolates the call's context variables and cancellations.
         task = self._loop.create_task(call(), context=self._context.copy())
@@ -116,7 +116,7 @@ class SubscriberTask:
         finally:
             task.cancel()
         error = asyncio.CancelledError() if task.cancelled() else task.result()
-        self._subscriber.report(message, error)
+        self._subscriber.log_error(message, error)
 
     def _call_batch(self) -> None:
         while self._batch and not self._is_stopped:
@@ -127,9 +127,9 @@ class SubscriberTask:
             message = with_blocking_ack(message, self._wait, lambda: running_loop() is self._loop)
         if (awaitable := self._subscriber.call(message)) is not None:
             try:
-                self._subscriber.report(message, self._wait(error_of(awaitable)))
+                self._subscriber.log_error(message, self._wait(capture_error(awaitable)))
             except CancelledError as error:  # the subscriber canceled its own task
-                self._subscriber.report(message, error)
+                self._subscriber.log_error(message, error)
 
     def _wait(self, awaitable: Coroutine[Any, Any, Any]) -> Any:
         return asyncio.run_coroutine_threadsafe(awaitable, self._loop).result()

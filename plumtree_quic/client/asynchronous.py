@@ -10,14 +10,20 @@ from collections.abc import AsyncIterator, Callable, Collection, Iterable, Mappi
 from types import TracebackType
 from typing import TYPE_CHECKING, Literal, Self, TypeVar, overload
 
-from plumtree_quic.api.subscribe import Wanted
-from plumtree_quic.client import BUFFER, BUFFER_BYTES, calls, directory_of, hosts
-from plumtree_quic.client.arguments import Payload, check_on_gap, seconds
+from plumtree_quic.api.subscribe import SubscribeOptions
+from plumtree_quic.client import (
+    DEFAULT_BUFFER,
+    DEFAULT_BUFFER_BYTES,
+    calls,
+    hosts,
+    resolve_state_dir,
+)
+from plumtree_quic.client.arguments import Payload, check_on_gap, parse_timeout
 from plumtree_quic.client.async_subscribers import SubscriberTask
 from plumtree_quic.client.asyncio_driver import AsyncioDriver
 from plumtree_quic.client.connection import Connection
 from plumtree_quic.client.feed import Feed, OnGap
-from plumtree_quic.client.frames import socket_of
+from plumtree_quic.client.frames import control_socket_path
 from plumtree_quic.client.receipts import ClientReceipt
 from plumtree_quic.client.subscribers import Subscriber
 from plumtree_quic.client.subscriptions import AsyncSubscription
@@ -35,7 +41,7 @@ if TYPE_CHECKING:
 logger = logging.getLogger("plumtree_quic")
 
 # Strong references to the reconnect tasks; an event loop holds only weak ones.
-_keepers: dict[asyncio.Task[None], Connection] = {}
+_reconnect_tasks: dict[asyncio.Task[None], Connection] = {}
 
 _T = TypeVar("_T")
 _S = TypeVar("_S", bound="Callable[[Message], object]")
@@ -59,19 +65,19 @@ class AsyncClient:
     def __init__(
         self, state_dir: str | os.PathLike[str] | None = None, *, timeout: float = 10.0
     ) -> None:
-        self._timeout_s = seconds(timeout)
-        self._directory = directory_of(state_dir)
-        socket_of(self._directory)  # raises ConfigError
+        self._timeout_s = parse_timeout(timeout)
+        self._directory = resolve_state_dir(state_dir)
+        control_socket_path(self._directory)  # raises ConfigError
         self._loop: asyncio.AbstractEventLoop | None = None
         self._connection: Connection | None = None
-        self._keeping: asyncio.Task[None] | None = None
+        self._reconnect_task: asyncio.Task[None] | None = None
         self._subscribers: list[Subscriber] = []
         self._tasks: dict[Subscriber, SubscriberTask] = {}
 
     async def __aenter__(self) -> Self:
         for subscriber in self._subscribers:
             subscriber.context = contextvars.copy_context()
-        self._use()
+        self._get_connection()
         self._start_subscribers()
         return self
 
@@ -87,13 +93,13 @@ class AsyncClient:
         """Close all subscriptions and the connection. The next call reconnects."""
         connection, reconnect_task, tasks, self._tasks = (
             self._connection,
-            self._keeping,
+            self._reconnect_task,
             self._tasks,
             {},
         )
         if connection is None or reconnect_task is None:
             return
-        if not self._is_here():
+        if not self._is_connection_current():
             # The connection's event loop has stopped, or is running in another thread.
             self._connection = None
             is_running = reconnect_task.get_loop().is_running() or connection.driver.is_inherited
@@ -102,11 +108,11 @@ class AsyncClient:
         for runner in tasks.values():
             runner.stop()
         pending = {
-            runner.task: subscriber for subscriber, runner in tasks.items() if not runner.is_caller
+            runner.task: subscriber for subscriber, runner in tasks.items() if not runner.is_current
         }
         try:
             if pending:
-                for task in (await asyncio.wait(pending, timeout=hosts.WORK_S))[1]:
+                for task in (await asyncio.wait(pending, timeout=hosts.JOIN_TIMEOUT_S))[1]:
                     text = "%s did not finish in time; canceling it"
                     logger.info(text, pending[task].name, extra={"event": "subscriber.unfinished"})
             await connection.close()
@@ -126,35 +132,37 @@ class AsyncClient:
         async with self:
             yield
 
-    def _is_here(self) -> bool:
+    def _is_connection_current(self) -> bool:
         """Return whether the latest connection belongs to this process and event loop."""
         connection = self._connection
         is_ours = connection is not None and not connection.driver.is_inherited
         return is_ours and self._loop is running_loop()
 
-    def _use(self) -> Connection:
+    def _get_connection(self) -> Connection:
         """Return the connection for the running event loop, creating it if necessary."""
-        connection, is_current = self._connection, self._is_here()
+        connection, is_current = self._connection, self._is_connection_current()
         if connection is not None and is_current and connection.is_open:
             return connection
         # Clean up after abandoned loops: only `asyncio.run` cancels a loop's tasks on exit.
-        for task, other in tuple(_keepers.items()):
+        for task, other in tuple(_reconnect_tasks.items()):
             loop = task.get_loop()
             is_abandoned = loop.is_closed() or (other is connection and not loop.is_running())
             if (
                 is_abandoned
-                and _keepers.pop(task, None) is not None
+                and _reconnect_tasks.pop(task, None) is not None
                 and not other.driver.is_inherited
             ):
                 other.disconnect()
         driver = AsyncioDriver()
         connection = Connection(self._directory, self._timeout_s, driver, connection)
         self._connection, self._loop = connection, driver.loop
-        self._keeping = driver.loop.create_task(_keep(connection), context=contextvars.Context())
-        _keepers[self._keeping] = connection
-        self._keeping.add_done_callback(lambda task: _keepers.pop(task, None))
+        self._reconnect_task = driver.loop.create_task(
+            _keep_connected(connection), context=contextvars.Context()
+        )
+        _reconnect_tasks[self._reconnect_task] = connection
+        self._reconnect_task.add_done_callback(lambda task: _reconnect_tasks.pop(task, None))
         # `asyncio.run` cancels the task on exit.
-        self._keeping.add_done_callback(lambda _: connection.disconnect())
+        self._reconnect_task.add_done_callback(lambda _: connection.disconnect())
         if not is_current:
             self._tasks = {}
         if not is_current or self._tasks:
@@ -164,11 +172,11 @@ class AsyncClient:
     def _start_subscribers(self) -> None:
         for subscriber in self._subscribers:
             if subscriber not in self._tasks or self._tasks[subscriber].task.done():
-                self._tasks[subscriber] = SubscriberTask(subscriber, self._use)
+                self._tasks[subscriber] = SubscriberTask(subscriber, self._get_connection)
 
-    async def _do(self, operation: calls.Work[_T], timeout: float | None = None) -> _T:  # noqa: ASYNC109
+    async def _run(self, operation: calls.Operation[_T], timeout: float | None = None) -> _T:  # noqa: ASYNC109
         return await operation(
-            self._use(), self._timeout_s if timeout is None else seconds(timeout)
+            self._get_connection(), self._timeout_s if timeout is None else parse_timeout(timeout)
         )
 
     # --- messages -------------------------------------------------------------------------------
@@ -188,7 +196,7 @@ class AsyncClient:
         only with own=True. The node cannot see this process's current span, so pass `trace` to
         propagate it.
         """
-        sent = await self._do(calls.broadcast(payload, topic, headers, trace), timeout)
+        sent = await self._run(calls.broadcast(payload, topic, headers, trace), timeout)
         return ClientReceipt(*sent)
 
     async def broadcast_many(
@@ -209,7 +217,7 @@ class AsyncClient:
         `covered` raises LocalProtocolError if sending took more than 1,024 calls to the node. Each
         call carries up to 64 KiB or 1,024 messages, or a single larger message.
         """
-        sent = await self._do(calls.broadcast_many(payloads, topic, headers, trace), timeout)
+        sent = await self._run(calls.broadcast_many(payloads, topic, headers, trace), timeout)
         return ClientReceipt(*sent)
 
     def subscribe(
@@ -217,8 +225,8 @@ class AsyncClient:
         topic: str | Collection[str] | None = None,
         *,
         own: bool = False,
-        buffer: int = BUFFER,
-        buffer_bytes: int = BUFFER_BYTES,
+        buffer: int = DEFAULT_BUFFER,
+        buffer_bytes: int = DEFAULT_BUFFER_BYTES,
         order: Literal["unordered", "fifo"] = "unordered",
         when_full: "WhenFull | None" = None,
         since: datetime.datetime | float | None = None,
@@ -247,7 +255,7 @@ class AsyncClient:
             on_gap: also called after a reconnect. Without it, a lost connection is only logged.
         """
         check_on_gap(on_gap, in_thread=False)
-        options = Wanted.read(
+        options = SubscribeOptions.parse(
             topic=topic,
             own=own,
             buffer=buffer,
@@ -258,7 +266,9 @@ class AsyncClient:
             ack=ack,
             name=name,
         )
-        return AsyncSubscription(self._use, Feed(options, goes_on=on_gap is not None), on_gap)
+        return AsyncSubscription(
+            self._get_connection, Feed(options, reports_gaps=on_gap is not None), on_gap
+        )
 
     @overload
     def subscriber(
@@ -324,8 +334,8 @@ class AsyncClient:
 
         def add(function: _S) -> _S:
             self._subscribers.append(Subscriber(topic, function, on_gap, **options))
-            if self._is_here():
-                self._use()
+            if self._is_connection_current():
+                self._get_connection()
                 self._start_subscribers()
             return function
 
@@ -343,7 +353,7 @@ class AsyncClient:
         headers: Mapping[str, str] | None = None,
     ) -> bytes:
         """Send an RPC request to one member and return its reply. See `Node.request`."""
-        return await self._do(calls.request(node_id, payload, handler, headers), timeout)
+        return await self._run(calls.request(node_id, payload, handler, headers), timeout)
 
     async def request_any(
         self,
@@ -358,7 +368,7 @@ class AsyncClient:
 
         The local node may handle it too. See `Node.request_any`.
         """
-        return await self._do(calls.request_any(payload, handler, among, headers), timeout)
+        return await self._run(calls.request_any(payload, handler, among, headers), timeout)
 
     async def request_any_reply(
         self,
@@ -370,7 +380,7 @@ class AsyncClient:
         headers: Mapping[str, str] | None = None,
     ) -> "Reply":
         """Like `request_any`, but return a `Reply` whose `origin` is the member that replied."""
-        return await self._do(calls.request_any_reply(payload, handler, among, headers), timeout)
+        return await self._run(calls.request_any_reply(payload, handler, among, headers), timeout)
 
     def request_all(
         self,
@@ -390,11 +400,13 @@ class AsyncClient:
 
         The local node may reply too. See `Node.request_all`.
         """
-        timeout_s = self._timeout_s if timeout is None else seconds(timeout)
-        return self._replies(calls.Replies(payload, handler, among, headers), timeout_s)
+        timeout_s = self._timeout_s if timeout is None else parse_timeout(timeout)
+        return self._iter_replies(calls.ReplyStream(payload, handler, among, headers), timeout_s)
 
-    async def _replies(self, replies: calls.Replies, timeout_s: float) -> "AsyncIterator[Reply]":
-        connection = self._use()
+    async def _iter_replies(
+        self, replies: calls.ReplyStream, timeout_s: float
+    ) -> "AsyncIterator[Reply]":
+        connection = self._get_connection()
         try:
             while (reply := await replies.next(connection, timeout_s)) is not None:
                 yield reply
@@ -403,18 +415,18 @@ class AsyncClient:
 
     async def members(self, *, identity: "NodeId | str | None" = None) -> "list[Member]":
         """Return all members known to the node. See `Node.members`."""
-        return await self._do(calls.members(identity))
+        return await self._run(calls.members(identity))
 
     async def health(self) -> "Health":
         """Return the node's health. See `Node.health`."""
-        return await self._do(calls.health())
+        return await self._run(calls.health())
 
 
-async def _keep(connection: Connection) -> None:
+async def _keep_connected(connection: Connection) -> None:
     """Run `Connection.keep_connected`, restarting it if it fails."""
     while connection.is_open:
         try:
-            await connection.keep()
+            await connection.keep_connected()
         except Exception:
             logger.exception("reconnecting failed; retrying", extra={"event": "client.error"})
-            await asyncio.sleep(hosts.RETRY_S)
+            await asyncio.sleep(hosts.RETRY_DELAY_S)

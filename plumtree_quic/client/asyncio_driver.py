@@ -6,11 +6,11 @@ import math
 from collections.abc import Awaitable, Callable, Coroutine
 from typing import Any
 
-from plumtree_quic.client.driver import Driver
-from plumtree_quic.client.session import Link, Waiters
+from plumtree_quic.client.driver import ClientDriver
+from plumtree_quic.client.session import Session, WaiterSet
 
 
-class AsyncioDriver(Driver):
+class AsyncioDriver(ClientDriver):
     """Performs a client's socket I/O on the running event loop."""
 
     def __init__(self) -> None:
@@ -22,7 +22,7 @@ class AsyncioDriver(Driver):
         """Return the event loop's time."""
         return self.loop.time()
 
-    async def wait(self, waiters: Waiters, deadline: float) -> None:
+    async def wait(self, waiters: WaiterSet, deadline: float) -> None:
         """Wait until woken through `waiters`, or until `deadline`."""
         woken = self.loop.create_future()
 
@@ -57,12 +57,12 @@ class AsyncioDriver(Driver):
         """Call `write` immediately."""
         write()
 
-    def flush_soon(self, session: Link) -> None:
+    def flush_soon(self, session: Session) -> None:
         """Flush `session` on the next event loop iteration."""
         if not self.is_inherited and not self.loop.is_closed():
             self.loop.call_soon(self._flush, session)
 
-    def _flush(self, session: Link, has_writer: bool = False) -> None:
+    def _flush(self, session: Session, has_writer: bool = False) -> None:
         if session not in self.sockets:
             return
         self.flush(session)
@@ -71,16 +71,16 @@ class AsyncioDriver(Driver):
         elif has_writer and session.is_open:
             self.loop.remove_writer(self.sockets[session].fileno())
 
-    def connect(self, session: Link) -> None:
+    def connect(self, session: Session) -> None:
         """Open the session's socket and watch it for input."""
         super().connect(session)
         self.loop.add_reader(self.sockets[session].fileno(), self._read, session)
 
-    def _read(self, session: Link) -> None:
+    def _read(self, session: Session) -> None:
         if session in self.sockets:
             self.read(session)
 
-    def disconnect(self, session: Link) -> None:
+    def disconnect(self, session: Session) -> None:
         """Stop watching the session's socket and close it."""
         self.loop.remove_reader(self.sockets[session].fileno())
         self.loop.remove_writer(self.sockets[session].fileno())

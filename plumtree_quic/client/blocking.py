@@ -9,8 +9,8 @@ from collections.abc import Callable, Collection, Iterable, Iterator, Mapping
 from types import TracebackType
 from typing import TYPE_CHECKING, Literal, Self, TypeVar, overload
 
-from plumtree_quic.client import BUFFER, BUFFER_BYTES, directory_of, hosts
-from plumtree_quic.client.arguments import Payload, check_on_gap, seconds
+from plumtree_quic.client import DEFAULT_BUFFER, DEFAULT_BUFFER_BYTES, hosts, resolve_state_dir
+from plumtree_quic.client.arguments import Payload, check_on_gap, parse_timeout
 
 if TYPE_CHECKING:
     import datetime
@@ -19,7 +19,7 @@ if TYPE_CHECKING:
     from plumtree_quic.api.message import Message
     from plumtree_quic.api.results import Reply
     from plumtree_quic.api.subscribe import WhenFull
-    from plumtree_quic.client.calls import Replies, Work
+    from plumtree_quic.client.calls import Operation, ReplyStream
     from plumtree_quic.client.receipts import BlockingClientReceipt
     from plumtree_quic.client.subscribers import Subscriber
     from plumtree_quic.client.subscriptions import ClientSubscription
@@ -65,43 +65,47 @@ class Client:
     ) -> None:
         from plumtree_quic.client import calls, receipts, thread_connection
 
-        self._calls, self._receipt = calls, receipts.BlockingClientReceipt
-        self._new_connection = thread_connection.ThreadConnection
+        self._calls, self._receipt_class = calls, receipts.BlockingClientReceipt
+        self._connection_class = thread_connection.ThreadConnection
         # Keyed by process ID. `setdefault` avoids a lock, which a fork or signal could leave held.
         self._connections: dict[int, ThreadConnection] = {}
         self._previous: ThreadConnection | None = None
-        self._directory = directory_of(state_dir)
+        self._directory = resolve_state_dir(state_dir)
         self._timeout_s = timeout
         self._subscribers: list[Subscriber] = []
-        self._spare: Client | None = None
+        self._reentrant_client: Client | None = None
         # Incremented by `close`, so that a subscription inherited across a fork can detect it.
-        self.closes = 0
+        self.close_count = 0
         weakref.finalize(self, _abort, self._connections).atexit = False
 
-    def _use(self) -> "ThreadConnection":
+    def _get_connection(self) -> "ThreadConnection":
         """Return this process's connection, creating it if necessary."""
         connection = self._connections.get(os.getpid()) or self._connect()
         if hosts.unstarted:
             hosts.retry_unstarted()
-        if not connection.driver.is_in_step:
+        if not connection.driver.is_reentrant_call:
             return connection
         # A signal handler or finalizer interrupted this thread while it was using the connection.
-        self._spare = self._spare or Client(self._directory, timeout=self._timeout_s)
-        return self._spare._use()
+        self._reentrant_client = self._reentrant_client or Client(
+            self._directory, timeout=self._timeout_s
+        )
+        return self._reentrant_client._get_connection()
 
     def _connect(self) -> "ThreadConnection":
         pid = os.getpid()
         for other_pid in [key for key in list(self._connections) if key != pid]:
             if (inherited := self._connections.pop(other_pid, None)) is not None:
                 inherited.driver.disown()
-        created = self._new_connection(self._directory, seconds(self._timeout_s), self._previous)
+        created = self._connection_class(
+            self._directory, parse_timeout(self._timeout_s), self._previous
+        )
         connection = self._previous = self._connections.setdefault(pid, created)
-        hosts.check_process()
+        hosts.reset_after_fork()
         return connection
 
-    def _do(self, operation: "Work[_T]", timeout: float | None = None) -> _T:
-        connection = self._use()
-        timeout_s = connection.timeout_s if timeout is None else seconds(timeout)
+    def _run(self, operation: "Operation[_T]", timeout: float | None = None) -> _T:
+        connection = self._get_connection()
+        timeout_s = connection.timeout_s if timeout is None else parse_timeout(timeout)
         return connection.driver.run(operation(connection, timeout_s))
 
     def __enter__(self) -> Self:
@@ -121,23 +125,23 @@ class Client:
         A subscriber call in progress gets 5 s to finish, during which it can still publish and
         acknowledge. No new calls start. This is safe to call from a subscriber or a signal handler.
         """
-        hosts.in_children.discard(self._start_subscribers)
+        hosts.child_hooks.discard(self._start_subscribers)
         self._subscribers = []
         if (connection := self._connections.get(os.getpid())) is not None:
             workers, connection.subscribers = tuple(connection.subscribers.values()), {}
             for worker in workers:
                 worker.stop()
             try:
-                if not connection.driver.is_in_step:
+                if not connection.driver.is_reentrant_call:
                     hosts.join(workers)
                     connection.driver.run(connection.close())
             finally:
                 if self._connections.get(os.getpid()) is connection:
                     self._connections.pop(os.getpid(), None)
                 connection.driver.call_soon(connection.abort)
-        self.closes += 1
-        if self._spare is not None:
-            self._spare.close()
+        self.close_count += 1
+        if self._reentrant_client is not None:
+            self._reentrant_client.close()
 
     # --- messages -------------------------------------------------------------------------------
 
@@ -157,7 +161,7 @@ class Client:
         propagate it.
         """
         operation = self._calls.broadcast(payload, topic, headers, trace)
-        return self._receipt(self, self._do(operation, timeout))
+        return self._receipt_class(self, self._run(operation, timeout))
 
     def broadcast_many(
         self,
@@ -178,15 +182,15 @@ class Client:
         call carries up to 64 KiB or 1,024 messages, or a single larger message.
         """
         operation = self._calls.broadcast_many(payloads, topic, headers, trace)
-        return self._receipt(self, self._do(operation, timeout))
+        return self._receipt_class(self, self._run(operation, timeout))
 
     def subscribe(
         self,
         topic: str | Collection[str] | None = None,
         *,
         own: bool = False,
-        buffer: int = BUFFER,
-        buffer_bytes: int = BUFFER_BYTES,
+        buffer: int = DEFAULT_BUFFER,
+        buffer_bytes: int = DEFAULT_BUFFER_BYTES,
         order: Literal["unordered", "fifo"] = "unordered",
         when_full: "WhenFull | None" = None,
         since: "datetime.datetime | float | None" = None,
@@ -215,11 +219,11 @@ class Client:
             on_gap: also called after a reconnect, and in a forked child. Without it, a lost
                 connection is only logged.
         """
-        from plumtree_quic.api.subscribe import Wanted
+        from plumtree_quic.api.subscribe import SubscribeOptions
         from plumtree_quic.client.subscriptions import ClientSubscription
 
         check_on_gap(on_gap, in_thread=True)
-        options = Wanted.read(
+        options = SubscribeOptions.parse(
             topic=topic,
             own=own,
             buffer=buffer,
@@ -307,7 +311,7 @@ class Client:
             if ack != "manual" or not hosts.is_gunicorn_preloading():
                 self._start(subscriber, can_raise=True)
             self._subscribers.append(subscriber)
-            hosts.in_children.add(self._start_subscribers)
+            hosts.child_hooks.add(self._start_subscribers)
             return function
 
         return add if function is None else add(function)
@@ -319,7 +323,7 @@ class Client:
     def _start(self, subscriber: "Subscriber", *, can_raise: bool) -> None:
         from plumtree_quic.client.thread_subscribers import SubscriberThread
 
-        connection = self._use()
+        connection = self._get_connection()
         if not hosts.is_uwsgi_loading() and subscriber not in connection.subscribers:
             SubscriberThread(connection, subscriber).start(can_raise=can_raise)
 
@@ -335,7 +339,7 @@ class Client:
         headers: Mapping[str, str] | None = None,
     ) -> bytes:
         """Send an RPC request to one member and return its reply. See `Node.request`."""
-        return self._do(self._calls.request(node_id, payload, handler, headers), timeout)
+        return self._run(self._calls.request(node_id, payload, handler, headers), timeout)
 
     def request_any(
         self,
@@ -350,7 +354,7 @@ class Client:
 
         The local node may handle it too. See `Node.request_any`.
         """
-        return self._do(self._calls.request_any(payload, handler, among, headers), timeout)
+        return self._run(self._calls.request_any(payload, handler, among, headers), timeout)
 
     def request_any_reply(
         self,
@@ -362,7 +366,7 @@ class Client:
         headers: Mapping[str, str] | None = None,
     ) -> "Reply":
         """Like `request_any`, but return a `Reply` whose `origin` is the member that replied."""
-        return self._do(self._calls.request_any_reply(payload, handler, among, headers), timeout)
+        return self._run(self._calls.request_any_reply(payload, handler, among, headers), timeout)
 
     def request_all(
         self,
@@ -382,11 +386,13 @@ class Client:
 
         The local node may reply too. See `Node.request_all`.
         """
-        timeout_s = seconds(self._timeout_s if timeout is None else timeout)
-        return self._replies(self._calls.Replies(payload, handler, among, headers), timeout_s)
+        timeout_s = parse_timeout(self._timeout_s if timeout is None else timeout)
+        return self._iter_replies(
+            self._calls.ReplyStream(payload, handler, among, headers), timeout_s
+        )
 
-    def _replies(self, replies: "Replies", timeout_s: float) -> "Iterator[Reply]":
-        connection = self._use()
+    def _iter_replies(self, replies: "ReplyStream", timeout_s: float) -> "Iterator[Reply]":
+        connection = self._get_connection()
         try:
             while (reply := connection.driver.run(replies.next(connection, timeout_s))) is not None:
                 yield reply
@@ -395,11 +401,11 @@ class Client:
 
     def members(self, *, identity: "NodeId | str | None" = None) -> "list[Member]":
         """Return all members known to the node. See `Node.members`."""
-        return self._do(self._calls.members(identity))
+        return self._run(self._calls.members(identity))
 
     def health(self) -> "Health":
         """Return the node's health. See `Node.health`."""
-        return self._do(self._calls.health())
+        return self._run(self._calls.health())
 
 
 def _abort(connections: "dict[int, ThreadConnection]") -> None:

@@ -9,10 +9,10 @@ from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
-from plumtree_quic.client.access_errors import why_closed
-from plumtree_quic.client.driver import Driver
-from plumtree_quic.client.frames import socket_of, sockets_in
-from plumtree_quic.client.session import Call, Later, Link, Waiters, wake
+from plumtree_quic.client.access_errors import explain_permission_error
+from plumtree_quic.client.driver import ClientDriver
+from plumtree_quic.client.frames import control_socket_path, sockets_in
+from plumtree_quic.client.session import CallNotStarted, ClientCall, Session, WaiterSet, wake
 from plumtree_quic.errors import LinkError, PlumtreeError, TimedOut
 
 if TYPE_CHECKING:
@@ -22,20 +22,20 @@ if TYPE_CHECKING:
 logger = logging.getLogger("plumtree_quic")
 
 # Initial and maximum reconnect backoff.
-_PAUSE_S, _PAUSE_MAX_S = 0.02, 0.5
+_BACKOFF_S, _BACKOFF_MAX_S = 0.02, 0.5
 # A node that sends no hello within this time is stopped or blocked, so try another one.
-_HELLO_S = 5.0
+_HELLO_TIMEOUT_S = 5.0
 # A starting node creates its files before it grants group access, so permission errors are retried
 # for this long. A client that has connected before retries until its call times out, because
 # systemd makes the directory inaccessible throughout a node's startup.
-_CLOSED_S = 0.25
+_PERMISSION_RETRY_S = 0.25
 # The node enforces each call's timeout, and its error is more specific than ours, so allow it this
 # much extra time.
 _GRACE_S = 0.5
 # How long the store may take to write an acknowledgment.
-_ACK_S = 30.0
+_ACK_TIMEOUT_S = 30.0
 # How long `close` waits for in-flight acknowledgments.
-_LAST_ACKS_S = 5.0
+_CLOSE_TIMEOUT_S = 5.0
 
 
 class Connection:
@@ -51,28 +51,32 @@ class Connection:
     """
 
     def __init__(
-        self, directory: str, timeout_s: float, driver: Driver, previous: "Connection | None"
+        self, directory: str, timeout_s: float, driver: ClientDriver, previous: "Connection | None"
     ) -> None:
-        socket_of(directory)  # raises ConfigError
+        control_socket_path(directory)  # raises ConfigError
         self.driver = driver
         self.timeout_s = timeout_s
         self.is_open = True
         self._directory = Path(directory)
-        self._was_admitted: bool = previous is not None and previous._was_admitted
+        self._has_connected: bool = previous is not None and previous._has_connected
         # The newest session. Sessions with draining nodes stay open to finish calls and acks.
-        self._link: Link | None = None
-        self._changed: Waiters = set()
-        self._feeds: dict[Feed, Call | None] = {}
+        self._session: Session | None = None
+        self._waiters: WaiterSet = set()
+        self._feeds: dict[Feed, ClientCall | None] = {}
         self._callers = 0
         self._untried: list[Path] = []
-        self._dial_at, self._hello_by, self._pause_s = -math.inf, math.inf, _PAUSE_S
-        self._why = "no response"
+        self._next_attempt_at, self._hello_deadline, self._backoff_s = (
+            -math.inf,
+            math.inf,
+            _BACKOFF_S,
+        )
+        self._last_error = "no response"
         # When every socket started denying permission, and one of those sockets.
         self._denied: tuple[float, Path] | None = None
 
     async def close(self) -> None:
         """Wait for in-flight acknowledgments, then `abort`."""
-        deadline = self.driver.now() + _LAST_ACKS_S
+        deadline = self.driver.now() + _CLOSE_TIMEOUT_S
         try:
             for call in [
                 pending for session in self.driver.sockets for pending in session.calls.values()
@@ -85,7 +89,7 @@ class Connection:
     def abort(self) -> None:
         """Close all subscriptions and disconnect."""
         for feed in tuple(self._feeds):
-            self.end(feed)
+            self.close_feed(feed)
         self.disconnect()
 
     def disconnect(self) -> None:
@@ -94,70 +98,73 @@ class Connection:
         for session in tuple(self.driver.sockets):
             self.driver.flush(session)
             session.close("the client was closed")
-        self._link = None
+        self._session = None
         self._wake_all()
 
     # --- connecting -------------------------------------------------------------------------------
 
-    async def reach(self, deadline: float) -> Link:
+    async def get_session(self, deadline: float) -> Session:
         """Return a session that accepts calls, connecting if necessary.
 
         Raises LinkError if there is none by `deadline`, or if permission is denied. With an
         infinite `deadline`, permission errors are retried too.
         """
-        if (session := self._usable()) is not None:
+        if (session := self._usable_session()) is not None:
             return session
         if not self._callers and not self._feeds:
-            self._dial_at, self._pause_s, self._denied = -math.inf, _PAUSE_S, None
+            self._next_attempt_at, self._backoff_s, self._denied = -math.inf, _BACKOFF_S, None
         self._callers += 1
         try:
             while self.is_open:
-                due_at, now = self.maintain(), self.driver.now()
-                if (session := self._usable()) is not None:
+                due_at, now = self.try_connect(), self.driver.now()
+                if (session := self._usable_session()) is not None:
                     return session
-                is_denied = self._denied is not None and now >= self._denied[0] + _CLOSED_S
+                is_denied = (
+                    self._denied is not None and now >= self._denied[0] + _PERMISSION_RETRY_S
+                )
                 if now >= deadline or (
-                    is_denied and not self._was_admitted and deadline < math.inf
+                    is_denied and not self._has_connected and deadline < math.inf
                 ):
                     break
-                await self.driver.wait(self._changed, min(due_at, deadline))
+                await self.driver.wait(self._waiters, min(due_at, deadline))
         finally:
             self._callers -= 1
-        raise self._unreachable()
+        raise self._unreachable_error()
 
-    def _usable(self) -> Link | None:
-        session = self._link
+    def _usable_session(self) -> Session | None:
+        session = self._session
         is_usable = (
             session is not None and session.is_open and session.has_hello and not session.is_leaving
         )
         return session if is_usable else None
 
-    def _unreachable(self) -> LinkError:
+    def _unreachable_error(self) -> LinkError:
         if not self.is_open:
             return LinkError("this client was closed; nothing was sent")
         if leaving := [session.path for session in self.driver.sockets if session.is_leaving]:
             return LinkError(f"the node at {leaving[0]} is leaving; nothing was sent")
         if self._denied is not None:
-            return LinkError(why_closed(self._denied[1]))
+            return LinkError(explain_permission_error(self._denied[1]))
         return LinkError(
-            f"cannot reach a node at {socket_of(self._directory)} ({self._why}), and nothing "
-            f"was sent: start one with `plumtree-quic node --state-dir {self._directory}`"
+            f"cannot reach a node at {control_socket_path(self._directory)} ({self._last_error}), "
+            "and nothing was sent: start one with `plumtree-quic node --state-dir "
+            f"{self._directory}`"
         )
 
-    def maintain(self) -> float:
+    def try_connect(self) -> float:
         """Make the next connection attempt if it is due, and return when to call this again."""
-        if self._usable() is not None or not self.is_open:
+        if self._usable_session() is not None or not self.is_open:
             return math.inf
-        session, now = self._link, self.driver.now()
+        session, now = self._session, self.driver.now()
         if session is not None and session.is_open and not session.has_hello:
-            if now < self._hello_by:
-                return self._hello_by
+            if now < self._hello_deadline:
+                return self._hello_deadline
             session.close("no response")
         if not self._untried:
-            if now < self._dial_at:
-                return self._dial_at
-            self._dial_at = now + self._pause_s
-            self._pause_s = min(2 * self._pause_s, _PAUSE_MAX_S)
+            if now < self._next_attempt_at:
+                return self._next_attempt_at
+            self._next_attempt_at = now + self._backoff_s
+            self._backoff_s = min(2 * self._backoff_s, _BACKOFF_MAX_S)
             connected = {other.path for other in self.driver.sockets}
             self._untried = [path for path in sockets_in(self._directory) if path not in connected]
             # A random choice spreads clients across the nodes.
@@ -165,72 +172,76 @@ class Connection:
         denied_at, self._denied = self._denied[0] if self._denied else now, None
         is_denied = True
         while self._untried:
-            session = Link(self._untried.pop(), self.driver.flush_soon, self._on_link)
+            session = Session(self._untried.pop(), self.driver.flush_soon, self._on_session_change)
             try:
                 self.driver.connect(session)
             except OSError as error:
-                self._why = error.strerror or str(error)
+                self._last_error = error.strerror or str(error)
                 is_denied = is_denied and isinstance(error, PermissionError)
                 self._denied = (denied_at, session.path) if is_denied else None
             else:
-                self._link, self._hello_by, self._denied = session, now + _HELLO_S, None
-                return self._hello_by
-        return self._dial_at
+                self._session, self._hello_deadline, self._denied = (
+                    session,
+                    now + _HELLO_TIMEOUT_S,
+                    None,
+                )
+                return self._hello_deadline
+        return self._next_attempt_at
 
-    def _on_link(self, session: Link) -> None:
+    def _on_session_change(self, session: Session) -> None:
         if session.is_open:
-            self._was_admitted, self._untried, self._pause_s = True, [], _PAUSE_S
+            self._has_connected, self._untried, self._backoff_s = True, [], _BACKOFF_S
             for feed in tuple(self._feeds):
                 self._subscribe(session, feed)
         elif session in self.driver.sockets:
             self.driver.disconnect(session)
-            self._why = session.reason
-            lost = [feed for feed, call in self._feeds.items() if call and call.link is session]
+            self._last_error = session.reason
+            lost = [feed for feed, call in self._feeds.items() if call and call.session is session]
             for feed in lost:
                 self._feeds[feed] = None
             for feed in self._feeds:
-                feed.discard(lambda message: _link_of(message) is session)
+                feed.discard(lambda message: _ack_session(message) is session)
             if lost and self.is_open:
                 text = "lost the connection to %s; %d subscriptions may miss messages until a node "
                 self._warn("client.lost", text + "is back", session.path, len(lost))
         self._wake_all()
 
     def _wake_all(self) -> None:
-        wake(self._changed)
+        wake(self._waiters)
         for feed in self._feeds:
             wake(feed.waiters)
 
     def _warn(self, event: str, text: str, *values: object) -> None:
         self.driver.log(partial(logger.warning, text, *values, extra={"event": event}))
 
-    async def keep(self) -> None:
+    async def keep_connected(self) -> None:
         """Reconnect whenever there are subscriptions, until the connection is closed."""
         while self.is_open:
             try:
                 if self._feeds:
-                    await self.reach(self.driver.now() + self.timeout_s)
+                    await self.get_session(self.driver.now() + self.timeout_s)
             except LinkError as error:
-                if self.is_open and not all(feed.has_begun for feed in self._feeds):
+                if self.is_open and not all(feed.has_started for feed in self._feeds):
                     self._warn("client.waits", "a subscription is waiting for a node: %s", error)
-                while self.is_open and self._feeds and (due_at := self.maintain()) < math.inf:
-                    await self.driver.wait(self._changed, due_at)
+                while self.is_open and self._feeds and (due_at := self.try_connect()) < math.inf:
+                    await self.driver.wait(self._waiters, due_at)
             else:
-                await self.driver.wait(self._changed, math.inf)
+                await self.driver.wait(self._waiters, math.inf)
 
     # --- calls ----------------------------------------------------------------------------------
 
-    async def call(self, fields: dict[str, Any], payload: bytes, timeout_s: float) -> Call:
+    async def call(self, fields: dict[str, Any], payload: bytes, timeout_s: float) -> ClientCall:
         """Make a call and wait for it with `wait_call`, failing over if the node is leaving."""
         deadline = self.driver.now() + timeout_s
         while True:
-            session = self._usable() or await self.reach(deadline)
+            session = self._usable_session() or await self.get_session(deadline)
             fields["timeout"] = max(0.001, round(deadline - self.driver.now(), 3))
             try:
-                return await self.finish(session.start(fields, payload), deadline)
-            except Later:
-                wake(self._changed)
+                return await self.wait_call(session.start(fields, payload), deadline)
+            except CallNotStarted:
+                wake(self._waiters)
 
-    async def finish(self, call: Call, deadline: float) -> Call:
+    async def wait_call(self, call: ClientCall, deadline: float) -> ClientCall:
         """Wait until `call` completes or has an item to read. Canceling the wait cancels the call.
 
         Raises:
@@ -238,13 +249,13 @@ class Connection:
             ReplyLost: the connection was lost during the call.
             PlumtreeError: the call timed out or failed on the node.
         """
-        driver, session = self.driver, call.link
+        driver, session = self.driver, call.session
         deadline = max(deadline, driver.now()) + _GRACE_S
         try:
             while not (call.is_done or call.items):
                 if driver.now() < deadline:
                     await driver.wait(call.waiters, deadline)
-                elif call.sent_through:
+                elif call.end_position:
                     text = f"the node at {session.path} timed out; the call may still be executed"
                     session.cancel(call, TimedOut(text))
                 else:
@@ -261,63 +272,63 @@ class Connection:
 
     # --- subscriptions --------------------------------------------------------------------------
 
-    def follow(self, feed: "Feed") -> None:
+    def add_feed(self, feed: "Feed") -> None:
         """Subscribe `feed` now, or as soon as a node is available."""
         if not self.is_open:
-            feed.end()
+            feed.close()
         elif feed.is_open and feed not in self._feeds:
             self._feeds[feed], feed.log = None, self.driver.log
-            if (session := self._usable()) is not None:
+            if (session := self._usable_session()) is not None:
                 self._subscribe(session, feed)
-            wake(self._changed)
+            wake(self._waiters)
 
-    async def begin(self, feed: "Feed") -> None:
+    async def open_feed(self, feed: "Feed") -> None:
         """Subscribe `feed`, and wait until the node has accepted the subscription."""
-        if feed in self._feeds or feed.is_over():
+        if feed in self._feeds or feed.check_closed():
             return
         deadline = self.driver.now() + self.timeout_s
         try:
             while feed.is_open:
-                await self.reach(deadline)
-                self.follow(feed)
+                await self.get_session(deadline)
+                self.add_feed(feed)
                 if (call := self._feeds.get(feed)) is not None:
-                    with contextlib.suppress(Later):
-                        await self.finish(call, deadline)
+                    with contextlib.suppress(CallNotStarted):
+                        await self.wait_call(call, deadline)
                         return
-            feed.is_over()  # raises the error that closed the feed
+            feed.check_closed()  # raises the error that closed the feed
         except BaseException:
             if (call := self._feeds.pop(feed, None)) is not None:
-                call.link.cancel(call)
+                call.session.cancel(call)
             raise
 
-    def _subscribe(self, session: Link, feed: "Feed") -> None:
+    def _subscribe(self, session: Session, feed: "Feed") -> None:
         if (old_call := self._feeds[feed]) is not None:
             # The old node is leaving. Ignore its messages, but don't cancel: acks must still work.
             old_call.on_change = lambda call: call.items.clear()
-        if feed.has_begun:
+        if feed.has_started:
             feed.interrupt()
         try:
             call = session.start({"op": "subscribe", **feed.fields()})
         except PlumtreeError as error:
-            self.end(feed, error)
+            self.close_feed(feed, error)
             return
         self._feeds[feed], call.on_change = call, partial(self._deliver, feed)
-        feed.unsubscribe, feed.confirm = (
+        feed.unsubscribe, feed.grant_credit = (
             partial(session.cancel, call),
-            partial(session.confirm, call),
+            partial(session.grant_credit, call),
         )
 
-    def _deliver(self, feed: "Feed", call: Call) -> None:
+    def _deliver(self, feed: "Feed", call: ClientCall) -> None:
         if call.error is None:
-            feed.take_frames(call.items, partial(_Ack, self, call))
-        elif isinstance(call.error, Later) or not call.link.is_open:
+            feed.put_frames(call.items, partial(_Ack, self, call))
+        elif isinstance(call.error, CallNotStarted) or not call.session.is_open:
             self._wake_all()
         else:
-            self.end(feed, call.error)
+            self.close_feed(feed, call.error)
         if not feed.is_open:
             self._feeds.pop(feed, None)
 
-    async def wait_for(self, feed: "Feed", deadline: float) -> bool:
+    async def wait_readable(self, feed: "Feed", deadline: float) -> bool:
         """Wait until `feed` has an item or closes. Return False on timeout or disconnect."""
         is_expired = False
         while not feed.pending and feed.is_open:
@@ -325,36 +336,36 @@ class Connection:
                 return False
             # Even a timeout of 0 reads the socket once.
             is_expired = self.driver.now() >= deadline
-            await self.driver.wait(feed.waiters, min(deadline, self.maintain()))
+            await self.driver.wait(feed.waiters, min(deadline, self.try_connect()))
         return True
 
-    def end(self, feed: "Feed", error: PlumtreeError | None = None) -> None:
+    def close_feed(self, feed: "Feed", error: PlumtreeError | None = None) -> None:
         """Close a subscription."""
         self._feeds.pop(feed, None)
-        feed.end(error)
+        feed.close(error)
 
-    def end_soon(self, feed: "Feed") -> None:
+    def close_feed_soon(self, feed: "Feed") -> None:
         """Close a subscription from any thread, or from a finalizer."""
         if feed.is_open:
-            self.driver.call_soon(partial(self.end, feed))
+            self.driver.call_soon(partial(self.close_feed, feed))
 
 
-def _link_of(message: "Message") -> Link | None:
+def _ack_session(message: "Message") -> Session | None:
     """Return the only session on which `message` can be acknowledged, if it needs an ack."""
     ack = message._acknowledge
-    return ack._subscription.link if isinstance(ack, _Ack) else None
+    return ack._subscription.session if isinstance(ack, _Ack) else None
 
 
 class _Ack:
     """Implements one message's `ack`. As on a node, repeated calls send nothing more."""
 
-    __slots__ = ("_call", "_connection", "_place", "_subscription")
+    __slots__ = ("_call", "_connection", "_cursor", "_subscription")
 
-    def __init__(self, connection: Connection, subscription: Call, cursor: int) -> None:
+    def __init__(self, connection: Connection, subscription: ClientCall, cursor: int) -> None:
         self._connection = connection
         self._subscription = subscription
-        self._place = cursor
-        self._call: Call | None = None
+        self._cursor = cursor
+        self._call: ClientCall | None = None
 
     def __call__(self) -> Awaitable[None]:
         return self._connection.driver.execute(self._start)
@@ -362,9 +373,9 @@ class _Ack:
     def _start(self) -> Coroutine[Any, Any, None]:
         # Start the call synchronously, so that it is sent before the subscription is canceled.
         if self._call is None:
-            fields = {"op": "ack", "subscription": self._subscription.number, "place": self._place}
-            self._call = self._subscription.link.start(fields)
-        return self._finish(self._call)
+            fields = {"op": "ack", "subscription": self._subscription.number, "place": self._cursor}
+            self._call = self._subscription.session.start(fields)
+        return self._wait(self._call)
 
-    async def _finish(self, call: Call) -> None:
-        await self._connection.finish(call, self._connection.driver.now() + _ACK_S)
+    async def _wait(self, call: ClientCall) -> None:
+        await self._connection.wait_call(call, self._connection.driver.now() + _ACK_TIMEOUT_S)

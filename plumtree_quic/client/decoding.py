@@ -10,15 +10,15 @@ from plumtree_quic.frozen import Draft
 from plumtree_quic.ids import NodeId
 
 
-class _Draft(Draft, Message):
+class _DraftMessage(Draft, Message):
     __slots__ = ()
 
 
-def read_message(
+def decode_message(
     fields: dict[str, Any], payload: bytes, acknowledge: Callable[[], Awaitable[None]] | None
 ) -> Message:
     """Build a message from a frame. `acknowledge` implements its `ack`, if it needs one."""
-    draft: Any = _Draft()
+    draft: Any = _DraftMessage()
     draft.origin = NodeId(fields["origin"])
     draft.epoch = fields["epoch"]
     draft.seq = fields["seq"]

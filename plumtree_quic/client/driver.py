@@ -12,14 +12,14 @@ from collections.abc import Awaitable, Callable, Coroutine
 from typing import Any
 
 from plumtree_quic.client.frames import RECV_BYTES
-from plumtree_quic.client.session import Link, Waiters
+from plumtree_quic.client.session import Session, WaiterSet
 from plumtree_quic.concurrency.fork import watch
 
 # The host application may have restored the default SIGPIPE action.
 _SEND_FLAGS = getattr(_socket, "MSG_NOSIGNAL", 0)
 
 
-class Driver(ABC):
+class ClientDriver(ABC):
     """Owns the non-blocking sockets of one client in one process.
 
     Attributes:
@@ -27,13 +27,13 @@ class Driver(ABC):
     """
 
     def __init__(self) -> None:
-        self.sockets: dict[Link, _socket.socket] = {}
+        self.sockets: dict[Session, _socket.socket] = {}
         self.is_inherited = False
-        self._process = os.getpid()
+        self._pid = os.getpid()
         watch(self, self._after_fork)
 
     def _after_fork(self) -> None:
-        if self._process != os.getpid():  # an earlier fork hook may have created this driver
+        if self._pid != os.getpid():  # an earlier fork hook may have created this driver
             self.disown()
 
     @abstractmethod
@@ -41,7 +41,7 @@ class Driver(ABC):
         """Return the current time on the clock used for deadlines."""
 
     @abstractmethod
-    def wait(self, waiters: Waiters, deadline: float) -> Awaitable[None]:
+    def wait(self, waiters: WaiterSet, deadline: float) -> Awaitable[None]:
         """Wait until woken through `waiters`, or until `deadline`. May wake up spuriously."""
 
     @abstractmethod
@@ -57,10 +57,10 @@ class Driver(ABC):
         """Call `write` at a point where a logging handler can safely use the client."""
 
     @abstractmethod
-    def flush_soon(self, session: Link) -> None:
+    def flush_soon(self, session: Session) -> None:
         """Flush the session's output after the current step."""
 
-    def connect(self, session: Link) -> None:
+    def connect(self, session: Session) -> None:
         """Open the session's socket. A Unix socket connects immediately or raises OSError."""
         sock = _socket.socket(_socket.AF_UNIX)
         try:
@@ -72,11 +72,11 @@ class Driver(ABC):
         self.sockets[session] = sock
         self.flush_soon(session)
 
-    def disconnect(self, session: Link) -> None:
+    def disconnect(self, session: Session) -> None:
         """Close the session's socket."""
         self.sockets.pop(session).close()
 
-    def read(self, session: Link) -> bool:
+    def read(self, session: Session) -> bool:
         """Pass any available bytes to `session`, and return whether there were any."""
         try:
             data = self.sockets[session].recv(RECV_BYTES) if session.is_open else b""
@@ -90,11 +90,11 @@ class Driver(ABC):
             session.close("connection closed by peer")
         return bool(data)
 
-    def flush(self, session: Link) -> None:
+    def flush(self, session: Session) -> None:
         """Send as much of the session's output as the socket accepts."""
         try:
             while session.outgoing:
-                session.note_sent(self.sockets[session].send(session.outgoing, _SEND_FLAGS))
+                session.on_sent(self.sockets[session].send(session.outgoing, _SEND_FLAGS))
         except BlockingIOError:
             pass
         except OSError as error:

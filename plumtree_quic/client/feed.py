@@ -8,22 +8,22 @@ from typing import TYPE_CHECKING, Any
 import attrs
 
 from plumtree_quic.api.subscribe import DropLog
-from plumtree_quic.client.decoding import read_message
-from plumtree_quic.client.frames import Frame
-from plumtree_quic.client.session import Waiters, wake
+from plumtree_quic.client.decoding import decode_message
+from plumtree_quic.client.frames import ClientFrame
+from plumtree_quic.client.session import WaiterSet, wake
 from plumtree_quic.config.patterns import Topic
 from plumtree_quic.errors import LocalProtocolError, PlumtreeError
 
 if TYPE_CHECKING:
     from plumtree_quic.api.message import Message
-    from plumtree_quic.api.subscribe import Wanted
+    from plumtree_quic.api.subscribe import SubscribeOptions
 
 OnGap = Callable[[], Awaitable[object]] | Callable[[], object]
 """Called at each point where messages may have been missed."""
 
 WINDOW_BYTES = 1 << 20
 """The flow-control window of a store-backed subscription. The node holds back the rest."""
-MESSAGE_BYTES = 100
+MESSAGE_OVERHEAD_BYTES = 100
 """What each message counts against the window on top of its payload; see docs/clients.md."""
 
 
@@ -43,28 +43,30 @@ class Feed:
         has_started: whether a node has ever accepted the subscription.
     """
 
-    def __init__(self, options: "Wanted", *, goes_on: bool, begins_with_gap: bool = False) -> None:
+    def __init__(
+        self, options: "SubscribeOptions", *, reports_gaps: bool, starts_with_gap: bool = False
+    ) -> None:
         self.dropped = 0
         self.unsubscribe: Callable[[], None] = _do_nothing
-        self.confirm: Callable[[int], None] = _do_nothing
+        self.grant_credit: Callable[[int], None] = _do_nothing
         self.log: Callable[[Callable[[], object]], object] = lambda write: write()
-        self.has_begun = False
-        self.waiters: Waiters = set()
-        self._wanted = options
+        self.has_started = False
+        self.waiters: WaiterSet = set()
+        self._options = options
         self._since_ms = options.since_ms
-        self._goes_on = goes_on
+        self._reports_gaps = reports_gaps
         # A None entry marks a gap.
         self._queue: deque[Message | None] = deque()
         self._bytes = 0
-        self._unconfirmed = 0
+        self._pending_credit = 0
         self._error: PlumtreeError | None = None
         self._is_closed = False
-        self._is_interrupted = begins_with_gap
+        self._is_interrupted = starts_with_gap
         self._drops = DropLog(options.topic)
 
     def fields(self) -> dict[str, Any]:
         """Return the fields of the `subscribe` call."""
-        options = self._wanted
+        options = self._options
         fields: dict[str, Any] = {"own": options.own, "topics": None}
         if options.topic is not None:
             topics = [options.topic] if isinstance(options.topic, str) else options.topic
@@ -72,7 +74,7 @@ class Feed:
             fields["literal_topics"] = [topic for topic in topics if isinstance(topic, Topic)]
         if options.is_ordered:
             fields["order"] = "fifo"
-        elif self._goes_on:
+        elif self._reports_gaps:
             fields["gaps"] = True
         if options.name:
             fields |= {"ack": "manual", "name": options.name}
@@ -83,9 +85,9 @@ class Feed:
         return fields
 
     @property
-    def wanted(self) -> "Wanted":
+    def options(self) -> "SubscribeOptions":
         """The options for resubscribing, without `since` once it has been applied."""
-        return attrs.evolve(self._wanted, since_ms=self._since_ms)
+        return attrs.evolve(self._options, since_ms=self._since_ms)
 
     @property
     def pending(self) -> int:
@@ -97,17 +99,17 @@ class Feed:
         """Whether more messages may arrive."""
         return not self._is_closed
 
-    def take_frames(self, frames: deque[Frame], make_ack: Callable[[int], Any]) -> None:
+    def put_frames(self, frames: deque[ClientFrame], make_ack: Callable[[int], Any]) -> None:
         """Drain `frames` into the queue. `make_ack` builds a message's `ack` from its cursor."""
         messages = []
         while frames:
             fields, payload = frames.popleft()
             header = fields.get("message")
             ack = make_ack(header["place"]) if header and "place" in header else None
-            messages.append(read_message(header, payload, ack) if header else None)
-        self.take(messages)
+            messages.append(decode_message(header, payload, ack) if header else None)
+        self.put(messages)
 
-    def take(self, messages: "Sequence[Message | None]") -> None:
+    def put(self, messages: "Sequence[Message | None]") -> None:
         """Queue messages; None marks a gap."""
         if self._is_closed:
             return
@@ -117,15 +119,15 @@ class Feed:
                 self._add_gap()
                 continue
             size = len(message.payload)
-            if self._has_room(size):
+            if self._has_capacity(size):
                 self._queue.append(message)
                 self._bytes += size
             elif not self._overflow(message):
                 break
         wake(self.waiters)
 
-    def _has_room(self, size: int) -> bool:
-        options = self._wanted
+    def _has_capacity(self, size: int) -> bool:
+        options = self._options
         return (
             not self._queue
             or options.is_stored
@@ -134,20 +136,20 @@ class Feed:
 
     def _overflow(self, message: "Message") -> bool:
         """Apply the `when_full` policy, and return whether the subscription is still open."""
-        policy, size = self._wanted.when_full, len(message.payload)
+        policy, size = self._options.when_full, len(message.payload)
         if policy == "drop_newest":
             self.dropped += 1
             self._add_gap()
-            self._tell_dropped()
+            self._log_dropped()
         elif policy == "drop_oldest":
-            while not self._has_room(size):
-                self._drop_first()
-            if self._goes_on and (not self._queue or self._queue[0] is not None):
+            while not self._has_capacity(size):
+                self._drop_oldest()
+            if self._reports_gaps and (not self._queue or self._queue[0] is not None):
                 self._queue.appendleft(None)
             self._queue.append(message)
             self._bytes += size
-            self._tell_dropped()
-        elif self._goes_on:
+            self._log_dropped()
+        elif self._reports_gaps:
             # The application reloads its state in `on_gap`, so the queued messages are obsolete.
             self.dropped += 1 + sum(item is not None for item in self._queue)
             self._queue.clear()
@@ -155,19 +157,20 @@ class Feed:
             self._add_gap()
         else:
             self.dropped += 1
-            self.end(
+            self.close(
                 LocalProtocolError(
-                    f"this subscription was closed because it fell more than {self._wanted.buffer} "
-                    f"messages or {self._wanted.buffer_bytes} bytes behind; read faster, subscribe "
-                    "with a larger buffer= or buffer_bytes=, or pass on_gap= to continue"
+                    "this subscription was closed because it fell more than "
+                    f"{self._options.buffer} messages or {self._options.buffer_bytes} bytes "
+                    "behind; read faster, subscribe with a larger buffer= or buffer_bytes=, or "
+                    "pass on_gap= to continue"
                 )
             )
         return self.is_open
 
-    def _tell_dropped(self) -> None:
-        self.log(partial(self._drops.tell, self.pending, self.dropped))
+    def _log_dropped(self) -> None:
+        self.log(partial(self._drops.warn, self.pending, self.dropped))
 
-    def _drop_first(self) -> None:
+    def _drop_oldest(self) -> None:
         first = self._queue.popleft()
         if first is not None:
             self._bytes -= len(first.payload)
@@ -180,8 +183,8 @@ class Feed:
 
     def interrupt(self) -> None:
         """Record that the session was lost."""
-        self.unsubscribe = self.confirm = _do_nothing
-        self._unconfirmed = 0
+        self.unsubscribe = self.grant_credit = _do_nothing
+        self._pending_credit = 0
         self._is_interrupted = True
 
     def resume(self) -> None:
@@ -191,24 +194,24 @@ class Feed:
         subscription.
         """
         # The history requested with `since` has been either read or lost.
-        self._since_ms, self.has_begun = None, True
+        self._since_ms, self.has_started = None, True
         if self._is_interrupted:
             self._is_interrupted = False
             self._add_gap()
         wake(self.waiters)
 
     def _add_gap(self) -> None:
-        if self._goes_on and not (self._queue and self._queue[-1] is None):
+        if self._reports_gaps and not (self._queue and self._queue[-1] is None):
             self._queue.append(None)
 
-    def end(self, error: PlumtreeError | None = None) -> None:
+    def close(self, error: PlumtreeError | None = None) -> None:
         """Stop accepting messages. Those already queued can still be read."""
         if not self._is_closed:
             self._is_closed, self._error = True, error
             self.unsubscribe()
             wake(self.waiters)
 
-    def is_over(self) -> bool:
+    def check_closed(self) -> bool:
         """Return whether the feed is closed, or raise the error that closed it."""
         if self._error is not None:
             raise self._error.with_traceback(None)
@@ -221,11 +224,11 @@ class Feed:
             return None
         size = len(message.payload)
         self._bytes -= size
-        if self._wanted.is_stored:
-            self._unconfirmed += size + MESSAGE_BYTES
-            if self._unconfirmed * 2 >= WINDOW_BYTES:
-                self.confirm(self._unconfirmed)
-                self._unconfirmed = 0
+        if self._options.is_stored:
+            self._pending_credit += size + MESSAGE_OVERHEAD_BYTES
+            if self._pending_credit * 2 >= WINDOW_BYTES:
+                self.grant_credit(self._pending_credit)
+                self._pending_credit = 0
         return message
 
 

@@ -23,15 +23,15 @@ from plumtree_quic.system import SOCKET_PATH_BYTES_MAX
 
 VERSION = 1
 SOCKET_NAME = "node.sock"
-LINE_BYTES_MAX = 65_536
+HEADER_BYTES_MAX = 65_536
 """The longest header that a node accepts: enough for the IDs of a thousand members."""
 READ_BYTES = 256 << 10
 """The size of one read from an asyncio stream."""
 RECV_BYTES = 64 << 10
 """The size of one `recv`. Larger buffers come from mmap, which costs more than a small call."""
-WAITING_BYTES_MAX = 64 << 10
+HIGH_WATER_BYTES = 64 << 10
 """The write buffer's high-water mark: above it, further frames wait."""
-LARGE_BYTES = 1 << 20
+LARGE_FRAME_BYTES = 1 << 20
 """Longer frames count against a memory budget shared by all of a node's clients."""
 _SIZE_BYTES = 4
 
@@ -39,11 +39,11 @@ _SIZE_BYTES = 4
 _to_json = json.JSONEncoder(separators=(",", ":")).encode
 _from_json = json.JSONDecoder().decode
 
-Frame = tuple[dict[str, Any], bytes]
+ClientFrame = tuple[dict[str, Any], bytes]
 """A frame's JSON header and binary body."""
 
 
-def socket_of(state_dir: str | os.PathLike[str]) -> Path:
+def control_socket_path(state_dir: str | os.PathLike[str]) -> Path:
     """Return the socket path in `state_dir`. Raises ConfigError if it is too long."""
     path = Path(state_dir) / SOCKET_NAME
     if not _fits(path):
@@ -59,7 +59,7 @@ def sockets_in(state_dir: str | os.PathLike[str]) -> list[Path]:
     shared: list[Path] = []
     with contextlib.suppress(OSError):  # the directory may be removed concurrently
         shared += [path for path in Path(state_dir).glob(f"*/{SOCKET_NAME}") if _fits(path)]
-    default = socket_of(state_dir)
+    default = control_socket_path(state_dir)
     return [default, *shared] if os.path.exists(default) or not shared else shared
 
 
@@ -82,50 +82,50 @@ class FrameParser:
 
     last_size = 0
 
-    def __init__(self, body_bytes_max: int, header_bytes_max: int = LINE_BYTES_MAX) -> None:
-        self.rest_bytes_max = body_bytes_max
-        self._line_bytes_max = header_bytes_max
+    def __init__(self, body_bytes_max: int, header_bytes_max: int = HEADER_BYTES_MAX) -> None:
+        self.body_bytes_max = body_bytes_max
+        self._header_bytes_max = header_bytes_max
         self._buffer = bytearray()
         # Where the next frame starts in the buffer.
-        self._at = 0
+        self._position = 0
 
     def feed(self, data: bytes) -> None:
         """Add received bytes."""
-        del self._buffer[: self._at]
-        self._at = 0
+        del self._buffer[: self._position]
+        self._position = 0
         self._buffer += data
 
-    def _size_here(self) -> int:
-        size = int.from_bytes(self._buffer[self._at : self._at + _SIZE_BYTES], "big")
-        if size > self._line_bytes_max + self.rest_bytes_max:
+    def _peek_size(self) -> int:
+        size = int.from_bytes(self._buffer[self._position : self._position + _SIZE_BYTES], "big")
+        if size > self._header_bytes_max + self.body_bytes_max:
             raise ValueError(f"a frame of {size} bytes is too long")
         return size
 
-    def next_here(self) -> Frame | None:
+    def next_buffered(self) -> ClientFrame | None:
         """Return the next frame, or None if it is incomplete. Raises ValueError if malformed."""
-        buffer, start = self._buffer, self._at + _SIZE_BYTES
+        buffer, start = self._buffer, self._position + _SIZE_BYTES
         if len(buffer) < start:
             return None
-        size = self._size_here()
+        size = self._peek_size()
         if len(buffer) < start + size:
             return None
-        end = buffer.find(b"\n", start, start + min(size, self._line_bytes_max))
+        end = buffer.find(b"\n", start, start + min(size, self._header_bytes_max))
         if end < 0:
             raise ValueError("a frame must start with one line of JSON")
-        if start + size - end - 1 > self.rest_bytes_max:
+        if start + size - end - 1 > self.body_bytes_max:
             raise ValueError("the frame's body is too long")
-        self._at, self.last_size = start + size, size
+        self._position, self.last_size = start + size, size
         try:
             fields = _from_json(buffer[start:end].decode())
         except RecursionError:
             raise ValueError("the frame's JSON header is nested too deeply")
         if not isinstance(fields, dict):
             raise ValueError("the frame's JSON header must be an object")
-        body = bytes(memoryview(buffer)[end + 1 : self._at])
-        if self._at == len(buffer):
+        body = bytes(memoryview(buffer)[end + 1 : self._position])
+        if self._position == len(buffer):
             # Free a large frame now rather than when the next one arrives.
             buffer.clear()
-            self._at = 0
+            self._position = 0
         return fields, body
 
 
@@ -136,27 +136,27 @@ class FrameReader(FrameParser):
         self,
         reader: "asyncio.StreamReader",
         body_bytes_max: int,
-        header_bytes_max: int = LINE_BYTES_MAX,
+        header_bytes_max: int = HEADER_BYTES_MAX,
     ) -> None:
         super().__init__(body_bytes_max, header_bytes_max)
         self._reader = reader
 
-    async def next(self) -> Frame:
+    async def next(self) -> ClientFrame:
         """Return the next frame.
 
         Raises:
             EOFError: the peer closed the connection.
             ValueError: the frame is malformed, or its header or body is too long.
         """
-        while (frame := self.next_here()) is None:
+        while (frame := self.next_buffered()) is None:
             await self._read()
         return frame
 
     async def next_size(self) -> int:
         """Return the next frame's size without waiting for all of it. Raises like `next`."""
-        while len(self._buffer) < self._at + _SIZE_BYTES:
+        while len(self._buffer) < self._position + _SIZE_BYTES:
             await self._read()
-        return self._size_here()
+        return self._peek_size()
 
     async def _read(self) -> None:
         data = await self._reader.read(READ_BYTES)
@@ -183,22 +183,22 @@ class FrameWriter:
         return self._transport.is_closing()
 
     @property
-    def has_room(self) -> bool:
+    def is_writable(self) -> bool:
         """Whether the buffer is within its high-water mark. Raises ConnectionError if closed."""
         if self._transport.is_closing():
             raise ConnectionResetError
-        return self._bytes + self._transport.get_write_buffer_size() <= WAITING_BYTES_MAX
+        return self._bytes + self._transport.get_write_buffer_size() <= HIGH_WATER_BYTES
 
-    async def room(self) -> None:
+    async def wait_writable(self) -> None:
         """Wait until `is_writable`. Raises ConnectionError if the connection is closed."""
-        while not self.has_room:
+        while not self.is_writable:
             self.flush()
             await self._writer.drain()
 
     async def send(self, frame: bytes) -> None:
         """Wait until `is_writable`, then write a frame."""
-        if not self.has_room:
-            await self.room()
+        if not self.is_writable:
+            await self.wait_writable()
         self.write(frame)
 
     def write(self, frame: bytes) -> None:
@@ -232,7 +232,7 @@ def pack_error(error: Exception) -> list[Any]:
     return [names[0] if names else "ConfigError", str(error) or type(error).__name__]
 
 
-def read_error(packed: list[Any]) -> PlumtreeError:
+def unpack_error(packed: list[Any]) -> PlumtreeError:
     """Rebuild an error serialized by `pack_error`."""
     name, *arguments = packed
     kind = getattr(errors, str(name), None)
@@ -247,23 +247,23 @@ def read_error(packed: list[Any]) -> PlumtreeError:
     return PlumtreeError(" ".join(map(str, arguments)))
 
 
-CALL_BYTES = 64 << 10
+BATCH_BYTES_MAX = 64 << 10
 """The payload limit of one publish call. It fills one bundle, so more would only cost memory."""
-_COUNT = 1_024
+_BATCH_MESSAGES_MAX = 1_024
 
 
-def parts_of(payloads: Sequence[bytes]) -> Iterator[Sequence[bytes]]:
+def split_batches(payloads: Sequence[bytes]) -> Iterator[Sequence[bytes]]:
     """Split the payloads of `broadcast_many` into batches, one per call."""
     first = size = 0
     for index, payload in enumerate(payloads):
         size += len(payload)
-        if index > first and (size > CALL_BYTES or index - first == _COUNT):
+        if index > first and (size > BATCH_BYTES_MAX or index - first == _BATCH_MESSAGES_MAX):
             yield payloads[first:index]
             first, size = index, len(payload)
     yield payloads[first:]
 
 
-def after_some(error: PlumtreeError, sent: int, count: int) -> PlumtreeError:
+def partial_send_error(error: PlumtreeError, sent: int, count: int) -> PlumtreeError:
     """Wrap the error from a later batch to say how many messages had already been sent."""
     text = f"{sent} of {count} messages were sent before this error: {error}"
     # A LinkError would imply that nothing was sent.

@@ -22,12 +22,12 @@ from plumtree_quic.errors import ConfigError
 
 logger = logging.getLogger("plumtree_quic")
 
-WORK_S = 5.0
+JOIN_TIMEOUT_S = 5.0
 """How long a running subscriber may delay a fork, `close`, or process exit."""
-RETRY_S = 1.0
+RETRY_DELAY_S = 1.0
 """The delay before retrying a failed subscription or thread."""
 
-in_children: set[Callable[[], object]] = set()
+child_hooks: set[Callable[[], object]] = set()
 """Callbacks that start each client's subscribers in a forked child."""
 unstarted: set["Worker"] = set()
 """Workers whose thread failed to start. Every client call retries them."""
@@ -38,7 +38,7 @@ current_worker: ContextVar["Worker | None"] = ContextVar("current_worker", defau
 _workers: set["Worker"] = set()
 # The workers and other threads that are forking or exiting. Workers run only while this is empty.
 _pausing: set[object] = set()
-_process = os.getpid()
+_pid = os.getpid()
 _is_uwsgi_worker = False
 
 
@@ -68,7 +68,7 @@ class Worker:
         self._wake = wake
         self._thread: threading.Thread | None = None
         # Holds a token while no thread is running. A fork or signal could leave a real lock held.
-        self._idle = [True]
+        self._idle_token = [True]
         _workers.add(self)
 
     def is_interrupted(self) -> bool:
@@ -80,14 +80,14 @@ class Worker:
         if self.is_interrupted() or is_uwsgi_loading():
             return
         try:
-            self._idle.pop()
+            self._idle_token.pop()
         except IndexError:
             return
         try:
             self._thread = _Thread(target=self._run, name=self.name, daemon=True)
             self._thread.start()
         except RuntimeError:
-            self._idle.append(True)
+            self._idle_token.append(True)
             raise
 
     def start_or_retry(self) -> None:
@@ -117,9 +117,9 @@ class Worker:
                     if not self.is_interrupted():
                         text = "%s failed; restarting it"
                         logger.exception(text, self.name, extra={"event": "client.error"})
-                        time.sleep(RETRY_S)
+                        time.sleep(RETRY_DELAY_S)
         finally:
-            self._idle.append(True)
+            self._idle_token.append(True)
         self.start_or_retry()  # a fork may have finished since the last check
 
 
@@ -134,18 +134,20 @@ def join(workers: Collection[Worker]) -> None:
 
     Skips the calling worker and any that are forking or exiting, to avoid a deadlock.
     """
-    deadline = time.monotonic() + WORK_S
+    deadline = time.monotonic() + JOIN_TIMEOUT_S
     for worker in workers:
         worker._wake()
     for worker in workers:
         # `Thread.join` cannot wait for a native thread once gevent has patched the process.
-        while not worker._idle and worker is not current_worker.get() and worker not in _pausing:
+        while (
+            not worker._idle_token and worker is not current_worker.get() and worker not in _pausing
+        ):
             if time.monotonic() >= deadline:
                 text = "%s did not finish in time; continuing without it"
                 logger.warning(text, worker.name, extra={"event": "subscriber.unfinished"})
                 break
             time.sleep(0.001)
-        if worker._idle and worker._thread is not None and not has_greenlets():
+        if worker._idle_token and worker._thread is not None and not has_greenlets():
             with contextlib.suppress(RuntimeError):  # the thread never started
                 worker._thread.join(max(0.0, deadline - time.monotonic()))
 
@@ -177,11 +179,11 @@ def _resume() -> None:
         _after_fork(worker.start_or_retry)
 
 
-def check_process() -> None:
+def reset_after_fork() -> None:
     """If this is a newly forked child, forget the parent's threads and start the subscribers."""
-    global _process
-    if _process != os.getpid():
-        _process = os.getpid()
+    global _pid
+    if _pid != os.getpid():
+        _pid = os.getpid()
         _workers.clear()
         _pausing.clear()
         unstarted.clear()
@@ -189,7 +191,7 @@ def check_process() -> None:
 
 
 def _start_subscribers() -> None:
-    for callback in tuple(in_children):
+    for callback in tuple(child_hooks):
         _after_fork(callback)
 
 
@@ -240,7 +242,7 @@ class _UwsgiModule(ModuleType):
                     value()
             finally:
                 # Without --master, the process that loaded the application becomes a worker.
-                check_process()
+                reset_after_fork()
                 _resume()
                 _start_subscribers()
 
@@ -250,5 +252,5 @@ class _UwsgiModule(ModuleType):
 if is_uwsgi_loading():
     _uwsgi().__class__ = _UwsgiModule
     _uwsgi().post_fork_hook = getattr(_uwsgi(), "post_fork_hook", None)
-os.register_at_fork(before=_pause, after_in_parent=_resume, after_in_child=check_process)
+os.register_at_fork(before=_pause, after_in_parent=_resume, after_in_child=reset_after_fork)
 atexit.register(_pause)

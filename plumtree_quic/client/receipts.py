@@ -5,14 +5,14 @@ from typing import TYPE_CHECKING
 import attrs
 
 from plumtree_quic.client import calls
-from plumtree_quic.client.arguments import seconds
+from plumtree_quic.client.arguments import parse_timeout
 from plumtree_quic.client.thread_driver import ThreadDriver
 from plumtree_quic.ids import MessageId
 
 if TYPE_CHECKING:
     from plumtree_quic.api.results import Coverage
     from plumtree_quic.client.connection import Connection
-    from plumtree_quic.client.session import Link
+    from plumtree_quic.client.session import Session
 
 
 @attrs.frozen
@@ -25,7 +25,7 @@ class ClientReceipt:
 
     id: MessageId
     _connection: "Connection" = attrs.field(eq=False, repr=False)
-    _numbers: "dict[Link, list[int]]" = attrs.field(eq=False, repr=False)
+    _numbers: "dict[Session, list[int]]" = attrs.field(eq=False, repr=False)
 
     async def covered(
         self,
@@ -40,7 +40,7 @@ class ClientReceipt:
             LocalProtocolError: the client has since made 1,024 more publish calls. A large
                 `broadcast_many` counts as several.
         """
-        return await calls.covered(self._numbers, enough)(self._connection, seconds(timeout))
+        return await calls.covered(self._numbers, enough)(self._connection, parse_timeout(timeout))
 
 
 class BlockingClientReceipt:
@@ -50,7 +50,7 @@ class BlockingClientReceipt:
         id: the message's ID; for `broadcast_many`, the first message's.
     """
 
-    def __init__(self, client: object, sent: calls.Sent) -> None:
+    def __init__(self, client: object, sent: calls.PublishResult) -> None:
         self.id, self._connection, self._numbers = sent
         self._client = client  # keeps the client from being garbage collected and disconnecting
 
@@ -65,4 +65,4 @@ class BlockingClientReceipt:
         """
         operation, driver = calls.covered(self._numbers, enough), self._connection.driver
         assert isinstance(driver, ThreadDriver)
-        return driver.run(operation(self._connection, seconds(timeout)))
+        return driver.run(operation(self._connection, parse_timeout(timeout)))

@@ -6,19 +6,19 @@ from pathlib import Path
 from typing import Any
 
 from plumtree_quic.client.frames import (
-    LARGE_BYTES,
-    LINE_BYTES_MAX,
+    HEADER_BYTES_MAX,
+    HIGH_WATER_BYTES,
+    LARGE_FRAME_BYTES,
     VERSION,
-    WAITING_BYTES_MAX,
-    Frame,
+    ClientFrame,
     FrameParser,
     pack,
-    read_error,
+    unpack_error,
 )
 from plumtree_quic.errors import ConfigError, LinkError, MessageTooLarge, PlumtreeError, ReplyLost
 
 # The largest body that a node sends. A member list can be larger than any message.
-_REST_BYTES_MAX = 256 << 20
+_BODY_BYTES_MAX = 256 << 20
 # The limits of nodes older than 0.3.0, which do not announce them.
 _CALLS_MAX, _CALL_BYTES_MAX = 64, 4 << 20
 # At its limits a node stops reading everything, including `ack` and `cancel`. Each kind of
@@ -28,23 +28,23 @@ _KINDS = {"publish": "publish", "covered": "request"} | dict.fromkeys(
     ("request", "request_any", "request_any_reply", "request_all"), "request"
 )
 # The node limits large calls separately: (calls, total bytes) of each kind.
-_LARGE_MAX = 12, 24 << 20
+_LARGE_CALL_LIMITS = 12, 24 << 20
 
-Waiters = set[Callable[[], object]]
+WaiterSet = set[Callable[[], object]]
 """Callbacks that wake blocked tasks or threads."""
 
 
-def wake(waiters: Waiters) -> None:
+def wake(waiters: WaiterSet) -> None:
     """Wake all waiters."""
     while waiters:
         waiters.pop()()
 
 
-class Later(LinkError):
+class CallNotStarted(LinkError):
     """The call was not sent, or the node is leaving. It is safe to retry on a new session."""
 
 
-class Call:
+class ClientCall:
     """One call to the node.
 
     Attributes:
@@ -53,22 +53,28 @@ class Call:
         on_change: called when the call completes, and when new `items` arrive.
     """
 
-    answer: Frame
+    response: ClientFrame
     error: PlumtreeError | None = None
     is_done = False
-    on_change: Callable[["Call"], None] | None = None
+    on_change: Callable[["ClientCall"], None] | None = None
     # Where this call's frame ends in the output stream; 0 while the call is waiting for a slot.
-    sent_through = 0
+    end_position = 0
 
-    def __init__(self, session: "Link", number: int, fields: dict[str, Any], frame: bytes) -> None:
-        self.link = session
+    def __init__(
+        self, session: "Session", number: int, fields: dict[str, Any], frame: bytes
+    ) -> None:
+        self.session = session
         self.number = number
         self.op: str = fields["op"]
-        self.group = _KINDS.get(self.op, ""), len(frame) > LARGE_BYTES, str(fields.get("handler"))
+        self.group = (
+            _KINDS.get(self.op, ""),
+            len(frame) > LARGE_FRAME_BYTES,
+            str(fields.get("handler")),
+        )
         self.frame = frame
         self.size = len(frame)
-        self.items: deque[Frame] = deque()
-        self.waiters: Waiters = set()
+        self.items: deque[ClientFrame] = deque()
+        self.waiters: WaiterSet = set()
 
     def notify(self) -> None:
         """Call `on_change` and wake the waiters."""
@@ -77,15 +83,15 @@ class Call:
         wake(self.waiters)
 
 
-class _Group:
+class _CallGroup:
     """In-flight totals and queued calls for one combination of kind, size class and handler."""
 
     def __init__(self) -> None:
         self.calls = self.bytes = 0
-        self.waiting: deque[Call] = deque()
+        self.waiting: deque[ClientCall] = deque()
 
 
-class Link:
+class Session:
     """Encodes calls into `outgoing` bytes, and decodes received bytes into their outcomes.
 
     Args:
@@ -99,19 +105,22 @@ class Link:
     """
 
     def __init__(
-        self, path: Path, on_output: Callable[["Link"], None], on_change: Callable[["Link"], None]
+        self,
+        path: Path,
+        on_output: Callable[["Session"], None],
+        on_change: Callable[["Session"], None],
     ) -> None:
         self.path = path
         self.is_open, self.has_hello, self.is_leaving = True, False, False
         self.reason = ""
         self.outgoing = bytearray(pack({"version": VERSION}))
-        self.calls: dict[int, Call] = {}
+        self.calls: dict[int, ClientCall] = {}
         self._on_output = on_output
         self._on_change = on_change
-        self._frames = FrameParser(_REST_BYTES_MAX)
-        self._number = self._sent = self._payload_bytes_max = 0
+        self._parser = FrameParser(_BODY_BYTES_MAX)
+        self._last_number = self._bytes_sent = self._payload_bytes_max = 0
         self._limits: dict[str, tuple[float, float]] = {}
-        self._groups: defaultdict[tuple[str, bool, str], _Group] = defaultdict(_Group)
+        self._groups: defaultdict[tuple[str, bool, str], _CallGroup] = defaultdict(_CallGroup)
 
     def check_size(self, size: int) -> None:
         """Raise MessageTooLarge if the node would reject a payload of this size."""
@@ -121,61 +130,61 @@ class Link:
                 f"({self._payload_bytes_max}): split it or raise the limit"
             )
 
-    def start(self, fields: dict[str, Any], payload: bytes = b"") -> Call:
+    def start(self, fields: dict[str, Any], payload: bytes = b"") -> ClientCall:
         """Start a call. Raises ConfigError or MessageTooLarge."""
         if "sizes" not in fields:
             self.check_size(len(payload))
-        self._number += 1
+        self._last_number += 1
         try:
-            frame = pack({"number": self._number, **fields}, payload)
+            frame = pack({"number": self._last_number, **fields}, payload)
         except TypeError as error:
             raise ConfigError(f"an argument has the wrong type: {error}")
-        if len(frame) - len(payload) > LINE_BYTES_MAX:
+        if len(frame) - len(payload) > HEADER_BYTES_MAX:
             raise ConfigError(
                 f"the topics and other arguments are too long: nothing was sent; the limit is "
-                f"{LINE_BYTES_MAX:,} bytes per call"
+                f"{HEADER_BYTES_MAX:,} bytes per call"
             )
-        call = Call(self, self._number, fields, frame)
+        call = ClientCall(self, self._last_number, fields, frame)
         if not self.is_open:
-            call.is_done, call.error = True, self._unsent()
+            call.is_done, call.error = True, self._unsent_error()
             return call
         self.calls[call.number] = call
         self._groups[call.group].waiting.append(call)
-        self._admit()
+        self._send_queued()
         return call
 
-    def _admit(self) -> None:
+    def _send_queued(self) -> None:
         """Send queued calls while the node has slots for them."""
         for group in self._groups.values():
             while group.waiting and self._has_slot(group, call := group.waiting[0]):
                 group.calls += 1
                 group.bytes += call.size
                 self._write(group.waiting.popleft().frame)
-                call.frame, call.sent_through = b"", self._sent + len(self.outgoing)
+                call.frame, call.end_position = b"", self._bytes_sent + len(self.outgoing)
 
-    def _has_slot(self, own_group: _Group, call: Call) -> bool:
+    def _has_slot(self, own_group: _CallGroup, call: ClientCall) -> bool:
         kind, is_large, _ = call.group
         if not kind:
             return True
-        calls_max, bytes_max = _LARGE_MAX if is_large else self._limits[kind]
+        calls_max, bytes_max = _LARGE_CALL_LIMITS if is_large else self._limits[kind]
         # A group's own calls count 1.5 times, so a slow handler leaves slots for the others.
         calls, size = own_group.calls / 2, own_group.bytes / 2
         for key, group in self._groups.items():
             if key[:2] == (kind, is_large):
                 calls, size = calls + group.calls, size + group.bytes
         fits = not calls or (calls + 1 <= calls_max and size + call.size <= bytes_max)
-        return fits and len(self.outgoing) <= WAITING_BYTES_MAX
+        return fits and len(self.outgoing) <= HIGH_WATER_BYTES
 
-    def cancel(self, call: Call, error: PlumtreeError | None = None) -> None:
+    def cancel(self, call: ClientCall, error: PlumtreeError | None = None) -> None:
         """Cancel a call or subscription. Does nothing if it has already finished."""
         if self.calls.pop(call.number, None) is None:
             return
         call.on_change = None
-        if call.sent_through:
+        if call.end_position:
             self._write(pack({"op": "cancel", "number": call.number}))
         self._finish(call, error or ReplyLost("the call was canceled; it may have run"))
 
-    def confirm(self, call: Call, size: int) -> None:
+    def grant_credit(self, call: ClientCall, size: int) -> None:
         """Allow the node to send `size` more bytes on a subscription."""
         self._write(pack({"op": "read", "number": call.number, "bytes": size}))
 
@@ -185,34 +194,34 @@ class Link:
                 self._on_output(self)
             self.outgoing += frame
 
-    def note_sent(self, size: int) -> None:
+    def on_sent(self, size: int) -> None:
         """Record that the socket accepted the first `size` bytes of `outgoing`."""
         del self.outgoing[:size]
-        self._sent += size
-        self._admit()
+        self._bytes_sent += size
+        self._send_queued()
 
     def receive(self, data: bytes) -> None:
         """Handle bytes from the node."""
-        updated: set[Call] = set()
-        self._frames.feed(data)
+        updated: set[ClientCall] = set()
+        self._parser.feed(data)
         try:
-            while self.is_open and (frame := self._frames.next_here()) is not None:
+            while self.is_open and (frame := self._parser.next_buffered()) is not None:
                 fields = frame[0]
                 if not self.has_hello:
-                    self._take_hello(fields)
+                    self._on_hello(fields)
                 elif (call := self.calls.get(fields["number"])) is None:
                     continue  # the call was canceled
                 elif "message" in fields or "gap" in fields or "reply" in fields:
                     call.items.append(frame)
                     updated.add(call)
                 else:
-                    self._take_outcome(call, *frame)
+                    self._on_outcome(call, *frame)
             for call in updated:
                 call.notify()
         except (ValueError, KeyError, TypeError) as error:
             self.close(str(error))
 
-    def _take_hello(self, fields: dict[str, Any]) -> None:
+    def _on_hello(self, fields: dict[str, Any]) -> None:
         if fields.get("version") != VERSION:
             raise ValueError(
                 f"the node uses protocol version {fields.get('version')}, not {VERSION}"
@@ -226,36 +235,36 @@ class Link:
         self.has_hello = True
         self._on_change(self)
 
-    def _take_outcome(self, call: Call, fields: dict[str, Any], body: bytes) -> None:
+    def _on_outcome(self, call: ClientCall, fields: dict[str, Any], body: bytes) -> None:
         error: PlumtreeError | None = None
         if fields.get("later"):
             self.is_leaving = True
-            error = Later(f"the node at {self.path} is leaving; nothing was sent")
+            error = CallNotStarted(f"the node at {self.path} is leaving; nothing was sent")
         elif "error" in fields:
-            error = read_error(fields["error"])
+            error = unpack_error(fields["error"])
         else:
-            call.answer = fields["answer"], body
+            call.response = fields["answer"], body
         if error is not None or call.op != "subscribe":
             del self.calls[call.number]
         self._finish(call, error)
 
-    def _finish(self, call: Call, error: PlumtreeError | None) -> None:
+    def _finish(self, call: ClientCall, error: PlumtreeError | None) -> None:
         if call.is_done:
             return
         call.error, call.is_done = error, True
         if self.is_open:
             group = self._groups[call.group]
-            if call.sent_through:
+            if call.end_position:
                 group.calls -= 1
                 group.bytes -= call.size
             else:
                 group.waiting.remove(call)
             if not group.calls and not group.waiting:
                 del self._groups[call.group]
-            self._admit()
+            self._send_queued()
         call.notify()
 
-    def close(self, reason: str, *, is_exact: bool = True) -> None:
+    def close(self, reason: str, *, knows_bytes_sent: bool = True) -> None:
         """Close the session and fail its calls.
 
         Pass `knows_bytes_sent=False` if `on_sent` may have missed a write. Every call then fails as
@@ -267,12 +276,14 @@ class Link:
         )
         for call in tuple(self.calls.values()):
             # A node ignores an incomplete frame.
-            may_have_run = 0 < call.sent_through <= self._sent or not is_exact
-            self._finish(call, ReplyLost(error_text) if may_have_run else self._unsent())
+            may_have_run = 0 < call.end_position <= self._bytes_sent or not knows_bytes_sent
+            self._finish(call, ReplyLost(error_text) if may_have_run else self._unsent_error())
         self.calls.clear()
         self._groups.clear()
         self.outgoing = bytearray()
         self._on_change(self)
 
-    def _unsent(self) -> Later:
-        return Later(f"the connection to {self.path} was closed ({self.reason}); nothing was sent")
+    def _unsent_error(self) -> CallNotStarted:
+        return CallNotStarted(
+            f"the connection to {self.path} was closed ({self.reason}); nothing was sent"
+        )

@@ -9,7 +9,7 @@ from collections.abc import Awaitable, Callable
 from typing import Any
 
 from plumtree_quic.api.message import Message
-from plumtree_quic.api.subscribe import Wanted
+from plumtree_quic.api.subscribe import SubscribeOptions
 from plumtree_quic.client.feed import Feed, OnGap
 from plumtree_quic.concurrency.user_code import check_function, name_of
 from plumtree_quic.errors import PlumtreeError
@@ -17,7 +17,7 @@ from plumtree_quic.errors import PlumtreeError
 logger = logging.getLogger("plumtree_quic")
 
 # Minimum interval between log messages about a failed subscription.
-_LOG_EVERY_S = 60.0
+_LOG_INTERVAL_S = 60.0
 
 
 class Subscriber:
@@ -29,7 +29,7 @@ class Subscriber:
     """
 
     def __init__(self, topic: object, function: Any, on_gap: OnGap | None, **options: Any) -> None:
-        self._wanted = Wanted.read(topic=topic, **options)
+        self._options = SubscribeOptions.parse(topic=topic, **options)
         self.is_async = check_function("subscriber", function, "message")
         if on_gap is not None:
             check_function("on_gap", on_gap)
@@ -42,8 +42,8 @@ class Subscriber:
 
     def new_feed(self) -> Feed:
         """Return a feed for the next subscription. `since` applies only until one has started."""
-        options = self._wanted if self._feed is None else self._feed.wanted
-        self._feed = Feed(options, goes_on=self._on_gap is not None, begins_with_gap=True)
+        options = self._options if self._feed is None else self._feed.options
+        self._feed = Feed(options, reports_gaps=self._on_gap is not None, starts_with_gap=True)
         return self._feed
 
     def call(self, message: Message | None) -> Awaitable[object] | None:
@@ -55,10 +55,10 @@ class Subscriber:
                 result = self._on_gap() if self._on_gap is not None else None
             return result if result is not None and inspect.isawaitable(result) else None
         except BaseException as error:
-            self.report(message, error)
+            self.log_error(message, error)
             return None
 
-    def report(self, message: Message | None, error: BaseException | None) -> None:
+    def log_error(self, message: Message | None, error: BaseException | None) -> None:
         """Log the error that the function raised, if any."""
         if error is not None:
             logger.error(
@@ -69,10 +69,10 @@ class Subscriber:
                 extra={"event": "subscriber.error"},
             )
 
-    def report_end(self, error: PlumtreeError) -> None:
+    def log_subscription_error(self, error: PlumtreeError) -> None:
         """Log why the node closed or rejected the subscription."""
         now = time.monotonic()
-        if now - self._logged_at >= _LOG_EVERY_S:
+        if now - self._logged_at >= _LOG_INTERVAL_S:
             self._logged_at = now
             logger.warning(
                 "%s cannot subscribe: %s. Retrying.",
@@ -82,7 +82,7 @@ class Subscriber:
             )
 
 
-async def error_of(awaitable: Awaitable[object] | None) -> BaseException | None:
+async def capture_error(awaitable: Awaitable[object] | None) -> BaseException | None:
     """Await `awaitable` and return its exception, so that SystemExit cannot stop the event loop."""
     try:
         if awaitable is not None:

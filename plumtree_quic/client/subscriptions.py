@@ -9,8 +9,8 @@ from collections.abc import Callable
 from types import TracebackType
 from typing import TYPE_CHECKING, Protocol, Self
 
-from plumtree_quic.api.subscribe import Wanted
-from plumtree_quic.client.arguments import seconds
+from plumtree_quic.api.subscribe import SubscribeOptions
+from plumtree_quic.client.arguments import parse_timeout
 from plumtree_quic.client.connection import Connection
 from plumtree_quic.client.feed import Feed, OnGap
 from plumtree_quic.client.thread_connection import ThreadConnection
@@ -34,15 +34,15 @@ class AsyncSubscription:
         self._on_gap = on_gap
 
     async def __aenter__(self) -> Self:
-        await self._begin()
+        await self._subscribe()
         return self
 
-    async def _begin(self) -> Connection:
+    async def _subscribe(self) -> Connection:
         """Subscribe, or resubscribe if the client has moved to another event loop."""
         if (connection := self._connect()) is not self._connection:
             self._connection = connection
-            weakref.finalize(self, connection.end_soon, self._feed).atexit = False
-        await connection.begin(self._feed)
+            weakref.finalize(self, connection.close_feed_soon, self._feed).atexit = False
+        await connection.open_feed(self._feed)
         return connection
 
     async def __aexit__(
@@ -60,9 +60,9 @@ class AsyncSubscription:
         feed = self._feed
         while True:
             while not feed.pending:
-                if feed.is_over():
+                if feed.check_closed():
                     raise StopAsyncIteration
-                await (await self._begin()).wait_for(feed, math.inf)
+                await (await self._subscribe()).wait_readable(feed, math.inf)
             if (message := feed.pop()) is not None:
                 return message
             assert self._on_gap is not None
@@ -82,14 +82,14 @@ class AsyncSubscription:
     def close(self) -> None:
         """Stop receiving messages. Those already buffered can still be read."""
         if self._connection is not None:
-            self._connection.end(self._feed)
-        self._feed.end()
+            self._connection.close_feed(self._feed)
+        self._feed.close()
 
 
 class _Client(Protocol):
-    closes: int
+    close_count: int
 
-    def _use(self) -> ThreadConnection: ...
+    def _get_connection(self) -> ThreadConnection: ...
 
 
 class ClientSubscription:
@@ -101,23 +101,23 @@ class ClientSubscription:
     """
 
     def __init__(
-        self, client: _Client, options: Wanted, on_gap: Callable[[], object] | None
+        self, client: _Client, options: SubscribeOptions, on_gap: Callable[[], object] | None
     ) -> None:
         self._client = client
         self._on_gap = on_gap
         # Differs from `client.close_count` once this subscription or its client has been closed.
-        self._closes: int | None = client.closes
-        self._begin(Feed(options, goes_on=on_gap is not None))
+        self._close_count: int | None = client.close_count
+        self._subscribe(Feed(options, reports_gaps=on_gap is not None))
 
-    def _begin(self, feed: Feed) -> None:
-        connection = self._client._use()
-        if self._closes == self._client.closes:
-            connection.driver.run(connection.begin(feed))
-            weakref.finalize(self, connection.end_soon, feed).atexit = False
-            connection.keep_reading()
+    def _subscribe(self, feed: Feed) -> None:
+        connection = self._client._get_connection()
+        if self._close_count == self._client.close_count:
+            connection.driver.run(connection.open_feed(feed))
+            weakref.finalize(self, connection.close_feed_soon, feed).atexit = False
+            connection.start_reader()
         else:
-            feed.end()
-        self._connection, self._feed, self._process = connection, feed, os.getpid()
+            feed.close()
+        self._connection, self._feed, self._pid = connection, feed, os.getpid()
 
     @property
     def dropped(self) -> int:
@@ -137,16 +137,16 @@ class ClientSubscription:
             NodeClosed: the subscription is closed and all of its messages have been read.
             LocalProtocolError: the subscription was closed because it fell too far behind.
         """
-        message = self._next(math.inf if timeout is None else seconds(timeout))
+        message = self._next(math.inf if timeout is None else parse_timeout(timeout))
         if message is None:
             raise NodeClosed("this subscription is closed and all of its messages have been read")
         return message
 
     def close(self) -> None:
         """Stop receiving messages. Those already buffered can still be read."""
-        self._closes = None
-        if self._process == os.getpid():
-            self._connection.end_soon(self._feed)
+        self._close_count = None
+        if self._pid == os.getpid():
+            self._connection.close_feed_soon(self._feed)
 
     def __enter__(self) -> Self:
         return self
@@ -170,10 +170,12 @@ class ClientSubscription:
 
     def _next(self, timeout_s: float) -> "Message | None":
         """Return the next message, or None once closed. `on_gap` runs in the calling thread."""
-        if self._process != os.getpid():
+        if self._pid != os.getpid():
             # This is a forked child. Earlier messages belong to the parent.
             reports_gaps = self._on_gap is not None
-            self._begin(Feed(self._feed.wanted, goes_on=reports_gaps, begins_with_gap=True))
+            self._subscribe(
+                Feed(self._feed.options, reports_gaps=reports_gaps, starts_with_gap=True)
+            )
         deadline = time.monotonic() + timeout_s
         while True:
             has_item, message = self._connection.driver.run(

@@ -26,7 +26,7 @@ class ThreadConnection(Connection):
         self.subscribers: dict[object, Worker] = {}
         self._reader: Worker | None = None
 
-    def keep_reading(self) -> None:
+    def start_reader(self) -> None:
         """Start the background thread that fills the feeds while the application is busy."""
         self.driver.call_soon(self._make_reader)
         if self._reader is not None:
@@ -38,14 +38,14 @@ class ThreadConnection(Connection):
 
     def _read(self, worker: Worker) -> None:
         with contextlib.suppress(Interrupted):
-            self.driver.run(self.keep(), worker.is_interrupted)
+            self.driver.run(self.keep_connected(), worker.is_interrupted)
             worker.stop()
 
     async def next(self, feed: "Feed", deadline: float) -> "tuple[bool, Message | None]":
         """Wait for an item until `deadline`, and return (has_item, item). Raises `feed`'s error."""
         if not feed.pending:
-            await self.wait_for(feed, deadline)
+            await self.wait_readable(feed, deadline)
         if feed.pending:
             return True, feed.pop()
-        feed.is_over()
+        feed.check_closed()
         return False, None

@@ -16,15 +16,15 @@ from collections import deque
 from collections.abc import Awaitable, Callable, Coroutine, Generator
 from typing import Any, TypeVar
 
-from plumtree_quic.client.driver import Driver
-from plumtree_quic.client.session import Link, Waiters
+from plumtree_quic.client.driver import ClientDriver
+from plumtree_quic.client.session import Session, WaiterSet
 from plumtree_quic.errors import LocalProtocolError, PlumtreeError
 
 _T = TypeVar("_T")
 
 # A signal handler can suspend the leader indefinitely, so followers poll too. These are the
 # intervals for the handler itself, for callers with a deadline, and for callers without one.
-_HANDLER_S, _FOLLOWER_S, _IDLE_S = 0.001, 0.05, 1.0
+_SIGNAL_POLL_S, _FOLLOWER_POLL_S, _IDLE_POLL_S = 0.001, 0.05, 1.0
 
 
 class Interrupted(Exception):
@@ -35,11 +35,11 @@ class _Sleeper:
     """A waiting caller. The leader blocks in `poll`, and a follower blocks on `lock`."""
 
     poll: "select.poll | None" = None
-    alarm: _socket.socket
+    wakeup_socket: _socket.socket
     lock: "_thread.LockType | None" = None
     is_woken = False
 
-    def __init__(self, waiters: Waiters) -> None:
+    def __init__(self, waiters: WaiterSet) -> None:
         self.waiters = waiters
         self.thread = _thread.get_ident()
         self.ready: dict[int, int] = {}
@@ -59,10 +59,10 @@ class _Sleeper:
             self.lock.release()
         else:
             with contextlib.suppress(BlockingIOError):
-                self.alarm.send(b"\0")
+                self.wakeup_socket.send(b"\0")
 
 
-class ThreadDriver(Driver):
+class ThreadDriver(ClientDriver):
     """A driver that runs in its callers' threads or greenlets, and has no thread of its own.
 
     It looks up `select.poll` and `_thread.allocate_lock` on every wait, so it cooperates with
@@ -75,16 +75,16 @@ class ThreadDriver(Driver):
         self._lock: Any = _thread.RLock()
         self._leader: _Sleeper | None = None
         self._followers: dict[_Sleeper, None] = {}
-        self._soon: deque[Callable[[], object]] = deque()
+        self._callbacks: deque[Callable[[], object]] = deque()
         self._logs: deque[Callable[[], object]] = deque()
         # Closed once the leader wakes, so that no descriptor is reused while it is being polled.
         self._closing: list[_socket.socket] = []
         # A socket pair used to wake the leader.
-        self._alarm: tuple[_socket.socket, ...] = ()
-        self._has_changed = False
+        self._wakeup_pair: tuple[_socket.socket, ...] = ()
+        self._poll_set_changed = False
 
     @property
-    def is_in_step(self) -> bool:
+    def is_reentrant_call(self) -> bool:
         """Whether the caller is a signal handler or finalizer that interrupted a step."""
         return bool(self._lock._is_owned())
 
@@ -94,14 +94,14 @@ class ThreadDriver(Driver):
         """Run `coroutine` in this thread. An exception during a wait, like Ctrl-C, cancels it."""
         if self.is_inherited or self._lock._is_owned():
             coroutine.close()
-            raise self._unusable()
+            raise self._unusable_error()
         sleeper = None
         try:
             while True:
                 if self._logs and sleeper is not None:
                     with self._lock:
                         self._resume(sleeper)
-                        self._settle()
+                        self._finish_step()
                     self._write_logs()
                 with self._lock:
                     try:
@@ -110,7 +110,7 @@ class ThreadDriver(Driver):
                             self._read_all(sleeper)
                         waiters, deadline = coroutine.send(None)
                     except StopIteration as done:
-                        self._settle()
+                        self._finish_step()
                         return done.value  # type: ignore[no-any-return]
                     except PlumtreeError:
                         raise
@@ -123,21 +123,21 @@ class ThreadDriver(Driver):
                     raise Interrupted
                 sleeper.sleep(timeout_s)
                 if self.is_inherited:  # greenlets survive a fork
-                    raise self._unusable()
+                    raise self._unusable_error()
         except BaseException:
             if not self.is_inherited:
                 with self._lock:
                     if sleeper is not None:
                         self._resume(sleeper)
                     coroutine.close()
-                    self._settle()
+                    self._finish_step()
             raise
         finally:
-            if self._soon:
+            if self._callbacks:
                 self.call_soon(_do_nothing)
             self._write_logs()
 
-    def _unusable(self) -> LocalProtocolError:
+    def _unusable_error(self) -> LocalProtocolError:
         if self.is_inherited:
             return LocalProtocolError("cannot use the parent's connection after fork()")
         return LocalProtocolError("cannot block in a signal handler that interrupted the client")
@@ -146,28 +146,28 @@ class ThreadDriver(Driver):
         """Make the caller the leader or a follower, and return how long it may sleep."""
         leader = self._leader
         if leader is None:
-            if not self._alarm:
-                self._alarm = _socket.socketpair()
-                for wakeup_socket in self._alarm:
+            if not self._wakeup_pair:
+                self._wakeup_pair = _socket.socketpair()
+                for wakeup_socket in self._wakeup_pair:
                     wakeup_socket.setblocking(False)
-            sleeper.poll, sleeper.alarm = select.poll(), self._alarm[1]
+            sleeper.poll, sleeper.wakeup_socket = select.poll(), self._wakeup_pair[1]
         else:
             sleeper.lock = _thread.allocate_lock()
             sleeper.lock.acquire()
             self._followers[sleeper] = None
         sleeper.waiters.add(sleeper)
-        self._settle(will_lead=leader is None)
-        interval_s = _IDLE_S
+        self._finish_step(will_lead=leader is None)
+        interval_s = _IDLE_POLL_S
         if sleeper.poll is not None:
             self._leader = sleeper
-            sleeper.poll.register(self._alarm[0].fileno(), select.POLLIN)
+            sleeper.poll.register(self._wakeup_pair[0].fileno(), select.POLLIN)
             for session, sock in self.sockets.items():
                 events = select.POLLIN | select.POLLOUT if session.outgoing else select.POLLIN
                 sleeper.poll.register(sock.fileno(), events)
         elif leader is not None and leader.thread == sleeper.thread:
-            interval_s = _HANDLER_S
+            interval_s = _SIGNAL_POLL_S
         elif deadline < math.inf:
-            interval_s = min(_IDLE_S, _FOLLOWER_S * len(self._followers))
+            interval_s = min(_IDLE_POLL_S, _FOLLOWER_POLL_S * len(self._followers))
         # Logs are written between waits, because a logging handler may need to become the leader.
         return 0.0 if self._logs else max(0.0, min(interval_s, deadline - time.monotonic()))
 
@@ -179,41 +179,45 @@ class ThreadDriver(Driver):
 
     def _read_all(self, sleeper: _Sleeper) -> None:
         # While there is a leader, a pending wakeup is meant for it and must not be consumed.
-        if self._leader is None and self._alarm and self._alarm[0].fileno() in sleeper.ready:
+        if (
+            self._leader is None
+            and self._wakeup_pair
+            and self._wakeup_pair[0].fileno() in sleeper.ready
+        ):
             with contextlib.suppress(BlockingIOError):
-                self._alarm[0].recv(4096)
+                self._wakeup_pair[0].recv(4096)
         if sleeper.ready or not sleeper.is_woken:
             for session in tuple(self.sockets):
                 self.read(session)
 
-    def _settle(self, *, will_lead: bool = False) -> None:
+    def _finish_step(self, *, will_lead: bool = False) -> None:
         """Finish a step: flush output, and ensure that a leader is polling for any waiters."""
         try:
-            while self._soon:
-                self._soon.popleft()()
+            while self._callbacks:
+                self._callbacks.popleft()()
             for session in tuple(self.sockets):
                 if session.outgoing:
                     self.flush(session)
-                    self._has_changed |= bool(session.outgoing)
+                    self._poll_set_changed |= bool(session.outgoing)
         except BaseException:
             self._reset()
             raise
         if self._leader is None:
             if not self.sockets and not will_lead:
-                self._closing += self._alarm
-                self._alarm = ()
+                self._closing += self._wakeup_pair
+                self._wakeup_pair = ()
             while self._closing:
                 self._closing.pop().close()
             if self._followers and not will_lead:
                 next(iter(self._followers))()
-        elif self._has_changed:
+        elif self._poll_set_changed:
             self._leader()
-        self._has_changed = False
+        self._poll_set_changed = False
 
     def _reset(self) -> None:
         """Close all sessions: an exception from a signal handler may have corrupted them."""
         for session in tuple(self.sockets):
-            session.close("the client was interrupted", is_exact=False)
+            session.close("the client was interrupted", knows_bytes_sent=False)
 
     def _write_logs(self) -> None:
         while self._logs:
@@ -227,7 +231,7 @@ class ThreadDriver(Driver):
         """Make all waiting callers check their `is_interrupted`."""
 
         def wake() -> None:
-            self._has_changed = True
+            self._poll_set_changed = True
             for follower in tuple(self._followers):
                 follower()
 
@@ -238,7 +242,7 @@ class ThreadDriver(Driver):
         return time.monotonic()
 
     @types.coroutine
-    def wait(self, waiters: Waiters, deadline: float) -> Generator[Any, None, None]:
+    def wait(self, waiters: WaiterSet, deadline: float) -> Generator[Any, None, None]:
         """Yield to `run`, which blocks until woken through `waiters` or until `deadline`."""
         yield waiters, deadline
 
@@ -256,32 +260,32 @@ class ThreadDriver(Driver):
         """Run `function` now, or after the current step if this call interrupted one."""
         if self.is_inherited:
             return
-        self._soon.append(function)
-        if not self.is_in_step:
+        self._callbacks.append(function)
+        if not self.is_reentrant_call:
             with self._lock:
-                self._settle()
+                self._finish_step()
 
     def log(self, write: Callable[[], object]) -> None:
         """Defer `write` until the lock has been released."""
         self._logs.append(write)
 
-    def flush_soon(self, session: Link) -> None:
+    def flush_soon(self, session: Session) -> None:
         """Do nothing: every step ends with a flush."""
 
-    def connect(self, session: Link) -> None:
+    def connect(self, session: Session) -> None:
         """Open the session's socket, and have the leader poll it."""
-        self._has_changed = True
+        self._poll_set_changed = True
         super().connect(session)
 
-    def disconnect(self, session: Link) -> None:
+    def disconnect(self, session: Session) -> None:
         """Shut down the session's socket. It is closed once no leader is polling it."""
-        self._has_changed = True
+        self._poll_set_changed = True
         with contextlib.suppress(OSError):
             self.sockets[session].shutdown(_socket.SHUT_RDWR)
         self._closing.append(self.sockets.pop(session))
 
     def _all_sockets(self) -> list[_socket.socket]:
-        return [*self.sockets.values(), *self._alarm, *self._closing]
+        return [*self.sockets.values(), *self._wakeup_pair, *self._closing]
 
 
 def _do_nothing() -> None:

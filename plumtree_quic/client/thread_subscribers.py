@@ -10,7 +10,7 @@ from functools import partial
 from plumtree_quic.api.message import Message
 from plumtree_quic.client import hosts
 from plumtree_quic.client.hosts import Worker
-from plumtree_quic.client.subscribers import Subscriber, error_of
+from plumtree_quic.client.subscribers import Subscriber, capture_error
 from plumtree_quic.client.thread_connection import ThreadConnection
 from plumtree_quic.client.thread_driver import Interrupted
 from plumtree_quic.errors import PlumtreeError
@@ -38,14 +38,14 @@ class SubscriberThread:
             worker.stop()
             return
         # Subscribe now, so that the node sees the subscription before the client's next call.
-        connection.driver.call_soon(partial(connection.follow, self._feed))
+        connection.driver.call_soon(partial(connection.add_feed, self._feed))
         try:
             worker.start() if can_raise else worker.start_or_retry()
         except RuntimeError:
             worker.stop()
-            connection.end_soon(self._feed)
+            connection.close_feed_soon(self._feed)
             raise
-        connection.keep_reading()
+        connection.start_reader()
 
     def _step(self, worker: Worker) -> None:
         try:
@@ -54,9 +54,9 @@ class SubscriberThread:
             return
         except PlumtreeError as error:
             if not worker.is_interrupted():
-                self._subscriber.report_end(error)
+                self._subscriber.log_subscription_error(error)
                 self._feed = self._subscriber.new_feed()
-                self._retry_at = time.monotonic() + hosts.RETRY_S
+                self._retry_at = time.monotonic() + hosts.RETRY_DELAY_S
             return
         if has_item:
             self._context.copy().run(self._call, message)
@@ -66,12 +66,12 @@ class SubscriberThread:
     async def _next(self) -> tuple[bool, Message | None]:
         while time.monotonic() < self._retry_at:
             await self._connection.driver.wait(set(), self._retry_at)
-        self._connection.follow(self._feed)
+        self._connection.add_feed(self._feed)
         return await self._connection.next(self._feed, math.inf)
 
     def _call(self, message: Message | None) -> None:
         if (awaitable := self._subscriber.call(message)) is not None:
-            self._subscriber.report(message, _run_async(awaitable))
+            self._subscriber.log_error(message, _run_async(awaitable))
 
 
 def _run_async(awaitable: Awaitable[object]) -> BaseException | None:
@@ -81,7 +81,7 @@ def _run_async(awaitable: Awaitable[object]) -> BaseException | None:
     context = contextvars.copy_context()
 
     def run() -> BaseException | None:
-        return context.run(asyncio.run, error_of(awaitable))
+        return context.run(asyncio.run, capture_error(awaitable))
 
     try:
         if hosts.has_greenlets() and "gevent" in sys.modules:

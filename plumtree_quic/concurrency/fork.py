@@ -17,7 +17,7 @@ from typing import Any, NoReturn
 
 from plumtree_quic.errors import LocalProtocolError
 
-Held = Path | tuple[socket.SocketKind, int]
+OpenResource = Path | tuple[socket.SocketKind, int]
 """An open file or Unix socket (by path), or a UDP or TCP socket (by type and port)."""
 
 
@@ -34,19 +34,19 @@ class NotPicklable:
 
 
 # Linux, macOS and the BSDs list open descriptors here. Elsewhere, scan the first _FILES_MAX.
-_OPEN_FILES = "/dev/fd"
+_FD_DIR = "/dev/fd"
 _FILES_MAX = 1_024
 
-_Stop = Callable[[], Iterable[Held] | None]
+_ForkHook = Callable[[], Iterable[OpenResource] | None]
 
 # Keyed by id(), because an application's subclass may be unhashable. The object and function are
 # stored separately, because a WeakMethod's callback can raise during interpreter exit in 3.14.
-_watched: dict[int, tuple[weakref.ref[object], Callable[[Any], Iterable[Held] | None]]] = {}
+_watched: dict[int, tuple[weakref.ref[object], Callable[[Any], Iterable[OpenResource] | None]]] = {}
 # The (device, inode) of each file that the parent had open at the time of the fork.
 _inherited: set[tuple[int, int]] = set()
 
 
-def watch(owner: object, after_fork: _Stop) -> None:
+def watch(owner: object, after_fork: _ForkHook) -> None:
     """Register `owner` to be disowned, and its files closed, in future child processes.
 
     `after_fork` is a bound method of `owner` that runs in the child. It returns the files and
@@ -70,7 +70,7 @@ def disown(obj: object) -> None:
     """Make every use of `obj` raise a LocalProtocolError that explains the fix."""
     cls: Any = type(obj)
     with contextlib.suppress(TypeError):  # some classes do not allow assigning __class__
-        obj.__class__ = _refusing(cls, os.getppid())
+        obj.__class__ = _disowned_class(cls, os.getppid())
 
 
 def is_disowned(obj: object) -> bool:
@@ -82,7 +82,7 @@ def is_disowned(obj: object) -> bool:
 
 
 @cache
-def _refusing(cls: type, parent_pid: int) -> type:
+def _disowned_class(cls: type, parent_pid: int) -> type:
     def getattribute(self: object, name: str) -> object:
         if name.startswith("__"):
             return object.__getattribute__(self, name)
@@ -98,12 +98,12 @@ def _refusing(cls: type, parent_pid: int) -> type:
 
 
 def _after_fork() -> None:
-    resources: list[Held] = []
+    resources: list[OpenResource] = []
     for key, (reference, after_fork) in list(_watched.items()):
         owner = reference()
         if owner is None:
             continue
-        owned: Iterable[Held] | None = ()
+        owned: Iterable[OpenResource] | None = ()
         # The fork may have happened during startup or shutdown.
         with contextlib.suppress(Exception):
             owned = after_fork(owner)
@@ -112,10 +112,10 @@ def _after_fork() -> None:
             del _watched[key]
             disown(owner)
     if resources:
-        _let_go(resources)
+        _close_inherited(resources)
 
 
-def _let_go(resources: Iterable[Held]) -> None:
+def _close_inherited(resources: Iterable[OpenResource]) -> None:
     """Close this process's copies of these files and sockets. The parent's stay open."""
     paths = [entry for entry in resources if isinstance(entry, Path)]
     for path in paths:
@@ -127,21 +127,21 @@ def _let_go(resources: Iterable[Held]) -> None:
         *(entry for entry in resources if not isinstance(entry, Path)),
     }
     try:
-        fds = [int(entry) for entry in os.listdir(_OPEN_FILES)]
+        fds = [int(entry) for entry in os.listdir(_FD_DIR)]
     except OSError:
         fds = list(range(_FILES_MAX))
     devnull = os.open(os.devnull, os.O_RDWR)
     for fd in fds:
         # The descriptor may be closed by now, or be a socket with another address format.
         with contextlib.suppress(OSError, TypeError, IndexError):
-            if fd != devnull and _is_among(fd, names):
+            if fd != devnull and _is_inherited(fd, names):
                 # Replace the descriptor instead of closing it. Its Python object will eventually
                 # close this number, which by then could belong to an unrelated file.
                 os.dup2(devnull, fd, inheritable=False)
     os.close(devnull)
 
 
-def _is_among(fd: int, names: set[object]) -> bool:
+def _is_inherited(fd: int, names: set[object]) -> bool:
     """Return whether `fd` is a file in `_inherited`, or a socket bound to one of `names`."""
     status = os.fstat(fd)
     if not stat.S_ISSOCK(status.st_mode):

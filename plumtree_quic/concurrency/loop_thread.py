@@ -26,13 +26,13 @@ class LoopThread:
         started.result()
 
     async def _run(self, started: "Future[None]") -> None:
-        self.loop, self._end = asyncio.get_running_loop(), asyncio.Event()
+        self.loop, self._stop_event = asyncio.get_running_loop(), asyncio.Event()
         started.set_result(None)
-        await self._end.wait()
+        await self._stop_event.wait()
 
     def stop(self) -> None:
         """Cancel the loop's remaining tasks and join the thread."""
-        self.loop.call_soon_threadsafe(self._end.set)
+        self.loop.call_soon_threadsafe(self._stop_event.set)
         self._thread.join()
 
 

@@ -12,26 +12,30 @@ from typing import Any, cast
 
 import attrs
 
-from plumtree_quic.concurrency.user_code import Outcome, call, current_call
+from plumtree_quic.concurrency.user_code import CallOutcome, call, current_call
 
 BLOCKED_S = 0.5
 """A step that takes longer counts as blocking. Shorter delays may just be CPU contention."""
 
 
 @attrs.frozen
-class Steps:
+class Stepper:
     """Awaits `awaitable` in a context from `isolate`, and returns its `CallOutcome`.
 
     `on_blocked` is called with the duration of each step (from one `await` to the next) that
     exceeds BLOCKED_S.
     """
 
-    _work: Awaitable[object]
+    _awaitable: Awaitable[object]
     _context: Context
-    _blocked: Callable[[float], None]
+    _on_blocked: Callable[[float], None]
 
-    def __await__(self) -> Generator[Any, Any, Outcome]:
-        coro = self._work if isinstance(self._work, CoroutineType) else _await(self._work)
+    def __await__(self) -> Generator[Any, Any, CallOutcome]:
+        coro = (
+            self._awaitable
+            if isinstance(self._awaitable, CoroutineType)
+            else _await(self._awaitable)
+        )
         run, user_call = self._context.run, self._context[current_call]
         assert user_call is not None
         user_call.task_id = id(asyncio.current_task())
@@ -47,7 +51,7 @@ class Steps:
             finally:
                 elapsed_s = time.monotonic() - started_at
                 if elapsed_s > BLOCKED_S:
-                    self._blocked(elapsed_s)
+                    self._on_blocked(elapsed_s)
             error = None
             try:
                 yield yielded
@@ -63,12 +67,12 @@ async def call_async(
     on_blocked: Callable[[float], None],
     function: Callable[..., Any],
     *args: object,
-) -> Outcome:
+) -> CallOutcome:
     """Call `function` on the event loop, and await its result with `Stepper`."""
     awaitable, error = call(context, function, *args)
     if error is not None:
         return None, error
-    return await Steps(cast("Awaitable[object]", awaitable), context, on_blocked)
+    return await Stepper(cast("Awaitable[object]", awaitable), context, on_blocked)
 
 
 async def _await(awaitable: Awaitable[object]) -> object:

@@ -20,13 +20,13 @@ _P = ParamSpec("_P")
 _T = TypeVar("_T")
 
 
-class Workers(Executor):
+class DaemonThreadPool(Executor):
     """A pool of up to `threads_max` daemon threads, started on demand."""
 
     def __init__(self, threads_max: int, name: str) -> None:
         self._threads_max = threads_max
         self._name = name
-        self._work: SimpleQueue[tuple[Future[Any], Callable[[], Any]] | None] = SimpleQueue()
+        self._queue: SimpleQueue[tuple[Future[Any], Callable[[], Any]] | None] = SimpleQueue()
         self._lock = threading.Lock()
         self._threads = 0
         # The number of queued and running calls.
@@ -53,11 +53,11 @@ class Workers(Executor):
                     if not self._threads:
                         raise
             self._calls += 1
-            self._work.put((future, partial(function, *args, **kwargs)))
+            self._queue.put((future, partial(function, *args, **kwargs)))
         return future
 
     def _run(self) -> None:
-        while (item := self._work.get()) is not None:
+        while (item := self._queue.get()) is not None:
             future, call = item
             result, error = None, None
             should_run = future.set_running_or_notify_cancel()
@@ -74,7 +74,7 @@ class Workers(Executor):
             # Do not keep arguments or results alive while idle.
             del item, future, call, result, error
         # Pass the stop sentinel on to the next thread.
-        self._work.put(None)
+        self._queue.put(None)
 
     def shutdown(self, wait: bool = False, *, cancel_futures: bool = True) -> None:  # noqa: ARG002
         """Cancel queued calls and reject new ones. Does not wait for running calls."""
@@ -82,13 +82,13 @@ class Workers(Executor):
             self._is_closed = True
         with contextlib.suppress(Empty):
             while True:
-                item = self._work.get_nowait()
+                item = self._queue.get_nowait()
                 if item is not None:
                     item[0].cancel()
-        self._work.put(None)
+        self._queue.put(None)
 
 
-class _OneThread(Executor):
+class _OneShotExecutor(Executor):
     """Runs one function in a new thread."""
 
     def __init__(self, name: str) -> None:
@@ -121,7 +121,7 @@ def in_thread(function: Callable[[], _T], name: str) -> asyncio.Future[_T]:
     The interpreter waits for the thread at exit. Unlike a thread pool, this also works during
     interpreter shutdown, when `atexit` may be closing a node.
     """
-    executor = _OneThread(name)
+    executor = _OneShotExecutor(name)
     # Go through the loop, so that a virtual-time loop can pause its clock for the thread.
     future = asyncio.get_running_loop().run_in_executor(executor, function)
     if (thread := executor.thread) is not None:
@@ -130,7 +130,7 @@ def in_thread(function: Callable[[], _T], name: str) -> asyncio.Future[_T]:
     return future
 
 
-async def outlast(future: asyncio.Future[_T], timeout_s: float) -> bool:
+async def wait_shielded(future: asyncio.Future[_T], timeout_s: float) -> bool:
     """Wait up to `timeout_s` seconds for `future`, and return whether it is done.
 
     Cancellation is deferred: CancelledError is raised only after the wait is over.

@@ -10,11 +10,11 @@ from contextvars import Context, ContextVar
 
 from plumtree_quic.errors import ConfigError, quote
 
-Outcome = tuple[object, BaseException | None]
+CallOutcome = tuple[object, BaseException | None]
 """A function's (result, exception) pair."""
 
 
-class Call:
+class UserCall:
     """Identifies one call of a user function.
 
     Attributes:
@@ -24,20 +24,20 @@ class Call:
     task_id = 0
 
 
-current_call: ContextVar[Call | None] = ContextVar("current_call", default=None)
+current_call: ContextVar[UserCall | None] = ContextVar("current_call", default=None)
 """The user call that is running this code, or that spawned the current task."""
-blocked_call: ContextVar[Call | None] = ContextVar("blocked_call", default=None)
+blocked_call: ContextVar[UserCall | None] = ContextVar("blocked_call", default=None)
 """The user call whose thread is blocked on the current task."""
 
 
 def isolate(context: Context) -> Context:
     """Return a copy of `context` with a new `UserCall` as its `current_call`."""
     context = context.copy()
-    context.run(current_call.set, Call())
+    context.run(current_call.set, UserCall())
     return context
 
 
-def call(context: Context, function: Callable[..., object], *arguments: object) -> Outcome:
+def call(context: Context, function: Callable[..., object], *arguments: object) -> CallOutcome:
     """Call `function` in a context from `isolate`.
 
     Exceptions are returned rather than raised, because a future cannot hold every exception type.

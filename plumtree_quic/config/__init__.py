@@ -36,7 +36,7 @@ from plumtree_quic.config.protocol import (
     StorageConfig,
     SyncConfig,
 )
-from plumtree_quic.config.raw import Written, parse_duration, unknown
+from plumtree_quic.config.raw import Written, parse_duration, unknown_name_error
 from plumtree_quic.config.settings import Setting, Settings
 from plumtree_quic.config.sources import NODE_ENVIRONMENT, PRESETS
 
@@ -55,6 +55,6 @@ __all__ = [
     "Written",
     "flag_of",
     "parse_duration",
-    "unknown",
+    "unknown_name_error",
     "variable_of",
 ]

@@ -4,25 +4,25 @@ import ipaddress
 import re
 
 from plumtree_quic.config import Settings
-from plumtree_quic.config.arguments import check_texts
+from plumtree_quic.config.arguments import check_strings
 from plumtree_quic.config.node import SEEDS_MAX, check_seed_count
-from plumtree_quic.config.normalize import holds_pem, unfilled
+from plumtree_quic.config.normalize import looks_like_pem, placeholder_problem
 from plumtree_quic.errors import ConfigError, is_document, quote, redact
 
 Address = tuple[str, int]
 
-USUAL_PORT = 7946
+DEFAULT_PORT = 7946
 HOST_CHARACTERS_MAX = 255
 """The DNS limit on the length of a name (RFC 1035, section 2.3.4)."""
 
 # Non-ASCII letters are allowed, because the resolver applies IDNA encoding.
-_NAME = re.compile(r"\w[\w-]*(\.\w[\w-]*)*\.?")
-_NUMBERS = re.compile(r"[\d.]+", re.ASCII)
+_HOST_NAME = re.compile(r"\w[\w-]*(\.\w[\w-]*)*\.?")
+_DOTTED_NUMBERS = re.compile(r"[\d.]+", re.ASCII)
 _LIKE_IPV6 = re.compile(r"[0-9A-Fa-f:.]*(%.*)?", re.ASCII)
-_SHOWN_CHARACTERS = 300
+_QUOTED_CHARACTERS_MAX = 300
 
 
-def parse_address(text: str, example_port: int = USUAL_PORT) -> Address:
+def parse_address(text: str, example_port: int = DEFAULT_PORT) -> Address:
     """Parse "host:port", "[v6]:port" or ":port". `example_port` appears only in errors.
 
     Raises:
@@ -38,8 +38,9 @@ def parse_address(text: str, example_port: int = USUAL_PORT) -> Address:
     ):
         return (bare_host, int(port))
     raise ConfigError(
-        f"{_shown(text)} is not host:port (like 10.0.0.5:{example_port} or [::1]:{example_port}): "
-        f"{_why_not(redact(text)[:_SHOWN_CHARACTERS], example_port)}"
+        f"{_quote_redacted(text)} is not host:port (like 10.0.0.5:{example_port} or "
+        f"[::1]:{example_port}): "
+        f"{_address_problem(redact(text)[:_QUOTED_CHARACTERS_MAX], example_port)}"
     )
 
 
@@ -56,8 +57,8 @@ def _is_ipv6(text: str) -> bool:
 
 def _is_host(text: str) -> bool:
     """Whether `text` is an IPv4 address or a plausible host name."""
-    if not _NUMBERS.fullmatch(text):
-        return _NAME.fullmatch(text) is not None
+    if not _DOTTED_NUMBERS.fullmatch(text):
+        return _HOST_NAME.fullmatch(text) is not None
     # The OS would read 010.0.0.5 as 8.0.0.5, and look up 10.0.0.256 as a name.
     try:
         return ipaddress.ip_address(text).version == 4
@@ -65,15 +66,15 @@ def _is_host(text: str) -> bool:
         return False
 
 
-def _shown(text: str) -> str:
+def _quote_redacted(text: str) -> str:
     """Quote an invalid address, hiding any credentials before the host."""
     return quote(re.sub(r"\A(\w+://)?.*@", r"\1***@", text))
 
 
-def _why_not(text: str, example_port: int) -> str:
+def _address_problem(text: str, example_port: int) -> str:
     """Explain what is wrong with an address and how to fix it."""
     host, separator, port = text.rpartition(":")
-    if reason := _why_no_text(text):
+    if reason := _syntax_problem(text):
         return reason
     if text.isdigit():
         return f"it is only a port; write :{text} or HOST:{text}"
@@ -86,14 +87,14 @@ def _why_not(text: str, example_port: int) -> str:
         return f"it has no port; the default is {example_port}: {bare}:{example_port}"
     if not _is_port(port):
         return f"the port must be a number up to 65535 (default: {example_port}), not {port[:20]!r}"
-    return _why_no_host(host)
+    return _host_problem(host)
 
 
-def _why_no_text(text: str) -> str:
+def _syntax_problem(text: str) -> str:
     """Explain what `text` appears to be instead of an address, or return ""."""
     if is_document(text):
         return "it has several lines or fields; specify one address"
-    if reason := unfilled(text):
+    if reason := placeholder_problem(text):
         return reason
     if url := re.search(r"://(?:.*@)?([^/?]*)", text):
         return f"it is a URL; use just {url[1] or 'the host and port'}"
@@ -112,10 +113,10 @@ def _why_no_text(text: str) -> str:
     return ""
 
 
-def _why_no_host(host: str) -> str:
+def _host_problem(host: str) -> str:
     if host.startswith("["):
         return "brackets are only for IPv6 addresses"
-    if _NUMBERS.fullmatch(host):
+    if _DOTTED_NUMBERS.fullmatch(host):
         return f"{host} is not an IPv4 address (four numbers up to 255, without leading zeros)"
     return f"{quote(host)} is not a valid host name"
 
@@ -145,29 +146,31 @@ def advertised_address(advertise: str, port: int) -> str:
     Raises:
         ConfigError: `advertise` is neither "host" nor "host:port", or cannot be dialed.
     """
-    if _is_ipv6(advertise) or (_is_host(advertise) and not holds_pem(advertise)):
+    if _is_ipv6(advertise) or (_is_host(advertise) and not looks_like_pem(advertise)):
         host, advertised_port = advertise, port
     elif advertise.startswith("[") and _is_ipv6(advertise[1:-1]):
         host, advertised_port = advertise[1:-1], port
     elif ":" not in advertise:
-        raise _not_dialable(advertise, _why_no_text(advertise) or _why_no_host(advertise))
+        raise _undialable_error(advertise, _syntax_problem(advertise) or _host_problem(advertise))
     else:
         host, advertised_port = parse_address(advertise)
         if not advertised_port:
-            raise _not_dialable(advertise, "port 0 is invalid; omit it to use the `listen` port")
-    if reason := _why_undialable(host):
-        raise _not_dialable(advertise, reason)
+            raise _undialable_error(
+                advertise, "port 0 is invalid; omit it to use the `listen` port"
+            )
+    if reason := _undialable_reason(host):
+        raise _undialable_error(advertise, reason)
     return join_address(host, advertised_port)
 
 
-def _not_dialable(advertise: str, reason: str) -> ConfigError:
+def _undialable_error(advertise: str, reason: str) -> ConfigError:
     return ConfigError(
-        f"advertise={_shown(advertise)} is not an address that others can dial ({reason}): use "
-        f"this host's address, like 10.0.0.5 or 10.0.0.5:{USUAL_PORT}"
+        f"advertise={_quote_redacted(advertise)} is not an address that others can dial "
+        f"({reason}): use this host's address, like 10.0.0.5 or 10.0.0.5:{DEFAULT_PORT}"
     )
 
 
-def _why_undialable(host: str) -> str:
+def _undialable_reason(host: str) -> str:
     """Return why other machines cannot reach a node at `host`, or ""."""
     if not host:
         return "there is no host"
@@ -181,10 +184,10 @@ def _why_undialable(host: str) -> str:
         address = address.ipv4_mapped or address
     if address.is_unspecified or str(address).startswith("0."):
         return "it is a wildcard address"
-    return "it is a multicast or broadcast address" if _is_of_many(host) else ""
+    return "it is a multicast or broadcast address" if _is_multicast_or_broadcast(host) else ""
 
 
-def _is_of_many(host: str) -> bool:
+def _is_multicast_or_broadcast(host: str) -> bool:
     try:
         return ipaddress.ip_address(host).is_multicast or host == "255.255.255.255"
     except ValueError:
@@ -199,15 +202,15 @@ def check_seed(seed: str) -> None:
             f"{seed[:40]!r}... is too long: the limit for a host name is {HOST_CHARACTERS_MAX} "
             "characters"
         )
-    if not (host and port) or _is_of_many(host):
+    if not (host and port) or _is_multicast_or_broadcast(host):
         raise ConfigError(
-            f"{seed!r} cannot be dialed; a seed is a host and a port, like 10.0.0.5:{USUAL_PORT}"
+            f"{seed!r} cannot be dialed; a seed is a host and a port, like 10.0.0.5:{DEFAULT_PORT}"
         )
 
 
 def check_seeds(seeds: object) -> tuple[str, ...]:
     """Validate a list of at most SEEDS_MAX "host:port" seeds."""
-    checked = check_texts("seeds", seeds, f"10.0.0.5:{USUAL_PORT}", SEEDS_MAX + 1)
+    checked = check_strings("seeds", seeds, f"10.0.0.5:{DEFAULT_PORT}", SEEDS_MAX + 1)
     check_seed_count(checked)
     for seed in checked:
         check_seed(seed)

@@ -12,7 +12,7 @@ from collections.abc import Iterable, Mapping, Sequence
 from itertools import islice
 from typing import Any, TypeVar
 
-from plumtree_quic.config.normalize import expand_path, holds_pem
+from plumtree_quic.config.normalize import expand_path, looks_like_pem
 from plumtree_quic.errors import ConfigError, TimedOut, is_document, quote, redact
 from plumtree_quic.ids import NodeId, check_text
 
@@ -24,11 +24,11 @@ Payload = bytes | bytearray | memoryview
 _T = TypeVar("_T")
 
 
-class TimeIsUp(TimedOut, ConfigError):
+class NegativeTimeout(TimedOut, ConfigError):
     """A negative timeout: either a mistake or an expired `deadline - now`, so it is both errors."""
 
 
-def refuse(name: str, value: object, expected: str) -> ConfigError:
+def invalid_argument(name: str, value: object, expected: str) -> ConfigError:
     """Return the error for an invalid argument."""
     return ConfigError(f"{name}={quote(value)}: must be {expected}")
 
@@ -71,8 +71,8 @@ def check_topic(topic: object) -> str:
     """Require a possibly empty string of at most 255 bytes, with no control characters."""
     if type(topic) is not str:
         if topic is None:
-            raise refuse("topic", topic, 'a string; use "" for no topic')
-        topic = check_text_type("topic", topic)
+            raise invalid_argument("topic", topic, 'a string; use "" for no topic')
+        topic = check_string("topic", topic)
     if topic:
         try:
             check_text(topic, TOPIC_BYTES_MAX)
@@ -81,28 +81,30 @@ def check_topic(topic: object) -> str:
     return topic
 
 
-def check_text_type(name: str, value: object) -> str:
+def check_string(name: str, value: object) -> str:
     """Require a string, and convert subclasses such as StrEnum to plain `str`."""
     if isinstance(value, bytes | bytearray):
-        raise refuse(name, value, f"a string, like {name}.decode()")
+        raise invalid_argument(name, value, f"a string, like {name}.decode()")
     if not isinstance(value, str):
         is_collection = isinstance(value, list | tuple | set | frozenset)
-        raise refuse(name, value, "a single string" if is_collection else "a string")
+        raise invalid_argument(name, value, "a single string" if is_collection else "a string")
     return str.__str__(value)
 
 
-def check_texts(
+def check_strings(
     name: str, values: object, sample: str, count: int | None = None
 ) -> tuple[str, ...]:
     """Convert an iterable of strings, possibly infinite, to a tuple of at most `count` items."""
     if isinstance(values, str):
         raise ConfigError(f"{name}={quote(values)} is a string: pass a list, [{quote(values)}]")
     if isinstance(values, bytes | bytearray | memoryview) or not isinstance(values, Iterable):
-        raise refuse(name, values, f"a list of strings, like [{sample!r}]")
+        raise invalid_argument(name, values, f"a list of strings, like [{sample!r}]")
     texts = tuple(islice(values, count))
     for item in texts:
         if not isinstance(item, str):
-            raise refuse(name, values, f"a list of strings, like [{sample!r}]; got {quote(item)}")
+            raise invalid_argument(
+                name, values, f"a list of strings, like [{sample!r}]; got {quote(item)}"
+            )
     return tuple(str.__str__(item) for item in texts)
 
 
@@ -111,14 +113,14 @@ def check_node_id(name: str, value: object) -> NodeId:
     if not isinstance(value, str):
         node_id = getattr(value, "node_id", None)
         example = f"{name}.node_id" if isinstance(node_id, str) else "'spiffe://example.org/node/a'"
-        raise refuse(name, value, f"the identity of a member, like {example}")
+        raise invalid_argument(name, value, f"the identity of a member, like {example}")
     try:
         return NodeId.parse(str.__str__(value))
     except ConfigError as error:
         raise ConfigError(f"{name}: {error}")
 
 
-def check_number(name: str, value: object, expected: str, *, above: float = 0.0) -> float:
+def check_number(name: str, value: object, expected: str, *, minimum: float = 0.0) -> float:
     """Convert `value` to a float of at least `minimum`. Infinity is allowed."""
     if not isinstance(value, bool | str | bytes | bytearray):
         try:
@@ -126,10 +128,10 @@ def check_number(name: str, value: object, expected: str, *, above: float = 0.0)
         except (TypeError, ValueError, OverflowError):
             pass
         else:
-            if number >= above:
+            if number >= minimum:
                 return number
     hint = f", like {name}.total_seconds()" if hasattr(value, "total_seconds") else ""
-    raise refuse(name, value, expected + hint)
+    raise invalid_argument(name, value, expected + hint)
 
 
 def check_timeout(value: object) -> float | None:
@@ -141,9 +143,11 @@ def check_timeout(value: object) -> float | None:
     if value is None:
         return None
     expected = "seconds, 0 or more, or None for no timeout"
-    seconds = check_number("timeout", value, expected, above=-math.inf)
+    seconds = check_number("timeout", value, expected, minimum=-math.inf)
     if seconds < 0:
-        raise TimeIsUp(f"timeout={value}: the deadline has already passed; must be {expected}")
+        raise NegativeTimeout(
+            f"timeout={value}: the deadline has already passed; must be {expected}"
+        )
     return seconds if seconds < math.inf else None
 
 
@@ -151,13 +155,13 @@ def check_count(name: str, value: object, minimum: int, unit: str) -> int:
     """Require an integer of at least `minimum`."""
     expected = f"at least {minimum} {unit}"
     if isinstance(value, bool):
-        raise refuse(name, value, expected)
+        raise invalid_argument(name, value, expected)
     try:
         number = operator.index(value)  # type: ignore[arg-type]
     except TypeError:
-        raise refuse(name, value, f"{expected}, as an integer")
+        raise invalid_argument(name, value, f"{expected}, as an integer")
     if number < minimum:
-        raise refuse(name, value, expected)
+        raise invalid_argument(name, value, expected)
     return number
 
 
@@ -167,7 +171,7 @@ def check_flag(name: str, value: object) -> bool:
         return value
     if type(value) is int and value in (0, 1):
         return bool(value)
-    raise refuse(name, value, "True or False")
+    raise invalid_argument(name, value, "True or False")
 
 
 def check_choice(name: str, value: object, choices: Sequence[str]) -> str:
@@ -175,7 +179,9 @@ def check_choice(name: str, value: object, choices: Sequence[str]) -> str:
     if isinstance(value, str) and value in choices:
         return str.__str__(value)
     quoted = [repr(choice) for choice in choices]
-    raise refuse(name, value, " or ".join(quoted) if len(quoted) < 3 else f"one of {quoted}")
+    raise invalid_argument(
+        name, value, " or ".join(quoted) if len(quoted) < 3 else f"one of {quoted}"
+    )
 
 
 def check_path(name: str, value: object) -> str:
@@ -188,12 +194,12 @@ def check_path(name: str, value: object) -> str:
     except TypeError:
         path = None
     if not isinstance(path, str) or not path or "\0" in path:
-        raise refuse(name, value, "a path, as a string or pathlib.Path")
+        raise invalid_argument(name, value, "a path, as a string or pathlib.Path")
     # Later errors quote the path, so reject a secret that was passed instead of one.
-    if holds_pem(path):
+    if looks_like_pem(path):
         raise ConfigError(f"{name} contains PEM data, not a file path; see QuicConfig.from_pem")
     if (is_document(path) or redact(path) != path) and not os.path.lexists(path):
-        raise refuse(name, path, "a file path, not file contents or a password")
+        raise invalid_argument(name, path, "a file path, not file contents or a password")
     return path
 
 
@@ -202,8 +208,8 @@ def check_instance(name: str, value: Any, kind: type[_T], expected: str) -> _T:
     if isinstance(value, kind):
         return value
     if isinstance(value, type) and issubclass(value, kind):
-        raise refuse(name, value, f"an instance, not a class: {value.__name__}(...)")
-    raise refuse(name, value, expected)
+        raise invalid_argument(name, value, f"an instance, not a class: {value.__name__}(...)")
+    raise invalid_argument(name, value, expected)
 
 
 def check_methods(name: str, value: object, required: type | Sequence[str], expected: str) -> None:
@@ -212,6 +218,6 @@ def check_methods(name: str, value: object, required: type | Sequence[str], expe
         required = [key for key, attr in vars(required).items() if key[0] != "_" and callable(attr)]
     missing = [key for key in required if not callable(getattr(value, key, None))]
     if isinstance(value, type) and not missing:
-        raise refuse(name, value, f"an instance, not a class: {value.__name__}(...)")
+        raise invalid_argument(name, value, f"an instance, not a class: {value.__name__}(...)")
     if missing:
-        raise refuse(name, value, f"{expected}; it has no method {missing[0]}()")
+        raise invalid_argument(name, value, f"{expected}; it has no method {missing[0]}()")

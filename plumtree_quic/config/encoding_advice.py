@@ -36,7 +36,7 @@ def suggest_encoding(name: str, value: object) -> str:
             return expression.format(name)
     # The only way to know is to try, which runs application code that may raise anything.
     with contextlib.suppress(Exception):
-        expression, converted = _as_plain(name, value)
+        expression, converted = _to_json_type(name, value)
         for option, default in _DEFAULTS.items():
             with contextlib.suppress(Exception):
                 json.dumps(converted, default=default)
@@ -44,7 +44,7 @@ def suggest_encoding(name: str, value: object) -> str:
     return ""
 
 
-def _as_plain(name: str, value: Any) -> tuple[str, object]:
+def _to_json_type(name: str, value: Any) -> tuple[str, object]:
     """Return an expression that converts `value` to a JSON type, and its result. May raise."""
     if dataclasses.is_dataclass(type(value)):
         return f"dataclasses.asdict({name})", dataclasses.asdict(value)

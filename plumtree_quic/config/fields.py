@@ -6,14 +6,14 @@ from typing import Any, TypeVar
 
 import attrs
 
-from plumtree_quic.config.raw import unknown
+from plumtree_quic.config.raw import unknown_name_error
 from plumtree_quic.errors import ConfigError, quote
 from plumtree_quic.ids import check_text
 
 _T = TypeVar("_T")
 
 
-def refusal(field: str, value: object, allowed: str) -> ConfigError:
+def invalid_setting(field: str, value: object, allowed: str) -> ConfigError:
     """Return an error that names the field, its value and the allowed values."""
     return ConfigError(f"{field} is {quote(value)}; allowed: {allowed}")
 
@@ -32,9 +32,9 @@ def number_field(
 
     def check(_instance: object, field: "attrs.Attribute[Any]", value: object) -> None:
         if type(value) is not float or not math.isfinite(value):
-            raise refusal(field.name, value, f"a number, {allowed}")
+            raise invalid_setting(field.name, value, f"a number, {allowed}")
         if not low <= value <= high and not (or_zero and value == 0):
-            raise refusal(field.name, value, allowed)
+            raise invalid_setting(field.name, value, allowed)
 
     metadata = {"duration": unit == "s"}
     return attrs.field(default=default, converter=_to_float, validator=check, metadata=metadata)
@@ -53,25 +53,25 @@ def count_field(default: int | None, low: int, high: int, *, optional: bool = Fa
         if optional and value is None:
             return
         if type(value) is not int or not low <= value <= high:
-            raise refusal(field.name, value, f"an integer, {allowed}")
+            raise invalid_setting(field.name, value, f"an integer, {allowed}")
 
     return attrs.field(default=default, validator=check)
 
 
-def among(values: tuple[object, ...]) -> Any:
+def one_of(values: tuple[object, ...]) -> Any:
     """Return a validator that allows only these values."""
     allowed = ", ".join(repr(value) for value in values)
 
     def check(_instance: object, field: "attrs.Attribute[Any]", value: object) -> None:
         if not any(type(value) is type(choice) and value == choice for choice in values):
-            raise refusal(field.name, value, allowed)
+            raise invalid_setting(field.name, value, allowed)
 
     return check
 
 
 def choice_field(default: object, values: tuple[object, ...]) -> Any:
     """One of a fixed set of values."""
-    return attrs.field(default=default, validator=among(values))
+    return attrs.field(default=default, validator=one_of(values))
 
 
 def text_field(default: str, bytes_max: int) -> Any:
@@ -80,11 +80,11 @@ def text_field(default: str, bytes_max: int) -> Any:
 
     def check(_instance: object, field: "attrs.Attribute[Any]", value: object) -> None:
         if type(value) is not str:
-            raise refusal(field.name, value, allowed)
+            raise invalid_setting(field.name, value, allowed)
         try:
             check_text(value, bytes_max)
         except ConfigError:
-            raise refusal(field.name, value, allowed)
+            raise invalid_setting(field.name, value, allowed)
 
     return attrs.field(default=default, validator=check)
 
@@ -94,19 +94,19 @@ def flag_field(default: bool) -> Any:
     return choice_field(default, (True, False))
 
 
-def is_part(_instance: object, field: "attrs.Attribute[Any]", value: object) -> None:
+def validate_section(_instance: object, field: "attrs.Attribute[Any]", value: object) -> None:
     """Validate that a section field holds an instance of its declared type."""
     kind = field.type
     assert isinstance(kind, type)
     if type(value) is not kind:
-        raise refusal(field.name, value, f"a {kind.__name__}")
+        raise invalid_setting(field.name, value, f"a {kind.__name__}")
 
 
 class UnknownSetting(ConfigError, TypeError):
     """An unknown setting. Also a TypeError, like any unexpected keyword argument."""
 
 
-def name_the_nearest(cls: type[_T]) -> type[_T]:
+def suggest_on_typo(cls: type[_T]) -> type[_T]:
     """Make the constructor suggest the closest setting for a misspelled argument."""
     original_init: Any = cls.__init__
     names = {field.name: field.name for field in attrs.fields(cls)}  # type: ignore[arg-type]
@@ -114,7 +114,9 @@ def name_the_nearest(cls: type[_T]) -> type[_T]:
     @functools.wraps(original_init)
     def checked_init(self: _T, **settings: Any) -> None:
         for name in settings.keys() - names.keys():
-            raise UnknownSetting(str(unknown(f"{cls.__name__} has no setting", name, names)))
+            raise UnknownSetting(
+                str(unknown_name_error(f"{cls.__name__} has no setting", name, names))
+            )
         original_init(self, **settings)
 
     cls.__init__ = checked_init  # type: ignore[assignment]

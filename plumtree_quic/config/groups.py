@@ -4,15 +4,15 @@ import json
 import re
 from collections.abc import Iterable
 
-from plumtree_quic.config.raw import unknown
+from plumtree_quic.config.raw import unknown_name_error
 from plumtree_quic.errors import ConfigError
 
-RIGHTS = ("publish", "subscribe", "request", "operate")
+PERMISSIONS = ("publish", "subscribe", "request", "operate")
 """The permissions of a local process. `operate` allows changing or stopping the node."""
-_BY_DEFAULT = RIGHTS[:3]
+_DEFAULT_PERMISSIONS = PERMISSIONS[:3]
 
 
-def read_groups(entries: Iterable[str]) -> dict[str, tuple[str, ...]]:
+def parse_groups(entries: Iterable[str]) -> dict[str, tuple[str, ...]]:
     """Parse ``GROUP`` or ``GROUP=RIGHT,RIGHT`` entries into permissions, in PERMISSIONS order.
 
     Raises:
@@ -21,19 +21,19 @@ def read_groups(entries: Iterable[str]) -> dict[str, tuple[str, ...]]:
     groups: dict[str, set[str]] = {}
     for entry in entries:
         group, equals, listed = entry.partition("=")
-        permissions = listed.lower().split(",") if equals else _BY_DEFAULT
+        permissions = listed.lower().split(",") if equals else _DEFAULT_PERMISSIONS
         if not re.fullmatch(r"[^\s,;=/]+", group) or "" in permissions:
             raise ConfigError(
                 f"socket_group {entry!r} must be a group with optional permissions, like web or "
                 "web=publish,subscribe; separate groups with spaces"
             )
         for permission in permissions:
-            if permission not in RIGHTS:
-                prefix = f"socket_group {entry!r}: expected one of {', '.join(RIGHTS)}, got"
-                raise unknown(prefix, permission, {item: item for item in RIGHTS})
+            if permission not in PERMISSIONS:
+                prefix = f"socket_group {entry!r}: expected one of {', '.join(PERMISSIONS)}, got"
+                raise unknown_name_error(prefix, permission, {item: item for item in PERMISSIONS})
         groups.setdefault(group, set()).update(permissions)
     return {
-        group: tuple(item for item in RIGHTS if item in granted)
+        group: tuple(item for item in PERMISSIONS if item in granted)
         for group, granted in groups.items()
     }
 

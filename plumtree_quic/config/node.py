@@ -5,9 +5,9 @@ from typing import Any
 
 import attrs
 
-from plumtree_quic.config.fields import among
-from plumtree_quic.config.groups import read_groups
-from plumtree_quic.config.raw import PREFIX
+from plumtree_quic.config.fields import one_of
+from plumtree_quic.config.groups import parse_groups
+from plumtree_quic.config.raw import ENV_PREFIX
 from plumtree_quic.errors import ConfigError, redact
 from plumtree_quic.ids import check_instance_name
 
@@ -23,7 +23,7 @@ def check_seed_count(seeds: Sized) -> None:
         )
 
 
-def _own(
+def _setting(
     default: object,
     metavar: str,
     help_text: str,
@@ -42,13 +42,13 @@ def _own(
     return attrs.field(default=default, metadata=metadata, **options)
 
 
-def _is_instance(_settings: object, _field: object, value: object) -> None:
+def _validate_instance(_settings: object, _field: object, value: object) -> None:
     if value is not None:
         check_instance_name(value)
 
 
-def _are_groups(_settings: object, _field: object, value: tuple[str, ...]) -> None:
-    read_groups(value)
+def _validate_groups(_settings: object, _field: object, value: tuple[str, ...]) -> None:
+    parse_groups(value)
 
 
 @attrs.frozen(kw_only=True)
@@ -59,95 +59,95 @@ class NodeSettings:
     PLUMTREE_ variable, and a key in the ``[node]`` table.
     """
 
-    listen: str = _own(
+    listen: str = _setting(
         ":7946",
         "HOST:PORT",
         "The UDP address to bind. Default: :7946, which is all interfaces and needs --advertise.",
     )
-    advertise: str | None = _own(
+    advertise: str | None = _setting(
         None,
         "HOST[:PORT]",
         "The address that other nodes dial. Default: the --listen address.",
         variable="PLUMTREE_ADVERTISE_ADDR",
     )
-    seeds: tuple[str, ...] = _own(
+    seeds: tuple[str, ...] = _setting(
         (),
         "HOST:PORT",
         "An existing node to join the cluster through. May be repeated.",
         flag="--seed",
         validator=lambda _settings, _field, seeds: check_seed_count(seeds),
     )
-    instance: str | None = _own(
+    instance: str | None = _setting(
         None,
         "auto|NAME",
         "Lets several processes share a certificate. Use a unique name, or auto to derive one from "
         "the address.",
-        validator=_is_instance,
+        validator=_validate_instance,
     )
-    cert: str | None = _own(None, "FILE", "This node's certificate.")
-    key: str | None = _own(None, "FILE", "This node's private key.")
-    key_password: str | None = _own(None, "", "", flag=None, repr=False)
+    cert: str | None = _setting(None, "FILE", "This node's certificate.")
+    key: str | None = _setting(None, "FILE", "This node's private key.")
+    key_password: str | None = _setting(None, "", "", flag=None, repr=False)
     """The password of an encrypted key. Environment only: other users can see flags and files."""
-    ca: str | None = _own(None, "FILE", "The CA certificates to trust.")
-    crl: str | None = _own(None, "PATH", "CRLs, one from each CA: a file or a directory.")
-    crl_on_stale: str = _own(
+    ca: str | None = _setting(None, "FILE", "The CA certificates to trust.")
+    crl: str | None = _setting(None, "PATH", "CRLs, one from each CA: a file or a directory.")
+    crl_on_stale: str = _setting(
         "open",
         "[open|closed]",
         "Accept (open, the default) or reject a certificate that no current CRL covers.",
-        validator=among(("open", "closed")),
+        validator=one_of(("open", "closed")),
     )
-    policy: str | None = _own(
+    policy: str | None = _setting(
         None, "FILE", "A TOML policy that controls which nodes may join, relay and publish."
     )
-    security_log: str | None = _own(
+    security_log: str | None = _setting(
         None, "FILE", "A file for security events, one JSON object per line."
     )
-    cluster: str = _own(
+    cluster: str = _setting(
         "default",
         "NAME",
         "The cluster name. Nodes with different names never connect. Default: default.",
     )
-    trust_domain: str | None = _own(
+    trust_domain: str | None = _setting(
         None, "DOMAIN", "The SPIFFE trust domain. Default: taken from the certificate."
     )
-    state_dir: str | None = _own(
+    state_dir: str | None = _setting(
         None,
         "DIR",
         "A directory for the node's persistent state and its control socket.",
     )
-    socket_group: tuple[str, ...] = _own(
+    socket_group: tuple[str, ...] = _setting(
         (),
         "GROUP[=RIGHT,...]",
         "Grant a Unix group access to the node: publish,subscribe,request (the default), operate. "
         "May be repeated.",
-        validator=_are_groups,
+        validator=_validate_groups,
     )
-    log_format: str = _own(
+    log_format: str = _setting(
         "text",
         "[text|json]",
         "The format of the log on stderr. Default: text.",
-        validator=among(("text", "json")),
+        validator=one_of(("text", "json")),
     )
-    log_level: str = _own(
+    log_level: str = _setting(
         "warning",
         "[warning|info]",
         "The log level. info adds links, dials and other details. Default: warning.",
-        validator=among(("warning", "info")),
+        validator=one_of(("warning", "info")),
     )
-    tracing: str | None = _own(
+    tracing: str | None = _setting(
         None,
         "EXPORTER",
         "The OpenTelemetry exporter for spans of sampled messages, such as otlp.",
     )
-    http: str | None = _own(
+    http: str | None = _setting(
         None,
         "HOST:PORT",
         "Serve the dashboard, status, metrics and health. :PORT binds to localhost only.",
     )
-    http_probes: str | None = _own(
+    http_probes: str | None = _setting(
         None, "HOST:PORT", "Serve only health and metrics. :PORT binds to all interfaces."
     )
-    http_names: str | None = _own(
+    http_names: str | None = _setting(
         None, "HOST,...", "Extra host names that clients use to reach --http and --http-probes."
     )
 
@@ -160,4 +160,4 @@ def flag_of(field: "attrs.Attribute[Any]") -> str | None:
 
 def variable_of(field: "attrs.Attribute[Any]") -> str:
     """Return the environment variable of a NodeSettings field."""
-    return field.metadata["variable"] or PREFIX + field.name.upper()
+    return field.metadata["variable"] or ENV_PREFIX + field.name.upper()

@@ -19,10 +19,10 @@ from plumtree_quic.errors import ConfigError, is_document, quote, redact
 
 # Characters that str.strip() keeps: zero-width characters, direction marks, the BOM and NUL.
 _INVISIBLE = "\u200b\u200c\u200d\u200e\u200f\u2060\ufeff\0"
-_BLANKS = _INVISIBLE + "".join(filter(str.isspace, map(chr, range(0x3001))))
-_PAIRS = {'"': '"', "'": "'", "\u201c": "\u201d", "\u2018": "\u2019", "\u201e": "\u201c"}
+_WHITESPACE = _INVISIBLE + "".join(filter(str.isspace, map(chr, range(0x3001))))
+_QUOTE_PAIRS = {'"': '"', "'": "'", "\u201c": "\u201d", "\u2018": "\u2019", "\u201e": "\u201c"}
 
-_UNFILLED = re.compile(
+_PLACEHOLDER = re.compile(
     r"\$\([^()]*\)|\$\{[^{}]*\}|\{\{[^{}]*\}\}|(?<!\w)\$[A-Za-z_]\w*|(?<!\w)%[A-Za-z_]\w*%"
 )
 _VARIABLE = re.compile(r"\$(?:\{([A-Za-z_]\w*)\}|([A-Za-z_]\w*))", re.ASCII)
@@ -32,11 +32,11 @@ _SIZE = re.compile(r"(\d[\d_]*)\s*(?:([kmgt])(i?)b|b|bytes)", re.ASCII | re.IGNO
 _EXPONENT = re.compile(r"\d+(?:\.\d+)?e\+?\d{1,2}", re.ASCII | re.IGNORECASE)
 
 
-def tidy(text: str) -> str:
+def clean(text: str) -> str:
     """Strip surrounding whitespace, invisible characters and quotes from `text`."""
     while True:
-        stripped = text.strip(_BLANKS)
-        if len(stripped) > 1 and _PAIRS.get(stripped[0]) == stripped[-1]:
+        stripped = text.strip(_WHITESPACE)
+        if len(stripped) > 1 and _QUOTE_PAIRS.get(stripped[0]) == stripped[-1]:
             inner = stripped[1:-1]
             if stripped[0] not in inner and stripped[-1] not in inner:
                 stripped = inner
@@ -45,17 +45,17 @@ def tidy(text: str) -> str:
         text = stripped
 
 
-def plain_text(text: str) -> str:
+def normalize_text(text: str) -> str:
     """Clean `text` and normalize its Unicode form and spaces, since nodes compare it bytewise."""
-    return unicodedata.normalize("NFC", re.sub(r"[^\S\r\n]", " ", tidy(text)))
+    return unicodedata.normalize("NFC", re.sub(r"[^\S\r\n]", " ", clean(text)))
 
 
-def unfilled(text: str) -> str:
+def placeholder_problem(text: str) -> str:
     """Describe an unexpanded placeholder in `text`, with a hint, or return "".
 
     An example is ``$(POD_IP)``, which Kubernetes expands only if it knows the variable.
     """
-    match = _UNFILLED.search(redact(text))
+    match = _PLACEHOLDER.search(redact(text))
     if match is None:
         return ""
     if match[0].startswith("$("):
@@ -76,7 +76,7 @@ def split_list(text: str) -> tuple[str, ...]:
     Entries are separated by commas, semicolons or whitespace. JSON- and YAML-style brackets and
     quotes are removed.
     """
-    text = tidy(text)
+    text = clean(text)
     if text.startswith("["):
         try:
             entries = json.loads(text)
@@ -86,7 +86,7 @@ def split_list(text: str) -> tuple[str, ...]:
             text = " ".join(entries)
         elif _is_list(text):
             text = text[1:-1]
-    cleaned = (tidy(entry) for entry in _SEPARATORS.split(text))
+    cleaned = (clean(entry) for entry in _SEPARATORS.split(text))
     return tuple(dict.fromkeys(entry for entry in cleaned if entry))
 
 
@@ -128,14 +128,14 @@ def host_names(text: str) -> tuple[str, ...]:
 
 
 @attrs.frozen
-class Place:
+class ExpandedPath:
     """An expanded path. If it was taken literally instead, `note` says why."""
 
     path: str
     note: str = ""
 
 
-def expand_path(text: str, environ: Mapping[str, str] | None = None) -> Place:
+def expand_path(text: str, environ: Mapping[str, str] | None = None) -> ExpandedPath:
     """Clean `text` and expand ``~`` and ``$NAME`` as a shell would.
 
     If only the literal path exists, it is used: earlier versions created directories named ``~``.
@@ -144,33 +144,33 @@ def expand_path(text: str, environ: Mapping[str, str] | None = None) -> Place:
         ConfigError: A variable is not set, or `text` is not a path.
     """
     variables = os.environ if environ is None else {**os.environ, **environ}
-    if holds_pem(text):
+    if looks_like_pem(text):
         raise ConfigError("contains PEM data; save it to a file and pass the path")
     if "\0" in text:
         raise ConfigError(f"is {quote(text)}, but a path cannot contain a NUL byte")
     try:
-        path = _expanded(tidy(text), variables)
+        path = _expand(clean(text), variables)
     except ConfigError:
         if text and os.path.lexists(text):
-            return Place(text)
+            return ExpandedPath(text)
         raise
     if path == text or os.path.lexists(path) or not os.path.lexists(text):
-        return Place(path)
-    return Place(
+        return ExpandedPath(path)
+    return ExpandedPath(
         text,
         f"using {text!r} literally because it exists, probably from an earlier version; move it to "
         f"the expanded path {path!r}",
     )
 
 
-def _expanded(path: str, variables: Mapping[str, str]) -> str:
+def _expand(path: str, variables: Mapping[str, str]) -> str:
     _check_path_text(path)
 
     def substitute(match: re.Match[str]) -> str:
         name = match[1] or match[2]
         if variables.get(name):
             return variables[name]
-        if _is_there(path, match.end()):
+        if _exists_literally(path, match.end()):
             return match[0]
         raise ConfigError(
             f"is {path!r}, but the variable {name} is not set; set it or use the full path"
@@ -204,17 +204,17 @@ def _check_path_text(path: str) -> None:
     if redact(path) != path:
         raise ConfigError(f"is {quote(path)}, which contains a password; pass only the path")
     comment = path.find(" #")
-    if comment >= 0 and not _is_there(path, comment):
+    if comment >= 0 and not _exists_literally(path, comment):
         raise ConfigError(
             f"is {quote(path[:comment])}, followed by a comment; move the comment to a "
             "line of its own"
         )
-    placeholder = _UNFILLED.search(_VARIABLE.sub("", path))
-    if placeholder is not None and not _is_there(path, path.find(placeholder[0])):
-        raise ConfigError(f"is {path!r}: {unfilled(placeholder[0])}")
+    placeholder = _PLACEHOLDER.search(_VARIABLE.sub("", path))
+    if placeholder is not None and not _exists_literally(path, path.find(placeholder[0])):
+        raise ConfigError(f"is {path!r}: {placeholder_problem(placeholder[0])}")
 
 
-def _is_there(path: str, offset: int) -> bool:
+def _exists_literally(path: str, offset: int) -> bool:
     """Whether `path` exists literally, up to the end of the component at `offset`."""
     end = path.find("/", offset)
     return os.path.lexists(path if end < 0 else path[:end])
@@ -223,7 +223,7 @@ def _is_there(path: str, offset: int) -> bool:
 # --- numbers ------------------------------------------------------------------------------------
 
 
-def why_no_number(text: str) -> str:
+def number_hint(text: str) -> str:
     """Suggest how to rewrite an unparsable number, or return ""."""
     if match := _SIZE.fullmatch(text):
         factor = (1024 if match[3] else 1000) ** " kmgt".index((match[2] or " ").lower())
@@ -237,8 +237,8 @@ def why_no_number(text: str) -> str:
     return ""
 
 
-def holds_pem(text: str) -> bool:
+def looks_like_pem(text: str) -> bool:
     """Whether `text` looks like PEM data, possibly base64-encoded again or without its armor."""
     # DER starts with 0x30 and a length, which is "MC" to "MI" in base64.
-    is_bare = re.fullmatch(r"M[C-I][A-Za-z0-9+/=\s]{62,}", tidy(text)) is not None
+    is_bare = re.fullmatch(r"M[C-I][A-Za-z0-9+/=\s]{62,}", clean(text)) is not None
     return is_bare or "-----BEGIN " in text or "LS0tLS1CRUdJTi" in text

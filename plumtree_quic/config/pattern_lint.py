@@ -32,9 +32,9 @@ def lint_subscription(topics: Iterable[str]) -> list[str]:
 def lint_pattern(pattern: str) -> str:
     """Return "problem; suggestion" if `pattern` looks like a mistake, or ""."""
     if "{" not in pattern and "(" not in pattern and _LIST_SEPARATOR.search(pattern):
-        parts = [_respell(part) for part in _LIST_SEPARATOR.split(pattern) if part]
+        parts = [_translate(part) for part in _LIST_SEPARATOR.split(pattern) if part]
         return f"looks like a list in one string; write {', '.join(map(repr, parts))}"
-    suggestion = _respell(pattern)
+    suggestion = _translate(pattern)
     if _UNSUPPORTED.search(suggestion) or _REGEX.search(suggestion):
         return (
             "looks like a regular expression or a glob, but is taken literally; list each "
@@ -46,7 +46,7 @@ def lint_pattern(pattern: str) -> str:
     return f"looks like {kind}, which does not work here; write {suggestion!r}"
 
 
-def _respell(pattern: str) -> str:
+def _translate(pattern: str) -> str:
     if _REGEX.search(pattern):
         text = pattern.removeprefix("^").removesuffix("$")
         start, count = re.subn(r"(\\?\.)?\.[*+]$", "", text)

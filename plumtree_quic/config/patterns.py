@@ -16,7 +16,7 @@ NODE_SEGMENTS_MAX = 524_288
 GUEST_SEGMENTS_MAX = 65_536
 """The same limit for each other OS user, counted separately from the node's."""
 # Results are cached for this many strings, so that an active topic costs one lookup.
-FOUND_MAX = 1_024
+CACHED_MATCHES_MAX = 1_024
 
 _T = TypeVar("_T", bound=Hashable)
 
@@ -49,7 +49,7 @@ class _Shape:
     middle: tuple[str, ...]
     tail: int
 
-    def ends_of(self, segment: str) -> str | None:
+    def affixes(self, segment: str) -> str | None:
         """Return the joined head and tail of `segment`, or None if it does not fit the shape."""
         offset, end = self.head, len(segment) - self.tail
         # The first match of each part is sufficient, so no topic can cause backtracking.
@@ -72,14 +72,14 @@ class _Branch(Generic[_T]):
         wild: The children for wildcard segments, by shape and then by head and tail.
     """
 
-    is_deep: bool = False
+    is_globstar: bool = False
     items: dict[_T, None] = attrs.field(factory=dict)
     literal: dict[str, "_Branch[_T]"] = attrs.field(factory=dict)
     wild: dict[_Shape, dict[str, "_Branch[_T]"]] = attrs.field(factory=dict)
 
 
 # Only ``**`` has this shape.
-_DEEP = _Shape(0, ("",), 0)
+_GLOBSTAR = _Shape(0, ("",), 0)
 
 
 def count_segments(patterns: Iterable[str]) -> int:
@@ -97,22 +97,22 @@ class PatternTree(Generic[_T]):
     def __init__(self, separator: str = ".") -> None:
         self._separator = separator
         self._root: _Branch[_T] = _Branch()
-        self._found: dict[str, tuple[_T, ...]] = {}
+        self._cache: dict[str, tuple[_T, ...]] = {}
 
     def add(self, pattern: str, item: _T) -> None:
         """Store an item under a pattern, or under a literal `Topic`."""
-        self._found.clear()
+        self._cache.clear()
         branch = self._root
         for shape, key in self._segments(pattern):
             branches = branch.literal if shape is None else branch.wild.setdefault(shape, {})
             if key not in branches:
-                branches[key] = _Branch(shape == _DEEP)
+                branches[key] = _Branch(shape == _GLOBSTAR)
             branch = branches[key]
         branch.items[item] = None
 
     def remove(self, pattern: str, item: _T) -> None:
         """Remove an item that was added under this pattern."""
-        self._found.clear()
+        self._cache.clear()
         branch, path = self._root, []
         for shape, key in self._segments(pattern):
             branches = branch.literal if shape is None else branch.wild[shape]
@@ -129,11 +129,11 @@ class PatternTree(Generic[_T]):
 
     def find(self, text: str) -> tuple[_T, ...]:
         """Return the unique items that have a pattern matching `text`."""
-        items = self._found.get(text)
+        items = self._cache.get(text)
         if items is None:
-            if len(self._found) >= FOUND_MAX:
-                self._found.clear()
-            items = self._found[text] = tuple(self._search(text))
+            if len(self._cache) >= CACHED_MATCHES_MAX:
+                self._cache.clear()
+            items = self._cache[text] = tuple(self._search(text))
         return items
 
     def _segments(self, pattern: str) -> Iterator[tuple[_Shape | None, str]]:
@@ -151,12 +151,12 @@ class PatternTree(Generic[_T]):
         for segment in text.split(self._separator):
             previous, reached = reached, {}
             for branch in previous:
-                if branch.is_deep:
+                if branch.is_globstar:
                     reached[branch] = None
                 if (literal := branch.literal.get(segment)) is not None:
                     reached[literal] = None
                 for shape, branches in branch.wild.items():
-                    ends = shape.ends_of(segment)
+                    ends = shape.affixes(segment)
                     if ends is not None and ends in branches:
                         reached[branches[ends]] = None
         return dict.fromkeys(item for branch in reached for item in branch.items)

@@ -15,20 +15,26 @@ from plumtree_quic.config.fields import (
     choice_field,
     count_field,
     flag_field,
-    is_part,
-    name_the_nearest,
+    invalid_setting,
     number_field,
-    refusal,
     seconds_field,
+    suggest_on_typo,
     text_field,
+    validate_section,
 )
-from plumtree_quic.config.sources import apply, paths_of, read_all, read_table, tidy_all
+from plumtree_quic.config.sources import (
+    build_config,
+    normalize_all,
+    read_all,
+    read_table,
+    setting_paths,
+)
 from plumtree_quic.config.textfiles import parse_toml, read_text
 from plumtree_quic.errors import ConfigError
 from plumtree_quic.ids import ZONE_BYTES_MAX
 
 
-@name_the_nearest
+@suggest_on_typo
 @attrs.frozen(kw_only=True)
 class SyncConfig:
     """Anti-entropy: neighbors compare what they have received and fetch what is missing."""
@@ -46,7 +52,7 @@ class SyncConfig:
     higher value can repair faster. Default: 100 (guide)."""
 
 
-@name_the_nearest
+@suggest_on_typo
 @attrs.frozen(kw_only=True)
 class StorageConfig:
     """The message store, which lets offline members and slow subscribers catch up."""
@@ -72,7 +78,7 @@ class StorageConfig:
     faster, but messages only survive a process crash. Default: "full"."""
 
 
-@name_the_nearest
+@suggest_on_typo
 @attrs.frozen(kw_only=True)
 class CompressionConfig:
     """Bundle compression. The origin compresses, and relays forward the compressed bytes."""
@@ -93,7 +99,7 @@ class CompressionConfig:
     """Minimum size in bytes of a bundle body to compress. Default: 256 (guide)."""
 
 
-@name_the_nearest
+@suggest_on_typo
 @attrs.frozen(kw_only=True)
 class HealthConfig:
     """Thresholds at which `Node.health()` returns DEGRADED or UNHEALTHY."""
@@ -137,21 +143,21 @@ class HealthConfig:
 
     def __attrs_post_init__(self) -> None:
         if self.graft_failure_rate_degraded > self.graft_failure_rate_unhealthy:
-            raise refusal(
+            raise invalid_setting(
                 "graft_failure_rate_degraded",
                 self.graft_failure_rate_degraded,
                 "at most graft_failure_rate_unhealthy, which is "
                 f"{self.graft_failure_rate_unhealthy:g}",
             )
         if self.certificate_degraded < self.certificate_unhealthy:
-            raise refusal(
+            raise invalid_setting(
                 "certificate_degraded",
                 self.certificate_degraded,
                 f"at least certificate_unhealthy, which is {self.certificate_unhealthy:g} s",
             )
 
 
-@name_the_nearest
+@suggest_on_typo
 @attrs.frozen(kw_only=True)
 class PlumtreeConfig:
     """Protocol settings. All nodes of a cluster must agree on `sign`, and should on most others.
@@ -277,16 +283,18 @@ class PlumtreeConfig:
     """This node's location, such as a rack, data center or region. Outside a full mesh, nodes
     prefer links within their zone. Normally only one copy of a message enters each other zone."""
 
-    sync: SyncConfig = attrs.field(factory=SyncConfig, validator=is_part)
+    sync: SyncConfig = attrs.field(factory=SyncConfig, validator=validate_section)
     """Anti-entropy."""
 
-    storage: StorageConfig = attrs.field(factory=StorageConfig, validator=is_part)
+    storage: StorageConfig = attrs.field(factory=StorageConfig, validator=validate_section)
     """The message store."""
 
-    compression: CompressionConfig = attrs.field(factory=CompressionConfig, validator=is_part)
+    compression: CompressionConfig = attrs.field(
+        factory=CompressionConfig, validator=validate_section
+    )
     """Bundle compression."""
 
-    health: HealthConfig = attrs.field(factory=HealthConfig, validator=is_part)
+    health: HealthConfig = attrs.field(factory=HealthConfig, validator=validate_section)
     """Thresholds for `Node.health()`."""
 
     probe_interval: float = seconds_field(1.0, 0.05, 60)
@@ -341,19 +349,19 @@ class PlumtreeConfig:
     def __attrs_post_init__(self) -> None:
         fanout = self.eager_fanout + self.lazy_fanout
         if self.max_peers is not None and self.max_peers < fanout:
-            raise refusal(
+            raise invalid_setting(
                 "max_peers",
                 self.max_peers,
                 f"at least eager_fanout + lazy_fanout, which is {fanout}, or None",
             )
         if self.probe_timeout > self.probe_interval:
-            raise refusal(
+            raise invalid_setting(
                 "probe_timeout",
                 self.probe_timeout,
                 f"at most probe_interval, which is {self.probe_interval:g} s",
             )
         if self.suspicion_timeout < self.probe_interval:
-            raise refusal(
+            raise invalid_setting(
                 "suspicion_timeout",
                 self.suspicion_timeout,
                 f"at least probe_interval, which is {self.probe_interval:g} s",
@@ -386,7 +394,7 @@ class PlumtreeConfig:
             ConfigError: The file cannot be read, a variable or key is unknown, or a value is
                 invalid.
         """
-        return apply(cls, read_all(cls, {}, os.environ if environ is None else environ))
+        return build_config(cls, read_all(cls, {}, os.environ if environ is None else environ))
 
     @classmethod
     def from_toml(cls, path: "str | os.PathLike[str]") -> Self:
@@ -402,7 +410,7 @@ class PlumtreeConfig:
         table = parse_toml(read_text(Path(path)), path).get("plumtree")
         if not isinstance(table, dict):
             raise ConfigError(f"{path} has no [plumtree] table")
-        return apply(cls, tidy_all(read_table(cls, path, "plumtree", table), {}))
+        return build_config(cls, normalize_all(read_table(cls, path, "plumtree", table), {}))
 
 
 # Preset overrides. The values come from the guide, except for the probe and suspicion settings.
@@ -455,5 +463,5 @@ _LARGE: dict[str, Any] = {
 }
 
 
-PROTOCOL_PATHS = paths_of(PlumtreeConfig)
+PROTOCOL_PATHS = setting_paths(PlumtreeConfig)
 """The path of every protocol setting: ``field`` or ``section.field``."""

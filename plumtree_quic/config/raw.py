@@ -10,19 +10,19 @@ from typing import TYPE_CHECKING, Any, Self, get_args
 import attrs
 
 from plumtree_quic.config.normalize import (
+    clean,
     expand_path,
-    holds_pem,
-    plain_text,
-    tidy,
-    unfilled,
-    why_no_number,
+    looks_like_pem,
+    normalize_text,
+    number_hint,
+    placeholder_problem,
 )
 from plumtree_quic.errors import ConfigError, quote, quote_name
 
 if TYPE_CHECKING:
     from typed_settings.converters import TSConverter
 
-PREFIX = "PLUMTREE_"
+ENV_PREFIX = "PLUMTREE_"
 
 VALUE_CHARACTERS_MAX = 4_096
 """The maximum length of a value, equal to PATH_MAX on Linux."""
@@ -31,7 +31,7 @@ HOSTS_CHARACTERS_MAX = 512 << 10
 
 # Kubernetes injects these variables into every pod if a Service's name starts with "plumtree". The
 # value is matched too, because an operator's own port variable may have the same name.
-_KUBERNETES = re.compile(
+_KUBERNETES_VARIABLE = re.compile(
     r"PLUMTREE_(\w+_)?(SERVICE_HOST=|SERVICE_PORT(_\w+)?="
     r"|PORT_\d+_(TCP|UDP|SCTP)_(PROTO|PORT|ADDR)="
     r"|PORT(_\d+_(TCP|UDP|SCTP))?=(tcp|udp|sctp)://)",
@@ -43,7 +43,7 @@ _DURATION = re.compile(
 )
 _UNIT_S = {"us": 1e-6, "ms": 1e-3, "s": 1.0, "m": 60.0, "h": 3600.0, None: 1.0}
 
-_SPOKEN = {int: "an integer", float: "a number", bool: "true or false", str: "a string"}
+_TYPE_NAMES = {int: "an integer", float: "a number", bool: "true or false", str: "a string"}
 
 
 @attrs.frozen
@@ -63,10 +63,10 @@ class Written:
     note: str = attrs.field(default="", kw_only=True)
 
     @subject.default
-    def _is_the_place(self) -> str:
+    def _default_subject(self) -> str:
         return self.place
 
-    def meant(self, kind: str, environ: Mapping[str, str]) -> Self:
+    def normalized(self, kind: str, environ: Mapping[str, str]) -> Self:
         """Return a copy with surrounding whitespace and quotes stripped and paths expanded.
 
         `kind` is "path", "secret", "domain", "hosts" or "text".
@@ -89,10 +89,10 @@ class Written:
                     raise ConfigError(
                         f"is {quote(text)}, which is not UTF-8; save the env file as UTF-8"
                     )
-                text = tidy(text) if kind == "hosts" else plain_text(text)
+                text = clean(text) if kind == "hosts" else normalize_text(text)
                 if kind == "domain":
                     text = text.removeprefix("spiffe://").removesuffix("/")
-                if problem := unfilled(text):
+                if problem := placeholder_problem(text):
                     raise ConfigError(f"is {quote(text)}: {problem}")
                 if " #" in text:
                     note = (
@@ -110,7 +110,7 @@ class Written:
         limit = HOSTS_CHARACTERS_MAX if kind == "hosts" else VALUE_CHARACTERS_MAX
         if kind == "secret" and type(self.value) is not str:
             raise ConfigError(f"{self.subject} must be a string")
-        if kind != "secret" and any(map(holds_pem, texts)):
+        if kind != "secret" and any(map(looks_like_pem, texts)):
             raise ConfigError(
                 f"{self.subject} contains PEM data; save it to a file and set key, cert or ca to "
                 "its path"
@@ -142,8 +142,10 @@ class Written:
         # Raise outside the handler, because the converter's error includes the value.
         with contextlib.suppress(TypeError, ValueError):
             return _converter().structure(text.strip(), kind)
-        hint = why_no_number(text.strip()) if kind in (int, float) else ""
-        raise ConfigError(f"{self.subject} is {quote(text)}, which is not {_SPOKEN[kind]}{hint}")
+        hint = number_hint(text.strip()) if kind in (int, float) else ""
+        raise ConfigError(
+            f"{self.subject} is {quote(text)}, which is not {_TYPE_NAMES[kind]}{hint}"
+        )
 
 
 @functools.cache
@@ -166,19 +168,19 @@ def parse_duration(text: str) -> float:
     return float(match[1]) * _UNIT_S[match[2]]
 
 
-def is_of_kubernetes(name: str, value: str) -> bool:
+def is_kubernetes_variable(name: str, value: str) -> bool:
     """Whether Kubernetes injected this variable for a Service named "plumtree..."."""
-    return _KUBERNETES.match(f"{name}={value}") is not None
+    return _KUBERNETES_VARIABLE.match(f"{name}={value}") is not None
 
 
-def unknown(prefix: str, name: str, known: Mapping[str, str]) -> ConfigError:
+def unknown_name_error(prefix: str, name: str, known: Mapping[str, str]) -> ConfigError:
     """Return the error for an unknown name. `known` maps valid names to their display form."""
     name = quote_name(name)
     if name == "key_password":
         # Other users can often read configuration files and command-line arguments.
-        return ConfigError(f"{prefix} {name}; it can only be set with {PREFIX}KEY_PASSWORD")
+        return ConfigError(f"{prefix} {name}; it can only be set with {ENV_PREFIX}KEY_PASSWORD")
     # Ignore case and the common prefix when comparing.
-    keys = {key.removeprefix(PREFIX).lower(): display for key, display in known.items()}
-    nearest = difflib.get_close_matches(name.removeprefix(PREFIX).lower(), keys, n=1)
+    keys = {key.removeprefix(ENV_PREFIX).lower(): display for key, display in known.items()}
+    nearest = difflib.get_close_matches(name.removeprefix(ENV_PREFIX).lower(), keys, n=1)
     hint = f"; did you mean {keys[nearest[0]]}?" if nearest else ""
     return ConfigError(f"{prefix} {name}{hint}")

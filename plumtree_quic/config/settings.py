@@ -7,13 +7,19 @@ from typing import Any, Self
 
 import attrs
 
-from plumtree_quic.config.fields import refusal
+from plumtree_quic.config.fields import invalid_setting
 from plumtree_quic.config.groups import split_groups
 from plumtree_quic.config.node import NodeSettings
-from plumtree_quic.config.normalize import host_names, split_list, unfilled
+from plumtree_quic.config.normalize import host_names, placeholder_problem, split_list
 from plumtree_quic.config.protocol import PROTOCOL_PATHS, PlumtreeConfig
 from plumtree_quic.config.raw import Written
-from plumtree_quic.config.sources import Paths, apply, make_preset, naming_places, read_all
+from plumtree_quic.config.sources import (
+    RawSettings,
+    build_config,
+    make_preset,
+    prefix_errors_with_source,
+    read_all,
+)
 from plumtree_quic.errors import ConfigError, quote, redact
 
 
@@ -70,8 +76,8 @@ class Settings:
         environ = os.environ if environ is None else environ
         raw = read_all(PlumtreeConfig, arguments or {}, environ)
         return cls(
-            node=_settle(raw),
-            config=apply(PlumtreeConfig, raw),
+            node=_build_node_settings(raw),
+            config=build_config(PlumtreeConfig, raw),
             preset=str(raw["preset"].value) if "preset" in raw else "default",
             places={path: entry.place for path, entry in raw.items()},
             warnings=tuple(f"{entry.place}: {entry.note}" for entry in raw.values() if entry.note),
@@ -84,7 +90,7 @@ class Settings:
         With several `keys`, only the fields that the message mentions are included.
         """
         sources = {key: self.places[f"node.{key}"] for key in keys if f"node.{key}" in self.places}
-        with naming_places(sources, always=len(keys) == 1):
+        with prefix_errors_with_source(sources, always=len(keys) == 1):
             yield
 
     def __iter__(self) -> Iterator[Setting]:
@@ -111,7 +117,7 @@ def _redacted(value: object) -> object:
     return redact(value) if isinstance(value, str) else value
 
 
-def _settle(raw: Paths) -> NodeSettings:
+def _build_node_settings(raw: RawSettings) -> NodeSettings:
     """Build the node settings. An empty string selects the default."""
     values: dict[str, Any] = {}
     for field in attrs.fields(NodeSettings):
@@ -119,30 +125,30 @@ def _settle(raw: Paths) -> NodeSettings:
         if entry is None or entry.value == "":
             continue
         if field.name == "seeds":
-            values["seeds"] = _entries(entry, split_list, '["10.0.0.5:7946"]')
+            values["seeds"] = _parse_list(entry, split_list, '["10.0.0.5:7946"]')
         elif field.name == "socket_group":
-            values["socket_group"] = _entries(entry, split_groups, '["web", "ops=operate"]')
+            values["socket_group"] = _parse_list(entry, split_groups, '["web", "ops=operate"]')
         elif field.name == "http_names":
-            with naming_places({field.name: entry.place}, always=True):
-                names = _entries(entry, host_names, '["node-5.example"]')
+            with prefix_errors_with_source({field.name: entry.place}, always=True):
+                names = _parse_list(entry, host_names, '["node-5.example"]')
                 values["http_names"] = ",".join(names)
         elif type(entry.value) is not str:
-            raise refusal(entry.subject, entry.value, "a string")
+            raise invalid_setting(entry.subject, entry.value, "a string")
         else:
             values[field.name] = entry.value
-    with naming_places({name: raw[f"node.{name}"].place for name in values}):
+    with prefix_errors_with_source({name: raw[f"node.{name}"].place for name in values}):
         return NodeSettings(**values)
 
 
-def _entries(
+def _parse_list(
     raw: Written, split: Callable[[str], tuple[str, ...]], example: str
 ) -> tuple[str, ...]:
     """Return the unique entries of a string or list of strings, using `split` on each string."""
     value = [raw.value] if type(raw.value) is str else raw.value
     if not isinstance(value, list | tuple) or not all(type(item) is str for item in value):
-        raise refusal(raw.subject, raw.value, f"a list like {example}")
+        raise invalid_setting(raw.subject, raw.value, f"a list like {example}")
     for item in value:
-        if problem := unfilled(item):
+        if problem := placeholder_problem(item):
             raise ConfigError(f"{raw.subject} has {quote(item)}: {problem}")
     # Redact first, because a password may contain a separator.
     return tuple(dict.fromkeys(entry for item in value for entry in split(redact(item))))

@@ -20,7 +20,7 @@ from plumtree_quic.errors import ConfigError
 
 CONFIG_BYTES_MAX = 1 << 20
 """The maximum size of a configuration file."""
-STREAM_SECONDS_MAX = 5.0
+PIPE_TIMEOUT_S = 5.0
 """The timeout for reading a pipe or device that is passed as a file."""
 # tomllib needs quadratic time and memory for a dotted key, and recurses into nested values.
 TOML_DEPTH_MAX = 32
@@ -29,7 +29,7 @@ TOML_DOTS_MAX = 100_000
 """The maximum number of dots outside strings and comments. Each can cost tomllib a 1 KB table."""
 
 # Longer marks come first, because the UTF-32 BOM starts with the UTF-16 BOM.
-_MARKS = (
+_BOMS = (
     (codecs.BOM_UTF8, "utf-8-sig"),
     (codecs.BOM_UTF32_LE, "utf-32"),
     (codecs.BOM_UTF32_BE, "utf-32"),
@@ -45,14 +45,16 @@ _TOKEN = re.compile(
     re.DOTALL,
 )
 # The tomllib messages that quote a key or character from the file.
-_QUOTING = re.compile(
+_QUOTES_CONTENT = re.compile(
     r"(Cannot (?:declare|redefine|mutate)|Duplicate inline)|Found invalid character|Illegal char"
 )
-_PLACE = re.compile(r" \(at line (\d+), column (\d+)\)$")
+_POSITION = re.compile(r" \(at line (\d+), column (\d+)\)$")
 _TABLE = re.compile(r"\s*(\[\[?[^\]]*\]\]?)")
 _ENTRY = re.compile(r"""\s*((?>[\w.-]+|"[^"]*"|'[^']*')+)\s*([=:])\s*(.*\S|)""", re.ASCII)
 _ENV_FILE = re.compile(r"\s*(?:export\s+)?PLUMTREE_\w+\s*=")
-_QUOTES = "\u2018\u2019\u201a\u201b\u201c\u201d\u201e\u201f\u00ab\u00bb\u2039\u203a\u0060\u00b4"
+_LOOKALIKE_QUOTES = (
+    "\u2018\u2019\u201a\u201b\u201c\u201d\u201e\u201f\u00ab\u00bb\u2039\u203a\u0060\u00b4"
+)
 
 
 # --- text ---------------------------------------------------------------------------------------
@@ -61,9 +63,9 @@ _QUOTES = "\u2018\u2019\u201a\u201b\u201c\u201d\u201e\u201f\u00ab\u00bb\u2039\u2
 def read_text(
     path: Path,
     bytes_max: int = CONFIG_BYTES_MAX,
-    what: str = "",
+    description: str = "",
     *,
-    wait_s: float = STREAM_SECONDS_MAX,
+    timeout_s: float = PIPE_TIMEOUT_S,
 ) -> str:
     """Return the text of a file with normalized line endings.
 
@@ -72,17 +74,17 @@ def read_text(
     Raises:
         ConfigError: The file is unreadable, larger than `bytes_max`, or not text.
     """
-    name = f"{path} ({what})" if what else str(path)
+    name = f"{path} ({description})" if description else str(path)
     try:
-        content = read_bytes(path, bytes_max + 1, wait_s)
+        content = read_bytes(path, bytes_max + 1, timeout_s)
     except OSError as error:
-        raise ConfigError(f"{name} cannot be read: {error.strerror}{_cure(error)}")
+        raise ConfigError(f"{name} cannot be read: {error.strerror}{_os_error_hint(error)}")
     if len(content) > bytes_max:
         raise ConfigError(f"{name} is larger than {bytes_max >> 20} MiB; is it the right file?")
     return decode(content, name)
 
 
-def read_bytes(path: Path, size: int, timeout_s: float = STREAM_SECONDS_MAX) -> bytes:
+def read_bytes(path: Path, size: int, timeout_s: float = PIPE_TIMEOUT_S) -> bytes:
     """Return the first `size` bytes of a file, pipe or device.
 
     Raises:
@@ -107,7 +109,7 @@ def read_bytes(path: Path, size: int, timeout_s: float = STREAM_SECONDS_MAX) -> 
     return bytes(content)
 
 
-def _cure(error: OSError) -> str:
+def _os_error_hint(error: OSError) -> str:
     match error:
         case IsADirectoryError():
             return "; specify a file"
@@ -121,14 +123,14 @@ def decode(content: bytes, name: str) -> str:
 
     Accepts UTF-8 and UTF-16, with or without a byte order mark. Raises ConfigError otherwise.
     """
-    encoding = next((codec for mark, codec in _MARKS if content.startswith(mark)), "")
+    encoding = next((codec for mark, codec in _BOMS if content.startswith(mark)), "")
     if not encoding and content[:2].count(0) == 1:
         # In UTF-16, every other byte of ASCII text is zero.
         encoding = "utf-16-be" if content[0] == 0 else "utf-16-le"
     try:
         text = content.decode(encoding or "utf-8")
     except UnicodeDecodeError as error:
-        problem = _not_text(error)
+        problem = _describe_decode_error(error)
     else:
         if "\0" not in text:
             return re.sub(r"(?<!\r)\r+\n|\r", "\n", text)
@@ -137,7 +139,7 @@ def decode(content: bytes, name: str) -> str:
     raise ConfigError(f"{name} cannot be read: {problem}")
 
 
-def _not_text(error: UnicodeDecodeError) -> str:
+def _describe_decode_error(error: UnicodeDecodeError) -> str:
     if error.encoding not in ("utf-8", "utf-8-sig"):
         return f"it starts as {error.encoding.upper()} but changes encoding; save it as UTF-8"
     lines = re.split(r"\r\n|\r|\n", error.object[: error.start].decode())
@@ -195,31 +197,31 @@ def _check_limits(text: str, name: str) -> None:
 def _explain(text: str, message: str) -> str:
     """Return the parser's message without any file content, plus a hint if one applies."""
     lines = text.split("\n")
-    position = _PLACE.search(message)
+    position = _POSITION.search(message)
     reason = message[: position.start()] if position else message
-    if quoting := _QUOTING.match(reason):
+    if quoting := _QUOTES_CONTENT.match(reason):
         reason = "A key or table is defined twice" if quoting[1] else "Invalid character"
     if position is None:
-        return reason + (_twice(lines) if "overwrite" in reason else _at_the_end(lines))
+        return reason + (_duplicate_key_hint(lines) if "overwrite" in reason else _eof_hint(lines))
     number, column = int(position[1]), int(position[2])
     line = lines[number - 1] if number <= len(lines) else ""
-    return f"line {number}: {reason} (column {column}){_fault(line, column)}"
+    return f"line {number}: {reason} (column {column}){_line_hint(line, column)}"
 
 
-def _at_the_end(lines: list[str]) -> str:
+def _eof_hint(lines: list[str]) -> str:
     """Look for a missing or unterminated value after the parser failed at the end of the file."""
     for number, line in enumerate(lines, 1):
         entry = _ENTRY.match(line)
-        if entry is not None and (not entry[3] or _is_open(entry[3])):
-            return f"; line {number}: {_fault(line, 1).removeprefix('; ')}"
+        if entry is not None and (not entry[3] or _is_unterminated(entry[3])):
+            return f"; line {number}: {_line_hint(line, 1).removeprefix('; ')}"
     return ""
 
 
-def _is_open(value: str) -> bool:
+def _is_unterminated(value: str) -> bool:
     return value[0] in "\"'" and value.count(value[0]) == 1
 
 
-def _twice(lines: list[str]) -> str:
+def _duplicate_key_hint(lines: list[str]) -> str:
     """Return a hint that locates a duplicate key, or ""."""
     seen: dict[tuple[str, str], int] = {}
     table = ""
@@ -233,7 +235,7 @@ def _twice(lines: list[str]) -> str:
     return ""
 
 
-def _fault(line: str, column: int) -> str:
+def _line_hint(line: str, column: int) -> str:
     """Return a hint about this line of TOML, prefixed with a semicolon, or ""."""
     if line.strip().startswith("```"):
         return "; this is a Markdown code fence: delete the lines with ```"
@@ -242,10 +244,10 @@ def _fault(line: str, column: int) -> str:
             "; this is an env file: pass it to docker --env-file or systemd's EnvironmentFile, or "
             "load it in a shell: set -a; . FILE"
         )
-    bad = next((char for char in line[column - 1 :] + line if _is_odd(char)), None)
+    bad = next((char for char in line[column - 1 :] + line if _is_confusable(char)), None)
     if bad is not None:
         hint = f"; it has U+{ord(bad):04X}, {unicodedata.name(bad, 'a control character').lower()}"
-        if bad in _QUOTES:
+        if bad in _LOOKALIKE_QUOTES:
             return f"""{hint}: use straight quotes, " or '"""
         return f"{hint}, which is invisible or looks like a space: delete it or use a plain space"
     entry = _ENTRY.match(line)
@@ -264,15 +266,15 @@ def _fault(line: str, column: int) -> str:
         return "; a backslash starts an escape in double quotes: use single quotes"
     if not value:
         return "; there is no value"
-    if _is_open(value):
+    if _is_unterminated(value):
         return "; the quote is not closed"
     if value[0] not in "\"'[{":
         return '; strings must be quoted: key = "value"'
     return ""
 
 
-def _is_odd(character: str) -> bool:
+def _is_confusable(character: str) -> bool:
     """Whether `character` is invisible or easily mistaken for one that TOML accepts."""
-    if character in _QUOTES:
+    if character in _LOOKALIKE_QUOTES:
         return True
     return not character.isascii() and not character.isprintable()

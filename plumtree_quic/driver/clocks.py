@@ -17,7 +17,7 @@ from plumtree_quic import system
 
 # The clocks are read in sequence, and a busy machine can preempt the process in between. A jump
 # counts only if the reads took at most this long, or were the fastest of several attempts.
-CLOSE_S = 0.01
+READ_DURATION_S_MAX = 0.01
 READS_MAX = 5
 SLEPT_S_MIN = 0.5
 # NTP slews offsets below 0.128 s, and slewing moves both clocks. A leap second is 1 s.
@@ -56,7 +56,7 @@ def wall_ms() -> int:
 
 
 @attrs.frozen
-class Jump:
+class ClockJump:
     """How far the clocks diverged since the last check.
 
     Attributes:
@@ -78,7 +78,7 @@ class _Reading:
     after: float
 
     @property
-    def width_s(self) -> float:
+    def duration_s(self) -> float:
         return self.after - self.before
 
 
@@ -102,42 +102,42 @@ class Clocks:
         self._monotonic = monotonic
         self._wall = wall
         self._boottime = boottime
-        reading = self._read_closely()
-        self._wall_ahead = reading.wall - reading.before
-        self._boot_ahead = reading.boot - reading.before
+        reading = self._read_precisely()
+        self._wall_offset = reading.wall - reading.before
+        self._boot_offset = reading.boot - reading.before
 
-    def look(self) -> Jump | None:
+    def check(self) -> ClockJump | None:
         """Return the jump since the last check, or None."""
         # Fast path: this runs in every turn and almost never finds a jump.
         now = self._monotonic()
-        boot_offset = self._boottime() - now if self._boottime is not None else self._boot_ahead
-        stepped_s = self._wall() - now - self._wall_ahead
+        boot_offset = self._boottime() - now if self._boottime is not None else self._boot_offset
+        stepped_s = self._wall() - now - self._wall_offset
         if (
-            boot_offset - self._boot_ahead < SLEPT_S_MIN
+            boot_offset - self._boot_offset < SLEPT_S_MIN
             and -STEPPED_S_MIN < stepped_s < STEPPED_S_MIN
         ):
-            self._boot_ahead = min(self._boot_ahead, boot_offset)
+            self._boot_offset = min(self._boot_offset, boot_offset)
             return None
         # Read again, in case the process was preempted between the reads above.
-        reading = self._read_closely()
+        reading = self._read_precisely()
         slept_s, stepped_s = self._compare(reading)
         if self._boottime is not None:
             offset = reading.boot - reading.before
             # Preemption only inflates the offset, so the smallest one is the most accurate.
-            self._boot_ahead = offset if slept_s else min(self._boot_ahead, offset)
+            self._boot_offset = offset if slept_s else min(self._boot_offset, offset)
         if not slept_s and not stepped_s:
             return None
-        self._wall_ahead = reading.wall - reading.before
-        return Jump(slept_s, stepped_s)
+        self._wall_offset = reading.wall - reading.before
+        return ClockJump(slept_s, stepped_s)
 
     def _compare(self, reading: _Reading) -> tuple[float, float]:
         """Return (slept, stepped) seconds since the last check. Small values count as 0."""
         slept_s = 0.0
         if self._boottime is not None:
-            slept_s = reading.boot - reading.before - self._boot_ahead
+            slept_s = reading.boot - reading.before - self._boot_offset
             if slept_s < SLEPT_S_MIN:
                 slept_s = 0.0
-        stepped_s = reading.wall - reading.before - self._wall_ahead - slept_s
+        stepped_s = reading.wall - reading.before - self._wall_offset - slept_s
         return slept_s, stepped_s if abs(stepped_s) >= STEPPED_S_MIN else 0.0
 
     def _read(self) -> _Reading:
@@ -145,10 +145,10 @@ class Clocks:
         boot = self._boottime() if self._boottime is not None else 0.0
         return _Reading(before, self._wall(), boot, self._monotonic())
 
-    def _read_closely(self) -> _Reading:
+    def _read_precisely(self) -> _Reading:
         best = self._read()
         for _ in range(READS_MAX - 1):
-            if best.width_s <= CLOSE_S:
+            if best.duration_s <= READ_DURATION_S_MAX:
                 break
-            best = min(best, self._read(), key=lambda reading: reading.width_s)
+            best = min(best, self._read(), key=lambda reading: reading.duration_s)
         return best

@@ -14,41 +14,45 @@ from plumtree_quic.messages import (
     Ack,
     Bundle,
     Chunk,
-    CoverageWanted,
+    CoverageQuery,
     Digest,
-    Fact,
-    Facts,
+    Frame,
     Gossip,
     Graft,
     IHave,
-    Message,
+    MemberEntries,
     Ping,
     Prune,
     Records,
     Repair,
-    Rows,
     SignatureAlgorithm,
+    StateUpdate,
+    StateUpdates,
 )
 from plumtree_quic.proto.core import Core
 
 
 @attrs.frozen
-class Shown:
+class LegacyFilter:
     """Filters frames for 0.1.0 peers. `core` returns the node's current core."""
 
     _core: Callable[[], Core]
 
-    def _is_plain(self, key: MemberKey) -> bool:
+    def _is_compatible(self, key: MemberKey) -> bool:
         core = self._core()
         name = core.node_id_of(key)
-        return name is None or (name.is_plain and name not in core.hearing.unread)
+        return name is None or (name.is_plain and name not in core.legacy.incompatible)
 
-    def show(self, message: Message) -> Message | None:
+    def apply(self, message: Frame) -> Frame | None:
         """Return the part of `message` that a 0.1.0 node can parse, or None if nothing is left."""
-        is_compatible = self._is_plain
+        is_compatible = self._is_compatible
         match message:
             case Gossip(bundle=bundle) | Chunk(bundle=bundle) | Repair(bundle=bundle):
-                return message if is_compatible(bundle.origin) and _is_read(bundle) else None
+                return (
+                    message
+                    if is_compatible(bundle.origin) and _has_compatible_signature(bundle)
+                    else None
+                )
             case IHave(announcements):
                 announced = tuple(item for item in announcements if is_compatible(item.origin))
                 return IHave(announced) if announced else None
@@ -58,26 +62,32 @@ class Shown:
             case Prune(origins):
                 pruned = tuple(key for key in origins if is_compatible(key))
                 return Prune(pruned) if pruned else None
-            case CoverageWanted(origin=origin):
+            case CoverageQuery(origin=origin):
                 return message if is_compatible(origin) else None
-            case Digest(rows=rows):
-                return attrs.evolve(message, rows=tuple(x for x in rows if is_compatible(x.origin)))
-            case Rows(rows=members):
-                return attrs.evolve(message, rows=tuple(x for x in members if is_compatible(x.key)))
-            case Facts() | Ping() | Ack() | Records():
+            case Digest(entries=rows):
+                return attrs.evolve(
+                    message, entries=tuple(x for x in rows if is_compatible(x.origin))
+                )
+            case MemberEntries(entries=members):
+                return attrs.evolve(
+                    message, entries=tuple(x for x in members if is_compatible(x.key))
+                )
+            case StateUpdates() | Ping() | Ack() | Records():
                 updates = tuple(
                     update
-                    for update in message.facts
+                    for update in message.updates
                     if is_compatible(update.subject)
                     and is_compatible(update.signer)
-                    and _is_read(update)
+                    and _has_compatible_signature(update)
                 )
                 if isinstance(message, Records):
-                    records = tuple(record for record in message.records if record.is_plain)
-                    return attrs.evolve(message, records=records, facts=updates)
-                return attrs.evolve(message, facts=updates)
+                    records = tuple(
+                        record for record in message.records if record.is_legacy_compatible
+                    )
+                    return attrs.evolve(message, records=records, updates=updates)
+                return attrs.evolve(message, updates=updates)
         return message
 
 
-def _is_read(signed: Bundle | Fact) -> bool:
+def _has_compatible_signature(signed: Bundle | StateUpdate) -> bool:
     return not signed.instance and signed.algorithm is not SignatureAlgorithm.ECDSA_P521_SHA512

@@ -5,10 +5,10 @@ import attrs
 from plumtree_quic.net.link import CloseCode
 
 # Reason labels by close code. 0 means that the link ended without a code.
-_ENDS = {0: "silent"} | {
+_REASON_BY_CODE = {0: "silent"} | {
     code: name.lower() for name, code in vars(CloseCode).items() if not name.startswith("_")
 }
-END_REASONS = (*_ENDS.values(), "other")
+LINK_DOWN_REASONS = (*_REASON_BY_CODE.values(), "other")
 """The reasons why links close. `Counters.as_dict` reports each as links_down_REASON."""
 
 
@@ -50,13 +50,13 @@ class Counters:
     store_full: int = 0
     turns: int = 0
     errors: int = 0
-    _ended: dict[str, int] = attrs.field(factory=lambda: dict.fromkeys(END_REASONS, 0))
+    _ended: dict[str, int] = attrs.field(factory=lambda: dict.fromkeys(LINK_DOWN_REASONS, 0))
 
-    def link_ended(self, code: int) -> None:
+    def count_link_down(self, code: int) -> None:
         """Count a link that closed with `code`."""
-        self._ended[_ENDS.get(code, "other")] += 1
+        self._ended[_REASON_BY_CODE.get(code, "other")] += 1
 
-    def by_name(self) -> dict[str, int]:
+    def as_dict(self) -> dict[str, int]:
         """Return all counters."""
         counters = attrs.asdict(self)
         ended = counters.pop("_ended")

@@ -13,20 +13,20 @@ import attrs
 from plumtree_quic.config.addresses import Address, join_address, numeric_address
 from plumtree_quic.driver.clocks import Loop, Timer
 from plumtree_quic.driver.counters import Counters
-from plumtree_quic.driver.resolver import Lookup
+from plumtree_quic.driver.resolver import Resolver
 from plumtree_quic.errors import IdentityError, LinkError, PlumtreeError
 from plumtree_quic.ids import NodeId, member_key
 from plumtree_quic.messages import MemberState
-from plumtree_quic.net.interface import DialFailed, EndpointFace, LinkFace
+from plumtree_quic.net.interface import DialFailed, EndpointProtocol, LinkProtocol
 from plumtree_quic.proto.core import Core
 from plumtree_quic.proto.effects import Effect
-from plumtree_quic.proto.membership.seeds import DEAD_MEMORY_S
+from plumtree_quic.proto.membership.seeds import DEAD_TTL_S
 
 logger = logging.getLogger("plumtree_quic")
 
 # Minimum backoff after a seed rejects this node's certificate. Matches the backoff for members in
 # net/settings.py.
-REFUSED_FLOOR_S = 30.0
+REJECTED_BACKOFF_S_MIN = 30.0
 # Failures to remember. An estimate: enough to span a seed's retry interval at one dial per second.
 FAILURES_MAX = 256
 # Starting a handshake takes about 2 ms of CPU. Pause for DIAL_PAUSE_S after this many, so that a
@@ -38,7 +38,7 @@ LOOKUP_RETRY_S = 5.0
 
 
 @attrs.define(eq=False)
-class Dialler:
+class Dialer:
     """Manages a node's outgoing dials.
 
     Args:
@@ -55,40 +55,40 @@ class Dialler:
     """
 
     _core: Core
-    _endpoint: EndpointFace
+    _endpoint: EndpointProtocol
     _loop: Loop
     _own_addresses: Sequence[Address | None]
-    _make_lookup: Callable[[Callable[[str, LinkError], None]], Lookup]
+    _make_resolver: Callable[[Callable[[str, LinkError], None]], Resolver]
     _perform: Callable[[Iterable[Effect], float], None]
-    _seed_found: Callable[[], None]
-    _ask_for_turn: Callable[[], None]
-    _note_error: Callable[[str], None]
+    _on_seed_result: Callable[[], None]
+    _schedule_turn: Callable[[], None]
+    _report_error: Callable[[str], None]
     _counters: Counters
-    _lookup: Lookup = attrs.field(init=False)
+    _resolver: Resolver = attrs.field(init=False)
     _seeds: dict[str, None] = attrs.field(factory=dict)
     own_seeds: set[str] = attrs.field(factory=set)
-    places: dict[str, tuple[str, ...]] = attrs.field(factory=dict)
+    seed_addresses: dict[str, tuple[str, ...]] = attrs.field(factory=dict)
     last_seed_error: PlumtreeError | None = None
     seed_errors: dict[str, PlumtreeError] = attrs.field(factory=dict)
-    dials: dict[LinkFace, str] = attrs.field(factory=dict)
+    dials: dict[LinkProtocol, str] = attrs.field(factory=dict)
     # The same dials, by seed.
-    _dials_to: dict[str, set[LinkFace]] = attrs.field(factory=dict)
+    _dials_to: dict[str, set[LinkProtocol]] = attrs.field(factory=dict)
     # Seeds waiting for the next burst, with their addresses.
     _queue: dict[str, list[Address]] = attrs.field(factory=dict)
     _queue_timer: Timer | None = None
     _burst: int = 0
-    _pause_ends: float = float("-inf")
+    _paused_until: float = float("-inf")
     _remembered: list[tuple[NodeId, Sequence[str]]] = attrs.field(factory=list)
     _remembered_at: float = 0.0
     # Whether the last peer that presented this node's ID was this very process.
-    _was_this: bool = False
+    _was_self: bool = False
     # The last failure for each address, oldest first. Cleared when a link comes up.
     _failures: dict[str, DialFailed] = attrs.field(factory=dict)
     # Scheduled DNS retries, by member.
     _retries: dict[NodeId, Timer] = attrs.field(factory=dict)
 
     def __attrs_post_init__(self) -> None:
-        self._lookup = self._make_lookup(self._on_slow_name)
+        self._resolver = self._make_resolver(self._on_slow_lookup)
 
     # --- seeds and remembered members -------------------------------------------------------------
 
@@ -104,81 +104,81 @@ class Dialler:
             self._seeds[address] = None
         now = self._loop.time()
         self._perform(self._core.dial_seeds(addresses, now), now)
-        self._ask_for_turn()
+        self._schedule_turn()
 
     def drop_seed(self, seed: str) -> None:
         """Stop dialing a seed."""
-        for table in (self._seeds, self._queue, self.places, self.seed_errors):
+        for table in (self._seeds, self._queue, self.seed_addresses, self.seed_errors):
             table.pop(seed, None)
-        self._forget(seed)
+        self._clear_dials(seed)
         self._core.seeds.remove(seed)
 
     def remember(self, peers: Sequence[tuple[NodeId, Sequence[str]]]) -> None:
         """Dial the members that this node knew before it restarted, until it reaches them."""
         self._remembered += peers
         now = self._remembered_at = self._loop.time()
-        self._perform(self._core.remember(peers, now), now)
-        self._ask_for_turn()
+        self._perform(self._core.dial_known_peers(peers, now), now)
+        self._schedule_turn()
 
-    def begin_again(self, core: Core, now: float) -> None:
+    def restart(self, core: Core, now: float) -> None:
         """Redial seeds and remembered members without backoff. `core` may be a new one."""
         self._core = core
         self._perform(core.dial_seeds(self.seeds, now), now)
-        self._perform(core.remember(self._remembered, now), now)
+        self._perform(core.dial_known_peers(self._remembered, now), now)
 
-    def is_dialling(self, seed: str) -> bool:
+    def is_dialing(self, seed: str) -> bool:
         """Whether a handshake with this seed is in progress."""
         return seed in self._dials_to
 
-    def not_found(self) -> list[NodeId]:
+    def missing_members(self) -> list[NodeId]:
         """Return the remembered members that the node is still trying to reach.
 
         Empty once any link has come up, because the member table then shows which are missing.
         """
-        is_over = self._loop.time() - self._remembered_at >= DEAD_MEMORY_S
+        is_over = self._loop.time() - self._remembered_at >= DEAD_TTL_S
         if self._counters.links_up or is_over:
             return []
         return [node_id for node_id, _ in self._remembered if node_id != self._core.me]
 
     @property
-    def is_rejoined(self) -> bool:
+    def has_rejoined(self) -> bool:
         """Whether the node has remembered members and is back in a cluster."""
         return bool(self._remembered) and self._core.table.alive_count() > 1
 
     # --- dialing ----------------------------------------------------------------------------------
 
-    def want(self, peer: NodeId, addresses: Sequence[str], now: float) -> None:
+    def connect(self, peer: NodeId, addresses: Sequence[str], now: float) -> None:
         """Have the endpoint connect to `peer` and keep the link up."""
         numeric = [resolved for resolved in map(numeric_address, addresses) if resolved is not None]
         if numeric:
-            self._endpoint.want(peer, numeric, now)
+            self._endpoint.maintain_link(peer, numeric, now)
 
         def on_resolved(results: list[Address]) -> None:
             numeric.extend(results)
             # The core may have dropped the peer during the lookup.
             if self._core.overlay.wants(peer):
-                self._endpoint.want(peer, numeric, self._loop.time())
+                self._endpoint.maintain_link(peer, numeric, self._loop.time())
 
         for address in addresses:
             if numeric_address(address) is None:
-                on_error = partial(self._note_unknown, address, peer)
-                self._find(address, ("link", peer), on_resolved, on_error)
+                on_error = partial(self._on_lookup_failed, address, peer)
+                self._resolve(address, ("link", peer), on_resolved, on_error)
 
-    def _note_unknown(self, address: str, peer: NodeId, error: LinkError) -> None:
-        self._keep_failure(address, DialFailed((address, 0), peer, error))
+    def _on_lookup_failed(self, address: str, peer: NodeId, error: LinkError) -> None:
+        self._record_failure(address, DialFailed((address, 0), peer, error))
         if peer not in self._retries:
             retry_at = self._loop.time() + LOOKUP_RETRY_S
             self._retries[peer] = self._loop.call_at(retry_at, self._retry_lookup, peer)
 
     def _retry_lookup(self, peer: NodeId) -> None:
         del self._retries[peer]
-        record = self._core.yours(peer)
+        record = self._core.record_of(peer)
         if record is not None and self._core.overlay.wants(peer):
-            self.want(peer, record.addresses, self._loop.time())
+            self.connect(peer, record.addresses, self._loop.time())
 
     def dial_member(self, peer: NodeId) -> bool:
         """Dial a member once, even if it is not a neighbor. Return False if it is unknown."""
-        record = self._core.yours(peer)
+        record = self._core.record_of(peer)
         if record is None:
             return False
 
@@ -187,8 +187,8 @@ class Dialler:
                 self._endpoint.dial(numeric, peer, self._loop.time())
 
         for address in record.addresses:
-            self._find(address, ("member", peer), dial)
-        self._ask_for_turn()
+            self._resolve(address, ("member", peer), dial)
+        self._schedule_turn()
         return True
 
     def dial_seed(self, address: str) -> None:
@@ -198,14 +198,14 @@ class Dialler:
         """
 
         def on_error(error: LinkError) -> None:
-            self._note_seed_error(address, error)
+            self._record_seed_error(address, error)
             # The name no longer resolves, so earlier failures at its addresses are obsolete.
-            for resolved in self.places.get(address, ()):
+            for resolved in self.seed_addresses.get(address, ()):
                 self._failures.pop(resolved, None)
             now = self._loop.time()
-            self._core.seeds.failed(address, now)
+            self._core.seeds.on_failed(address, now)
 
-        self._find(address, "seed", partial(self._enqueue, address), on_error, urgent=True)
+        self._resolve(address, "seed", partial(self._enqueue, address), on_error, urgent=True)
 
     def _enqueue(self, address: str, resolved: list[Address]) -> None:
         self._queue[address] = resolved
@@ -214,30 +214,32 @@ class Dialler:
 
     def _dial_queued(self) -> None:
         """Dial queued seeds until the burst is used up, and schedule the next burst."""
-        if self._loop.time() >= self._pause_ends:
+        if self._loop.time() >= self._paused_until:
             self._burst = 0
         while self._queue and self._burst < DIAL_BURST:
             address = next(iter(self._queue))
             resolved = self._queue.pop(address)
             self._burst += len(resolved)
             try:
-                self._dial_found(address, resolved)
+                self._dial_resolved(address, resolved)
             except Exception:
-                self._note_error("failed to dial an address; continuing")
-            self._pause_ends = self._loop.time() + DIAL_PAUSE_S
+                self._report_error("failed to dial an address; continuing")
+            self._paused_until = self._loop.time() + DIAL_PAUSE_S
         if self._queue:
-            self._queue_timer = self._loop.call_at(self._pause_ends, self._next_burst)
+            self._queue_timer = self._loop.call_at(self._paused_until, self._next_burst)
 
     def _next_burst(self) -> None:
         self._queue_timer, self._burst = None, 0
         self._dial_queued()
-        self._ask_for_turn()
+        self._schedule_turn()
 
-    def _dial_found(self, address: str, resolved: list[Address]) -> None:
+    def _dial_resolved(self, address: str, resolved: list[Address]) -> None:
         # Track configured seeds only: peers could supply any number of other addresses.
         is_seed = address in self._seeds
         if is_seed:
-            self.places[address] = tuple(join_address(*candidate[:2]) for candidate in resolved)
+            self.seed_addresses[address] = tuple(
+                join_address(*candidate[:2]) for candidate in resolved
+            )
         others = [candidate for candidate in resolved if candidate not in self._own_addresses]
         if not others:
             if is_seed:
@@ -245,24 +247,24 @@ class Dialler:
                 self.own_seeds.add(address)
                 if numeric_address(address) is None:
                     # Retry: the name may later resolve to other nodes as well.
-                    self._core.seeds.failed(address, self._loop.time())
-            self._seed_found()
+                    self._core.seeds.on_failed(address, self._loop.time())
+            self._on_seed_result()
         # For a host name, skip the addresses of members that are already known.
         is_name = numeric_address(address) is None
         unknown = [
             candidate
             for candidate in others
-            if not (is_name and self._core.seeds.is_served(join_address(*candidate[:2])))
+            if not (is_name and self._core.seeds.has_member_at(join_address(*candidate[:2])))
         ]
         now = self._loop.time()
         if others and not unknown:
-            self._core.seeds.answered(address, now)
+            self._core.seeds.on_connected(address, now)
         for numeric in unknown:
             link = self._endpoint.dial(numeric, None, now)
             self.dials[link] = address
             self._dials_to.setdefault(address, set()).add(link)
 
-    def _find(
+    def _resolve(
         self,
         address: str,
         caller: Hashable,
@@ -287,16 +289,16 @@ class Dialler:
                 elif on_error is not None:
                     on_error(result)
             except Exception:
-                self._note_error("failed to dial an address; continuing")
-            self._ask_for_turn()
+                self._report_error("failed to dial an address; continuing")
+            self._schedule_turn()
 
-        self._lookup.find(address, caller, on_result, urgent=urgent)
+        self._resolver.lookup(address, caller, on_result, urgent=urgent)
 
-    def _on_slow_name(self, name: str, error: LinkError) -> None:
+    def _on_slow_lookup(self, name: str, error: LinkError) -> None:
         if name in self._seeds:
-            self._note_seed_error(name, error)
+            self._record_seed_error(name, error)
 
-    def _note_seed_error(self, seed: str, error: PlumtreeError) -> None:
+    def _record_seed_error(self, seed: str, error: PlumtreeError) -> None:
         self.last_seed_error = error
         # Track configured seeds only, not addresses supplied by peers.
         if seed in self._seeds:
@@ -304,40 +306,40 @@ class Dialler:
 
     # --- dial results -----------------------------------------------------------------------------
 
-    def settle(self, now: float) -> None:
+    def poll(self, now: float) -> None:
         """Complete the seed dials that reached an already connected peer, and so had no LinkUp."""
         for link, seed in tuple(self.dials.items()):
-            if link.greeted and link.peer == self._core.me:
-                self.met_itself(link, now, is_this=self._was_this)
-            elif link.greeted and link in self.dials:
-                self._forget(seed)
-                self._core.seeds.answered(seed, now)
-                self._seed_found()
+            if link.was_established and link.peer == self._core.me:
+                self.on_own_identity(link, now, is_self=self._was_self)
+            elif link.was_established and link in self.dials:
+                self._clear_dials(seed)
+                self._core.seeds.on_connected(seed, now)
+                self._on_seed_result()
 
-    def met_itself(self, link: LinkFace, now: float, *, is_this: bool = False) -> None:
+    def on_own_identity(self, link: LinkProtocol, now: float, *, is_self: bool = False) -> None:
         """Handle a link whose peer has this node's ID, if it was dialed as a seed.
 
         `is_self` means that the peer is this very process, reached at an address that it did not
         recognize as its own.
         """
-        self._was_this = is_this
+        self._was_self = is_self
         if link not in self.dials:
             return
         seed = self._end_dial(link)
-        if is_this:
+        if is_self:
             self.own_seeds.add(seed)
-            self._seed_found()
+            self._on_seed_result()
         else:
             address = join_address(*link.address[:2])
             error = IdentityError(
                 f"{address} has the same identity as this node; unless it is this node, give each "
                 "node its own certificate"
             )
-            self._note_seed_error(seed, error)
+            self._record_seed_error(seed, error)
         if seed not in self._dials_to:
-            self._core.seeds.failed(seed, now)
+            self._core.seeds.on_failed(seed, now)
 
-    def link_up(self, link: LinkFace) -> str | None:
+    def link_up(self, link: LinkProtocol) -> str | None:
         """Clear the peer's dial failures. Return the seed that `link` was dialed for, if any."""
         link_address = join_address(*link.address[:2])
         self._failures = {
@@ -347,16 +349,16 @@ class Dialler:
         }
         seed = self.dials.get(link)
         if seed is not None:
-            self._forget(seed)
+            self._clear_dials(seed)
         return seed
 
-    def _forget(self, seed: str) -> None:
+    def _clear_dials(self, seed: str) -> None:
         """Stop tracking all dials to `seed`. A response from one of its addresses is enough."""
         self.own_seeds.discard(seed)
         for link in self._dials_to.pop(seed, ()):
             del self.dials[link]
 
-    def _end_dial(self, link: LinkFace) -> str:
+    def _end_dial(self, link: LinkProtocol) -> str:
         seed = self.dials.pop(link)
         self._dials_to[seed].remove(link)
         if not self._dials_to[seed]:
@@ -367,31 +369,31 @@ class Dialler:
         """Record a failed dial and notify the core."""
         address, peer, error = event.address, event.peer, event.error
         host_port = join_address(*address[:2])
-        if event.refused:
+        if event.cert_rejected:
             self._counters.dials_refused += 1
         else:
             self._counters.dials_failed += 1
-        self._keep_failure(host_port, event)
+        self._record_failure(host_port, event)
         dial = next((link for link in self.dials if link.ended and link.address == address), None)
         if dial is not None:
             seed = self._end_dial(dial)
             self.own_seeds.discard(seed)
-            self._note_seed_error(seed, error)
-            if event.turned_down:
-                self._core.seeds.rejected(seed)
+            self._record_seed_error(seed, error)
+            if event.incompatible:
+                self._core.seeds.on_rejected(seed)
             if seed not in self._dials_to:
-                backoff_s_min = REFUSED_FLOOR_S if event.refused else 0.0
-                self._core.seeds.failed(seed, now, backoff_s_min)
+                backoff_s_min = REJECTED_BACKOFF_S_MIN if event.cert_rejected else 0.0
+                self._core.seeds.on_failed(seed, now, backoff_s_min)
         if peer is not None:
             self._perform(self._core.unreachable(peer, now), now)
 
-    def _keep_failure(self, address: str, event: DialFailed) -> None:
+    def _record_failure(self, address: str, event: DialFailed) -> None:
         previous = self._failures.pop(address, None)
         self._failures[address] = event
         if len(self._failures) > FAILURES_MAX:
             del self._failures[next(iter(self._failures))]
         # A timeout may be transient, but a rejection persists until an operator acts.
-        should_warn = event.turned_down and (
+        should_warn = event.incompatible and (
             previous is None or str(previous.error) != str(event.error)
         )
         logger.log(
@@ -402,11 +404,13 @@ class Dialler:
             extra={"event": "dial.failed", "peer": event.peer, "address": address},
         )
 
-    def seed_refusal(self) -> PlumtreeError | None:
+    def seed_rejection(self) -> PlumtreeError | None:
         """Return why a reachable seed failed the handshake, or None if no seed responded."""
-        addresses = {resolved for seed in self._seeds for resolved in self.places.get(seed, ())}
+        addresses = {
+            resolved for seed in self._seeds for resolved in self.seed_addresses.get(seed, ())
+        }
         for address, failure in reversed(self._failures.items()):
-            if failure.turned_down and address in addresses:
+            if failure.incompatible and address in addresses:
                 return failure.error
         return None
 
@@ -425,4 +429,4 @@ class Dialler:
             self._queue_timer.cancel()
         for timer in self._retries.values():
             timer.cancel()
-        self._lookup.close()
+        self._resolver.close()

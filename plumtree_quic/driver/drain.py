@@ -10,28 +10,28 @@ import attrs
 
 from plumtree_quic.concurrency.waiters import Waiters
 from plumtree_quic.driver.clocks import Loop
-from plumtree_quic.driver.persistence import Ledger
+from plumtree_quic.driver.persistence import Persistence
 from plumtree_quic.driver.publish.publisher import Publisher
 from plumtree_quic.ids import NodeId, member_key
 from plumtree_quic.messages import Lane, MemberState
-from plumtree_quic.net.interface import EndpointFace, LinkFace
+from plumtree_quic.net.interface import EndpointProtocol, LinkProtocol
 from plumtree_quic.proto.core import Core
 from plumtree_quic.proto.effects import Covered, Effect
 
 # Timeout of one coverage query while draining, and the delay before the next attempt.
-ASKED_S = 0.5
-ASK_AGAIN_S = 0.1
+QUERY_TIMEOUT_S = 0.5
+QUERY_RETRY_S = 0.1
 # How long a draining node waits for every member to have its messages. A repair across zones takes
 # up to 3 s if the bridge node has just left.
-EVERYBODY_S = 4.0
+FULL_COVERAGE_TIMEOUT_S = 4.0
 # Grace period beyond the core's own query timeout, for busy machines.
-LATE_S = 0.1
+QUERY_GRACE_S = 0.1
 # Poll at least this often, because a member can be declared dead without any packet arriving.
-LOOK_EVERY_S = 0.05
+POLL_INTERVAL_S = 0.05
 
 
 @attrs.define(eq=False, slots=False)
-class Farewell:
+class Drain:
     """Drains one node and runs its coverage queries.
 
     Args:
@@ -45,18 +45,18 @@ class Farewell:
     """
 
     _core: Callable[[], Core]
-    _endpoint: EndpointFace
+    _endpoint: EndpointProtocol
     _publisher: Publisher
-    _ledger: Ledger
+    _persistence: Persistence
     _loop: Loop
     _perform: Callable[[Iterable[Effect], float], None]
-    _ask_for_turn: Callable[[], None]
-    turns: Waiters = attrs.field(factory=Waiters)
+    _schedule_turn: Callable[[], None]
+    turn_waiters: Waiters = attrs.field(factory=Waiters)
     # Pending coverage queries, by query number.
-    _asked: dict[int, asyncio.Future[tuple[bytes, ...]]] = attrs.field(factory=dict)
+    _queries: dict[int, asyncio.Future[tuple[bytes, ...]]] = attrs.field(factory=dict)
     _closed: bool = False
 
-    async def ask_who_has(
+    async def query_coverage(
         self, epoch: int, first: int, last: int, timeout_s: float, *, wide: bool
     ) -> tuple[bytes, ...]:
         """Ask the cluster which members have this node's messages `first` to `last`.
@@ -64,22 +64,24 @@ class Farewell:
         Returns the key prefixes of the members that confirmed within `timeout_s`.
         """
         now = self._loop.time()
-        number, effects = self._core().published.ask(epoch, first, last, timeout_s, now, wide=wide)
+        number, effects = self._core().tracker.query_message(
+            epoch, first, last, timeout_s, now, wide=wide
+        )
         future: asyncio.Future[tuple[bytes, ...]] = self._loop.create_future()
-        self._asked[number] = future
+        self._queries[number] = future
         try:
             self._perform(effects, now)
-            self._ask_for_turn()
-            async with asyncio.timeout(timeout_s + LATE_S):
+            self._schedule_turn()
+            async with asyncio.timeout(timeout_s + QUERY_GRACE_S):
                 return await future
         except TimeoutError:
             return ()
         finally:
-            del self._asked[number]
+            del self._queries[number]
 
-    def covered(self, effect: Covered) -> None:
+    def on_covered(self, effect: Covered) -> None:
         """Resolve a pending coverage query with its result."""
-        future = self._asked.get(effect.number)
+        future = self._queries.get(effect.number)
         if future is not None and not future.done():
             future.set_result(effect.keys)
 
@@ -96,25 +98,25 @@ class Farewell:
         deadline = self._loop.time() + timeout_s
         if not (
             await self.wait_until_stored(timeout_s)
-            and await self._is_acknowledged(deadline)
-            and await self._has_somebody_all(deadline)
+            and await self._wait_acknowledged(deadline)
+            and await self._wait_any_coverage(deadline)
         ):
             return False
-        await self._has_everybody_all(min(deadline, self._loop.time() + EVERYBODY_S))
+        await self._wait_full_coverage(min(deadline, self._loop.time() + FULL_COVERAGE_TIMEOUT_S))
         # Flush the queries as well.
-        return await self._is_acknowledged(deadline)
+        return await self._wait_acknowledged(deadline)
 
     async def wait_until_stored(self, timeout_s: float) -> bool:
         """Wait until everything accepted so far is stored and delivered to local subscriptions."""
         self._publisher.flush()
-        self._ask_for_turn()
+        self._schedule_turn()
         deadline = self._loop.time() + timeout_s
-        if not await self._until(lambda: not self._publisher.is_sending_large, deadline):
+        if not await self._wait_until(lambda: not self._publisher.is_sending_large, deadline):
             return False
-        ticket = self._ledger.last_waiting
-        return await self._until(lambda: self._ledger.is_safe(ticket), deadline)
+        ticket = self._persistence.last_pending_ticket
+        return await self._wait_until(lambda: self._persistence.is_committed(ticket), deadline)
 
-    async def _is_acknowledged(self, deadline: float) -> bool:
+    async def _wait_acknowledged(self, deadline: float) -> bool:
         in_flight = [
             (link, lane, written)
             for link in self._endpoint.links()
@@ -123,46 +125,46 @@ class Farewell:
         ]
 
         def is_done() -> bool:
-            in_flight[:] = [entry for entry in in_flight if self._is_underway(*entry)]
+            in_flight[:] = [entry for entry in in_flight if self._is_in_flight(*entry)]
             return not in_flight
 
-        return await self._until(is_done, deadline)
+        return await self._wait_until(is_done, deadline)
 
-    async def _has_somebody_all(self, deadline: float) -> bool:
+    async def _wait_any_coverage(self, deadline: float) -> bool:
         """Wait until at least one member has each message that may have been dropped."""
         core = self._core()
-        while (seqs := core.published.unsure()) is not None:
+        while (seqs := core.tracker.unreplicated()) is not None:
             remaining = deadline - self._loop.time()
             if remaining <= 0 or self._closed:
                 return False
             epoch = core.record.epoch
-            if await self.ask_who_has(epoch, *seqs, min(remaining, ASKED_S), wide=True):
-                core.published.sure(seqs[1])
+            if await self.query_coverage(epoch, *seqs, min(remaining, QUERY_TIMEOUT_S), wide=True):
+                core.tracker.mark_replicated(seqs[1])
             else:
-                await asyncio.sleep(ASK_AGAIN_S)
+                await asyncio.sleep(QUERY_RETRY_S)
         return True
 
-    async def _has_everybody_all(self, deadline: float) -> None:
+    async def _wait_full_coverage(self, deadline: float) -> None:
         while not self._closed and (remaining := deadline - self._loop.time()) > 0:
             now = self._loop.time()
-            poll, effects = self._core().published.ask_everybody(min(remaining, ASKED_S), now)
+            poll, effects = self._core().tracker.query_all(min(remaining, QUERY_TIMEOUT_S), now)
             self._perform(effects, now)
-            self._ask_for_turn()
-            await self._until(lambda poll=poll: poll.is_over, deadline)  # type: ignore[misc]
-            if poll.is_answered:
+            self._schedule_turn()
+            await self._wait_until(lambda poll=poll: poll.is_done, deadline)  # type: ignore[misc]
+            if poll.is_complete:
                 return
-            await asyncio.sleep(ASK_AGAIN_S)
+            await asyncio.sleep(QUERY_RETRY_S)
 
-    async def _until(self, is_done: Callable[[], bool], deadline: float) -> bool:
+    async def _wait_until(self, is_done: Callable[[], bool], deadline: float) -> bool:
         """Check `is_done` after each turn. Return False on timeout or close."""
         while not is_done():
             remaining = deadline - self._loop.time()
             if remaining <= 0 or self._closed:
                 return False
-            await self.turns.wait(min(remaining, LOOK_EVERY_S))
+            await self.turn_waiters.wait(min(remaining, POLL_INTERVAL_S))
         return True
 
-    def _is_underway(self, link: LinkFace, lane: Lane, written: int) -> bool:
+    def _is_in_flight(self, link: LinkProtocol, lane: Lane, written: int) -> bool:
         """Return whether the peer has yet to acknowledge `written` bytes of this lane."""
         # A dead peer will never acknowledge.
         return (
@@ -172,23 +174,23 @@ class Farewell:
             not in (MemberState.DEAD, MemberState.LEFT)
         )
 
-    def unsent(self) -> int:
+    def unsent_bytes(self) -> int:
         """Return the number of bytes accepted but not yet sent."""
-        return self._publisher.unsent() + sum(
+        return self._publisher.unsent_bytes() + sum(
             link.backlog(lane)
             for link in self._endpoint.links()
             for lane in (Lane.GOSSIP, Lane.DIRECT, Lane.BULK)
         )
 
-    def unacknowledged(self) -> list[NodeId]:
+    def unacknowledged_peers(self) -> list[NodeId]:
         """Return the live peers that have not acknowledged everything written to them."""
         return [
             link.peer
             for link in self._endpoint.links()
-            if any(self._is_underway(link, lane, link.written(lane)) for lane in Lane)
+            if any(self._is_in_flight(link, lane, link.written(lane)) for lane in Lane)
         ]
 
     def close(self) -> None:
         """Abort all waits."""
         self._closed = True
-        self.turns.wake()
+        self.turn_waiters.wake()

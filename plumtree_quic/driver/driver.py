@@ -29,46 +29,46 @@ from plumtree_quic.config.addresses import (
 )
 from plumtree_quic.driver.auth.admission import Admission
 from plumtree_quic.driver.auth.keys import Keys
-from plumtree_quic.driver.auth.penalties import Offences
-from plumtree_quic.driver.auth.signing import Author
+from plumtree_quic.driver.auth.penalties import Penalties
+from plumtree_quic.driver.auth.signing import MessageSigner
 from plumtree_quic.driver.clocks import Clocks, Loop, Timer, wall_ms
-from plumtree_quic.driver.compat import Shown
+from plumtree_quic.driver.compat import LegacyFilter
 from plumtree_quic.driver.counters import Counters
-from plumtree_quic.driver.dialer import Dialler
-from plumtree_quic.driver.direct.channel import DirectLane, KeptLinks
-from plumtree_quic.driver.direct.piece_receiver import Collecting, PieceCollector
+from plumtree_quic.driver.dialer import Dialer
+from plumtree_quic.driver.direct.channel import DirectChannel, LinkLeases
+from plumtree_quic.driver.direct.piece_receiver import IncomingTransfer, PieceReceiver
 from plumtree_quic.driver.direct.piece_sender import PieceSender
-from plumtree_quic.driver.drain import Farewell
-from plumtree_quic.driver.epochs import STEP_S, Epochs
-from plumtree_quic.driver.link_stats import ACKNOWLEDGED_WITHIN_S, LinkMeter
+from plumtree_quic.driver.drain import Drain
+from plumtree_quic.driver.epochs import CLOCK_STEP_S_MIN, EpochCorrector
+from plumtree_quic.driver.link_stats import ACK_DELAY_S_MAX, LinkStats
 from plumtree_quic.driver.member_sync import MemberSync
-from plumtree_quic.driver.persistence import LEDGER_EFFECTS, Ledger
-from plumtree_quic.driver.publish.backpressure import Pressure
+from plumtree_quic.driver.persistence import PERSISTENCE_EFFECTS, Persistence
+from plumtree_quic.driver.publish.backpressure import Backpressure
 from plumtree_quic.driver.publish.publisher import Publisher
-from plumtree_quic.driver.reachability import Reach
-from plumtree_quic.driver.resolver import Lookup
-from plumtree_quic.driver.timer import Alarm
+from plumtree_quic.driver.reachability import Reachability
+from plumtree_quic.driver.resolver import Resolver
+from plumtree_quic.driver.timer import DriverTimer
 from plumtree_quic.errors import ConfigError
 from plumtree_quic.ids import MemberKey, NodeId
 from plumtree_quic.messages import (
     LANE_OF,
-    SINCE,
+    MIN_VERSION,
     Ack,
     Bundle,
     Chunk,
     Direct,
     DirectKind,
     Feature,
+    Frame,
     Gossip,
     Graft,
     GraftRefused,
+    GraftRefusedReason,
     Hello,
     IHave,
     Lane,
-    Message,
     Piece,
     Record,
-    RefusedReason,
     Repair,
     Undialable,
 )
@@ -76,16 +76,16 @@ from plumtree_quic.net.engine.selection import choose_engine
 from plumtree_quic.net.interface import (
     DatagramReceived,
     DialFailed,
+    EndpointFactory,
     Event,
-    Fresh,
+    FrameReceived,
     LinkDown,
-    LinkFace,
+    LinkProtocol,
     LinkReplaced,
     LinkUp,
-    MakeEndpoint,
-    OpenSocket,
-    Received,
+    PeerActive,
     SecurityEvent,
+    SocketFactory,
     Writable,
 )
 from plumtree_quic.net.link import CloseCode
@@ -95,25 +95,25 @@ from plumtree_quic.net.udp import UdpSocket, loopback_bytes
 from plumtree_quic.observe.measures import Measures
 from plumtree_quic.proto.core import Core
 from plumtree_quic.proto.effects import (
+    BaselineSet,
+    Connect,
     Covered,
     Deliver,
     DialSeed,
+    Disconnect,
     Effect,
     Equivocated,
-    Greeted,
-    Link,
     Push,
-    Relink,
+    Reconnect,
     Send,
     SendDatagram,
+    Shed,
     Strike,
     Superseded,
-    TurnAway,
-    Unlink,
 )
 from plumtree_quic.security.policy import Policy
 from plumtree_quic.store.contract import Committed, Kept, MessageStore, Recovered
-from plumtree_quic.store.factory import accepted_age_s
+from plumtree_quic.store.factory import max_message_age_s
 
 logger = logging.getLogger("plumtree_quic")
 
@@ -124,7 +124,7 @@ _BUNDLES = (Gossip, Chunk, Repair)
 
 
 @attrs.frozen(kw_only=True)
-class Sink:
+class DriverListener:
     """Callbacks from the driver to the node. None may block, and only `deliver` may raise.
 
     Attributes:
@@ -142,12 +142,12 @@ class Sink:
     """
 
     deliver: Callable[[Kept], None]
-    fact: Callable[[Effect], None]
+    core_event: Callable[[Effect], None]
     direct: Callable[[NodeId, Direct], None]
     link_up: Callable[[], None]
     link_down: Callable[[NodeId], None]
     security_event: Callable[[str, dict[str, object]], None]
-    epoch_raised: Callable[[int], None]
+    epoch_changed: Callable[[int], None]
     superseded: Callable[[Superseded], None]
     paused: Callable[[float], None] = lambda _seconds: None
 
@@ -162,12 +162,12 @@ class Machine:
         wall_ms: returns Unix time in milliseconds, for signatures.
     """
 
-    open_socket: OpenSocket = attrs.field(factory=lambda: UdpSocket.bind)
+    open_socket: SocketFactory = attrs.field(factory=lambda: UdpSocket.bind)
     loop: Loop | None = None
     clocks: Clocks = attrs.field(factory=Clocks)
     wall_ms: Callable[[], int] = wall_ms
     rng: Random = attrs.field(factory=lambda: Random(int.from_bytes(os.urandom(16), "big")))
-    make_lookup: Callable[..., Lookup] = Lookup
+    make_resolver: Callable[..., Resolver] = Resolver
 
 
 class Driver:
@@ -199,51 +199,51 @@ class Driver:
         keys: Keys,
         config: PlumtreeConfig,
         *,
-        make_endpoint: MakeEndpoint,
+        make_endpoint: EndpointFactory,
         listen: tuple[str, int],
         advertise: str | None,
-        sink: Sink,
+        listener: DriverListener,
         epoch: int,
-        judge: Callable[[Bundle], bool] | None = None,
+        validate: Callable[[Bundle], bool] | None = None,
         policy: Policy | None = None,
         store: MessageStore | None = None,
         recovered: Recovered | None = None,
         machine: Machine | None = None,
         make_core: Callable[..., Core] = Core,
     ) -> None:
-        self._new_core = make_core
+        self._core_factory = make_core
         self.keys = keys
         self._make_endpoint = make_endpoint
         self._machine = machine or Machine()
         self._config = config
         self._listen = listen
         self._advertise = advertise
-        self._sink = sink
+        self._listener = listener
         self._recovered = recovered or Recovered()
-        self.author = Author(keys, config, epoch, self._recovered, self._machine.wall_ms)
-        self._epochs = Epochs(self._machine.wall_ms)
+        self.signer = MessageSigner(keys, config, epoch, self._recovered, self._machine.wall_ms)
+        self._epochs = EpochCorrector(self._machine.wall_ms)
         self._store = store
         # When data last arrived on any link.
-        self._heard_at = inf
+        self._last_received_at = inf
         self.counters = Counters()
-        self.offences = Offences(keys, self.counters, sink.security_event, self._name_of)
+        self.penalties = Penalties(keys, self.counters, listener.security_event, self._name_of)
         self.admission = Admission(
             keys,
             policy if policy is not None else Policy.default(keys.node_id),
-            judge,
+            validate,
             # Looked up on each use, because a new epoch replaces the core.
             lambda: self.core,
-            self.offences,
+            self.penalties,
             self.counters,
             self._perform,
-            lambda peer, lane, until: self._pressure.pause(peer, lane, until),  # noqa: PLW0108
+            lambda peer, lane, until: self._backpressure.pause(peer, lane, until),  # noqa: PLW0108
         )
         self.measures = Measures()
         self.member_sync = MemberSync()
         self.closed = True
         self._closing = False
         # Whether any link has come up in this epoch.
-        self._was_up = False
+        self._has_connected = False
         self._scheduled: Timer | None = None
         # The peer that sent the bundle currently being processed.
         self._source: NodeId | None = None
@@ -264,7 +264,7 @@ class Driver:
         self._loop: Loop = self._machine.loop or asyncio.get_running_loop()
         self._socket = self._machine.open_socket(*self._listen, self._on_datagrams)
         try:
-            self.author.address = _address_to_dial(self._advertise, self._socket.address)
+            self.signer.address = _address_to_advertise(self._advertise, self._socket.address)
         except BaseException:
             self.unbind()
             raise
@@ -276,9 +276,9 @@ class Driver:
     def start(self) -> None:
         """Start the node. Call `bind` first."""
         try:
-            self._socket.joins = True
-            self._make_links()
-            self._make_parts()
+            self._socket.delivers_batches = True
+            self._init_transport()
+            self._init_protocol()
         except BaseException:
             self.unbind()
             raise
@@ -287,7 +287,7 @@ class Driver:
         self._perform(self.core.start(now), now)
         self._turn()
 
-    def _make_links(self) -> None:
+    def _init_transport(self) -> None:
         self.engine = choose_engine(self._config.engine)
         is_loopback = self._socket.is_loopback
         settings = NetSettings(
@@ -299,109 +299,111 @@ class Driver:
         self.endpoint = self._make_endpoint(
             settings,
             me=self.keys.node_id,
-            show=Shown(lambda: self.core).show,
+            legacy_filter=LegacyFilter(lambda: self.core).apply,
             rng=self._machine.rng,
             record=lambda: self.core.record,
             # Not bound methods, because a new epoch replaces the core.
-            yours=lambda peer: self.core.yours(peer),  # noqa: PLW0108
-            wanted=lambda peer: self.core.overlay.wants(peer),  # noqa: PLW0108
+            peer_record=lambda peer: self.core.record_of(peer),  # noqa: PLW0108
+            is_wanted=lambda peer: self.core.overlay.wants(peer),  # noqa: PLW0108
             features=Feature.PIECES
             | Feature.AUTHORIZATION
             | Feature.GOAWAY
             | (0 if self.keys.signer is not None else Feature.UNSIGNED),
-            judge_hello=self.admission.judge_hello,
-            admit=lambda peer, key: self.admission.may_link(peer, key, self._loop.time()),
+            validate_hello=self.admission.check_hello,
+            admit=lambda peer, key: self.admission.may_connect(peer, key, self._loop.time()),
             is_revoked=self.keys.is_revoked,
         )
-        self.direct = DirectLane(self.endpoint, self._schedule_turn)
+        self.direct = DirectChannel(self.endpoint, self._schedule_turn)
         self.piece_sender = PieceSender(self.endpoint, self._schedule_turn, self.counters)
-        self.piece_collector = PieceCollector(
-            self._config.max_message_size, self._ask_for_pieces, self.counters
+        self.piece_receiver = PieceReceiver(
+            self._config.max_message_size, self._request_pieces, self.counters
         )
-        self.kept_links = KeptLinks(lambda: self.core, self.endpoint, self._schedule_turn)
-        self.reach = Reach(
-            self.author.address, self.endpoint, lambda *args: self._send(Send(*args))
+        self.leases = LinkLeases(lambda: self.core, self.endpoint, self._schedule_turn)
+        self.reachability = Reachability(
+            self.signer.address, self.endpoint, lambda *args: self._send(Send(*args))
         )
-        self._pressure = Pressure(self.endpoint, self.counters)
-        self._alarm = Alarm(
+        self._backpressure = Backpressure(self.endpoint, self.counters)
+        self._timer = DriverTimer(
             self._loop,
             self._machine.clocks,
             lambda: self.core,
             self.endpoint,
             settings.idle_s,
             self.measures,
-            due=self._next_deadline,
-            ring=self._on_timer,
-            paused=self._sink.paused,
-            stepped=self._on_clock_step,
+            next_deadline=self._next_deadline,
+            on_fire=self._on_timer,
+            on_pause=self._listener.paused,
+            on_clock_step=self._on_clock_step,
         )
 
-    def _ask_for_pieces(self, transfer: Collecting) -> None:
+    def _request_pieces(self, transfer: IncomingTransfer) -> None:
         flag = bytes((transfer.is_reply,))
         self.direct.send(transfer.peer, Direct(DirectKind.PIECES_WANTED, transfer.seq, flag))
 
-    def _make_parts(self) -> None:
-        self.ledger = Ledger(
+    def _init_protocol(self) -> None:
+        self.persistence = Persistence(
             self._store,
             self.keys,
             lambda: self.core.broadcasts,
             self.endpoint,
             loop=self._loop,
             wall_ms=self._machine.wall_ms,
-            deliver=self._sink.deliver,
-            offences=self.offences,
+            deliver=self._listener.deliver,
+            penalties=self.penalties,
         )
         self.core = self._make_core()
         self.publisher = Publisher(
             self._config,
-            self.author,
-            self.core.published.flow,
-            self._pressure,
+            self.signer,
+            self.core.tracker.flow,
+            self._backpressure,
             self.endpoint,
             self._loop,
             publish=self._publish,
-            ask_for_turn=self._schedule_turn,
+            schedule_turn=self._schedule_turn,
             counters=self.counters,
             measures=self.measures,
         )
         # "localhost" may resolve to ::1 first, which an IPv4 socket cannot reach.
         is_ipv6 = ":" in self._socket.address[0]
         family = socket.AF_UNSPEC if is_ipv6 else socket.AF_INET
-        self.dialler = Dialler(
+        self.dialer = Dialer(
             self.core,
             self.endpoint,
             self._loop,
-            own_addresses=(self._socket.address, numeric_address(self.author.address)),
-            make_lookup=partial(self._machine.make_lookup, self._loop, family),
+            own_addresses=(self._socket.address, numeric_address(self.signer.address)),
+            make_resolver=partial(self._machine.make_resolver, self._loop, family),
             perform=self._perform,
-            seed_found=self._sink.link_up,
-            ask_for_turn=self._schedule_turn,
-            note_error=self._note_error,
+            on_seed_result=self._listener.link_up,
+            schedule_turn=self._schedule_turn,
+            report_error=self._report_error,
             counters=self.counters,
         )
-        self.farewell = Farewell(
+        self.drain = Drain(
             lambda: self.core,
             self.endpoint,
             self.publisher,
-            self.ledger,
+            self.persistence,
             self._loop,
             perform=self._perform,
-            ask_for_turn=self._schedule_turn,
+            schedule_turn=self._schedule_turn,
         )
-        self.ledger.attach(self._recovered, self._on_commit)
+        self.persistence.attach(self._recovered, self._on_commit)
 
     def _make_core(self) -> Core:
-        core = self._new_core(
-            self.author.record(0),
+        core = self._core_factory(
+            self.signer.build_record(0),
             self._config,
             self._machine.rng,
-            make_record=self.author.record,
-            make_fact=self.author.fact,
+            make_record=self.signer.build_record,
+            make_update=self.signer.build_update,
             wall_ms=self._machine.wall_ms,
             decode=wire.parse_bundle,
-            judge=self.admission.may_spread,
-            is_safe=lambda origin, epoch, *seqs: not self.ledger.is_pending((origin, epoch), seqs),
-            keeps_s=accepted_age_s(self._config, self._store),
+            validate=self.admission.may_forward,
+            is_durable=lambda origin, epoch, *seqs: (
+                not self.persistence.is_pending((origin, epoch), seqs)
+            ),
+            max_age_s=max_message_age_s(self._config, self._store),
         )
         core.broadcasts.set_relaying(self.admission.policy.may_relay(self.keys.node_id))
         return core
@@ -409,35 +411,35 @@ class Driver:
     def _name_of(self, key: MemberKey) -> NodeId | None:
         return self.core.node_id_of(key)
 
-    def use_policy(self, policy: Policy) -> None:
+    def set_policy(self, policy: Policy) -> None:
         """Replace the authorization policy and apply it to existing links."""
-        self.admission.use_policy(policy)
+        self.admission.set_policy(policy)
         relays = policy.may_relay(self.keys.node_id)
         self._perform(self.core.broadcasts.set_relaying(relays), self._loop.time())
-        self.judge_again()
+        self.revalidate()
 
-    def use_policy_digest(self, digest: bytes) -> None:
+    def set_policy_digest(self, digest: bytes) -> None:
         """Advertise `digest` in the node's record."""
-        if digest != self.author.policy_digest:
-            self.author.policy_digest = digest
+        if digest != self.signer.policy_digest:
+            self.signer.policy_digest = digest
             self.renew_record()
 
-    def judge_again(self) -> None:
+    def revalidate(self) -> None:
         """Close links that the policy, a CRL or certificate expiry no longer allows."""
-        self.admission.judge_again()
-        self.endpoint.judge_links(self._loop.time())
+        self.admission.revalidate()
+        self.endpoint.revalidate_links(self._loop.time())
         self._schedule_turn()
 
-    def use_credentials(self) -> None:
+    def reload_credentials(self) -> None:
         """Switch to the reloaded certificate, key and CA."""
         now = self._loop.time()
         # Sign pending messages with the key that was current when they were accepted.
         self.publisher.flush()
-        has_new_key = self.keys.use_credentials()
-        self.admission.judge_again()
+        has_new_key = self.keys.reload_credentials()
+        self.admission.revalidate()
         if has_new_key:
             self.core.swim.renew(now)
-        self.endpoint.use_credentials(now)
+        self.endpoint.on_credentials_changed(now)
         self._schedule_turn()
 
     def renew_record(self) -> None:
@@ -458,7 +460,7 @@ class Driver:
             return
         now = self._loop.time()
         self._closing = True
-        self.dialler.close()
+        self.dialer.close()
         self.endpoint.close(now, CloseCode.GOING_AWAY, "shutdown")
         try:
             self._turn()
@@ -468,13 +470,13 @@ class Driver:
                 self._turn()
         finally:
             self.closed = True
-            self._alarm.close()
+            self._timer.close()
             self._socket.close()
             self.publisher.close()
-            self.farewell.close()
+            self.drain.close()
             self.direct.close()
 
-    def disown(self) -> int:
+    def detach_after_fork(self) -> int:
         """Disable the driver in a forked child, and return the port that the parent still uses."""
         self.closed = True
         return self._socket.address[1]
@@ -483,20 +485,20 @@ class Driver:
 
     def _publish(self, bundle: Bundle, on_durable: Callable[[], None], now: float) -> None:
         self._perform(self.core.broadcast(bundle, now), now)
-        self.ledger.broadcast(bundle, on_durable)
+        self.persistence.store_published(bundle, on_durable)
 
-    def want_past(self) -> None:
+    def fetch_history(self) -> None:
         """Fetch messages that were published before this node joined."""
         now = self._loop.time()
-        self._perform(self.core.broadcasts.arrival.want_past(now), now)
+        self._perform(self.core.broadcasts.baseline.request_history(now), now)
         self._schedule_turn()
 
     def _on_commit(self, commit: Committed) -> None:
         try:
-            self.ledger.committed(commit)
+            self.persistence.on_committed(commit)
         except Exception:
-            self._note_error("failed to deliver committed messages; continuing")
-            if self.ledger.has_due:
+            self._report_error("failed to deliver committed messages; continuing")
+            if self.persistence.has_ready_callbacks:
                 self._loop.call_soon(self._on_commit, commit)
         self._schedule_turn()
 
@@ -517,19 +519,19 @@ class Driver:
         self._is_reading = False
         if self._has_repaired:
             # The elapsed time includes packet processing and time lost to other processes.
-            self.core.broadcasts.wants.rests.worked(self._loop.time() - now)
+            self.core.broadcasts.puller.pacer.record_work(self._loop.time() - now)
 
     def _on_timer(self) -> None:
-        self._try(self._ring, self._loop.time())
+        self._run_step(self._handle_timer, self._loop.time())
 
-    def _ring(self, now: float) -> None:
+    def _handle_timer(self, now: float) -> None:
         if not self._closing:
-            self._alarm.look_at_clocks(now)
-        if self._alarm.rang(now) or self.publisher.is_pressed or self.piece_sender.busy:
+            self._timer.check_clocks(now)
+        if self._timer.mark_fired(now) or self.publisher.has_waiters or self.piece_sender.busy:
             self._turn()
         else:
             # Nothing is due after all, for example because a packet was acknowledged in time.
-            self._alarm.set()
+            self._timer.set()
 
     def _turn(self) -> None:
         if self.closed:
@@ -538,41 +540,41 @@ class Driver:
         self.counters.turns += 1
         # This turn makes any scheduled turn redundant.
         scheduled, self._scheduled = self._scheduled, None
-        self._try(self._decide, now)
+        self._run_step(self._process, now)
         if self._is_reading and self._has_direct and not self._has_other:
             # Only RPC frames arrived. Let the application reply first, so that the QUIC ACKs are
             # piggybacked on the replies.
             if self._scheduled is None:
-                self._scheduled = scheduled or self._loop.call_soon(self._wait_for_answers)
+                self._scheduled = scheduled or self._loop.call_soon(self._defer_turn)
                 return
         else:
-            self._try(self._transmit, now)
-            self._try(self._set_alarm, now)
+            self._run_step(self._transmit, now)
+            self._run_step(self._set_timer, now)
         if scheduled is not None:
             scheduled.cancel()
 
-    def _set_alarm(self, _now: float) -> None:
-        self._alarm.set()
+    def _set_timer(self, _now: float) -> None:
+        self._timer.set()
 
-    def _wait_for_answers(self) -> None:
+    def _defer_turn(self) -> None:
         """Defer the turn by one more loop iteration, so that handler results are collected."""
         self._scheduled = self._loop.call_soon(self._turn)
 
-    def _try(self, step: Callable[[float], None], now: float) -> None:
+    def _run_step(self, step: Callable[[float], None], now: float) -> None:
         try:
             step(now)
         except Exception:
             # Peer input must never crash the node. An exception here is a bug.
-            self._alarm.pause(now)
-            self._note_error("unexpected error in the driver; continuing")
+            self._timer.back_off(now)
+            self._report_error("unexpected error in the driver; continuing")
 
-    def _note_error(self, message: str) -> None:
+    def _report_error(self, message: str) -> None:
         self.counters.errors += 1
         logger.exception(message, extra={"event": "driver.error"})
 
-    def _decide(self, now: float) -> None:
+    def _process(self, now: float) -> None:
         if not self._closing:
-            self._alarm.look_at_clocks(now)
+            self._timer.check_clocks(now)
         endpoint = self.endpoint
         deadline = endpoint.next_deadline()
         if deadline is not None and deadline <= now:
@@ -585,11 +587,11 @@ class Driver:
             try:
                 self._on_event(event, now)
             except Exception:
-                self._note_error("failed to handle an endpoint event; continuing")
-        if self.dialler.dials:
-            self.dialler.settle(now)
-        if self.reach.dials:
-            self.reach.settle()
+                self._report_error("failed to handle an endpoint event; continuing")
+        if self.dialer.dials:
+            self.dialer.poll(now)
+        if self.reachability.dials:
+            self.reachability.poll()
         self.admission.advance(now)
         core = self.core
         deadline = core.next_deadline()
@@ -597,22 +599,22 @@ class Driver:
             self._perform(core.advance(now), now)
         if self.member_sync.is_pending:
             self._sync_members(now)
-        if self._pressure.due <= now:
-            for peer, lane in self._pressure.judge(now):
-                core.broadcasts.links.mark_full(peer, lane)
+        if self._backpressure.due <= now:
+            for peer, lane in self._backpressure.advance(now):
+                core.broadcasts.links.mark_congested(peer, lane)
         self.publisher.advance(now)
-        if self.piece_sender.busy or self.piece_sender.arriving:
+        if self.piece_sender.busy or self.piece_sender.in_flight:
             self.piece_sender.advance(now)
-        if self.piece_collector.due <= now:
-            self.piece_collector.advance(now)
-        if self.ledger.is_full != self._pressure.is_disk_full:
-            self._pressure.hold_all(self.ledger.is_full)
-        self.ledger.advance(now)
+        if self.piece_receiver.due <= now:
+            self.piece_receiver.advance(now)
+        if self.persistence.is_full != self._backpressure.is_disk_full:
+            self._backpressure.set_disk_full(self.persistence.is_full)
+        self.persistence.advance(now)
 
     def _sync_members(self, now: float) -> None:
-        self.member_sync.advance(self.core, now, is_dialling=bool(self.dialler.dials))
+        self.member_sync.advance(self.core, now, is_dialing=bool(self.dialer.dials))
         if not self.member_sync.is_pending:
-            self._sink.link_up()
+            self._listener.link_up()
 
     def _transmit(self, now: float) -> None:
         datagrams = self.endpoint.transmit(now)
@@ -622,12 +624,12 @@ class Driver:
             # For example, a link closed while it was being flushed.
             self._schedule_turn()
         self.publisher.wake()
-        if self.farewell.turns.futures:
-            self.farewell.turns.wake()
+        if self.drain.turn_waiters.futures:
+            self.drain.turn_waiters.wake()
 
     def _next_deadline(self, now: float) -> float:
         deadline = min(
-            self._pressure.due, self.publisher.next_deadline(now), self.piece_collector.due
+            self._backpressure.due, self.publisher.next_deadline(now), self.piece_receiver.due
         )
         if self.piece_sender.busy:
             deadline = min(deadline, self.piece_sender.next_deadline(now))
@@ -646,33 +648,33 @@ class Driver:
 
     def _on_event(self, event: Event, now: float) -> None:
         match event:
-            case Received(link, peer, message) | DatagramReceived(link, peer, message):
+            case FrameReceived(link, peer, message) | DatagramReceived(link, peer, message):
                 if peer != self.keys.node_id:
                     # Ignore frames from this node itself, or from a duplicate with the same ID.
-                    self._on_message(link, peer, message, now)
-            case Fresh(link, peer):
-                self._heard(link, peer, now)
+                    self._on_frame(link, peer, message, now)
+            case PeerActive(link, peer):
+                self._on_peer_active(link, peer, now)
             case Writable(_, peer, lane):
                 if lane is Lane.DIRECT:
                     self.direct.wake(peer)
-                elif self._pressure.note_room(peer, lane):
+                elif self._backpressure.on_writable(peer, lane):
                     self.core.broadcasts.links.mark_drained(peer, lane)
             case LinkUp():
                 self._on_link_up(event, now)
             case LinkReplaced(link, peer, _):
-                link.context = LinkMeter()
-                self._pressure.apply(link)
+                link.context = LinkStats()
+                self._backpressure.apply(link)
                 self.admission.link_replaced(link)
             case LinkDown():
                 self._on_link_down(event, now)
             case DialFailed():
-                self.dialler.dial_failed(event, now)
+                self.dialer.dial_failed(event, now)
             case SecurityEvent(kind, fields):
                 if kind == "clock.jump":
-                    self.judge_again()
+                    self.revalidate()
                     # Peers may have rejected the previous record because of its timestamp.
                     self.renew_record()
-                self._sink.security_event(kind, fields)
+                self._listener.security_event(kind, fields)
 
     def _on_link_down(self, event: LinkDown, now: float) -> None:
         link, peer, code, reason = event.link, event.peer, event.code, event.reason
@@ -681,55 +683,58 @@ class Driver:
             peer,
             extra={"event": "link.down", "peer": peer, "code": code, "reason": reason},
         )
-        self.counters.link_ended(code)
+        self.counters.count_link_down(code)
         self.admission.link_down(event, now)
-        self.reach.link_down(peer)
-        self.ledger.link_down(peer)
-        self._pressure.link_down(peer)
+        self.reachability.link_down(peer)
+        self.persistence.link_down(peer)
+        self._backpressure.link_down(peer)
         self.piece_sender.link_down(peer)
         self.direct.wake(peer)
-        self._sink.link_down(peer)
+        self._listener.link_down(peer)
         has_unacked, complete_until = False, None
-        if isinstance(link.context, LinkMeter):
-            has_unacked, complete_until = link.context.last_words(
+        if isinstance(link.context, LinkStats):
+            has_unacked, complete_until = link.context.final_state(
                 link, code, reason, now, by_peer=event.by_peer
             )
         self._perform(
-            self.core.link_down(peer, now, owed=has_unacked, had_all_until=complete_until), now
+            self.core.link_down(
+                peer, now, had_in_flight=has_unacked, caught_up_until=complete_until
+            ),
+            now,
         )
 
-    def _on_message(self, link: LinkFace, peer: NodeId, message: Message, now: float) -> None:
+    def _on_frame(self, link: LinkProtocol, peer: NodeId, message: Frame, now: float) -> None:
         stats = link.context
-        if type(stats) is LinkMeter:
-            stats.frame_came(link, now)
+        if type(stats) is LinkStats:
+            stats.on_frame(link, now)
         for frame in self.admission.admit(link, peer, message, now):
             if isinstance(frame, _BUNDLES):
                 self._on_bundle(peer, frame, now)
             elif isinstance(frame, Direct):
                 if frame.kind is not DirectKind.PIECES_WANTED:
                     self._has_direct = True
-                    self._sink.direct(peer, frame)
+                    self._listener.direct(peer, frame)
                     continue
-                self.piece_sender.want(peer, frame.payload == b"\x01", frame.seq)
+                self.piece_sender.on_requested(peer, frame.payload == b"\x01", frame.seq)
             elif isinstance(frame, Piece):
-                if not self.piece_collector.take(peer, frame, now):
+                if not self.piece_receiver.receive(peer, frame, now):
                     self._perform(
                         [Strike(peer, "piece length does not match the announced size")], now
                     )
             elif isinstance(frame, Undialable):
-                self.reach.told(peer, frame)
+                self.reachability.on_undialable(peer, frame)
             else:
                 self._perform(self.core.receive(peer, frame, now), now)
             self._has_other = True
-        self._heard(link, peer, now)
+        self._on_peer_active(link, peer, now)
 
     def _on_bundle(self, peer: NodeId, message: Gossip | Chunk | Repair, now: float) -> None:
         bundle, tree = message.bundle, self.core.broadcasts.counters
-        self.admission.name_origin(bundle)
+        self.admission.register_origin(bundle)
         self._source = peer
         if isinstance(message, Repair):
             self._has_repaired = True
-            self.measures.grafts.came(bundle.origin, bundle.epoch, bundle.first, now)
+            self.measures.grafts.on_repair(bundle.origin, bundle.epoch, bundle.first, now)
         duplicates = tree.tree_duplicates + tree.tree_repairs_late
         try:
             self._perform(self.core.receive(peer, message, now), now)
@@ -738,45 +743,47 @@ class Driver:
             if tree.tree_duplicates + tree.tree_repairs_late > duplicates:
                 self.counters.messages_duplicate += bundle.count
 
-    def _heard(self, link: LinkFace, peer: NodeId, now: float) -> None:
+    def _on_peer_active(self, link: LinkProtocol, peer: NodeId, now: float) -> None:
         stats = link.context
-        if type(stats) is LinkMeter and now >= stats.report_at:
-            silent_s, self._heard_at = now - self._heard_at, now
+        if type(stats) is LinkStats and now >= stats.report_at:
+            silent_s, self._last_received_at = now - self._last_received_at, now
             if silent_s > 3 * self._config.probe_interval:
-                self._sink.paused(silent_s)
-            self.core.heard(peer, now, *stats.report(link, now))
+                self._listener.paused(silent_s)
+            self.core.on_activity(peer, now, *stats.report(link, now))
 
     def _on_link_up(self, event: LinkUp, now: float) -> None:
         link, peer, hello = event.link, event.peer, event.hello
         if peer == self.keys.node_id:
-            self._on_own_identity(link, hello.record, event.dialled_address is not None, now)
+            self._on_own_identity(link, hello.record, event.dialed_address is not None, now)
             return
         if not self._check_epoch(hello, now):
             return
-        self._was_up = True
+        self._has_connected = True
         self.counters.links_up += 1
-        link.context = LinkMeter()
-        self._pressure.apply(link)
+        link.context = LinkStats()
+        self._backpressure.apply(link)
         self.admission.link_up(link)
         address = join_address(*link.address[:2])
         logger.info(
             "link up: %s", peer, extra={"event": "link.up", "peer": peer, "address": address}
         )
         if self.core.is_joining and not self.core.peers():
-            self.member_sync.begin(now)
-        self._perform(self.core.link_up(peer, hello, now, self.dialler.link_up(link)), now)
-        if event.dialled_address is None:
-            self.reach.accepted(peer, address, hello.record, now)
-        self._sink.link_up()
+            self.member_sync.start(now)
+        self._perform(self.core.link_up(peer, hello, now, self.dialer.link_up(link)), now)
+        if event.dialed_address is None:
+            self.reachability.on_accepted(peer, address, hello.record, now)
+        self._listener.link_up()
 
-    def _on_own_identity(self, link: LinkFace, record: Record, is_dialer: bool, now: float) -> None:
+    def _on_own_identity(
+        self, link: LinkProtocol, record: Record, is_dialer: bool, now: float
+    ) -> None:
         """Handle a link to a process with this node's ID: either this node or a duplicate.
 
         If neither process knows another member, only they can detect the conflict. The one that
         started later wins.
         """
-        theirs, ours = (record.epoch, record.addresses), self.author.start
-        self.dialler.met_itself(link, now, is_this=theirs == ours)
+        theirs, ours = (record.epoch, record.addresses), self.signer.run_id
+        self.dialer.on_own_identity(link, now, is_self=theirs == ours)
         if theirs == ours:
             # The node dialed itself. The dialing end closes the link, because it is the last to
             # find out.
@@ -785,10 +792,10 @@ class Driver:
             return
         address = next(iter(record.addresses), "")
         if theirs > ours:
-            self._sink.superseded(Superseded(record.epoch, address))
+            self._listener.superseded(Superseded(record.epoch, address))
             return
         # The other process receives this node's Hello, stops, and closes the link.
-        self._sink.security_event(
+        self._listener.security_event(
             "identity.conflict", {"address": address, "epoch": record.epoch, "stops": "that one"}
         )
 
@@ -797,19 +804,19 @@ class Driver:
     def _on_clock_step(self, stepped_s: float) -> None:
         """Redial after a wall clock step, since peers may have rejected the old timestamps."""
         self._epochs.stepped_s += stepped_s
-        if abs(stepped_s) <= STEP_S:
+        if abs(stepped_s) <= CLOCK_STEP_S_MIN:
             return
         self.renew_record()
         now = self._loop.time()
         if self.core.table.alive_count() == 1:
             # Without signatures, a link comes up even if both ends reject each other's records.
             self._close_links("clock stepped", now)
-        self.dialler.begin_again(self.core, now)
+        self.dialer.restart(self.core, now)
 
     def _check_epoch(self, hello: Hello, now: float) -> bool:
         """Return whether a new link is usable. If not, restart the core or stop the node."""
         member_epochs = (entry.epoch for entry in self.core.table if entry.key != self.core.key)
-        epoch = self._epochs.correct(self.author.epoch, hello, member_epochs)
+        epoch = self._epochs.correct(self.signer.epoch, hello, member_epochs)
         if epoch is not None:
             logger.warning(
                 "the node started with a wrong clock and is rejoining with a new epoch; the %d "
@@ -819,17 +826,23 @@ class Driver:
             )
             self._restart(epoch, now)
             return False
-        if self._was_up:
+        if self._has_connected:
             return True
-        latest, previous = self._epochs.latest(hello), hello.yours
-        if previous is None or previous.epoch > latest or not self.author.is_past(previous):
+        latest, previous = self._epochs.max_valid(hello), hello.yours
+        if (
+            previous is None
+            or previous.epoch > latest
+            or not self.signer.is_superseded_by(previous)
+        ):
             # Delete other origins' messages only if this node has seen its own clock corrected.
             streams, own_only = self.core.broadcasts.streams, self._epochs.abandoned is None
-            self._perform(streams.forget_after(latest, own_only=own_only), now)
+            self._perform(streams.drop_future_epochs(latest, local_only=own_only), now)
             return True
-        if self.publisher.has_begun:
+        if self.publisher.has_published:
             # Messages were already published in this epoch, so yield to the newer process.
-            self._sink.superseded(Superseded(previous.epoch, next(iter(previous.addresses), "")))
+            self._listener.superseded(
+                Superseded(previous.epoch, next(iter(previous.addresses), ""))
+            )
         else:
             # The clock went backward, or the node lost its state.
             self._restart(previous.epoch + 1, now)
@@ -841,16 +854,16 @@ class Driver:
         self._close_links("newer epoch", now)
         for entry in self.core.table:
             if self.core.overlay.wants(entry.node_id):
-                self.endpoint.unwant(entry.node_id, now)
-        previous, self.author.epoch, self._was_up = self.core.broadcasts, epoch, False
-        self._sink.epoch_raised(epoch)
+                self.endpoint.release_link(entry.node_id, now)
+        previous, self.signer.epoch, self._has_connected = self.core.broadcasts, epoch, False
+        self._listener.epoch_changed(epoch)
         self.core = self._make_core()
-        self.publisher.restart(self.core.published.flow)
-        self._perform(self.core.broadcasts.streams.take_over(previous.streams), now)
+        self.publisher.restart(self.core.tracker.flow)
+        self._perform(self.core.broadcasts.streams.inherit(previous.streams), now)
         if self._recovered.joined:
-            self.core.broadcasts.arrival.returned()
+            self.core.broadcasts.baseline.mark_rejoined()
         self._perform(self.core.start(now), now)
-        self.dialler.begin_again(self.core, now)
+        self.dialer.restart(self.core, now)
 
     def _close_links(self, reason: str, now: float) -> None:
         for link in tuple(self.endpoint.links()):
@@ -864,7 +877,7 @@ class Driver:
                 self._perform_one(effect, now)
             except Exception:
                 # Keep going: the remaining effects concern other peers.
-                self._note_error("failed to perform an effect; continuing")
+                self._report_error("failed to perform an effect; continuing")
 
     def _perform_one(self, effect: Effect, now: float) -> None:
         kind = type(effect)
@@ -878,64 +891,64 @@ class Driver:
             link = self.endpoint.link(effect.peer)  # type: ignore[union-attr]
             if link is None:
                 pass
-            elif type(effect.message) is Ack and not effect.message.facts:  # type: ignore[union-attr]
+            elif type(effect.message) is Ack and not effect.message.updates:  # type: ignore[union-attr]
                 # A QUIC ACK proves liveness just as well as an empty SWIM ack.
                 link.engine.acknowledge_now()
             else:
                 link.send_datagram(effect.message, now + self._config.probe_timeout)  # type: ignore[union-attr,arg-type]
-        elif kind is Link:
-            self.dialler.want(effect.peer, effect.addresses, now)  # type: ignore[union-attr]
-        elif kind is Unlink:
-            self.kept_links.unlink(effect.peer, now)  # type: ignore[union-attr]
-        elif kind is Relink:
+        elif kind is Connect:
+            self.dialer.connect(effect.peer, effect.addresses, now)  # type: ignore[union-attr]
+        elif kind is Disconnect:
+            self.leases.disconnect_if_idle(effect.peer, now)  # type: ignore[union-attr]
+        elif kind is Reconnect:
             self.endpoint.replace(effect.peer, now)  # type: ignore[union-attr]
-        elif kind is TurnAway:
+        elif kind is Shed:
             link = self.endpoint.link(effect.peer)  # type: ignore[union-attr]
             if link is not None:
-                reason = TOO_MANY_INSTANCES if effect.is_surplus else "too many links"  # type: ignore[union-attr]
+                reason = TOO_MANY_INSTANCES if effect.too_many_instances else "too many links"  # type: ignore[union-attr]
                 link.close(CloseCode.OVERLOADED, reason, now)
         elif kind is DialSeed:
-            self.dialler.dial_seed(effect.address)  # type: ignore[union-attr]
+            self.dialer.dial_seed(effect.address)  # type: ignore[union-attr]
         elif kind is Strike:
-            self.offences.strike(effect, self.endpoint.link(effect.peer), now)  # type: ignore[union-attr,arg-type]
+            self.penalties.strike(effect, self.endpoint.link(effect.peer), now)  # type: ignore[union-attr,arg-type]
         elif kind is Equivocated:
-            self.admission.equivocated(effect, now)  # type: ignore[arg-type]
+            self.admission.on_equivocation(effect, now)  # type: ignore[arg-type]
         elif kind is Covered:
-            self.farewell.covered(effect)  # type: ignore[arg-type]
-        elif kind in LEDGER_EFFECTS:
-            self.ledger.note(effect)  # type: ignore[arg-type]
-            if kind is Greeted:
-                self._sink.fact(effect)
+            self.drain.on_covered(effect)  # type: ignore[arg-type]
+        elif kind in PERSISTENCE_EFFECTS:
+            self.persistence.apply(effect)  # type: ignore[arg-type]
+            if kind is BaselineSet:
+                self._listener.core_event(effect)
         elif kind is Superseded:
-            self._sink.superseded(effect)  # type: ignore[arg-type]
+            self._listener.superseded(effect)  # type: ignore[arg-type]
         else:
-            self._sink.fact(effect)
+            self._listener.core_event(effect)
 
     def _deliver(self, effect: Deliver) -> None:
         self.counters.bundles_delivered += 1
         origin = self.core.node_id_of(effect.bundle.origin)
         assert origin is not None  # the core drops bundles of unknown origins
-        self.ledger.delivered(effect, origin)
+        self.persistence.store_received(effect, origin)
 
     def _send(self, effect: Send) -> None:
         link = self.endpoint.link(effect.peer)
         if link is None:
             return
         message = effect.message
-        if link.version < SINCE.get(type(message), link.version):
+        if link.version < MIN_VERSION.get(type(message), link.version):
             # The peer is too old to know this frame and would close the link.
             return
         if isinstance(message, Repair) and link.backlog(Lane.SYNC) > REPAIR_BACKLOG_BYTES:
             bundle = message.bundle
             seqs = (bundle.first, bundle.last)
             self.counters.grafts_busy += 1
-            link.send(GraftRefused(bundle.origin, bundle.epoch, (seqs,), RefusedReason.BUSY))
+            link.send(GraftRefused(bundle.origin, bundle.epoch, (seqs,), GraftRefusedReason.BUSY))
             return
         link.send(message)
         if type(message) is IHave:
             self.measures.ihave_batch_size.observe(len(message.announcements))
         elif type(message) is Graft:
-            self.measures.grafts.asked(message, self._loop.time())
+            self.measures.grafts.on_graft(message, self._loop.time())
 
     def _push(self, effect: Push, now: float) -> None:
         lane = LANE_OF[type(effect.message)]
@@ -944,15 +957,15 @@ class Driver:
             if link is None:
                 continue
             stats = link.context
-            if type(stats) is LinkMeter and now - stats.looked_at > ACKNOWLEDGED_WITHIN_S:
-                stats.look_before_push(link, now)
+            if type(stats) is LinkStats and now - stats.checked_at > ACK_DELAY_S_MAX:
+                stats.check_before_push(link, now)
             link.send(effect.message)
             self.counters.bundles_sent += 1
-            if link.room(lane) <= 0:
-                self._pressure.note_full(link, lane, self._source, now)
+            if link.send_capacity(lane) <= 0:
+                self._backpressure.on_full(link, lane, self._source, now)
 
 
-def _address_to_dial(advertise: str | None, bound: Address) -> str:
+def _address_to_advertise(advertise: str | None, bound: Address) -> str:
     if advertise is not None:
         return advertised_address(advertise, bound[1])
     if bound[0] in ("0.0.0.0", "::"):  # noqa: S104 - compared against, not bound

@@ -10,14 +10,14 @@ from collections.abc import Callable, Iterable
 import attrs
 
 from plumtree_quic.messages import Hello
-from plumtree_quic.proto.membership.members import EPOCH_AHEAD_MS
+from plumtree_quic.proto.membership.members import EPOCH_SKEW_MAX_MS
 
 # Smaller wall clock steps are within the clock skew that signatures tolerate.
-STEP_S = 60.0
+CLOCK_STEP_S_MIN = 60.0
 
 
 @attrs.define(eq=False)
-class Epochs:
+class EpochCorrector:
     """Tracks wall clock steps and corrects a node's epoch.
 
     Attributes:
@@ -29,16 +29,16 @@ class Epochs:
     stepped_s: float = 0.0
     abandoned: int | None = None
 
-    def latest(self, hello: Hello) -> int:
+    def max_valid(self, hello: Hello) -> int:
         """Return the highest epoch that is valid by either this node's clock or the peer's."""
-        return max(self._wall_ms(), hello.record.signed_at) + EPOCH_AHEAD_MS
+        return max(self._wall_ms(), hello.record.signed_at) + EPOCH_SKEW_MAX_MS
 
     def correct(self, epoch: int, hello: Hello, member_epochs: Iterable[int]) -> int | None:
         """Return a new epoch if `epoch` came from a wrong clock, or None to keep it.
 
         `member_epochs` holds the epochs of the other known members.
         """
-        latest, own_record, wall_ms = self.latest(hello), hello.yours, self._wall_ms()
+        latest, own_record, wall_ms = self.max_valid(hello), hello.yours, self._wall_ms()
         if epoch > latest:
             if any(other <= latest for other in member_epochs):
                 # That member still has this node's current epoch, and would ignore a lower one.
@@ -51,7 +51,7 @@ class Epochs:
         ):
             # The abandoned epoch was right after all: both clocks were wrong at the time.
             self.abandoned = None
-        elif self.stepped_s <= STEP_S or any(member_epochs):
+        elif self.stepped_s <= CLOCK_STEP_S_MIN or any(member_epochs):
             # Keep an established member's epoch: resuming a paused VM also steps the clock.
             return None
         self.stepped_s = 0.0

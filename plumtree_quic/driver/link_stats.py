@@ -3,59 +3,59 @@
 import attrs
 
 from plumtree_quic.messages import Lane
-from plumtree_quic.net.interface import LinkFace
-from plumtree_quic.proto.path_cost import LossMeter, crossing_s
+from plumtree_quic.net.interface import LinkProtocol
+from plumtree_quic.proto.path_cost import LossMeter, expected_latency_s
 
 # QUIC's maximum ACK delay is 25 ms, plus a margin for busy machines.
-ACKNOWLEDGED_WITHIN_S = 0.05
+ACK_DELAY_S_MAX = 0.05
 # Acknowledge a frame immediately if the link was idle this long. Another frame is unlikely to
 # arrive before the ACK is due, and a delayed ACK needs its own turn, which costs more than the
 # packet.
-LONE_AFTER_S = 0.02
-HEARD_EVERY_S = 0.1
+IMMEDIATE_ACK_IDLE_S = 0.02
+REPORT_INTERVAL_S = 0.1
 # Close reasons that, like a timeout, mean that the peer's process has exited.
-_PROCESS_ENDS = ("shutdown", "peer restarted")
+_EXIT_REASONS = ("shutdown", "peer restarted")
 # A link to a dead peer may also be closed locally, because it is unwanted or was replaced. Live
 # peers are never silent this long.
 SILENT_S = 3.0
 
 
 @attrs.define
-class LinkMeter:
+class LinkStats:
     """Statistics for one link. The driver stores them in `link.context`."""
 
     report_at: float = 0.0
     """When the next `report` to the core is due."""
     _loss: LossMeter = attrs.field(factory=LossMeter)
-    _came_at: float = 0.0
+    _received_at: float = 0.0
     _rtt_s: float = 0.0
     # When the peer was last active while it had acknowledged everything pushed to it.
-    _had_all_at: float = float("-inf")
-    looked_at: float = float("-inf")
+    _complete_at: float = float("-inf")
+    checked_at: float = float("-inf")
     """When `check_before_push` last ran."""
 
-    def frame_came(self, link: LinkFace, now: float) -> None:
+    def on_frame(self, link: LinkProtocol, now: float) -> None:
         """Record that a frame arrived."""
-        if now - self._came_at > LONE_AFTER_S:
+        if now - self._received_at > IMMEDIATE_ACK_IDLE_S:
             link.engine.acknowledge_now()
-        self._came_at = now
+        self._received_at = now
 
-    def report(self, link: LinkFace, now: float) -> tuple[float, float, float]:
+    def report(self, link: LinkProtocol, now: float) -> tuple[float, float, float]:
         """Return the path statistics that the core needs: RTT, 3 x PTO, and loss rate."""
-        self.report_at = now + HEARD_EVERY_S
+        self.report_at = now + REPORT_INTERVAL_S
         path = link.path()
         self._rtt_s = path.rtt_s
-        return path.rtt_s, 3 * path.pto_s, self._loss.look(path.sent, path.lost)
+        return path.rtt_s, 3 * path.pto_s, self._loss.update(path.sent, path.lost)
 
-    def look_before_push(self, link: LinkFace, now: float) -> None:
+    def check_before_push(self, link: LinkProtocol, now: float) -> None:
         """Record whether the peer has acknowledged all earlier pushes."""
-        self.looked_at = now
-        if not _owes(link):
+        self.checked_at = now
+        if not _has_unacked(link):
             # Not `now`: the peer may have died since, and missed pushes from other nodes.
-            self._had_all_at = self._heard_at(link)
+            self._complete_at = self._last_active_at(link)
 
-    def last_words(
-        self, link: LinkFace, code: int, reason: str, now: float, *, by_peer: bool
+    def final_state(
+        self, link: LinkProtocol, code: int, reason: str, now: float, *, by_peer: bool
     ) -> tuple[bool, float | None]:
         """Summarize what the peer of a closed link has received.
 
@@ -63,31 +63,29 @@ class LinkMeter:
         have received everything. The time is None if the peer is still running and can detect gaps
         itself.
         """
-        has_unacked, path = _owes(link), link.path()
+        has_unacked, path = _has_unacked(link), link.path()
         self._rtt_s = path.rtt_s
-        is_silent = not by_peer and now - max(path.fresh_at, self._came_at) >= SILENT_S
-        if code != 0 and reason not in _PROCESS_ENDS and not is_silent:
+        is_silent = not by_peer and now - max(path.last_ack_at, self._received_at) >= SILENT_S
+        if code != 0 and reason not in _EXIT_REASONS and not is_silent:
             return has_unacked, None
         if not has_unacked:
             # Other nodes push to the peer too, so it is up to date only as of its last frame.
-            return has_unacked, self._heard_at(link)
+            return has_unacked, self._last_active_at(link)
         # All unacknowledged data was sent after this time.
-        return has_unacked, max(
-            path.fresh_at - path.rtt_s - ACKNOWLEDGED_WITHIN_S, self._had_all_at
-        )
+        return has_unacked, max(path.last_ack_at - path.rtt_s - ACK_DELAY_S_MAX, self._complete_at)
 
-    def _heard_at(self, link: LinkFace) -> float:
+    def _last_active_at(self, link: LinkProtocol) -> float:
         """Return the latest time at which the peer is known to have been running."""
-        active_at, sent_at = link.fresh_at, self._came_at - self._rtt_s
+        active_at, sent_at = link.last_ack_at, self._received_at - self._rtt_s
         return active_at if active_at > sent_at else sent_at
 
 
-def mean_crossing_s(link: LinkFace) -> float:
+def mean_delay_s(link: LinkProtocol) -> float:
     """Return the mean one-way delay of a frame, including retransmissions."""
     path, stats = link.path(), link.context
-    loss = stats._loss.share if isinstance(stats, LinkMeter) else 0.0
-    return crossing_s(path.rtt_s, path.pto_s, loss)
+    loss = stats._loss.loss_rate if isinstance(stats, LinkStats) else 0.0
+    return expected_latency_s(path.rtt_s, path.pto_s, loss)
 
 
-def _owes(link: LinkFace) -> bool:
+def _has_unacked(link: LinkProtocol) -> bool:
     return any(link.acknowledged(lane) < link.written(lane) for lane in (Lane.GOSSIP, Lane.BULK))

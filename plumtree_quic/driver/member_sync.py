@@ -7,9 +7,9 @@ import attrs
 from plumtree_quic.proto.core import Core
 
 # A seed that has just started may know no members, so slower seeds get this long to respond.
-OTHER_SEEDS_S = 0.25
+SEED_GRACE_S = 0.25
 # Give up after this long without a new member. Longer than one timeout in record_fetch.py.
-STALLED_S = 3.0
+STALL_TIMEOUT_S = 3.0
 SYNC_MAX_S = 10.0
 
 
@@ -18,32 +18,32 @@ class MemberSync:
     """A node's initial member sync, which is pending until it completes or times out."""
 
     is_pending: bool = False
-    _began_at: float = 0.0
-    _grew_at: float = 0.0
-    _members: int = 0
-    _seeds_until: float = inf
+    _started_at: float = 0.0
+    _last_progress_at: float = 0.0
+    _member_count: int = 0
+    _seed_deadline: float = inf
 
-    def begin(self, now: float) -> None:
+    def start(self, now: float) -> None:
         """Start the sync. Called when a joining node's first link comes up."""
-        self.is_pending, self._members = True, 0
-        self._began_at = self._grew_at = now
-        self._seeds_until = now + OTHER_SEEDS_S
+        self.is_pending, self._member_count = True, 0
+        self._started_at = self._last_progress_at = now
+        self._seed_deadline = now + SEED_GRACE_S
 
-    def advance(self, core: Core, now: float, *, is_dialling: bool) -> None:
+    def advance(self, core: Core, now: float, *, is_dialing: bool) -> None:
         """End the sync if it is complete or has timed out. Pending seed dials delay completion."""
         members = core.table.alive_count()
-        if members > self._members:
-            self._members, self._grew_at = members, now
-        if now >= self._seeds_until:
-            self._seeds_until = inf
-        awaits_seeds = is_dialling and self._seeds_until < inf
-        is_complete = not awaits_seeds and core.is_informed and core.has_met_seeds
-        self.is_pending = not is_complete and now < self._ends_at
+        if members > self._member_count:
+            self._member_count, self._last_progress_at = members, now
+        if now >= self._seed_deadline:
+            self._seed_deadline = inf
+        awaits_seeds = is_dialing and self._seed_deadline < inf
+        is_complete = not awaits_seeds and core.is_synced and core.has_synced_with_seeds
+        self.is_pending = not is_complete and now < self._deadline
 
     @property
-    def _ends_at(self) -> float:
-        return min(self._grew_at + STALLED_S, self._began_at + SYNC_MAX_S)
+    def _deadline(self) -> float:
+        return min(self._last_progress_at + STALL_TIMEOUT_S, self._started_at + SYNC_MAX_S)
 
     def next_deadline(self) -> float:
         """Return when `advance` must next be called while the sync is pending."""
-        return min(self._seeds_until, self._ends_at)
+        return min(self._seed_deadline, self._deadline)

@@ -14,37 +14,44 @@ from collections.abc import Callable
 import attrs
 
 from plumtree_quic.driver.auth.keys import Keys
-from plumtree_quic.driver.auth.penalties import Offences
+from plumtree_quic.driver.auth.penalties import Penalties
 from plumtree_quic.driver.clocks import Loop
 from plumtree_quic.errors import NodeClosed, WireError
 from plumtree_quic.ids import MemberKey, NodeId
 from plumtree_quic.intervals import Intervals
-from plumtree_quic.messages import Bundle, GraftRefused, Lane, Range, RefusedReason, Repair
-from plumtree_quic.net.interface import EndpointFace
+from plumtree_quic.messages import Bundle, GraftRefused, GraftRefusedReason, Lane, Range, Repair
+from plumtree_quic.net.interface import EndpointProtocol
 from plumtree_quic.proto.broadcast.plumtree import Plumtree
-from plumtree_quic.proto.effects import Deliver, FloorMoved, Forgotten, Greeted, Serve, Skipped
+from plumtree_quic.proto.effects import (
+    BaselineSet,
+    Deliver,
+    EpochExpired,
+    FloorMoved,
+    RepairFromStore,
+    Skipped,
+)
 from plumtree_quic.store.contract import Committed, Kept, MessageStore, Page, Recovered, StreamKey
 
-LEDGER_EFFECTS = (Skipped, FloorMoved, Greeted, Forgotten, Serve)
+PERSISTENCE_EFFECTS = (Skipped, FloorMoved, BaselineSet, EpochExpired, RepairFromStore)
 """Effects that the driver routes to `Persistence`."""
 
 # Apply backpressure to all links when this much is waiting to be written. An estimate of what a
 # fast link delivers in a second.
-WAITING_BYTES_MAX = 8 << 20
+WRITE_BACKLOG_BYTES_MAX = 8 << 20
 # Maximum size of one read for a link. Reading also pauses while the link's sync lane has a larger
 # backlog.
 PAGE_BYTES = 64 << 10
 # Maximum queued repair ranges per link. A peer requests 64 per frame and has one or two frames in
 # flight.
-SERVING_RANGES_MAX = 256
+REPAIR_RANGES_MAX = 256
 HOP_MAX = 255
 # Expire old bundles this many times per retention period, but at most once a second.
-EXPIRIES = 20
-EXPIRE_EVERY_S_MIN = 1.0
+EXPIRIES_PER_RETENTION = 20
+EXPIRE_INTERVAL_S_MIN = 1.0
 
 
 @attrs.define
-class LedgerCounters:
+class PersistenceCounters:
     """Repair ranges dropped (queue full or link closed), and bundles served from the store."""
 
     ranges_unserved: int = 0
@@ -52,7 +59,7 @@ class LedgerCounters:
 
 
 @attrs.define(eq=False)
-class _Serving:
+class _RepairQueue:
     """One link's pending repair requests. `reading` is True while a store read is in progress."""
 
     ranges: deque[tuple[StreamKey, Range]] = attrs.field(factory=deque)
@@ -60,7 +67,7 @@ class _Serving:
 
 
 @attrs.define(eq=False)
-class Ledger:
+class Persistence:
     """Stores a node's bundles, delivers them once durable, and serves repairs from the store.
 
     Args:
@@ -74,21 +81,21 @@ class Ledger:
     _store: MessageStore | None
     _keys: Keys
     _broadcasts: Callable[[], Plumtree]
-    _endpoint: EndpointFace
+    _endpoint: EndpointProtocol
     _loop: Loop
     _wall_ms: Callable[[], int]
     _deliver: Callable[[Kept], None]
-    _offences: Offences
-    counters: LedgerCounters = attrs.field(factory=LedgerCounters)
+    _penalties: Penalties
+    counters: PersistenceCounters = attrs.field(factory=PersistenceCounters)
     _expire_at: float = 0.0
-    _through: int = 0
+    _committed_through: int = 0
     # Callbacks waiting for their ticket to be committed, in ticket order.
-    _after: deque[tuple[int, Callable[[], None]]] = attrs.field(factory=deque)
+    _callbacks: deque[tuple[int, Callable[[], None]]] = attrs.field(factory=deque)
     # Unresolved futures returned by `when_durable`.
-    _unsafe: dict[asyncio.Future[None], None] = attrs.field(factory=dict)
+    _futures: dict[asyncio.Future[None], None] = attrs.field(factory=dict)
     # The uncommitted sequence numbers of each stream.
     _pending: dict[StreamKey, Intervals] = attrs.field(factory=dict)
-    _serving: dict[NodeId, _Serving] = attrs.field(factory=dict)
+    _repairs: dict[NodeId, _RepairQueue] = attrs.field(factory=dict)
 
     @property
     def _is_durable(self) -> bool:
@@ -99,7 +106,7 @@ class Ledger:
     def attach(self, recovered: Recovered, on_commit: Callable[[Committed], None]) -> None:
         """Attach to the store and load its state. `on_commit` must call `on_committed`."""
         for key_id, chain in recovered.chains.items():
-            if not self._keys.verifier.offer(chain, self._loop.time()):
+            if not self._keys.verifier.add_chain(chain, self._loop.time()):
                 self._keys.retired_chains[key_id] = chain
         if self._store is not None:
             self._store.attach(self._loop.call_soon_threadsafe, on_commit)
@@ -113,28 +120,28 @@ class Ledger:
             for effect in broadcasts.streams.recover(
                 stream.key, stream.seen, stream.floor, stream.held
             ):
-                self.note(effect)  # type: ignore[arg-type]
+                self.apply(effect)  # type: ignore[arg-type]
         if recovered.joined:
-            broadcasts.arrival.returned()
+            broadcasts.baseline.mark_rejoined()
 
     # --- writes -----------------------------------------------------------------------------------
 
-    def delivered(self, effect: Deliver, origin: NodeId) -> None:
+    def store_received(self, effect: Deliver, origin: NodeId) -> None:
         """Store a received bundle, and deliver it once it is durable."""
         bundle, hop, link = effect.bundle, effect.hop, effect.peer
         if self._store is None:
-            self.hand_over(Kept(0, bundle, hop, origin, link=link))
+            self.deliver_now(Kept(0, bundle, hop, origin, link=link))
         else:
             self._put(self._store, bundle, origin, hop, history=effect.history, link=link)
 
-    def broadcast(self, bundle: Bundle, on_durable: Callable[[], None]) -> None:
+    def store_published(self, bundle: Bundle, on_durable: Callable[[], None]) -> None:
         """Store a local bundle, and call `on_durable` once it is durable."""
         me = self._keys.node_id
         if self._store is None:
             on_durable()
-            self.hand_over(Kept(0, bundle, 0, me))
+            self.deliver_now(Kept(0, bundle, 0, me))
         else:
-            self.after(self._put(self._store, bundle, me, 0, history=False), on_durable)
+            self.call_when_durable(self._put(self._store, bundle, me, 0, history=False), on_durable)
 
     def _put(
         self,
@@ -152,20 +159,24 @@ class Ledger:
         )
         key = (bundle.origin, bundle.epoch)
         self._pending.setdefault(key, Intervals()).add(bundle.first, bundle.last)
-        self.after(ticket, lambda: self._on_safe(Kept(offset, bundle, hop, origin, history, link)))
+        self.call_when_durable(
+            ticket, lambda: self._on_durable(Kept(offset, bundle, hop, origin, history, link))
+        )
         return ticket
 
-    def _on_safe(self, stored: Kept) -> None:
+    def _on_durable(self, stored: Kept) -> None:
         bundle = stored.bundle
         key = (bundle.origin, bundle.epoch)
         pending = self._pending[key]
         pending.remove(bundle.first, bundle.last)
         if not pending:
             del self._pending[key]
-        self._broadcasts().streams.stored(key, bundle.first, bundle.last)
-        self.hand_over(stored)
+        self._broadcasts().streams.on_stored(key, bundle.first, bundle.last)
+        self.deliver_now(stored)
 
-    def note(self, effect: Skipped | FloorMoved | Greeted | Forgotten | Serve) -> None:
+    def apply(
+        self, effect: Skipped | FloorMoved | BaselineSet | EpochExpired | RepairFromStore
+    ) -> None:
         """Apply an effect of the core to the store."""
         store = self._store
         if store is None:
@@ -175,71 +186,71 @@ class Ledger:
                 store.see((origin, epoch), first, last)
             case FloorMoved(origin, epoch, floor):
                 store.set_floor((origin, epoch), floor)
-            case Greeted():
+            case BaselineSet():
                 store.mark_joined()
-            case Forgotten(origin, epoch):
+            case EpochExpired(origin, epoch):
                 store.forget((origin, epoch))
-            case Serve():
-                self._on_serve(effect)
+            case RepairFromStore():
+                self._queue_repairs(effect)
 
-    def hand_over(self, stored: Kept) -> None:
+    def deliver_now(self, stored: Kept) -> None:
         """Pass a bundle to the application now, and report it if it is malformed."""
         try:
             self._deliver(stored)
         except WireError as error:
-            self._offences.malformed(stored.bundle.origin, str(error), self._loop.time())
+            self._penalties.on_malformed(stored.bundle.origin, str(error), self._loop.time())
 
     # --- durability -------------------------------------------------------------------------------
 
-    def after(self, ticket: int, callback: Callable[[], None]) -> None:
+    def call_when_durable(self, ticket: int, callback: Callable[[], None]) -> None:
         """Call `callback` once `ticket` is committed, or immediately if it already is."""
-        if not self._is_durable or ticket <= self._through:
+        if not self._is_durable or ticket <= self._committed_through:
             callback()
         else:
-            self._after.append((ticket, callback))
+            self._callbacks.append((ticket, callback))
 
-    def when_safe(self, ticket: int) -> asyncio.Future[None]:
+    def when_durable(self, ticket: int) -> asyncio.Future[None]:
         """Return a future that resolves when everything up to `ticket` is committed."""
         future: asyncio.Future[None] = self._loop.create_future()
 
         def done() -> None:
-            self._unsafe.pop(future, None)
+            self._futures.pop(future, None)
             if not future.done():
                 future.set_result(None)
 
-        self._unsafe[future] = None
-        self.after(ticket, done)
+        self._futures[future] = None
+        self.call_when_durable(ticket, done)
         return future
 
-    def give_up(self) -> None:
+    def fail_waiters(self) -> None:
         """Fail all pending `when_durable` futures. Call this when the store is closed."""
-        for future in self._unsafe:
+        for future in self._futures:
             if not future.done():
                 future.set_exception(
                     NodeClosed("the node was shut down before the write reached its store")
                 )
                 # Mark the exception as retrieved: most callers of `ack` never await the future.
                 future.exception()
-        self._unsafe.clear()
+        self._futures.clear()
 
-    def committed(self, commit: Committed) -> None:
+    def on_committed(self, commit: Committed) -> None:
         """Run the callbacks that a commit has unblocked, and report evictions to the core."""
-        self._through = max(self._through, commit.through)
-        while self.has_due:
-            self._after.popleft()[1]()
+        self._committed_through = max(self._committed_through, commit.through)
+        while self.has_ready_callbacks:
+            self._callbacks.popleft()[1]()
         broadcasts = self._broadcasts()
         for key, (first, last) in commit.evicted:
-            broadcasts.streams.evicted(key, first, last)
+            broadcasts.streams.on_evicted(key, first, last)
 
     @property
-    def has_due(self) -> bool:
+    def has_ready_callbacks(self) -> bool:
         """Whether callbacks are ready to run. Some remain if `on_committed` raised."""
-        return bool(self._after) and self._after[0][0] <= self._through
+        return bool(self._callbacks) and self._callbacks[0][0] <= self._committed_through
 
     @property
     def is_full(self) -> bool:
         """Whether the write backlog is too large to accept more bundles."""
-        return self._store is not None and self._store.waiting_bytes > WAITING_BYTES_MAX
+        return self._store is not None and self._store.waiting_bytes > WRITE_BACKLOG_BYTES_MAX
 
     def is_pending(self, key: StreamKey, seqs: Range | None = None) -> bool:
         """Whether any of `seqs` is uncommitted in the stream `key`. None means the whole stream."""
@@ -247,13 +258,13 @@ class Ledger:
         return pending is not None and (seqs is None or pending.overlaps(*seqs))
 
     @property
-    def last_waiting(self) -> int:
+    def last_pending_ticket(self) -> int:
         """The newest uncommitted ticket, or 0 if there is none."""
-        return self._after[-1][0] if self._after else 0
+        return self._callbacks[-1][0] if self._callbacks else 0
 
-    def is_safe(self, ticket: int) -> bool:
+    def is_committed(self, ticket: int) -> bool:
         """Whether `ticket` and all earlier tickets are committed."""
-        return not self._after or self._after[0][0] > ticket
+        return not self._callbacks or self._callbacks[0][0] > ticket
 
     # --- delivery progress ------------------------------------------------------------------------
 
@@ -265,29 +276,31 @@ class Ledger:
 
     # --- repairs ----------------------------------------------------------------------------------
 
-    def _on_serve(self, effect: Serve) -> None:
-        queue = self._serving.setdefault(effect.peer, _Serving())
+    def _queue_repairs(self, effect: RepairFromStore) -> None:
+        queue = self._repairs.setdefault(effect.peer, _RepairQueue())
         key = (effect.origin, effect.epoch)
         for seqs in effect.ranges:
-            if len(queue.ranges) >= SERVING_RANGES_MAX:
+            if len(queue.ranges) >= REPAIR_RANGES_MAX:
                 self.counters.ranges_unserved += 1
-                self._refuse(effect.peer, key, seqs, RefusedReason.BUSY)
+                self._reject(effect.peer, key, seqs, GraftRefusedReason.BUSY)
             elif (key, seqs) not in queue.ranges:
                 # Skip duplicates: a peer may repeat a request before the first reply is sent.
                 queue.ranges.append((key, seqs))
-        self._serve(effect.peer, queue)
+        self._send_repairs(effect.peer, queue)
 
-    def _refuse(self, peer: NodeId, key: StreamKey, seqs: Range, reason: RefusedReason) -> None:
-        self._answer(peer, GraftRefused(*key, (seqs,), reason))
+    def _reject(
+        self, peer: NodeId, key: StreamKey, seqs: Range, reason: GraftRefusedReason
+    ) -> None:
+        self._reply(peer, GraftRefused(*key, (seqs,), reason))
 
-    def _answer(self, peer: NodeId, message: Repair | GraftRefused) -> None:
+    def _reply(self, peer: NodeId, message: Repair | GraftRefused) -> None:
         link = self._endpoint.link(peer)
         if link is not None:
             link.send(message)
 
     def link_down(self, peer: NodeId) -> None:
         """Drop a closed link's repair requests. The peer will repeat them."""
-        queue = self._serving.pop(peer, None)
+        queue = self._repairs.pop(peer, None)
         if queue is not None:
             self.counters.ranges_unserved += len(queue.ranges)
 
@@ -296,53 +309,59 @@ class Ledger:
         store = self._store
         if store is None:
             return
-        for peer, queue in tuple(self._serving.items()):
-            self._serve(peer, queue)
+        for peer, queue in tuple(self._repairs.items()):
+            self._send_repairs(peer, queue)
         if now >= self._expire_at:
             store.expire(self._wall_ms())
-            self._expire_at = now + max(EXPIRE_EVERY_S_MIN, store.retention_s / EXPIRIES)
+            self._expire_at = now + max(
+                EXPIRE_INTERVAL_S_MIN, store.retention_s / EXPIRIES_PER_RETENTION
+            )
 
-    def _serve(self, peer: NodeId, queue: _Serving) -> None:
+    def _send_repairs(self, peer: NodeId, queue: _RepairQueue) -> None:
         assert self._store is not None
         while queue.ranges and not queue.reading:
             link = self._endpoint.link(peer)
             # Querying the capacity of a full link also subscribes to its Writable event.
-            if link is None or link.room(Lane.SYNC) <= 0 or link.backlog(Lane.SYNC) > PAGE_BYTES:
+            if (
+                link is None
+                or link.send_capacity(Lane.SYNC) <= 0
+                or link.backlog(Lane.SYNC) > PAGE_BYTES
+            ):
                 return
             key, (first, last) = queue.ranges[0]
             queue.reading = True
             self._store.read(
                 key, first, last, PAGE_BYTES, lambda page: self._on_page(peer, queue, page)
             )
-        if not queue.ranges and self._serving.get(peer) is queue:
-            del self._serving[peer]
+        if not queue.ranges and self._repairs.get(peer) is queue:
+            del self._repairs[peer]
 
-    def _on_page(self, peer: NodeId, queue: _Serving, page: Page) -> None:
+    def _on_page(self, peer: NodeId, queue: _RepairQueue, page: Page) -> None:
         queue.reading = False
-        if self._serving.get(peer) is not queue or not queue.ranges:
+        if self._repairs.get(peer) is not queue or not queue.ranges:
             return
         key, (first, last) = queue.ranges[0]
         if page.more and not page.kept:
             # The read failed. The store reports the error itself.
             queue.ranges.popleft()
-            self._refuse(peer, key, (first, last), RefusedReason.BUSY)
+            self._reject(peer, key, (first, last), GraftRefusedReason.BUSY)
         for stored in page.kept:
             bundle = stored.bundle
             if bundle.first > first:
                 # These messages were evicted after they were announced.
-                self._refuse(peer, key, (first, bundle.first - 1), RefusedReason.GONE)
+                self._reject(peer, key, (first, bundle.first - 1), GraftRefusedReason.GONE)
             first = bundle.last + 1
             self.counters.repairs_from_store += 1
-            self._answer(peer, Repair(min(stored.hop + 1, HOP_MAX), bundle))
+            self._reply(peer, Repair(min(stored.hop + 1, HOP_MAX), bundle))
         if page.more and page.kept:
             queue.ranges[0] = (key, (first, last))
         elif not page.more:
             queue.ranges.popleft()
             if first <= last:
-                self._refuse(peer, key, (first, last), RefusedReason.GONE)
+                self._reject(peer, key, (first, last), GraftRefusedReason.GONE)
         if self._is_durable:
             # This was an asynchronous callback, so the loop in `_send_repairs` has already exited.
-            self._serve(peer, queue)
+            self._send_repairs(peer, queue)
 
     def stats(self) -> dict[str, int]:
         """Return the store and persistence counters, or an empty dict without a store."""

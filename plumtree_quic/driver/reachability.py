@@ -12,14 +12,14 @@ import attrs
 
 from plumtree_quic.config.addresses import numeric_address
 from plumtree_quic.ids import NodeId
-from plumtree_quic.messages import SINCE, Record, Undialable
-from plumtree_quic.net.interface import EndpointFace, LinkFace
+from plumtree_quic.messages import MIN_VERSION, Record, Undialable
+from plumtree_quic.net.interface import EndpointProtocol, LinkProtocol
 
 logger = logging.getLogger("plumtree_quic")
 
 
 @attrs.define(eq=False)
-class Reach:
+class Reachability:
     """Dial-back results for one node and its peers.
 
     Args:
@@ -33,30 +33,30 @@ class Reach:
     """
 
     _address: str
-    _endpoint: EndpointFace
-    _tell: Callable[[NodeId, Undialable], None]
+    _endpoint: EndpointProtocol
+    _send: Callable[[NodeId, Undialable], None]
     undialable: dict[NodeId, str] = attrs.field(factory=dict)
-    trials: int = 0
-    dials: dict[LinkFace, tuple[NodeId, str]] = attrs.field(factory=dict)
-    _refused_by: set[NodeId] = attrs.field(factory=set)
+    checks: int = 0
+    dials: dict[LinkProtocol, tuple[NodeId, str]] = attrs.field(factory=dict)
+    _reported_by: set[NodeId] = attrs.field(factory=set)
 
-    def accepted(self, peer: NodeId, source: str, record: Record, now: float) -> None:
+    def on_accepted(self, peer: NodeId, source: str, record: Record, now: float) -> None:
         """Dial back `peer` if it connected from a `source` that it does not advertise."""
         advertised = next(iter(record.addresses), "")
         numeric = numeric_address(advertised)
         if numeric is not None and source not in record.addresses:
             self.dials[self._endpoint.dial(numeric, peer, now)] = (peer, advertised)
 
-    def settle(self) -> None:
+    def poll(self) -> None:
         """Process the dial-backs that have finished."""
         for dial, (peer, address) in tuple(self.dials.items()):
-            if not (dial.greeted or dial.ended):
+            if not (dial.was_established or dial.ended):
                 continue
             del self.dials[dial]
             if self._endpoint.link(peer) is None:
                 continue
-            self.trials += 1
-            if dial.greeted:
+            self.checks += 1
+            if dial.was_established:
                 self.undialable.pop(peer, None)
                 continue
             self.undialable[peer] = address
@@ -66,13 +66,13 @@ class Reach:
                 address,
                 extra={"event": "member.undialable", "peer": peer, "address": address},
             )
-            self._tell(peer, Undialable(address))
+            self._send(peer, Undialable(address))
 
-    def told(self, peer: NodeId, message: Undialable) -> None:
+    def on_undialable(self, peer: NodeId, message: Undialable) -> None:
         """Record that `peer` could not dial this node."""
         if message.address != self._address:
             return
-        self._refused_by.add(peer)
+        self._reported_by.add(peer)
         logger.warning(
             "%s cannot dial this node at its advertised address %s",
             peer,
@@ -83,11 +83,11 @@ class Reach:
     def link_down(self, peer: NodeId) -> None:
         """Discard the results for `peer`."""
         self.undialable.pop(peer, None)
-        self._refused_by.discard(peer)
+        self._reported_by.discard(peer)
 
     @property
     def is_undialable(self) -> bool:
         """Whether every connected peer that supports dial-back failed to dial this node."""
-        since = SINCE[Undialable]
+        since = MIN_VERSION[Undialable]
         peers = [link.peer for link in self._endpoint.links() if link.version >= since]
-        return bool(peers) and self._refused_by.issuperset(peers)
+        return bool(peers) and self._reported_by.issuperset(peers)

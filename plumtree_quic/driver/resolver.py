@@ -22,17 +22,17 @@ logger = logging.getLogger("plumtree_quic")
 # Log a lookup that takes longer than this, and keep waiting. glibc tries the next nameserver after
 # 5 s.
 SLOW_S = 4.0
-SLOW_TOLD_EVERY_S = 60.0
+SLOW_LOG_INTERVAL_S = 60.0
 # Maximum concurrent lookups. Peers control how many names there are to resolve.
 THREADS_MAX = 32
 # A name can have many addresses, as a Kubernetes headless service does. Use at most this many.
 ADDRESSES_PER_NAME_MAX = 16
 
-Found = list[Address] | LinkError
+LookupResult = list[Address] | LinkError
 
 
 @attrs.define(eq=False)
-class Lookup:
+class Resolver:
     """Resolves host names for one node.
 
     Args:
@@ -45,17 +45,17 @@ class Lookup:
     _family: int
     _on_slow: Callable[[str, LinkError], None]
     # The callbacks of each pending name, by caller.
-    _callers: dict[str, dict[Hashable, Callable[[Found], None]]] = attrs.field(factory=dict)
+    _callers: dict[str, dict[Hashable, Callable[[LookupResult], None]]] = attrs.field(factory=dict)
     _queue: deque[str] = attrs.field(factory=deque)
     _threads: int = 0
-    _told_at: float = float("-inf")
+    _logged_at: float = float("-inf")
     _closed: bool = False
 
-    def find(
+    def lookup(
         self,
         name: str,
         caller: Hashable,
-        callback: Callable[[Found], None],
+        callback: Callable[[LookupResult], None],
         *,
         urgent: bool = False,
     ) -> None:
@@ -82,37 +82,37 @@ class Lookup:
         while self._queue and self._threads < THREADS_MAX:
             name = self._queue.popleft()
             thread = threading.Thread(
-                target=self._ask, args=(name,), name=f"dns {name:.60}", daemon=True
+                target=self._run_lookup, args=(name,), name=f"dns {name:.60}", daemon=True
             )
             try:
                 thread.start()
             except RuntimeError as error:
                 # The process cannot start another thread.
-                self._loop.call_soon(self._answer, name, _unresolved(name, error))
+                self._loop.call_soon(self._notify, name, _unresolved(name, error))
                 continue
             self._threads += 1
-            self._loop.call_at(self._loop.time() + SLOW_S, self._look_at, name, thread)
+            self._loop.call_at(self._loop.time() + SLOW_S, self._check_slow, name, thread)
 
-    def _ask(self, name: str) -> None:
+    def _run_lookup(self, name: str) -> None:
         """Resolve `name`. Runs on a worker thread."""
         result = resolve(name, self._family)
         try:
-            self._loop.call_soon_threadsafe(self._on_answer, name, result)
+            self._loop.call_soon_threadsafe(self._on_result, name, result)
         except RuntimeError:
             # The loop is closed, so the result is no longer needed.
             return
 
-    def _on_answer(self, name: str, result: Found) -> None:
+    def _on_result(self, name: str, result: LookupResult) -> None:
         self._threads -= 1
-        self._answer(name, result)
+        self._notify(name, result)
         if not self._closed:
             self._start_next()
 
-    def _answer(self, name: str, result: Found) -> None:
+    def _notify(self, name: str, result: LookupResult) -> None:
         for callback in self._callers.pop(name, {}).values():
             callback(result)
 
-    def _look_at(self, name: str, thread: threading.Thread) -> None:
+    def _check_slow(self, name: str, thread: threading.Thread) -> None:
         if self._closed or name not in self._callers or not thread.is_alive():
             return
         error = LinkError(
@@ -120,13 +120,13 @@ class Lookup:
             "responding (check /etc/resolv.conf)"
         )
         now = self._loop.time()
-        if now - self._told_at >= SLOW_TOLD_EVERY_S:
-            self._told_at = now
+        if now - self._logged_at >= SLOW_LOG_INTERVAL_S:
+            self._logged_at = now
             logger.warning("%s", error, extra={"event": "dns.slow", "address": name})
         self._on_slow(name, error)
 
 
-def resolve(name: str, family: int) -> Found:
+def resolve(name: str, family: int) -> LookupResult:
     """Resolve "host:port" with the system resolver. Blocks, and never raises."""
     host, _, port = name.rpartition(":")
     try:

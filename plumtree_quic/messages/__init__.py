@@ -59,57 +59,57 @@ __all__ = [
     "HASH_BYTES",
     "LANE_OF",
     "LINK_MESSAGES_MAX",
+    "MIN_VERSION",
     "NODE_MESSAGES_MAX",
-    "PLAIN",
-    "SINCE",
-    "WHOLE",
+    "NO_EXTRAS",
+    "UNCHUNKED",
     "Ack",
     "Announcement",
     "Behind",
     "BucketHashes",
     "Bundle",
     "Certificates",
-    "CertificatesWanted",
+    "CertificatesRequest",
     "Chunk",
     "Compression",
-    "Coverage",
-    "CoverageWanted",
+    "CoverageQuery",
+    "CoverageReply",
     "Credit",
     "Digest",
+    "DigestEntry",
     "DigestHashes",
-    "DigestRow",
     "Direct",
     "DirectKind",
     "Extras",
-    "Fact",
-    "Facts",
     "Feature",
+    "Frame",
     "Goodbye",
     "Gossip",
     "Graft",
     "GraftEntry",
     "GraftRefused",
+    "GraftRefusedReason",
     "Hello",
     "IHave",
     "Lane",
+    "LinkWanted",
+    "MemberEntries",
+    "MemberEntry",
     "MemberState",
-    "Message",
     "Piece",
     "Ping",
     "Prune",
     "Range",
     "Record",
     "Records",
-    "RecordsWanted",
-    "Refusal",
-    "RefusedReason",
+    "RecordsRequest",
+    "RejectReason",
     "Repair",
-    "Row",
-    "Rows",
     "SignatureAlgorithm",
+    "StateUpdate",
+    "StateUpdates",
     "Undialable",
     "Versions",
-    "Wanted",
     "chunk_span",
 ]
 
@@ -201,7 +201,7 @@ class Record:
         return self.node_id.instance
 
     @property
-    def is_plain(self) -> bool:
+    def is_legacy_compatible(self) -> bool:
         """Whether release 0.1.0 supports this member's ID and signature algorithm."""
         return self.node_id.is_plain and self.algorithm is not SignatureAlgorithm.ECDSA_P521_SHA512
 
@@ -218,7 +218,7 @@ class Record:
 
 
 @attrs.frozen
-class Fact:
+class StateUpdate:
     """A signed claim about the state of member `subject` at (epoch, incarnation).
 
     ALIVE and LEFT must be signed by the subject. SUSPECT counts as one vote by the signer. A
@@ -247,7 +247,7 @@ class Fact:
         return self.raw[start:end], b""
 
 
-WHOLE = (0, 1, 0)
+UNCHUNKED = (0, 1, 0)
 """The value of `Extras.chunk` for a bundle that is not a chunk of a large message."""
 
 
@@ -255,14 +255,14 @@ WHOLE = (0, 1, 0)
 class Extras:
     """The rarely used fields of a `Bundle`."""
 
-    chunk: tuple[int, int, int] = WHOLE
+    chunk: tuple[int, int, int] = UNCHUNKED
     previous: Range | None = None
     traces: bytes = b""
     instance: str = ""
     has_headers: bool = False
 
 
-PLAIN = Extras()
+NO_EXTRAS = Extras()
 
 
 @attrs.frozen(weakref_slot=False)
@@ -289,12 +289,12 @@ class Bundle:
     count: int
     topics: tuple[str, ...]
     compression: Compression
-    packed_from: int
+    uncompressed_bytes: int
     algorithm: SignatureAlgorithm
     key_id: bytes
     signed_at: int
     raw: bytes = attrs.field(repr=False)
-    extras: Extras = PLAIN
+    extras: Extras = NO_EXTRAS
 
     @property
     def previous(self) -> Range | None:
@@ -335,24 +335,24 @@ class Bundle:
         return self.extras.chunk[2]
 
     @property
-    def _signature_at(self) -> int:
+    def _signature_offset(self) -> int:
         return 4 + int.from_bytes(self.raw[:2], "big")
 
     @property
-    def body_at(self) -> int:
+    def body_offset(self) -> int:
         """The offset of the body in `raw`, after header and signature."""
-        offset = self._signature_at
+        offset = self._signature_offset
         return offset + int.from_bytes(self.raw[offset - 2 : offset], "big")
 
     @property
     def body_bytes(self) -> int:
         """The uncompressed size of the body."""
-        return self.packed_from or len(self.raw) - self.body_at
+        return self.uncompressed_bytes or len(self.raw) - self.body_offset
 
     @property
     def signature(self) -> bytes:
         """The origin's signature, or empty if signing is disabled."""
-        return self.raw[self._signature_at : self.body_at]
+        return self.raw[self._signature_offset : self.body_offset]
 
     @property
     def last(self) -> int:
@@ -365,7 +365,7 @@ class Bundle:
         return self.extras.chunk[1] > 1
 
     @property
-    def run(self) -> Range:
+    def chunk_range(self) -> Range:
         """The sequence number range of all chunks of this message."""
         first = self.first - self.chunk_index
         return (first, first + self.chunk_count - 1)
@@ -374,9 +374,9 @@ class Bundle:
     def signed_parts(self) -> tuple[bytes, bytes]:
         """The signed bytes, as (header, body)."""
         raw = self.raw
-        return raw[2 : 2 + int.from_bytes(raw[:2], "big")], raw[self.body_at :]
+        return raw[2 : 2 + int.from_bytes(raw[:2], "big")], raw[self.body_offset :]
 
-    def says_the_same(self, other: "Bundle") -> bool:
+    def has_same_content(self, other: "Bundle") -> bool:
         """Whether header and body are equal. Ignores signatures, which can be randomized."""
         return self.raw == other.raw or self.signed_parts == other.signed_parts
 
@@ -490,17 +490,17 @@ class Credit:
 
 
 @attrs.frozen
-class Wanted:
+class LinkWanted:
     """Whether the sender's overlay wants this link. A link that neither side wants is closed."""
 
     wanted: bool
 
 
 @attrs.frozen
-class Facts:
+class StateUpdates:
     """A batch of state updates, each of which is validated separately."""
 
-    facts: tuple[Fact, ...]
+    updates: tuple[StateUpdate, ...]
 
 
 @attrs.frozen
@@ -512,7 +512,7 @@ class Goodbye:
 
 
 @attrs.frozen
-class CertificatesWanted:
+class CertificatesRequest:
     """Requests the certificates for signed objects that the receiver has forwarded.
 
     The receiver verified those objects, so it replies with the certificates it still has cached.
@@ -573,7 +573,7 @@ class Prune:
     origins: tuple[MemberKey, ...]
 
 
-class RefusedReason(IntEnum):
+class GraftRefusedReason(IntEnum):
     """Why a node refused a graft."""
 
     BUSY = 1
@@ -591,11 +591,11 @@ class GraftRefused:
     origin: MemberKey
     epoch: int
     ranges: tuple[Range, ...]
-    reason: RefusedReason
+    reason: GraftRefusedReason
 
 
 @attrs.frozen
-class CoverageWanted:
+class CoverageQuery:
     """Queries which members have received messages `seq` to `last` of (origin, epoch).
 
     The receiver forwards the query to its own neighbors and replies within `timeout_s` seconds.
@@ -611,7 +611,7 @@ class CoverageWanted:
     seq: int
     round: int
     wide: bool
-    within_s: float
+    timeout_s: float
     last: int
     since: int = 0
 
@@ -622,7 +622,7 @@ class CoverageWanted:
 
 
 @attrs.frozen
-class Coverage:
+class CoverageReply:
     """The reply to a CoverageQuery: the members known to have the message.
 
     The reply is unsigned, so a malicious relay can list any member.
@@ -744,7 +744,7 @@ class DigestHashes:
 
 
 @attrs.frozen
-class DigestRow:
+class DigestEntry:
     """The ascending, disjoint ranges of (origin, epoch) that the sender can retransmit."""
 
     origin: MemberKey
@@ -765,7 +765,7 @@ class Digest:
             messages that a restarted receiver missed while it was down.
     """
 
-    rows: tuple[DigestRow, ...]
+    entries: tuple[DigestEntry, ...]
     last: bool = True
     past: bool = False
     round: int = 0
@@ -782,7 +782,7 @@ class BucketHashes:
 
 
 @attrs.frozen
-class Row:
+class MemberEntry:
     """An unsigned summary of one member, used only to decide which records to fetch."""
 
     key: MemberKey
@@ -792,19 +792,19 @@ class Row:
 
 
 @attrs.frozen
-class Rows:
+class MemberEntries:
     """The sender's entries in `buckets`. The receiver fetches newer ones with RecordsRequest.
 
     If `answer` is set, the receiver replies with its own entries for these buckets.
     """
 
     buckets: tuple[int, ...]
-    rows: tuple[Row, ...]
+    entries: tuple[MemberEntry, ...]
     answer: bool
 
 
 @attrs.frozen
-class RecordsWanted:
+class RecordsRequest:
     """Requests the latest records and state updates of these members."""
 
     keys: tuple[MemberKey, ...]
@@ -818,7 +818,7 @@ class Records:
     """
 
     records: tuple[Record, ...]
-    facts: tuple[Fact, ...] = ()
+    updates: tuple[StateUpdate, ...] = ()
     busy_addresses: tuple[str, ...] = ()
 
 
@@ -857,7 +857,7 @@ class DirectKind(IntEnum):
     """Acknowledges a GOAWAY: no more calls follow on this link."""
 
 
-class Refusal(IntEnum):
+class RejectReason(IntEnum):
     """Why a node rejected a CALL without running its handler."""
 
     NO_HANDLER = 1
@@ -909,7 +909,7 @@ class Ping:
     """
 
     nonce: bytes
-    facts: tuple[Fact, ...] = ()
+    updates: tuple[StateUpdate, ...] = ()
 
 
 @attrs.frozen
@@ -917,23 +917,23 @@ class Ack:
     """The reply to a Ping. It proves that the peer was alive after the Ping was sent."""
 
     nonce: bytes
-    facts: tuple[Fact, ...] = ()
+    updates: tuple[StateUpdate, ...] = ()
 
 
-Message = (
+Frame = (
     Hello
     | Credit
-    | Wanted
-    | Facts
+    | LinkWanted
+    | StateUpdates
     | Goodbye
-    | CertificatesWanted
+    | CertificatesRequest
     | Certificates
     | Undialable
     | Graft
     | Prune
     | GraftRefused
-    | CoverageWanted
-    | Coverage
+    | CoverageQuery
+    | CoverageReply
     | Behind
     | IHave
     | Gossip
@@ -942,8 +942,8 @@ Message = (
     | DigestHashes
     | Digest
     | BucketHashes
-    | Rows
-    | RecordsWanted
+    | MemberEntries
+    | RecordsRequest
     | Records
     | Direct
     | Piece
@@ -954,26 +954,26 @@ Message = (
 LANE_OF: dict[type, Lane] = {
     Hello: Lane.CONTROL,
     Credit: Lane.CONTROL,
-    Wanted: Lane.CONTROL,
-    Facts: Lane.CONTROL,
+    LinkWanted: Lane.CONTROL,
+    StateUpdates: Lane.CONTROL,
     Goodbye: Lane.CONTROL,
-    CertificatesWanted: Lane.CONTROL,
+    CertificatesRequest: Lane.CONTROL,
     Certificates: Lane.CONTROL,
     Undialable: Lane.CONTROL,
     Graft: Lane.GRAFT,
     Prune: Lane.GRAFT,
     GraftRefused: Lane.GRAFT,
     DigestHashes: Lane.GRAFT,
-    CoverageWanted: Lane.GRAFT,
-    Coverage: Lane.GRAFT,
+    CoverageQuery: Lane.GRAFT,
+    CoverageReply: Lane.GRAFT,
     Behind: Lane.GRAFT,
     IHave: Lane.IHAVE,
     Gossip: Lane.GOSSIP,
     Repair: Lane.SYNC,
     Digest: Lane.SYNC,
     BucketHashes: Lane.SYNC,
-    Rows: Lane.SYNC,
-    RecordsWanted: Lane.SYNC,
+    MemberEntries: Lane.SYNC,
+    RecordsRequest: Lane.SYNC,
     Records: Lane.SYNC,
     Direct: Lane.DIRECT,
     Chunk: Lane.BULK,
@@ -984,7 +984,7 @@ LANE_OF: dict[type, Lane] = {
 DATAGRAM_TYPES: tuple[type, ...] = (Ping, Ack)
 """Frame types sent as QUIC datagrams instead of on a lane."""
 
-SINCE: dict[type | DirectKind, tuple[int, int]] = {
+MIN_VERSION: dict[type | DirectKind, tuple[int, int]] = {
     Behind: (1, 2),
     Undialable: (1, 2),
     DirectKind.FAILURE: (1, 2),

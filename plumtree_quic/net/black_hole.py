@@ -14,13 +14,13 @@ from plumtree_quic.ids import NodeId
 from plumtree_quic.net.link import CloseCode, Link, LinkState
 
 # Minimum interval between replacement dials for the same link.
-AGAIN_S = 5.0
+REDIAL_INTERVAL_S = 5.0
 # How long a stuck link has to respond once the peer is known to be reachable.
-PATIENCE_S = 0.3
+PROBE_TIMEOUT_S = 0.3
 
 
 @attrs.define(eq=False)
-class Relief:
+class BlackHoleDetector:
     """Dials replacements for stuck links and decides which of the two to keep.
 
     Args:
@@ -28,21 +28,21 @@ class Relief:
         avoid_large_packets: makes later links to a peer start with small packets.
     """
 
-    _touched: dict[Link, None]
+    _dirty: dict[Link, None]
     _avoid_large_packets: Callable[[NodeId, float], None]
     # Maps each replacement to its stuck link.
     _stuck: WeakKeyDictionary[Link, Link] = attrs.field(factory=WeakKeyDictionary)
     # When the next replacement may be dialed for each stuck link.
-    _again_at: WeakKeyDictionary[Link, float] = attrs.field(factory=WeakKeyDictionary)
+    _redial_at: WeakKeyDictionary[Link, float] = attrs.field(factory=WeakKeyDictionary)
 
     def __contains__(self, link: Link) -> bool:
         return link in self._stuck
 
-    def begin(self, stuck: Link, dial: Callable[..., Link], now: float) -> None:
+    def dial_replacement(self, stuck: Link, dial: Callable[..., Link], now: float) -> None:
         """Dial a replacement for `stuck` that uses small packets. `dial` is `Endpoint.dial`."""
-        if now >= self._again_at.get(stuck, now):
-            self._again_at[stuck] = now + AGAIN_S
-            link = dial(stuck.address, stuck.peer, now, is_small=True)
+        if now >= self._redial_at.get(stuck, now):
+            self._redial_at[stuck] = now + REDIAL_INTERVAL_S
+            link = dial(stuck.address, stuck.peer, now, small_packets=True)
             self._stuck[link] = stuck
 
     def may_take_over(
@@ -55,17 +55,17 @@ class Relief:
         closed with `close_link` and its queued data is lost.
         """
         stuck = self._stuck[link]
-        if stuck.state is LinkState.UP and not stuck.engine.is_stuck:
-            link.judge_at = float("inf")
+        if stuck.state is LinkState.UP and not stuck.engine.is_black_holed:
+            link.recheck_at = float("inf")
             link.close(CloseCode.GOING_AWAY, "not needed", now)
             return False
-        if stuck.state is LinkState.UP and link.judge_at == float("inf"):
+        if stuck.state is LinkState.UP and link.recheck_at == float("inf"):
             stuck.engine.probe()
-            self._touched[stuck] = None
-            link.judge_at = now + PATIENCE_S
+            self._dirty[stuck] = None
+            link.recheck_at = now + PROBE_TIMEOUT_S
             return False
         del self._stuck[link]
-        link.judge_at = float("inf")
+        link.recheck_at = float("inf")
         self._avoid_large_packets(link.peer, now)
         close_link(stuck, CloseCode.GOING_AWAY, "large packets do not arrive", now)
         return True

@@ -7,9 +7,9 @@ import attrs
 from plumtree_quic.config.addresses import Address
 from plumtree_quic.ids import NodeId
 from plumtree_quic.messages import Record
-from plumtree_quic.net.engine import Carriage, Choose, EngineSettings, HandshakePolicy
+from plumtree_quic.net.engine import EngineSettings, HandshakePolicy, PathSettings, SelectEngine
 from plumtree_quic.net.engine import aioquic as engines
-from plumtree_quic.net.engine.selection import Carriers
+from plumtree_quic.net.engine.selection import EngineSelector
 from plumtree_quic.net.link import Link
 from plumtree_quic.net.settings import NetSettings
 
@@ -27,9 +27,9 @@ class Connector:
     _settings: NetSettings
     _policy: Callable[[NodeId | None], HandshakePolicy]
     _record: Callable[[], Record]
-    _yours: Callable[[NodeId], Record | None]
+    _peer_record: Callable[[NodeId], Record | None]
     _engine_settings: EngineSettings = attrs.field(init=False)
-    _carriers: Carriers | None = None
+    _selector: EngineSelector | None = None
 
     def __attrs_post_init__(self) -> None:
         settings = self._settings
@@ -39,25 +39,25 @@ class Connector:
             # must not block a sender that still has lane credit.
             stream_window_bytes=3 * max(settings.lane_window, 256 * 1024) // 2,
             link_window_bytes=max(4 * settings.lane_window, 1024 * 1024),
-            only_looks=settings.only_looks,
+            inspect_only=settings.inspect_only,
         )
         if settings.engine != "aioquic":
-            self._carriers = Carriers(
+            self._selector = EngineSelector(
                 settings.engine, loopback=settings.loopback, packet_bytes=settings.packet_bytes
             )
 
     def dial(
-        self, address: Address, expected: NodeId | None, now: float, *, is_small: bool = False
+        self, address: Address, expected: NodeId | None, now: float, *, small_packets: bool = False
     ) -> Link:
         """Start a handshake with `address`, accepting only `expected` (any identity if None).
 
         Set `small_packets` if the path is known to drop large packets.
         """
         policy = self._policy(expected)
-        choose = self._chooser(now, expected, is_small=is_small)
+        choose = self._chooser(now, expected, small_packets=small_packets)
         engine = engines.dial(policy, settings=self._engine_settings, choose=choose)
         engine.connect(address, now)
-        return Link(engine, self._settings, policy, address, now, dialled=True)
+        return Link(engine, self._settings, policy, address, now, dialed=True)
 
     def accept(
         self,
@@ -66,7 +66,7 @@ class Connector:
         retry_cid: bytes,
         now: float,
         *,
-        trip_s: float,
+        rtt_s: float,
         packet_bytes: int,
     ) -> Link:
         """Create the server side of a link for a dialer whose address has been validated.
@@ -83,41 +83,43 @@ class Connector:
             settings=self._engine_settings,
             original_destination_cid=original_cid,
             retry_source_cid=retry_cid,
-            choose=self._chooser(now, trip_s=trip_s, packet_bytes=packet_bytes),
+            choose=self._chooser(now, rtt_s=rtt_s, packet_bytes=packet_bytes),
         )
-        return Link(engine, self._settings, policy, address, now, dialled=False)
+        return Link(engine, self._settings, policy, address, now, dialed=False)
 
     def _chooser(
         self,
         now: float,
         expected: NodeId | None = None,
         *,
-        is_small: bool = False,
-        trip_s: float = 0.0,
+        small_packets: bool = False,
+        rtt_s: float = 0.0,
         packet_bytes: int = 0,
-    ) -> Choose | None:
+    ) -> SelectEngine | None:
         """Return the callback that selects the engine after the handshake, or None for aioquic.
 
         `rtt_s` and `packet_bytes` are measurements from the Retry exchange, or 0 if unknown.
         """
-        selector = self._carriers
+        selector = self._selector
         if selector is None:
             return None
 
         def choose(
             peer: NodeId, handshake_rtt_s: float, confirmed_bytes: int, speaks_wire_1_2: bool
-        ) -> Carriage:
+        ) -> PathSettings:
             # The handshake only proves an identity, which several processes may share.
             peer = expected or peer
-            record = self._yours(peer)
+            record = self._peer_record(peer)
             same_zone = record is None or record.zone == self._record().zone
             return selector.choose(
                 peer,
-                trip_s=max(handshake_rtt_s, trip_s),
-                passes=min(max(confirmed_bytes, packet_bytes), self._settings.packet_bytes),
-                is_near=same_zone,
-                is_small=is_small,
-                is_new=speaks_wire_1_2,
+                rtt_s=max(handshake_rtt_s, rtt_s),
+                confirmed_bytes=min(
+                    max(confirmed_bytes, packet_bytes), self._settings.packet_bytes
+                ),
+                same_zone=same_zone,
+                small_packets=small_packets,
+                speaks_wire_1_2=speaks_wire_1_2,
                 now=now,
             )
 
@@ -125,5 +127,5 @@ class Connector:
 
     def avoid_large_packets(self, peer: NodeId, now: float) -> None:
         """Make later links to `peer` start with small packets, after an MTU black hole."""
-        if self._carriers is not None:
-            self._carriers.note_small_path(peer, now)
+        if self._selector is not None:
+            self._selector.record_black_hole(peer, now)

@@ -17,22 +17,28 @@ import attrs
 
 from plumtree_quic.config.addresses import Address, join_address
 from plumtree_quic.ids import NodeId
-from plumtree_quic.messages import Hello, Lane, Message, Record
-from plumtree_quic.net.accept.acceptor import Strangers
-from plumtree_quic.net.accept.filter import Shape, Verdict, look
-from plumtree_quic.net.black_hole import Relief
+from plumtree_quic.messages import Frame, Hello, Lane, Record
+from plumtree_quic.net.accept.acceptor import Acceptor
+from plumtree_quic.net.accept.filter import DatagramHeader, DatagramType, classify
+from plumtree_quic.net.black_hole import BlackHoleDetector
 from plumtree_quic.net.connector import Connector
 from plumtree_quic.net.engine import IsRevoked, utc_now
-from plumtree_quic.net.hello import Greeter
-from plumtree_quic.net.interface import Counters, DatagramReceived, Event, Received, SecurityEvent
+from plumtree_quic.net.hello import HelloExchange
+from plumtree_quic.net.interface import (
+    Counters,
+    DatagramReceived,
+    Event,
+    FrameReceived,
+    SecurityEvent,
+)
 from plumtree_quic.net.link import CloseCode, Link, LinkState
-from plumtree_quic.net.peer_links import Pair, Pairs
-from plumtree_quic.net.reconnect import Wishes
-from plumtree_quic.net.rejections import Refusals
-from plumtree_quic.net.revalidation import Trust
+from plumtree_quic.net.peer_links import LinkGroup, PeerLinks
+from plumtree_quic.net.reconnect import Reconnector
+from plumtree_quic.net.rejections import Rejections
+from plumtree_quic.net.revalidation import Revalidator
 from plumtree_quic.net.settings import NetSettings
 from plumtree_quic.net.timers import Timers
-from plumtree_quic.net.udp import Run
+from plumtree_quic.net.udp import DatagramBatch
 from plumtree_quic.security.credentials import Credentials
 
 logger = logging.getLogger("plumtree_quic")
@@ -41,7 +47,7 @@ logger = logging.getLogger("plumtree_quic")
 TRACEBACKS_MAX = 10
 # A link's events are held until `PeerLinks` has chosen between it and an older link. If more than
 # this many accumulate, all of them are released.
-UNDECIDED_EVENTS_MAX = 64
+HELD_EVENTS_MAX = 64
 _PAYLOAD = itemgetter(0)
 
 
@@ -71,47 +77,49 @@ class Endpoint:
         settings: NetSettings,
         *,
         me: NodeId | None = None,
-        show: Callable[[Message], Message | None] = lambda message: message,
+        legacy_filter: Callable[[Frame], Frame | None] = lambda message: message,
         rng: Random,
         record: Callable[[], Record],
-        yours: Callable[[NodeId], Record | None],
-        wanted: Callable[[NodeId], bool],
+        peer_record: Callable[[NodeId], Record | None],
+        is_wanted: Callable[[NodeId], bool],
         features: int = 0,
-        judge_hello: Callable[[Hello, float], tuple[Hello, str]] | None = None,
+        validate_hello: Callable[[Hello, float], tuple[Hello, str]] | None = None,
         admit: Callable[[NodeId, bytes], bool] | None = None,
         is_revoked: IsRevoked | None = None,
-        wall: Callable[[], datetime.datetime] = utc_now,
-        meets_self: bool = False,
+        wall_clock: Callable[[], datetime.datetime] = utc_now,
+        allow_own_identity: bool = False,
     ) -> None:
         self._settings = settings
         self._by_cid: dict[bytes, Link] = {}
         self._links: dict[Link, None] = {}
         # Links with data to send. Shared with `PeerLinks`, so never rebind it.
-        self._touched: dict[Link, None] = {}
-        self._fed: dict[Link, None] = {}
-        self._fed_at = 0.0
+        self._dirty: dict[Link, None] = {}
+        self._fed_links: dict[Link, None] = {}
+        self._last_fed_at = 0.0
         self._timers = Timers()
         self._events: list[Event] = []
         self._outgoing: list[tuple[bytes, Address]] = []
         self._closing = False
         self.counters = Counters()
         me = me or credentials().node_id
-        self._is_plain = me.is_plain
-        self._show = show
-        self._trust = Trust(me, credentials, rng, wall, admit, is_revoked, meets_self)
-        self._connector = Connector(settings, self._trust.policy, record, yours)
+        self._has_legacy_id = me.is_plain
+        self._legacy_filter = legacy_filter
+        self._revalidator = Revalidator(
+            me, credentials, rng, wall_clock, admit, is_revoked, allow_own_identity
+        )
+        self._connector = Connector(settings, self._revalidator.policy, record, peer_record)
         emit = self._events.append
-        self._refusals = Refusals(me, credentials, settings.handshake_s, self.counters, emit)
-        self._strangers = Strangers(settings, self.counters, self._refusals.note_limit)
-        self._wishes = Wishes(me, settings, rng, wanted)
-        wants_link, on_link_up = self._wishes.wants, self._trust.note_up
-        self._pairs = Pairs(me, self.counters, wants_link, emit, self._touched, on_link_up)
+        self._rejections = Rejections(me, credentials, settings.handshake_s, self.counters, emit)
+        self._acceptor = Acceptor(settings, self.counters, self._rejections.log_limit)
+        self._reconnector = Reconnector(me, settings, rng, is_wanted)
+        wants_link, on_link_up = self._reconnector.wants_link, self._revalidator.on_link_up
+        self._peer_links = PeerLinks(me, self.counters, wants_link, emit, self._dirty, on_link_up)
         # Cached here because every packet needs them.
-        self._pair_of = self._pairs.by_peer
-        self._taken_bytes = settings.taken_bytes
-        self._relief = Relief(self._touched, self._connector.avoid_large_packets)
-        self._greeter = Greeter(
-            credentials, settings, features, record, yours, wants_link, judge_hello
+        self._by_peer = self._peer_links.by_peer
+        self._receive_bytes_max = settings.receive_bytes_max
+        self._black_holes = BlackHoleDetector(self._dirty, self._connector.avoid_large_packets)
+        self._hello = HelloExchange(
+            credentials, settings, features, record, peer_record, wants_link, validate_hello
         )
         # Bytes (sent, received) per lane by links that no longer exist.
         self._traffic = dict.fromkeys(Lane, (0, 0))
@@ -120,15 +128,15 @@ class Endpoint:
 
     def link(self, peer: NodeId) -> Link | None:
         """Return the active link to `peer`, or None. Frames queued on it are sent by `transmit`."""
-        group = self._pair_of.get(peer)
+        group = self._by_peer.get(peer)
         if group is None:
             return None
-        self._touched[group.up] = None
-        return group.up
+        self._dirty[group.active] = None
+        return group.active
 
     def links(self) -> list[Link]:
         """Return the active link to each peer."""
-        return [group.up for group in self._pair_of.values()]
+        return [group.active for group in self._by_peer.values()]
 
     def stats(self) -> dict[str, int]:
         """Return the counters, failed handshakes by reason, and frame bytes by lane.
@@ -136,7 +144,7 @@ class Endpoint:
         Bytes sent and received are cumulative; the backlog is the current value.
         """
         stats = {**attrs.asdict(self.counters), "links": len(self._links)}
-        stats |= {f"refused_{reason}": count for reason, count in self._refusals.counts.items()}
+        stats |= {f"refused_{reason}": count for reason, count in self._rejections.counts.items()}
         live = [link.traffic() for link in self._links]
         for lane, (sent, received) in self._traffic.items():
             name = f"lane_{lane.name.lower()}"
@@ -146,43 +154,43 @@ class Endpoint:
         return stats
 
     def dial(
-        self, address: Address, peer: NodeId | None, now: float, *, is_small: bool = False
+        self, address: Address, peer: NodeId | None, now: float, *, small_packets: bool = False
     ) -> Link:
         """Make a single connection attempt; see `Connector.dial` for the arguments."""
-        self._look_at_clock(now)
+        self._check_clock(now)
         # Strip a ReturnAddress from an older link: its local address may no longer exist.
         address = (address[0], address[1])
-        link = self._connector.dial(address, peer, now, is_small=is_small)
+        link = self._connector.dial(address, peer, now, small_packets=small_packets)
         self.counters.dialled += 1
-        self._adopt(link)
+        self._add_link(link)
         return link
 
-    def want(self, peer: NodeId, addresses: Sequence[Address], now: float) -> None:
+    def maintain_link(self, peer: NodeId, addresses: Sequence[Address], now: float) -> None:
         """Keep a link to `peer` open, redialing whenever there is none."""
         if self._closing or not addresses:
             return
-        group = self._pair_of.get(peer)
-        is_new = self._wishes.add(peer, addresses, now, is_linked=group is not None)
+        group = self._by_peer.get(peer)
+        is_new = self._reconnector.add(peer, addresses, now, is_connected=group is not None)
         if is_new and group is not None:
-            group.up.tell_wanted(True)
-            self._touched[group.up] = None
+            group.active.send_wanted(True)
+            self._dirty[group.active] = None
 
-    def unwant(self, peer: NodeId, now: float) -> None:
+    def release_link(self, peer: NodeId, now: float) -> None:
         """Stop maintaining a link to `peer`, and close it unless the peer still wants it."""
-        pending_dial = self._wishes.remove(peer)
+        pending_dial = self._reconnector.remove(peer)
         if pending_dial is not None:
             # Mark it as ended so that no DialFailed is reported.
             pending_dial.close(CloseCode.GOING_AWAY, "not wanted", now)
             pending_dial.ended = True
-            self._touched[pending_dial] = None
-        group = self._pair_of.get(peer)
+            self._dirty[pending_dial] = None
+        group = self._by_peer.get(peer)
         if group is None:
             return
-        if group.up.peer_wants:
-            group.up.tell_wanted(False)
-            self._touched[group.up] = None
+        if group.active.wanted_by_peer:
+            group.active.send_wanted(False)
+            self._dirty[group.active] = None
         else:
-            self._close_pair(group, CloseCode.GOING_AWAY, "not wanted", now)
+            self._close_group(group, CloseCode.GOING_AWAY, "not wanted", now)
 
     def replace(self, peer: NodeId, now: float) -> bool:
         """Dial a replacement for the link to `peer`. Return False if there is no link.
@@ -190,84 +198,86 @@ class Endpoint:
         The old link stays active until the new one is up, and then drains. If the dial fails, the
         old link remains.
         """
-        group = self._pair_of.get(peer)
+        group = self._by_peer.get(peer)
         if group is None or self._closing:
             return False
-        self.dial(group.up.address, peer, now).replaces = group.up.link_id
+        self.dial(group.active.address, peer, now).replaces = group.active.link_id
         return True
 
-    def use_credentials(self, now: float) -> None:
+    def on_credentials_changed(self, now: float) -> None:
         """Gradually replace the links that were established with older credentials.
 
         Links whose peer certificate no longer chains to a trust anchor are replaced too, since the
         peer may have a new certificate. They are closed if no replacement succeeds in time.
         """
-        self.judge_links(now)
-        self._trust.use_credentials(self.links(), now)
+        self.revalidate_links(now)
+        self._revalidator.on_credentials_changed(self.links(), now)
 
-    def judge_links(self, now: float) -> None:
+    def revalidate_links(self, now: float) -> None:
         """Close the links that are now revoked or denied by the admission policy.
 
         Frames they received since the last `poll` are discarded.
         """
         for link in tuple(self._links):
-            if link.proved is None or link.state in (LinkState.CLOSING, LinkState.CLOSED):
+            if link.authenticated_id is None or link.state in (LinkState.CLOSING, LinkState.CLOSED):
                 continue
-            violation = self._trust.judge(link)
+            violation = self._revalidator.find_violation(link)
             if violation is None:
                 continue
             kind, code, reason = violation
-            self._tell_security(kind, peer=link.proved, address=join_address(*link.address))
+            self._emit_security_event(
+                kind, peer=link.authenticated_id, address=join_address(*link.address)
+            )
             self._events[:] = [
                 event
                 for event in self._events
-                if not (isinstance(event, Received | DatagramReceived) and event.link is link)
+                if not (isinstance(event, FrameReceived | DatagramReceived) and event.link is link)
             ]
-            self._end(link, code, reason, now)
+            self._close_link(link, code, reason, now)
 
-    def _look_at_clock(self, now: float) -> None:
+    def _check_clock(self, now: float) -> None:
         """If the wall clock has jumped, close the links whose certificates are now expired.
 
         Setting the clock back closes no links.
         """
-        jump = self._trust.look_at_clock(now)
+        jump = self._revalidator.check_clock(now)
         if jump is None:
             return
         self._events.append(jump)
         for link in tuple(self._links):
             link.close_if_expired(now)
-            self._touched[link] = None
+            self._dirty[link] = None
             if link.state is LinkState.CLOSING:
                 self._on_ended(link, now)
-        self.judge_links(now)
+        self.revalidate_links(now)
 
     def _replace_outdated(self, now: float) -> None:
         """Dial replacements for outdated links, and close those whose grace period is over."""
         in_progress = sum(
-            bool(link.replaces) and link.state in (LinkState.DIALLING, LinkState.GREETING)
+            bool(link.replaces) and link.state in (LinkState.DIALING, LinkState.AWAITING_HELLO)
             for link in self._links
         )
-        to_replace, to_close = self._trust.due(self.links(), in_progress, now)
+        to_replace, to_close = self._revalidator.due(self.links(), in_progress, now)
         for link in to_close:
-            self._tell_security("link.untrusted", peer=link.peer)
-            group = self._pair_of[link.peer]
-            self._close_pair(group, CloseCode.CERT_REVOKED, "certificate trusted no more", now)
+            self._emit_security_event("link.untrusted", peer=link.peer)
+            group = self._by_peer[link.peer]
+            self._close_group(group, CloseCode.CERT_REVOKED, "certificate trusted no more", now)
         for link in to_replace:
             self.replace(link.peer, now)
 
     def close(self, now: float, code: int, reason: str) -> None:
         """Close every link and stop creating new ones. Check `closed` for completion."""
         self._closing = True
-        self._wishes.clear()
+        self._reconnector.clear()
         for link in tuple(self._links):
             link.close(code, reason, now)
-            self._touched[link] = None
+            self._dirty[link] = None
 
     @property
     def closed(self) -> bool:
         """Whether every link has sent its CONNECTION_CLOSE."""
         return self._closing and all(
-            link.state in (LinkState.CLOSING, LinkState.CLOSED) and not link.engine.close_is_due
+            link.state in (LinkState.CLOSING, LinkState.CLOSED) and not link.engine.close_pending
             for link in self._links
         )
 
@@ -278,11 +288,11 @@ class Endpoint:
         for data, address in datagrams:
             if type(data) is bytes:
                 self.receive(data, address, now)
-            elif not self._feed_run(data, address, now):
-                for datagram in data.cut():
+            elif not self._feed_batch(data, address, now):
+                for datagram in data.split():
                     self.receive(datagram, address, now)
 
-    def _feed_run(self, batch: Run, address: Address, now: float) -> bool:
+    def _feed_batch(self, batch: DatagramBatch, address: Address, now: float) -> bool:
         """Pass a GRO batch to its link. Return False if it must be split up instead."""
         data = batch.data
         link = self._by_cid.get(data[1:9])
@@ -291,18 +301,18 @@ class Endpoint:
             or link.state is not LinkState.UP
             or link.address != address
             or data[0] & 0xC0 != 0x40
-            or batch.size > self._taken_bytes
+            or batch.segment_size > self._receive_bytes_max
         ):
             return False
-        self._touched[link] = self._fed[link] = None
-        self._fed_at = now
+        self._dirty[link] = self._fed_links[link] = None
+        self._last_fed_at = now
         try:
             # If the engine stops partway, it discards the repeated packets as duplicates.
-            if not link.engine.receive_run(data, batch.size, now):
+            if not link.engine.receive_batch(data, batch.segment_size, now):
                 return False
         except Exception:
-            self._hard_drop(link, now)
-        self.counters.datagrams_in += -(-len(data) // batch.size)
+            self._abort(link, now)
+        self.counters.datagrams_in += -(-len(data) // batch.segment_size)
         self.counters.bytes_in += len(data)
         return True
 
@@ -310,108 +320,112 @@ class Endpoint:
         """Process one UDP payload. Never raises, whatever it contains."""
         self.counters.datagrams_in += 1
         self.counters.bytes_in += len(data)
-        header = look(data, self._taken_bytes)
-        if header.shape is Shape.DROP:
+        header = classify(data, self._receive_bytes_max)
+        if header.kind is DatagramType.DROP:
             self.counters.filtered += 1
             return
         link = self._by_cid.get(header.destination_cid)
         if link is not None:
-            if link.dialled or header.shape is not Shape.RETRY:
+            if link.dialed or header.kind is not DatagramType.RETRY:
                 self._feed(link, data, address, now)
             return
-        if header.shape is Shape.INITIAL and not self._closing:
+        if header.kind is DatagramType.INITIAL and not self._closing:
             try:
-                self._on_stranger(header, data, address, now)
+                self._on_initial(header, data, address, now)
             except Exception:
-                self._note_error()
+                self._log_error()
         else:
             self.counters.filtered += 1
 
-    def _on_stranger(self, header: Verdict, data: bytes, address: Address, now: float) -> None:
+    def _on_initial(
+        self, header: DatagramHeader, data: bytes, address: Address, now: float
+    ) -> None:
         if len(header.destination_cid) < 8:
             self.counters.filtered += 1
             return
         if not header.token:
-            retry = self._strangers.make_retry(header, address, len(data), now)
+            retry = self._acceptor.make_retry(header, address, len(data), now)
             if retry is not None:
                 self._outgoing.append((retry, address))
             return
-        admitted = self._strangers.admit(header, address, len(self._links), now)
+        admitted = self._acceptor.admit(header, address, len(self._links), now)
         if admitted is None:
             return
         original_cid, rtt_s, packet_bytes = admitted
-        self._look_at_clock(now)
+        self._check_clock(now)
         link = self._connector.accept(
             address,
             original_cid,
             header.destination_cid,
             now,
-            trip_s=rtt_s,
+            rtt_s=rtt_s,
             packet_bytes=packet_bytes,
         )
         self.counters.accepted += 1
-        self._adopt(link)
+        self._add_link(link)
         self._by_cid[header.destination_cid] = link
         link.connection_ids.add(header.destination_cid)
         self._feed(link, data, address, now)
 
-    def _adopt(self, link: Link) -> None:
+    def _add_link(self, link: Link) -> None:
         self._links[link] = None
-        if not link.dialled:
-            self._strangers.add(link)
+        if not link.dialed:
+            self._acceptor.add(link)
         self._refresh_cids(link)
-        self._touched[link] = None
+        self._dirty[link] = None
 
     def _feed(self, link: Link, data: bytes, address: Address, now: float) -> None:
-        self._touched[link] = None
+        self._dirty[link] = None
         try:
             changes = link.engine.address_changes
             link.receive(data, address, now)
             if link.engine.address_changes > changes:
                 self.counters.moved += 1
-                self._tell_security(
-                    "link.address_changed", peer=link.proved, address=join_address(*address)
+                self._emit_security_event(
+                    "link.address_changed",
+                    peer=link.authenticated_id,
+                    address=join_address(*address),
                 )
         except Exception:
-            self._hard_drop(link, now)
+            self._abort(link, now)
             return
         if link.state is LinkState.UP:
             # Datagrams arrive in bursts, so `_process_fed_links` handles their events together.
-            self._fed[link] = None
-            self._fed_at = now
+            self._fed_links[link] = None
+            self._last_fed_at = now
         else:
-            self._take(link, now)
+            self._process_events(link, now)
 
-    def _take_fed(self) -> None:
-        links, self._fed = self._fed, {}
+    def _process_fed_links(self) -> None:
+        links, self._fed_links = self._fed_links, {}
         for link in links:
             if link in self._links:
-                self._take(link, self._fed_at)
+                self._process_events(link, self._last_fed_at)
 
     def transmit(self, now: float) -> list[tuple[bytes, Address]]:
         """Return the outgoing packets of all links, each with its destination address."""
-        self._take_fed()
+        self._process_fed_links()
         out, self._outgoing = self._outgoing, []
         arm = self._timers.arm
-        while self._touched:
-            dirty = [*self._touched]
-            self._touched.clear()
+        while self._dirty:
+            dirty = [*self._dirty]
+            self._dirty.clear()
             for link in dirty:
                 if link not in self._links:
                     continue
                 try:
                     link.flush(now)
                     out += link.engine.datagrams_to_send(now)
-                    while link.datagrams_waiting:
+                    while link.has_datagram_ready:
                         link.flush(now)
                         out += link.engine.datagrams_to_send(now)
                     arm(link)
                 except Exception:
-                    self._hard_drop(link, now)
+                    self._abort(link, now)
                     continue
-                group = self._pair_of.get(link.peer) if link.is_settled else None
-                if group is None or group.contenders:
-                    self._take(link, now)
+                group = self._by_peer.get(link.peer) if link.is_steady else None
+                if group is None or group.candidates:
+                    self._process_events(link, now)
         self.counters.datagrams_out += len(out)
         self.counters.bytes_out += sum(map(len, map(_PAYLOAD, out)))
         return out
@@ -421,37 +435,43 @@ class Endpoint:
     def next_deadline(self) -> float | None:
         """Return the time at which `advance` must next be called, or None."""
         deadline = self._timers.next_deadline()
-        for other in (self._wishes.next_dial_at, self._trust.next_deadline()):
+        for other in (self._reconnector.next_dial_at, self._revalidator.next_deadline()):
             if other is not None and (deadline is None or other < deadline):
                 deadline = other
         return deadline
 
-    def settle_timers(self) -> None:
+    def reschedule_timers(self) -> None:
         """Make `next_deadline` exact. Without this call it may be too early."""
-        self._timers.settle()
+        self._timers.reschedule()
 
     def advance(self, now: float) -> None:
         """Handle all timers that are due at `now`."""
-        self._take_fed()
-        self._look_at_clock(now)
-        self._timers.settle()
+        self._process_fed_links()
+        self._check_clock(now)
+        self._timers.reschedule()
         while (link := self._timers.pop(now)) is not None:
-            self._touched[link] = None
+            self._dirty[link] = None
             try:
                 link.advance(now)
-                if link.engine.is_stuck and self._is_in_use(link) and not self._settings.loopback:
+                if (
+                    link.engine.is_black_holed
+                    and self._is_active(link)
+                    and not self._settings.loopback
+                ):
                     # Loopback has no MTU black holes.
-                    self._relief.begin(link, self.dial, now)
-                if link.judge_at <= now:
-                    (self._on_hello if link.hello is not None else self._on_shaken)(link, now)
+                    self._black_holes.dial_replacement(link, self.dial, now)
+                if link.recheck_at <= now:
+                    (self._on_hello if link.hello is not None else self._on_handshake_completed)(
+                        link, now
+                    )
             except Exception:
-                self._hard_drop(link, now)
+                self._abort(link, now)
                 continue
-            self._take(link, now)
-        dial_at = self._wishes.next_dial_at
+            self._process_events(link, now)
+        dial_at = self._reconnector.next_dial_at
         if dial_at is not None and dial_at <= now:
-            self._wishes.dial_due(self.dial, self._pair_of, now)
-        revalidate_at = self._trust.next_deadline()
+            self._reconnector.dial_due(self.dial, self._by_peer, now)
+        revalidate_at = self._revalidator.next_deadline()
         if revalidate_at is not None and revalidate_at <= now and not self._closing:
             self._replace_outdated(now)
 
@@ -459,7 +479,7 @@ class Endpoint:
 
     def poll(self) -> list[Event]:
         """Return and clear the pending events."""
-        self._take_fed()
+        self._process_fed_links()
         events = self._events[:]
         self._events.clear()
         return events
@@ -469,51 +489,53 @@ class Endpoint:
         """Whether `poll` has something to return."""
         return bool(self._events)
 
-    def _take(self, link: Link, now: float) -> None:
+    def _process_events(self, link: Link, now: float) -> None:
         """Process a link's events, holding them back from the driver until the peer is accepted."""
         try:
-            events, hello_received, handshake_done = link.take_events(now)
-            if handshake_done and link.state is LinkState.GREETING:
-                self._on_shaken(link, now)
+            events, hello_received, handshake_done = link.process_events(now)
+            if handshake_done and link.state is LinkState.AWAITING_HELLO:
+                self._on_handshake_completed(link, now)
             self._refresh_cids(link)
             if hello_received:
                 self._on_hello(link, now)
         except Exception:
-            self._hard_drop(link, now)
+            self._abort(link, now)
             return
-        group = self._pair_of.get(link.peer) if link.greeted else None
+        group = self._by_peer.get(link.peer) if link.was_established else None
         if link.state in (LinkState.UP, LinkState.DRAINING) or link.announced:
-            if link.announced or len(link.undecided) + len(events) > UNDECIDED_EVENTS_MAX:
-                self._events += link.take_undecided()
+            if link.announced or len(link.held_events) + len(events) > HELD_EVENTS_MAX:
+                self._events += link.pop_held_events()
                 self._events += events
             else:
-                link.undecided += events
-            if link.peer_wants_changed:
-                link.peer_wants_changed = False
+                link.held_events += events
+            if link.wanted_by_peer_changed:
+                link.wanted_by_peer_changed = False
                 self._on_wanted(link, now)
         if group is not None:
-            if group.up is link:
-                self._events += link.writable()
-            if group.contenders:
-                self._pairs.choose(group, now)
+            if group.active is link:
+                self._events += link.writable_events()
+            if group.candidates:
+                self._peer_links.choose(group, now)
         if link.state in (LinkState.CLOSING, LinkState.CLOSED):
             self._on_ended(link, now)
 
-    def _on_shaken(self, link: Link, now: float) -> None:
+    def _on_handshake_completed(self, link: Link, now: float) -> None:
         """Start the Hello exchange.
 
         The dialer goes first, so that the acceptor's Hello can include its record of that specific
         process. With peers older than wire version 1.2, the acceptor goes first.
         """
-        if not link.engine.reads_names:
-            if not self._is_plain:
+        if not link.engine.speaks_wire_1_2:
+            if not self._has_legacy_id:
                 link.close(CloseCode.VERSION, "instances need wire 1.2", now)
                 return
-            link.show = self._show
-        elif link in self._relief and not self._relief.may_take_over(link, self._end, now):
+            link.legacy_filter = self._legacy_filter
+        elif link in self._black_holes and not self._black_holes.may_take_over(
+            link, self._close_link, now
+        ):
             return
-        if link.dialled == link.engine.dialler_is_first:
-            link.greet(self._greeter.make(link))
+        if link.dialed == link.engine.dialer_hello_first:
+            link.send_hello(self._hello.build(link))
 
     def _refresh_cids(self, link: Link) -> None:
         current = link.engine.connection_ids
@@ -530,66 +552,70 @@ class Endpoint:
                     del self._by_cid[cid]
 
     def _on_hello(self, link: Link, now: float) -> None:
-        if not self._greeter.accept(link, now):
+        if not self._hello.accept(link, now):
             return
-        if link in self._relief and not self._relief.may_take_over(link, self._end, now):
+        if link in self._black_holes and not self._black_holes.may_take_over(
+            link, self._close_link, now
+        ):
             return
-        if link.dialled != link.engine.dialler_is_first:
-            link.greet(self._greeter.make(link))
-        self._strangers.note_greeted(link)
+        if link.dialed != link.engine.dialer_hello_first:
+            link.send_hello(self._hello.build(link))
+        self._acceptor.clear_half_open(link)
         self.counters.greeted += 1
-        link.become_up(now)
-        self._wishes.note_up(link)
-        self._pairs.add(link, now)
+        link.establish(now)
+        self._reconnector.on_link_up(link)
+        self._peer_links.add(link, now)
 
     def _on_wanted(self, link: Link, now: float) -> None:
         peer = link.peer
-        if not link.peer_wants and peer not in self._wishes:
-            group = self._pair_of.get(peer)
-            if group is not None and group.up is link:
-                self._close_pair(group, CloseCode.GOING_AWAY, "not wanted", now)
+        if not link.wanted_by_peer and peer not in self._reconnector:
+            group = self._by_peer.get(peer)
+            if group is not None and group.active is link:
+                self._close_group(group, CloseCode.GOING_AWAY, "not wanted", now)
 
-    def _is_in_use(self, link: Link) -> bool:
-        return link.state is LinkState.UP and self._pair_of[link.peer].up is link
+    def _is_active(self, link: Link) -> bool:
+        return link.state is LinkState.UP and self._by_peer[link.peer].active is link
 
-    def _end(self, link: Link, code: int, reason: str, now: float) -> None:
+    def _close_link(self, link: Link, code: int, reason: str, now: float) -> None:
         link.close(code, reason, now)
-        self._touched[link] = None
+        self._dirty[link] = None
         self._on_ended(link, now)
 
-    def _close_pair(self, group: Pair, code: int, reason: str, now: float) -> None:
+    def _close_group(self, group: LinkGroup, code: int, reason: str, now: float) -> None:
         links = group.links()
         for link in links:
             link.close(code, reason, now)
-            self._touched[link] = None
+            self._dirty[link] = None
         for link in links:
             self._on_ended(link, now)
 
     def _on_ended(self, link: Link, now: float) -> None:
         """Report the end of a link once, and remove the link when it is fully closed."""
         if link.state is LinkState.CLOSED:
-            self._forget(link)
+            self._remove_link(link)
         if link.ended:
             return
         link.ended = True
-        self._strangers.note_greeted(link)
+        self._acceptor.clear_half_open(link)
         if link.close_code == CloseCode.LIMIT_EXCEEDED and not link.closed_by_peer:
-            self._tell_security("limit.hit", peer=link.proved, what=link.close_reason)
-        if not link.greeted:
-            self._on_never_up(link, now)
+            self._emit_security_event(
+                "limit.hit", peer=link.authenticated_id, what=link.close_reason
+            )
+        if not link.was_established:
+            self._on_setup_failed(link, now)
             return
-        if self._pairs.remove(link, now):
-            self._wishes.note_down(link, now)
+        if self._peer_links.remove(link, now):
+            self._reconnector.on_link_down(link, now)
 
-    def _on_never_up(self, link: Link, now: float) -> None:
-        self._refusals.note(link, now)
-        if not link.dialled or link in self._relief:
+    def _on_setup_failed(self, link: Link, now: float) -> None:
+        self._rejections.record(link, now)
+        if not link.dialed or link in self._black_holes:
             return
-        if link.policy.expected not in self._pair_of:
-            self._events.append(self._refusals.dial_failed(link))
-        self._wishes.note_failed_dial(link, now)
+        if link.policy.expected not in self._by_peer:
+            self._events.append(self._rejections.dial_failed(link))
+        self._reconnector.on_dial_failed(link, now)
 
-    def _forget(self, link: Link) -> None:
+    def _remove_link(self, link: Link) -> None:
         if link not in self._links:
             return
         del self._links[link]
@@ -597,8 +623,8 @@ class Endpoint:
         for lane, (sent, received, _) in link.traffic().items():
             before = self._traffic[lane]
             self._traffic[lane] = (before[0] + sent, before[1] + received)
-        if not link.dialled:
-            self._strangers.remove(link)
+        if not link.dialed:
+            self._acceptor.remove(link)
         for cid in link.connection_ids:
             if self._by_cid.get(cid) is link:
                 del self._by_cid[cid]
@@ -607,16 +633,16 @@ class Endpoint:
             link.release()
         except Exception:
             # The link may have been dropped because its engine raises.
-            self._note_error()
+            self._log_error()
 
-    def _hard_drop(self, link: Link, now: float) -> None:
+    def _abort(self, link: Link, now: float) -> None:
         """Drop a link that raised an exception, without attempting to close it cleanly."""
-        self._note_error()
+        self._log_error()
         link.state = LinkState.CLOSED
         link.close_reason = link.close_reason or "internal error"
         self._on_ended(link, now)
 
-    def _note_error(self) -> None:
+    def _log_error(self) -> None:
         self.counters.hard_dropped += 1
         if self.counters.hard_dropped <= TRACEBACKS_MAX:
             logger.warning(
@@ -625,5 +651,5 @@ class Endpoint:
                 extra={"event": "net.error"},
             )
 
-    def _tell_security(self, kind: str, **fields: object) -> None:
+    def _emit_security_event(self, kind: str, **fields: object) -> None:
         self._events.append(SecurityEvent(kind, fields))

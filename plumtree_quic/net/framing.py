@@ -13,7 +13,7 @@ from plumtree_quic.wire import FRAME_BYTES_MAX, HELLO_BYTES_MAX, varint
 CONTROL_FRAME_BYTES_MAX = HELLO_BYTES_MAX + 16_384
 _SMALL_FRAME_BYTES_MAX = 65_536
 
-FRAME_BYTES_MAX_OF: dict[Lane, int] = {
+FRAME_BYTES_MAX_BY_LANE: dict[Lane, int] = {
     Lane.CONTROL: CONTROL_FRAME_BYTES_MAX,
     Lane.GRAFT: _SMALL_FRAME_BYTES_MAX,
     Lane.IHAVE: _SMALL_FRAME_BYTES_MAX,
@@ -25,7 +25,7 @@ FRAME_BYTES_MAX_OF: dict[Lane, int] = {
 """Maximum frame body size per lane. A longer frame is rejected as soon as its length is read."""
 
 
-def frame(parts: tuple[bytes, ...]) -> tuple[bytes, ...]:
+def add_length_prefix(parts: tuple[bytes, ...]) -> tuple[bytes, ...]:
     """Return the parts of a frame body, prefixed with their total length."""
     if len(parts) == 1:
         return (varint(len(parts[0])) + parts[0],)
@@ -33,7 +33,7 @@ def frame(parts: tuple[bytes, ...]) -> tuple[bytes, ...]:
     return (varint(sum(map(len, parts))) + first, *parts[1:])
 
 
-def take(parts: deque[bytes], queued: int, limit: int) -> bytes:
+def pop_bytes(parts: deque[bytes], queued: int, limit: int) -> bytes:
     """Pop up to `limit` bytes from the front of `parts`, whose total size is `queued`."""
     if queued <= limit:
         data = parts[0] if len(parts) == 1 else b"".join(parts)
@@ -74,7 +74,7 @@ class FrameReader:
         """
         if self._buffer:
             self._buffer += data
-            if not self._complete(self._buffer):
+            if not self._can_parse(self._buffer):
                 return []
             data = bytes(self._buffer)
             self._buffer.clear()
@@ -96,7 +96,7 @@ class FrameReader:
             self._buffer += data[offset:]
         return bodies
 
-    def _complete(self, buffer: bytearray) -> bool:
+    def _can_parse(self, buffer: bytearray) -> bool:
         size_bytes = 1 << (buffer[0] >> 6)
         if len(buffer) < size_bytes:
             return False

@@ -8,13 +8,13 @@ import attrs
 from plumtree_quic.ids import NodeId
 from plumtree_quic.messages import Feature, Hello, Record
 from plumtree_quic.net.link import CloseCode, Link
-from plumtree_quic.net.rejections import SIGN_DIFFERS
+from plumtree_quic.net.rejections import SIGNING_MISMATCH
 from plumtree_quic.net.settings import NetSettings
 from plumtree_quic.security.credentials import Credentials
 
 
 @attrs.define(eq=False)
-class Greeter:
+class HelloExchange:
     """Builds and validates Hello frames.
 
     Args:
@@ -31,11 +31,11 @@ class Greeter:
     _settings: NetSettings
     _features: int
     _record: Callable[[], Record]
-    _yours: Callable[[NodeId], Record | None]
-    _wants: Callable[[NodeId], bool]
-    _judge: Callable[[Hello, float], tuple[Hello, str]] | None
+    _peer_record: Callable[[NodeId], Record | None]
+    _is_wanted: Callable[[NodeId], bool]
+    _validate: Callable[[Hello, float], tuple[Hello, str]] | None
 
-    def make(self, link: Link) -> Hello:
+    def build(self, link: Link) -> Hello:
         """Return this node's Hello for `link`."""
         versions, peer = self._settings.versions, link.policy.expected or link.peer
         return Hello(
@@ -46,9 +46,9 @@ class Greeter:
             record=self._record(),
             datagram_bytes_max=self._settings.packet_bytes,
             link_id=os.urandom(16),
-            wanted=self._wants(peer),
+            wanted=self._is_wanted(peer),
             replaces=link.replaces,
-            yours=self._yours(peer),
+            yours=self._peer_record(peer),
             minors=bytes(versions.minors[1:]),
         )
 
@@ -77,12 +77,12 @@ class Greeter:
         if expected is not None and peer != expected:
             link.close(CloseCode.IDENTITY_MISMATCH, "another process is here", now)
             return False
-        link.name_peer(peer)
+        link.set_peer(peer)
         if (hello.features ^ self._features) & Feature.UNSIGNED:
-            link.close(CloseCode.VERSION, SIGN_DIFFERS, now)
+            link.close(CloseCode.VERSION, SIGNING_MISMATCH, now)
             return False
-        if self._judge is not None:
-            hello, rejection = self._judge(hello, now)
+        if self._validate is not None:
+            hello, rejection = self._validate(hello, now)
             if rejection:
                 link.close(CloseCode.IDENTITY_MISMATCH, f"record is {rejection}", now)
                 return False

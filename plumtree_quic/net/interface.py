@@ -15,11 +15,11 @@ from cryptography import x509
 from plumtree_quic.config.addresses import Address
 from plumtree_quic.errors import PlumtreeError
 from plumtree_quic.ids import NodeId
-from plumtree_quic.messages import Ack, Hello, Lane, Message, Ping, Record
+from plumtree_quic.messages import Ack, Frame, Hello, Lane, Ping, Record
 from plumtree_quic.net.engine import PathStats
 from plumtree_quic.net.settings import NetSettings
 
-OnDatagrams = Callable[[list[tuple[Any, Address]]], None]
+DatagramCallback = Callable[[list[tuple[Any, Address]]], None]
 """Driver callback for the datagrams read from a socket.
 
 The driver passes them to `Endpoint.receive_all` and runs any work that is due. An empty list only
@@ -27,7 +27,7 @@ wakes the driver.
 """
 
 
-class EngineFace(Protocol):
+class EngineProtocol(Protocol):
     """The part of a link's packet engine that the driver uses."""
 
     @property
@@ -42,7 +42,7 @@ class EngineFace(Protocol):
         """Send an ACK with the next packet instead of delaying it."""
 
 
-class LinkFace(Protocol):
+class LinkProtocol(Protocol):
     """A connection to one peer; see `Link`. `context` is reserved for the driver's own state."""
 
     context: object
@@ -58,51 +58,51 @@ class LinkFace(Protocol):
     @property
     def features(self) -> int: ...
     @property
-    def engine(self) -> EngineFace: ...
+    def engine(self) -> EngineProtocol: ...
     @property
-    def fresh_at(self) -> float: ...
+    def last_ack_at(self) -> float: ...
     @property
-    def greeted(self) -> bool: ...
+    def was_established(self) -> bool: ...
     @property
     def ended(self) -> bool: ...
-    def send(self, message: Message) -> None: ...
+    def send(self, message: Frame) -> None: ...
     def send_datagram(self, message: Ping | Ack, expires_at: float) -> None: ...
-    def room(self, lane: Lane) -> int: ...
+    def send_capacity(self, lane: Lane) -> int: ...
     def backlog(self, lane: Lane) -> int: ...
     def progress(self, lane: Lane) -> int: ...
     def written(self, lane: Lane) -> int: ...
     def acknowledged(self, lane: Lane) -> int: ...
-    def hold(self, lane: Lane, held: bool) -> None: ...
+    def withhold_credit(self, lane: Lane, held: bool) -> None: ...
     def path(self) -> PathStats: ...
     def close(self, code: int, reason: str, now: float) -> None: ...
 
 
-class EndpointFace(Protocol):
+class EndpointProtocol(Protocol):
     """All the links of one node; see `Endpoint`."""
 
     @property
     def closed(self) -> bool: ...
     @property
     def has_events(self) -> bool: ...
-    def link(self, peer: NodeId) -> LinkFace | None: ...
-    def links(self) -> Collection[LinkFace]: ...
-    def dial(self, address: Address, peer: NodeId | None, now: float) -> LinkFace: ...
-    def want(self, peer: NodeId, addresses: Sequence[Address], now: float) -> None: ...
-    def unwant(self, peer: NodeId, now: float) -> None: ...
+    def link(self, peer: NodeId) -> LinkProtocol | None: ...
+    def links(self) -> Collection[LinkProtocol]: ...
+    def dial(self, address: Address, peer: NodeId | None, now: float) -> LinkProtocol: ...
+    def maintain_link(self, peer: NodeId, addresses: Sequence[Address], now: float) -> None: ...
+    def release_link(self, peer: NodeId, now: float) -> None: ...
     def replace(self, peer: NodeId, now: float) -> object: ...
-    def use_credentials(self, now: float) -> None: ...
-    def judge_links(self, now: float) -> None: ...
+    def on_credentials_changed(self, now: float) -> None: ...
+    def revalidate_links(self, now: float) -> None: ...
     def receive_all(self, datagrams: list[tuple[Any, Address]], now: float) -> None: ...
     def transmit(self, now: float) -> list[tuple[bytes, Address]]: ...
     def next_deadline(self) -> float | None: ...
-    def settle_timers(self) -> None: ...
+    def reschedule_timers(self) -> None: ...
     def advance(self, now: float) -> None: ...
     def poll(self) -> "list[Event]": ...
     def stats(self) -> dict[str, int]: ...
     def close(self, now: float, code: int, reason: str) -> None: ...
 
 
-class MakeEndpoint(Protocol):
+class EndpointFactory(Protocol):
     """Creates a node's endpoint; see `Endpoint` for the arguments."""
 
     def __call__(
@@ -110,22 +110,22 @@ class MakeEndpoint(Protocol):
         settings: NetSettings,
         *,
         me: NodeId,
-        show: Callable[[Message], Message | None],
+        legacy_filter: Callable[[Frame], Frame | None],
         rng: Random,
         record: Callable[[], Record],
-        yours: Callable[[NodeId], Record | None],
-        wanted: Callable[[NodeId], bool],
+        peer_record: Callable[[NodeId], Record | None],
+        is_wanted: Callable[[NodeId], bool],
         features: int,
-        judge_hello: Callable[[Hello, float], tuple[Hello, str]],
+        validate_hello: Callable[[Hello, float], tuple[Hello, str]],
         admit: Callable[[NodeId, bytes], bool],
         is_revoked: Callable[[Sequence[x509.Certificate], NodeId], bool],
-    ) -> EndpointFace: ...
+    ) -> EndpointProtocol: ...
 
 
-class SocketFace(Protocol):
+class SocketProtocol(Protocol):
     """A bound UDP socket; see `UdpSocket`."""
 
-    joins: bool
+    delivers_batches: bool
 
     @property
     def address(self) -> Address: ...
@@ -135,7 +135,7 @@ class SocketFace(Protocol):
     def close(self) -> None: ...
 
 
-OpenSocket = Callable[[str, int, OnDatagrams], SocketFace]
+SocketFactory = Callable[[str, int, DatagramCallback], SocketProtocol]
 """Returns a socket bound to the given host and port."""
 
 
@@ -143,17 +143,17 @@ OpenSocket = Callable[[str, int, OnDatagrams], SocketFace]
 class LinkUp:
     """A peer has connected. `dialed_address` is None if the peer was the dialer."""
 
-    link: "LinkFace"
+    link: "LinkProtocol"
     peer: NodeId
     hello: Hello
-    dialled_address: tuple[str, int] | None
+    dialed_address: tuple[str, int] | None
 
 
 @attrs.frozen
 class LinkReplaced:
     """`link` has replaced the previous link to `peer`, which is now draining."""
 
-    link: "LinkFace"
+    link: "LinkProtocol"
     peer: NodeId
     hello: Hello
 
@@ -162,7 +162,7 @@ class LinkReplaced:
 class LinkDown:
     """The peer has disconnected. Frames in flight may have been lost."""
 
-    link: "LinkFace"
+    link: "LinkProtocol"
     peer: NodeId
     code: int
     reason: str
@@ -185,24 +185,24 @@ class DialFailed:
     address: tuple[str, int]
     peer: NodeId | None
     error: PlumtreeError
-    refused: bool = False
-    turned_down: bool = False
+    cert_rejected: bool = False
+    incompatible: bool = False
 
 
 @attrs.frozen
-class Received:
+class FrameReceived:
     """A frame arrived. Frames on the same lane arrive in the order they were sent."""
 
-    link: "LinkFace"
+    link: "LinkProtocol"
     peer: NodeId
-    message: Message
+    message: Frame
 
 
 @attrs.frozen
 class DatagramReceived:
     """A probe or its ack arrived. Datagrams may be reordered or lost."""
 
-    link: "LinkFace"
+    link: "LinkProtocol"
     peer: NodeId
     message: Ping | Ack
 
@@ -211,16 +211,16 @@ class DatagramReceived:
 class Writable:
     """A blocked lane is writable again: at least half of its window is free."""
 
-    link: "LinkFace"
+    link: "LinkProtocol"
     peer: NodeId
     lane: Lane
 
 
 @attrs.frozen
-class Fresh:
+class PeerActive:
     """Liveness signal: the peer acknowledged new packets. Emitted at most ten times per second."""
 
-    link: "LinkFace"
+    link: "LinkProtocol"
     peer: NodeId
 
 
@@ -237,10 +237,10 @@ Event = (
     | LinkReplaced
     | LinkDown
     | DialFailed
-    | Received
+    | FrameReceived
     | DatagramReceived
     | Writable
-    | Fresh
+    | PeerActive
     | SecurityEvent
 )
 

@@ -11,9 +11,14 @@ import attrs
 
 from plumtree_quic import wire
 from plumtree_quic.errors import WireError
-from plumtree_quic.messages import LANE_OF, Credit, Hello, Lane, Message
+from plumtree_quic.messages import LANE_OF, Credit, Frame, Hello, Lane
 from plumtree_quic.net.engine import Engine
-from plumtree_quic.net.framing import FRAME_BYTES_MAX_OF, FrameReader, frame, take
+from plumtree_quic.net.framing import (
+    FRAME_BYTES_MAX_BY_LANE,
+    FrameReader,
+    add_length_prefix,
+    pop_bytes,
+)
 
 # Slightly more than two maximum-size frames: credit is granted after half a window, and an
 # incomplete frame must fit in the other half.
@@ -27,7 +32,7 @@ BACKLOG_BYTES_MAX = 4 << 20
 # Limit on data received before the Hello. With 64 KiB of handshake data, this bounds a half-open
 # connection at 192 KiB. A well-behaved peer sends at most an initial congestion window before its
 # Hello is acknowledged.
-EARLY_BYTES_MAX = 131_072
+PRE_HELLO_BYTES_MAX = 131_072
 
 
 @attrs.define
@@ -49,10 +54,10 @@ class _SendingLane:
     queued: int = 0
     sent: int = 0
     consumed: int = 0
-    starved: bool = False
+    blocked: bool = False
 
     @property
-    def room(self) -> int:
+    def capacity(self) -> int:
         return self.window - (self.sent - self.consumed) - self.queued
 
 
@@ -66,12 +71,12 @@ class SendingLanes:
         over_limit: the name of the buffer limit that was exceeded, or an empty string.
     """
 
-    def __init__(self, engine: Engine, lane_window: int, *, dialled: bool) -> None:
+    def __init__(self, engine: Engine, lane_window: int, *, dialed: bool) -> None:
         self.engine = engine
         self._encoder = wire.LinkEncoder()
         large = (Lane.GOSSIP, Lane.SYNC, Lane.DIRECT, Lane.BULK)
         large_window = min(lane_window, WINDOW_BYTES_MAX)
-        first_stream = 2 if dialled else 3
+        first_stream = 2 if dialed else 3
         self._lanes = [
             _SendingLane(
                 lane=lane,
@@ -81,7 +86,7 @@ class SendingLanes:
             for lane in Lane
         ]
         self._in_flight_max = CONTROL_BACKLOG_BYTES_MAX + sum(out.window for out in self._lanes)
-        self.is_starved = False
+        self.is_blocked = False
         self.queued = 0
         self.over_limit = ""
 
@@ -90,9 +95,9 @@ class SendingLanes:
         for out in self._lanes:
             self.engine.send_stream_data(out.stream_id, bytes((out.lane,)))
 
-    def add(self, message: Message) -> None:
+    def add(self, message: Frame) -> None:
         """Queue `message` on its lane."""
-        parts = frame(self._encoder.encode(message))
+        parts = add_length_prefix(self._encoder.encode(message))
         out = self._lanes[Lane.CONTROL if isinstance(message, Hello) else LANE_OF[type(message)]]
         size = sum(map(len, parts))
         out.queued += size
@@ -122,16 +127,16 @@ class SendingLanes:
         if out.lane is Lane.CONTROL:
             capacity = out.queued
         if capacity < out.queued:
-            out.starved = self.is_starved = True
+            out.blocked = self.is_blocked = True
             if capacity <= 0:
                 return
-        data = take(out.queue, out.queued, capacity)
+        data = pop_bytes(out.queue, out.queued, capacity)
         out.queued -= len(data)
         self.queued -= len(data)
         out.sent += len(data)
         self.engine.send_stream_data(out.stream_id, data)
 
-    def take_credit(self, credit: Credit) -> bool:
+    def apply_credit(self, credit: Credit) -> bool:
         """Apply a Credit frame. Return whether it advanced any lane.
 
         Raises:
@@ -146,12 +151,12 @@ class SendingLanes:
             out.consumed = consumed
         return advanced
 
-    def room(self, lane: Lane) -> int:
+    def send_capacity(self, lane: Lane) -> int:
         """Return the bytes that `lane` can accept without waiting for credit; may be negative."""
         out = self._lanes[lane]
-        capacity = out.room
+        capacity = out.capacity
         if capacity <= 0:
-            out.starved = self.is_starved = True
+            out.blocked = self.is_blocked = True
         return capacity
 
     def backlog(self, lane: Lane) -> int:
@@ -188,20 +193,20 @@ class SendingLanes:
         """Return (lane, bytes sent, bytes queued) for each lane."""
         return [(out.lane, out.sent, out.queued) for out in self._lanes]
 
-    def inherit(self, older: "SendingLanes") -> None:
+    def inherit_waiters(self, older: "SendingLanes") -> None:
         """Take over the senders that are blocked on `older`."""
         for out, old in zip(self._lanes, older._lanes, strict=True):
-            out.starved = old.starved
-        self.is_starved = older.is_starved
+            out.blocked = old.blocked
+        self.is_blocked = older.is_blocked
 
-    def writable(self) -> list[Lane]:
+    def pop_writable(self) -> list[Lane]:
         """Unblock and return the blocked lanes that now have half of their window free."""
         lanes = []
         for out in self._lanes:
-            if out.starved and out.room >= out.window // 2:
-                out.starved = False
+            if out.blocked and out.capacity >= out.window // 2:
+                out.blocked = False
                 lanes.append(out.lane)
-        self.is_starved = any(out.starved for out in self._lanes)
+        self.is_blocked = any(out.blocked for out in self._lanes)
         return lanes
 
     def clear(self) -> None:
@@ -235,18 +240,18 @@ class ReceivingLanes:
             buffered, because QUIC does not order data across streams.
     """
 
-    def __init__(self, *, dialled: bool) -> None:
+    def __init__(self, *, dialed: bool) -> None:
         self._decoder = wire.LinkDecoder()
-        self._stream_kind = 3 if dialled else 2
+        self._stream_type = 3 if dialed else 2
         self._lanes: dict[int, _ReceivingLane] = {}
         self._held: dict[Lane, bool] = {}
         # True if a Credit frame may be due on some lane.
         self._is_credit_due = False
-        self._early: dict[int, bytearray] = {}
-        self._early_bytes = 0
-        self.is_greeted = False
+        self._pre_hello: dict[int, bytearray] = {}
+        self._pre_hello_bytes = 0
+        self.hello_received = False
 
-    def read(self, stream_id: int, data: bytes) -> Iterator[tuple[Lane, Message]]:
+    def read(self, stream_id: int, data: bytes) -> Iterator[tuple[Lane, Frame]]:
         """Yield the frames that `data` completes.
 
         Raises:
@@ -258,11 +263,11 @@ class ReceivingLanes:
         if entry is None:
             entry, data = self._open(stream_id, data)
         lane = entry.lane
-        if not self.is_greeted and lane is not Lane.CONTROL:
-            self._early_bytes += len(data)
-            if self._early_bytes > EARLY_BYTES_MAX:
+        if not self.hello_received and lane is not Lane.CONTROL:
+            self._pre_hello_bytes += len(data)
+            if self._pre_hello_bytes > PRE_HELLO_BYTES_MAX:
                 raise WireError("too much before hello")
-            self._early.setdefault(stream_id, bytearray()).extend(data)
+            self._pre_hello.setdefault(stream_id, bytearray()).extend(data)
             return
         for body, size in entry.reader.feed(data):
             message = self._decoder.decode(lane, body)
@@ -271,15 +276,15 @@ class ReceivingLanes:
                 self._is_credit_due = True
             yield lane, message
         if lane is Lane.CONTROL:
-            if self.is_greeted and self._early:
-                buffered, self._early = self._early, {}
+            if self.hello_received and self._pre_hello:
+                buffered, self._pre_hello = self._pre_hello, {}
                 for buffered_id, buffered_data in buffered.items():
                     yield from self.read(buffered_id, bytes(buffered_data))
         elif entry.consumed + entry.reader.buffered - entry.granted > WINDOW_BYTES_MAX:
             raise WireError("more than the credit allows")
 
     def _open(self, stream_id: int, data: bytes) -> tuple[_ReceivingLane, bytes]:
-        if stream_id % 4 != self._stream_kind:
+        if stream_id % 4 != self._stream_type:
             raise WireError("not a lane")
         try:
             lane = Lane(data[0])
@@ -288,12 +293,12 @@ class ReceivingLanes:
         if any(other.lane is lane for other in self._lanes.values()):
             raise WireError("a lane was opened twice")
         entry = _ReceivingLane(
-            lane, FrameReader(FRAME_BYTES_MAX_OF[lane]), held=self._held.get(lane, False)
+            lane, FrameReader(FRAME_BYTES_MAX_BY_LANE[lane]), held=self._held.get(lane, False)
         )
         self._lanes[stream_id] = entry
         return entry, data[1:]
 
-    def hold(self, lane: Lane, held: bool) -> None:
+    def withhold_credit(self, lane: Lane, held: bool) -> None:
         """Stop granting credit for `lane` if `held` is true; otherwise resume."""
         for entry in self._lanes.values():
             if entry.lane is lane:
@@ -301,7 +306,7 @@ class ReceivingLanes:
         self._held[lane] = held
         self._is_credit_due = True
 
-    def take_credit(self) -> Credit | None:
+    def next_credit(self) -> Credit | None:
         """Return the next Credit frame to send, or None if too little has been consumed."""
         if not self._is_credit_due:
             return None
@@ -325,6 +330,6 @@ class ReceivingLanes:
 
     def clear(self) -> None:
         """Discard incomplete frames."""
-        self._early.clear()
+        self._pre_hello.clear()
         for entry in self._lanes.values():
             entry.reader.clear()

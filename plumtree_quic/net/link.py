@@ -25,7 +25,7 @@ from plumtree_quic import wire
 from plumtree_quic.config.addresses import Address
 from plumtree_quic.errors import WireError
 from plumtree_quic.ids import NodeId
-from plumtree_quic.messages import Ack, Credit, Goodbye, Hello, Lane, Message, Ping, Wanted
+from plumtree_quic.messages import Ack, Credit, Frame, Goodbye, Hello, Lane, LinkWanted, Ping
 from plumtree_quic.net.engine import (
     DATAGRAM_PAYLOAD_BYTES_MAX,
     HANDSHAKE_PACKET_BYTES,
@@ -39,22 +39,22 @@ from plumtree_quic.net.engine import (
     StreamDataReceived,
     StreamReset,
 )
-from plumtree_quic.net.interface import DatagramReceived, Event, Fresh, Received, Writable
+from plumtree_quic.net.interface import DatagramReceived, Event, FrameReceived, PeerActive, Writable
 from plumtree_quic.net.lanes import ReceivingLanes, SendingLanes
-from plumtree_quic.net.pmtud import PacketSize
+from plumtree_quic.net.pmtud import MtuDiscovery
 from plumtree_quic.net.settings import NetSettings
 from plumtree_quic.security.signatures import key_id_of
 
-DATAGRAMS_MAX = 256
+QUEUED_DATAGRAMS_MAX = 256
 # Limit on Credit and Goodbye frames that change nothing. A well-behaved peer sends none.
-IDLE_FRAMES_MAX = 64
-FRESH_EVERY_S = 0.1
+REDUNDANT_FRAMES_MAX = 64
+PEER_ACTIVE_INTERVAL_S = 0.1
 # Minimum timeout of the liveness check that runs when a newer link could replace this one.
-PROOF_OF_LIFE_S = 1.0
+LIVENESS_TIMEOUT_S = 1.0
 # Identifies the PING of a liveness check.
-_PROOF_UID = 7
+_LIVENESS_UID = 7
 # A timer that fires this late indicates a local stall, not an unresponsive peer.
-STOOD_STILL_S = 0.2
+STALL_THRESHOLD_S = 0.2
 
 
 class CloseCode:
@@ -75,17 +75,17 @@ class CloseCode:
 class LinkState(Enum):
     """The lifecycle state of a link."""
 
-    DIALLING = "dialing"
-    GREETING = "awaiting_hello"
+    DIALING = "dialing"
+    AWAITING_HELLO = "awaiting_hello"
     UP = "up"
     DRAINING = "draining"
     CLOSING = "closing"
     CLOSED = "closed"
 
 
-_MOVES: dict[LinkState, tuple[LinkState, ...]] = {
-    LinkState.DIALLING: (LinkState.GREETING, LinkState.CLOSING, LinkState.CLOSED),
-    LinkState.GREETING: (LinkState.UP, LinkState.CLOSING, LinkState.CLOSED),
+_TRANSITIONS: dict[LinkState, tuple[LinkState, ...]] = {
+    LinkState.DIALING: (LinkState.AWAITING_HELLO, LinkState.CLOSING, LinkState.CLOSED),
+    LinkState.AWAITING_HELLO: (LinkState.UP, LinkState.CLOSING, LinkState.CLOSED),
     LinkState.UP: (LinkState.DRAINING, LinkState.CLOSING, LinkState.CLOSED),
     LinkState.DRAINING: (LinkState.CLOSING, LinkState.CLOSED),
     LinkState.CLOSING: (LinkState.CLOSED,),
@@ -131,59 +131,59 @@ class Link:
     _settings: NetSettings
     policy: HandshakePolicy
     address: Address
-    _heard_at: float
-    dialled: bool
+    _last_seen_at: float
+    dialed: bool
     context: object = None
     link_id: bytes = b""
     hello: Hello | None = None
     version: tuple[int, int] = (0, 0)
-    peer_wants: bool = False
-    peer_wants_changed: bool = False
-    told_wanted: bool = False
+    wanted_by_peer: bool = False
+    wanted_by_peer_changed: bool = False
+    advertised_wanted: bool = False
     close_code: int = 0
     close_reason: str = ""
     closed_by_peer: bool = False
     alert: int | None = None
-    greeted: bool = False
+    was_established: bool = False
     announced: bool = False
     ended: bool = False
-    undecided: list[Event] = attrs.field(factory=list)
+    held_events: list[Event] = attrs.field(factory=list)
     replaces: bytes = b""
-    judge_at: float = float("inf")
+    recheck_at: float = float("inf")
     connection_ids: set[bytes] = attrs.field(factory=set)
     timer: float | None = None
-    proved_alive: bool = False
-    failed_to_answer: bool = False
-    show: Callable[[Message], Message | None] | None = None
+    liveness_confirmed: bool = False
+    liveness_timed_out: bool = False
+    legacy_filter: Callable[[Frame], Frame | None] | None = None
     _peer: NodeId | None = None
     _datagrams: deque[tuple[float, bytes]] = attrs.field(factory=deque)
     _datagram_expires_at: float = 0.0
-    _pinged_until: float = 0.0
-    _fresh_told_at: float = 0.0
-    _fresh_seen: float = 0.0
+    _next_ping_at: float = 0.0
+    _active_reported_at: float = 0.0
+    _reported_ack_at: float = 0.0
     _expires_at: float = float("inf")
-    _proof_due: float | None = None
-    _proof_asked_at: float = 0.0
-    _close_noted: bool = False
-    _peer_goodbye: bool = False
+    _liveness_deadline: float | None = None
+    _liveness_sent_at: float = 0.0
+    _close_recorded: bool = False
+    _goodbye_received: bool = False
     _goodbye_sent: bool = False
-    _idle_frames: int = 0
+    _redundant_frames: int = 0
 
     def __attrs_post_init__(self) -> None:
-        engine, settings, dialed = self.engine, self._settings, self.dialled
-        self.state = LinkState.DIALLING if dialed else LinkState.GREETING
-        self.first_host = self.address[0]
-        self._deadline = self._heard_at + settings.handshake_s
-        self._packet_size = PacketSize(engine)
-        self._receiving = ReceivingLanes(dialled=dialed)
-        self._sending = sending = SendingLanes(engine, settings.lane_window, dialled=dialed)
-        self.room = sending.room
+        engine, settings, dialed = self.engine, self._settings, self.dialed
+        self.state = LinkState.DIALING if dialed else LinkState.AWAITING_HELLO
+        self.initial_host = self.address[0]
+        self._deadline = self._last_seen_at + settings.handshake_s
+        self._mtu = MtuDiscovery(engine)
+        self._receiving = ReceivingLanes(dialed=dialed)
+        self._sending = sending = SendingLanes(engine, settings.lane_window, dialed=dialed)
+        self.send_capacity = sending.send_capacity
         self.backlog = sending.backlog
         self.progress = sending.progress
         self.written = sending.written
         self.acknowledged = sending.acknowledged
         self.unacknowledged = sending.unacknowledged
-        self.hold = self._receiving.hold
+        self.withhold_credit = self._receiving.withhold_credit
 
     # --- used by the driver -----------------------------------------------------------------------
 
@@ -194,7 +194,7 @@ class Link:
         return self._peer
 
     @property
-    def proved(self) -> NodeId | None:
+    def authenticated_id(self) -> NodeId | None:
         """The peer's node ID: None before the handshake, and only its identity until its Hello."""
         return self._peer or self.engine.peer_id
 
@@ -208,11 +208,11 @@ class Link:
         """The key ID of the peer's certificate."""
         return key_id_of(self.engine.peer_certificates[0].public_bytes(Encoding.DER))
 
-    def name_peer(self, node_id: NodeId) -> None:
+    def set_peer(self, node_id: NodeId) -> None:
         """Set the peer's full node ID, including the instance name from its Hello."""
         self._peer = node_id
 
-    def send(self, message: Message) -> None:
+    def send(self, message: Frame) -> None:
         """Queue `message` on its lane. Does nothing once the link has ended.
 
         At most 4 MiB are queued for a peer that does not read, including at most 1 MiB of control
@@ -220,8 +220,8 @@ class Link:
         LIMIT_EXCEEDED.
         """
         if self.state in (LinkState.UP, LinkState.DRAINING) and not self._sending.over_limit:
-            if self.show is not None:
-                filtered = self.show(message)
+            if self.legacy_filter is not None:
+                filtered = self.legacy_filter(message)
                 if filtered is None:
                     return
                 message = filtered
@@ -231,8 +231,8 @@ class Link:
         """Queue a probe or its ack. It is dropped if it has not been sent by `expires_at`."""
         if self.state is not LinkState.UP:
             return
-        data = wire.encode((self.show and self.show(message)) or message)
-        if len(data) > DATAGRAM_PAYLOAD_BYTES_MAX or len(self._datagrams) >= DATAGRAMS_MAX:
+        data = wire.encode((self.legacy_filter and self.legacy_filter(message)) or message)
+        if len(data) > DATAGRAM_PAYLOAD_BYTES_MAX or len(self._datagrams) >= QUEUED_DATAGRAMS_MAX:
             return
         self._datagrams.append((expires_at, data))
 
@@ -245,9 +245,9 @@ class Link:
         }
 
     @property
-    def fresh_at(self) -> float:
+    def last_ack_at(self) -> float:
         """When the peer last acknowledged new packets."""
-        return self.engine.fresh_at
+        return self.engine.last_ack_at
 
     def path(self) -> PathStats:
         """Return the engine's path statistics."""
@@ -259,70 +259,70 @@ class Link:
             return
         self.close_code, self.close_reason = code, reason
         self.engine.close(error_code=code, reason_phrase=reason)
-        self._become_closing(now)
+        self._start_closing(now)
 
     # --- used by the endpoint ---------------------------------------------------------------------
 
-    def greet(self, hello: Hello) -> None:
+    def send_hello(self, hello: Hello) -> None:
         """Open the lanes and send this node's Hello as the first frame."""
         self.link_id = hello.link_id
-        self.told_wanted = hello.wanted
+        self.advertised_wanted = hello.wanted
         self._sending.open()
         self._sending.add(hello)
 
-    def become_up(self, now: float) -> None:
+    def establish(self, now: float) -> None:
         """Enter the UP state after the peer's Hello has been accepted."""
-        self._move(LinkState.UP)
-        self.greeted = True
+        self._set_state(LinkState.UP)
+        self.was_established = True
         self._deadline = float("inf")
-        self._watch_expiry(now)
-        self._heard_at = now
+        self._update_expiry(now)
+        self._last_seen_at = now
         assert self.hello is not None
         largest = min(self._settings.packet_bytes, self.hello.datagram_bytes_max)
-        self._packet_size.begin(largest, self.address[0], now)
+        self._mtu.start(largest, self.address[0], now)
 
-    def tell_wanted(self, wanted: bool) -> None:
+    def send_wanted(self, wanted: bool) -> None:
         """Tell the peer whether this node wants a link to it."""
-        self.told_wanted = wanted
-        self.send(Wanted(wanted))
+        self.advertised_wanted = wanted
+        self.send(LinkWanted(wanted))
 
     def drain(self, now: float) -> None:
         """Close gracefully: once all queued data is acknowledged, or after `drain_s`."""
         if self.state is LinkState.UP:
-            self._move(LinkState.DRAINING)
+            self._set_state(LinkState.DRAINING)
             self._deadline = now + self._settings.drain_s
 
     def close_if_expired(self, now: float) -> None:
         """Close the link if either side's certificate has expired."""
         if self.state not in (LinkState.UP, LinkState.DRAINING):
             return
-        self._watch_expiry(now)
+        self._update_expiry(now)
         if self._expires_at <= now:
             self.close(CloseCode.CERT_EXPIRED, "certificate expired", now)
 
-    def ask_for_life(self, now: float) -> None:
+    def check_liveness(self, now: float) -> None:
         """Ping the peer, and later set `liveness_confirmed` or `liveness_timed_out`.
 
         The timeout is three PTOs (probe timeouts). Without an RTT sample it is the handshake
         timeout, because on a slow path every handshake packet is declared lost.
         """
-        if self._proof_due is None:
+        if self._liveness_deadline is None:
             path = self.engine.path()
             timeout_s = 3 * path.pto_s if path.rtt_s else self._settings.handshake_s
-            self._proof_due = now + max(PROOF_OF_LIFE_S, timeout_s)
-            self._proof_asked_at = now
-            self.proved_alive = self.failed_to_answer = False
-            self.engine.ping(_PROOF_UID)
+            self._liveness_deadline = now + max(LIVENESS_TIMEOUT_S, timeout_s)
+            self._liveness_sent_at = now
+            self.liveness_confirmed = self.liveness_timed_out = False
+            self.engine.ping(_LIVENESS_UID)
 
-    def inherit(self, older: "Link") -> None:
+    def inherit_waiters(self, older: "Link") -> None:
         """Take over the senders that are blocked on `older`."""
-        self._sending.inherit(older._sending)
+        self._sending.inherit_waiters(older._sending)
         # Otherwise requests still waiting for credit on `older` would be lost when it closes.
-        older.hold(Lane.DIRECT, False)
+        older.withhold_credit(Lane.DIRECT, False)
 
-    def take_undecided(self) -> list[Event]:
+    def pop_held_events(self) -> list[Event]:
         """Return and clear `held_events`."""
-        events, self.undecided = self.undecided, []
+        events, self.held_events = self.held_events, []
         return events
 
     def release(self) -> None:
@@ -331,7 +331,7 @@ class Link:
         self._sending.clear()
         self._receiving.clear()
         self._datagrams.clear()
-        self.undecided = []
+        self.held_events = []
 
     # --- packets --------------------------------------------------------------------------------
 
@@ -341,7 +341,7 @@ class Link:
         if address != self.address and self.engine.get_peer_address() == address:
             self.address = address
 
-    def take_events(self, now: float) -> tuple[list[Event], bool, bool]:
+    def process_events(self, now: float) -> tuple[list[Event], bool, bool]:
         """Process the engine's events, closing the link on a protocol violation.
 
         Returns the events for the driver, whether the peer's Hello just arrived, and whether the
@@ -353,9 +353,9 @@ class Link:
         engine = self.engine
         while (event := engine.next_event()) is not None:
             if isinstance(event, ConnectionTerminated):
-                self._note_close(event)
+                self._record_close(event)
                 if self.state is not LinkState.CLOSED:
-                    self._move(LinkState.CLOSED)
+                    self._set_state(LinkState.CLOSED)
             elif self.state in (LinkState.CLOSING, LinkState.CLOSED):
                 # Ignore anything that arrives after a protocol violation or a replacement.
                 continue
@@ -371,48 +371,48 @@ class Link:
             elif isinstance(event, HandshakeCompleted):
                 handshake_done = True
                 engine = event.engine
-                self.engine = self._sending.engine = self._packet_size.engine = engine
+                self.engine = self._sending.engine = self._mtu.engine = engine
                 self._peer = engine.peer_id
-                self._deadline = now + self._settings.welcome_s
-                if self.state is LinkState.DIALLING:
-                    self._move(LinkState.GREETING)
+                self._deadline = now + self._settings.hello_timeout_s
+                if self.state is LinkState.DIALING:
+                    self._set_state(LinkState.AWAITING_HELLO)
             elif isinstance(event, StreamReset):
                 self.close(CloseCode.PROTOCOL_ERROR, "a lane was reset", now)
         if engine.ended and self.state not in (LinkState.CLOSING, LinkState.CLOSED):
             # The reason is already known, but the event only follows the closing period.
             if engine.close_event is not None:
-                self._note_close(engine.close_event)
-            self._become_closing(now)
+                self._record_close(engine.close_event)
+            self._start_closing(now)
         if self.state in (LinkState.UP, LinkState.DRAINING):
-            self._take_fresh(events, now)
+            self._track_acks(events, now)
         # Ignore the Hello if a protocol violation right after it has closed the link.
         hello_received = (
-            self.hello is not None and not had_hello and self.state is LinkState.GREETING
+            self.hello is not None and not had_hello and self.state is LinkState.AWAITING_HELLO
         )
         return events, hello_received, handshake_done
 
-    def _take_fresh(self, events: list[Event], now: float) -> None:
+    def _track_acks(self, events: list[Event], now: float) -> None:
         """Treat new ACKs as proof of liveness. Other packets could be replays."""
-        acked_at = self.engine.fresh_at
-        self._heard_at = max(self._heard_at, acked_at)
-        if self._proof_due is not None and acked_at > self._proof_asked_at:
-            self._note_alive()
+        acked_at = self.engine.last_ack_at
+        self._last_seen_at = max(self._last_seen_at, acked_at)
+        if self._liveness_deadline is not None and acked_at > self._liveness_sent_at:
+            self._confirm_liveness()
         if (
             self.state is LinkState.UP
-            and acked_at > self._fresh_seen
-            and now - self._fresh_told_at >= FRESH_EVERY_S
+            and acked_at > self._reported_ack_at
+            and now - self._active_reported_at >= PEER_ACTIVE_INTERVAL_S
         ):
-            self._fresh_seen, self._fresh_told_at = acked_at, now
-            events.append(Fresh(self, self.peer))
+            self._reported_ack_at, self._active_reported_at = acked_at, now
+            events.append(PeerActive(self, self.peer))
 
     def flush(self, now: float) -> None:
         """Pass queued frames to the engine in priority order, as far as credit allows."""
-        if self.state not in (LinkState.UP, LinkState.DRAINING, LinkState.GREETING):
+        if self.state not in (LinkState.UP, LinkState.DRAINING, LinkState.AWAITING_HELLO):
             return
         sending = self._sending
         if not sending.over_limit:
-            if self.state is not LinkState.GREETING:
-                credit = self._receiving.take_credit()
+            if self.state is not LinkState.AWAITING_HELLO:
+                credit = self._receiving.next_credit()
                 if credit is not None:
                     sending.add(credit)
             if sending.queued:
@@ -421,8 +421,8 @@ class Link:
             self.close(CloseCode.LIMIT_EXCEEDED, sending.over_limit, now)
             return
         self._write_datagrams(now)
-        if self._packet_size.in_use > HANDSHAKE_PACKET_BYTES:
-            self._packet_size.watch_losses(now)
+        if self._mtu.current_size > HANDSHAKE_PACKET_BYTES:
+            self._mtu.check_losses(now)
         if self.state is LinkState.DRAINING:
             self._finish_draining(now)
 
@@ -439,7 +439,7 @@ class Link:
                 return
 
     @property
-    def datagrams_waiting(self) -> bool:
+    def has_datagram_ready(self) -> bool:
         """Whether a datagram is queued and the engine can accept it."""
         return (
             bool(self._datagrams)
@@ -447,32 +447,32 @@ class Link:
             and not self.engine.pending_datagrams()
         )
 
-    def writable(self) -> list[Event]:
+    def writable_events(self) -> list[Event]:
         """Return a Writable event for each blocked lane that is writable again."""
-        if not self._sending.is_starved:
+        if not self._sending.is_blocked:
             return []
-        return [Writable(self, self.peer, lane) for lane in self._sending.writable()]
+        return [Writable(self, self.peer, lane) for lane in self._sending.pop_writable()]
 
     @property
-    def is_settled(self) -> bool:
+    def is_steady(self) -> bool:
         """Whether the link is up and unblocked, so that sending cannot have produced events."""
-        return self.state is LinkState.UP and not self.engine.ended and not self._sending.is_starved
+        return self.state is LinkState.UP and not self.engine.ended and not self._sending.is_blocked
 
     # --- timers -----------------------------------------------------------------------------------
 
     def next_deadline(self) -> float:
         """Return the time at which `advance` must next be called."""
         deadline = self.engine.get_timer()
-        due = min(self._deadline, self.judge_at)
+        due = min(self._deadline, self.recheck_at)
         if deadline is not None:
             due = min(due, deadline)
         if self.state in (LinkState.UP, LinkState.DRAINING):
-            last_seen_at, settings = self._heard_at, self._settings
-            ping_at = max(last_seen_at + settings.ping_s, self._pinged_until)
-            due = min(due, ping_at, last_seen_at + settings.idle_s, self._packet_size.probe_at)
+            last_seen_at, settings = self._last_seen_at, self._settings
+            ping_at = max(last_seen_at + settings.ping_s, self._next_ping_at)
+            due = min(due, ping_at, last_seen_at + settings.idle_s, self._mtu.probe_at)
             due = min(due, self._expires_at)
-        if self._proof_due is not None:
-            due = min(due, self._proof_due)
+        if self._liveness_deadline is not None:
+            due = min(due, self._liveness_deadline)
         return due
 
     def advance(self, now: float) -> None:
@@ -480,46 +480,46 @@ class Link:
         timer = self.engine.get_timer()
         if timer is not None and timer <= now:
             self.engine.handle_timer(now)
-        if self._proof_due is not None and self._proof_due <= now:
-            late_s, self._proof_due = now - self._proof_due, None
-            if late_s < STOOD_STILL_S:
-                self.failed_to_answer = not self.proved_alive
+        if self._liveness_deadline is not None and self._liveness_deadline <= now:
+            late_s, self._liveness_deadline = now - self._liveness_deadline, None
+            if late_s < STALL_THRESHOLD_S:
+                self.liveness_timed_out = not self.liveness_confirmed
             else:
                 # This process stalled, and the peer may have too. Repeat the check.
-                self.ask_for_life(now)
+                self.check_liveness(now)
         if self._deadline <= now:
-            self._fire_deadline(now)
+            self._on_deadline(now)
         if self.state in (LinkState.UP, LinkState.DRAINING):
-            if self._heard_at + self._settings.idle_s <= now:
+            if self._last_seen_at + self._settings.idle_s <= now:
                 self.close_code, self.close_reason = 0, "idle"
-                self._move(LinkState.CLOSED)
+                self._set_state(LinkState.CLOSED)
                 return
-            if self._heard_at + self._settings.ping_s <= now and now >= self._pinged_until:
-                self._pinged_until = now + 1.0
+            if self._last_seen_at + self._settings.ping_s <= now and now >= self._next_ping_at:
+                self._next_ping_at = now + 1.0
                 self.engine.ping(0)
-            if self._packet_size.probe_at <= now:
-                self._packet_size.probe(self.address[0], now)
+            if self._mtu.probe_at <= now:
+                self._mtu.probe(self.address[0], now)
             self.close_if_expired(now)
 
-    def _fire_deadline(self, now: float) -> None:
+    def _on_deadline(self, now: float) -> None:
         match self.state:
             case LinkState.CLOSING:
-                self._move(LinkState.CLOSED)
+                self._set_state(LinkState.CLOSED)
             case LinkState.DRAINING:
                 self.close(self.close_code or CloseCode.DUPLICATE_LINK, "replaced", now)
-            case LinkState.DIALLING:
+            case LinkState.DIALING:
                 self.close_reason = "no answer"
                 self.engine.close(error_code=0, reason_phrase="handshake deadline")
-                self._become_closing(now)
-            case LinkState.GREETING:
+                self._start_closing(now)
+            case LinkState.AWAITING_HELLO:
                 self.close_reason = self.close_reason or "no hello"
                 self.engine.close(error_code=CloseCode.GOING_AWAY, reason_phrase="welcome deadline")
-                self._become_closing(now)
+                self._start_closing(now)
 
-    def _watch_expiry(self, now: float) -> None:
+    def _update_expiry(self, now: float) -> None:
         theirs, ours = self.engine.peer_not_after, self.policy.credentials.leaf.not_valid_after_utc
         assert theirs is not None
-        remaining = (min(theirs, ours) - self.policy.wall()).total_seconds()
+        remaining = (min(theirs, ours) - self.policy.wall_clock()).total_seconds()
         self._expires_at = now + max(0.0, remaining)
 
     # --- incoming frames --------------------------------------------------------------------------
@@ -534,37 +534,37 @@ class Link:
                 self.engine.acknowledge_now()
             elif lane is Lane.CONTROL and self._on_control(message):
                 continue
-            events.append(Received(self, peer, message))
+            events.append(FrameReceived(self, peer, message))
 
-    def _on_control(self, message: Message) -> bool:
+    def _on_control(self, message: Frame) -> bool:
         """Handle a link-level frame. Return True if it should not be passed to the driver."""
         if isinstance(message, Hello):
             if self.hello is not None:
                 raise WireError("a second hello")
             self.hello = message
-            self.peer_wants = message.wanted
-            self._receiving.is_greeted = True
+            self.wanted_by_peer = message.wanted
+            self._receiving.hello_received = True
             return True
         if self.hello is None:
             raise WireError("a frame before hello")
         if isinstance(message, Credit):
-            if not self._sending.take_credit(message):
-                self._note_idle_frame()
+            if not self._sending.apply_credit(message):
+                self._count_redundant_frame()
             return True
         if isinstance(message, Goodbye):
-            if self._peer_goodbye:
-                self._note_idle_frame()
-            self._peer_goodbye = True
+            if self._goodbye_received:
+                self._count_redundant_frame()
+            self._goodbye_received = True
             return True
-        if isinstance(message, Wanted):
-            self.peer_wants = message.wanted
-            self.peer_wants_changed = True
+        if isinstance(message, LinkWanted):
+            self.wanted_by_peer = message.wanted
+            self.wanted_by_peer_changed = True
         return False
 
-    def _note_idle_frame(self) -> None:
+    def _count_redundant_frame(self) -> None:
         """Enforce a limit on redundant frames, which never reach the driver's quota."""
-        self._idle_frames += 1
-        if self._idle_frames > IDLE_FRAMES_MAX:
+        self._redundant_frames += 1
+        if self._redundant_frames > REDUNDANT_FRAMES_MAX:
             raise WireError("frames that say nothing")
 
     def _on_datagram(self, data: bytes, events: list[Event]) -> None:
@@ -577,33 +577,33 @@ class Link:
                 events.append(DatagramReceived(self, self.peer, message))
 
     def _on_ping_acknowledged(self, uid: int) -> None:
-        if uid == _PROOF_UID:
-            self._note_alive()
+        if uid == _LIVENESS_UID:
+            self._confirm_liveness()
         else:
-            self._packet_size.on_acknowledged(uid)
+            self._mtu.on_acknowledged(uid)
 
-    def _note_alive(self) -> None:
-        self.proved_alive = True
-        self._proof_due = None
+    def _confirm_liveness(self) -> None:
+        self.liveness_confirmed = True
+        self._liveness_deadline = None
 
     # --- closing ----------------------------------------------------------------------------------
 
-    def _move(self, state: LinkState) -> None:
-        assert state in _MOVES[self.state], (self.state, state)
+    def _set_state(self, state: LinkState) -> None:
+        assert state in _TRANSITIONS[self.state], (self.state, state)
         self.state = state
 
-    def _become_closing(self, now: float) -> None:
+    def _start_closing(self, now: float) -> None:
         if self.state is LinkState.CLOSED:
             return
-        self._move(LinkState.CLOSING)
+        self._set_state(LinkState.CLOSING)
         self._deadline = now + self._settings.close_s
 
-    def _note_close(self, event: ConnectionTerminated) -> None:
-        if self._close_noted:
+    def _record_close(self, event: ConnectionTerminated) -> None:
+        if self._close_recorded:
             return
-        self._close_noted = True
+        self._close_recorded = True
         code = event.error_code
-        closed_locally = self.state is LinkState.CLOSING or self.engine.close_is_due
+        closed_locally = self.state is LinkState.CLOSING or self.engine.close_pending
         if not self.close_code:
             self.close_code = code
             self.close_reason = self.close_reason or event.reason_phrase
@@ -619,5 +619,5 @@ class Link:
             self._goodbye_sent = True
             self._sending.add(Goodbye(CloseCode.DUPLICATE_LINK, "replaced"))
             self._sending.write()
-        elif self._peer_goodbye:
+        elif self._goodbye_received:
             self.close(CloseCode.DUPLICATE_LINK, "replaced", now)

@@ -12,7 +12,7 @@ from plumtree_quic.ids import NodeId
 from plumtree_quic.net.interface import Counters, Event, LinkDown, LinkReplaced, LinkUp
 from plumtree_quic.net.link import CloseCode, Link, LinkState
 
-PAIR_LINKS_MAX = 32
+PEER_LINKS_MAX = 32
 """Limit on a peer's links in addition to the active one. Replacement links are exempt.
 
 A DNS name with many addresses can resolve to a single node, which then receives 16 dials at once.
@@ -20,7 +20,7 @@ A DNS name with many addresses can resolve to a single node, which then receives
 
 
 @attrs.define
-class Pair:
+class LinkGroup:
     """The links to one peer.
 
     Attributes:
@@ -29,17 +29,17 @@ class Pair:
         draining: replaced links that are still delivering their queued frames.
     """
 
-    up: Link
-    contenders: list[Link] = attrs.field(factory=list)
+    active: Link
+    candidates: list[Link] = attrs.field(factory=list)
     draining: list[Link] = attrs.field(factory=list)
 
     def links(self) -> list[Link]:
         """Return all the links, starting with the active one."""
-        return [self.up, *self.contenders, *self.draining]
+        return [self.active, *self.candidates, *self.draining]
 
 
 @attrs.define(eq=False)
-class Pairs:
+class PeerLinks:
     """Maintains one active link per peer.
 
     Args:
@@ -54,11 +54,11 @@ class Pairs:
 
     _me: NodeId
     _counters: Counters
-    _wants: Callable[[NodeId], bool]
-    _tell: Callable[[Event], None]
-    _touched: dict[Link, None]
-    _note_up: Callable[[Link, float], None]
-    by_peer: dict[NodeId, Pair] = attrs.field(factory=dict)
+    _is_wanted: Callable[[NodeId], bool]
+    _emit: Callable[[Event], None]
+    _dirty: dict[Link, None]
+    _on_link_up: Callable[[Link, float], None]
+    by_peer: dict[NodeId, LinkGroup] = attrs.field(factory=dict)
 
     def add(self, link: Link, now: float) -> None:
         """Add a newly established link, and resolve any conflict with the active one.
@@ -70,9 +70,9 @@ class Pairs:
         """
         group = self.by_peer.get(link.peer)
         if group is None:
-            self._use_first(link, now)
+            self._add_first(link, now)
             return
-        older, hello = group.up, link.hello
+        older, hello = group.active, link.hello
         assert older.hello is not None
         assert hello is not None
         old_epoch, new_epoch = older.hello.record.epoch, hello.record.epoch
@@ -80,65 +80,65 @@ class Pairs:
         if new_epoch > old_epoch:
             for stale in group.links():
                 stale.close(CloseCode.DUPLICATE_LINK, "peer restarted", now)
-                self._touched[stale] = None
-            self._tell(
+                self._dirty[stale] = None
+            self._emit(
                 LinkDown(older, link.peer, CloseCode.DUPLICATE_LINK, "peer restarted", False)
             )
-            self._use_first(link, now)
+            self._add_first(link, now)
         elif new_epoch < old_epoch:
             # Drain instead of closing, so that our Hello still arrives. It tells the old process
             # that a newer one has taken over its node ID.
             link.drain(now)
-            self._touched[link] = None
+            self._dirty[link] = None
         elif replaces and replaces in (older.link_id, older.hello.link_id):
             self._replace(group, link, now)
-        elif len(group.links()) > PAIR_LINKS_MAX:
+        elif len(group.links()) > PEER_LINKS_MAX:
             # Keep one identity from exhausting the endpoint's link limit.
             self._counters.links_over_pair += 1
             link.close(CloseCode.OVERLOADED, "too many links", now)
         else:
-            group.contenders.append(link)
-            older.ask_for_life(now)
-            self._touched[older] = None
+            group.candidates.append(link)
+            older.check_liveness(now)
+            self._dirty[older] = None
 
-    def choose(self, group: Pair, now: float) -> None:
+    def choose(self, group: LinkGroup, now: float) -> None:
         """Pick the active link or a candidate, once the liveness check has a result."""
-        if group.up.state is not LinkState.UP or group.up.failed_to_answer:
+        if group.active.state is not LinkState.UP or group.active.liveness_timed_out:
             self._fail_over(group, now)
             return
-        if not group.up.proved_alive:
+        if not group.active.liveness_confirmed:
             return
-        candidates, group.contenders = group.contenders, []
+        candidates, group.candidates = group.candidates, []
         for link in candidates:
             if link.state is not LinkState.UP:
                 continue
-            if self._rank(link) < self._rank(group.up):
+            if self._rank(link) < self._rank(group.active):
                 self._replace(group, link, now)
             else:
                 link.drain(now)
                 self._release_events(link)
                 group.draining.append(link)
-                self._touched[link] = None
+                self._dirty[link] = None
 
     def remove(self, link: Link, now: float) -> bool:
         """Remove a link that has ended. Return True if this disconnects the peer."""
         group = self.by_peer.get(link.peer)
         if group is None:
             return False
-        for links in (group.contenders, group.draining):
+        for links in (group.candidates, group.draining):
             if link in links:
                 links.remove(link)
                 return False
-        if group.up is not link:
+        if group.active is not link:
             return False
-        if any(candidate.state is LinkState.UP for candidate in group.contenders):
+        if any(candidate.state is LinkState.UP for candidate in group.candidates):
             self._fail_over(group, now)
             return False
         del self.by_peer[link.peer]
         for other in group.links()[1:]:
             other.close(CloseCode.GOING_AWAY, "pair is down", now)
-            self._touched[other] = None
-        self._tell(
+            self._dirty[other] = None
+        self._emit(
             LinkDown(link, link.peer, link.close_code, link.close_reason, link.closed_by_peer)
         )
         return True
@@ -150,62 +150,62 @@ class Pairs:
         `link_id` decides. Both sides compute the same rank.
         """
         assert link.hello is not None
-        if link.dialled:
+        if link.dialed:
             return (self._me > link.peer, link.link_id)
         return (link.peer > self._me, link.hello.link_id)
 
-    def _use_first(self, link: Link, now: float) -> None:
-        self.by_peer[link.peer] = Pair(link)
-        self._tell_up(link, now)
+    def _add_first(self, link: Link, now: float) -> None:
+        self.by_peer[link.peer] = LinkGroup(link)
+        self._emit_link_up(link, now)
 
-    def _replace(self, group: Pair, link: Link, now: float) -> None:
-        older, group.up = group.up, link
-        if link in group.contenders:
-            group.contenders.remove(link)
+    def _replace(self, group: LinkGroup, link: Link, now: float) -> None:
+        older, group.active = group.active, link
+        if link in group.candidates:
+            group.candidates.remove(link)
         older.drain(now)
         group.draining.append(older)
-        link.inherit(older)
+        link.inherit_waiters(older)
         self._counters.replaced += 1
-        self._touched[older] = None
-        self._touched[link] = None
+        self._dirty[older] = None
+        self._dirty[link] = None
         assert link.hello is not None
-        self._tell(LinkReplaced(link, link.peer, link.hello))
+        self._emit(LinkReplaced(link, link.peer, link.hello))
         self._release_events(link)
-        self._note_up(link, now)
-        is_wanted = self._wants(link.peer)
-        if is_wanted != link.told_wanted:
+        self._on_link_up(link, now)
+        is_wanted = self._is_wanted(link.peer)
+        if is_wanted != link.advertised_wanted:
             # The value changed after our Hello, and the update went out on the old link.
-            link.tell_wanted(is_wanted)
-        if group.contenders:
-            link.ask_for_life(now)
+            link.send_wanted(is_wanted)
+        if group.candidates:
+            link.check_liveness(now)
 
-    def _fail_over(self, group: Pair, now: float) -> None:
+    def _fail_over(self, group: LinkGroup, now: float) -> None:
         """Promote a candidate because the active link is closed or unresponsive.
 
         Data queued on the old link is lost, so the driver sees LinkDown followed by LinkUp.
         """
-        older = group.up
+        older = group.active
         link = next(
-            (candidate for candidate in group.contenders if candidate.state is LinkState.UP), None
+            (candidate for candidate in group.candidates if candidate.state is LinkState.UP), None
         )
         if link is None:
             return
-        group.contenders.remove(link)
-        group.up = link
+        group.candidates.remove(link)
+        group.active = link
         if older.state is LinkState.UP:
             older.close(CloseCode.DUPLICATE_LINK, "silent", now)
-            self._touched[older] = None
+            self._dirty[older] = None
         # Reported as a local close, whichever side closed it: this node chose another link.
-        self._tell(LinkDown(older, link.peer, older.close_code, older.close_reason, False))
-        self._tell_up(link, now)
+        self._emit(LinkDown(older, link.peer, older.close_code, older.close_reason, False))
+        self._emit_link_up(link, now)
 
-    def _tell_up(self, link: Link, now: float) -> None:
+    def _emit_link_up(self, link: Link, now: float) -> None:
         assert link.hello is not None
-        self._tell(LinkUp(link, link.peer, link.hello, link.address if link.dialled else None))
+        self._emit(LinkUp(link, link.peer, link.hello, link.address if link.dialed else None))
         self._release_events(link)
-        self._note_up(link, now)
+        self._on_link_up(link, now)
 
     def _release_events(self, link: Link) -> None:
         link.announced = True
-        for event in link.take_undecided():
-            self._tell(event)
+        for event in link.pop_held_events():
+            self._emit(event)

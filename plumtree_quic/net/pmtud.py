@@ -2,20 +2,20 @@
 
 from plumtree_quic.net.engine import HANDSHAKE_PACKET_BYTES, Engine
 
-PACKET_PROBES = 2
+PROBES_PER_SIZE = 2
 LARGE_LOSSES_MAX = 3
 # Delays between probe attempts; the last one repeats. After a fallback to the base size, only the
 # last two are used (RFC 8899, section 5.1.1, PMTU_RAISE_TIMER).
-PROBE_AGAIN_S = (1.0, 5.0, 30.0, 600.0)
+PROBE_INTERVALS_S = (1.0, 5.0, 30.0, 600.0)
 # Common path MTUs, including IP and UDP headers: Ethernet, cloud overlay networks (1,450 and 1,460)
 # and tunnels (1,400 and 1,420).
-PATH_BYTES = (1_500, 1_450, 1_400)
+COMMON_MTUS = (1_500, 1_450, 1_400)
 IPV4_HEADER_BYTES, IPV6_HEADER_BYTES, UDP_HEADER_BYTES = 20, 40, 8
 # A probe's PING ID encodes its size. Lower IDs are reserved for the link.
 _FIRST_UID = 1_000
 
 
-class PacketSize:
+class MtuDiscovery:
     """Raises the packet size of one connection, and lowers it when large packets are lost.
 
     Attributes:
@@ -26,15 +26,15 @@ class PacketSize:
 
     def __init__(self, engine: Engine) -> None:
         self.engine = engine
-        self.in_use = HANDSHAKE_PACKET_BYTES
+        self.current_size = HANDSHAKE_PACKET_BYTES
         self.probe_at = float("inf")
         self._largest = 0
         self._attempts = 0
         # IDs of unacknowledged probes.
-        self._waiting: set[int] = set()
+        self._pending: set[int] = set()
         self._losses_before = 0
 
-    def begin(self, largest: int, host: str, now: float) -> None:
+    def start(self, largest: int, host: str, now: float) -> None:
         """Start the search. `largest` is the maximum packet size that both sides accept."""
         self._largest = largest
         if largest > HANDSHAKE_PACKET_BYTES:
@@ -49,41 +49,41 @@ class PacketSize:
         if self._attempts:
             ip_bytes = IPV6_HEADER_BYTES if ":" in host else IPV4_HEADER_BYTES
             headers = UDP_HEADER_BYTES + ip_bytes
-            sizes += [mtu - headers for mtu in PATH_BYTES if mtu - headers < self._largest]
-        self.probe_at = now + PROBE_AGAIN_S[min(self._attempts, len(PROBE_AGAIN_S) - 1)]
+            sizes += [mtu - headers for mtu in COMMON_MTUS if mtu - headers < self._largest]
+        self.probe_at = now + PROBE_INTERVALS_S[min(self._attempts, len(PROBE_INTERVALS_S) - 1)]
         self._attempts += 1
-        self._waiting.clear()
+        self._pending.clear()
         for size in sizes:
-            if size > self.in_use:
-                for uid in _uids_of(size):
-                    self._waiting.add(uid)
+            if size > self.current_size:
+                for uid in _probe_uids(size):
+                    self._pending.add(uid)
                     self.engine.probe_packet_size(size, uid)
 
     def on_acknowledged(self, uid: int) -> None:
         """Handle the ACK of PING `uid`. A size is confirmed once all its probes have arrived."""
-        if uid not in self._waiting:
+        if uid not in self._pending:
             return
-        self._waiting.discard(uid)
-        size = (uid - _FIRST_UID) // PACKET_PROBES
-        if size > self.in_use and self._waiting.isdisjoint(_uids_of(size)):
-            self.in_use = size
+        self._pending.discard(uid)
+        size = (uid - _FIRST_UID) // PROBES_PER_SIZE
+        if size > self.current_size and self._pending.isdisjoint(_probe_uids(size)):
+            self.current_size = size
             self._losses_before = self.engine.large_losses
             self.engine.set_packet_size(size)
             if size == self._largest:
                 self.probe_at = float("inf")
                 self._attempts = 0
 
-    def watch_losses(self, now: float) -> None:
+    def check_losses(self, now: float) -> None:
         """Fall back to the base packet size after several consecutive losses of large packets."""
         losses = self.engine.large_losses
         self._losses_before = min(self._losses_before, losses)
         if losses - self._losses_before >= LARGE_LOSSES_MAX:
-            self.in_use = HANDSHAKE_PACKET_BYTES
+            self.current_size = HANDSHAKE_PACKET_BYTES
             self.engine.set_packet_size(HANDSHAKE_PACKET_BYTES)
-            self._attempts = len(PROBE_AGAIN_S) - 1
-            self.probe_at = now + PROBE_AGAIN_S[-2]
+            self._attempts = len(PROBE_INTERVALS_S) - 1
+            self.probe_at = now + PROBE_INTERVALS_S[-2]
 
 
-def _uids_of(size: int) -> range:
-    first = _FIRST_UID + size * PACKET_PROBES
-    return range(first, first + PACKET_PROBES)
+def _probe_uids(size: int) -> range:
+    first = _FIRST_UID + size * PROBES_PER_SIZE
+    return range(first, first + PROBES_PER_SIZE)

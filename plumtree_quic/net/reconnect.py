@@ -8,17 +8,17 @@ import attrs
 from plumtree_quic.config.addresses import Address
 from plumtree_quic.ids import NodeId
 from plumtree_quic.net.link import Link
-from plumtree_quic.net.rejections import is_refusal, rejects_us
+from plumtree_quic.net.rejections import is_cert_rejected, is_rejection
 from plumtree_quic.net.settings import NetSettings
 
 FIRST_REDIAL_S = (0.05, 0.5)
 # Both sides redial a lost link. The larger NodeId waits longer, to avoid simultaneous dials.
-LARGER_WAITS_S = (0.5, 1.0)
-LARGER_WAITS_AT_FIRST_S = (0.05, 0.15)
+LARGER_ID_DELAY_S = (0.5, 1.0)
+LARGER_ID_FIRST_DELAY_S = (0.05, 0.15)
 
 
 @attrs.define
-class Wish:
+class DesiredLink:
     """A peer to stay connected to.
 
     Attributes:
@@ -31,11 +31,11 @@ class Wish:
     addresses: tuple[Address, ...]
     failures: int = 0
     dial_at: float = 0.0
-    dialling: Link | None = None
+    pending_dial: Link | None = None
 
 
 @attrs.define(eq=False)
-class Wishes:
+class Reconnector:
     """Tracks the desired links and schedules their dials.
 
     Args:
@@ -48,41 +48,41 @@ class Wishes:
     _me: NodeId
     _settings: NetSettings
     _rng: Random
-    _wanted: Callable[[NodeId], bool]
-    _wishes: dict[NodeId, Wish] = attrs.field(factory=dict)
+    _is_wanted: Callable[[NodeId], bool]
+    _desired: dict[NodeId, DesiredLink] = attrs.field(factory=dict)
     next_dial_at: float | None = None
 
     def __contains__(self, peer: NodeId) -> bool:
-        return peer in self._wishes
+        return peer in self._desired
 
-    def wants(self, peer: NodeId) -> bool:
+    def wants_link(self, peer: NodeId) -> bool:
         """Whether this node wants a link to `peer`."""
-        return peer in self._wishes or self._wanted(peer)
+        return peer in self._desired or self._is_wanted(peer)
 
     def add(
-        self, peer: NodeId, addresses: Sequence[Address], now: float, *, is_linked: bool
+        self, peer: NodeId, addresses: Sequence[Address], now: float, *, is_connected: bool
     ) -> bool:
         """Maintain a link to `peer`, or update its addresses. Return True if the peer is new."""
-        desired = self._wishes.get(peer)
+        desired = self._desired.get(peer)
         if desired is not None:
             desired.addresses = tuple(addresses)
             return False
-        desired = self._wishes[peer] = Wish(tuple(addresses))
-        if not is_linked:
+        desired = self._desired[peer] = DesiredLink(tuple(addresses))
+        if not is_connected:
             # Both sides usually discover each other at the same time.
             is_larger = self._me > peer
-            delay_s = self._rng.uniform(*LARGER_WAITS_AT_FIRST_S) if is_larger else 0.0
-            self._plan_dial(desired, now + delay_s)
+            delay_s = self._rng.uniform(*LARGER_ID_FIRST_DELAY_S) if is_larger else 0.0
+            self._schedule_dial(desired, now + delay_s)
         return True
 
     def remove(self, peer: NodeId) -> Link | None:
         """Stop maintaining a link to `peer`. Return the dial in progress, if any."""
-        desired = self._wishes.pop(peer, None)
-        return None if desired is None else desired.dialling
+        desired = self._desired.pop(peer, None)
+        return None if desired is None else desired.pending_dial
 
     def clear(self) -> None:
         """Stop maintaining all links."""
-        self._wishes.clear()
+        self._desired.clear()
         self.next_dial_at = None
 
     def dial_due(
@@ -93,62 +93,64 @@ class Wishes:
     ) -> None:
         """Call `dial` for each peer that is due and not in `connected`."""
         earliest = None
-        for peer, desired in self._wishes.items():
-            if desired.dialling is not None or peer in connected:
+        for peer, desired in self._desired.items():
+            if desired.pending_dial is not None or peer in connected:
                 # The next dial is scheduled when that dial or link ends.
                 continue
             if desired.dial_at <= now:
                 address = desired.addresses[desired.failures % len(desired.addresses)]
-                desired.dialling = dial(address, peer, now)
+                desired.pending_dial = dial(address, peer, now)
             elif earliest is None or desired.dial_at < earliest:
                 earliest = desired.dial_at
         # Set last, so that a dial that raises is retried.
         self.next_dial_at = earliest
 
-    def note_up(self, link: Link) -> None:
+    def on_link_up(self, link: Link) -> None:
         """Clear the peer's pending dial if it was `link`."""
-        desired = self._wishes.get(link.peer)
-        if desired is not None and desired.dialling is link:
-            desired.dialling = None
+        desired = self._desired.get(link.peer)
+        if desired is not None and desired.pending_dial is link:
+            desired.pending_dial = None
 
-    def note_down(self, link: Link, now: float) -> None:
+    def on_link_down(self, link: Link, now: float) -> None:
         """Schedule a redial if the peer that disconnected is still wanted."""
-        desired = self._wishes.get(link.peer)
+        desired = self._desired.get(link.peer)
         if desired is None:
             return
-        if is_refusal(link.close_code):
+        if is_rejection(link.close_code):
             # The dialer's side comes up before the acceptor has validated its Hello.
             delay_s = self._back_off(desired)
         else:
             desired.failures = 0
             delay_s = self._rng.uniform(*FIRST_REDIAL_S)
-        self._plan_redial(link.peer, desired, delay_s, now)
+        self._schedule_redial(link.peer, desired, delay_s, now)
 
-    def note_failed_dial(self, link: Link, now: float) -> None:
+    def on_dial_failed(self, link: Link, now: float) -> None:
         """Schedule the next attempt if `link` was a dial started by this class."""
         peer = link.policy.expected
-        desired = self._wishes.get(peer) if peer is not None else None
-        if peer is None or desired is None or desired.dialling is not link:
+        desired = self._desired.get(peer) if peer is not None else None
+        if peer is None or desired is None or desired.pending_dial is not link:
             return
-        desired.dialling = None
+        desired.pending_dial = None
         delay_s = self._back_off(desired)
-        if rejects_us(link):
-            delay_s = max(delay_s, self._settings.refused_floor_s)
-        self._plan_redial(peer, desired, delay_s, now)
+        if is_cert_rejected(link):
+            delay_s = max(delay_s, self._settings.rejected_backoff_s)
+        self._schedule_redial(peer, desired, delay_s, now)
 
-    def _back_off(self, desired: Wish) -> float:
+    def _back_off(self, desired: DesiredLink) -> float:
         """Return the delay after a failure: exponential, with full jitter and a lower bound."""
         initial_s, max_s = self._settings.redial_s
         delay_s = self._rng.uniform(0.0, min(max_s, initial_s * 2 ** min(desired.failures, 16)))
         desired.failures += 1
         return max(delay_s, FIRST_REDIAL_S[0])
 
-    def _plan_redial(self, peer: NodeId, desired: Wish, delay_s: float, now: float) -> None:
+    def _schedule_redial(
+        self, peer: NodeId, desired: DesiredLink, delay_s: float, now: float
+    ) -> None:
         if self._me > peer:
-            delay_s += self._rng.uniform(*LARGER_WAITS_S)
-        self._plan_dial(desired, now + delay_s)
+            delay_s += self._rng.uniform(*LARGER_ID_DELAY_S)
+        self._schedule_dial(desired, now + delay_s)
 
-    def _plan_dial(self, desired: Wish, dial_at: float) -> None:
+    def _schedule_dial(self, desired: DesiredLink, dial_at: float) -> None:
         desired.dial_at = dial_at
         if self.next_dial_at is None or dial_at < self.next_dial_at:
             self.next_dial_at = dial_at

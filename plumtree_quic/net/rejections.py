@@ -16,18 +16,18 @@ from plumtree_quic.ids import NodeId
 from plumtree_quic.net.interface import Counters, DialFailed, Event, SecurityEvent
 from plumtree_quic.net.link import CloseCode, Link
 from plumtree_quic.security.credentials import Credentials
-from plumtree_quic.security.identity import CHECKS, OWN_IDENTITY, UNREADABLE_KEY, Alert
+from plumtree_quic.security.identity import CHECKS, OWN_IDENTITY, UNSUPPORTED_KEY, Alert
 
 LINES_PER_MINUTE = 10
-SIGN_DIFFERS = "one side signs, the other not"
+SIGNING_MISMATCH = "one side signs, the other not"
 """The close reason when only one of two nodes signs its messages."""
 TOO_MANY_INSTANCES = "too many instances"
 """The close reason when the peer's identity exceeds the instance limit."""
 
 # TLS alerts that mean the peer rejected our certificate. Redialing soon will not help.
-_ALERTS_ABOUT_US = frozenset((*range(42, 50), 116))
+_CERTIFICATE_ALERTS = frozenset((*range(42, 50), 116))
 # Close codes that mean the two nodes cannot connect until their configuration changes.
-_MISFITS = frozenset(
+_INCOMPATIBLE_CODES = frozenset(
     (
         CloseCode.CERT_EXPIRED,
         CloseCode.CERT_REVOKED,
@@ -37,13 +37,13 @@ _MISFITS = frozenset(
     )
 )
 # Close codes after which an immediate redial would fail in the same way.
-_REFUSALS = _MISFITS | {
+_REJECTION_CODES = _INCOMPATIBLE_CODES | {
     CloseCode.PROTOCOL_ERROR,
     CloseCode.LIMIT_EXCEEDED,
     CloseCode.OVERLOADED,
 }
 # The rejection reason for each step of the certificate check.
-_REFUSED_AT = {
+_REASON_BY_STEP = {
     1: "malformed",
     2: "protocol",
     3: "not_asked",
@@ -58,22 +58,22 @@ _REFUSED_AT = {
     12: "not_admitted",
     13: "unfinished",
 }
-_REFUSED_BY_HELLO = {
+_REASON_BY_CLOSE_CODE = {
     CloseCode.WRONG_CLUSTER: "wrong_cluster",
     CloseCode.VERSION: "version",
     CloseCode.IDENTITY_MISMATCH: "identity_mismatch",
     CloseCode.OVERLOADED: "overloaded",
 }
-REFUSAL_REASONS = (*_REFUSED_AT.values(), *_REFUSED_BY_HELLO.values(), "by_peer")
+REJECTION_REASONS = (*_REASON_BY_STEP.values(), *_REASON_BY_CLOSE_CODE.values(), "by_peer")
 """The reasons for a failed handshake, which `Endpoint.stats` reports as refused_REASON.
 
 "by_peer" means that the peer rejected this node; all others are local rejections.
 """
-_ALERTS = {number: name.lower() for name, number in vars(Alert).items() if name.isupper()}
+_ALERT_NAMES = {number: name.lower() for name, number in vars(Alert).items() if name.isupper()}
 
 
 @attrs.define(eq=False)
-class Refusals:
+class Rejections:
     """Counts and explains failed handshakes.
 
     Args:
@@ -88,58 +88,58 @@ class Refusals:
     _credentials: Callable[[], Credentials]
     _handshake_s: float
     _counters: Counters
-    _tell: Callable[[Event], None]
+    _emit: Callable[[Event], None]
     # Times of recent log lines, by event kind.
-    _told: dict[str, list[float]] = attrs.field(factory=dict)
-    counts: dict[str, int] = attrs.field(factory=lambda: dict.fromkeys(REFUSAL_REASONS, 0))
+    _logged_at: dict[str, list[float]] = attrs.field(factory=dict)
+    counts: dict[str, int] = attrs.field(factory=lambda: dict.fromkeys(REJECTION_REASONS, 0))
 
-    def note(self, link: Link, now: float) -> None:
+    def record(self, link: Link, now: float) -> None:
         """Count and log a link that ended before the Hello exchange completed."""
         failure = link.engine.failure
         if failure is not None:
             self._counters.rejected += 1
-            self.counts[_REFUSED_AT[failure.step]] += 1
+            self.counts[_REASON_BY_STEP[failure.step]] += 1
             # Rate limited separately, so that other rejections cannot hide a copied key.
             if failure.reason == OWN_IDENTITY:
-                self._tell_conflict(link, now)
-            if self._may_tell("handshake.rejected", now):
+                self._log_conflict(link, now)
+            if self._may_log("handshake.rejected", now):
                 fields = {"step": failure.step, "alert": failure.alert, "reason": failure.reason}
-                self._tell_rejection(link, fields | {"detail": _escape(failure.detail)})
-        elif link.close_code in _REFUSED_BY_HELLO and not link.closed_by_peer:
-            self.counts[_REFUSED_BY_HELLO[link.close_code]] += 1
-            if self._may_tell("handshake.rejected", now):
-                self._tell_rejection(link, {"reason": link.close_reason})
-        elif link.alert is not None or link.close_code in _REFUSED_BY_HELLO:
+                self._log_rejection(link, fields | {"detail": _escape(failure.detail)})
+        elif link.close_code in _REASON_BY_CLOSE_CODE and not link.closed_by_peer:
+            self.counts[_REASON_BY_CLOSE_CODE[link.close_code]] += 1
+            if self._may_log("handshake.rejected", now):
+                self._log_rejection(link, {"reason": link.close_reason})
+        elif link.alert is not None or link.close_code in _REASON_BY_CLOSE_CODE:
             self.counts["by_peer"] += 1
             if link.alert is not None and link.engine.peer_id == self._me:
                 # An older release, which rejects any peer with its own identity.
-                self._tell_conflict(link, now)
+                self._log_conflict(link, now)
 
-    def note_limit(self, address: Address, limit: str, now: float) -> None:
+    def log_limit(self, address: Address, limit: str, now: float) -> None:
         """Log that a connection from `address` was refused because of `limit`."""
-        if self._may_tell("limit.hit", now):
-            self._tell(
+        if self._may_log("limit.hit", now):
+            self._emit(
                 SecurityEvent("limit.hit", {"address": join_address(*address), "what": limit})
             )
 
-    def _tell_conflict(self, link: Link, now: float) -> None:
-        if self._may_tell("identity.conflict", now):
+    def _log_conflict(self, link: Link, now: float) -> None:
+        if self._may_log("identity.conflict", now):
             address = join_address(*link.address)
-            self._tell(SecurityEvent("identity.conflict", {"address": address}))
+            self._emit(SecurityEvent("identity.conflict", {"address": address}))
 
-    def _tell_rejection(self, link: Link, details: dict[str, object]) -> None:
+    def _log_rejection(self, link: Link, details: dict[str, object]) -> None:
         fields = {
             **details,
             "address": join_address(*link.address),
-            "dialled": link.dialled,
+            "dialled": link.dialed,
             **_describe(link.engine.peer_certificates),
         }
-        self._tell(SecurityEvent("handshake.rejected", fields))
+        self._emit(SecurityEvent("handshake.rejected", fields))
 
-    def _may_tell(self, kind: str, now: float) -> bool:
+    def _may_log(self, kind: str, now: float) -> bool:
         """Return whether the rate limit allows another line of this kind, and count it if so."""
-        recent = self._told[kind] = [
-            logged_at for logged_at in self._told.get(kind, ()) if logged_at > now - 60.0
+        recent = self._logged_at[kind] = [
+            logged_at for logged_at in self._logged_at.get(kind, ()) if logged_at > now - 60.0
         ]
         if len(recent) >= LINES_PER_MINUTE:
             return False
@@ -149,7 +149,9 @@ class Refusals:
     def dial_failed(self, link: Link) -> DialFailed:
         """Return the DialFailed event for `link`."""
         expected, error = link.policy.expected, self._explain(link)
-        return DialFailed(link.address, expected, error, rejects_us(link), _never_fits(link))
+        return DialFailed(
+            link.address, expected, error, is_cert_rejected(link), _is_incompatible(link)
+        )
 
     def _explain(self, link: Link) -> PlumtreeError:
         address = join_address(*link.address)
@@ -158,7 +160,7 @@ class Refusals:
             hint = next((check.fix for check in CHECKS if check.step == failure.step), "")
             if failure.reason == OWN_IDENTITY:
                 hint = "give every node its own certificate"
-            elif failure.reason == UNREADABLE_KEY:
+            elif failure.reason == UNSUPPORTED_KEY:
                 hint = "upgrade the peer, or use a P-256 key"
             return IdentityError(
                 f"rejected {address} at step {failure.step} of the certificate check: "
@@ -169,7 +171,7 @@ class Refusals:
                 f"{address} rejected this node because both use the same identity; give every "
                 "node its own certificate"
             )
-        if link.alert is not None and self._me.instance and not link.engine.reads_names:
+        if link.alert is not None and self._me.instance and not link.engine.speaks_wire_1_2:
             return IdentityError(
                 f"{address} rejected this node with TLS alert {link.alert}: it does not support "
                 "instance names; upgrade the older node"
@@ -177,7 +179,7 @@ class Refusals:
         if link.alert is not None:
             return IdentityError(
                 f"{address} rejected this node with TLS alert {link.alert} "
-                f"({_ALERTS.get(link.alert, 'unknown')}); "
+                f"({_ALERT_NAMES.get(link.alert, 'unknown')}); "
                 "compare the two certificates with `plumtree-quic certs inspect`"
             )
         match link.close_code:
@@ -187,8 +189,10 @@ class Refusals:
                     "give both nodes the same cluster name"
                 )
             case CloseCode.VERSION:
-                if link.close_reason == SIGN_DIFFERS:
-                    return LinkError(f"{address}: {SIGN_DIFFERS}; give all nodes the same `sign`")
+                if link.close_reason == SIGNING_MISMATCH:
+                    return LinkError(
+                        f"{address}: {SIGNING_MISMATCH}; give all nodes the same `sign`"
+                    )
                 return LinkError(f"{address}: {link.close_reason}; upgrade the older node")
             case CloseCode.OVERLOADED if link.close_reason == TOO_MANY_INSTANCES:
                 return LinkError(
@@ -216,24 +220,24 @@ class Refusals:
         )
 
 
-def rejects_us(link: Link) -> bool:
+def is_cert_rejected(link: Link) -> bool:
     """Whether the peer rejected our certificate with a TLS alert."""
-    return link.alert in _ALERTS_ABOUT_US
+    return link.alert in _CERTIFICATE_ALERTS
 
 
-def is_refusal(code: int) -> bool:
+def is_rejection(code: int) -> bool:
     """Whether an immediate redial would fail with the same close code."""
-    return code in _REFUSALS
+    return code in _REJECTION_CODES
 
 
-def _never_fits(link: Link) -> bool:
+def _is_incompatible(link: Link) -> bool:
     """Whether a node responded, but the two cannot connect until an operator intervenes."""
     failure = link.engine.failure
     if failure is not None:
         # A node that dialed its own address has not reached a peer.
         return failure.reason != OWN_IDENTITY
     too_many_instances = link.close_reason == TOO_MANY_INSTANCES
-    return link.alert is not None or link.close_code in _MISFITS or too_many_instances
+    return link.alert is not None or link.close_code in _INCOMPATIBLE_CODES or too_many_instances
 
 
 def _describe(certificates: tuple[x509.Certificate, ...]) -> dict[str, object]:

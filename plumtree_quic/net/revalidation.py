@@ -19,24 +19,24 @@ from plumtree_quic.net.link import CloseCode, Link
 from plumtree_quic.security.credentials import Credentials
 from plumtree_quic.security.identity import CheckFailed, check_chain
 
-CUT_AFTER_S = 10.0
+UNTRUSTED_GRACE_S = 10.0
 """How long a link may stay open once its peer's certificate no longer chains to a trust anchor.
 
 This leaves time to replace the link. The value is an estimate.
 """
 # The fraction of links that may be replaced concurrently (at least one).
-AT_A_TIME = 0.05
+CONCURRENT_FRACTION = 0.05
 # If both sides renew their certificates at once, the larger NodeId lets the smaller dial first.
-LARGER_WAITS_S = (0.5, 1.0)
-LOOK_AGAIN_S = 0.05
-RETRY_S = (1.0, 30.0)
+LARGER_ID_DELAY_S = (0.5, 1.0)
+RECHECK_INTERVAL_S = 0.05
+BACKOFF_S = (1.0, 30.0)
 
-JUMP_S = 60.0
+CLOCK_JUMP_S = 60.0
 """Clock steps up to this size are treated as routine time synchronization.
 
 Certificate validity is only enforced to the minute anyway.
 """
-LOOK_AT_CLOCK_EVERY_S = 1.0
+CLOCK_CHECK_INTERVAL_S = 1.0
 
 
 @attrs.define
@@ -44,21 +44,21 @@ class _Replacement:
     """When to dial the replacement for an outdated link, and when to give up and close it."""
 
     dial_at: float
-    cut_at: float | None
-    tries: int = 0
+    close_at: float | None
+    attempts: int = 0
 
 
 @attrs.define(eq=False)
-class Trust:
+class Revalidator:
     """Decides which links must be closed or replaced. See `Endpoint` for the arguments."""
 
     _me: NodeId
     _credentials: Callable[[], Credentials]
     _rng: Random
-    _wall: Callable[[], datetime.datetime]
+    _wall_clock: Callable[[], datetime.datetime]
     _admit: Callable[[NodeId, bytes], bool] | None
     _is_revoked: IsRevoked | None
-    _meets_self: bool
+    _allow_own_identity: bool
     _outdated: dict[NodeId, _Replacement] = attrs.field(factory=dict)
     # The monotonic and wall clock readings at the last check.
     _clocks: tuple[float, datetime.datetime] | None = None
@@ -70,36 +70,36 @@ class Trust:
             expected,
             self._admit,
             self._is_revoked,
-            self._wall,
-            self._meets_self,
+            self._wall_clock,
+            self._allow_own_identity,
         )
 
     # --- the wall clock -------------------------------------------------------------------------
 
-    def look_at_clock(self, now: float) -> SecurityEvent | None:
+    def check_clock(self, now: float) -> SecurityEvent | None:
         """Return an event if the wall clock has jumped since the last check.
 
         The clock is read at most once per second.
         """
         previous = self._clocks
-        if previous is not None and now < previous[0] + LOOK_AT_CLOCK_EVERY_S:
+        if previous is not None and now < previous[0] + CLOCK_CHECK_INTERVAL_S:
             return None
-        wall = self._wall()
+        wall = self._wall_clock()
         self._clocks = now, wall
         if previous is None:
             return None
         jumped_s = (wall - previous[1]).total_seconds() - (now - previous[0])
-        if abs(jumped_s) <= JUMP_S:
+        if abs(jumped_s) <= CLOCK_JUMP_S:
             return None
         return SecurityEvent("clock.jump", {"by_s": round(jumped_s), "now": wall.isoformat()})
 
     # --- certificates and policies --------------------------------------------------------------
 
-    def judge(self, link: Link) -> tuple[str, int, str] | None:
+    def find_violation(self, link: Link) -> tuple[str, int, str] | None:
         """Return (event kind, close code, reason) if `link` must be closed, otherwise None."""
-        peer = link.proved
+        peer = link.authenticated_id
         assert peer is not None
-        if self._is_revoked is not None and self._is_revoked(self._path_of(link), peer):
+        if self._is_revoked is not None and self._is_revoked(self._cert_path(link), peer):
             return "revoked.closed", CloseCode.CERT_REVOKED, "certificate revoked"
         if self._admit is not None and not self._admit(peer, link.key_id):
             return "link.not_admitted", CloseCode.GOING_AWAY, "not admitted"
@@ -107,12 +107,12 @@ class Trust:
 
     def is_outdated(self, link: Link) -> bool:
         """Whether our credentials have changed or the peer's certificate is no longer trusted."""
-        return self._is_older(link) or self._find_path(link) is None
+        return self._has_old_credentials(link) or self._find_path(link) is None
 
-    def _is_older(self, link: Link) -> bool:
+    def _has_old_credentials(self, link: Link) -> bool:
         return link.policy.credentials.link_generation != self._credentials().link_generation
 
-    def _path_of(self, link: Link) -> Sequence[x509.Certificate]:
+    def _cert_path(self, link: Link) -> Sequence[x509.Certificate]:
         """Return the peer's certificates, including our trust anchor if they chain to one."""
         return self._find_path(link) or link.engine.peer_certificates
 
@@ -121,31 +121,31 @@ class Trust:
             return None
         leaf, *chain = link.engine.peer_certificates
         try:
-            return check_chain(leaf, chain, self._credentials().anchors, self._wall())
+            return check_chain(leaf, chain, self._credentials().anchors, self._wall_clock())
         except CheckFailed:
             return None
 
     # --- replacing outdated links ---------------------------------------------------------------
 
-    def use_credentials(self, links: Iterable[Link], now: float) -> None:
+    def on_credentials_changed(self, links: Iterable[Link], now: float) -> None:
         """Schedule replacements for the outdated links among `links`."""
         for link in links:
             if self.is_outdated(link):
-                self._plan(link, now)
+                self._schedule(link, now)
 
-    def note_up(self, link: Link, now: float) -> None:
+    def on_link_up(self, link: Link, now: float) -> None:
         """Schedule a replacement if our credentials changed while `link` was being established."""
-        if self._is_older(link):
-            self._plan(link, now)
+        if self._has_old_credentials(link):
+            self._schedule(link, now)
 
-    def _plan(self, link: Link, now: float) -> None:
+    def _schedule(self, link: Link, now: float) -> None:
         peer = link.peer
-        delay_s = self._rng.uniform(*LARGER_WAITS_S) if self._me > peer else 0.0
-        close_at = now + CUT_AFTER_S if self._find_path(link) is None else None
+        delay_s = self._rng.uniform(*LARGER_ID_DELAY_S) if self._me > peer else 0.0
+        close_at = now + UNTRUSTED_GRACE_S if self._find_path(link) is None else None
         previous = self._outdated.get(peer)
-        if close_at is not None and previous is not None and previous.cut_at is not None:
+        if close_at is not None and previous is not None and previous.close_at is not None:
             # Another change of credentials does not extend the grace period.
-            close_at = previous.cut_at
+            close_at = previous.close_at
         self._outdated[peer] = _Replacement(now + delay_s, close_at)
 
     def next_deadline(self) -> float | None:
@@ -154,7 +154,7 @@ class Trust:
             # Fast path: this runs on every loop iteration, and credentials rarely change.
             return None
         return min(
-            plan.dial_at if plan.cut_at is None else min(plan.dial_at, plan.cut_at)
+            plan.dial_at if plan.close_at is None else min(plan.dial_at, plan.close_at)
             for plan in self._outdated.values()
         )
 
@@ -167,10 +167,10 @@ class Trust:
         """
         to_replace: list[Link] = []
         to_close: list[Link] = []
-        limit = max(1, int(len(links) * AT_A_TIME))
+        limit = max(1, int(len(links) * CONCURRENT_FRACTION))
         by_peer = {link.peer: link for link in links}
         for peer, plan in tuple(self._outdated.items()):
-            is_expired = plan.cut_at is not None and plan.cut_at <= now
+            is_expired = plan.close_at is not None and plan.close_at <= now
             if plan.dial_at > now and not is_expired:
                 continue
             link = by_peer.get(peer)
@@ -180,11 +180,11 @@ class Trust:
                 del self._outdated[peer]
                 to_close.append(link)
             elif in_progress + len(to_replace) >= limit:
-                plan.dial_at = now + LOOK_AGAIN_S
+                plan.dial_at = now + RECHECK_INTERVAL_S
             else:
                 to_replace.append(link)
-                initial_s, max_s = RETRY_S
-                delay_s = min(max_s, initial_s * 2.0**plan.tries) * self._rng.uniform(1.0, 1.5)
+                initial_s, max_s = BACKOFF_S
+                delay_s = min(max_s, initial_s * 2.0**plan.attempts) * self._rng.uniform(1.0, 1.5)
                 plan.dial_at = now + delay_s
-                plan.tries += 1
+                plan.attempts += 1
         return to_replace, to_close

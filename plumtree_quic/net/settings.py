@@ -42,7 +42,7 @@ class NetSettings:
     lane_window: int = 262_144
     loopback: bool = False
     handshake_s: float = 5.0
-    welcome_s: float = 5.0
+    hello_timeout_s: float = 5.0
     close_s: float = 1.0
     idle_s: float = 15.0
     ping_s: float = 5.0
@@ -53,8 +53,8 @@ class NetSettings:
     datagram_bytes_max: int | None = None
     engine: str = "aioquic"
     redial_s: tuple[float, float] = (1.0, 60.0)
-    refused_floor_s: float = 30.0
-    only_looks: bool = False
+    rejected_backoff_s: float = 30.0
+    inspect_only: bool = False
     rate_limits: bool = True
     versions: Versions = attrs.field(factory=lambda: wire.VERSIONS)
 
@@ -66,7 +66,7 @@ class NetSettings:
         return LOOPBACK_BYTES if self.loopback else 1_452
 
     @property
-    def taken_bytes(self) -> int:
+    def receive_bytes_max(self) -> int:
         """The largest UDP payload to accept.
 
         The default is the loopback size, because a node on loopback sends large packets without

@@ -15,7 +15,7 @@ class Timers:
     def __init__(self) -> None:
         self._heap: list[tuple[float, int, Link]] = []
         # Tie-breaker: timers with equal deadlines fire in the order they were set.
-        self._number = 0
+        self._sequence = 0
 
     def arm(self, link: Link) -> None:
         """Ensure that the timer of `link` fires no later than its deadline."""
@@ -23,8 +23,8 @@ class Timers:
         if link.timer is not None and link.timer <= due:
             return
         link.timer = due
-        self._number += 1
-        heapq.heappush(self._heap, (due, self._number, link))
+        self._sequence += 1
+        heapq.heappush(self._heap, (due, self._sequence, link))
 
     def next_deadline(self) -> float | None:
         """Return the time at which the next timer fires, or None."""
@@ -37,7 +37,7 @@ class Timers:
             heapq.heappop(heap)
         return None
 
-    def settle(self) -> None:
+    def reschedule(self) -> None:
         """Postpone timers that would fire early, until the first one in the heap is exact."""
         heap = self._heap
         while heap:
@@ -53,8 +53,8 @@ class Timers:
             if deadline <= due:
                 return
             link.timer = deadline
-            self._number += 1
-            heapq.heapreplace(heap, (deadline, self._number, link))
+            self._sequence += 1
+            heapq.heapreplace(heap, (deadline, self._sequence, link))
 
     def pop(self, now: float) -> Link | None:
         """Return a link whose timer is due at `now` and clear that timer, or return None."""

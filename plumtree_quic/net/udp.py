@@ -22,15 +22,15 @@ from plumtree_quic import system
 from plumtree_quic.config.addresses import Address, join_address
 from plumtree_quic.errors import LinkError
 from plumtree_quic.net.engine import HANDSHAKE_PACKET_BYTES
-from plumtree_quic.net.interface import OnDatagrams
+from plumtree_quic.net.interface import DatagramCallback
 from plumtree_quic.net.pmtud import IPV4_HEADER_BYTES, IPV6_HEADER_BYTES, UDP_HEADER_BYTES
 from plumtree_quic.net.settings import LOOPBACK_BYTES
 from plumtree_quic.system import Ancillary
 
-DATAGRAMS_PER_WAKE_UP = 64
+DATAGRAMS_PER_WAKEUP = 64
 BUFFER_BYTES = 4 << 20
 UNSENT_MAX = 1_024
-MAPPED = "::ffff:"
+IPV4_MAPPED_PREFIX = "::ffff:"
 _DATAGRAM_BYTES = 65_535
 _ANCILLARY_BYTES = 128
 _RETURN_ADDRESSES_CACHED = 1_024
@@ -39,24 +39,24 @@ SEGMENTS_MAX = 64
 SEGMENTED_BYTES_MAX = 65_000
 # Errors that mean GSO is unavailable on this path: the device has no checksum offload, or the
 # segments exceed the MTU.
-_NO_SEGMENTS = (errno.EINVAL, errno.EIO, errno.EMSGSIZE)
+_GSO_ERRNOS = (errno.EINVAL, errno.EIO, errno.EMSGSIZE)
 # The exceptions other than OSError are raised for malformed addresses.
-_UNSENDABLE = (OSError, ValueError, TypeError, OverflowError)
+_SEND_ERRORS = (OSError, ValueError, TypeError, OverflowError)
 
 
 @attrs.define
-class Run:
+class DatagramBatch:
     """Datagrams from one sender that the kernel has coalesced (GRO).
 
     Each is `segment_size` bytes long, except that the last may be shorter.
     """
 
     data: bytes
-    size: int
+    segment_size: int
 
-    def cut(self) -> list[bytes]:
+    def split(self) -> list[bytes]:
         """Return the individual datagrams."""
-        data, size = self.data, self.size
+        data, size = self.data, self.segment_size
         return [data[offset : offset + size] for offset in range(0, len(data), size)]
 
 
@@ -81,7 +81,7 @@ class UdpSocket:
         dropped: the number of datagrams that could not be sent.
     """
 
-    def __init__(self, sock: socket.socket, on_datagrams: OnDatagrams) -> None:
+    def __init__(self, sock: socket.socket, on_datagrams: DatagramCallback) -> None:
         self._socket = sock
         self._on_datagrams = on_datagrams
         self._loop = asyncio.get_running_loop()
@@ -90,19 +90,19 @@ class UdpSocket:
         # Every datagram is read into this buffer and then copied. Allocating and shrinking a buffer
         # per datagram would fragment the heap, adding a tenth to the memory of a full message
         # cache.
-        self._room = memoryview(bytearray(_DATAGRAM_BYTES))
+        self._read_buffer = memoryview(bytearray(_DATAGRAM_BYTES))
         self.dropped = 0
-        self.joins = False
+        self.delivers_batches = False
         # With GSO and GRO, Linux transfers many datagrams per system call (udp(7)). Other systems,
         # and paths without GSO support, need one call per datagram.
-        self._segments = system.enable_segmentation(sock)
+        self._has_gso = system.enable_segmentation(sock)
         self._is_wildcard = ipaddress.ip_address(self.address[0]).is_unspecified
         if self._is_wildcard:
-            system.report_destinations(sock)
+            system.enable_pktinfo(sock)
         self._loop.add_reader(sock.fileno(), self._on_readable)
 
     @classmethod
-    def bind(cls, host: str, port: int, on_datagrams: OnDatagrams) -> "UdpSocket":
+    def bind(cls, host: str, port: int, on_datagrams: DatagramCallback) -> "UdpSocket":
         """Bind a socket.
 
         Args:
@@ -140,25 +140,25 @@ class UdpSocket:
         if self._is_ipv6:
             datagrams = [(data, _as_ipv6(address)) for data, address in datagrams]
         if self._unsent:
-            self._keep(datagrams, source)
+            self._enqueue(datagrams, source)
             return
         index, count, unbatched_until = 0, len(datagrams), 0
         while index < count:
-            batch_size = self._run_from(datagrams, index) if index >= unbatched_until else 1
+            batch_size = self._batch_size(datagrams, index) if index >= unbatched_until else 1
             try:
                 if batch_size > 1:
-                    self._send_run(datagrams[index : index + batch_size], source)
+                    self._send_batch(datagrams[index : index + batch_size], source)
                 elif source:
                     data, address = datagrams[index]
                     self._socket.sendmsg((data,), source, 0, address)
                 else:
                     self._socket.sendto(*datagrams[index])
             except (BlockingIOError, InterruptedError):
-                self._keep(datagrams[index:], source)
+                self._enqueue(datagrams[index:], source)
                 self._loop.add_writer(self._socket.fileno(), self._on_writable)
                 return
-            except _UNSENDABLE as error:
-                if batch_size > 1 and isinstance(error, OSError) and error.errno in _NO_SEGMENTS:
+            except _SEND_ERRORS as error:
+                if batch_size > 1 and isinstance(error, OSError) and error.errno in _GSO_ERRNOS:
                     # Fall back for this batch only, so that one path does not slow down the others.
                     unbatched_until = index + batch_size
                     continue
@@ -166,12 +166,12 @@ class UdpSocket:
                 self.dropped += batch_size
             index += batch_size
 
-    def _run_from(self, datagrams: list[tuple[bytes, Address]], index: int) -> int:
+    def _batch_size(self, datagrams: list[tuple[bytes, Address]], index: int) -> int:
         """Return how many datagrams, starting at `index`, can be sent in one GSO call.
 
         They must share one address and one size, except that the last may be shorter.
         """
-        if not self._segments:
+        if not self._has_gso:
             return 1
         data, address = datagrams[index]
         size = len(data)
@@ -183,7 +183,9 @@ class UdpSocket:
             count += 1
         return count
 
-    def _send_run(self, batch: list[tuple[bytes, Address]], source: tuple[Ancillary, ...]) -> None:
+    def _send_batch(
+        self, batch: list[tuple[bytes, Address]], source: tuple[Ancillary, ...]
+    ) -> None:
         data, address = batch[0]
         segment = (socket.IPPROTO_UDP, system.UDP_SEGMENT, struct.pack("=H", len(data)))
         self._socket.sendmsg([payload for payload, _ in batch], (segment, *source), 0, address)
@@ -195,7 +197,9 @@ class UdpSocket:
             self._loop.remove_writer(self._socket.fileno())
             self._socket.close()
 
-    def _keep(self, datagrams: list[tuple[bytes, Address]], source: tuple[Ancillary, ...]) -> None:
+    def _enqueue(
+        self, datagrams: list[tuple[bytes, Address]], source: tuple[Ancillary, ...]
+    ) -> None:
         capacity = UNSENT_MAX - len(self._unsent)
         self._unsent.extend((data, address, source) for data, address in datagrams[:capacity])
         self.dropped += max(0, len(datagrams) - capacity)
@@ -207,16 +211,16 @@ class UdpSocket:
                 self._socket.sendmsg((data,), source, 0, address)
             except (BlockingIOError, InterruptedError):
                 return
-            except _UNSENDABLE:
+            except _SEND_ERRORS:
                 self.dropped += 1
             self._unsent.popleft()
         self._loop.remove_writer(self._socket.fileno())
 
     def _on_readable(self) -> None:
         received: list[tuple[Any, Address]] = []
-        receive, buffer = self._socket.recvmsg_into, self._room
+        receive, buffer = self._socket.recvmsg_into, self._read_buffer
         count = 0
-        while count < DATAGRAMS_PER_WAKE_UP:
+        while count < DATAGRAMS_PER_WAKEUP:
             count += 1
             try:
                 total, ancillary, _flags, address = receive((buffer,), _ANCILLARY_BYTES)
@@ -239,12 +243,12 @@ class UdpSocket:
             if size >= total:
                 received.append((bytes(buffer[:total]), address))
                 continue
-            batch = Run(bytes(buffer[:total]), size)
+            batch = DatagramBatch(bytes(buffer[:total]), size)
             count += total // size
-            if self.joins:
+            if self.delivers_batches:
                 received.append((batch, address))
             else:
-                received += [(datagram, address) for datagram in batch.cut()]
+                received += [(datagram, address) for datagram in batch.split()]
         if received:
             self._on_datagrams(received)
 
@@ -265,18 +269,18 @@ def open_socket(host: str, port: int) -> socket.socket:
             # Accept IPv4 on "::" regardless of the system default.
             with contextlib.suppress(OSError):
                 sock.setsockopt(socket.IPPROTO_IPV6, socket.IPV6_V6ONLY, 0)
-        system.forbid_fragments(sock)
+        system.set_dont_fragment(sock)
         sock.bind((host, port))
     except OSError as error:
         sock.close()
-        raise LinkError(_explain(error, host, port))
+        raise LinkError(_describe_bind_error(error, host, port))
     except (ValueError, TypeError, OverflowError):
         sock.close()
         raise LinkError(f"{host!a}:{port} is not a valid address; give an IP address to listen on")
     return sock
 
 
-def leads_to(address: Address, bound: Address) -> bool:
+def reaches_socket(address: Address, bound: Address) -> bool:
     """Whether datagrams sent to `address` would reach a local socket bound to `bound`.
 
     Both addresses must be numeric. Never raises.
@@ -302,8 +306,8 @@ def leads_to(address: Address, bound: Address) -> bool:
 def _canonical(name: tuple[str, int, int, int] | tuple[str, int]) -> Address:
     """Normalize an address: unmap IPv4-mapped ones, and add the scope ID to link-local ones."""
     host, port = name[0], name[1]
-    if host.startswith(MAPPED) and "." in host:
-        return (host[len(MAPPED) :], port)
+    if host.startswith(IPV4_MAPPED_PREFIX) and "." in host:
+        return (host[len(IPV4_MAPPED_PREFIX) :], port)
     if len(name) == 4 and name[3] and "%" not in host:
         return (f"{host}%{name[3]}", port)
     return (host, port)
@@ -317,10 +321,10 @@ def _return_address(sender: Any, destination: Ancillary) -> ReturnAddress:
 
 
 def _as_ipv6(address: Address) -> Address:
-    return address if ":" in address[0] else (MAPPED + address[0], address[1])
+    return address if ":" in address[0] else (IPV4_MAPPED_PREFIX + address[0], address[1])
 
 
-def _explain(error: OSError, host: str, port: int) -> str:
+def _describe_bind_error(error: OSError, host: str, port: int) -> str:
     address = join_address(host, port)
     match error.errno:
         case errno.EADDRINUSE:

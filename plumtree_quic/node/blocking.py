@@ -40,7 +40,7 @@ from plumtree_quic.errors import ConfigError, LocalProtocolError, NodeClosed, Ti
 from plumtree_quic.ids import MessageId, NodeId
 from plumtree_quic.node.node import Node, loop_of
 from plumtree_quic.node.pubsub.receipt import Receipt
-from plumtree_quic.node.pubsub.subscription import AtGap, raise_at_gap
+from plumtree_quic.node.pubsub.subscription import GapReached, raise_on_gap
 
 if TYPE_CHECKING:
     from opentelemetry.trace import Tracer
@@ -56,7 +56,7 @@ _END: Any = object()
 # --- method wrappers ------------------------------------------------------------------------------
 
 
-def _offer(method: Any, call: "Callable[[BlockingNode, functools.partial[Any]], Any]") -> Any:
+def _wrap(method: Any, call: "Callable[[BlockingNode, functools.partial[Any]], Any]") -> Any:
     """Build a BlockingNode method with the name, signature and docstring of `method`.
 
     The new method passes the BlockingNode and the bound Node call to `call`.
@@ -69,16 +69,16 @@ def _offer(method: Any, call: "Callable[[BlockingNode, functools.partial[Any]], 
     return wrapper
 
 
-def _waits(
+def _wrap_async(
     method: Callable[Concatenate[Node, _P], Coroutine[Any, Any, _T]],
 ) -> "Callable[Concatenate[BlockingNode, _P], _T]":
-    wrapper: Callable[Concatenate[BlockingNode, _P], _T] = _offer(
+    wrapper: Callable[Concatenate[BlockingNode, _P], _T] = _wrap(
         method, lambda node, bound: node._wait(bound())
     )
     return wrapper
 
 
-def _reads(
+def _wrap_query(
     method: Callable[Concatenate[Node, _P], _T],
 ) -> "Callable[Concatenate[BlockingNode, _P], _T]":
     """Wrap a read-only method that can run on any thread, even while the loop is blocked."""
@@ -90,21 +90,21 @@ def _reads(
             # The links or members changed during the read. Retry on the loop, where they cannot.
             return node._wait(_call(bound))
 
-    wrapper: Callable[Concatenate[BlockingNode, _P], _T] = _offer(method, read)
+    wrapper: Callable[Concatenate[BlockingNode, _P], _T] = _wrap(method, read)
     return wrapper
 
 
-def _runs(
+def _wrap_on_loop(
     method: Callable[Concatenate[Node, _P], _T],
 ) -> "Callable[Concatenate[BlockingNode, _P], _T]":
     """Wrap a synchronous method that must run on the node's event loop."""
-    wrapper: Callable[Concatenate[BlockingNode, _P], _T] = _offer(
+    wrapper: Callable[Concatenate[BlockingNode, _P], _T] = _wrap(
         method, lambda node, bound: node._wait(_call(bound))
     )
     return wrapper
 
 
-def _registers(
+def _wrap_decorator(
     method: Callable[Concatenate[Node, _P], _T],
 ) -> "Callable[Concatenate[BlockingNode, _P], _T]":
     """Wrap a method that either registers a function or returns a decorator."""
@@ -115,11 +115,11 @@ def _registers(
             return result
         return lambda function: node._wait(_call(functools.partial(result, function)))
 
-    wrapper: Callable[Concatenate[BlockingNode, _P], _T] = _offer(method, register)
+    wrapper: Callable[Concatenate[BlockingNode, _P], _T] = _wrap(method, register)
     return wrapper
 
 
-def _iterates(
+def _wrap_iterator(
     method: Callable[Concatenate[Node, _P], AsyncIterator[_T]],
 ) -> "Callable[Concatenate[BlockingNode, _P], Iterator[_T]]":
 
@@ -127,30 +127,30 @@ def _iterates(
         items = node._wait(_call(bound))
         return iter(lambda: node._wait(_next(items)), _END)
 
-    wrapper: Callable[Concatenate[BlockingNode, _P], Iterator[_T]] = _offer(method, iterate)
+    wrapper: Callable[Concatenate[BlockingNode, _P], Iterator[_T]] = _wrap(method, iterate)
     return wrapper
 
 
-def _listed(value: object) -> object:
+def _materialize(value: object) -> object:
     return list(value) if isinstance(value, Iterator) else value
 
 
-def _sends(
+def _wrap_broadcast(
     method: Callable[Concatenate[Node, _P], Coroutine[Any, Any, Receipt]],
 ) -> "Callable[Concatenate[BlockingNode, _P], BlockingReceipt]":
 
     def send(node: "BlockingNode", bound: "functools.partial[Any]") -> BlockingReceipt:
         # Consume iterators here, because a generator may depend on the caller's thread.
-        args = [_listed(value) for value in bound.args]
-        kwargs = {name: _listed(value) for name, value in bound.keywords.items()}
+        args = [_materialize(value) for value in bound.args]
+        kwargs = {name: _materialize(value) for name, value in bound.keywords.items()}
         return BlockingReceipt(node._wait(bound.func(*args, **kwargs)), node._wait)
 
-    wrapper: Callable[Concatenate[BlockingNode, _P], BlockingReceipt] = _offer(method, send)
+    wrapper: Callable[Concatenate[BlockingNode, _P], BlockingReceipt] = _wrap(method, send)
     return wrapper
 
 
-def _subscribes(
-    method: Callable[Concatenate[Node, _P], "_Reader[_T]"],
+def _wrap_subscribe(
+    method: Callable[Concatenate[Node, _P], "_SubscriptionProtocol[_T]"],
 ) -> "Callable[Concatenate[BlockingNode, _P], BlockingSubscription[_T]]":
 
     def subscribe(
@@ -161,18 +161,18 @@ def _subscribes(
             if check_function("on_gap", on_gap):
                 raise ConfigError("on_gap is an `async def`: a blocking subscription needs a `def`")
             # Run on_gap in the reading thread rather than on the loop, so that it can use the node.
-            bound.keywords["on_gap"] = raise_at_gap
+            bound.keywords["on_gap"] = raise_on_gap
         return BlockingSubscription(
-            node._wait(_call(bound)), node._wait, acks=manual_ack, on_gap=on_gap
+            node._wait(_call(bound)), node._wait, manual_ack=manual_ack, on_gap=on_gap
         )
 
-    wrapper: Callable[Concatenate[BlockingNode, _P], BlockingSubscription[_T]] = _offer(
+    wrapper: Callable[Concatenate[BlockingNode, _P], BlockingSubscription[_T]] = _wrap(
         method, subscribe
     )
     return wrapper
 
 
-def _takes(
+def _signature_of(
     constructor: Callable[Concatenate[Any, _P], None],
 ) -> Callable[[Callable[..., None]], "Callable[Concatenate[BlockingNode, _P], None]"]:
     return functools.wraps(constructor)
@@ -195,7 +195,7 @@ class _Wait(Protocol):
     def __call__(self, coro: Coroutine[Any, Any, _T], /) -> _T: ...
 
 
-class _Reader(Protocol[_Item_co]):
+class _SubscriptionProtocol(Protocol[_Item_co]):
     dropped: int
 
     @property
@@ -250,26 +250,26 @@ class BlockingSubscription(NotPicklable, Generic[_T]):
 
     def __init__(
         self,
-        subscription: _Reader[_T],
+        subscription: _SubscriptionProtocol[_T],
         wait: _Wait,
         *,
-        acks: bool,
+        manual_ack: bool,
         on_gap: Callable[[], object] | None = None,
     ) -> None:
-        self._reader = subscription
+        self._subscription = subscription
         self._wait = wait
-        self._acks = acks
+        self._manual_ack = manual_ack
         self._on_gap = on_gap
 
     @property
     def dropped(self) -> int:
         """The number of messages dropped because the buffer was full."""
-        return self._reader.dropped
+        return self._subscription.dropped
 
     @property
     def pending(self) -> int:
         """The number of buffered messages, counting each `Gap` as one."""
-        return self._reader.pending
+        return self._subscription.pending
 
     def get(self, timeout: float | None = None) -> _T:
         """Return the next message or, with order="fifo", possibly a `Gap`.
@@ -280,14 +280,14 @@ class BlockingSubscription(NotPicklable, Generic[_T]):
             LocalProtocolError: the subscription was closed because it was read too slowly.
             IdentityConflict: see `Node.run`.
         """
-        item = self._take(check_timeout(timeout))
+        item = self._receive(check_timeout(timeout))
         if item is _END:
             raise NodeClosed("this subscription has ended and has no unread messages")
         return item
 
     def close(self) -> None:
         """Unsubscribe. Messages that are already buffered can still be read."""
-        self._wait(_call(self._reader.close))
+        self._wait(_call(self._subscription.close))
 
     def __enter__(self) -> Self:
         return self
@@ -298,37 +298,37 @@ class BlockingSubscription(NotPicklable, Generic[_T]):
         exc: BaseException | None,
         traceback: TracebackType | None,
     ) -> None:
-        if not is_disowned(self._reader):
+        if not is_disowned(self._subscription):
             self.close()
 
     def __iter__(self) -> Self:
         return self
 
     def __next__(self) -> _T:
-        item = self._take(None)
+        item = self._receive(None)
         if item is _END:
             raise StopIteration
         return item
 
-    def _take(self, timeout_s: float | None) -> _T:
+    def _receive(self, timeout_s: float | None) -> _T:
         while True:
             try:
                 item = self._wait(self._next(timeout_s))
                 break
-            except AtGap:
+            except GapReached:
                 assert self._on_gap is not None
                 self._on_gap()
-        if self._acks and isinstance(item, Message):
+        if self._manual_ack and isinstance(item, Message):
             return cast(_T, with_blocking_ack(item, self._wait))
         return item
 
     async def _next(self, timeout_s: float | None) -> _T:
         # Buffered messages and errors must be readable after shutdown, when there is no loop.
-        if timeout_s is None or self._reader.pending or not self._reader.is_open:
-            return await _next(self._reader)
+        if timeout_s is None or self._subscription.pending or not self._subscription.is_open:
+            return await _next(self._subscription)
         with contextlib.suppress(TimeoutError):
             async with asyncio.timeout(timeout_s):
-                return await _next(self._reader)
+                return await _next(self._subscription)
         # Raised outside `except`: chaining would create a cycle that keeps this object alive.
         raise TimedOut(f"no message arrived within {timeout_s:g} s")
 
@@ -363,11 +363,11 @@ class BlockingNode(NotPicklable):
     _node: Node
     # None before `start`, or if the node runs on the application's event loop.
     _thread: LoopThread | None = None
-    _is_own = True
+    _owns_node = True
     # The loop on which `start` starts a node that has no background thread.
     _loop: asyncio.AbstractEventLoop | None = None
 
-    @_takes(Node.__init__)
+    @_signature_of(Node.__init__)
     def __init__(self, *args: Any, **kwargs: Any) -> None:
         self._node = Node(*args, **kwargs)
 
@@ -381,7 +381,7 @@ class BlockingNode(NotPicklable):
         tracer: "Tracer | None" = None,
     ) -> Self:
         """Create a node from PLUMTREE_* environment variables. See `Node.from_env`."""
-        return cls._of(Node.from_env(environ, join=join, delegate=delegate, tracer=tracer))
+        return cls._from_node(Node.from_env(environ, join=join, delegate=delegate, tracer=tracer))
 
     @classmethod
     def from_settings(
@@ -393,7 +393,9 @@ class BlockingNode(NotPicklable):
         tracer: "Tracer | None" = None,
     ) -> Self:
         """Create a node from the result of `Settings.read`. See `Node.from_settings`."""
-        return cls._of(Node.from_settings(settings, join=join, delegate=delegate, tracer=tracer))
+        return cls._from_node(
+            Node.from_settings(settings, join=join, delegate=delegate, tracer=tracer)
+        )
 
     @classmethod
     def beside(cls, node: Node, loop: asyncio.AbstractEventLoop | None = None) -> Self:
@@ -402,12 +404,12 @@ class BlockingNode(NotPicklable):
         Args:
             loop: the loop on which `start` runs the node, or None if the application starts it.
         """
-        instance = cls._of(node)
-        instance._is_own, instance._loop = False, loop
+        instance = cls._from_node(node)
+        instance._owns_node, instance._loop = False, loop
         return instance
 
     @classmethod
-    def _of(cls, node: Node) -> Self:
+    def _from_node(cls, node: Node) -> Self:
         instance = cls.__new__(cls)
         instance._node = node
         return instance
@@ -426,14 +428,14 @@ class BlockingNode(NotPicklable):
     ) -> None:
         if is_disowned(self._node):
             return
-        self._end(self._node.__aexit__(exc_type, exc, traceback))
+        self._close(self._node.__aexit__(exc_type, exc, traceback))
 
     def start(self) -> None:
         """Start the node and its event loop. Raises the same errors as `Node.start`."""
         if self._loop is not None:
             wait_for(self._loop, self._node.start())
             return
-        if not self._is_own:
+        if not self._owns_node:
             raise LocalProtocolError("start this node on its event loop: `async with node`")
         if self._thread is not None:
             raise LocalProtocolError("this node has already been started")
@@ -441,15 +443,15 @@ class BlockingNode(NotPicklable):
         try:
             wait_for(self._thread.loop, self._node.start())
         except BaseException:
-            self._end_thread()
+            self._stop_thread()
             raise
         atexit.register(self._leave_at_exit)
 
     def shutdown(self) -> None:
         """Close the node as `Node.shutdown` does, and stop its background thread."""
-        self._end(self._node.shutdown())
+        self._close(self._node.shutdown())
 
-    def _end(self, coro: Coroutine[Any, Any, None]) -> None:
+    def _close(self, coro: Coroutine[Any, Any, None]) -> None:
         """Run the node's final coroutine, then stop the background thread, if any."""
         if self._thread is not None and running_loop() is self._thread.loop:
             self._wait(coro)  # raises, leaving the node running
@@ -460,12 +462,12 @@ class BlockingNode(NotPicklable):
             if loop_of(self._node) is not None:
                 raise
         finally:
-            self._end_thread()
+            self._stop_thread()
 
     def _leave_at_exit(self) -> None:
         self.__exit__(None, None, None)
 
-    def _end_thread(self) -> None:
+    def _stop_thread(self) -> None:
         thread, self._thread = self._thread, None
         if thread is not None:
             atexit.unregister(self._leave_at_exit)
@@ -488,28 +490,28 @@ class BlockingNode(NotPicklable):
         self._node.peer_count()  # raises the specific reason why the node is not running
         raise NodeClosed("the node is not running")
 
-    ready = _waits(Node.ready)
-    join = _waits(Node.join)
-    wait_for_peers = _waits(Node.wait_for_peers)
-    wait_closed = _waits(Node.wait_closed)
-    drain = _waits(Node.drain)
-    leave = _waits(Node.leave)
-    reload_credentials = _runs(Node.reload_credentials)
+    ready = _wrap_async(Node.ready)
+    join = _wrap_async(Node.join)
+    wait_for_peers = _wrap_async(Node.wait_for_peers)
+    wait_closed = _wrap_async(Node.wait_closed)
+    drain = _wrap_async(Node.drain)
+    leave = _wrap_async(Node.leave)
+    reload_credentials = _wrap_on_loop(Node.reload_credentials)
 
     # --- messages -------------------------------------------------------------------------------
 
-    broadcast = _sends(Node.broadcast)
-    broadcast_many = _sends(Node.broadcast_many)
-    subscribe = _subscribes(Node.subscribe)
-    subscriber = _registers(Node.subscriber)
-    forget_reader = _runs(Node.forget_reader)
-    send = _waits(Node.send)
-    request = _waits(Node.request)
-    request_any = _waits(Node.request_any)
-    request_any_reply = _waits(Node.request_any_reply)
-    request_all = _iterates(Node.request_all)
-    handler = _registers(Node.handler)
-    describe = _waits(Node.describe)
+    broadcast = _wrap_broadcast(Node.broadcast)
+    broadcast_many = _wrap_broadcast(Node.broadcast_many)
+    subscribe = _wrap_subscribe(Node.subscribe)
+    subscriber = _wrap_decorator(Node.subscriber)
+    forget_reader = _wrap_on_loop(Node.forget_reader)
+    send = _wrap_async(Node.send)
+    request = _wrap_async(Node.request)
+    request_any = _wrap_async(Node.request_any)
+    request_any_reply = _wrap_async(Node.request_any_reply)
+    request_all = _wrap_iterator(Node.request_all)
+    handler = _wrap_decorator(Node.handler)
+    describe = _wrap_async(Node.describe)
 
     # --- queries --------------------------------------------------------------------------------
 
@@ -533,15 +535,15 @@ class BlockingNode(NotPicklable):
         """The packet engine in use and why it was selected. See the `engine` setting."""
         return self._node.engine
 
-    members = _reads(Node.members)
-    peers = _reads(Node.peers)
-    tree = _reads(Node.tree)
-    peer_count = _reads(Node.peer_count)
-    seeds = _reads(Node.seeds)
-    unsettled = _reads(Node.unsettled)
-    rebalance = _runs(Node.rebalance)
-    health = _reads(Node.health)
-    readiness = _reads(Node.readiness)
-    stats = _reads(Node.stats)
-    measures = _reads(Node.measures)
-    events = _iterates(Node.events)
+    members = _wrap_query(Node.members)
+    peers = _wrap_query(Node.peers)
+    tree = _wrap_query(Node.tree)
+    peer_count = _wrap_query(Node.peer_count)
+    seeds = _wrap_query(Node.seeds)
+    unsettled = _wrap_query(Node.unsettled)
+    rebalance = _wrap_on_loop(Node.rebalance)
+    health = _wrap_query(Node.health)
+    readiness = _wrap_query(Node.readiness)
+    stats = _wrap_query(Node.stats)
+    measures = _wrap_query(Node.measures)
+    events = _wrap_iterator(Node.events)

@@ -24,9 +24,9 @@ logger = logging.getLogger("plumtree_quic")
 
 _METHODS = {name: attr for name, attr in vars(Delegate).items() if isinstance(attr, FunctionType)}
 # Reading a cancelled future's result raises CancelledError, which is not an Exception subclass.
-_FAILURES = (Exception, asyncio.CancelledError)
+_CALLBACK_ERRORS = (Exception, asyncio.CancelledError)
 # A name at least this similar to a Delegate method is treated as a typo. Not tuned.
-_TYPO = 0.85
+_TYPO_SIMILARITY = 0.85
 
 
 class Callbacks:
@@ -43,13 +43,13 @@ class Callbacks:
 
     def __init__(self, delegate: Delegate | None) -> None:
         if delegate is not None:
-            _check(delegate)
+            _check_delegate(delegate)
         self._delegate = delegate
         self.context = Context()
         self.errors = 0
-        self.hears = _overrides(delegate, "on_deliver")
-        self.answers = _overrides(delegate, "on_request")
-        self.judges = _overrides(delegate, "validate")
+        self.has_on_deliver = _overrides(delegate, "on_deliver")
+        self.has_on_request = _overrides(delegate, "on_request")
+        self.has_validate = _overrides(delegate, "validate")
 
     def call(self, name: str, *args: object) -> None:
         """Invoke the callback `name`, if there is a delegate."""
@@ -57,8 +57,8 @@ class Callbacks:
             return
         try:
             self._run(name, *args)
-        except _FAILURES:
-            self._note_error(name, args)
+        except _CALLBACK_ERRORS:
+            self._record_error(name, args)
 
     def accepts(self, message: Message) -> bool:
         """Return whether the delegate accepts the message."""
@@ -69,8 +69,8 @@ class Callbacks:
                     f"validate returned {type(verdict).__name__} instead of True or False; "
                     "rejecting the message"
                 )
-        except _FAILURES:
-            self._note_error("validate", (message,))
+        except _CALLBACK_ERRORS:
+            self._record_error("validate", (message,))
             return False
         return verdict
 
@@ -82,13 +82,15 @@ class Callbacks:
             return False
         return all(self.accepts(message) for message in messages)
 
-    def answer(self, sender: NodeId, payload: bytes, bytes_max: int) -> tuple[DirectKind, bytes]:
+    def handle_request(
+        self, sender: NodeId, payload: bytes, bytes_max: int
+    ) -> tuple[DirectKind, bytes]:
         """Call `Delegate.on_request`, and return a REPLY or a FAILURE with its payload."""
         try:
             reply = check_reply(self._run("on_request", sender, payload), bytes_max)
-        except _FAILURES as error:
-            self._note_error("on_request", ())
-            return DirectKind.FAILURE, failure_of(error)
+        except _CALLBACK_ERRORS as error:
+            self._record_error("on_request", ())
+            return DirectKind.FAILURE, encode_failure(error)
         return DirectKind.REPLY, reply
 
     def _run(self, name: str, *args: object) -> object:
@@ -98,7 +100,7 @@ class Callbacks:
             raise TypeError("the callback returned a coroutine, but callbacks are never awaited")
         return result
 
-    def _note_error(self, name: str, args: tuple[object, ...]) -> None:
+    def _record_error(self, name: str, args: tuple[object, ...]) -> None:
         self.errors += 1
         extra = {"event": "delegate.error"}
         if args and isinstance(args[0], Message) and args[0].trace:
@@ -128,7 +130,7 @@ def _overrides(delegate: Delegate | None, name: str) -> bool:
 # --- delegate validation --------------------------------------------------------------------------
 
 
-def _check(delegate: object) -> None:
+def _check_delegate(delegate: object) -> None:
     if isinstance(delegate, type):
         raise ConfigError(
             f"delegate is the class {delegate.__name__}: pass an instance, {delegate.__name__}()"
@@ -152,7 +154,11 @@ def _check(delegate: object) -> None:
         if called != name
     }
     for name in dict.fromkeys(name for name, _ in functions):
-        if name not in _METHODS and name not in hooks and (suggestion := _meant(name)) is not None:
+        if (
+            name not in _METHODS
+            and name not in hooks
+            and (suggestion := _suggest_callback(name)) is not None
+        ):
             hint = f"did you mean {suggestion}? " if suggestion else ""
             raise ConfigError(
                 f"delegate: {class_name}.{name} is not a Delegate method and would never be "
@@ -211,27 +217,29 @@ def _names_in(code: CodeType) -> set[str]:
     return set(code.co_names).union(*map(_names_in, inner))
 
 
-def _meant(name: str) -> str | None:
+def _suggest_callback(name: str) -> str | None:
     """Return the Delegate method that `name` is probably a misspelling of.
 
     Returns "" if `name` starts with on_ but resembles no callback, and None if it is acceptable.
     """
-    by_normalized = {_plain(method): method for method in _METHODS}
-    matches = difflib.get_close_matches(_plain(name), by_normalized, n=1, cutoff=_TYPO)
-    if matches and matches[0][0] == _plain(name)[0]:
+    by_normalized = {_normalize(method): method for method in _METHODS}
+    matches = difflib.get_close_matches(
+        _normalize(name), by_normalized, n=1, cutoff=_TYPO_SIMILARITY
+    )
+    if matches and matches[0][0] == _normalize(name)[0]:
         return by_normalized[matches[0]]
     if not name.startswith("on_"):
         return None
-    nearest = difflib.get_close_matches(_plain(name), by_normalized, n=1)
+    nearest = difflib.get_close_matches(_normalize(name), by_normalized, n=1)
     return by_normalized[nearest[0]] if nearest else ""
 
 
-def _plain(name: str) -> str:
+def _normalize(name: str) -> str:
     """Normalize `name`, so that onDeliver and on_deliver compare equal."""
     return name.lower().replace("_", "")
 
 
-def failure_of(error: BaseException) -> bytes:
+def encode_failure(error: BaseException) -> bytes:
     """Encode an exception from user code as the payload of a FAILURE."""
     try:
         text = str(error)

@@ -22,9 +22,9 @@ from plumtree_quic.proto.effects import (
     FellBehind,
     GraftFailed,
     GraftSent,
-    LeftBehind,
     MemberFailed,
     MemberJoined,
+    MemberLagging,
     MemberLeft,
     MemberSuspected,
     MemberUpdated,
@@ -32,7 +32,7 @@ from plumtree_quic.proto.effects import (
     PeerPromoted,
     PruneSent,
 )
-from plumtree_quic.security.audit import INTENDED, Audit
+from plumtree_quic.security.audit import OPERATOR_EVENTS, AuditLog
 
 logger = logging.getLogger("plumtree_quic")
 # `plumtree-quic node` shows these lines regardless of its log level.
@@ -70,7 +70,7 @@ class Events:
     def __init__(self, callbacks: Callbacks, security_log: Path | None) -> None:
         self._callbacks = callbacks
         try:
-            self._audit = Audit(security_log, lambda: time.time_ns() // 1_000_000)
+            self._audit = AuditLog(security_log, lambda: time.time_ns() // 1_000_000)
         except OSError as error:
             raise ConfigError(
                 f"security_log {str(security_log)!r} cannot be written: {error.strerror}"
@@ -80,12 +80,12 @@ class Events:
         # One queue per `Node.events` iterator.
         self._queues: list[deque[ClusterEvent]] = []
         self._waiters = Waiters()
-        self._has_ended = False
+        self._is_closed = False
         self._error: PlumtreeError | None = None
 
     # --- inputs ---------------------------------------------------------------------------------
 
-    def tell(self, kind: str, node_id: NodeId | None, record: Record | None = None) -> None:
+    def emit(self, kind: str, node_id: NodeId | None, record: Record | None = None) -> None:
         """Emit an event about a member.
 
         `kind` is the name of a Delegate method. Pass the member's `record` if it is new or changed.
@@ -99,39 +99,39 @@ class Events:
             detail = {} if record is None else {"data": wire.read_data(record.meta)}
             self._publish(kind, node_id, detail)
 
-    def tell_effect(self, effect: Effect, name_of: Callable[[MemberKey], NodeId | None]) -> None:
+    def emit_effect(self, effect: Effect, name_of: Callable[[MemberKey], NodeId | None]) -> None:
         """Emit a membership or tree event from the protocol core."""
         match effect:
             case MemberJoined(record):
-                self.tell("on_member_joined", record.node_id, record)
+                self.emit("on_member_joined", record.node_id, record)
             case MemberUpdated(record):
-                self.tell("on_member_updated", record.node_id, record)
+                self.emit("on_member_updated", record.node_id, record)
             case MemberSuspected(node_id):
-                self.tell("on_member_suspected", node_id)
+                self.emit("on_member_suspected", node_id)
             case MemberFailed(node_id):
-                self.tell("on_member_failed", node_id)
+                self.emit("on_member_failed", node_id)
             case MemberLeft(node_id):
-                self.tell("on_member_left", node_id)
-            case LeftBehind(node_id):
-                self.tell("on_member_left_behind", node_id)
+                self.emit("on_member_left", node_id)
+            case MemberLagging(node_id):
+                self.emit("on_member_left_behind", node_id)
             case CaughtUp(node_id):
-                self.tell("on_member_caught_up", node_id)
+                self.emit("on_member_caught_up", node_id)
             case FellBehind(origin):
-                self.tell("on_fell_behind", origin)
+                self.emit("on_fell_behind", origin)
             case PeerPromoted(peer):
-                self.tell("on_eager_promotion", peer)
+                self.emit("on_eager_promotion", peer)
             case PeerDemoted(peer):
-                self.tell("on_lazy_demotion", peer)
+                self.emit("on_lazy_demotion", peer)
             case GraftSent(peer):
-                self.tell("on_graft_sent", peer)
+                self.emit("on_graft_sent", peer)
             case PruneSent(peer):
-                self.tell("on_prune_sent", peer)
+                self.emit("on_prune_sent", peer)
             case GraftFailed(origin):
-                self.tell("on_graft_failed", name_of(origin))
+                self.emit("on_graft_failed", name_of(origin))
             case _:
                 raise AssertionError(f"no event for the application: {effect}")
 
-    def tell_loss(self, loss: Loss) -> None:
+    def emit_loss(self, loss: Loss) -> None:
         """Report lost or delayed messages."""
         logger.log(
             logging.WARNING if loss.is_final else logging.INFO,
@@ -143,9 +143,9 @@ class Events:
         self._callbacks.call("on_loss", loss)
         self._publish("on_loss", None, attrs.asdict(loss))
 
-    def tell_security(self, kind: str, fields: dict[str, object]) -> None:
+    def emit_security(self, kind: str, fields: dict[str, object]) -> None:
         """Emit a security event, rate-limited per source and kind."""
-        entry = self._audit.note(kind, fields, time.monotonic())
+        entry = self._audit.record(kind, fields, time.monotonic())
         if entry is None:
             return
         # Repeat the fields in the message, because plain-text logs show nothing else.
@@ -155,7 +155,7 @@ class Events:
         if entry.suppressed:
             extra["suppressed"] = entry.suppressed
         logger.log(
-            logging.INFO if kind in INTENDED else logging.WARNING,
+            logging.INFO if kind in OPERATOR_EVENTS else logging.WARNING,
             "security event: %s (%s)",
             kind,
             details,
@@ -164,15 +164,15 @@ class Events:
         self._callbacks.call("on_security_event", kind, fields)
         self._publish("on_security_event", None, dict(fields, kind=kind))
 
-    def begin(self) -> None:
+    def reset(self) -> None:
         """Reset the state for a restart of the node."""
-        self._has_ended, self._error, self._queues, self._waiters = False, None, [], Waiters()
+        self._is_closed, self._error, self._queues, self._waiters = False, None, [], Waiters()
         self._counts.clear()
         self._callbacks.errors = 0
 
-    def end(self, error: PlumtreeError | None) -> None:
+    def close(self, error: PlumtreeError | None) -> None:
         """End all `Node.events` iterators, making them raise `error` if it is set."""
-        self._has_ended, self._error = True, error
+        self._is_closed, self._error = True, error
         self._waiters.wake()
 
     # --- outputs --------------------------------------------------------------------------------
@@ -182,10 +182,10 @@ class Events:
         queue: deque[ClusterEvent] = deque(maxlen=EVENTS_MAX)
         self._queues.append(queue)
         try:
-            while queue or not self._has_ended:
+            while queue or not self._is_closed:
                 while queue:
                     yield queue.popleft()
-                if not self._has_ended:
+                if not self._is_closed:
                     await self._waiters.wait()
         finally:
             self._queues = [other for other in self._queues if other is not queue]

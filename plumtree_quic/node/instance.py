@@ -6,7 +6,7 @@ import socket
 
 import attrs
 
-from plumtree_quic.concurrency.fork import Held
+from plumtree_quic.concurrency.fork import OpenResource
 from plumtree_quic.config.addresses import (
     Address,
     advertised_address,
@@ -14,7 +14,7 @@ from plumtree_quic.config.addresses import (
     parse_address,
 )
 from plumtree_quic.errors import LinkError
-from plumtree_quic.net.interface import OnDatagrams
+from plumtree_quic.net.interface import DatagramCallback
 from plumtree_quic.net.udp import UdpSocket, open_socket
 from plumtree_quic.node.state_dir import StateDir
 
@@ -23,7 +23,7 @@ PORTS_MAX = 16
 
 
 @attrs.define
-class Place:
+class InstanceSlot:
     """The port and state directory reserved for one process.
 
     Attributes:
@@ -33,48 +33,50 @@ class Place:
 
     advertise: str | None
     state_dir: StateDir | None
-    _bound: socket.socket | None = None
+    _socket: socket.socket | None = None
     _lock: int | None = None
 
     @classmethod
-    def find(cls, listen: Address, advertise: str | None, state_dir: StateDir | None) -> "Place":
+    def acquire(
+        cls, listen: Address, advertise: str | None, state_dir: StateDir | None
+    ) -> "InstanceSlot":
         """Bind the `listen` port or the first free one of the next 15, and claim its directory.
 
         Raises:
             LinkError: all these ports are in use, or the address is not local.
             ConfigError: the directory is unusable.
         """
-        bound, advertise = open_next(listen, advertise)
+        bound, advertise = bind_first_free(listen, advertise)
         if state_dir is None:
             return cls(advertise, None, bound)
         try:
-            instance_dir, lock = state_dir.take(listen[1], bound.getsockname()[1])
+            instance_dir, lock = state_dir.acquire(listen[1], bound.getsockname()[1])
         except BaseException:
             bound.close()
             raise
         return cls(advertise, instance_dir, bound, lock)
 
-    def open_socket(self, host: str, port: int, on_datagrams: OnDatagrams) -> UdpSocket:
+    def open_socket(self, host: str, port: int, on_datagrams: DatagramCallback) -> UdpSocket:
         """Hand over the reserved socket, or bind one if there is none. The caller closes it."""
-        bound, self._bound = self._bound, None
+        bound, self._socket = self._socket, None
         if bound is None:
             return UdpSocket.bind(host, port, on_datagrams)
         return UdpSocket(bound, on_datagrams)
 
-    def free(self) -> None:
+    def release(self) -> None:
         """Release the port and the directory lock."""
-        if self._bound is not None:
-            self._bound.close()
-            self._bound = None
+        if self._socket is not None:
+            self._socket.close()
+            self._socket = None
         if self._lock is not None:
             os.close(self._lock)
             self._lock = None
 
-    def held(self) -> list[Held]:
+    def open_resources(self) -> list[OpenResource]:
         """Return the resources that a forked child must close."""
-        resources: list[Held] = []
-        if self._bound is not None:
-            resources.append((socket.SOCK_DGRAM, self._bound.getsockname()[1]))
+        resources: list[OpenResource] = []
+        if self._socket is not None:
+            resources.append((socket.SOCK_DGRAM, self._socket.getsockname()[1]))
         if self._lock is not None and self.state_dir is not None:
             resources.append(self.state_dir.lock)
         return resources
@@ -85,13 +87,13 @@ def next_ports(port: int) -> range:
     return range(port, min(port + PORTS_MAX, 65_536)) if port else range(1)
 
 
-def is_taken(error: LinkError) -> bool:
+def is_address_in_use(error: LinkError) -> bool:
     """Return whether `error` was caused by EADDRINUSE."""
     cause = error.__context__
     return isinstance(cause, OSError) and cause.errno == errno.EADDRINUSE
 
 
-def open_next(listen: Address, advertise: str | None) -> tuple[socket.socket, str | None]:
+def bind_first_free(listen: Address, advertise: str | None) -> tuple[socket.socket, str | None]:
     """Bind the first free port, and return the socket and the address to advertise.
 
     If `advertise` has the same port as `listen`, it is stripped, and the driver appends the bound
@@ -112,7 +114,7 @@ def open_next(listen: Address, advertise: str | None) -> tuple[socket.socket, st
         try:
             return open_socket(host, candidate), advertise
         except LinkError as error:
-            if len(ports) == 1 or not is_taken(error):
+            if len(ports) == 1 or not is_address_in_use(error):
                 raise
     raise LinkError(
         f"{join_address(host, port)} and the next {len(ports) - 1} ports are in use by other "

@@ -12,31 +12,31 @@ from plumtree_quic.concurrency.waiters import Waiters
 from plumtree_quic.config.node import SEEDS_MAX
 from plumtree_quic.driver.driver import Driver
 from plumtree_quic.errors import JoinError, PlumtreeError
-from plumtree_quic.node.status import Status
+from plumtree_quic.node.status import NodeStatus
 
 logger = logging.getLogger("plumtree_quic")
 
 # After the first seed responds, wait this long for the others.
-OTHER_SEEDS_S = 0.05
+OTHER_SEEDS_WAIT_S = 0.05
 # `join` waits this long for a new handshake with a member whose previous one was rejected.
 RETRY_S = 1.0
 # If no seed responds for this long, the node assumes it is the first of its cluster. Nodes started
 # together should be up by then. A dial sends packets at 0, 0.2, 0.6, 1.4 and 3 s, which leaves half
 # a second for a response to the last one.
-VAIN_S = 3.5
+SEED_TIMEOUT_S = 3.5
 # A node that is itself a seed may be the first, so `join` waits only this long for the others.
-FIRST_S = 5.0
+FIRST_NODE_WAIT_S = 5.0
 # No event signals that a seed's name has resolved or that the member list is complete, so poll.
-LOOK_EVERY_S = 0.25
+POLL_INTERVAL_S = 0.25
 # How long a request waits for the member list while the node is joining.
-MEET_WITHIN_S = 10.0
+MEMBER_LIST_TIMEOUT_S = 10.0
 # Log the seeds that are still unresponsive after this long, which is enough for two dial attempts.
-SILENT_S = 10.0
-SILENT_NAMED_MAX = 10
+SILENT_WARNING_S = 10.0
+SILENT_LOGGED_MAX = 10
 
 
 @attrs.define(eq=False)
-class Joining:
+class Joiner:
     """Joins a running node to its cluster.
 
     Args:
@@ -48,12 +48,12 @@ class Joining:
     """
 
     _driver: Callable[[], Driver]
-    _status: Status
+    _status: NodeStatus
     _changed: Waiters
     _seeds: Sequence[str]
     _is_automatic: bool
-    _began_at: float = attrs.field(factory=time.monotonic)
-    _has_told: bool = False
+    _started_at: float = attrs.field(factory=time.monotonic)
+    _has_warned: bool = False
 
     async def join(self, seeds: Collection[str], timeout_s: float | None) -> int:
         """See `Node.join`."""
@@ -62,18 +62,18 @@ class Joining:
             return 0
         self._status.is_joining = True
         started_at = time.monotonic()
-        give_up_at = started_at + FIRST_S
+        give_up_at = started_at + FIRST_NODE_WAIT_S
         try:
             async with asyncio.timeout(timeout_s):
-                while not self._has_answer(others):
+                while not self._has_response(others):
                     # Dialing may reveal that a seed's name resolves to this node.
-                    may_be_first = not self._driver().dialler.own_seeds.isdisjoint(seeds)
+                    may_be_first = not self._driver().dialer.own_seeds.isdisjoint(seeds)
                     if may_be_first and time.monotonic() >= give_up_at:
                         return 0
-                    await self._changed.wait(FIRST_S / 5)
+                    await self._changed.wait(FIRST_NODE_WAIT_S / 5)
         except TimeoutError:
             hint = ": check that a node is listening there and that UDP is not blocked"
-            error = self._driver().dialler.last_seed_error
+            error = self._driver().dialer.last_seed_error
             if error:
                 hint = f" (last error: {error})"
             raise JoinError(
@@ -82,7 +82,7 @@ class Joining:
             )
         finally:
             self._status.has_joined = True
-        await asyncio.sleep(OTHER_SEEDS_S)
+        await asyncio.sleep(OTHER_SEEDS_WAIT_S)
         retry_until = time.monotonic() + RETRY_S
         deadline = inf if timeout_s is None else started_at + timeout_s
         # The node must be ready when this returns, so also wait for the member list.
@@ -90,43 +90,43 @@ class Joining:
             self._driver().member_sync.is_pending
             or (now < retry_until and self._is_retrying(others))
         ):
-            await self._changed.wait(OTHER_SEEDS_S)
-        return self._driver().core.seeds.greeted(others)
+            await self._changed.wait(OTHER_SEEDS_WAIT_S)
+        return self._driver().core.seeds.count_accepted(others)
 
     def _is_retrying(self, others: Sequence[str]) -> bool:
         """Return whether a live member is being redialed after a rejected handshake."""
         driver = self._driver()
         seeds = driver.core.seeds
-        dialing = [seed for seed in others if driver.dialler.is_dialling(seed)]
-        return seeds.reached(dialing) > seeds.greeted(dialing)
+        dialing = [seed for seed in others if driver.dialer.is_dialing(seed)]
+        return seeds.count_reached(dialing) > seeds.count_accepted(dialing)
 
     def _dial(self, seeds: Collection[str]) -> list[str]:
         """Start dialing these seeds, and return them without the node's own address."""
         driver = self._driver()
-        others = [address for address in dict.fromkeys(seeds) if address != driver.author.address]
-        driver.dialler.own_seeds.update(set(seeds).difference(others))
+        others = [address for address in dict.fromkeys(seeds) if address != driver.signer.address]
+        driver.dialer.own_seeds.update(set(seeds).difference(others))
         if others:
-            driver.dialler.dial_seeds(others)
+            driver.dialer.dial_seeds(others)
         # An application may keep calling `join` with new addresses, so evict the oldest.
         configured = set(self._seeds)
-        joined = [address for address in driver.dialler.seeds if address not in configured]
+        joined = [address for address in driver.dialer.seeds if address not in configured]
         for seed in joined[:-SEEDS_MAX]:
-            driver.dialler.drop_seed(seed)
+            driver.dialer.drop_seed(seed)
         return others
 
-    def _has_answer(self, others: Sequence[str]) -> bool:
+    def _has_response(self, others: Sequence[str]) -> bool:
         """Return whether a seed or a former neighbor responded, or this node is the only seed."""
         driver = self._driver()
-        dialer = driver.dialler
+        dialer = driver.dialer
         return (
-            driver.core.seeds.reached(others) > 0
+            driver.core.seeds.count_reached(others) > 0
             or dialer.own_seeds.issuperset(others)
-            or dialer.is_rejoined
+            or dialer.has_rejoined
         )
 
     # --- automatic join ---------------------------------------------------------------------------
 
-    def begin(self) -> bool:
+    def start(self) -> bool:
         """Dial the configured seeds if the join is automatic.
 
         Returns whether the caller needs to await `wait_for_seeds`.
@@ -136,47 +136,47 @@ class Joining:
         self._status.is_joining = True
         return True
 
-    async def settle(self) -> None:
+    async def wait_for_seeds(self) -> None:
         """Wait until a seed responds, or all have been unresponsive for SEED_TIMEOUT_S.
 
         The timeout starts once all seed names are resolved. Dialing continues afterward.
         """
-        others = self._others()
-        deadline = time.monotonic() + VAIN_S
+        others = self._other_seeds()
+        deadline = time.monotonic() + SEED_TIMEOUT_S
         try:
-            while not (self._has_answer(others) and self._can_send(others)):
-                dialer, now = self._driver().dialler, time.monotonic()
-                if not {*dialer.places, *dialer.seed_errors}.issuperset(others):
-                    deadline = now + VAIN_S
+            while not (self._has_response(others) and self._can_send(others)):
+                dialer, now = self._driver().dialer, time.monotonic()
+                if not {*dialer.seed_addresses, *dialer.seed_errors}.issuperset(others):
+                    deadline = now + SEED_TIMEOUT_S
                 if now >= deadline:
                     return
-                await self._changed.wait(min(deadline - now, LOOK_EVERY_S))
-            await asyncio.sleep(OTHER_SEEDS_S)
+                await self._changed.wait(min(deadline - now, POLL_INTERVAL_S))
+            await asyncio.sleep(OTHER_SEEDS_WAIT_S)
         finally:
             self._status.has_joined = True
             self._changed.wake()
 
-    async def meet(self, condition: Callable[[], bool]) -> None:
+    async def wait_for_members(self, condition: Callable[[], bool]) -> None:
         """Wait until `condition` holds, but only while the node is joining or fetching members."""
-        deadline = time.monotonic() + MEET_WITHIN_S
+        deadline = time.monotonic() + MEMBER_LIST_TIMEOUT_S
         auto_join = self._is_automatic and bool(self._seeds)
         while time.monotonic() < deadline:
             core, status = self._driver().core, self._status
             is_joining = auto_join and status.is_joining and not status.has_joined
-            if condition() or not (is_joining or (core.peers() and not core.is_informed)):
+            if condition() or not (is_joining or (core.peers() and not core.is_synced)):
                 return
-            await self._changed.wait(LOOK_EVERY_S)
+            await self._changed.wait(POLL_INTERVAL_S)
 
     @property
-    def is_in_vain(self) -> bool:
+    def never_connected(self) -> bool:
         """Whether this node has dialed other seeds but has never had a link."""
         driver = self._driver()
-        own_addresses = {driver.author.address, *driver.dialler.own_seeds}
-        return not driver.counters.links_up and not own_addresses.issuperset(driver.dialler.seeds)
+        own_addresses = {driver.signer.address, *driver.dialer.own_seeds}
+        return not driver.counters.links_up and not own_addresses.issuperset(driver.dialer.seeds)
 
-    def _others(self) -> list[str]:
+    def _other_seeds(self) -> list[str]:
         driver = self._driver()
-        own_addresses = {driver.author.address, *driver.dialler.own_seeds}
+        own_addresses = {driver.signer.address, *driver.dialer.own_seeds}
         return [seed for seed in dict.fromkeys(self._seeds) if seed not in own_addresses]
 
     def _can_send(self, others: Sequence[str]) -> bool:
@@ -186,28 +186,28 @@ class Joining:
         immediately.
         """
         driver = self._driver()
-        return bool(driver.core.peers()) or driver.dialler.own_seeds.issuperset(others)
+        return bool(driver.core.peers()) or driver.dialer.own_seeds.issuperset(others)
 
     # --- logging ----------------------------------------------------------------------------------
 
-    def look(self) -> None:
+    def tick(self) -> None:
         """Log unresponsive seeds, SILENT_WARNING_S after startup. Called once a second."""
-        if time.monotonic() - self._began_at >= SILENT_S:
-            self.tell_silent()
+        if time.monotonic() - self._started_at >= SILENT_WARNING_S:
+            self.log_silent_seeds()
 
-    def tell_silent(self) -> None:
+    def log_silent_seeds(self) -> None:
         """Log unresponsive or unused seeds, at most once."""
-        if self._has_told:
+        if self._has_warned:
             return
-        self._has_told = True
+        self._has_warned = True
         driver = self._driver()
-        others = self._others()
+        others = self._other_seeds()
         if self._is_automatic:
-            silent = [seed for seed in others if not driver.core.seeds.reached([seed])]
+            silent = [seed for seed in others if not driver.core.seeds.count_reached([seed])]
             if silent:
-                errors = driver.dialler.seed_errors
+                errors = driver.dialer.seed_errors
                 details = [
-                    _with_reason(seed, errors.get(seed)) for seed in silent[:SILENT_NAMED_MAX]
+                    _with_reason(seed, errors.get(seed)) for seed in silent[:SILENT_LOGGED_MAX]
                 ]
                 logger.warning(
                     "no response from %d of %d seeds: %s",
@@ -216,7 +216,7 @@ class Joining:
                     "; ".join(details),
                     extra={"event": "seeds.silent", "seeds": len(silent)},
                 )
-        elif others and not driver.dialler.seeds and not self._status.peer_count():
+        elif others and not driver.dialer.seeds and not self._status.peer_count():
             logger.warning(
                 "this node has %d seeds configured but has not joined any: pass join=True to "
                 "from_env, or call join",

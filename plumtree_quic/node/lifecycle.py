@@ -16,16 +16,16 @@ from typing import TYPE_CHECKING
 import attrs
 
 from plumtree_quic import wire
-from plumtree_quic.api.subscribe import OnGap, Wanted, check_store
-from plumtree_quic.concurrency.fork import Held, disown, watch
+from plumtree_quic.api.subscribe import OnGap, SubscribeOptions, check_store
+from plumtree_quic.concurrency.fork import OpenResource, disown, watch
 from plumtree_quic.concurrency.loop_thread import running_loop
 from plumtree_quic.concurrency.threads import in_thread
 from plumtree_quic.concurrency.user_code import current_call
 from plumtree_quic.concurrency.waiters import Waiters
 from plumtree_quic.config import PlumtreeConfig
 from plumtree_quic.config.addresses import Address
-from plumtree_quic.driver.auth.keys import CertifiedKeys
-from plumtree_quic.driver.driver import Driver, Machine, Sink, make_driver
+from plumtree_quic.driver.auth.keys import CertificateKeys
+from plumtree_quic.driver.driver import Driver, DriverListener, Machine, make_driver
 from plumtree_quic.errors import IdentityConflict, LocalProtocolError, NodeClosed
 from plumtree_quic.ids import NodeId, instance_of, member_key
 from plumtree_quic.messages import Bundle, Direct, DirectKind, MemberState, Record
@@ -33,59 +33,59 @@ from plumtree_quic.net.endpoint import Endpoint
 from plumtree_quic.net.engine.selftest import self_test
 from plumtree_quic.node.callbacks import Callbacks
 from plumtree_quic.node.events import Events
-from plumtree_quic.node.instance import Place
-from plumtree_quic.node.join import Joining
-from plumtree_quic.node.metadata import Profile
-from plumtree_quic.node.pubsub.absence import AWAY_S, Away
+from plumtree_quic.node.instance import InstanceSlot
+from plumtree_quic.node.join import Joiner
+from plumtree_quic.node.metadata import Metadata
+from plumtree_quic.node.pubsub.absence import ABSENCE_THRESHOLD_S, AbsenceDetector
 from plumtree_quic.node.pubsub.broadcaster import Broadcaster
 from plumtree_quic.node.pubsub.delivery import Delivery
-from plumtree_quic.node.pubsub.join_buffer import Early
-from plumtree_quic.node.pubsub.subscribers import Function, Subscribers
-from plumtree_quic.node.pubsub.subscription import Reader
-from plumtree_quic.node.reload import Renewal, SecurityNote
+from plumtree_quic.node.pubsub.join_buffer import JoinBuffer
+from plumtree_quic.node.pubsub.subscribers import SubscriberFunction, Subscribers
+from plumtree_quic.node.pubsub.subscription import AnySubscription
+from plumtree_quic.node.reload import Reloader, SecurityEvent
 from plumtree_quic.node.rpc import goaway, handlers
 from plumtree_quic.node.rpc.authorization import Authorization
 from plumtree_quic.node.rpc.direct import DirectMessages
 from plumtree_quic.node.rpc.handlers import Handlers
 from plumtree_quic.node.rpc.requests import Requests
-from plumtree_quic.node.rpc.routing import Anybody
-from plumtree_quic.node.rpc.transport import Post
+from plumtree_quic.node.rpc.routing import Router
+from plumtree_quic.node.rpc.transport import RpcTransport
 from plumtree_quic.node.shutdown import Shutdown
 from plumtree_quic.node.state_dir import StateDir
-from plumtree_quic.node.status import Status
-from plumtree_quic.node.supervisor import Supervised
-from plumtree_quic.observe.callback_health import Trouble
+from plumtree_quic.node.status import NodeStatus
+from plumtree_quic.node.supervisor import SupervisedTask
+from plumtree_quic.observe.callback_health import CallbackIssue
 from plumtree_quic.observe.health import Health, HealthStatus
 from plumtree_quic.proto.effects import (
+    BaselineSet,
     Effect,
-    Greeted,
     MemberFailed,
     MemberJoined,
     MemberLeft,
-    OriginForgotten,
+    OriginExpired,
     Superseded,
 )
-from plumtree_quic.proto.membership.members import EPOCH_AHEAD_MS
+from plumtree_quic.proto.membership.members import EPOCH_SKEW_MAX_MS
 from plumtree_quic.security.credentials import QuicConfig
 from plumtree_quic.store.contract import Kept, MessageStore, Recovered
-from plumtree_quic.store.factory import accepted_age_s, close_store, make_store, open_store
+from plumtree_quic.store.factory import close_store, make_store, max_message_age_s, open_store
 
 if TYPE_CHECKING:
     from plumtree_quic.node.tracing import Spans
 
 logger = logging.getLogger("plumtree_quic")
 
-Registration = tuple[object, Callable[["Life"], None]]
+Registration = tuple[object, Callable[["Lifecycle"], None]]
 
 AUTO = "auto"
 # Hints for an identity conflict, keyed by the `instance` setting.
-_CURES = {
+_CONFLICT_HINTS = {
     None: "Give each node its own certificate, or set instance='auto' on all that share one",
     AUTO: "Both advertise this address: set a unique `advertise` for each, such as the pod IP",
 }
-_CURE_OF_A_NAME = "Give each process a unique instance name, or set instance='auto'"
-_LOOP_LOST = "the node's event loop was closed without shutting the node down"
-LOOK_EVERY_S = 1.0
+_NAMED_INSTANCE_HINT = "Give each process a unique instance name, or set instance='auto'"
+_LOOP_CLOSED = "the node's event loop was closed without shutting the node down"
+CHECK_INTERVAL_S = 1.0
 
 
 @attrs.frozen
@@ -94,14 +94,14 @@ class Parts:
 
     driver: Driver
     delivery: Delivery
-    status: Status
-    joining: Joining
+    status: NodeStatus
+    joiner: Joiner
     shutdown: Shutdown
 
 
 # No slots, because a forked child replaces this object's class (see concurrency/fork.py).
 @attrs.define(eq=False, slots=False)
-class Life:
+class Lifecycle:
     """One run of a node, from construction to shutdown.
 
     Args:
@@ -138,28 +138,28 @@ class Life:
     _advertise: str | None
     _callbacks: Callbacks
     events: Events
-    _renewal: Renewal
+    _reloader: Reloader
     _state_dir: StateDir | None
     _spans: "Spans | None"
     store: MessageStore | None
     instance: str | None = None
     seeds: Sequence[str] = ()
-    joins_itself: bool = False
+    auto_join: bool = False
     state: str = "new"
     parts: Parts | None = None
     loop: asyncio.AbstractEventLoop | None = None
     conflict: IdentityConflict | None = None
     closed: asyncio.Event = attrs.field(factory=asyncio.Event)
-    meet: Callable[[], Awaitable[None]] | None = None
-    place: Place = attrs.field(init=False)
-    peers: Waiters = attrs.field(factory=Waiters)
+    before_request: Callable[[], Awaitable[None]] | None = None
+    slot: InstanceSlot = attrs.field(init=False)
+    peer_waiters: Waiters = attrs.field(factory=Waiters)
     links_closed: asyncio.Event = attrs.field(factory=asyncio.Event)
     can_restart: bool = False
     accepts_broadcasts: bool = True
     context: Context = attrs.field(factory=Context)
-    tasks: list[Supervised] = attrs.field(factory=list)
-    finish_clients: Callable[[], bool] = lambda: False
-    keeper: Supervised | None = None
+    tasks: list[SupervisedTask] = attrs.field(factory=list)
+    drain_clients: Callable[[], bool] = lambda: False
+    peers_writer: SupervisedTask | None = None
     _reading_crls: asyncio.Future[None] | None = None
     # Registrations made before startup and after shutdown. `successor` replays them.
     _registered: list[Registration] = attrs.field(factory=list)
@@ -168,58 +168,67 @@ class Life:
     def __attrs_post_init__(self) -> None:
         me, bytes_max = self._quic.node_id, self._config.max_message_size
         self.node_id, self._given_store = me, self.store
-        self.place = Place(self._advertise, self._state_dir)
-        self.broadcaster = Broadcaster(me, bytes_max, self._spans, self._accepting, self.driver)
+        self.slot = InstanceSlot(self._advertise, self._state_dir)
+        self.broadcaster = Broadcaster(
+            me, bytes_max, self._spans, self._driver_for_broadcast, self.driver
+        )
         frame_bytes_max = min(bytes_max, wire.PAYLOAD_BYTES_MAX)
-        self._post = Post(me, self.driver, self.peers, self._meet, self._on_direct)
-        authorization = Authorization(self._renewal, self._post, self._on_security_event)
-        self.direct = DirectMessages(frame_bytes_max, self._callbacks, self._post, authorization)
-        self.profile = Profile(self.driver)
+        self._transport = RpcTransport(
+            me, self.driver, self.peer_waiters, self._wait_for_join, self._on_direct
+        )
+        authorization = Authorization(self._reloader, self._transport, self._on_security_event)
+        self.direct = DirectMessages(
+            frame_bytes_max, self._callbacks, self._transport, authorization
+        )
+        self.metadata = Metadata(self.driver)
         self.handlers = Handlers(
-            bytes_max, self._post, authorization, lambda names: self.profile.change(handlers=names)
+            bytes_max,
+            self._transport,
+            authorization,
+            lambda names: self.metadata.update(handlers=names),
         )
         self.subscribers = Subscribers(
             self.subscribe,
             self._callbacks,
-            self._miss,
-            Away(min(AWAY_S, self._config.message_cache_ttl / 2)),
+            self._signal_gap,
+            AbsenceDetector(min(ABSENCE_THRESHOLD_S, self._config.message_cache_ttl / 2)),
         )
         self.goaway = goaway.GoAway(self.driver)
-        self.requests = Requests(bytes_max, self._post, authorization, self.goaway)
-        self.anybody = Anybody(
+        self.requests = Requests(bytes_max, self._transport, authorization, self.goaway)
+        self.router = Router(
             self.requests,
-            self._post,
+            self._transport,
             authorization,
             self._members,
             lambda: self.handlers.names,
-            self._meet,
+            self._wait_for_join,
         )
         watch(self, self._after_fork)
 
-    def name(self, instance: str | None) -> None:
+    def set_instance(self, instance: str | None) -> None:
         """Set the instance name. Must be called before `start`."""
         self.instance = instance
         if instance is not None and instance != AUTO:
             self.node_id = self.node_id.with_instance(instance)
 
-    def successor(self) -> "Life":
+    def successor(self) -> "Lifecycle":
         """Return a new lifecycle for a restart, with the registrations made while not running."""
-        self.events.begin()
-        lifecycle = Life(
+        self.events.reset()
+        lifecycle = Lifecycle(
             self._quic,
             self._config,
             self._listen,
             self._advertise,
             self._callbacks,
             self.events,
-            self._renewal,
+            self._reloader,
             self._state_dir,
             self._spans,
             self._given_store,
             seeds=self.seeds,
-            joins_itself=self.joins_itself,
+            auto_join=self.auto_join,
         )
-        lifecycle.name(self.instance)
+        lifecycle.set_instance(self.instance)
         # The application's own lifespan may register the same functions before each start.
         replaced = [key for key, _ in self._registered_next]
         retained = [entry for entry in self._registered if entry[0] not in replaced]
@@ -227,7 +236,7 @@ class Life:
             lifecycle.register(key, add)
         return lifecycle
 
-    def register(self, key: object, add: Callable[["Life"], None]) -> None:
+    def register(self, key: object, add: Callable[["Lifecycle"], None]) -> None:
         """Register a handler, a subscriber or metadata. `key` identifies it across restarts.
 
         Raises NodeClosed or IdentityConflict if the node is closed and cannot restart.
@@ -245,8 +254,12 @@ class Life:
     def _members(self) -> list[tuple[Record, MemberState]]:
         return self.driver().core.table.members()
 
-    def _meet(self, condition: Callable[[], bool]) -> Awaitable[None]:
-        return self.running().joining.meet(condition) if self.meet is None else self.meet()
+    def _wait_for_join(self, condition: Callable[[], bool]) -> Awaitable[None]:
+        return (
+            self.running().joiner.wait_for_members(condition)
+            if self.before_request is None
+            else self.before_request()
+        )
 
     # --- startup ----------------------------------------------------------------------------------
 
@@ -262,10 +275,10 @@ class Life:
         self.context.run(current_call.set, None)
         try:
             if self.instance is not None:
-                self.place = Place.find(self._listen, self._advertise, self._state_dir)
+                self.slot = InstanceSlot.acquire(self._listen, self._advertise, self._state_dir)
             recovered = await self._open_store()
             try:
-                self._begin(recovered)
+                self._bind_and_start(recovered)
             except BaseException:
                 if self.parts is not None:
                     await self.shutdown()
@@ -273,7 +286,7 @@ class Life:
                     await close_store(self.store, self._config.shutdown_timeout)
                 raise
         except BaseException:
-            self.place.free()
+            self.slot.release()
             # A retry may get a different slot, and therefore a different store file.
             self.store = self._given_store
             raise
@@ -287,7 +300,7 @@ class Life:
 
     async def _open_store(self) -> Recovered:
         if self.store is None and self._config.storage.enabled:
-            state_dir = self.place.state_dir
+            state_dir = self.slot.state_dir
             directory = state_dir.path if state_dir is not None else None
             self.store = make_store(self._config.storage, directory)
         self.broadcaster.store = self.store
@@ -296,7 +309,7 @@ class Life:
         now_ms = time.time_ns() // 1_000_000
         return await open_store(self.store, wire.parse_bundle, now_ms)
 
-    def _begin(self, recovered: Recovered) -> None:
+    def _bind_and_start(self, recovered: Recovered) -> None:
         if self.state == "closed":
             raise NodeClosed("the node was shut down during startup")
         driver = self._make_driver(recovered)
@@ -308,55 +321,59 @@ class Life:
                 driver.unbind()
             raise
 
-    def _take_name(self, driver: Driver, recovered: Recovered) -> NodeId:
+    def _assign_identity(self, driver: Driver, recovered: Recovered) -> NodeId:
         """Finalize the node ID, and pick a start epoch above any previously used with it."""
         if self.instance is not None:
             name = self.instance
-            driver.keys.take_instance(name if name != AUTO else instance_of(driver.author.address))
-        me = self.node_id = self.broadcaster.me = self._post.me = driver.keys.node_id
+            driver.keys.set_instance(name if name != AUTO else instance_of(driver.signer.address))
+        me = self.node_id = self.broadcaster.me = self._transport.me = driver.keys.node_id
         if self._spans is not None:
             self._spans.me = me
-        driver.author.epoch = self._new_epoch(recovered)
-        driver.author.said = self.profile.said
-        driver.author.policy_digest = self._renewal.digest
+        driver.signer.epoch = self._new_epoch(recovered)
+        driver.signer.app_data = self.metadata.current
+        driver.signer.policy_digest = self._reloader.digest
         return me
 
     def _start(self, driver: Driver, recovered: Recovered) -> None:
-        me = self._take_name(driver, recovered)
+        me = self._assign_identity(driver, recovered)
         delivery = Delivery(
             me, self._config, self._callbacks, driver, self.store, recovered, self.running
         )
-        status = Status(
+        status = NodeStatus(
             self._quic,
             self._config,
             driver,
             delivery,
             self.events,
-            self._renewal,
+            self._reloader,
             self.store,
-            self._troubles,
+            self._health_issues,
         )
-        joiner = Joining(self.driver, status, self.peers, self.seeds, self.joins_itself)
-        self.anybody.rng.seed(driver.rng.getrandbits(64))
+        joiner = Joiner(self.driver, status, self.peer_waiters, self.seeds, self.auto_join)
+        self.router.rng.seed(driver.rng.getrandbits(64))
         driver.start()
         shutdown = Shutdown(self, driver, delivery, joiner, self._config.shutdown_timeout)
         self.parts = Parts(driver, delivery, status, joiner, shutdown)
         self.state = "running"
-        state_dir = self.place.state_dir
+        state_dir = self.slot.state_dir
         if state_dir is not None:
-            driver.dialler.remember(state_dir.read_peers())
-            save_peers = partial(state_dir.keep_peers, status.members, me, self.links_closed)
-            self.keeper = Supervised("known peers", save_peers)
-        self.tasks.append(Supervised("periodic checks", partial(self._look_after, self.parts)))
-        if joiner.begin():
-            join_buffer = Early(me, self._config.message_cache_max_size, self.driver)
-            self.broadcaster.early = join_buffer
-            self.tasks.append(Supervised("join", partial(self._join, joiner, join_buffer)))
-        self._tell_security(self._renewal.begin(driver))
-        self._note_certificate()
-        self.subscribers.begin(delivery.resume)
+            driver.dialer.remember(state_dir.read_peers())
+            save_peers = partial(
+                state_dir.save_peers_periodically, status.members, me, self.links_closed
+            )
+            self.peers_writer = SupervisedTask("known peers", save_peers)
+        self.tasks.append(
+            SupervisedTask("periodic checks", partial(self._run_periodic_checks, self.parts))
+        )
+        if joiner.start():
+            join_buffer = JoinBuffer(me, self._config.message_cache_max_size, self.driver)
+            self.broadcaster.join_buffer = join_buffer
+            self.tasks.append(SupervisedTask("join", partial(self._join, joiner, join_buffer)))
+        self._emit_security_events(self._reloader.start(driver))
+        self._update_certificate_error()
+        self.subscribers.start(delivery.resume)
         logger.info(
-            "node %s listens on %s", me, driver.author.address, extra={"event": "node.started"}
+            "node %s listens on %s", me, driver.signer.address, extra={"event": "node.started"}
         )
         engine = driver.engine
         logger.info(
@@ -368,44 +385,46 @@ class Life:
 
     def _make_driver(self, recovered: Recovered) -> Driver:
         config, store = self._config, self.store
-        keys = CertifiedKeys(
+        keys = CertificateKeys(
             self._quic,
             signs=config.sign == "all",
-            retention_s=accepted_age_s(config, store),
+            retention_s=max_message_age_s(config, store),
         )
         return make_driver.get()(
             keys,
             config,
-            make_endpoint=partial(Endpoint, lambda: self._quic.credentials, meets_self=True),
+            make_endpoint=partial(
+                Endpoint, lambda: self._quic.credentials, allow_own_identity=True
+            ),
             listen=self._listen,
-            advertise=self.place.advertise,
-            sink=Sink(
+            advertise=self.slot.advertise,
+            listener=DriverListener(
                 deliver=self._on_deliver,
-                fact=self._on_fact,
-                paused=self.subscribers.note_pause,
+                core_event=self._on_event,
+                paused=self.subscribers.on_stall,
                 direct=self._on_direct,
-                link_up=self.peers.wake,
+                link_up=self.peer_waiters.wake,
                 link_down=self._on_link_down,
                 security_event=self._on_security_event,
-                epoch_raised=self._epoch_raised,
-                superseded=self._superseded,
+                epoch_changed=self._on_epoch_raised,
+                superseded=self._on_superseded,
             ),
             epoch=0,
-            judge=self._may_forward if self._callbacks.judges else None,
-            policy=self._renewal.policy,
+            validate=self._may_forward if self._callbacks.has_validate else None,
+            policy=self._reloader.policy,
             store=store,
             recovered=recovered,
-            machine=Machine(open_socket=self.place.open_socket),
+            machine=Machine(open_socket=self.slot.open_socket),
         )
 
     def _new_epoch(self, recovered: Recovered) -> int:
         own_key, epoch = member_key(self.node_id), time.time_ns() // 1_000_000
         # Peers reject epochs beyond this, so ignore any that were stored under a wrong clock.
-        max_epoch = epoch + EPOCH_AHEAD_MS
+        max_epoch = epoch + EPOCH_SKEW_MAX_MS
         for key, previous in [stream.key for stream in recovered.streams]:
             if key == own_key and epoch <= previous <= max_epoch:
                 epoch = previous + 1
-        state_dir = self.place.state_dir
+        state_dir = self.slot.state_dir
         return epoch if state_dir is None else state_dir.begin_epoch(epoch)
 
     # --- runtime ----------------------------------------------------------------------------------
@@ -435,7 +454,7 @@ class Life:
         """Return the driver. Raises the same errors as `running`."""
         return self.running().driver
 
-    def _accepting(self) -> Driver:
+    def _driver_for_broadcast(self) -> Driver:
         """Return the driver, or raise if this caller cannot broadcast now.
 
         This is on the per-message hot path, so the checks are inlined.
@@ -450,33 +469,33 @@ class Life:
         """Return whether the node is running or draining."""
         return self.state in ("running", "draining") and self.conflict is None
 
-    async def _join(self, joiner: Joining, join_buffer: Early) -> None:
+    async def _join(self, joiner: Joiner, join_buffer: JoinBuffer) -> None:
         """Wait for the automatic join to finish, then flush the buffered broadcasts."""
         try:
             with contextlib.suppress(NodeClosed, IdentityConflict):
-                await joiner.settle()
-                await join_buffer.send()
+                await joiner.wait_for_seeds()
+                await join_buffer.flush()
         finally:
-            self.broadcaster.early = None
-            join_buffer.is_over.set()
+            self.broadcaster.join_buffer = None
+            join_buffer.done.set()
 
-    async def _look_after(self, parts: Parts) -> None:
+    async def _run_periodic_checks(self, parts: Parts) -> None:
         """Run the periodic checks. An error in one check does not affect the others."""
         delivery, status = parts.delivery, parts.status
         while True:
-            await asyncio.sleep(LOOK_EVERY_S)
+            await asyncio.sleep(CHECK_INTERVAL_S)
             if self._quic.has_crls:
                 # Use a timeout: even if the disk hangs, the checks below must detect stale CRLs.
-                await asyncio.wait([self.read_crls()], timeout=LOOK_EVERY_S)
+                await asyncio.wait([self.read_crls()], timeout=CHECK_INTERVAL_S)
             for check in (
                 delivery.pull,
-                delivery.give_up_large,
-                lambda: self.subscribers.note_losses(status.tell_losses()),
+                delivery.expire_chunks,
+                lambda: self.subscribers.on_losses(status.report_losses()),
                 status.log_lost_members,
-                status.look,
-                parts.joining.look,
-                lambda: parts.driver.kept_links.look(time.monotonic()),
-                self._look_at_files,
+                status.sample,
+                parts.joiner.tick,
+                lambda: parts.driver.leases.expire(time.monotonic()),
+                self._reload_files,
             ):
                 try:
                     check()
@@ -492,13 +511,13 @@ class Life:
             self._reading_crls = in_thread(self._quic.read_crls, "crl-reader")
         return self._reading_crls
 
-    def _look_at_files(self) -> None:
-        self._tell_security(self._renewal.look(self.driver()))
-        self._note_certificate()
+    def _reload_files(self) -> None:
+        self._emit_security_events(self._reloader.poll(self.driver()))
+        self._update_certificate_error()
 
-    def _note_certificate(self) -> None:
+    def _update_certificate_error(self) -> None:
         if self._config.sign == "all":
-            self.broadcaster.why_refused = self._renewal.why_refused
+            self.broadcaster.reject_reason = self._reloader.certificate_error
 
     def health(self) -> Health:
         """See `Node.health`."""
@@ -506,8 +525,8 @@ class Life:
             return Health(HealthStatus.UNHEALTHY, (str(self.conflict),))
         if self.state in ("closed", "new", "starting"):
             return Health(HealthStatus.UNHEALTHY, (f"the node is {self.state}",))
-        if self._has_lost_loop():
-            return Health(HealthStatus.UNHEALTHY, (_LOOP_LOST,))
+        if self._is_loop_closed():
+            return Health(HealthStatus.UNHEALTHY, (_LOOP_CLOSED,))
         return self.running().status.health(is_draining=self.state == "draining")
 
     def readiness(self) -> tuple[str, ...]:
@@ -516,36 +535,38 @@ class Life:
             return (str(self.conflict),)
         if self.state != "running":
             return (f"the node is {'not started' if self.state == 'new' else self.state}",)
-        return (_LOOP_LOST,) if self._has_lost_loop() else self.running().status.readiness()
+        return (_LOOP_CLOSED,) if self._is_loop_closed() else self.running().status.readiness()
 
-    def _has_lost_loop(self) -> bool:
+    def _is_loop_closed(self) -> bool:
         loop = self.loop
         return loop is not None and loop.is_closed()
 
-    def subscribe(self, options: Wanted) -> Reader:
+    def subscribe(self, options: SubscribeOptions) -> AnySubscription:
         """See `Node.subscribe`."""
         return self.running().delivery.subscribe(options)
 
-    def _troubles(self, now: float) -> tuple[Trouble, ...]:
-        tasks = filter(None, (*self.tasks, self.keeper))
-        crashes = filter(None, (task.trouble(now) for task in tasks))
-        return (*self.handlers.troubles(now), *self.subscribers.troubles(now), *crashes)
+    def _health_issues(self, now: float) -> tuple[CallbackIssue, ...]:
+        tasks = filter(None, (*self.tasks, self.peers_writer))
+        crashes = filter(None, (task.health_issue(now) for task in tasks))
+        return (*self.handlers.health_issues(now), *self.subscribers.health_issues(now), *crashes)
 
-    def _miss(self) -> None:
+    def _signal_gap(self) -> None:
         if self.parts is not None:
-            self.parts.delivery.readers.miss()
+            self.parts.delivery.subscriptions.signal_gap()
 
-    def add_subscriber(self, options: Wanted, function: Function, on_gap: OnGap | None) -> None:
+    def add_subscriber(
+        self, options: SubscribeOptions, function: SubscriberFunction, on_gap: OnGap | None
+    ) -> None:
         """See `Node.subscriber`."""
         check_store(options, has_store=self.store is not None or self._config.storage.enabled)
         self.subscribers.add(options, function, on_gap)
 
     def reload_credentials(self) -> bool:
         """See `Node.reload_credentials`."""
-        driver, before = self.driver(), self._renewal.generation
-        self._tell_security(self._renewal.take_credentials(driver))
-        self._note_certificate()
-        return self._renewal.generation != before
+        driver, before = self.driver(), self._reloader.generation
+        self._emit_security_events(self._reloader.reload_credentials(driver))
+        self._update_certificate_error()
+        return self._reloader.generation != before
 
     # --- driver events ----------------------------------------------------------------------------
 
@@ -554,7 +575,7 @@ class Life:
         if self.parts is None or self.closed.is_set():
             return
         delivery, spans = self.parts.delivery, self._spans
-        if spans is not None and spans.wants(stored):
+        if spans is not None and spans.should_trace(stored):
             self.context.copy().run(self._deliver_in_span, delivery, spans, stored)
         else:
             delivery.deliver(stored)
@@ -567,21 +588,21 @@ class Life:
             finally:
                 self._callbacks.context = self.context
 
-    def _on_fact(self, effect: Effect) -> None:
+    def _on_event(self, effect: Effect) -> None:
         if self.parts is None:
             return  # Events from the node's own startup are not reported.
-        if isinstance(effect, OriginForgotten):
-            for subscription in self.parts.delivery.readers.ordered():
-                subscription.forget(effect.origin)
+        if isinstance(effect, OriginExpired):
+            for subscription in self.parts.delivery.subscriptions.ordered():
+                subscription.remove_origin(effect.origin)
             return
-        has_baseline = self.parts.driver.core.broadcasts.arrival.is_over
-        self.subscribers.note(effect, is_greeted=has_baseline)
-        if isinstance(effect, Greeted):
+        has_baseline = self.parts.driver.core.broadcasts.baseline.is_set
+        self.subscribers.on_event(effect, has_baseline=has_baseline)
+        if isinstance(effect, BaselineSet):
             return
-        self.parts.status.note_effect(effect)
-        self.events.tell_effect(effect, self.parts.driver.core.node_id_of)
+        self.parts.status.on_event(effect)
+        self.events.emit_effect(effect, self.parts.driver.core.node_id_of)
         if isinstance(effect, MemberJoined | MemberLeft | MemberFailed):
-            self.peers.wake()
+            self.peer_waiters.wake()
         if isinstance(effect, MemberFailed):
             self.requests.member_gone(effect.node_id)
             self.direct.member_gone(effect.node_id)
@@ -594,7 +615,7 @@ class Life:
             self.handlers.receive(peer, message)
         elif kind in goaway.KINDS:
             self.goaway.receive(peer, message)
-        elif kind in (DirectKind.MESSAGE, DirectKind.REQUEST) or not self.requests.take(
+        elif kind in (DirectKind.MESSAGE, DirectKind.REQUEST) or not self.requests.on_response(
             peer, message
         ):
             self.direct.receive(peer, message)
@@ -603,15 +624,15 @@ class Life:
         self.handlers.link_down(peer)
         self.requests.member_gone(peer)
         self.direct.member_gone(peer)
-        self.anybody.forget(peer)
+        self.router.link_down(peer)
         self.goaway.link_down(peer)
 
     def _on_security_event(self, kind: str, fields: dict[str, object]) -> None:
         if self.parts is not None:
-            self.parts.status.note_security(kind, fields)
-        self.events.tell_security(kind, fields)
+            self.parts.status.on_security_event(kind, fields)
+        self.events.emit_security(kind, fields)
 
-    def _tell_security(self, events: Iterable[SecurityNote]) -> None:
+    def _emit_security_events(self, events: Iterable[SecurityEvent]) -> None:
         for kind, fields in events:
             self._on_security_event(kind, fields)
 
@@ -624,11 +645,11 @@ class Life:
         assert origin is not None  # The driver only calls this once it has the origin's record.
         return self._callbacks.accepts_all(bundle, origin)
 
-    def _epoch_raised(self, epoch: int) -> None:
-        if self.place.state_dir is not None:
-            self.place.state_dir.raise_epoch(epoch)
+    def _on_epoch_raised(self, epoch: int) -> None:
+        if self.slot.state_dir is not None:
+            self.slot.state_dir.save_epoch(epoch)
 
-    def _superseded(self, other: Superseded) -> None:
+    def _on_superseded(self, other: Superseded) -> None:
         if self.conflict is not None or self.state == "closed":
             return
         epoch, address, me = other.epoch, other.address, self.node_id
@@ -638,7 +659,7 @@ class Life:
             "cluster; stopping this node. If that process was not yours, revoke the certificate"
             if other.has_left
             else f"another process is running as {me}{location} and started later (epoch {epoch}); "
-            f"stopping this node. {_CURES.get(self.instance, _CURE_OF_A_NAME)}"
+            f"stopping this node. {_CONFLICT_HINTS.get(self.instance, _NAMED_INSTANCE_HINT)}"
         )
         logger.error("%s", self.conflict, extra={"event": "identity.conflict", "address": address})
         fields = {"node_id": me, "address": address, "epoch": epoch}
@@ -680,16 +701,16 @@ class Life:
         """Whether the node may hold sockets and files."""
         return self.state != "new" and not self.closed.is_set()
 
-    def _after_fork(self) -> Iterable[Held] | None:
+    def _after_fork(self) -> Iterable[OpenResource] | None:
         """In a forked child, disown the components and return their open files and sockets."""
         if not self.is_open:
             return None
-        resources = self.place.held()
+        resources = self.slot.open_resources()
         if self.store is not None:
             resources += getattr(self.store, "files", ())
             disown(self.store)
         if self.parts is not None:
-            for subscription in self.parts.delivery.readers:
+            for subscription in self.parts.delivery.subscriptions:
                 disown(subscription)
-            resources.append((socket.SOCK_DGRAM, self.parts.driver.disown()))
+            resources.append((socket.SOCK_DGRAM, self.parts.driver.detach_after_fork()))
         return resources

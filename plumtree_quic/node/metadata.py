@@ -11,24 +11,24 @@ from typing import Any
 import attrs
 
 from plumtree_quic import wire
-from plumtree_quic.driver.auth.signing import Said
+from plumtree_quic.driver.auth.signing import AppData
 from plumtree_quic.driver.driver import Driver
 from plumtree_quic.errors import PlumtreeError
 from plumtree_quic.rates import TokenBucket
 
-SPREAD_EVERY_S = 10.0
-SPREAD_BURST = 20
+UPDATE_INTERVAL_S = 10.0
+UPDATE_BURST = 20
 """The sustained rate and burst size for new records.
 
 Member data and handler names have separate budgets, so frequent data updates never delay a handler.
 A day's records, including refutations, must stay below INCARNATION_STEP_MAX.
 """
 # Changes within this interval share a record, so that a quick series does not exhaust the burst.
-SPREAD_GAP_S = 0.25
+COALESCE_S = 0.25
 
 
 @attrs.define(eq=False)
-class Profile:
+class Metadata:
     """A node's own metadata.
 
     Args:
@@ -39,16 +39,17 @@ class Profile:
     """
 
     _running: Callable[[], Driver]
-    said: Said = attrs.field(factory=Said)
+    current: AppData = attrs.field(factory=AppData)
     _budgets: dict[str, TokenBucket] = attrs.field(
         factory=lambda: {
-            name: TokenBucket(1 / SPREAD_EVERY_S, SPREAD_BURST) for name in attrs.fields_dict(Said)
+            name: TokenBucket(1 / UPDATE_INTERVAL_S, UPDATE_BURST)
+            for name in attrs.fields_dict(AppData)
         }
     )
     # The fields that have changed since the last record.
     _changed: set[str] = attrs.field(factory=set)
-    _spread_at: float = float("-inf")
-    _planned: asyncio.TimerHandle | None = None
+    _published_at: float = float("-inf")
+    _timer: asyncio.TimerHandle | None = None
 
     def describe(self, data: Mapping[str, object]) -> None:
         """Merge `data` into the member data, removing keys whose value is None.
@@ -56,12 +57,12 @@ class Profile:
         Raises:
             ConfigError: the data is too large or not JSON serializable. Nothing changes.
         """
-        data = {**wire.read_data(self.said.meta), **data}
+        data = {**wire.read_data(self.current.meta), **data}
         meta = wire.pack_data({name: value for name, value in data.items() if value is not None})
-        if meta != self.said.meta:
-            self.change(meta=meta)
+        if meta != self.current.meta:
+            self.update(meta=meta)
 
-    def change(self, **changes: Any) -> None:
+    def update(self, **changes: Any) -> None:
         """Update the `meta` or `handlers` field, and schedule a new record if the node is running.
 
         Withdrawing all handlers is exempt from the rate limit.
@@ -69,49 +70,51 @@ class Profile:
         Raises:
             ConfigError: the record would be too large. Nothing changes.
         """
-        updated = attrs.evolve(self.said, **changes)
+        updated = attrs.evolve(self.current, **changes)
         try:
-            signer = self._running().author
+            signer = self._running().signer
         except PlumtreeError:
-            self.said = updated  # The node's first record will include it.
+            self.current = updated  # The node's first record will include it.
             return
-        signer.record_with(updated)
-        withdraws = bool(self.said.handlers) and not updated.handlers
-        self._changed.update(name for name in changes if changes[name] != getattr(self.said, name))
-        signer.said = self.said = updated
+        signer.build_record_with(updated)
+        withdraws = bool(self.current.handlers) and not updated.handlers
+        self._changed.update(
+            name for name in changes if changes[name] != getattr(self.current, name)
+        )
+        signer.app_data = self.current = updated
         if withdraws:
             # The node is leaving, and callers must stop choosing it now.
-            self._spread()
+            self._publish()
         else:
-            self._plan()
+            self._schedule()
 
-    def _plan(self) -> None:
+    def _schedule(self) -> None:
         """Schedule the next record for when the budget of any changed field allows it."""
-        if self._planned is not None:
-            self._planned.cancel()
-            self._planned = None
+        if self._timer is not None:
+            self._timer.cancel()
+            self._timer = None
         if self._changed:
             loop = asyncio.get_running_loop()
             now = loop.time()
-            budget = self._budget(now)
-            wait_s = max((1.0 - budget.level) / budget.rate, self._spread_at + SPREAD_GAP_S - now)
-            self._planned = loop.call_later(max(0.0, wait_s), self._spread)
+            budget = self._fullest_budget(now)
+            wait_s = max((1.0 - budget.level) / budget.rate, self._published_at + COALESCE_S - now)
+            self._timer = loop.call_later(max(0.0, wait_s), self._publish)
 
-    def _budget(self, now: float) -> TokenBucket:
+    def _fullest_budget(self, now: float) -> TokenBucket:
         budgets = [self._budgets[name] for name in sorted(self._changed)]
         for budget in budgets:
             budget.refill(now)
         return max(budgets, key=lambda budget: budget.level)
 
-    def _spread(self) -> None:
+    def _publish(self) -> None:
         try:
             driver = self._running()
         except PlumtreeError:
             return
-        now = self._spread_at = asyncio.get_running_loop().time()
-        self._budget(now).spend(1, now)
+        now = self._published_at = asyncio.get_running_loop().time()
+        self._fullest_budget(now).spend(1, now)
         try:
             driver.renew_record()
             self._changed.clear()
         finally:
-            self._plan()  # Retries after an error.
+            self._schedule()  # Retries after an error.

@@ -32,11 +32,11 @@ from plumtree_quic.api.subscribe import (
     SUBSCRIPTION_BYTES_MAX,
     SUBSCRIPTION_MESSAGES_MAX,
     OnGap,
+    SubscribeOptions,
     Topics,
-    Wanted,
     WhenFull,
 )
-from plumtree_quic.concurrency.fork import Held, NotPicklable, is_disowned, watch
+from plumtree_quic.concurrency.fork import NotPicklable, OpenResource, is_disowned, watch
 from plumtree_quic.concurrency.user_code import check_decorated, check_handler_decorated, name_of
 from plumtree_quic.config import PlumtreeConfig, Settings
 from plumtree_quic.config.addresses import (
@@ -54,7 +54,7 @@ from plumtree_quic.config.arguments import (
     check_node_id,
     check_path,
     check_payloads,
-    check_text_type,
+    check_string,
     check_timeout,
 )
 from plumtree_quic.errors import (
@@ -69,8 +69,8 @@ from plumtree_quic.ids import NodeId, check_instance_name
 from plumtree_quic.messages import DirectKind
 from plumtree_quic.node.pubsub.receipt import Receipt
 from plumtree_quic.node.pubsub.subscription import OrderedSubscription, Subscription
-from plumtree_quic.node.rpc.handlers import CONCURRENCY, Function
-from plumtree_quic.node.run import Main, Service, lifespan, run
+from plumtree_quic.node.rpc.handlers import DEFAULT_CONCURRENCY, HandlerFunction
+from plumtree_quic.node.run import AdminService, Main, lifespan, run
 from plumtree_quic.observe.health import Health
 from plumtree_quic.store.contract import MessageStore
 
@@ -80,19 +80,19 @@ if TYPE_CHECKING:
     from plumtree_quic.driver.driver import Driver
     from plumtree_quic.net.engine.selection import Choice
     from plumtree_quic.node.blocking import BlockingNode
-    from plumtree_quic.node.pubsub.broadcaster import Numbered
-    from plumtree_quic.node.pubsub.subscribers import Function as Listener
+    from plumtree_quic.node.pubsub.broadcaster import OnSequenced
+    from plumtree_quic.node.pubsub.subscribers import SubscriberFunction as Listener
     from plumtree_quic.observe.measures import Measures
     from plumtree_quic.security.credentials import Credentials, QuicConfig
     from plumtree_quic.security.policy import Policy
 
 logger = logging.getLogger("plumtree_quic")
 
-_F = TypeVar("_F", bound=Function)
+_F = TypeVar("_F", bound=HandlerFunction)
 _S = TypeVar("_S", bound="Listener")
 
 # Not every readiness change triggers a wakeup, so `ready` also polls.
-READY_LOOK_S = 0.5
+READY_POLL_S = 0.5
 
 
 class Node(NotPicklable):
@@ -160,8 +160,8 @@ class Node(NotPicklable):
         # Deferred, so that importing Node does not load the protocol, QUIC or X.509 code.
         from plumtree_quic.node.callbacks import Callbacks
         from plumtree_quic.node.events import Events
-        from plumtree_quic.node.lifecycle import Life
-        from plumtree_quic.node.reload import Renewal
+        from plumtree_quic.node.lifecycle import Lifecycle
+        from plumtree_quic.node.reload import Reloader
         from plumtree_quic.node.state_dir import StateDir
         from plumtree_quic.security.credentials import QuicConfig
         from plumtree_quic.security.policy import Policy
@@ -178,7 +178,7 @@ class Node(NotPicklable):
             from plumtree_quic.node.tracing import Spans
 
             spans = Spans(tracer, quic.node_id)
-        address = parse_address(check_text_type("listen", listen))
+        address = parse_address(check_string("listen", listen))
         if advertise is None and address[0] in ("", "0.0.0.0", "::"):  # noqa: S104
             raise ConfigError(
                 f"listen={listen!r} is a wildcard address, which peers cannot dial: pass "
@@ -186,14 +186,14 @@ class Node(NotPicklable):
                 "listen on a specific address such as 127.0.0.1:7946"
             )
         if advertise is not None:
-            advertised_address(check_text_type("advertise", advertise), address[1])
+            advertised_address(check_string("advertise", advertise), address[1])
         if instance is not None:
             check_instance_name(instance)
         seeds = check_seeds(seeds)
         callbacks = Callbacks(delegate)
         if policy is not None and not isinstance(policy, Policy):
             policy = check_path("policy", policy)
-        reloader = Renewal(quic, policy)
+        reloader = Reloader(quic, policy)
         log_path = None if security_log is None else Path(check_path("security_log", security_log))
         events = Events(callbacks, log_path)
         state: StateDir | None = None
@@ -201,7 +201,7 @@ class Node(NotPicklable):
             credentials = quic.credentials
             directory = Path(check_path("state_dir", state_dir))
             state = StateDir(directory, credentials.trust_domain, credentials.cluster)
-        self._life = Life(
+        self._lifecycle = Lifecycle(
             quic,
             config,
             address,
@@ -213,9 +213,9 @@ class Node(NotPicklable):
             spans,
             store,
         )
-        self._life.name(instance)
-        self._life.seeds, self._life.joins_itself = seeds, True
-        self._service = Service()
+        self._lifecycle.set_instance(instance)
+        self._lifecycle.seeds, self._lifecycle.auto_join = seeds, True
+        self._service = AdminService()
         watch(self, self._after_fork)
 
     @classmethod
@@ -277,10 +277,10 @@ class Node(NotPicklable):
             tracer=tracer,
         )
         # Set after construction: a subclass constructor may lack these arguments or set its own.
-        if not node._life.seeds:
-            node._life.seeds, node._life.joins_itself = local.seeds, join
-        if node._life.instance is None:
-            node._life.name(local.instance)
+        if not node._lifecycle.seeds:
+            node._lifecycle.seeds, node._lifecycle.auto_join = local.seeds, join
+        if node._lifecycle.instance is None:
+            node._lifecycle.set_instance(local.instance)
         node._service.settings = settings
         return node
 
@@ -299,12 +299,12 @@ class Node(NotPicklable):
         if is_disowned(self):
             return
         try:
-            if self._life.conflict is None:
+            if self._lifecycle.conflict is None:
                 await self.leave()
         finally:
             await self.shutdown()
-        if self._life.conflict is not None and exc is None:
-            raise self._life.conflict.with_traceback(None)
+        if self._lifecycle.conflict is not None and exc is None:
+            raise self._lifecycle.conflict.with_traceback(None)
 
     def run(self, main: Main | None = None) -> None:
         """Run the node until SIGTERM, Ctrl-C or `plumtree-quic leave`, then shut down gracefully.
@@ -325,7 +325,7 @@ class Node(NotPicklable):
             IdentityConflict: the cluster knows of a newer process with this node's ID.
             ConfigError, LinkError, StoreError: see `start`.
         """
-        run(self, self._life, self._service, main)
+        run(self, self._lifecycle, self._service, main)
 
     @contextlib.asynccontextmanager
     async def lifespan(self, app: object) -> AsyncIterator[None]:  # noqa: ARG002
@@ -338,9 +338,9 @@ class Node(NotPicklable):
         clients do. Handlers, subscribers and metadata that were registered while the node was not
         running carry over.
         """
-        if self._life.closed.is_set():
-            self._life = self._life.successor()
-        self._life.can_restart = True
+        if self._lifecycle.closed.is_set():
+            self._lifecycle = self._lifecycle.successor()
+        self._lifecycle.can_restart = True
         async with lifespan(self, self._service):
             yield
 
@@ -358,7 +358,7 @@ class Node(NotPicklable):
                 `subscriber`.
             NodeClosed: the node was shut down during startup.
         """
-        await self._life.start()
+        await self._lifecycle.start()
 
     def reload_credentials(self) -> bool:
         """Reload the certificate, key, CA and CRL files, and return whether they changed.
@@ -371,7 +371,7 @@ class Node(NotPicklable):
             ConfigError: the credentials came from `QuicConfig.from_pem`.
             NodeClosed: the node is not running.
         """
-        return self._life.reload_credentials()
+        return self._lifecycle.reload_credentials()
 
     async def join(self, seeds: Sequence[str], *, timeout: float = 30.0) -> int:  # noqa: ASYNC109
         """Dial all `seeds` ("host:port") in parallel, and return how many responded.
@@ -388,8 +388,8 @@ class Node(NotPicklable):
             ConfigError: a seed is not a dialable "host:port", or there are more than 1,024 seeds.
             NodeClosed: the node is not running.
         """
-        self._life.check_loop()
-        joiner, timeout_s = self._life.running().joining, check_timeout(timeout)
+        self._lifecycle.check_loop()
+        joiner, timeout_s = self._lifecycle.running().joiner, check_timeout(timeout)
         return await joiner.join(check_seeds(seeds), timeout_s)
 
     async def ready(self, timeout: float = 30.0) -> None:  # noqa: ASYNC109
@@ -399,14 +399,14 @@ class Node(NotPicklable):
             TimedOut: the node was not ready after `timeout` seconds. The message lists the reasons.
             NodeClosed: the node is not running.
         """
-        self._life.check_loop()
-        self._life.driver()
+        self._lifecycle.check_loop()
+        self._lifecycle.driver()
         timeout_s = check_timeout(timeout)
         try:
             async with asyncio.timeout(timeout_s):
                 while self.readiness():
-                    await self._life.peers.wait(READY_LOOK_S)
-                    self._life.driver()
+                    await self._lifecycle.peer_waiters.wait(READY_POLL_S)
+                    self._lifecycle.driver()
         except TimeoutError:
             # Check once more: a lone node becomes ready just as the default timeout expires.
             if reasons := self.readiness():
@@ -419,14 +419,14 @@ class Node(NotPicklable):
             TimedOut: there were fewer after `timeout` seconds. The message includes the count.
             NodeClosed: the node is not running.
         """
-        self._life.check_loop()
-        driver, timeout_s = self._life.driver(), check_timeout(timeout)
+        self._lifecycle.check_loop()
+        driver, timeout_s = self._lifecycle.driver(), check_timeout(timeout)
         count = check_count("count", count, 0, "members")
         try:
             async with asyncio.timeout(timeout_s):
                 while self.peer_count() < count:
-                    await self._life.peers.wait()
-                    driver = self._life.driver()
+                    await self._lifecycle.peer_waiters.wait()
+                    driver = self._lifecycle.driver()
         except TimeoutError:
             raise TimedOut(
                 f"{self.peer_count()} of {count} peers after {timeout:g} s "
@@ -444,8 +444,8 @@ class Node(NotPicklable):
         reached no peer because the node never joined its `seeds`. True does not guarantee that
         every member has the messages; use `Receipt.covered` for that.
         """
-        self._life.check_loop()
-        return await self._life.drain()
+        self._lifecycle.check_loop()
+        return await self._lifecycle.drain()
 
     async def leave(self) -> None:
         """Leave the cluster gracefully, so that members see this node as left rather than failed.
@@ -454,8 +454,8 @@ class Node(NotPicklable):
         broadcasts. This takes at most 90% of `shutdown_timeout`. Cancellation is deferred until the
         call completes. It is safe to call from a handler or subscriber.
         """
-        self._life.check_loop()
-        await self._life.leave()
+        self._lifecycle.check_loop()
+        await self._lifecycle.leave()
 
     async def shutdown(self) -> None:
         """Close the node. Call `leave` first for a graceful shutdown.
@@ -468,8 +468,8 @@ class Node(NotPicklable):
         No handler or subscriber is called afterward. Subscriptions and `events` end once their
         buffers have been read. Pending `broadcast` and `request` calls raise NodeClosed.
         """
-        self._life.check_loop()
-        await self._life.shutdown()
+        self._lifecycle.check_loop()
+        await self._lifecycle.shutdown()
 
     async def wait_closed(self) -> PlumtreeError | None:
         """Wait until the node has closed.
@@ -477,8 +477,8 @@ class Node(NotPicklable):
         Returns None after `shutdown`, or the `IdentityConflict` that stopped the node. In that
         case, other calls raise the same error instead of NodeClosed.
         """
-        self._life.check_loop()
-        lifecycle = self._life
+        self._lifecycle.check_loop()
+        lifecycle = self._lifecycle
         await lifecycle.wait_closed()
         return lifecycle.conflict
 
@@ -529,7 +529,7 @@ class Node(NotPicklable):
             TimedOut: `timeout` expired. The error says whether the message will still be sent.
         """
         payloads = (check_bytes("payload", payload),)
-        return await self._life.broadcaster.broadcast(payloads, topic, timeout, trace, headers)
+        return await self._lifecycle.broadcaster.broadcast(payloads, topic, timeout, trace, headers)
 
     async def broadcast_many(
         self,
@@ -551,8 +551,8 @@ class Node(NotPicklable):
             ConfigError: `payloads` is empty. See also `broadcast`.
             MessageTooLarge, NodeClosed, NotAllowed, StoreError, TimedOut: see `broadcast`.
         """
-        self._life.check_loop()
-        return await self._life.broadcaster.broadcast(
+        self._lifecycle.check_loop()
+        return await self._lifecycle.broadcaster.broadcast(
             check_payloads(payloads), topic, timeout, trace, headers
         )
 
@@ -651,9 +651,9 @@ class Node(NotPicklable):
             StoreError: the store rejects the name, or has reached its limit on names.
             NodeClosed: the node is not running.
         """
-        self._life.check_loop()
-        return self._life.subscribe(
-            Wanted.read(
+        self._lifecycle.check_loop()
+        return self._lifecycle.subscribe(
+            SubscribeOptions.parse(
                 topic=topic,
                 own=own,
                 buffer=buffer,
@@ -734,11 +734,13 @@ class Node(NotPicklable):
             NodeClosed: the node has been shut down.
         """
         check_decorated("node", topic)
-        options = Wanted.read(topic=topic, own=own, order=order, since=since, ack=ack, name=name)
+        options = SubscribeOptions.parse(
+            topic=topic, own=own, order=order, since=since, ack=ack, name=name
+        )
 
         def add(function: _S) -> _S:
             key = (name_of(function), options.topic)
-            self._life.register(
+            self._lifecycle.register(
                 key, lambda target: target.add_subscriber(options, function, on_gap)
             )
             return function
@@ -756,9 +758,9 @@ class Node(NotPicklable):
             LocalProtocolError: a subscription with ack="manual" and this name is open.
             NodeClosed: the node is not running.
         """
-        self._life.check_loop()
+        self._lifecycle.check_loop()
         uid = None if uid is None else check_count("uid", uid, 0, "(root)")
-        self._life.running().delivery.forget(check_text_type("name", name), uid)
+        self._lifecycle.running().delivery.delete_durable(check_string("name", name), uid)
 
     async def send(self, node_id: NodeId | str, payload: Payload) -> None:
         """Send `payload` to one member, which receives it in `Delegate.on_direct`.
@@ -775,9 +777,11 @@ class Node(NotPicklable):
                 name, which covers direct messages.
             NodeClosed: the node is not running.
         """
-        self._life.check_loop()
+        self._lifecycle.check_loop()
         target = check_node_id("node_id", node_id)
-        await self._life.direct.send(target, DirectKind.MESSAGE, check_bytes("payload", payload))
+        await self._lifecycle.direct.send(
+            target, DirectKind.MESSAGE, check_bytes("payload", payload)
+        )
 
     async def request(
         self,
@@ -817,18 +821,18 @@ class Node(NotPicklable):
                 member's policy does not allow this node to call it. The handler never ran.
             NodeClosed: the node is not running.
         """
-        self._life.check_loop()
+        self._lifecycle.check_loop()
         target = check_node_id("node_id", node_id)
         if handler:
-            request = self._life.requests.read(payload, handler, headers, timeout)
-            return await self._life.requests.request(target, request)
+            request = self._lifecycle.requests.prepare(payload, handler, headers, timeout)
+            return await self._lifecycle.requests.request(target, request)
         if headers:
             raise ConfigError("headers require a handler: Delegate.on_request cannot read them")
         timeout_s = check_timeout(timeout)
         payload = check_bytes("payload", payload)
         try:
             async with asyncio.timeout(timeout_s):
-                return await self._life.direct.request(target, payload)
+                return await self._lifecycle.direct.request(target, payload)
         except (NoHandler, RemoteError, ReplyLost):
             raise
         except TimeoutError:
@@ -863,9 +867,9 @@ class Node(NotPicklable):
             ConfigError, LinkError, MessageTooLarge, NodeClosed, NotAllowed, RemoteError, TimedOut:
                 see `request`.
         """
-        self._life.check_loop()
-        request = self._life.requests.read(payload, handler, headers, timeout)
-        _, reply = await self._life.anybody.one(request, check_among(among), own=own)
+        self._lifecycle.check_loop()
+        request = self._lifecycle.requests.prepare(payload, handler, headers, timeout)
+        _, reply = await self._lifecycle.router.request_any(request, check_among(among), own=own)
         return reply
 
     async def request_any_reply(
@@ -882,9 +886,11 @@ class Node(NotPicklable):
 
         Errors are raised as in `request_any`, so the reply's `error` is always None.
         """
-        self._life.check_loop()
-        request = self._life.requests.read(payload, handler, headers, timeout)
-        origin, reply = await self._life.anybody.one(request, check_among(among), own=own)
+        self._lifecycle.check_loop()
+        request = self._lifecycle.requests.prepare(payload, handler, headers, timeout)
+        origin, reply = await self._lifecycle.router.request_any(
+            request, check_among(among), own=own
+        )
         return Reply(origin, None, reply)
 
     def request_all(
@@ -915,18 +921,20 @@ class Node(NotPicklable):
             ConfigError, MessageTooLarge, NodeClosed: local errors. Errors that concern a single
                 member are reported in its reply.
         """
-        self._life.check_loop()
-        request = self._life.requests.read(payload, handler, headers, timeout)
-        return self._life.anybody.all(request, check_among(among), own=own)
+        self._lifecycle.check_loop()
+        request = self._lifecycle.requests.prepare(payload, handler, headers, timeout)
+        return self._lifecycle.router.request_all(request, check_among(among), own=own)
 
     @overload
-    def handler(self, name: str, *, concurrency: int = CONCURRENCY) -> Callable[[_F], _F]: ...
+    def handler(
+        self, name: str, *, concurrency: int = DEFAULT_CONCURRENCY
+    ) -> Callable[[_F], _F]: ...
 
     @overload
-    def handler(self, name: str, function: _F, *, concurrency: int = CONCURRENCY) -> _F: ...
+    def handler(self, name: str, function: _F, *, concurrency: int = DEFAULT_CONCURRENCY) -> _F: ...
 
     def handler(
-        self, name: str, function: _F | None = None, *, concurrency: int = CONCURRENCY
+        self, name: str, function: _F | None = None, *, concurrency: int = DEFAULT_CONCURRENCY
     ) -> _F | Callable[[_F], _F]:
         """Register a function as the RPC handler for `name`.
 
@@ -957,11 +965,13 @@ class Node(NotPicklable):
         """
         check_handler_decorated(name)
         if function is None:
-            return partial(self._handle, name, concurrency)
-        return self._handle(name, concurrency, function)
+            return partial(self._add_handler, name, concurrency)
+        return self._add_handler(name, concurrency, function)
 
-    def _handle(self, name: str, concurrency: int, function: _F) -> _F:
-        self._life.register(name, lambda target: target.handlers.add(name, function, concurrency))
+    def _add_handler(self, name: str, concurrency: int, function: _F) -> _F:
+        self._lifecycle.register(
+            name, lambda target: target.handlers.add(name, function, concurrency)
+        )
         return function
 
     @property
@@ -989,7 +999,7 @@ class Node(NotPicklable):
             ConfigError: a value is not JSON serializable, or the metadata is too large.
             NodeClosed: the node has been shut down.
         """
-        self._life.register(set(data), lambda target: target.profile.describe(data))
+        self._lifecycle.register(set(data), lambda target: target.metadata.describe(data))
 
     # --- queries --------------------------------------------------------------------------------
 
@@ -999,17 +1009,17 @@ class Node(NotPicklable):
 
         With `instance="auto"`, the instance name is added when the node starts.
         """
-        return self._life.node_id
+        return self._lifecycle.node_id
 
     @property
     def address(self) -> str:
         """The "host:port" that other nodes dial. Available while the node is running."""
-        return self._life.driver().author.address
+        return self._lifecycle.driver().signer.address
 
     @property
     def engine(self) -> "Choice":
         """The packet engine's `name` and the `reason` it was selected. See the `engine` setting."""
-        return self._life.driver().engine
+        return self._lifecycle.driver().engine
 
     def members(self, *, identity: NodeId | str | None = None) -> list[Member]:
         """Return all known members, including this node, sorted by ID.
@@ -1018,7 +1028,7 @@ class Node(NotPicklable):
             identity: return only members with this identity. ``members(identity=node.id)`` returns
                 this node and the other instances that share its identity.
         """
-        members = self._life.running().status.members()
+        members = self._lifecycle.running().status.members()
         if identity is None:
             return members
         target = check_node_id("identity", identity).identity
@@ -1026,7 +1036,7 @@ class Node(NotPicklable):
 
     def peers(self) -> list[Peer]:
         """Return the node's links to other members."""
-        return self._life.running().status.peers()
+        return self._lifecycle.running().status.peers()
 
     def tree(self) -> list[Branch]:
         """Return this node's position in each origin's broadcast tree, most recently active first.
@@ -1034,33 +1044,33 @@ class Node(NotPicklable):
         A tree is listed once the node has accepted a live (not replayed) message from its origin,
         and until that origin expires. This node's own tree appears once it has sent a message.
         """
-        return self._life.running().status.tree()
+        return self._lifecycle.running().status.tree()
 
     def peer_count(self) -> int:
         """Return the number of other members that are alive or suspected."""
-        return self._life.running().status.peer_count()
+        return self._lifecycle.running().status.peer_count()
 
     def seeds(self) -> set[NodeId]:
         """Return the members that advertise a seed address, including this node if it is a seed."""
-        return self._life.running().status.seeds()
+        return self._lifecycle.running().status.seeds()
 
     def unsettled(self) -> list[str]:
         """Return the reasons why the cluster has not converged, as seen from this node.
 
         A typical reason is a link that is not up yet. The list is empty after convergence.
         """
-        return self._life.running().status.unsettled()
+        return self._lifecycle.running().status.unsettled()
 
     def rebalance(self) -> None:
         """Rebuild this node's part of every broadcast tree, to find better paths.
 
         Use this after links have changed. Each tree is rebuilt on its origin's next message.
         """
-        self._life.driver().core.broadcasts.trees.rebalance()
+        self._lifecycle.driver().core.broadcasts.trees.rebalance()
 
     def health(self) -> Health:
         """Evaluate the node's health against the thresholds in `HealthConfig`."""
-        return self._life.health()
+        return self._lifecycle.health()
 
     def readiness(self) -> tuple[str, ...]:
         """Return the reasons why the node is not ready, or an empty tuple if it is.
@@ -1070,18 +1080,18 @@ class Node(NotPicklable):
         first or last of its cluster, so it also becomes ready after its `join` has finished and it
         has waited up to a minute, unless a link to a seed was rejected.
         """
-        return self._life.readiness()
+        return self._lifecycle.readiness()
 
     def stats(self) -> dict[str, int]:
         """Return counters since startup, along with gauges such as `members_alive`.
 
         The two certificate dates are Unix timestamps.
         """
-        return {**self._life.running().status.stats(), **self._life.handlers.stats()}
+        return {**self._lifecycle.running().status.stats(), **self._lifecycle.handlers.stats()}
 
     def measures(self) -> "Measures":
         """Return the node's measurements, mainly histograms. They are live, not a snapshot."""
-        return self._life.driver().measures
+        return self._lifecycle.driver().measures
 
     async def events(self) -> AsyncIterator[ClusterEvent]:
         """Iterate over membership, tree, loss and security events.
@@ -1093,14 +1103,14 @@ class Node(NotPicklable):
             IdentityConflict: see `run`.
             NodeClosed: the node is not running.
         """
-        self._life.driver()
-        async with contextlib.aclosing(self._life.events.read()) as events:
+        self._lifecycle.driver()
+        async with contextlib.aclosing(self._lifecycle.events.read()) as events:
             async for event in events:
                 yield event
 
-    def _after_fork(self) -> Iterable[Held] | None:
+    def _after_fork(self) -> Iterable[OpenResource] | None:
         """Fork hook for `fork.watch`. A node that is not open remains usable in the child."""
-        return () if is_disowned(self._life) or self._life.is_open else None
+        return () if is_disowned(self._lifecycle) or self._lifecycle.is_open else None
 
 
 # --- internal accessors for the cli, admin and testing packages -----------------------------------
@@ -1108,74 +1118,80 @@ class Node(NotPicklable):
 
 def driver_of(node: Node) -> "Driver | None":
     """Return the node's driver, or None if it has not started."""
-    return node._life.parts.driver if node._life.parts is not None else None
+    return node._lifecycle.parts.driver if node._lifecycle.parts is not None else None
 
 
-def service_of(node: Node) -> Service:
+def service_of(node: Node) -> AdminService:
     """Return the state of the node's admin servers."""
     return node._service
 
 
 def wait_for_clients(node: Node, finish: Callable[[], bool]) -> None:
     """Make a graceful shutdown wait for local clients while `finish` returns True."""
-    node._life.finish_clients = finish
+    node._lifecycle.drain_clients = finish
 
 
 def abort(node: Node) -> None:
     """Start closing the node immediately, as in a crash."""
-    node._life.abort()
+    node._lifecycle.abort()
 
 
 def loop_of(node: Node) -> asyncio.AbstractEventLoop | None:
     """Return the event loop that the node is running on, or None."""
-    return node._life.loop
+    return node._lifecycle.loop
 
 
-def unsettled_but_for(node: Node, gone: Collection[str]) -> list[str]:
+def unsettled_except(node: Node, gone: Collection[str]) -> list[str]:
     """Like `Node.unsettled`, but expect the nodes named in `gone` to have failed."""
-    return node._life.running().status.unsettled(gone)
+    return node._lifecycle.running().status.unsettled(gone)
 
 
-def keeps_early(node: Node) -> bool:
+def has_buffered_broadcasts(node: Node) -> bool:
     """Return whether the node has broadcasts buffered until it joins."""
-    join_buffer = node._life.broadcaster.early
-    return join_buffer is not None and join_buffer.waiting > 0
+    join_buffer = node._lifecycle.broadcaster.join_buffer
+    return join_buffer is not None and join_buffer.pending > 0
 
 
 def busy_subscribers(node: Node) -> list[str]:
     """Return the names of the subscribers that have not finished processing their messages."""
-    return node._life.subscribers.busy()
+    return node._lifecycle.subscribers.busy()
 
 
-def hold_calls(
-    node: Node, *, meet: Callable[[], Awaitable[None]], settle: Callable[[], Awaitable[None]]
+def set_test_hooks(
+    node: Node,
+    *,
+    before_request: Callable[[], Awaitable[None]],
+    after_broadcast: Callable[[], Awaitable[None]],
 ) -> None:
     """Install test hooks to await before each request and after each broadcast."""
-    node._life.meet, node._life.broadcaster.settle = meet, settle
+    node._lifecycle.before_request, node._lifecycle.broadcaster.after_send = (
+        before_request,
+        after_broadcast,
+    )
 
 
-def directory_of(node: Node) -> Path | None:
+def instance_dir_of(node: Node) -> Path | None:
     """Return this instance's directory within a shared state directory.
 
     Returns None if the node has no instance name or no state directory.
     """
-    state_dir = node._life.place.state_dir
-    return None if node._life.instance is None or state_dir is None else state_dir.path
+    state_dir = node._lifecycle.slot.state_dir
+    return None if node._lifecycle.instance is None or state_dir is None else state_dir.path
 
 
 def state_dir_of(node: Node) -> Path | None:
     """Return the node's state directory, or None."""
-    state_dir = node._life.place.state_dir
+    state_dir = node._lifecycle.slot.state_dir
     return None if state_dir is None else state_dir.path
 
 
-def subscribe_to(node: Node, options: Wanted) -> Subscription | OrderedSubscription:
+def subscribe_to(node: Node, options: SubscribeOptions) -> Subscription | OrderedSubscription:
     """Like `Node.subscribe`, but on behalf of the local user `options.uid`."""
-    node._life.check_loop()
-    return node._life.subscribe(options)
+    node._lifecycle.check_loop()
+    return node._lifecycle.subscribe(options)
 
 
-def broadcast_noting(
+def broadcast_with_callback(
     node: Node,
     payloads: Sequence[bytes],
     topic: str,
@@ -1183,11 +1199,11 @@ def broadcast_noting(
     headers: object,
     timeout: object,
     trace: str | None,
-    numbered: "Numbered",
+    numbered: "OnSequenced",
 ) -> Awaitable[Receipt]:
     """Like `Node.broadcast_many`, but report the assigned sequence numbers to `numbered`."""
-    node._life.check_loop()
-    return node._life.broadcaster.broadcast(
+    node._lifecycle.check_loop()
+    return node._lifecycle.broadcaster.broadcast(
         check_payloads(payloads), topic, timeout, trace, headers, numbered
     )
 
@@ -1199,4 +1215,4 @@ def credentials_of(node: Node) -> "Credentials":
 
 async def read_crls_of(node: Node) -> None:
     """Parse the node's CRLs in a thread, so that a subsequent reload does not block the loop."""
-    await asyncio.shield(node._life.read_crls())
+    await asyncio.shield(node._lifecycle.read_crls())

@@ -13,7 +13,7 @@ from pathlib import Path
 from cryptography.hazmat.primitives.hashes import SHA256
 
 from plumtree_quic.config.textfiles import read_text
-from plumtree_quic.driver.auth.signing import Said
+from plumtree_quic.driver.auth.signing import AppData
 from plumtree_quic.driver.driver import Driver
 from plumtree_quic.errors import ConfigError
 from plumtree_quic.security.credentials import Credentials, QuicConfig
@@ -22,22 +22,22 @@ from plumtree_quic.security.policy_file import POLICY_BYTES_MAX
 from plumtree_quic.security.signatures import Signer
 from plumtree_quic.wire.signed import POLICY_DIGEST_BYTES
 
-SecurityNote = tuple[str, dict[str, object]]
+SecurityEvent = tuple[str, dict[str, object]]
 """A security event's kind and fields."""
 
 # Warn a week, a day and an hour before the node's certificate expires.
-EXPIRING_S = (7 * 86_400, 86_400, 3_600)
+EXPIRY_WARNINGS_S = (7 * 86_400, 86_400, 3_600)
 # Do not warn while more than this fraction of the certificate's lifetime remains. Some CAs issue
 # certificates that last only hours or days, and renew them with a third or half of that left.
-EXPIRING_SHARE = 0.25
+EXPIRY_WARNING_FRACTION = 0.25
 
 
-def _check_room(driver: Driver, credentials: Credentials) -> None:
+def _check_record_size(driver: Driver, credentials: Credentials) -> None:
     if driver.keys.signer is not None:
-        driver.author.record_with(Said(), signer=Signer(credentials))
+        driver.signer.build_record_with(AppData(), signer=Signer(credentials))
 
 
-class Renewal:
+class Reloader:
     """Watches a node's credential and policy files.
 
     Methods that take the driver are generators of security events. Report each event before
@@ -64,13 +64,13 @@ class Renewal:
             self._policy_text = read_text(self._policy_path, POLICY_BYTES_MAX, "policy")
             self.policy = Policy.from_toml(self._policy_text, str(self._policy_path), quic.node_id)
         self.generation = 0
-        self.why_revoked = ""
-        self._expiry_told: set[int] = set()
+        self.revocation_reason = ""
+        self._expiry_reported: set[int] = set()
         self._stale: tuple[str, ...] = ()
         self._crl_warnings: set[str] = set()
         # The file state seen at the last poll, and the state that was last rejected.
         self._seen: object = None
-        self._refused: object = None
+        self._rejected: object = None
         self._policy_seen = ("", "")
         self._files_error = self._policy_error = ""
 
@@ -85,19 +85,19 @@ class Renewal:
 
         It does not change when a CRL is reissued with the same entries.
         """
-        crls = sorted({crl.digest for crl in self._quic.credentials.revocation.lists})
+        crls = sorted({crl.digest for crl in self._quic.credentials.revocation.crls})
         return hashlib.sha256(b"".join((self.policy.digest, *crls))).digest()[:POLICY_DIGEST_BYTES]
 
     @property
-    def why_refused(self) -> str:
+    def certificate_error(self) -> str:
         """Why peers would reject this node's signatures, or "" if its certificate is valid."""
-        if self.why_revoked:
+        if self.revocation_reason:
             return (
                 "this node's certificate is revoked or denied, so peers reject its signatures: "
-                f"{self.why_revoked}"
+                f"{self.revocation_reason}"
             )
-        if self._quic.ca_fault:
-            return f"peers reject this node's signatures: {self._quic.ca_fault}"
+        if self._quic.ca_problem:
+            return f"peers reject this node's signatures: {self._quic.ca_problem}"
         not_after = self._quic.credentials.leaf.not_valid_after_utc
         if datetime.datetime.now(datetime.UTC) <= not_after:
             return ""
@@ -106,43 +106,43 @@ class Renewal:
             "its signatures; replace the certificate and send the message again"
         )
 
-    def begin(self, driver: Driver) -> Iterator[SecurityNote]:
+    def start(self, driver: Driver) -> Iterator[SecurityEvent]:
         """Report any problems with the credentials at startup."""
         credentials = self._quic.credentials
         self.generation = credentials.generation
-        yield from self._own_revocation(driver)
+        yield from self._check_own_revocation(driver)
         yield from self._check_crls(driver)
 
-    def look(self, driver: Driver) -> Iterator[SecurityNote]:
+    def poll(self, driver: Driver) -> Iterator[SecurityEvent]:
         """Apply changed files. Unusable files are reported once, on the second poll."""
-        yield from self._expiry()
+        yield from self._check_expiry()
         yield from self._check_crls(driver)
-        yield from self._take_policy(driver)
+        yield from self._reload_policy(driver)
         before = self._seen
-        self._seen, problem = self._quic.look(before, partial(_check_room, driver))
-        yield from self._use_credentials(driver)
+        self._seen, problem = self._quic.poll(before, partial(_check_record_size, driver))
+        yield from self._apply_credentials(driver)
         if not problem:
-            self._files_error, self._refused = "", None
+            self._files_error, self._rejected = "", None
         elif self._seen == before:
             # Wait for a second poll: at the first, only one of two files may have been written.
             self._files_error = problem
             is_reported = problem in self._quic.credentials.revocation.problems
-            if self._refused != self._seen and not is_reported:
+            if self._rejected != self._seen and not is_reported:
                 yield "credentials.refused", {"reason": problem}
-            self._refused = self._seen
+            self._rejected = self._seen
 
-    def take_credentials(self, driver: Driver) -> Iterator[SecurityNote]:
+    def reload_credentials(self, driver: Driver) -> Iterator[SecurityEvent]:
         """Reload the certificate, key, CA and CRLs now. See `QuicConfig.reload` for errors."""
-        self._quic.take(partial(_check_room, driver))
-        yield from self._use_credentials(driver)
+        self._quic.reload_with(partial(_check_record_size, driver))
+        yield from self._apply_credentials(driver)
 
-    def _use_credentials(self, driver: Driver) -> Iterator[SecurityNote]:
+    def _apply_credentials(self, driver: Driver) -> Iterator[SecurityEvent]:
         credentials = self._quic.credentials
         # Compare generations, because another node in this process may have done the reload.
         if credentials.generation == self.generation:
             return
         self.generation = credentials.generation
-        self._expiry_told.clear()
+        self._expiry_reported.clear()
         self._crl_warnings.clear()
         yield (
             "credentials.rotated",
@@ -151,22 +151,22 @@ class Renewal:
                 "leaf_sha256": credentials.leaf.fingerprint(SHA256()).hex(),
                 "not_after": credentials.leaf.not_valid_after_utc.isoformat(),
                 "anchors": len(credentials.anchors),
-                "revoked": sum(len(crl.serials) for crl in credentials.revocation.lists),
+                "revoked": sum(len(crl.serials) for crl in credentials.revocation.crls),
             },
         )
-        driver.use_credentials()
-        driver.use_policy_digest(self.digest)
-        yield from self._own_revocation(driver)
+        driver.reload_credentials()
+        driver.set_policy_digest(self.digest)
+        yield from self._check_own_revocation(driver)
         yield from self._check_crls(driver)
 
-    def _take_policy(self, driver: Driver) -> Iterator[SecurityNote]:
+    def _reload_policy(self, driver: Driver) -> Iterator[SecurityEvent]:
         if self._policy_path is None:
             return
         text = problem = ""
         policy = None
         try:
             # This runs on the event loop, so it must not block on a pipe.
-            text = read_text(self._policy_path, POLICY_BYTES_MAX, "policy", wait_s=0)
+            text = read_text(self._policy_path, POLICY_BYTES_MAX, "policy", timeout_s=0)
             if text != self._policy_text:
                 policy = Policy.from_toml(text, str(self._policy_path), driver.keys.node_id)
         except ConfigError as error:
@@ -180,39 +180,39 @@ class Renewal:
         if policy is None:
             return
         self._policy_text, self.policy = text, policy
-        driver.use_policy(policy)
-        driver.use_policy_digest(self.digest)
+        driver.set_policy(policy)
+        driver.set_policy_digest(self.digest)
         yield "policy.changed", {"file": str(self._policy_path)}
-        yield from self._own_revocation(driver)
+        yield from self._check_own_revocation(driver)
 
-    def _check_crls(self, driver: Driver) -> Iterator[SecurityNote]:
+    def _check_crls(self, driver: Driver) -> Iterator[SecurityEvent]:
         """Revalidate all peers when a CRL becomes stale or valid. Report each problem once."""
         revocation = self._quic.credentials.revocation
-        stale = revocation.stale(datetime.datetime.now(datetime.UTC))
-        unknown = tuple(driver.keys.unknown)
+        stale = revocation.stale_warnings(datetime.datetime.now(datetime.UTC))
+        unknown = tuple(driver.keys.unknown_reasons)
         if stale != self._stale:
             self._stale = stale
-            driver.judge_again()
-            yield from self._own_revocation(driver)
+            driver.revalidate()
+            yield from self._check_own_revocation(driver)
         for reason in (*revocation.problems, *stale, *unknown):
             if reason not in self._crl_warnings:
                 self._crl_warnings.add(reason)
                 yield "crl.unusable", {"reason": reason}
 
-    def _own_revocation(self, driver: Driver) -> Iterator[SecurityNote]:
+    def _check_own_revocation(self, driver: Driver) -> Iterator[SecurityEvent]:
         """Report, once, that this node's certificate is revoked or denied."""
-        before, self.why_revoked = self.why_revoked, driver.keys.why_own_refused()
-        if self.why_revoked and not before:
+        before, self.revocation_reason = self.revocation_reason, driver.keys.own_rejection_reason()
+        if self.revocation_reason and not before:
             yield "credentials.revoked", {"node_id": driver.keys.node_id}
 
-    def _expiry(self) -> Iterator[SecurityNote]:
+    def _check_expiry(self) -> Iterator[SecurityEvent]:
         leaf = self._quic.credentials.leaf
         not_after = leaf.not_valid_after_utc
         remaining_s = (not_after - datetime.datetime.now(datetime.UTC)).total_seconds()
-        window_s = (not_after - leaf.not_valid_before_utc).total_seconds() * EXPIRING_SHARE
-        due = [limit for limit in EXPIRING_S if remaining_s <= min(limit, window_s)]
-        if due and due[-1] not in self._expiry_told:
-            self._expiry_told.update(due)
+        window_s = (not_after - leaf.not_valid_before_utc).total_seconds() * EXPIRY_WARNING_FRACTION
+        due = [limit for limit in EXPIRY_WARNINGS_S if remaining_s <= min(limit, window_s)]
+        if due and due[-1] not in self._expiry_reported:
+            self._expiry_reported.update(due)
             yield (
                 "cert.expiring",
                 {
@@ -221,3 +221,6 @@ class Renewal:
                     "left_s": int(remaining_s),
                 },
             )
+
+
+Renewal = Reloader  # Its name in `plumtree_quic.renewal` of 0.1.0.

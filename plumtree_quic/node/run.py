@@ -13,7 +13,7 @@ import attrs
 from plumtree_quic.concurrency.fork import is_disowned
 from plumtree_quic.concurrency.loop_thread import running_loop
 from plumtree_quic.concurrency.stepping import call_async
-from plumtree_quic.concurrency.threads import outlast
+from plumtree_quic.concurrency.threads import wait_shielded
 from plumtree_quic.concurrency.user_code import (
     check_function,
     current_call,
@@ -22,13 +22,13 @@ from plumtree_quic.concurrency.user_code import (
     isolate,
 )
 from plumtree_quic.config import Settings
-from plumtree_quic.config.arguments import refuse
+from plumtree_quic.config.arguments import invalid_argument
 from plumtree_quic.errors import LocalProtocolError
-from plumtree_quic.node.supervisor import Supervised
+from plumtree_quic.node.supervisor import SupervisedTask
 
 if TYPE_CHECKING:
     from plumtree_quic.admin.server import AdminServer
-    from plumtree_quic.node.lifecycle import Life
+    from plumtree_quic.node.lifecycle import Lifecycle
     from plumtree_quic.node.node import Node
 
 Main = Coroutine[Any, Any, object] | Callable[[], Awaitable[object]]
@@ -36,7 +36,7 @@ Main = Coroutine[Any, Any, object] | Callable[[], Awaitable[object]]
 
 
 @attrs.define(eq=False)
-class Service:
+class AdminService:
     """A node's admin server state.
 
     Attributes:
@@ -64,11 +64,11 @@ class Service:
         server, self.automatic = self.automatic, None
         if server is not None:
             closing = asyncio.ensure_future(server.close())
-            await outlast(closing, 1.0)
+            await wait_shielded(closing, 1.0)
 
 
 @contextlib.asynccontextmanager
-async def _serving(node: "Node", service: Service) -> AsyncIterator[None]:
+async def _serving(node: "Node", service: AdminService) -> AsyncIterator[None]:
     """Run the node. The servers close last, so `plumtree-quic leave` can wait for the shutdown."""
     has_started = False
     try:
@@ -82,7 +82,7 @@ async def _serving(node: "Node", service: Service) -> AsyncIterator[None]:
 
 
 @contextlib.asynccontextmanager
-async def lifespan(node: "Node", service: Service) -> AsyncIterator[None]:
+async def lifespan(node: "Node", service: AdminService) -> AsyncIterator[None]:
     """See `Node.lifespan`."""
     leave_requested = asyncio.Event()
 
@@ -98,14 +98,14 @@ async def lifespan(node: "Node", service: Service) -> AsyncIterator[None]:
 
     async with _serving(node, service):
         service.on_leave = leave_requested.set
-        leaving = Supervised("leave command", leave_on_request)
+        leaving = SupervisedTask("leave command", leave_on_request)
         try:
             yield
         finally:
             leaving.cancel()
 
 
-def run(node: "Node", lifecycle: "Life", service: Service, main: Main | None) -> None:
+def run(node: "Node", lifecycle: "Lifecycle", service: AdminService, main: Main | None) -> None:
     """See `Node.run`."""
     try:
         if main is not None and not is_awaitable(main):
@@ -126,7 +126,7 @@ def run(node: "Node", lifecycle: "Life", service: Service, main: Main | None) ->
 
 
 async def _run(
-    node: "Node", lifecycle: "Life", service: Service, main: Main | None
+    node: "Node", lifecycle: "Lifecycle", service: AdminService, main: Main | None
 ) -> BaseException | None:
     """Run until the node closes, `main` finishes, or a signal or `leave` command arrives.
 
@@ -174,5 +174,5 @@ async def _run(
 async def _await_main(main: Main) -> None:
     awaitable = main() if callable(main) else main
     if not is_awaitable(awaitable):
-        raise refuse("main", main, "an `async def`, or its coroutine")
+        raise invalid_argument("main", main, "an `async def`, or its coroutine")
     await awaitable

@@ -23,26 +23,26 @@ from typing import TYPE_CHECKING
 
 import attrs
 
-from plumtree_quic.concurrency.threads import outlast
-from plumtree_quic.concurrency.user_code import Call, Outcome, blocked_call, current_call
+from plumtree_quic.concurrency.threads import wait_shielded
+from plumtree_quic.concurrency.user_code import CallOutcome, UserCall, blocked_call, current_call
 from plumtree_quic.driver.driver import Driver
 from plumtree_quic.errors import NodeClosed
-from plumtree_quic.node.join import Joining
+from plumtree_quic.node.join import Joiner
 from plumtree_quic.node.pubsub.bookmark import set_bookmark
 from plumtree_quic.node.pubsub.delivery import Delivery
 from plumtree_quic.store.factory import close_store
 
 if TYPE_CHECKING:
-    from plumtree_quic.node.lifecycle import Life
+    from plumtree_quic.node.lifecycle import Lifecycle
 
 logger = logging.getLogger("plumtree_quic")
 
 # Deadlines, as fractions of `shutdown_timeout` from the start of step 1.
-LAST_CALL_BY = 0.6
-WORK_BY = 0.7
-FLUSH_BY = 0.85
-CLOSE_BY = 0.9
-END_BY = 0.97
+BACKLOG_DEADLINE = 0.6
+WORK_DEADLINE = 0.7
+FLUSH_DEADLINE = 0.85
+CLOSE_DEADLINE = 0.9
+FINAL_DEADLINE = 0.97
 # Limits on individual waits, also as fractions of `shutdown_timeout`.
 DRAIN_HANDLERS_MAX = 0.25
 FLUSH_MAX = 0.5
@@ -67,51 +67,51 @@ class Shutdown:
         has_cancelled_main: whether `main` has been cancelled.
     """
 
-    _life: "Life"
+    _lifecycle: "Lifecycle"
     _driver: Driver
     _delivery: Delivery
-    _joining: Joining
+    _joiner: Joiner
     _timeout_s: float
-    main: tuple[asyncio.Task[Outcome], Call | None] | None = None
+    main: tuple[asyncio.Task[CallOutcome], UserCall | None] | None = None
     has_cancelled_main: bool = False
-    _began_at: float = inf
+    _started_at: float = inf
     _left_at: float | None = None
     _leaving: asyncio.Task[None] | None = None
     _closing: asyncio.Task[None] | None = None
     # The first store offset that was not delivered to subscribers.
-    _cut_at: int | None = None
+    _resume_offset: int | None = None
     _is_flushed: bool = False
     _is_aborted: bool = False
     _is_interrupted: bool = False
     # User calls that are waiting for the shutdown, and when the shutdown stops waiting for each.
-    _callers: list[tuple[Call, float]] = attrs.field(factory=list)
+    _callers: list[tuple[UserCall, float]] = attrs.field(factory=list)
 
     # --- entry points ---------------------------------------------------------------------------
 
     async def drain(self) -> bool:
         """See `Node.drain`."""
-        with self._as_caller():
+        with self._exempt_caller():
             if (stopping := self._leaving or self._closing) is not None:
                 await asyncio.wait([stopping])
                 return self._is_flushed
             started_at = time.monotonic()
-            self._stop_taking_work()
+            self._stop_accepting_work()
             try:
                 await self._wait(
                     self._busy_handlers, started_at + DRAIN_HANDLERS_MAX * self._timeout_s
                 )
-                self._life.handlers.log_unanswered(self._is_waited_for)
+                self._lifecycle.handlers.log_unanswered(self._should_wait_for)
             finally:
-                self._life.accepts_broadcasts = False
+                self._lifecycle.accepts_broadcasts = False
             return await self._flush(started_at + FLUSH_MAX * self._timeout_s)
 
     async def leave(self) -> None:
         """See `Node.leave`."""
         self._cancel_main(current_call.get())
-        with self._as_caller():
+        with self._exempt_caller():
             if self._leaving is None and self._closing is None:
-                self._stop_taking_work()
-                self._began_at = time.monotonic()
+                self._stop_accepting_work()
+                self._started_at = time.monotonic()
                 self._leaving = asyncio.create_task(self._leave(), name="leave")
                 self._leaving.add_done_callback(self._on_left)
             await _complete(self._leaving or self._closing)
@@ -119,27 +119,27 @@ class Shutdown:
     async def close(self) -> None:
         """See `Node.shutdown`."""
         self._cancel_main(current_call.get())
-        with self._as_caller():
+        with self._exempt_caller():
             if self._closing is None:
-                self._stop_taking_work()
-                self._began_at = min(self._began_at, time.monotonic())
+                self._stop_accepting_work()
+                self._started_at = min(self._started_at, time.monotonic())
                 if self._left_at is not None:
                     # The time between `leave` and this call does not count.
-                    self._began_at += time.monotonic() - self._left_at
+                    self._started_at += time.monotonic() - self._left_at
                 self._closing = asyncio.create_task(self._close(), name="shutdown")
             try:
                 await _complete(self._closing)
             finally:
                 # A closing event loop may have cancelled the task before it ever ran.
-                if self._closing.done() and self._life.state != "closed":
+                if self._closing.done() and self._lifecycle.state != "closed":
                     self._is_interrupted = True
                     await self._release()
 
     def abort(self) -> None:
         """Close immediately, skipping steps 1 to 4."""
         self._is_aborted = True
-        self._began_at = min(self._began_at, time.monotonic())
-        self._life.subscribers.stop()
+        self._started_at = min(self._started_at, time.monotonic())
+        self._lifecycle.subscribers.stop()
         self._cancel_main(None)
         if self._leaving is not None:
             self._leaving.cancel()
@@ -148,8 +148,8 @@ class Shutdown:
 
     async def wait_closed(self) -> None:
         """See `Node.wait_closed`."""
-        with self._as_caller():
-            await self._life.closed.wait()
+        with self._exempt_caller():
+            await self._lifecycle.closed.wait()
 
     # --- the steps ------------------------------------------------------------------------------
 
@@ -158,22 +158,22 @@ class Shutdown:
         await self._finish_handlers()
         await self._finish_subscribers()
         self._is_flushed = await self._flush(
-            min(self._from_now(FLUSH_MAX), self._deadline(FLUSH_BY))
+            min(self._from_now(FLUSH_MAX), self._deadline(FLUSH_DEADLINE))
         )
         driver = self._driver
-        if self._life.joins_itself and not driver.counters.links_up:
-            self._joining.tell_silent()
+        if self._lifecycle.auto_join and not driver.counters.links_up:
+            self._joiner.log_silent_seeds()
         driver.leave()
-        await self._wait_for_peers(min(self._from_now(LEAVE_MAX), self._deadline(CLOSE_BY)))
+        await self._wait_for_peers(min(self._from_now(LEAVE_MAX), self._deadline(CLOSE_DEADLINE)))
 
     def _on_left(self, task: asyncio.Task[None]) -> None:
         self._left_at = time.monotonic()
         if task.cancelled() and not self._is_aborted:
             self._is_aborted = self._is_interrupted = True
-            self._life.subscribers.stop()
+            self._lifecycle.subscribers.stop()
 
     async def _close(self) -> None:
-        lifecycle = self._life
+        lifecycle = self._lifecycle
 
         def has_calls_in_flight() -> bool:
             lifecycle.goaway.announce()  # covers links that came up after step 1
@@ -186,10 +186,11 @@ class Shutdown:
                 await self._finish_subscribers()
             else:
                 await asyncio.wait([self._leaving])
-            await self._wait(self._busy, self._deadline(CLOSE_BY))
+            await self._wait(self._busy, self._deadline(CLOSE_DEADLINE))
             if lifecycle.handlers.names:
                 await self._wait(
-                    has_calls_in_flight, min(self._from_now(GOAWAY_MAX), self._deadline(CLOSE_BY))
+                    has_calls_in_flight,
+                    min(self._from_now(GOAWAY_MAX), self._deadline(CLOSE_DEADLINE)),
                 )
         except asyncio.CancelledError:
             self._is_interrupted = True
@@ -197,61 +198,61 @@ class Shutdown:
         finally:
             await self._release()
 
-    def _stop_taking_work(self) -> None:
+    def _stop_accepting_work(self) -> None:
         """Step 1."""
-        lifecycle = self._life
+        lifecycle = self._lifecycle
         if lifecycle.state == "running":
             lifecycle.state = "draining"
             lifecycle.handlers.withdraw()
-            lifecycle.subscribers.hurry()
+            lifecycle.subscribers.prepare_shutdown()
             if lifecycle.handlers.names:
                 lifecycle.goaway.announce()
 
-    def _cancel_main(self, caller: Call | None) -> None:
+    def _cancel_main(self, caller: UserCall | None) -> None:
         if self.main and not self.has_cancelled_main and self.main[1] is not caller:
             self.has_cancelled_main = True
             self.main[0].cancel()
 
     async def _finish_handlers(self) -> None:
         """Step 2, first half. Subscribers keep receiving, since a handler may need a message."""
-        deadline = self._deadline(LAST_CALL_BY)
+        deadline = self._deadline(BACKLOG_DEADLINE)
         await self._wait(lambda: self._busy_handlers() or self._busy_main(), deadline)
-        if self._life.subscribers:
+        if self._lifecycle.subscribers:
             # Also deliver messages that are in flight, or accepted but not yet delivered.
             rtt_s = max((link.path().rtt_s for link in self._driver.endpoint.links()), default=0.0)
-            await self._wait(lambda: rtt_s, min(self._began_at + rtt_s + IN_FLIGHT_S, deadline))
+            await self._wait(lambda: rtt_s, min(self._started_at + rtt_s + IN_FLIGHT_S, deadline))
             await self._wait(self._queued_before_join, deadline)
-            await self._driver.farewell.wait_until_stored(deadline - time.monotonic())
+            await self._driver.drain.wait_until_stored(deadline - time.monotonic())
 
     async def _finish_subscribers(self) -> None:
         """Step 2, second half."""
-        lifecycle = self._life
-        self._cut_at = max(
-            map(self._delivery.position, lifecycle.subscribers.transient()), default=None
+        lifecycle = self._lifecycle
+        self._resume_offset = max(
+            map(self._delivery.position, lifecycle.subscribers.non_durable()), default=None
         )
         lifecycle.subscribers.close()
-        deadline = self._deadline(LAST_CALL_BY)
-        await self._wait(lambda: lifecycle.finish_clients() or self._busy(), deadline)
+        deadline = self._deadline(BACKLOG_DEADLINE)
+        await self._wait(lambda: lifecycle.drain_clients() or self._busy(), deadline)
         lifecycle.subscribers.stop()
         lifecycle.handlers.reject_waiting()
-        await self._wait(self._busy, self._deadline(WORK_BY))
-        lifecycle.handlers.log_unanswered(self._is_waited_for)
+        await self._wait(self._busy, self._deadline(WORK_DEADLINE))
+        lifecycle.handlers.log_unanswered(self._should_wait_for)
         lifecycle.accepts_broadcasts = False
 
     async def _flush(self, deadline: float) -> bool:
         """Step 3. Return whether peers and the store have all accepted broadcasts."""
         await self._wait(self._queued_before_join, deadline)
-        if not self._life.is_live():
+        if not self._lifecycle.is_live():
             return False
         return (
             await self._wait_for_peers(deadline)
-            and self._life.is_live()
+            and self._lifecycle.is_live()
             and not self._unreplicated()
         )
 
     async def _release(self) -> None:
         """Step 5. Runs to completion even if its task is cancelled."""
-        lifecycle, driver = self._life, self._driver
+        lifecycle, driver = self._lifecycle, self._driver
         self._log_unsent()
         lifecycle.state = "closed"
         if self._leaving is not None:
@@ -261,45 +262,47 @@ class Shutdown:
         lifecycle.subscribers.cancel(callers)
         for task in lifecycle.tasks:
             task.cancel()
-        deadline = max(self._deadline(END_BY), self._from_now(END_BY - CLOSE_BY))
+        deadline = max(
+            self._deadline(FINAL_DEADLINE), self._from_now(FINAL_DEADLINE - CLOSE_DEADLINE)
+        )
         try:
             await driver.close(min(1.0, (deadline - time.monotonic()) / 2))
         finally:
             try:
                 if lifecycle.store is not None:
-                    if self._cut_at is not None:
-                        set_bookmark(lifecycle.store, self._cut_at)
+                    if self._resume_offset is not None:
+                        set_bookmark(lifecycle.store, self._resume_offset)
                     await close_store(lifecycle.store, max(0.0, deadline - time.monotonic()))
             finally:
-                self._end_waiting_calls()
+                self._fail_pending_calls()
                 lifecycle.links_closed.set()
                 try:
                     # Wait for cancelled functions to clean up. Threads cannot be cancelled.
                     if not self._is_interrupted:
                         await _poll(self._busy, deadline)
                     self._log_unfinished()
-                    if lifecycle.keeper is not None:
+                    if lifecycle.peers_writer is not None:
                         remaining_s = min(PEERS_LAST_WRITE_S, deadline - time.monotonic())
-                        await outlast(lifecycle.keeper.task, remaining_s)
+                        await wait_shielded(lifecycle.peers_writer.task, remaining_s)
                 finally:
-                    lifecycle.place.free()
+                    lifecycle.slot.release()
                     lifecycle.loop = None
                     lifecycle.closed.set()
 
-    def _end_waiting_calls(self) -> None:
-        lifecycle = self._life
-        self._driver.ledger.give_up()
-        self._delivery.end(lifecycle.conflict)
-        lifecycle.peers.wake()
-        lifecycle.events.end(lifecycle.conflict)
+    def _fail_pending_calls(self) -> None:
+        lifecycle = self._lifecycle
+        self._driver.persistence.fail_waiters()
+        self._delivery.close(lifecycle.conflict)
+        lifecycle.peer_waiters.wake()
+        lifecycle.events.close(lifecycle.conflict)
         error = lifecycle.conflict or NodeClosed("the node was shut down")
-        lifecycle.direct.fail(error)
-        lifecycle.requests.fail(error)
+        lifecycle.direct.fail_all(error)
+        lifecycle.requests.fail_all(error)
 
     # --- running work ---------------------------------------------------------------------------
 
     @contextlib.contextmanager
-    def _as_caller(self) -> Iterator[None]:
+    def _exempt_caller(self) -> Iterator[None]:
         """If user code requested the shutdown, do not wait for it, as that would deadlock."""
         call = current_call.get()
         if call is None:
@@ -314,27 +317,29 @@ class Shutdown:
         finally:
             self._callers.remove(caller)
 
-    def _is_waited_for(self, call: Call | None) -> bool:
+    def _should_wait_for(self, call: UserCall | None) -> bool:
         now = time.monotonic()
         return not any(caller is call and exempt_at <= now for caller, exempt_at in self._callers)
 
     def _busy_handlers(self) -> bool:
-        return any(map(self._is_waited_for, self._life.handlers.calls()))
+        return any(map(self._should_wait_for, self._lifecycle.handlers.calls()))
 
     def _busy_main(self) -> bool:
         main = self.main
         if main is None or not self.has_cancelled_main:
             return False
-        return not main[0].done() and self._is_waited_for(main[1])
+        return not main[0].done() and self._should_wait_for(main[1])
 
     def _busy(self) -> bool:
-        subscribers = self._life.subscribers.calls()
+        subscribers = self._lifecycle.subscribers.calls()
         return (
-            self._busy_handlers() or self._busy_main() or any(map(self._is_waited_for, subscribers))
+            self._busy_handlers()
+            or self._busy_main()
+            or any(map(self._should_wait_for, subscribers))
         )
 
     def _log_unfinished(self) -> None:
-        self._life.handlers.log_unfinished(self._is_waited_for)
+        self._lifecycle.handlers.log_unfinished(self._should_wait_for)
         if self._busy_main():
             logger.warning(
                 "main had not finished its cleanup when the node closed; raise shutdown_timeout",
@@ -344,21 +349,21 @@ class Shutdown:
     # --- accepted broadcasts --------------------------------------------------------------------
 
     def _queued_before_join(self) -> int:
-        join_buffer = self._life.broadcaster.early
-        return 0 if join_buffer is None else join_buffer.waiting
+        join_buffer = self._lifecycle.broadcaster.join_buffer
+        return 0 if join_buffer is None else join_buffer.pending
 
     def _unreplicated(self) -> int:
         """Return the number of broadcasts that no peer has because the node never joined."""
-        is_alone = self._life.conflict is None and self._joining.is_in_vain
+        is_alone = self._lifecycle.conflict is None and self._joiner.never_connected
         return self._queued_before_join() + (
             self._driver.counters.messages_accepted if is_alone else 0
         )
 
     async def _wait_for_peers(self, deadline: float) -> bool:
         driver, timeout_s = self._driver, max(0.0, deadline - time.monotonic())
-        if await driver.farewell.wait(timeout_s):
+        if await driver.drain.wait(timeout_s):
             return True
-        lagging = driver.farewell.unacknowledged()
+        lagging = driver.drain.unacknowledged_peers()
         if lagging and not driver.closed:
             logger.warning(
                 "after %.3g s, sent data is still unacknowledged by %s",
@@ -367,7 +372,7 @@ class Shutdown:
                 + (f" and {len(lagging) - 5} more" if len(lagging) > 5 else ""),
                 extra={"event": "node.unacknowledged", "peers": len(lagging)},
             )
-        elif driver.core.published.unsure() is not None and not driver.closed:
+        elif driver.core.tracker.unreplicated() is not None and not driver.closed:
             logger.warning(
                 "after %.3g s, no other member has confirmed this node's last messages",
                 timeout_s,
@@ -376,7 +381,7 @@ class Shutdown:
         return False
 
     def _log_unsent(self) -> None:
-        if unsent := self._driver.farewell.unsent():
+        if unsent := self._driver.drain.unsent_bytes():
             logger.warning("shut down with %d bytes unsent", unsent, extra={"event": "node.unsent"})
         if unreplicated := self._unreplicated():
             logger.warning(
@@ -388,13 +393,15 @@ class Shutdown:
     # --- time -----------------------------------------------------------------------------------
 
     def _deadline(self, fraction: float) -> float:
-        return self._began_at + fraction * self._timeout_s
+        return self._started_at + fraction * self._timeout_s
 
     def _from_now(self, fraction: float) -> float:
         return time.monotonic() + fraction * self._timeout_s
 
     async def _wait(self, is_busy: Callable[[], object], deadline: float) -> None:
-        await _poll(lambda: not self._is_aborted and self._life.is_live() and is_busy(), deadline)
+        await _poll(
+            lambda: not self._is_aborted and self._lifecycle.is_live() and is_busy(), deadline
+        )
 
 
 async def _poll(is_busy: Callable[[], object], deadline: float) -> None:
@@ -408,6 +415,6 @@ async def _poll(is_busy: Callable[[], object], deadline: float) -> None:
 async def _complete(task: asyncio.Task[None] | None) -> None:
     """Wait for `task` and propagate its error. Cancellation is deferred until it completes."""
     assert task is not None
-    await outlast(task, inf)
+    await wait_shielded(task, inf)
     if not task.cancelled():
         task.result()

@@ -30,7 +30,7 @@ from plumtree_quic.errors import ConfigError
 from plumtree_quic.ids import NodeId
 from plumtree_quic.messages import MemberState
 from plumtree_quic.node.state_dir_permissions import warn_if_writable
-from plumtree_quic.proto.membership.members import EPOCH_AHEAD_MS
+from plumtree_quic.proto.membership.members import EPOCH_SKEW_MAX_MS
 
 logger = logging.getLogger("plumtree_quic")
 
@@ -41,7 +41,7 @@ ADDRESS_BYTES_MAX = 262
 # The read limit, which is large enough for PEERS_MAX members.
 FILE_BYTES_MAX = 4 << 20
 # The minimum interval between writes of the peers file. Not tuned.
-PEERS_EVERY_S = 30.0
+PEERS_INTERVAL_S = 30.0
 _EPOCH_FILE = "epoch"
 _FORMAT = b"plumtree-quic peers 1"
 # Unix time in milliseconds has 13 digits. 15 digits last 30,000 years and fit the wire format.
@@ -75,11 +75,11 @@ class StateDir:
         self._trust_domain = trust_domain
         self._cluster = cluster
         # The peers that this process last read from or wrote to the file.
-        self._kept: list[KnownPeer] = []
+        self._saved_peers: list[KnownPeer] = []
 
     # --- multiple instances -----------------------------------------------------------------------
 
-    def take(self, configured_port: int, port: int) -> "tuple[StateDir, int | None]":
+    def acquire(self, configured_port: int, port: int) -> "tuple[StateDir, int | None]":
         """Claim this instance's part of a shared directory, and return it with its lock.
 
         The process bound to `configured_port` uses this directory itself. A process on another port
@@ -91,35 +91,35 @@ class StateDir:
             ConfigError: the directory is unusable.
         """
         # Create the parent explicitly: mkdir(parents=True) would give it default permissions.
-        self._make()
+        self._create()
         if configured_port:
-            directory = self._inner("" if port == configured_port else str(port))
+            directory = self._subdirectory("" if port == configured_port else str(port))
             return directory, directory._try_lock()
         number = 1
         while True:
-            directory = self._inner("" if number == 1 else f"worker-{number}")
+            directory = self._subdirectory("" if number == 1 else f"worker-{number}")
             lock = directory._try_lock()
             if lock is not None:
                 return directory, lock
             number += 1
 
-    def _inner(self, name: str) -> "StateDir":
+    def _subdirectory(self, name: str) -> "StateDir":
         return StateDir(self.path / name, self._trust_domain, self._cluster)
 
-    def _make(self) -> None:
+    def _create(self) -> None:
         try:
             self.path.mkdir(mode=0o700, parents=True, exist_ok=True)
         except OSError as error:
-            raise self._cannot_be_used(error)
+            raise self._unusable_error(error)
 
     def _try_lock(self) -> int | None:
         """Create and lock the directory. Return None if another process holds the lock."""
-        self._make()
+        self._create()
         flags = os.O_RDWR | os.O_CREAT | os.O_NOFOLLOW | os.O_NONBLOCK | os.O_CLOEXEC
         try:
             lock = os.open(self.lock, flags, 0o600)
         except OSError as error:
-            raise self._cannot_be_used(error)
+            raise self._unusable_error(error)
         try:
             fcntl.flock(lock, fcntl.LOCK_EX | fcntl.LOCK_NB)
         except BlockingIOError:
@@ -127,10 +127,10 @@ class StateDir:
             return None
         except OSError as error:
             os.close(lock)
-            raise self._cannot_be_used(error)
+            raise self._unusable_error(error)
         return lock
 
-    def _cannot_be_used(self, error: OSError) -> ConfigError:
+    def _unusable_error(self, error: OSError) -> ConfigError:
         return ConfigError(
             f"state_dir {str(self.path)!r} cannot be used: {error.strerror}; "
             "use a directory that this process can write to"
@@ -147,21 +147,21 @@ class StateDir:
         Raises:
             ConfigError: the directory is unusable, or the file is corrupt.
         """
-        self._make()
+        self._create()
         warn_if_writable(self.path)
         last = read_epoch(self.path)
-        if last is not None and last <= epoch + EPOCH_AHEAD_MS:
+        if last is not None and last <= epoch + EPOCH_SKEW_MAX_MS:
             epoch = max(epoch, last + 1)
         try:
-            _replace(self._epoch, str(epoch).encode())
+            _write_atomically(self._epoch, str(epoch).encode())
         except OSError as error:
-            raise self._cannot_be_used(error)
+            raise self._unusable_error(error)
         return epoch
 
-    def raise_epoch(self, epoch: int) -> None:
+    def save_epoch(self, epoch: int) -> None:
         """Save a higher epoch while the node is running. Errors are logged, not raised."""
         try:
-            _replace(self._epoch, str(epoch).encode())
+            _write_atomically(self._epoch, str(epoch).encode())
         except OSError as error:
             logger.warning(
                 "could not save the start epoch in state_dir: %s",
@@ -171,21 +171,21 @@ class StateDir:
 
     # --- the known peers ------------------------------------------------------------------------
 
-    async def keep_peers(
+    async def save_peers_periodically(
         self, members: Callable[[], Sequence[Member]], me: NodeId, closed: asyncio.Event
     ) -> None:
         """Save the known peers, if changed, every PEERS_INTERVAL_S and once more at shutdown."""
         while not closed.is_set():
             with contextlib.suppress(TimeoutError):
-                await asyncio.wait_for(closed.wait(), PEERS_EVERY_S)
+                await asyncio.wait_for(closed.wait(), PEERS_INTERVAL_S)
             peers = _known_peers(members(), me)
             # An isolated node keeps its previous list.
-            if not peers or peers == self._kept:
+            if not peers or peers == self._saved_peers:
                 continue
             try:
                 # In a thread, because a slow disk must not block the event loop.
                 await in_thread(partial(self.write_peers, peers), "peers-write")
-                self._kept = peers
+                self._saved_peers = peers
             except OSError as error:
                 logger.warning(
                     "could not save the known peers in state_dir: %s",
@@ -196,13 +196,13 @@ class StateDir:
     def read_peers(self) -> list[KnownPeer]:
         """Return the known peers, or log a warning and return [] if the file is unusable."""
         try:
-            self._kept = self._parse(_read(self._peers, FILE_BYTES_MAX))
-            return self._kept
+            self._saved_peers = self._parse(_read(self._peers, FILE_BYTES_MAX))
+            return self._saved_peers
         except FileNotFoundError:
             return []
         except OSError as error:
             reason = f"it cannot be read: {error.strerror or error}"
-        except _Unusable as error:
+        except _InvalidPeersFile as error:
             reason = str(error)
         except (ValueError, RecursionError):
             reason = "it is corrupt: invalid JSON"
@@ -218,25 +218,25 @@ class StateDir:
         """Replace the peers file with the first PEERS_MAX of `peers`. Raises OSError."""
         entries: list[tuple[str, tuple[str, ...]]] = []
         for peer in peers:
-            addresses = _good_addresses(peer.addresses)
+            addresses = _valid_addresses(peer.addresses)
             if addresses and len(entries) < PEERS_MAX:
                 entries.append((str(peer.node_id), addresses))
         value = {"trust_domain": self._trust_domain, "cluster": self._cluster, "peers": entries}
         body = json.dumps(value, indent=0).encode("ascii")
         checksum = hashlib.sha256(body).hexdigest().encode()
-        _replace(self._peers, _FORMAT + b" " + checksum + b"\n" + body)
+        _write_atomically(self._peers, _FORMAT + b" " + checksum + b"\n" + body)
 
     def _parse(self, content: bytes) -> list[KnownPeer]:
         header, _, body = content.partition(b"\n")
         if not header.startswith(_FORMAT + b" "):
-            raise _Unusable("it is not a peers file in a supported format")
+            raise _InvalidPeersFile("it is not a peers file in a supported format")
         if header[len(_FORMAT) + 1 :] != hashlib.sha256(body).hexdigest().encode():
-            raise _Unusable("it is corrupt: checksum mismatch")
+            raise _InvalidPeersFile("it is corrupt: checksum mismatch")
         value = json.loads(body)
         if not isinstance(value, dict) or not isinstance(value.get("peers"), list):
-            raise _Unusable("it is corrupt: fields are missing")
+            raise _InvalidPeersFile("it is corrupt: fields are missing")
         if (value.get("trust_domain"), value.get("cluster")) != (self._trust_domain, self._cluster):
-            raise _Unusable("it belongs to another cluster")
+            raise _InvalidPeersFile("it belongs to another cluster")
         peers = [self._parse_peer(entry) for entry in value["peers"][:PEERS_MAX]]
         return [peer for peer in peers if peer is not None]
 
@@ -250,13 +250,13 @@ class StateDir:
             node_id = NodeId.parse(text)
         except ConfigError:
             return None
-        valid = _good_addresses(addresses)
+        valid = _valid_addresses(addresses)
         if node_id.trust_domain != self._trust_domain or not valid:
             return None
         return KnownPeer(node_id, valid)
 
 
-class _Unusable(Exception):
+class _InvalidPeersFile(Exception):
     """The peers file is unusable. The message gives the reason."""
 
 
@@ -289,7 +289,7 @@ def _read(path: Path, bytes_max: int) -> bytes:
     return content
 
 
-def _replace(path: Path, content: bytes) -> None:
+def _write_atomically(path: Path, content: bytes) -> None:
     """Atomically replace `path` with `content`, with mode 0600. Raises OSError."""
     temp_path = path.with_name(path.name + ".new")
     # The file may be left over from a crash, or be a link planted to redirect the write.
@@ -318,7 +318,7 @@ def _known_peers(members: Sequence[Member], me: NodeId) -> list[KnownPeer]:
     ][:PEERS_MAX]
 
 
-def _good_addresses(addresses: Sequence[object]) -> tuple[str, ...]:
+def _valid_addresses(addresses: Sequence[object]) -> tuple[str, ...]:
     # Both advertised addresses and the file's contents are untrusted.
     return tuple(
         address

@@ -11,33 +11,33 @@ from plumtree_quic.api.members import Branch, Member, Peer
 from plumtree_quic.config import PlumtreeConfig
 from plumtree_quic.config.addresses import join_address
 from plumtree_quic.driver.driver import Driver
-from plumtree_quic.driver.link_stats import mean_crossing_s
+from plumtree_quic.driver.link_stats import mean_delay_s
 from plumtree_quic.errors import PlumtreeError
 from plumtree_quic.ids import NodeId, member_key
 from plumtree_quic.messages import MemberState
 from plumtree_quic.node.events import Events
 from plumtree_quic.node.pubsub.delivery import Delivery
-from plumtree_quic.node.reload import Renewal
-from plumtree_quic.observe.callback_health import Trouble
-from plumtree_quic.observe.health import UNREAD_S, Facts, Health, judge
+from plumtree_quic.node.reload import Reloader
+from plumtree_quic.observe.callback_health import CallbackIssue
+from plumtree_quic.observe.health import UNREAD_S, Health, NodeSnapshot, evaluate_health
 from plumtree_quic.observe.losses import Loss, LossWatch
-from plumtree_quic.observe.partition import Lost, LostMembers
-from plumtree_quic.observe.readiness import Company
-from plumtree_quic.observe.readiness import judge as judge_readiness
-from plumtree_quic.observe.windows import WINDOW_S, Noted, Recent
-from plumtree_quic.proto.broadcast.plumtree import REPAIR_S
+from plumtree_quic.observe.partition import Partition, PartitionDetector
+from plumtree_quic.observe.readiness import IsolationTracker
+from plumtree_quic.observe.readiness import evaluate_readiness as judge_readiness
+from plumtree_quic.observe.windows import WINDOW_S, CounterWindow, RecentNodes
+from plumtree_quic.proto.broadcast.plumtree import REPAIR_WINDOW_S
 from plumtree_quic.proto.effects import Effect, FellBehind, MemberFailed, MemberJoined
-from plumtree_quic.security.cert_cache import Verdict
+from plumtree_quic.security.cert_cache import SignatureVerdict
 from plumtree_quic.security.credentials import QuicConfig
 from plumtree_quic.store.contract import MessageStore
 
 logger = logging.getLogger("plumtree_quic")
 
-_LIVING = (MemberState.ALIVE, MemberState.SUSPECT)
+_LIVE_STATES = (MemberState.ALIVE, MemberState.SUSPECT)
 
 
 @attrs.define(eq=False)
-class Status:
+class NodeStatus:
     """Collects the status of a running node from its components.
 
     Args:
@@ -55,61 +55,63 @@ class Status:
     _driver: Driver
     _delivery: Delivery
     _events: Events
-    _renewal: Renewal
+    _reloader: Reloader
     _store: MessageStore | None
-    _troubles: Callable[[float], tuple[Trouble, ...]]
+    _health_issues: Callable[[float], tuple[CallbackIssue, ...]]
     is_joining: bool = False
     has_joined: bool = False
     _losses: LossWatch = attrs.field(factory=LossWatch)
-    _lost: LostMembers = attrs.field(factory=LostMembers)
+    _lost: PartitionDetector = attrs.field(factory=PartitionDetector)
     # Publishers that no longer wait for this node.
-    _left_us: Noted = attrs.field(factory=lambda: Noted(WINDOW_S))
-    _recent: Recent = attrs.field(factory=lambda: Recent(WINDOW_S, time.monotonic()))
-    _company: Company = attrs.field(factory=lambda: Company(time.monotonic()))
+    _lagging_behind: RecentNodes = attrs.field(factory=lambda: RecentNodes(WINDOW_S))
+    _recent: CounterWindow = attrs.field(factory=lambda: CounterWindow(WINDOW_S, time.monotonic()))
+    _isolation: IsolationTracker = attrs.field(factory=lambda: IsolationTracker(time.monotonic()))
 
     # --- inputs ---------------------------------------------------------------------------------
 
-    def note_effect(self, effect: Effect) -> None:
+    def on_event(self, effect: Effect) -> None:
         """Record a membership or flow control event from the protocol core."""
         match effect:
             case MemberJoined(record):
-                self._lost.come_back(record.node_id)
+                self._lost.on_alive(record.node_id)
             case MemberFailed(node_id):
                 alive = self._driver.core.table.alive_count()
-                self._lost.fail(node_id, alive, time.monotonic())
+                self._lost.on_failed(node_id, alive, time.monotonic())
             case FellBehind(origin):
-                self._left_us.note(origin, time.monotonic())
+                self._lagging_behind.add(origin, time.monotonic())
 
-    def note_security(self, kind: str, fields: dict[str, object]) -> None:
+    def on_security_event(self, kind: str, fields: dict[str, object]) -> None:
         """Record the security events that indicate clock skew."""
         timestamps = self._delivery.timestamps
-        if kind == "signature.refused" and fields["reason"] == Verdict.TOO_NEW.value:
+        if kind == "signature.refused" and fields["reason"] == SignatureVerdict.TOO_NEW.value:
             signer = NodeId(str(fields.get("signer") or fields["peer"]))
-            timestamps.refuse(signer, time.monotonic())
+            timestamps.on_future_timestamp(signer, time.monotonic())
         if kind == "clock.jump":
-            timestamps.jump(float(str(fields["by_s"])), time.monotonic())
+            timestamps.on_clock_step(float(str(fields["by_s"])), time.monotonic())
 
-    def look(self) -> None:
+    def sample(self) -> None:
         """Sample the counters that `health` and `readiness` track. Call once a second."""
         now = time.monotonic()
-        self._recent.look(self._recent_counters(), now)
-        self._company.look(self._living_links(), now)
+        self._recent.sample(self._recent_counters(), now)
+        self._isolation.update(self._live_links(), now)
 
-    def tell_losses(self) -> list[Loss]:
+    def report_losses(self) -> list[Loss]:
         """Emit and return the message losses and delays since the last call."""
-        losses = self._losses.look(self.stats(), time.monotonic())
+        losses = self._losses.poll(self.stats(), time.monotonic())
         for loss in losses:
-            self._events.tell_loss(loss)
+            self._events.emit_loss(loss)
         return losses
 
     def log_lost_members(self) -> None:
         """Log when half of the cluster has failed, and when it recovers."""
         table = self._driver.core.table
         gone = (MemberState.LEFT, None)
-        self._lost.look(
+        self._lost.prune(
             lambda node_id: table.state_of(member_key(node_id)) in gone, time.monotonic()
         )
-        change = self._lost.news(self._now_lost(), datetime.datetime.now(datetime.UTC))
+        change = self._lost.transition(
+            self._current_partition(), datetime.datetime.now(datetime.UTC)
+        )
         if change is not None:
             event, text = change
             logger.warning("%s", text, extra={"event": event, "members": self._lost.count})
@@ -149,8 +151,8 @@ class Status:
             if link is not None:
                 address, engine = join_address(*link.address[:2]), link.engine.name
                 version = "{}.{}".format(*link.version)
-                rtt_s, one_way_s = link.path().rtt_s, mean_crossing_s(link)
-            record = driver.core.yours(view.node_id)
+                rtt_s, one_way_s = link.path().rtt_s, mean_delay_s(link)
+            record = driver.core.record_of(view.node_id)
             peers.append(
                 Peer(
                     view.node_id,
@@ -160,7 +162,7 @@ class Status:
                     1.0 / (1.0 + 2000.0 * one_way_s),
                     record.zone if record is not None else "",
                     version,
-                    driver.reach.undialable.get(view.node_id, ""),
+                    driver.reachability.undialable.get(view.node_id, ""),
                     engine,
                     link.engine.key_exchange if link is not None else "",
                 )
@@ -171,7 +173,7 @@ class Status:
         """See `Node.tree`."""
         core, now = self._driver.core, time.monotonic()
         return [
-            Branch(origin, tree.parent, tree.children, tree.hops, max(0.0, now - tree.came_at))
+            Branch(origin, tree.parent, tree.children, tree.hops, max(0.0, now - tree.received_at))
             for tree in core.broadcasts.trees.all()
             if (origin := core.node_id_of(tree.origin)) is not None
         ]
@@ -180,46 +182,48 @@ class Status:
         """See `Node.seeds`."""
         driver = self._driver
         # Match by address, since known seeds are not dialed. Seeds may also advertise hostnames.
-        addresses = {address for resolved in driver.dialler.places.values() for address in resolved}
-        addresses.update(driver.dialler.seeds)
+        addresses = {
+            address for resolved in driver.dialer.seed_addresses.values() for address in resolved
+        }
+        addresses.update(driver.dialer.seeds)
         seed_ids = {
             record.node_id
             for record, _ in driver.core.table.members()
             if not addresses.isdisjoint(record.addresses)
         }
-        return seed_ids | {driver.keys.node_id} if driver.dialler.own_seeds else seed_ids
+        return seed_ids | {driver.keys.node_id} if driver.dialer.own_seeds else seed_ids
 
     def unsettled(self, gone: Collection[str] = ()) -> list[str]:
         """See `Node.unsettled`. The nodes named in `gone` are expected to have failed."""
         if self.peer_count() == 0:
-            return self._alone(gone)
-        driver, lost = self._driver, self._now_lost()
+            return self._isolation_reasons(gone)
+        driver, lost = self._driver, self._current_partition()
         reasons: list[str] = []
         if lost is not None and any(member.name not in gone for member in lost.members):
-            reasons.append(lost.sentence(datetime.datetime.now(datetime.UTC)))
+            reasons.append(lost.describe(datetime.datetime.now(datetime.UTC)))
         suspected = self._in_state(MemberState.SUSPECT)
         if suspected:
             reasons.append(f"{len(suspected)} suspected: {', '.join(suspected[:5])}")
         missing = driver.core.overlay.missing()
         if missing:
-            suffix = _last(driver.dialler.dial_error())
+            suffix = _last_error_suffix(driver.dialer.dial_error())
             reasons.append(f"{len(missing)} links are not up: {', '.join(missing[:5])}{suffix}")
-        if not driver.core.is_informed:
+        if not driver.core.is_synced:
             reasons.append("the member list is being synchronized with neighbors")
         if driver.core.broadcasts.is_catching_up(time.monotonic()):
             reasons.append("missed messages are being fetched")
         return reasons
 
-    def _alone(self, gone: Collection[str]) -> list[str]:
-        driver, lost = self._driver, self._now_lost()
+    def _isolation_reasons(self, gone: Collection[str]) -> list[str]:
+        driver, lost = self._driver, self._current_partition()
         reasons: list[str] = []
-        seeds = set(driver.dialler.seeds) - driver.dialler.own_seeds
-        if seeds and not driver.core.seeds.reached(seeds):
-            suffix = _last(driver.dialler.last_seed_error)
+        seeds = set(driver.dialer.seeds) - driver.dialer.own_seeds
+        if seeds and not driver.core.seeds.count_reached(seeds):
+            suffix = _last_error_suffix(driver.dialer.last_seed_error)
             reasons.append(
                 f"no seed has accepted this node: {', '.join(sorted(seeds)[:5])}{suffix}"
             )
-        former = driver.dialler.not_found()
+        former = driver.dialer.missing_members()
         if former:
             reasons.append(
                 f"no peer from before the restart has been found yet: {', '.join(former[:5])}"
@@ -238,13 +242,13 @@ class Status:
         members = self._driver.core.table.members()
         return [record.node_id for record, state in members if state is target_state]
 
-    def _now_lost(self) -> Lost | None:
+    def _current_partition(self) -> Partition | None:
         alive = self._driver.core.table.alive_count()
-        return self._lost.now_lost(alive, time.monotonic())
+        return self._lost.current(alive, time.monotonic())
 
-    def _living_links(self) -> int:
+    def _live_links(self) -> int:
         # The link to a dead member stays up until it times out.
-        return sum(peer.state in _LIVING for peer in self._driver.core.peers())
+        return sum(peer.state in _LIVE_STATES for peer in self._driver.core.peers())
 
     def _members_behind(self) -> tuple[NodeId, ...]:
         """Return the live members that `broadcast` no longer waits for.
@@ -252,76 +256,76 @@ class Status:
         Flow control only drops dead members on later broadcasts, so they are filtered out here.
         """
         core = self._driver.core
-        behind = core.published.left_behind()
+        behind = core.tracker.lagging_members()
         return tuple(
-            member for member in behind if core.table.state_of(member_key(member)) in _LIVING
+            member for member in behind if core.table.state_of(member_key(member)) in _LIVE_STATES
         )
 
     # --- health and counters --------------------------------------------------------------------
 
     def health(self, *, is_draining: bool) -> Health:
         """See `Node.health`."""
-        return judge(self._facts(is_draining=is_draining), self._config.health)
+        return evaluate_health(self._snapshot(is_draining=is_draining), self._config.health)
 
     def readiness(self) -> tuple[str, ...]:
         """See `Node.readiness`."""
-        return judge_readiness(self._facts(is_draining=False))
+        return judge_readiness(self._snapshot(is_draining=False))
 
-    def _facts(self, *, is_draining: bool) -> Facts:
+    def _snapshot(self, *, is_draining: bool) -> NodeSnapshot:
         driver, now = self._driver, time.monotonic()
         wall = datetime.datetime.now(datetime.UTC)
         tree, table = driver.core.broadcasts, driver.core.table
-        lost, timestamps = self._now_lost(), self._delivery.timestamps
+        lost, timestamps = self._current_partition(), self._delivery.timestamps
         deltas, window_s = self._recent.growth(self._recent_counters(), now)
         cached, new_messages = tree.cache_messages(), deltas["messages"]
         cached_s = cached * window_s / new_messages if new_messages else float("inf")
-        if tree.cache_bytes_share() < 1.0:
-            cached_s = max(cached_s, REPAIR_S)
+        if tree.cache_usage() < 1.0:
+            cached_s = max(cached_s, REPAIR_WINDOW_S)
         leaf = self._quic.credentials.leaf
-        links = self._living_links()
+        links = self._live_links()
         ahead, behind = timestamps.ahead(now), timestamps.behind(now)
         stall, flow = driver.publisher.stall, driver.publisher.flow
-        return Facts(
+        return NodeSnapshot(
             links=links,
-            dial_error=str(driver.dialler.dial_error() or ""),
+            dial_error=str(driver.dialer.dial_error() or ""),
             alive=self.peer_count(),
             dead=table.known_count() - table.alive_count(),
-            lost=lost.sentence(wall) if lost is not None else "",
-            left_behind=self._members_behind(),
-            left_us=self._left_us.nodes(now),
+            lost=lost.describe(wall) if lost is not None else "",
+            lagging=self._members_behind(),
+            lagging_behind=self._lagging_behind.nodes(now),
             stalled_s=stall.seconds(now),
             bottleneck=stall.cause,
-            slowest=tuple(flow.audience.names(flow.slowest)),
-            deaf=tuple(driver.core.hearing.deaf.values()),
-            seeds=len(set(driver.dialler.seeds) - driver.dialler.own_seeds),
-            is_seed=bool(driver.dialler.own_seeds),
-            seed_refusal=str(driver.dialler.seed_refusal() or ""),
+            slowest=tuple(flow.receivers.node_ids(flow.slowest)),
+            incompatible=tuple(driver.core.legacy.unaware.values()),
+            seeds=len(set(driver.dialer.seeds) - driver.dialer.own_seeds),
+            is_seed=bool(driver.dialer.own_seeds),
+            seed_rejection=str(driver.dialer.seed_rejection() or ""),
             is_joining=self.is_joining and not self.has_joined,
             has_joined=self.has_joined,
             is_syncing=driver.member_sync.is_pending,
-            alone_s=self._company.look(links, now),
-            was_linked=self._company.was_linked,
-            met=table.known_count() - 1 + len(driver.dialler.not_found()),
-            undialable=driver.author.address if driver.reach.is_undialable else "",
+            isolated_s=self._isolation.update(links, now),
+            was_linked=self._isolation.was_linked,
+            known_members=table.known_count() - 1 + len(driver.dialer.missing_members()),
+            undialable=driver.signer.address if driver.reachability.is_undialable else "",
             bundles=deltas["bundles"],
             repaired=deltas["repaired"],
             grafts_failed=deltas["grafts_failed"],
             missing=tree.missing_count(),
             cached=cached,
-            cached_bytes_share=tree.cache_bytes_share(),
+            cached_bytes_share=tree.cache_usage(),
             cache_max=self._config.message_cache_max_size,
             cached_s=cached_s,
             cache_ttl_s=self._config.message_cache_ttl,
             has_store=self._store is not None,
-            unread=self._delivery.readers.unread(now - UNREAD_S),
+            unread=self._delivery.subscriptions.lagging(now - UNREAD_S),
             store_failing=self._store.failing if self._store is not None else "",
             store_write_errors=deltas["store_write_errors"],
             store_read_errors=deltas["store_read_errors"],
             store_corrupt=deltas["store_corrupt"],
             store_full=deltas["store_full"],
-            disbelieved=deltas["disbelieved"],
-            files_error=self._renewal.disk_error,
-            troubles=self._troubles(now),
+            false_claims=deltas["disbelieved"],
+            files_error=self._reloader.disk_error,
+            callback_issues=self._health_issues(now),
             pause_s=driver.measures.pauses.largest(now),
             local_health=driver.core.swim.health.score,
             not_before=leaf.not_valid_before_utc,
@@ -329,22 +333,22 @@ class Status:
             wall=wall,
             clocks_ahead=ahead,
             clocks_behind=behind,
-            outsiders=frozenset(
+            non_members=frozenset(
                 member
                 for member in (*ahead, *behind)
                 if table.state_of(member_key(member))
                 not in (MemberState.ALIVE, MemberState.SUSPECT)
             ),
-            clock_jump_s=timestamps.jumped_s(now),
-            why_revoked=self._renewal.why_revoked,
-            ca_fault=self._quic.ca_fault,
+            clock_jump_s=timestamps.unconfirmed_step_s(now),
+            revocation_reason=self._reloader.revocation_reason,
+            ca_error=self._quic.ca_problem,
             is_draining=is_draining,
         )
 
     def _recent_counters(self) -> dict[str, int]:
         """Return the counters whose increase over the last minute `health` evaluates."""
         driver = self._driver
-        tree, store = driver.core.broadcasts.stats(), driver.ledger.stats()
+        tree, store = driver.core.broadcasts.stats(), driver.persistence.stats()
         return {
             "messages": driver.counters.messages_accepted + self._delivery.delivered,
             "bundles": driver.counters.bundles_delivered,
@@ -364,8 +368,8 @@ class Status:
         eager = sum(peer.eager for peer in peers)
         swim = attrs.asdict(driver.core.swim.counters)
         return {
-            **driver.counters.by_name(),
-            "pieces_held_bytes": driver.piece_collector.held_bytes(),
+            **driver.counters.as_dict(),
+            "pieces_held_bytes": driver.piece_receiver.reserved_bytes(),
             **driver.core.broadcasts.stats(),
             **self._delivery.stats(),
             **self._events.stats(),
@@ -374,7 +378,7 @@ class Status:
             "links_lazy": len(peers) - eager,
             "graft_retries": driver.measures.grafts.retries,
             "graft_successes": driver.measures.grafts.latency.count,
-            "files_unusable": int(bool(self._renewal.disk_error)),
+            "files_unusable": int(bool(self._reloader.disk_error)),
             "certificate_not_before": int(leaf.not_valid_before_utc.timestamp()),
             "certificate_not_after": int(leaf.not_valid_after_utc.timestamp()),
             "members_alive": driver.core.table.alive_count(),
@@ -383,13 +387,13 @@ class Status:
             "local_health": driver.core.swim.health.score,
             "parked_expired": 0,
             "rows_unserved": 0,
-            "parked_refused": driver.core.bundles_unnamed,
+            "parked_refused": driver.core.bundles_unknown_origin,
             **{f"swim_{name}": count for name, count in swim.items()},
             **{f"net_{name}": count for name, count in driver.endpoint.stats().items()},
             **driver.admission.stats(),
-            **driver.ledger.stats(),
+            **driver.persistence.stats(),
         }
 
 
-def _last(error: PlumtreeError | None) -> str:
+def _last_error_suffix(error: PlumtreeError | None) -> str:
     return f" (last error: {error})" if error else ""

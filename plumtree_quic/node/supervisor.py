@@ -7,15 +7,15 @@ from collections.abc import Callable, Coroutine
 from contextvars import Context, copy_context
 from typing import Any
 
-from plumtree_quic.observe.callback_health import Trouble, Work
+from plumtree_quic.observe.callback_health import CallbackIssue, CallbackMonitor
 
 logger = logging.getLogger("plumtree_quic")
 
-RESTART_S = 1.0
+RESTART_DELAY_S = 1.0
 """The restart delay. It lets a closing event loop finish cancelling all its tasks."""
 
 
-class Supervised:
+class SupervisedTask:
     """Runs `work` in a task, restarting it until it returns or `cancel` is called.
 
     Args:
@@ -36,7 +36,7 @@ class Supervised:
         self._name = name
         self._work = work
         self._context = copy_context() if context is None else context
-        self._crashes = Work(f"background task {name!r}")
+        self._crashes = CallbackMonitor(f"background task {name!r}")
         self._restart: asyncio.TimerHandle | None = None
         self._is_cancelled = self._is_urgent = False
         self._start()
@@ -49,16 +49,16 @@ class Supervised:
             self._restart.cancel()
             self._restart = None
 
-    def hurry(self) -> None:
+    def skip_restart_delay(self) -> None:
         """From now on, restart immediately if cancelled, because a shutdown is waiting."""
         self._is_urgent = True
         if self._restart is not None:
             self._restart.cancel()
             self._start()
 
-    def trouble(self, now: float) -> Trouble | None:
+    def health_issue(self, now: float) -> CallbackIssue | None:
         """Return a health issue if the task keeps crashing, for `Node.health`."""
-        return self._crashes.look(now)
+        return self._crashes.check(now)
 
     def _start(self) -> None:
         loop, self._restart = asyncio.get_running_loop(), None
@@ -69,7 +69,7 @@ class Supervised:
         error = asyncio.CancelledError() if task.cancelled() else task.exception()
         if error is None or (self._is_cancelled and task.cancelled()):
             return
-        self._crashes.note_error(error, time.monotonic())
+        self._crashes.record_error(error, time.monotonic())
         extra = {"event": "node.error"}
         if task.cancelled():
             # Not an error: asyncio.run cancels all tasks on exit.
@@ -79,5 +79,5 @@ class Supervised:
                 "background task %r crashed; restarting", self._name, exc_info=error, extra=extra
             )
         if not self._is_cancelled:
-            delay_s = 0.0 if self._is_urgent and task.cancelled() else RESTART_S
+            delay_s = 0.0 if self._is_urgent and task.cancelled() else RESTART_DELAY_S
             self._restart = task.get_loop().call_later(delay_s, self._start)

@@ -50,7 +50,7 @@ FLUSH_S = 2.0
 
 
 @attrs.frozen
-class Published:
+class PublishSpan:
     """The span of a broadcast in progress.
 
     Attributes:
@@ -60,7 +60,7 @@ class Published:
     context: bytes
     _span: Span
 
-    def note(self, message: MessageId) -> None:
+    def set_message_id(self, message: MessageId) -> None:
         """Record the message's ID on the span."""
         self._span.set_attribute("messaging.message.id", str(message))
 
@@ -80,8 +80,8 @@ class Spans:
     _current: Span = trace.INVALID_SPAN
     _current_packed: bytes = b""
     _second: int = 0
-    _made: int = 0
-    _left_out: int = 0
+    _span_count: int = 0
+    _skipped: int = 0
 
     def current(self) -> bytes:
         """Return the packed context of the application's current span, or b"" if there is none."""
@@ -94,9 +94,11 @@ class Spans:
         return self._current_packed
 
     @contextlib.contextmanager
-    def publish(self, context: bytes, topic: str, payloads: Sequence[bytes]) -> Iterator[Published]:
+    def publish(
+        self, context: bytes, topic: str, payloads: Sequence[bytes]
+    ) -> Iterator[PublishSpan]:
         """Open a span that lasts until the broadcast is accepted."""
-        attributes = self._common("publish", "send", topic)
+        attributes = self._common_attributes("publish", "send", topic)
         attributes["messaging.message.body.size"] = sum(map(len, payloads))
         if len(payloads) > 1:
             attributes["messaging.batch.message_count"] = len(payloads)
@@ -104,19 +106,19 @@ class Spans:
         is_local = context == self.current()
         with self._tracer.start_as_current_span(
             f"publish {topic}".rstrip(),
-            None if is_local else _child_of(_remote(context)),
+            None if is_local else _child_of(_unpack_remote(context)),
             SpanKind.PRODUCER,
             attributes,
             record_exception=False,
             set_status_on_exception=False,
         ) as span:
             try:
-                yield Published(_packed(span.get_span_context()) or context, span)
+                yield PublishSpan(_packed(span.get_span_context()) or context, span)
             except BaseException as error:
                 _set_error(span, error)
                 raise
 
-    def wants(self, stored: Kept) -> bool:
+    def should_trace(self, stored: Kept) -> bool:
         """Return whether the bundle is live, from another node, and has a sampled message."""
         bundle = stored.bundle
         if not bundle.traces or stored.history or stored.origin == self.me:
@@ -131,7 +133,7 @@ class Spans:
         """
         spans: list[Span] = []
         try:
-            self._begin(stored, spans)
+            self._start_spans(stored, spans)
         except Exception:
             # For example, the application's sampler raised.
             logger.exception(
@@ -148,33 +150,33 @@ class Spans:
             for span in spans:
                 span.end()
 
-    def _begin(self, stored: Kept, spans: list[Span]) -> None:
+    def _start_spans(self, stored: Kept, spans: list[Span]) -> None:
         sampled = {
             seq: context
             for seq, context in wire.traces_of(stored.bundle).items()
-            if context[-1] & wire.TRACE_SAMPLED and self._may_make()
+            if context[-1] & wire.TRACE_SAMPLED and self._within_rate_limit()
         }
         topics = _topics(stored.bundle) if sampled else {}
         for seq, context in sampled.items():
             topic = topics.get(seq, "")
             attributes: dict[str, str | int] = {
-                **self._common("deliver", "process", topic),
+                **self._common_attributes("deliver", "process", topic),
                 "messaging.message.id": str(MessageId(stored.origin, stored.bundle.epoch, seq)),
                 "plumtree.origin": stored.origin,
                 "plumtree.hops": stored.hop,
             }
             if stored.link is not None:
                 attributes["plumtree.peer"] = stored.link
-            if self._left_out:
-                attributes["plumtree.spans_left_out"] = self._left_out
-                self._left_out = 0
-            name, parent = f"deliver {topic}".rstrip(), _remote(context)
+            if self._skipped:
+                attributes["plumtree.spans_left_out"] = self._skipped
+                self._skipped = 0
+            name, parent = f"deliver {topic}".rstrip(), _unpack_remote(context)
             span = self._tracer.start_span(
                 name, _child_of(parent), SpanKind.CONSUMER, attributes, [Link(parent)]
             )
             spans.append(span)
 
-    def _common(self, name: str, kind: str, topic: str) -> dict[str, str | int]:
+    def _common_attributes(self, name: str, kind: str, topic: str) -> dict[str, str | int]:
         attributes: dict[str, str | int] = {
             "messaging.system": "plumtree",
             "messaging.operation.name": name,
@@ -186,13 +188,13 @@ class Spans:
             attributes["messaging.destination.name"] = topic
         return attributes
 
-    def _may_make(self) -> bool:
+    def _within_rate_limit(self) -> bool:
         second = int(self._clock())
         if second != self._second:
-            self._second, self._made = second, 0
-        self._made += 1
-        if self._made > SPANS_PER_SECOND_MAX:
-            self._left_out += 1
+            self._second, self._span_count = second, 0
+        self._span_count += 1
+        if self._span_count > SPANS_PER_SECOND_MAX:
+            self._skipped += 1
             return False
         return True
 
@@ -206,7 +208,7 @@ def _packed(context: SpanContext) -> bytes:
     )
 
 
-def _remote(context: bytes) -> SpanContext:
+def _unpack_remote(context: bytes) -> SpanContext:
     return SpanContext(
         int.from_bytes(context[:16], "big"),
         int.from_bytes(context[16:24], "big"),

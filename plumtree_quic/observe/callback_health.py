@@ -6,15 +6,15 @@ from plumtree_quic.observe.windows import WINDOW_S
 
 # Report a callback after this many consecutive errors. An estimate: a handler may legitimately
 # raise to reject a single bad request.
-RAISED_MIN = 5
+CONSECUTIVE_ERRORS_MIN = 5
 # Report a callback that spends this long on one message while others wait. An estimate.
 STUCK_S = 30.0
 # Report saturation only after requests have queued this long, so that bursts raise no alarm.
-CROWDED_S = 2.0
+SATURATED_S = 2.0
 
 
 @attrs.frozen
-class Trouble:
+class CallbackIssue:
     """A callback's current problems.
 
     Attributes:
@@ -26,59 +26,61 @@ class Trouble:
         waiting: the number of requests queued because that limit is reached.
     """
 
-    said: str
+    label: str
     raised: str = ""
     blocked_s: float = 0.0
     is_stuck: bool = False
-    places: int = 0
+    concurrency: int = 0
     waiting: int = 0
 
 
 @attrs.define(eq=False)
-class Work:
+class CallbackMonitor:
     """Tracks a callback's recent behavior. Times are monotonic seconds.
 
     `started_at` is when it started on the current message, or None while it is idle.
     """
 
-    said: str
-    began_at: float | None = None
-    _raised: int = 0
+    label: str
+    started_at: float | None = None
+    _consecutive_errors: int = 0
     _error: str = ""
     _raised_at: float = 0.0
     _blocked_s: float = 0.0
     _blocked_at: float = float("-inf")
 
-    def note_success(self) -> None:
+    def record_success(self) -> None:
         """Record a successful call."""
-        self._raised = 0
+        self._consecutive_errors = 0
 
-    def note_error(self, error: BaseException, now: float) -> None:
+    def record_error(self, error: BaseException, now: float) -> None:
         """Record a call that raised or returned an invalid result."""
-        self._raised += 1
+        self._consecutive_errors += 1
         self._error, self._raised_at = type(error).__name__, now
 
-    def note_blocked(self, duration_s: float, now: float) -> None:
+    def record_blocked(self, duration_s: float, now: float) -> None:
         """Record a call that blocked the event loop."""
         if now - self._blocked_at > WINDOW_S or duration_s > self._blocked_s:
             self._blocked_s, self._blocked_at = duration_s, now
 
-    def look(
-        self, now: float, *, others_wait: bool = False, is_overdue: bool = False
-    ) -> Trouble | None:
+    def check(
+        self, now: float, *, has_backlog: bool = False, is_overdue: bool = False
+    ) -> CallbackIssue | None:
         """Return the callback's current problems, or None.
 
         `has_backlog` means that more messages are waiting for it, and `is_overdue` that it is still
         running calls whose callers have given up.
         """
-        is_failing = self._raised >= RAISED_MIN and now - self._raised_at <= WINDOW_S
+        is_failing = (
+            self._consecutive_errors >= CONSECUTIVE_ERRORS_MIN and now - self._raised_at <= WINDOW_S
+        )
         has_blocked = now - self._blocked_at <= WINDOW_S
-        started_at = self.began_at
-        is_slow = others_wait and started_at is not None and now - started_at > STUCK_S
+        started_at = self.started_at
+        is_slow = has_backlog and started_at is not None and now - started_at > STUCK_S
         if not (is_failing or has_blocked or is_slow or is_overdue):
             return None
-        return Trouble(
-            self.said,
+        return CallbackIssue(
+            self.label,
             self._error if is_failing else "",
             self._blocked_s if has_blocked else 0.0,
             is_slow or is_overdue,

@@ -8,20 +8,20 @@ That member sees the reverse: everything it receives is more than a minute old.
 import attrs
 
 from plumtree_quic.ids import NodeId
-from plumtree_quic.observe.windows import Noted
+from plumtree_quic.observe.windows import RecentNodes
 
-OFF_S = 60.0
+SKEW_S_MAX = 60.0
 """The tolerated clock skew. security/cert_cache.py rejects timestamps that are further ahead."""
 # Report a member once its messages have been late by a constant amount (within AGE_TOLERANCE_S) for
 # REPORT_AFTER_S. Messages fetched after a restart are late by varying amounts. Both are estimates.
-OLD_FOR_S = 5.0
-STEADY_S = 2.0
+REPORT_AFTER_S = 5.0
+AGE_TOLERANCE_S = 2.0
 # Report a local clock step for this long, unless a message confirms the new time. An estimate.
-DOUBT_S = 600.0
+STEP_REPORT_S = 600.0
 
 
 @attrs.define
-class _Old:
+class _LateStreak:
     """A series of messages from one member that all arrived about `age_s` seconds late.
 
     `first_at` and `last_at` are the arrival times of the first and the latest.
@@ -32,43 +32,43 @@ class _Old:
     age_s: float
 
 
-class Timestamps:
+class ClockSkewDetector:
     """Tracks the members whose timestamps were skewed in the last `window_s` seconds."""
 
     def __init__(self, window_s: float) -> None:
         self._window_s = window_s
-        self._future = Noted(window_s)
-        self._old: dict[NodeId, _Old] = {}
+        self._future = RecentNodes(window_s)
+        self._late: dict[NodeId, _LateStreak] = {}
         # The size and time of the last local clock step.
         self._jump = (0.0, float("-inf"))
 
-    def jump(self, step_s: float, now: float) -> None:
+    def on_clock_step(self, step_s: float, now: float) -> None:
         """Record that the local clock was stepped by `step_s`, negative if backward."""
         self._jump = (step_s, now)
 
-    def jumped_s(self, now: float) -> float:
+    def unconfirmed_step_s(self, now: float) -> float:
         """Return the size of a recent clock step, or 0 once a message has confirmed it."""
         step_s, stepped_at = self._jump
-        return step_s if now - stepped_at < DOUBT_S else 0.0
+        return step_s if now - stepped_at < STEP_REPORT_S else 0.0
 
-    def refuse(self, signer: NodeId, now: float) -> None:
+    def on_future_timestamp(self, signer: NodeId, now: float) -> None:
         """Record that data from `signer` was rejected for being dated in the future."""
-        self._future.note(signer, now)
+        self._future.add(signer, now)
 
-    def arrive(self, origin: NodeId, age_s: float, now: float) -> None:
+    def on_message(self, origin: NodeId, age_s: float, now: float) -> None:
         """Record a message whose timestamp was `age_s` seconds old on arrival."""
-        if age_s <= OFF_S:
+        if age_s <= SKEW_S_MAX:
             self._jump = (0.0, 0.0)
-            if self._old:
-                self._old.pop(origin, None)
+            if self._late:
+                self._late.pop(origin, None)
             return
-        streak = self._old.get(origin)
+        streak = self._late.get(origin)
         if (
             streak is None
-            or abs(age_s - streak.age_s) > STEADY_S
+            or abs(age_s - streak.age_s) > AGE_TOLERANCE_S
             or now - streak.last_at >= self._window_s
         ):
-            self._old[origin] = _Old(now, now, age_s)
+            self._late[origin] = _LateStreak(now, now, age_s)
         else:
             streak.last_at = now
 
@@ -78,11 +78,11 @@ class Timestamps:
 
     def behind(self, now: float) -> tuple[NodeId, ...]:
         """Return the members whose clocks are more than SKEW_S_MAX behind the local one."""
-        for origin, streak in tuple(self._old.items()):
+        for origin, streak in tuple(self._late.items()):
             if now - streak.last_at >= self._window_s:
-                del self._old[origin]
+                del self._late[origin]
         return tuple(
             origin
-            for origin, streak in self._old.items()
-            if streak.last_at - streak.first_at >= OLD_FOR_S
+            for origin, streak in self._late.items()
+            if streak.last_at - streak.first_at >= REPORT_AFTER_S
         )

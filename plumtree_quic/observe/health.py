@@ -13,8 +13,8 @@ import attrs
 
 from plumtree_quic.config import HealthConfig
 from plumtree_quic.ids import NodeId
-from plumtree_quic.observe.callback_health import Trouble
-from plumtree_quic.observe.partition import named
+from plumtree_quic.observe.callback_health import CallbackIssue
+from plumtree_quic.observe.partition import format_members
 from plumtree_quic.observe.publish_stall import Bottleneck
 from plumtree_quic.proto.membership.local_health import SCORE_MAX
 
@@ -26,8 +26,8 @@ BUNDLES_MIN = 50
 LOCAL_HEALTH_DEGRADED = 6
 # Cap the expiry thresholds at 1/4 and 1/20 of a certificate's lifetime, so that short-lived ones
 # are not reported early: cert-manager renews with a third remaining, SPIRE with half.
-LIFE_DEGRADED = 4
-LIFE_UNHEALTHY = 20
+LIFETIME_DIVISOR_DEGRADED = 4
+LIFETIME_DIVISOR_UNHEALTHY = 20
 # Report a subscription when its buffer is this full and its oldest message is UNREAD_S old. This
 # warns well before an overflow but ignores short bursts. Both values are estimates.
 UNREAD_DEGRADED = 0.05
@@ -61,7 +61,7 @@ class Health:
 
 
 @attrs.frozen(kw_only=True)
-class Facts:
+class NodeSnapshot:
     """A snapshot of a running node, as input to the health and readiness rules.
 
     String fields are empty when there is nothing to report.
@@ -114,21 +114,21 @@ class Facts:
     alive: int = 0
     dead: int = 0
     lost: str = ""
-    left_behind: tuple[NodeId, ...] = ()
-    left_us: tuple[NodeId, ...] = ()
-    deaf: tuple[NodeId, ...] = ()
+    lagging: tuple[NodeId, ...] = ()
+    lagging_behind: tuple[NodeId, ...] = ()
+    incompatible: tuple[NodeId, ...] = ()
     stalled_s: float = 0.0
     bottleneck: Bottleneck = "links"
     slowest: tuple[NodeId, ...] = ()
     seeds: int = 0
     is_seed: bool = False
-    seed_refusal: str = ""
+    seed_rejection: str = ""
     is_joining: bool = False
     has_joined: bool = True
     is_syncing: bool = False
-    alone_s: float = 0.0
+    isolated_s: float = 0.0
     was_linked: bool = False
-    met: int = 0
+    known_members: int = 0
     undialable: str = ""
     bundles: int = 0
     repaired: int = 0
@@ -145,10 +145,10 @@ class Facts:
     store_read_errors: int = 0
     store_corrupt: int = 0
     store_full: int = 0
-    disbelieved: int = 0
+    false_claims: int = 0
     files_error: str = ""
     unread: tuple[tuple[str, float], ...] = ()
-    troubles: tuple[Trouble, ...] = ()
+    callback_issues: tuple[CallbackIssue, ...] = ()
     pause_s: float = 0.0
     local_health: int = 0
     not_before: datetime.datetime
@@ -156,118 +156,118 @@ class Facts:
     wall: datetime.datetime
     clocks_ahead: tuple[NodeId, ...] = ()
     clocks_behind: tuple[NodeId, ...] = ()
-    outsiders: frozenset[NodeId] = frozenset()
+    non_members: frozenset[NodeId] = frozenset()
     clock_jump_s: float = 0.0
-    why_revoked: str = ""
-    ca_fault: str = ""
+    revocation_reason: str = ""
+    ca_error: str = ""
     is_draining: bool = False
 
 
-_SEE_DIALS = ": run `plumtree-quic connect` with the address of an unconnected member"
+_DIAL_HINT = ": run `plumtree-quic connect` with the address of an unconnected member"
 
-_Found = tuple[HealthStatus, str]
-_BAD, _POOR = HealthStatus.UNHEALTHY, HealthStatus.DEGRADED
+_Finding = tuple[HealthStatus, str]
+_UNHEALTHY, _DEGRADED = HealthStatus.UNHEALTHY, HealthStatus.DEGRADED
 
 
-def _connectivity(snapshot: Facts, limits: HealthConfig) -> Iterator[_Found]:
+def _connectivity(snapshot: NodeSnapshot, limits: HealthConfig) -> Iterator[_Finding]:
     """A lone first node is healthy, unless a seed rejected it and `join` has finished."""
-    alive, links = snapshot.alive - len(snapshot.deaf), snapshot.links
+    alive, links = snapshot.alive - len(snapshot.incompatible), snapshot.links
     last = f" (last: {snapshot.dial_error})" if snapshot.dial_error else ""
     if links == 0 and alive + snapshot.dead > 0:
         others = "1 other member is alive" if alive == 1 else f"{alive} other members are alive"
         detail = others if alive else "this node had peers earlier"
         yield (
-            _BAD,
+            _UNHEALTHY,
             f"no links, although {detail}: check UDP connectivity to the other members, and test "
             f"this node's certificate with `plumtree-quic connect`{last}",
         )
     elif links < min(limits.min_peers_degraded, alive):
         yield (
-            _POOR,
+            _DEGRADED,
             f"connected to only {links} of {alive} other members, and min_peers_degraded is "
-            f"{limits.min_peers_degraded}{last or _SEE_DIALS}",
+            f"{limits.min_peers_degraded}{last or _DIAL_HINT}",
         )
-    elif alive == 0 and snapshot.has_joined and snapshot.seed_refusal:
+    elif alive == 0 and snapshot.has_joined and snapshot.seed_rejection:
         yield (
-            _POOR,
+            _DEGRADED,
             f"isolated: none of {snapshot.seeds} seeds accepts this node "
-            f"(last: {snapshot.seed_refusal})",
+            f"(last: {snapshot.seed_rejection})",
         )
 
 
-def _reach(snapshot: Facts, _limits: HealthConfig) -> Iterator[_Found]:
+def _reachability(snapshot: NodeSnapshot, _limits: HealthConfig) -> Iterator[_Finding]:
     if snapshot.undialable:
         yield (
-            _POOR,
+            _DEGRADED,
             "no other member can dial this node at its advertised address "
             f"{snapshot.undialable}, so it can connect only to members that it can dial itself: "
             "advertise a reachable address (PLUMTREE_ADVERTISE_ADDR)",
         )
 
 
-def _hearing(snapshot: Facts, _limits: HealthConfig) -> Iterator[_Found]:
+def _compatibility(snapshot: NodeSnapshot, _limits: HealthConfig) -> Iterator[_Finding]:
     """This node cannot connect to 0.1.0 members, but both sides still work with the others."""
-    if snapshot.deaf:
+    if snapshot.incompatible:
         yield (
-            _POOR,
-            f"{named(snapshot.deaf)} cannot receive from this node, because release 0.1.0 cannot "
-            "parse its name: upgrade them",
+            _DEGRADED,
+            f"{format_members(snapshot.incompatible)} cannot receive from this node, because "
+            "release 0.1.0 cannot parse its name: upgrade them",
         )
 
 
-def _split(snapshot: Facts, _limits: HealthConfig) -> Iterator[_Found]:
+def _partition(snapshot: NodeSnapshot, _limits: HealthConfig) -> Iterator[_Finding]:
     """A node that has lost all other members is reported by `_connectivity` instead."""
     if snapshot.lost and snapshot.alive:
         yield (
-            _POOR,
+            _DEGRADED,
             f"{snapshot.lost}, so the cluster may be partitioned: check UDP connectivity to those "
             "members, and restart any that have stopped",
         )
 
 
-def ends_soon(remaining_s: float, lifetime_s: float, limits: HealthConfig) -> bool:
+def expires_soon(remaining_s: float, lifetime_s: float, limits: HealthConfig) -> bool:
     """Return whether a certificate is overdue for renewal."""
-    return remaining_s < min(limits.certificate_degraded, lifetime_s / LIFE_DEGRADED)
+    return remaining_s < min(limits.certificate_degraded, lifetime_s / LIFETIME_DIVISOR_DEGRADED)
 
 
-def _certificate(snapshot: Facts, limits: HealthConfig) -> Iterator[_Found]:
-    if snapshot.why_revoked:
-        reason = snapshot.why_revoked.replace("; ", ": ")
+def _certificate(snapshot: NodeSnapshot, limits: HealthConfig) -> Iterator[_Finding]:
+    if snapshot.revocation_reason:
+        reason = snapshot.revocation_reason.replace("; ", ": ")
         yield (
-            _BAD,
+            _UNHEALTHY,
             f"this node's certificate is revoked or denied, so peers disconnect it: {reason}",
         )
-    if snapshot.ca_fault:
-        yield _BAD, "this node's certificate no longer chains to a trusted CA: replace the CA"
+    if snapshot.ca_error:
+        yield _UNHEALTHY, "this node's certificate no longer chains to a trusted CA: replace the CA"
     remaining_s = (snapshot.not_after - snapshot.wall).total_seconds()
     lifetime_s = (snapshot.not_after - snapshot.not_before).total_seconds()
     hint = "replace the file, and the node will reload it without a restart"
     date = f"{snapshot.not_after:%Y-%m-%d %H:%M} UTC"
     if remaining_s <= 0:
-        yield _BAD, f"this node's certificate expired on {date}: {hint}"
-    elif remaining_s < min(limits.certificate_unhealthy, lifetime_s / LIFE_UNHEALTHY):
+        yield _UNHEALTHY, f"this node's certificate expired on {date}: {hint}"
+    elif remaining_s < min(limits.certificate_unhealthy, lifetime_s / LIFETIME_DIVISOR_UNHEALTHY):
         yield (
-            _BAD,
+            _UNHEALTHY,
             f"this node's certificate expires in {remaining_s / 60:.0f} minutes, on {date}: {hint}",
         )
-    elif ends_soon(remaining_s, lifetime_s, limits):
+    elif expires_soon(remaining_s, lifetime_s, limits):
         remaining = (
             f"{remaining_s / 86_400:.1f} days"
             if remaining_s >= 86_400
             else f"{remaining_s / 3600:.1f} hours"
         )
-        yield _POOR, f"this node's certificate expires in {remaining}, on {date}: {hint}"
+        yield _DEGRADED, f"this node's certificate expires in {remaining}, on {date}: {hint}"
 
 
-def _files(snapshot: Facts, _limits: HealthConfig) -> Iterator[_Found]:
+def _files(snapshot: NodeSnapshot, _limits: HealthConfig) -> Iterator[_Finding]:
     """The node keeps using the previously loaded contents."""
     if snapshot.files_error:
-        yield _POOR, f"cannot reload a file: {snapshot.files_error}"
+        yield _DEGRADED, f"cannot reload a file: {snapshot.files_error}"
 
 
-def _store(snapshot: Facts, _limits: HealthConfig) -> Iterator[_Found]:
+def _store(snapshot: NodeSnapshot, _limits: HealthConfig) -> Iterator[_Finding]:
     if snapshot.store_failing:
-        yield _BAD, snapshot.store_failing
+        yield _UNHEALTHY, snapshot.store_failing
     elif errors := snapshot.store_write_errors + snapshot.store_read_errors:
         counts = {
             "`store.failing`": snapshot.store_write_errors,
@@ -275,27 +275,27 @@ def _store(snapshot: Facts, _limits: HealthConfig) -> Iterator[_Found]:
         }
         events = " and ".join(event for event, count in counts.items() if count)
         yield (
-            _POOR,
+            _DEGRADED,
             f"the store's disk failed {errors} times in the last minute but has recovered: see "
             f"{events} in the log",
         )
     if snapshot.store_corrupt:
         yield (
-            _POOR,
+            _DEGRADED,
             f"{snapshot.store_corrupt} corrupt bundles were found in the store in the last minute: "
             "check its disk",
         )
     if snapshot.store_full:
         yield (
-            _POOR,
+            _DEGRADED,
             "the store's disk fell so far behind in the last minute that peers were throttled: use "
             'a faster disk, or set storage.synchronous="normal"',
         )
 
 
-def _flow(snapshot: Facts, _limits: HealthConfig) -> Iterator[_Found]:
+def _flow(snapshot: NodeSnapshot, _limits: HealthConfig) -> Iterator[_Finding]:
     if snapshot.stalled_s >= STALLED_S:
-        members = named(snapshot.slowest) or "other members"
+        members = format_members(snapshot.slowest) or "other members"
         cause = {
             "seeds": "no seed has answered yet; check the seeds' names and DNS",
             "store": "the store's disk is too slow, or is not responding",
@@ -303,52 +303,53 @@ def _flow(snapshot: Facts, _limits: HealthConfig) -> Iterator[_Found]:
             "links": "the links are congested; check bandwidth and packet loss",
         }[snapshot.bottleneck]
         yield (
-            _POOR,
+            _DEGRADED,
             f"every broadcast() has blocked or timed out for {snapshot.stalled_s:.0f} s: {cause}",
         )
-    if snapshot.left_behind:
+    if snapshot.lagging:
         yield (
-            _POOR,
-            f"broadcast() no longer waits for {named(snapshot.left_behind)}, which "
+            _DEGRADED,
+            f"broadcast() no longer waits for {format_members(snapshot.lagging)}, which "
             "cannot keep up with this node: check the CPU, disk speed and packet loss there",
         )
-    if snapshot.left_us:
+    if snapshot.lagging_behind:
         yield (
-            _POOR,
-            f"in the last minute this node could not keep up with {named(snapshot.left_us)}, which "
-            "stopped waiting for it: give it more CPU or a better network connection",
+            _DEGRADED,
+            "in the last minute this node could not keep up with "
+            f"{format_members(snapshot.lagging_behind)}, which stopped waiting for it: give it "
+            "more CPU or a better network connection",
         )
 
 
-def _grafts(snapshot: Facts, limits: HealthConfig) -> Iterator[_Found]:
+def _grafts(snapshot: NodeSnapshot, limits: HealthConfig) -> Iterator[_Finding]:
     requested = snapshot.grafts_failed + snapshot.repaired
     share = snapshot.grafts_failed / requested if requested >= GRAFTS_MIN else 0.0
     if share > limits.graft_failure_rate_degraded:
         yield (
-            _BAD if share > limits.graft_failure_rate_unhealthy else _POOR,
+            _UNHEALTHY if share > limits.graft_failure_rate_unhealthy else _DEGRADED,
             f"{share:.0%} of repair requests failed in the last minute: peers evict messages too "
             "early (raise message_cache_ttl or message_cache_max_size, or use a store), or links "
             "are lossy",
         )
     if snapshot.missing > limits.pending_grafts_degraded:
         yield (
-            _POOR,
+            _DEGRADED,
             f"{snapshot.missing} announced ranges have not arrived: this node or its neighbors are "
             "short of CPU, or links are lossy",
         )
 
 
-def _tree(snapshot: Facts, limits: HealthConfig) -> Iterator[_Found]:
+def _tree(snapshot: NodeSnapshot, limits: HealthConfig) -> Iterator[_Finding]:
     share = snapshot.repaired / snapshot.bundles if snapshot.bundles >= BUNDLES_MIN else 0.0
     if share > limits.repair_rate_degraded:
         yield (
-            _POOR,
+            _DEGRADED,
             f"{share:.0%} of bundles in the last minute arrived as repairs: this node is catching "
             "up, or the broadcast tree is unstable because of CPU load or lossy links",
         )
 
 
-def _cache(snapshot: Facts, limits: HealthConfig) -> Iterator[_Found]:
+def _cache(snapshot: NodeSnapshot, limits: HealthConfig) -> Iterator[_Finding]:
     """A full cache is harmless with a store, which retains the messages anyway."""
     by_count, by_bytes = snapshot.cached / snapshot.cache_max, snapshot.cached_bytes_share
     share = max(by_count, by_bytes)
@@ -360,120 +361,120 @@ def _cache(snapshot: Facts, limits: HealthConfig) -> Iterator[_Found]:
             else ""
         )
         yield (
-            _POOR,
+            _DEGRADED,
             f"the message cache is {share:.0%} full{eviction}, while message_cache_ttl is "
             f"{snapshot.cache_ttl_s:g} s: {hint}",
         )
 
 
-def _sync(snapshot: Facts, _limits: HealthConfig) -> Iterator[_Found]:
-    if snapshot.disbelieved:
+def _sync(snapshot: NodeSnapshot, _limits: HealthConfig) -> Iterator[_Finding]:
+    if snapshot.false_claims:
         yield (
-            _POOR,
-            f"{snapshot.disbelieved} times in the last minute, a peer failed to supply "
+            _DEGRADED,
+            f"{snapshot.false_claims} times in the last minute, a peer failed to supply "
             "messages that it advertised; this node is requesting them from other peers",
         )
 
 
-def _readers(snapshot: Facts, _limits: HealthConfig) -> Iterator[_Found]:
+def _subscriptions(snapshot: NodeSnapshot, _limits: HealthConfig) -> Iterator[_Finding]:
     """Report only the fullest buffer, since an application may have thousands of subscriptions."""
     behind = [entry for entry in snapshot.unread if entry[1] >= UNREAD_DEGRADED]
     if behind:
         description, share = max(behind, key=itemgetter(1))
         others = f" (and {len(behind) - 1} more)" if len(behind) > 1 else ""
         yield (
-            _POOR,
+            _DEGRADED,
             f"the application is not keeping up with its subscription to {description}"
             f"{others}, which is {share:.0%} full: read it faster, or close it with close()",
         )
 
 
-def _functions(snapshot: Facts, _limits: HealthConfig) -> Iterator[_Found]:
-    for issue in snapshot.troubles:
+def _callbacks(snapshot: NodeSnapshot, _limits: HealthConfig) -> Iterator[_Finding]:
+    for issue in snapshot.callback_issues:
         if issue.raised:
             yield (
-                _POOR,
-                f"{issue.said} keeps raising exceptions (last: {issue.raised}): see the log "
+                _DEGRADED,
+                f"{issue.label} keeps raising exceptions (last: {issue.raised}): see the log "
                 "for the traceback",
             )
         if issue.blocked_s:
             yield (
-                _POOR,
-                f"{issue.said} blocked the event loop for {issue.blocked_s:.1f} s in the last "
+                _DEGRADED,
+                f"{issue.label} blocked the event loop for {issue.blocked_s:.1f} s in the last "
                 "minute: declare it with plain `def`, so that it runs in a thread",
             )
         if issue.is_stuck:
-            yield _POOR, f"{issue.said} is stuck: add a timeout to whatever it is waiting for"
+            yield _DEGRADED, f"{issue.label} is stuck: add a timeout to whatever it is waiting for"
         if issue.waiting:
             yield (
-                _POOR,
-                f"{issue.said} is saturated, with {issue.places} requests running and "
+                _DEGRADED,
+                f"{issue.label} is saturated, with {issue.concurrency} requests running and "
                 f"{issue.waiting} queued: add members, or raise its `concurrency`",
             )
 
 
-def _loop(snapshot: Facts, limits: HealthConfig) -> Iterator[_Found]:
+def _event_loop(snapshot: NodeSnapshot, limits: HealthConfig) -> Iterator[_Finding]:
     if snapshot.pause_s > limits.loop_lag_degraded:
         yield (
-            _POOR,
+            _DEGRADED,
             f"the event loop stalled for {snapshot.pause_s:.1f} s in the last minute: move "
             "blocking calls to a thread, or give the process more CPU",
         )
     if snapshot.local_health >= LOCAL_HEALTH_DEGRADED:
         score = snapshot.local_health
         yield (
-            _POOR,
+            _DEGRADED,
             f"this process was stalled, suspended or cut off: its local health score is {score} of "
             f"{SCORE_MAX} (0 is healthy), so failure detection takes {1 + score} times as long",
         )
 
 
-def _clock(snapshot: Facts, _limits: HealthConfig) -> Iterator[_Found]:
+def _clock(snapshot: NodeSnapshot, _limits: HealthConfig) -> Iterator[_Finding]:
     """If every other clock disagrees with the local one, the local clock is the wrong one."""
     ahead, behind = snapshot.clocks_ahead, snapshot.clocks_behind
     if snapshot.clock_jump_s and not ahead and not behind:
         direction = "forward" if snapshot.clock_jump_s > 0 else "back"
         yield (
-            _POOR,
+            _DEGRADED,
             f"this machine's clock was set {direction} by {abs(snapshot.clock_jump_s):.0f} s, "
             "and no message has confirmed the new time yet: check it with `timedatectl`, because "
             "nodes reject messages dated more than a minute in the future",
         )
     if ahead:
-        is_local = _are_all(ahead, snapshot)
+        is_local = _includes_all_members(ahead, snapshot)
         diagnosis = "this machine's clock is behind" if is_local else "one of the clocks is wrong"
         yield (
-            _BAD if is_local else _POOR,
-            f"this node rejects messages from {named(ahead)}, which are dated more "
+            _UNHEALTHY if is_local else _DEGRADED,
+            f"this node rejects messages from {format_members(ahead)}, which are dated more "
             f"than a minute in the future: {diagnosis}; correct it (`timedatectl` shows whether "
             "it is synchronized)",
         )
     if behind:
-        is_local = _are_all(behind, snapshot)
+        is_local = _includes_all_members(behind, snapshot)
         diagnosis = "this machine's clock is ahead" if is_local else "one of the clocks is wrong"
         yield (
-            _BAD if is_local else _POOR,
-            f"messages from {named(behind)} are more than a minute old on arrival: {diagnosis}; "
-            "correct it (`timedatectl` shows whether it is synchronized), because peers reject "
-            "messages from a node whose clock is ahead",
+            _UNHEALTHY if is_local else _DEGRADED,
+            f"messages from {format_members(behind)} are more than a minute old on arrival: "
+            f"{diagnosis}; correct it (`timedatectl` shows whether it is synchronized), because "
+            "peers reject messages from a node whose clock is ahead",
         )
 
 
-def _are_all(nodes: tuple[NodeId, ...], snapshot: Facts) -> bool:
+def _includes_all_members(nodes: tuple[NodeId, ...], snapshot: NodeSnapshot) -> bool:
     """Whether `nodes` has at least two entries and includes every live member."""
-    return len(nodes) > 1 and len(set(nodes) - snapshot.outsiders) >= snapshot.alive
+    return len(nodes) > 1 and len(set(nodes) - snapshot.non_members) >= snapshot.alive
 
 
-def _ending(snapshot: Facts, _limits: HealthConfig) -> Iterator[_Found]:
+def _draining(snapshot: NodeSnapshot, _limits: HealthConfig) -> Iterator[_Finding]:
     if snapshot.is_draining:
-        yield _POOR, "draining: this node accepts no new work until it is restarted"
+        yield _DEGRADED, "draining: this node accepts no new work until it is restarted"
 
 
-RULES: dict[str, Callable[[Facts, HealthConfig], Iterator[_Found]]] = {
+RULES: dict[str, Callable[[NodeSnapshot, HealthConfig], Iterator[_Finding]]] = {
     "connectivity": _connectivity,
-    "reach": _reach,
-    "hearing": _hearing,
-    "split": _split,
+    "reach": _reachability,
+    "hearing": _compatibility,
+    "split": _partition,
     "certificate": _certificate,
     "files": _files,
     "store": _store,
@@ -482,19 +483,19 @@ RULES: dict[str, Callable[[Facts, HealthConfig], Iterator[_Found]]] = {
     "tree": _tree,
     "cache": _cache,
     "sync": _sync,
-    "readers": _readers,
-    "functions": _functions,
-    "loop": _loop,
+    "readers": _subscriptions,
+    "functions": _callbacks,
+    "loop": _event_loop,
     "clock": _clock,
-    "draining": _ending,
+    "draining": _draining,
 }
 """The rules, in the order in which their reasons are reported."""
 
 
-def judge(snapshot: Facts, limits: HealthConfig) -> Health:
+def evaluate_health(snapshot: NodeSnapshot, limits: HealthConfig) -> Health:
     """Apply all rules. The overall status is the worst that any rule reports."""
     findings = [finding for rule in RULES.values() for finding in rule(snapshot, limits)]
-    unhealthy = tuple(reason for status, reason in findings if status is _BAD)
-    degraded = tuple(reason for status, reason in findings if status is _POOR)
-    status = _BAD if unhealthy else _POOR if degraded else HealthStatus.HEALTHY
+    unhealthy = tuple(reason for status, reason in findings if status is _UNHEALTHY)
+    degraded = tuple(reason for status, reason in findings if status is _DEGRADED)
+    status = _UNHEALTHY if unhealthy else _DEGRADED if degraded else HealthStatus.HEALTHY
     return Health(status, unhealthy + degraded)

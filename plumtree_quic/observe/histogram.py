@@ -41,7 +41,7 @@ class Histogram:
         return out
 
 
-def bound_of(share: float, cumulative: Sequence[tuple[float | None, int]]) -> float | None:
+def quantile_bound(share: float, cumulative: Sequence[tuple[float | None, int]]) -> float | None:
     """Return the upper bound of the bucket that contains the quantile `share`.
 
     `cumulative` is a result of `Histogram.cumulative`, or the difference between two, with None or

@@ -57,7 +57,7 @@ DELAYS: dict[str, str] = {
 """Reasons why messages arrive late."""
 
 # Each reason is reported at most this often.
-TOLD_EVERY_S = 10.0
+REPORT_INTERVAL_S = 10.0
 
 
 @attrs.frozen
@@ -87,17 +87,20 @@ class Loss:
 class LossWatch:
     """Detects losses by comparing the counters with their last reported values."""
 
-    _told: dict[str, int] = attrs.field(factory=dict)
-    _told_at: dict[str, float] = attrs.field(factory=dict)
+    _reported: dict[str, int] = attrs.field(factory=dict)
+    _reported_at: dict[str, float] = attrs.field(factory=dict)
 
-    def look(self, stats: Mapping[str, int], now: float) -> list[Loss]:
+    def poll(self, stats: Mapping[str, int], now: float) -> list[Loss]:
         """Return the new losses that are due to be reported. Call this periodically."""
         losses: list[Loss] = []
         for reasons, is_final in ((LOSSES, True), (DELAYS, False)):
             for reason, description in reasons.items():
-                count = stats.get(reason, 0) - self._told.get(reason, 0)
-                if count and now - self._told_at.get(reason, float("-inf")) >= TOLD_EVERY_S:
-                    self._told[reason] = stats[reason]
-                    self._told_at[reason] = now
+                count = stats.get(reason, 0) - self._reported.get(reason, 0)
+                if (
+                    count
+                    and now - self._reported_at.get(reason, float("-inf")) >= REPORT_INTERVAL_S
+                ):
+                    self._reported[reason] = stats[reason]
+                    self._reported_at[reason] = now
                     losses.append(Loss(reason, count, is_final, description))
         return losses

@@ -20,7 +20,7 @@ SIZE_BYTES = (64, 256, 1_024, 4_096, 16_384, 65_536, 1 << 20, 8 << 20, 64 << 20)
 HOPS = (1, 2, 3, 4, 5, 6, 8, 10, 15)
 ANNOUNCEMENTS = (1, 2, 4, 8, 16, 32, 64)
 # Maximum number of grafts being timed at once. Beyond this, the oldest are dropped.
-ASKED_MAX = 1_024
+PENDING_GRAFTS_MAX = 1_024
 
 
 @attrs.define(eq=False)
@@ -35,24 +35,24 @@ class GraftTimes:
 
     latency: Histogram
     retries: int = 0
-    _asked_at: dict[tuple[MemberKey, int, int], float] = attrs.field(factory=dict)
+    _sent_at: dict[tuple[MemberKey, int, int], float] = attrs.field(factory=dict)
 
-    def asked(self, graft: Graft, now: float) -> None:
+    def on_graft(self, graft: Graft, now: float) -> None:
         """Record an outgoing graft."""
-        sent_at = self._asked_at
+        sent_at = self._sent_at
         for entry in graft.entries:
             for first, _last in entry.ranges:
                 key = (entry.origin, entry.epoch, first)
                 if key in sent_at:
                     self.retries += 1
                     continue
-                if len(sent_at) >= ASKED_MAX:
+                if len(sent_at) >= PENDING_GRAFTS_MAX:
                     del sent_at[next(iter(sent_at))]
                 sent_at[key] = now
 
-    def came(self, origin: MemberKey, epoch: int, first: int, now: float) -> None:
+    def on_repair(self, origin: MemberKey, epoch: int, first: int, now: float) -> None:
         """Record a repair whose first sequence number is `first`."""
-        sent_at = self._asked_at.pop((origin, epoch, first), None)
+        sent_at = self._sent_at.pop((origin, epoch, first), None)
         if sent_at is not None:
             self.latency.observe(now - sent_at)
 

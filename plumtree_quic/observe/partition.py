@@ -15,15 +15,15 @@ import attrs
 
 from plumtree_quic.ids import NodeId
 
-TOGETHER_S = 60.0
+FAILURE_WINDOW_S = 60.0
 """Failures within this window are counted together."""
-FORGOTTEN_S = 1_800.0
+LOST_TTL_S = 1_800.0
 """A member that has not returned after this long is assumed to be permanently removed."""
 NAMES_MAX = 5
 
 
 @attrs.frozen
-class Lost:
+class Partition:
     """Members that failed together and have not returned.
 
     `known` counts lost and live members, including this node. `age_s` is the time since the first
@@ -38,16 +38,16 @@ class Lost:
         """Format the time of the first failure, given the current UTC time `wall`."""
         return f"since {wall - datetime.timedelta(seconds=self.age_s):%Y-%m-%d %H:%M} UTC"
 
-    def sentence(self, wall: datetime.datetime) -> str:
+    def describe(self, wall: datetime.datetime) -> str:
         """Describe which members are lost, and since when."""
         return (
             f"this node has lost {len(self.members)} of {self.known} members {self.since(wall)} "
-            f"({named(self.members)})"
+            f"({format_members(self.members)})"
         )
 
 
 @attrs.define(eq=False)
-class LostMembers:
+class PartitionDetector:
     """Tracks failed members, and marks them as lost once they make up half of the cluster.
 
     Members stay lost until they return or leave, or for LOST_TTL_S. Later failures are added as
@@ -57,67 +57,67 @@ class LostMembers:
     # Failure times, oldest first, of members that are not yet marked as lost and of those that are.
     _failed: dict[NodeId, float] = attrs.field(factory=dict)
     _lost: dict[NodeId, float] = attrs.field(factory=dict)
-    _is_told: bool = False
-    _forgotten: list[NodeId] = attrs.field(factory=list)
+    _is_reported: bool = False
+    _expired: list[NodeId] = attrs.field(factory=list)
 
     @property
     def count(self) -> int:
         """The number of lost members."""
         return len(self._lost)
 
-    def fail(self, node_id: NodeId, alive: int, now: float) -> None:
+    def on_failed(self, node_id: NodeId, alive: int, now: float) -> None:
         """Record a failure. `alive` is the number of remaining members, including this node."""
         self._failed[node_id] = now
-        self._drop_old(now)
+        self._expire(now)
         if len(self._failed) + len(self._lost) >= alive:
             self._lost.update(self._failed)
             self._failed.clear()
 
-    def come_back(self, node_id: NodeId) -> None:
+    def on_alive(self, node_id: NodeId) -> None:
         """Record that a member is alive again."""
         self._failed.pop(node_id, None)
         self._lost.pop(node_id, None)
 
-    def look(self, has_left: Callable[[NodeId], bool], now: float) -> None:
+    def prune(self, has_left: Callable[[NodeId], bool], now: float) -> None:
         """Drop failed members that turn out to have left, or that failed too long ago."""
         for node_id in [member for member in (*self._failed, *self._lost) if has_left(member)]:
-            self.come_back(node_id)
-        self._drop_old(now)
+            self.on_alive(node_id)
+        self._expire(now)
 
-    def now_lost(self, alive: int, now: float) -> Lost | None:
+    def current(self, alive: int, now: float) -> Partition | None:
         """Return the lost members, or None. `alive` includes this node."""
         if not self._lost:
             return None
         first = next(iter(self._lost.values()))
-        return Lost(tuple(self._lost), alive + len(self._lost), now - first)
+        return Partition(tuple(self._lost), alive + len(self._lost), now - first)
 
-    def news(self, lost: Lost | None, wall: datetime.datetime) -> tuple[str, str] | None:
+    def transition(self, lost: Partition | None, wall: datetime.datetime) -> tuple[str, str] | None:
         """Return (event, message) to log when a partition starts or ends, otherwise None."""
-        if self._is_told == (lost is not None):
+        if self._is_reported == (lost is not None):
             return None
-        self._is_told = lost is not None
+        self._is_reported = lost is not None
         if lost is not None:
-            self._forgotten.clear()
-            return "members.lost", lost.sentence(wall)
-        if self._forgotten:
-            minutes = f"{FORGOTTEN_S / 60:.0f} minutes"
+            self._expired.clear()
+            return "members.lost", lost.describe(wall)
+        if self._expired:
+            minutes = f"{LOST_TTL_S / 60:.0f} minutes"
             return (
                 "members.forgotten",
                 f"lost members did not return within {minutes} and are no longer counted: "
-                f"{named(self._forgotten)}",
+                f"{format_members(self._expired)}",
             )
         return "members.returned", "all lost members have returned or left"
 
-    def _drop_old(self, now: float) -> None:
-        while self._failed and now - next(iter(self._failed.values())) >= TOGETHER_S:
+    def _expire(self, now: float) -> None:
+        while self._failed and now - next(iter(self._failed.values())) >= FAILURE_WINDOW_S:
             del self._failed[next(iter(self._failed))]
-        while self._lost and now - next(iter(self._lost.values())) >= FORGOTTEN_S:
+        while self._lost and now - next(iter(self._lost.values())) >= LOST_TTL_S:
             node_id = next(iter(self._lost))
             del self._lost[node_id]
-            self._forgotten.append(node_id)
+            self._expired.append(node_id)
 
 
-def named(members: Sequence[NodeId]) -> str:
+def format_members(members: Sequence[NodeId]) -> str:
     """List the first NAMES_MAX members, and count the others."""
     more = len(members) - NAMES_MAX
     return ", ".join(members[:NAMES_MAX]) + (f" and {more} more" if more > 0 else "")

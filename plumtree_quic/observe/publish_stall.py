@@ -11,7 +11,7 @@ Bottleneck = Literal["seeds", "store", "members", "links"]
 
 
 @attrs.define(eq=False)
-class Stall:
+class PublishStall:
     """Tracks the waits since the last successful broadcast. Times are monotonic seconds.
 
     Attributes:
@@ -24,7 +24,7 @@ class Stall:
     _waiting: int = 0
     _ended_at: float = -inf
 
-    def begin_wait(self, cause: Bottleneck, now: float) -> None:
+    def start_wait(self, cause: Bottleneck, now: float) -> None:
         """Record that a call has started waiting."""
         if not self.seconds(now):
             self.since = now

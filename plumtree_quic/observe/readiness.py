@@ -10,67 +10,67 @@ from collections.abc import Iterator
 
 import attrs
 
-from plumtree_quic.observe.health import Facts
+from plumtree_quic.observe.health import NodeSnapshot
 
 # How long an isolated node is unready after it starts, and after it loses its last link. Estimates:
 # enough for a batch of nodes to start, and for a network switch to reboot.
-START_ALONE_S = 30.0
-LOST_ALONE_S = 60.0
+STARTUP_UNREADY_S = 30.0
+ISOLATED_UNREADY_S = 60.0
 # A node stays ready if its last link is replaced within this time.
-GAP_S = 2.0
+RECONNECT_GRACE_S = 2.0
 
 
-def judge(snapshot: Facts) -> tuple[str, ...]:
+def evaluate_readiness(snapshot: NodeSnapshot) -> tuple[str, ...]:
     """Return the reasons why the node is not ready, or an empty tuple if it is ready."""
-    return (*_certificate(snapshot), *_store(snapshot), *_company(snapshot))
+    return (*_certificate(snapshot), *_store(snapshot), *_connectivity(snapshot))
 
 
-def _certificate(snapshot: Facts) -> Iterator[str]:
+def _certificate(snapshot: NodeSnapshot) -> Iterator[str]:
     if snapshot.wall < snapshot.not_before:
         yield f"this node's certificate is not valid before {snapshot.not_before}"
     if snapshot.wall > snapshot.not_after:
         yield f"this node's certificate expired at {snapshot.not_after}"
-    if snapshot.why_revoked:
+    if snapshot.revocation_reason:
         yield "this node's certificate is revoked, or denied by its own policy"
-    if snapshot.ca_fault:
-        yield f"this node's certificate no longer chains to a trusted CA: {snapshot.ca_fault}"
+    if snapshot.ca_error:
+        yield f"this node's certificate no longer chains to a trusted CA: {snapshot.ca_error}"
 
 
-def _store(snapshot: Facts) -> Iterator[str]:
+def _store(snapshot: NodeSnapshot) -> Iterator[str]:
     if snapshot.store_failing:
         yield f"publishing is disabled, because the store is not writable: {snapshot.store_failing}"
 
 
-def _company(snapshot: Facts) -> Iterator[str]:
+def _connectivity(snapshot: NodeSnapshot) -> Iterator[str]:
     if snapshot.links:
         if snapshot.is_syncing:
             yield "the member list is still being fetched"
         return
     if snapshot.is_joining:
         yield "still joining: no seed has answered yet"
-    elif snapshot.seed_refusal:
+    elif snapshot.seed_rejection:
         # No time limit: a seed is alive, so this node is neither the first member nor the last.
         yield (
             f"isolated: none of {snapshot.seeds} seeds accepts this node "
-            f"(last: {snapshot.seed_refusal})"
+            f"(last: {snapshot.seed_rejection})"
         )
     elif snapshot.was_linked:
-        if snapshot.met and GAP_S <= snapshot.alone_s < LOST_ALONE_S:
+        if snapshot.known_members and RECONNECT_GRACE_S <= snapshot.isolated_s < ISOLATED_UNREADY_S:
             yield (
-                f"all {snapshot.met} other members are unreachable; this node becomes "
-                f"ready again after {LOST_ALONE_S:.0f} s alone, since it may be the last one"
+                f"all {snapshot.known_members} other members are unreachable; this node becomes "
+                f"ready again after {ISOLATED_UNREADY_S:.0f} s alone, since it may be the last one"
             )
     elif (
-        snapshot.met or (snapshot.seeds and not snapshot.is_seed)
-    ) and snapshot.alone_s < START_ALONE_S:
+        snapshot.known_members or (snapshot.seeds and not snapshot.is_seed)
+    ) and snapshot.isolated_s < STARTUP_UNREADY_S:
         yield (
             "no other member has responded yet; this node becomes ready "
-            f"{START_ALONE_S:.0f} s after startup, since it may be the first member"
+            f"{STARTUP_UNREADY_S:.0f} s after startup, since it may be the first member"
         )
 
 
 @attrs.define
-class Company:
+class IsolationTracker:
     """Tracks how long a node has had no link to a live member.
 
     Attributes:
@@ -81,7 +81,7 @@ class Company:
     since: float
     was_linked: bool = False
 
-    def look(self, links: int, now: float) -> float:
+    def update(self, links: int, now: float) -> float:
         """Return the seconds since the node last had a link, or 0 if it has one."""
         if links:
             self.since, self.was_linked = now, True

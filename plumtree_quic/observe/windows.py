@@ -15,7 +15,7 @@ STEPS = 12
 
 
 @attrs.define(eq=False)
-class Recent:
+class CounterWindow:
     """Measures how much counters have grown in roughly the last `window_s` seconds.
 
     Incrementing a counter costs nothing extra: `sample` takes periodic snapshots, and `growth`
@@ -23,16 +23,16 @@ class Recent:
     """
 
     window_s: float
-    began_at: float
-    _before: Mapping[str, int] = attrs.field(factory=dict)
-    _looks: deque[tuple[float, Mapping[str, int]]] = attrs.field(factory=deque)
+    started_at: float
+    _baseline: Mapping[str, int] = attrs.field(factory=dict)
+    _samples: deque[tuple[float, Mapping[str, int]]] = attrs.field(factory=deque)
 
-    def look(self, counters: Mapping[str, int], now: float) -> None:
+    def sample(self, counters: Mapping[str, int], now: float) -> None:
         """Take a snapshot if one is due. Call this at least STEPS times per window."""
-        last = self._looks[-1][0] if self._looks else self.began_at
+        last = self._samples[-1][0] if self._samples else self.started_at
         if now - last >= self.window_s / STEPS:
-            self._looks.append((now, counters))
-        self._move_on(now)
+            self._samples.append((now, counters))
+        self._slide(now)
 
     def growth(self, counters: Mapping[str, int], now: float) -> tuple[dict[str, int], float]:
         """Return each counter's growth, and the length of the period in seconds.
@@ -40,15 +40,15 @@ class Recent:
         The period is up to one step longer than the window, or shorter just after startup. A
         counter that was reset reports no growth.
         """
-        self._move_on(now)
+        self._slide(now)
         grown = {
-            name: max(0, count - self._before.get(name, 0)) for name, count in counters.items()
+            name: max(0, count - self._baseline.get(name, 0)) for name, count in counters.items()
         }
-        return grown, now - self.began_at
+        return grown, now - self.started_at
 
-    def _move_on(self, now: float) -> None:
-        while self._looks and now - self._looks[0][0] >= self.window_s:
-            self.began_at, self._before = self._looks.popleft()
+    def _slide(self, now: float) -> None:
+        while self._samples and now - self._samples[0][0] >= self.window_s:
+            self.started_at, self._baseline = self._samples.popleft()
 
 
 @attrs.define(eq=False)
@@ -59,7 +59,7 @@ class Peak:
     # A monotonic queue: a value followed by a larger one can never be the maximum again.
     _values: deque[tuple[float, float]] = attrs.field(factory=deque)
 
-    def note(self, value: float, now: float) -> None:
+    def observe(self, value: float, now: float) -> None:
         """Add a value."""
         while self._values and self._values[-1][1] <= value:
             self._values.pop()
@@ -73,19 +73,19 @@ class Peak:
 
 
 @attrs.define(eq=False)
-class Noted:
+class RecentNodes:
     """The nodes that were added in the last `window_s` seconds."""
 
     window_s: float
-    _noted_at: dict[NodeId, float] = attrs.field(factory=dict)
+    _added_at: dict[NodeId, float] = attrs.field(factory=dict)
 
-    def note(self, node_id: NodeId, now: float) -> None:
+    def add(self, node_id: NodeId, now: float) -> None:
         """Add a node, or refresh its timestamp."""
-        self._noted_at.pop(node_id, None)
-        self._noted_at[node_id] = now
+        self._added_at.pop(node_id, None)
+        self._added_at[node_id] = now
 
     def nodes(self, now: float) -> tuple[NodeId, ...]:
         """Return the nodes, least recently added first."""
-        while self._noted_at and now - next(iter(self._noted_at.values())) >= self.window_s:
-            del self._noted_at[next(iter(self._noted_at))]
-        return tuple(self._noted_at)
+        while self._added_at and now - next(iter(self._added_at.values())) >= self.window_s:
+            del self._added_at[next(iter(self._added_at))]
+        return tuple(self._added_at)

@@ -7,7 +7,7 @@ counters, logs and traces from them.
 import attrs
 
 from plumtree_quic.ids import MemberKey, NodeId
-from plumtree_quic.messages import Ack, Bundle, Chunk, Gossip, Message, Ping, Range, Record
+from plumtree_quic.messages import Ack, Bundle, Chunk, Frame, Gossip, Ping, Range, Record
 
 # --- commands -------------------------------------------------------------------------------------
 
@@ -17,7 +17,7 @@ class Send:
     """Queue `message` on the link to `peer`, on the lane given by LANE_OF."""
 
     peer: NodeId
-    message: Message
+    message: Frame
 
 
 @attrs.frozen
@@ -29,7 +29,7 @@ class Push:
 
 
 @attrs.frozen
-class Serve:
+class RepairFromStore:
     """Retransmit these ranges from the store to `peer`, whenever its sync lane is writable."""
 
     peer: NodeId
@@ -47,7 +47,7 @@ class SendDatagram:
 
 
 @attrs.frozen
-class Link:
+class Connect:
     """Keep a link to `peer` open for the overlay, dialing it if necessary."""
 
     peer: NodeId
@@ -55,14 +55,14 @@ class Link:
 
 
 @attrs.frozen
-class Unlink:
+class Disconnect:
     """Release the link to `peer`. It closes once the peer no longer wants it either."""
 
     peer: NodeId
 
 
 @attrs.frozen
-class Relink:
+class Reconnect:
     """Redial `peer`, because the link has failed but the peer is probably alive.
 
     The old link stays in use until the new one is up.
@@ -72,14 +72,14 @@ class Relink:
 
 
 @attrs.frozen
-class TurnAway:
+class Shed:
     """Close the link to `peer` with OVERLOADED, because one side has no capacity for it.
 
     `too_many_instances` is set if the peer's identity has exceeded its instance limit.
     """
 
     peer: NodeId
-    is_surplus: bool = False
+    too_many_instances: bool = False
 
 
 @attrs.frozen
@@ -125,12 +125,12 @@ class FloorMoved:
 
 
 @attrs.frozen
-class Greeted:
+class BaselineSet:
     """The join baseline is set. From now on, the node fetches every newer message it misses."""
 
 
 @attrs.frozen
-class Forgotten:
+class EpochExpired:
     """This epoch has expired and its stream is closed."""
 
     origin: MemberKey
@@ -138,7 +138,7 @@ class Forgotten:
 
 
 @attrs.frozen
-class OriginForgotten:
+class OriginExpired:
     """This origin has been gone long enough to expire, along with all its epochs."""
 
     origin: MemberKey
@@ -158,7 +158,7 @@ class Covered:
 
 
 @attrs.frozen
-class LeftBehind:
+class MemberLagging:
     """This node stopped waiting for `node_id`, which has lagged behind for too long."""
 
     node_id: NodeId
@@ -296,20 +296,20 @@ Effect = (
     Send
     | Push
     | SendDatagram
-    | Serve
-    | Link
-    | Unlink
-    | Relink
-    | TurnAway
+    | RepairFromStore
+    | Connect
+    | Disconnect
+    | Reconnect
+    | Shed
     | DialSeed
     | Deliver
     | Skipped
     | FloorMoved
-    | Greeted
-    | Forgotten
-    | OriginForgotten
+    | BaselineSet
+    | EpochExpired
+    | OriginExpired
     | Covered
-    | LeftBehind
+    | MemberLagging
     | CaughtUp
     | FellBehind
     | PeerPromoted

@@ -7,9 +7,9 @@ lossy path.
 LOSS_MAX = 0.9
 """Cap on the loss rate used for the cost. A link that loses more is treated as unresponsive."""
 # Minimum packets per loss sample; fewer are too noisy. An idle link sends about one per second.
-LOOK_PACKETS = 32
+SAMPLE_PACKETS_MIN = 32
 # EWMA weight of a new sample. For comparison, RFC 9002 uses 1/8 for the RTT.
-LOOK_SHARE = 1 / 4
+SAMPLE_WEIGHT = 1 / 4
 
 
 class LossMeter:
@@ -20,20 +20,20 @@ class LossMeter:
     """
 
     def __init__(self) -> None:
-        self.share = 0.0
+        self.loss_rate = 0.0
         self._sent = self._lost = 0
 
-    def look(self, sent: int, lost: int) -> float:
+    def update(self, sent: int, lost: int) -> float:
         """Update and return `loss_rate`, given the path's cumulative packet counts."""
         packets = sent - self._sent
-        if packets >= LOOK_PACKETS:
+        if packets >= SAMPLE_PACKETS_MIN:
             sample = min(1.0, (lost - self._lost) / packets)
-            self.share += (sample - self.share) * LOOK_SHARE
+            self.loss_rate += (sample - self.loss_rate) * SAMPLE_WEIGHT
             self._sent, self._lost = sent, lost
-        return self.share
+        return self.loss_rate
 
 
-def crossing_s(rtt_s: float, pto_s: float, loss: float) -> float:
+def expected_latency_s(rtt_s: float, pto_s: float, loss: float) -> float:
     """Return the mean one-way latency of a frame, in seconds.
 
     This is half the RTT plus one probe timeout (RFC 9002, section 6.2) per retransmission. A frame

@@ -42,15 +42,15 @@ KINDS: dict[str, str] = {
 }
 """The event kinds, with their descriptions for the dashboard."""
 
-INTENDED = frozenset({"credentials.rotated", "policy.changed"})
+OPERATOR_EVENTS = frozenset({"credentials.rotated", "policy.changed"})
 """Events caused by the operator, which are not logged as warnings."""
 
-PER_MINUTE = 10
+RECORDS_PER_MINUTE = 10
 SOURCES_MAX = 4_096
 TEXT_CHARACTERS_MAX = 300
 # Evidence is useless if truncated. The signature of the largest RSA key takes 1,024 characters.
-PROOF_CHARACTERS_MAX = 8_192
-_PROOFS = frozenset({"header", "signature", "held_header", "held_signature"})
+EVIDENCE_CHARACTERS_MAX = 8_192
+_EVIDENCE_FIELDS = frozenset({"header", "signature", "held_header", "held_signature"})
 FILE_BYTES_MAX = 16 << 20
 
 
@@ -68,7 +68,7 @@ class SecurityRecord:
     fields: Mapping[str, str | int | float | bool | None]
     suppressed: int = 0
 
-    def line(self) -> str:
+    def to_json(self) -> str:
         """Return the record as one line of JSON."""
         record = {"at_ms": self.at_ms, "kind": self.kind, **self.fields}
         if self.suppressed:
@@ -77,12 +77,12 @@ class SecurityRecord:
 
 
 @attrs.define
-class _Source:
-    told: deque[float] = attrs.field(factory=deque)
+class _SourceLimiter:
+    recent: deque[float] = attrs.field(factory=deque)
     suppressed: int = 0
 
 
-class Audit:
+class AuditLog:
     """Rate-limits security events and optionally writes them to a file.
 
     Args:
@@ -93,48 +93,48 @@ class Audit:
     def __init__(self, path: Path | None, wall_ms: Callable[[], int]) -> None:
         self._path = path
         self._wall_ms = wall_ms
-        self._sources: OrderedDict[tuple[str, str], _Source] = OrderedDict()
+        self._limiters: OrderedDict[tuple[str, str], _SourceLimiter] = OrderedDict()
         self.suppressed = 0
         self.write_errors = 0
         if path is not None:
             # Fail at startup if the file is not writable, rather than at the first event.
             self._append(path, b"")
 
-    def note(self, kind: str, fields: Mapping[str, object], now: float) -> SecurityRecord | None:
+    def record(self, kind: str, fields: Mapping[str, object], now: float) -> SecurityRecord | None:
         """Write and return the record for an event, or return None if it is rate-limited."""
         assert kind in KINDS, kind
-        source = self._source(kind, fields)
-        recent = source.told
+        source = self._limiter_for(kind, fields)
+        recent = source.recent
         while recent and recent[0] <= now - 60.0:
             recent.popleft()
-        if len(recent) >= PER_MINUTE:
+        if len(recent) >= RECORDS_PER_MINUTE:
             source.suppressed += 1
             self.suppressed += 1
             return None
         recent.append(now)
-        sanitized = {str(name): _plain(name, value) for name, value in fields.items()}
+        sanitized = {str(name): _sanitize(name, value) for name, value in fields.items()}
         record = SecurityRecord(kind, self._wall_ms(), sanitized, source.suppressed)
         source.suppressed = 0
         if self._path is not None:
             try:
-                self._append(self._path, record.line().encode() + b"\n")
+                self._append(self._path, record.to_json().encode() + b"\n")
             except OSError:
                 # A full disk must not stop the node. The logger and delegate still get the event.
                 self.write_errors += 1
         return record
 
-    def _source(self, kind: str, fields: Mapping[str, object]) -> _Source:
+    def _limiter_for(self, kind: str, fields: Mapping[str, object]) -> _SourceLimiter:
         peer = next((fields[name] for name in ("peer", "origin", "address") if name in fields), "")
         # Ignore the port, which changes with every attempt.
         text = str(peer)
         key = (kind, text.rpartition(":")[0] if "//" not in text and ":" in text else text)
-        source = self._sources.get(key)
+        source = self._limiters.get(key)
         if source is None:
-            source = self._sources[key] = _Source()
-            if len(self._sources) > SOURCES_MAX:
-                self._sources.popitem(last=False)
+            source = self._limiters[key] = _SourceLimiter()
+            if len(self._limiters) > SOURCES_MAX:
+                self._limiters.popitem(last=False)
         else:
-            self._sources.move_to_end(key)
+            self._limiters.move_to_end(key)
         return source
 
     def _append(self, path: Path, line: bytes) -> None:
@@ -150,8 +150,8 @@ class Audit:
             os.close(descriptor)
 
 
-def _plain(name: str, value: object) -> str | int | float | bool | None:
+def _sanitize(name: str, value: object) -> str | int | float | bool | None:
     if value is None or isinstance(value, bool | int | float):
         return value
-    limit = PROOF_CHARACTERS_MAX if name in _PROOFS else TEXT_CHARACTERS_MAX
+    limit = EVIDENCE_CHARACTERS_MAX if name in _EVIDENCE_FIELDS else TEXT_CHARACTERS_MAX
     return ascii(str(value))[1:-1][:limit]

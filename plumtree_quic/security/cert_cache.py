@@ -19,7 +19,7 @@ from cryptography import x509
 from cryptography.hazmat.primitives import serialization
 
 from plumtree_quic.ids import MemberKey, NodeId, member_key
-from plumtree_quic.messages import Bundle, Fact, Record, SignatureAlgorithm
+from plumtree_quic.messages import Bundle, Record, SignatureAlgorithm, StateUpdate
 from plumtree_quic.security.credentials import Credentials
 from plumtree_quic.security.identity import (
     CheckFailed,
@@ -30,11 +30,17 @@ from plumtree_quic.security.identity import (
     parse_identity,
     public_key_of,
 )
-from plumtree_quic.security.signatures import Kind, context, fact_kind, key_id_of, verify
+from plumtree_quic.security.signatures import (
+    SignatureKind,
+    key_id_of,
+    signing_context,
+    update_kind,
+    verify,
+)
 
-AHEAD_MS = 60_000
+CLOCK_SKEW_MS = 60_000
 """How far a signing time may be ahead of the local clock."""
-LIFE_MS = 24 * 3600 * 1000
+LIFETIME_MS = 24 * 3600 * 1000
 """The lifetime of a record or state update. Nodes renew theirs twice per lifetime."""
 KEYS_MAX = 16_384
 """The cache capacity: 10,000 members plus recent rotations, at about 8 KB per certificate."""
@@ -42,15 +48,15 @@ KEYS_PER_IDENTITY_MAX = 1_000
 """Stops one identity from evicting all others. Certificates of live members do not count. The limit
 still lets all instances rotate at once while older messages are in flight."""
 # Grace period for messages that arrive after the retention window.
-KEEP_EXTRA_S = 60.0
+RETENTION_GRACE_S = 60.0
 # A store may keep a bundle 5% beyond its retention, and checks the signer on every replay.
-KEEP_SHARE = 1.1
-_AHEAD_S = AHEAD_MS // 1000
+RETENTION_FACTOR = 1.1
+_CLOCK_SKEW_S = CLOCK_SKEW_MS // 1000
 # `used_at` of a local certificate, until the first `expire` call after it has been replaced.
-_UNTIL_NOW = float("inf")
+_IN_USE = float("inf")
 
 
-class Verdict(Enum):
+class SignatureVerdict(Enum):
     """The result of checking a signed message. The values appear in logs and close reasons."""
 
     GOOD = "good"
@@ -67,11 +73,11 @@ class Verdict(Enum):
     @property
     def is_strike(self) -> bool:
         """Whether this verdict proves misbehavior: no honest peer forwards such a message."""
-        return self is Verdict.BAD_SIGNATURE
+        return self is SignatureVerdict.BAD_SIGNATURE
 
 
 @attrs.define(eq=False)
-class _Span:
+class _PathSpan:
     """A certification path and the period for which it holds.
 
     Attributes:
@@ -87,7 +93,7 @@ class _Span:
 
 
 @attrs.define(eq=False)
-class Key:
+class CachedCertificate:
     """A cached signing certificate.
 
     Attributes:
@@ -106,7 +112,7 @@ class Key:
     not_before_s: int
     not_after_s: int
     generation: int = 0
-    spans: list[_Span] = attrs.field(factory=list, repr=False)
+    spans: list[_PathSpan] = attrs.field(factory=list, repr=False)
     used_at: float = 0.0
 
 
@@ -129,10 +135,10 @@ class KeyCounters:
     keys_unsigned: int = 0
 
 
-_COUNTER_OF = {verdict: f"keys_{verdict.name.lower()}" for verdict in Verdict}
+_COUNTER_BY_VERDICT = {verdict: f"keys_{verdict.name.lower()}" for verdict in SignatureVerdict}
 
 
-class KeyRing:
+class CertificateCache:
     """Caches signing certificates and checks signed messages against them.
 
     Args:
@@ -152,22 +158,22 @@ class KeyRing:
         is_revoked: Callable[[Sequence[x509.Certificate], NodeId], bool] | None = None,
     ) -> None:
         self._wall_ms = wall_ms
-        self._retention_ms = int(retention_s * 1000) + AHEAD_MS
-        self._keep_s = retention_s * KEEP_SHARE + KEEP_EXTRA_S
+        self._retention_ms = int(retention_s * 1000) + CLOCK_SKEW_MS
+        self._ttl_s = retention_s * RETENTION_FACTOR + RETENTION_GRACE_S
         self._is_revoked = is_revoked
         # In LRU order, oldest first. The second index enforces the limit per identity.
-        self._keys: OrderedDict[bytes, Key] = OrderedDict()
-        self._of_member: dict[MemberKey, list[Key]] = {}
-        self._kept: Collection[bytes] = ()
+        self._keys: OrderedDict[bytes, CachedCertificate] = OrderedDict()
+        self._by_member: dict[MemberKey, list[CachedCertificate]] = {}
+        self._pinned: Collection[bytes] = ()
         self.counters = KeyCounters()
         self._generation = 0
-        self._context: dict[Kind, bytes] = {}
-        self._own = b""
-        self.use(credentials)
+        self._context: dict[SignatureKind, bytes] = {}
+        self._local_key_id = b""
+        self.set_credentials(credentials)
 
     # --- trust ------------------------------------------------------------------------------------
 
-    def use(self, credentials: Credentials) -> None:
+    def set_credentials(self, credentials: Credentials) -> None:
         """Switch to new trust anchors or a new local certificate. All chains are revalidated.
 
         The previous local certificate stays cached for messages that are still in flight.
@@ -177,15 +183,16 @@ class KeyRing:
         """
         self._credentials = credentials
         local = self._parse((credentials.leaf_der, *credentials.chain_der))
-        local.used_at = _UNTIL_NOW
+        local.used_at = _IN_USE
         self._context = {
-            kind: context(kind, credentials.trust_domain, credentials.cluster) for kind in Kind
+            kind: signing_context(kind, credentials.trust_domain, credentials.cluster)
+            for kind in SignatureKind
         }
         self._generation += 1
-        self._own = local.key_id
-        self._keep(local)
+        self._local_key_id = local.key_id
+        self._insert(local)
 
-    def judge_again(self) -> None:
+    def invalidate_revocation(self) -> None:
         """Discard the cached revocation status of every path."""
         for key in self._keys.values():
             for span in key.spans:
@@ -193,7 +200,7 @@ class KeyRing:
 
     # --- certificates ---------------------------------------------------------------------------
 
-    def offer(self, chain: Sequence[bytes], now: float) -> bool:
+    def add_chain(self, chain: Sequence[bytes], now: float) -> bool:
         """Cache a peer's chain (leaf first) if it is valid. Return whether the leaf is now cached.
 
         The validity period is checked per signature rather than here, because bundles outlive their
@@ -201,19 +208,19 @@ class KeyRing:
         intermediates.
         """
         cached = self._keys.get(key_id_of(chain[0])) if chain else None
-        if cached is not None and (cached.chain == tuple(chain) or self._is_useful(cached)):
+        if cached is not None and (cached.chain == tuple(chain) or self._has_usable_path(cached)):
             self._touch(cached, now)
             return True
         try:
             key = self._parse(tuple(chain))
         except CheckFailed:
             return False
-        span = self._latest_path(key)
+        span = self._latest_span(key)
         if span is None or (cached is not None and self._revoked(key, span)):
             return cached is not None
-        key.chain = (chain[0], *self._worth_keeping(key, span.path))
+        key.chain = (chain[0], *self._prune_intermediates(key, span.path))
         key.used_at = now
-        self._keep(key)
+        self._insert(key)
         return True
 
     def chain(self, key_id: bytes) -> tuple[bytes, ...] | None:
@@ -224,10 +231,10 @@ class KeyRing:
     def path_of(self, key_id: bytes) -> tuple[x509.Certificate, ...]:
         """Return the path from this certificate to a trust anchor, or () if none is known."""
         key = self._keys.get(key_id)
-        span = self._latest_path(key) if key is not None else None
+        span = self._latest_span(key) if key is not None else None
         return span.path if span is not None else ()
 
-    def name_of(self, key_id: bytes) -> NodeId | None:
+    def identity_of(self, key_id: bytes) -> NodeId | None:
         """Return the identity in this certificate, or None if it is not cached."""
         key = self._keys.get(key_id)
         return key.node_id if key is not None else None
@@ -238,36 +245,38 @@ class KeyRing:
         The local certificate and those in `pinned`, which signed the records of live members, are
         never evicted.
         """
-        self._kept = pinned
+        self._pinned = pinned
         for key in list(self._keys.values()):
-            if key.used_at == _UNTIL_NOW:
-                if key.key_id != self._own:
+            if key.used_at == _IN_USE:
+                if key.key_id != self._local_key_id:
                     key.used_at = now
-            elif key.used_at + self._keep_s <= now and not self._stays(key):
-                self._forget(key)
+            elif key.used_at + self._ttl_s <= now and not self._is_pinned(key):
+                self._evict(key)
 
     def __len__(self) -> int:
         return len(self._keys)
 
-    def _parse(self, chain: tuple[bytes, ...]) -> Key:
+    def _parse(self, chain: tuple[bytes, ...]) -> CachedCertificate:
         """Apply steps 4, 5 and 10 of identity.CHECKS. Raises CheckFailed."""
         certificates = parse_certificates(chain)
         leaf = certificates[0]
         public_key = public_key_of(leaf)
         check_key(public_key)
         node_id = parse_identity(leaf, self._credentials.trust_domain)
-        return Key(
+        return CachedCertificate(
             key_id=key_id_of(chain[0]),
             node_id=node_id,
             member=member_key(node_id),
             public_key=public_key,
             chain=chain,
             certificates=tuple(certificates),
-            not_before_s=_seconds(leaf.not_valid_before_utc),
-            not_after_s=_seconds(leaf.not_valid_after_utc),
+            not_before_s=_unix_seconds(leaf.not_valid_before_utc),
+            not_after_s=_unix_seconds(leaf.not_valid_after_utc),
         )
 
-    def _worth_keeping(self, key: Key, path: tuple[x509.Certificate, ...]) -> list[bytes]:
+    def _prune_intermediates(
+        self, key: CachedCertificate, path: tuple[x509.Certificate, ...]
+    ) -> list[bytes]:
         """Drop intermediates that are neither on `path` nor issued by a trusted CA.
 
         Off-path ones let other nodes reach their own anchors during a CA rollover. Returns DER.
@@ -285,52 +294,52 @@ class KeyRing:
 
     # --- eviction ---------------------------------------------------------------------------------
 
-    def _touch(self, key: Key, now: float) -> None:
-        if key.key_id != self._own:
+    def _touch(self, key: CachedCertificate, now: float) -> None:
+        if key.key_id != self._local_key_id:
             key.used_at = now
         self._keys.move_to_end(key.key_id)
 
-    def _keep(self, key: Key) -> None:
+    def _insert(self, key: CachedCertificate) -> None:
         previous = self._keys.get(key.key_id)
         if previous is not None:
             self._remove(previous)
-        siblings = self._of_member.get(key.member, ())
+        siblings = self._by_member.get(key.member, ())
         if len(siblings) >= KEYS_PER_IDENTITY_MAX:
-            evictable = [sibling for sibling in siblings if not self._stays(sibling)]
+            evictable = [sibling for sibling in siblings if not self._is_pinned(sibling)]
             if len(evictable) >= KEYS_PER_IDENTITY_MAX:
-                self._forget(min(evictable, key=lambda sibling: sibling.used_at))
+                self._evict(min(evictable, key=lambda sibling: sibling.used_at))
         self._keys[key.key_id] = key
-        self._of_member.setdefault(key.member, []).append(key)
+        self._by_member.setdefault(key.member, []).append(key)
         self.counters.keys_learnt += 1
         if len(self._keys) > KEYS_MAX:
-            self._make_room()
+            self._evict_oldest()
 
-    def _make_room(self) -> None:
+    def _evict_oldest(self) -> None:
         """Evict the least recently used certificate that is not pinned."""
         for _ in range(len(self._keys)):
             key = next(iter(self._keys.values()))
-            if not self._stays(key):
-                self._forget(key)
+            if not self._is_pinned(key):
+                self._evict(key)
                 return
             self._keys.move_to_end(key.key_id)
 
-    def _stays(self, key: Key) -> bool:
-        return key.key_id == self._own or key.key_id in self._kept
+    def _is_pinned(self, key: CachedCertificate) -> bool:
+        return key.key_id == self._local_key_id or key.key_id in self._pinned
 
-    def _forget(self, key: Key) -> None:
+    def _evict(self, key: CachedCertificate) -> None:
         self._remove(key)
         self.counters.keys_forgotten += 1
 
-    def _remove(self, key: Key) -> None:
+    def _remove(self, key: CachedCertificate) -> None:
         del self._keys[key.key_id]
-        siblings = self._of_member[key.member]
+        siblings = self._by_member[key.member]
         siblings.remove(key)
         if not siblings:
-            del self._of_member[key.member]
+            del self._by_member[key.member]
 
     # --- path validation --------------------------------------------------------------------------
 
-    def _span_at(self, key: Key, at_s: int) -> _Span:
+    def _span_at(self, key: CachedCertificate, at_s: int) -> _PathSpan:
         """Return the path at time `at_s` (step 9), cached until the trust anchors change.
 
         The result can only change when one of the certificates becomes valid or expires.
@@ -350,9 +359,9 @@ class KeyRing:
         except CheckFailed:
             path = ()
         certs = (leaf, *issuers, *anchors)
-        boundaries = [_seconds(item.not_valid_before_utc) for item in certs]
-        boundaries += [_seconds(item.not_valid_after_utc) + 1 for item in certs]
-        span = _Span(
+        boundaries = [_unix_seconds(item.not_valid_before_utc) for item in certs]
+        boundaries += [_unix_seconds(item.not_valid_after_utc) + 1 for item in certs]
+        span = _PathSpan(
             max((item for item in boundaries if item <= at_s), default=at_s),
             min((item for item in boundaries if item > at_s), default=at_s + 1) - 1,
             path,
@@ -360,12 +369,12 @@ class KeyRing:
         key.spans.append(span)
         return span
 
-    def _latest_path(self, key: Key) -> _Span | None:
+    def _latest_span(self, key: CachedCertificate) -> _PathSpan | None:
         """Return the most recent span with a valid path, or None if there has never been one."""
-        until_s = min(self._wall_ms() // 1000 + _AHEAD_S, key.not_after_s)
+        until_s = min(self._wall_ms() // 1000 + _CLOCK_SKEW_S, key.not_after_s)
         ends = {until_s}
         for cert in (*key.certificates[1:], *self._credentials.anchors):
-            end_s = _seconds(cert.not_valid_after_utc)
+            end_s = _unix_seconds(cert.not_valid_after_utc)
             if key.not_before_s <= end_s < until_s:
                 ends.add(end_s)
         for end_s in sorted(ends, reverse=True):
@@ -374,11 +383,11 @@ class KeyRing:
                 return span
         return None
 
-    def _is_useful(self, key: Key) -> bool:
-        span = self._latest_path(key)
+    def _has_usable_path(self, key: CachedCertificate) -> bool:
+        span = self._latest_span(key)
         return span is not None and not self._revoked(key, span)
 
-    def _revoked(self, key: Key, span: _Span) -> bool:
+    def _revoked(self, key: CachedCertificate, span: _PathSpan) -> bool:
         if self._is_revoked is None:
             return False
         if span.revoked is None:
@@ -387,81 +396,81 @@ class KeyRing:
 
     # --- signature checks -------------------------------------------------------------------------
 
-    def check_bundle(self, bundle: Bundle, now: float) -> Verdict:
+    def check_bundle(self, bundle: Bundle, now: float) -> SignatureVerdict:
         """Check that a bundle was signed by its origin, within the retention window."""
         oldest_ms = self._wall_ms() - self._retention_ms
-        return self._counted(self._check(bundle, Kind.BUNDLE, bundle.origin, oldest_ms, now))
+        return self._count(self._check(bundle, SignatureKind.BUNDLE, bundle.origin, oldest_ms, now))
 
-    def check_fact(self, update: Fact, now: float) -> Verdict:
+    def check_update(self, update: StateUpdate, now: float) -> SignatureVerdict:
         """Check that a state update was signed by its declared signer, within LIFETIME_MS."""
-        oldest_ms = self._wall_ms() - LIFE_MS - AHEAD_MS
-        kind = fact_kind(update.state)
-        return self._counted(self._check(update, kind, update.signer, oldest_ms, now))
+        oldest_ms = self._wall_ms() - LIFETIME_MS - CLOCK_SKEW_MS
+        kind = update_kind(update.state)
+        return self._count(self._check(update, kind, update.signer, oldest_ms, now))
 
-    def check_record(self, record: Record, now: float) -> Verdict:
+    def check_record(self, record: Record, now: float) -> SignatureVerdict:
         """Check that a record was signed by its subject, with the certificate that it embeds."""
-        return self._counted(self._check_record(record, now))
+        return self._count(self._check_record(record, now))
 
-    def _check_record(self, record: Record, now: float) -> Verdict:
+    def _check_record(self, record: Record, now: float) -> SignatureVerdict:
         if record.algorithm is SignatureAlgorithm.NONE:
-            return Verdict.UNSIGNED
+            return SignatureVerdict.UNSIGNED
         if not record.chain or key_id_of(record.chain[0]) != record.key_id:
-            return Verdict.UNTRUSTED
+            return SignatureVerdict.UNTRUSTED
         wall_ms = self._wall_ms()
         if record.valid_until < wall_ms:
-            return Verdict.TOO_OLD
-        if not self.offer(record.chain, now):
-            return Verdict.UNTRUSTED
-        oldest_ms = wall_ms - LIFE_MS - AHEAD_MS
-        return self._check(record, Kind.RECORD, member_key(record.node_id), oldest_ms, now)
+            return SignatureVerdict.TOO_OLD
+        if not self.add_chain(record.chain, now):
+            return SignatureVerdict.UNTRUSTED
+        oldest_ms = wall_ms - LIFETIME_MS - CLOCK_SKEW_MS
+        return self._check(record, SignatureKind.RECORD, member_key(record.node_id), oldest_ms, now)
 
     def _check(
         self,
-        signed: Bundle | Fact | Record,
-        kind: Kind,
+        signed: Bundle | StateUpdate | Record,
+        kind: SignatureKind,
         claimed_signer: MemberKey,
         oldest_ms: int,
         now: float,
-    ) -> Verdict:
+    ) -> SignatureVerdict:
         # Run the cheap checks first, so that most rejections need no signature verification.
         if signed.algorithm is SignatureAlgorithm.NONE:
-            return Verdict.UNSIGNED
+            return SignatureVerdict.UNSIGNED
         if signed.signed_at < oldest_ms:
-            return Verdict.TOO_OLD
-        if signed.signed_at > self._wall_ms() + AHEAD_MS:
-            return Verdict.TOO_NEW
+            return SignatureVerdict.TOO_OLD
+        if signed.signed_at > self._wall_ms() + CLOCK_SKEW_MS:
+            return SignatureVerdict.TOO_NEW
         key = self._keys.get(signed.key_id)
         if key is None:
-            return Verdict.UNKNOWN_KEY
+            return SignatureVerdict.UNKNOWN_KEY
         member = key.member
         if signed.instance:
             # One certificate covers all instances of its identity.
             member = member_key(key.node_id.with_instance(signed.instance))
         if member != claimed_signer:
-            return Verdict.UNTRUSTED
+            return SignatureVerdict.UNTRUSTED
         at_s = signed.signed_at // 1000
         # A signature can predate its certificate if the signer's clock is slightly behind the CA's.
         span = self._span_at(key, min(max(at_s, key.not_before_s), key.not_after_s))
         if self._revoked(key, span):
-            return Verdict.REVOKED
-        if not key.not_before_s - _AHEAD_S <= at_s <= key.not_after_s:
-            return Verdict.OUT_OF_DATES
+            return SignatureVerdict.REVOKED
+        if not key.not_before_s - _CLOCK_SKEW_S <= at_s <= key.not_after_s:
+            return SignatureVerdict.OUT_OF_DATES
         if not span.path:
-            return Verdict.UNTRUSTED
+            return SignatureVerdict.UNTRUSTED
         self.counters.keys_signatures_checked += 1
         header, body = signed.signed_parts
         if not verify(
             key.public_key, signed.algorithm, self._context[kind], header, body, signed.signature
         ):
-            return Verdict.BAD_SIGNATURE
+            return SignatureVerdict.BAD_SIGNATURE
         self._touch(key, now)
-        return Verdict.GOOD
+        return SignatureVerdict.GOOD
 
-    def _counted(self, verdict: Verdict) -> Verdict:
-        name = _COUNTER_OF[verdict]
+    def _count(self, verdict: SignatureVerdict) -> SignatureVerdict:
+        name = _COUNTER_BY_VERDICT[verdict]
         setattr(self.counters, name, getattr(self.counters, name) + 1)
         return verdict
 
 
-def _seconds(when: datetime.datetime) -> int:
+def _unix_seconds(when: datetime.datetime) -> int:
     return int(when.timestamp())

@@ -11,7 +11,7 @@ import unicodedata
 from cryptography import x509
 from cryptography.x509.oid import NameOID, ObjectIdentifier
 
-from plumtree_quic.config.normalize import tidy
+from plumtree_quic.config.normalize import clean
 
 # Serial numbers have at most 20 bytes (RFC 5280, section 4.1.2.2).
 SERIAL_MAX = 1 << 160
@@ -80,8 +80,8 @@ def attributes_of(
 
 def parse_issuer(text: str) -> x509.Name:
     """Parse a distinguished name from a tool's output. Raises ValueError."""
-    text = _NAME_LABEL.sub("", tidy(text), count=1).strip()
-    parts = _SLASH.split(text)[1:] if text.startswith("/") else _pieces(text)
+    text = _NAME_LABEL.sub("", clean(text), count=1).strip()
+    parts = _SLASH.split(text)[1:] if text.startswith("/") else _split_attributes(text)
     attributes = []
     for part in parts:
         match = _ATTRIBUTE.fullmatch(part)
@@ -91,13 +91,13 @@ def parse_issuer(text: str) -> x509.Name:
         if kind not in _TYPES and not kind[0].isdigit():
             raise ValueError(f"{match[1]!r} is not a name attribute such as CN, O or C")
         oid = ObjectIdentifier(kind) if kind[0].isdigit() else _TYPES[kind]
-        attributes.append(x509.NameAttribute(oid, _plain(match[2])))
+        attributes.append(x509.NameAttribute(oid, _unescape(match[2])))
     if not attributes:
         raise ValueError("it is empty")
     return x509.Name(attributes)
 
 
-def _pieces(text: str) -> list[str]:
+def _split_attributes(text: str) -> list[str]:
     """Split a name into attributes. Commas can be part of a value: some tools do not quote them."""
     parts = [""]
     for token in _TOKENS.findall(text):
@@ -114,7 +114,7 @@ def _pieces(text: str) -> list[str]:
     return [part.strip(" \t\n,;") for part in merged if part.strip(" \t\n,;")]
 
 
-def _plain(value: str) -> str:
+def _unescape(value: str) -> str:
     if re.fullmatch(r"#(?:[0-9A-Fa-f]{2}){2,}", value):
         tag, _, *content = bytes.fromhex(value[1:])  # a short DER string
         return bytes(content).decode("utf-16-be" if tag == 0x1E else "utf-8", "replace")
@@ -142,7 +142,7 @@ def parse_serial(text: str) -> tuple[int, ...]:
     A ``0x`` prefix, a letter, a leading zero or byte separators imply hex. Plain digits may be hex
     or decimal. Raises ValueError for anything else.
     """
-    text = _SERIAL_LABEL.sub("", tidy(text), count=1).lower()
+    text = _SERIAL_LABEL.sub("", clean(text), count=1).lower()
     if match := re.fullmatch(r"\d+ \(0x([0-9a-f]+)\)", text):
         text = f"0x{match[1]}"  # openssl prints short serials in both bases
     digits = re.sub(r"(?<=[0-9a-f])[: ](?=[0-9a-f])", "", text.removeprefix("0x"))
@@ -159,7 +159,7 @@ def parse_serial(text: str) -> tuple[int, ...]:
 
 def parse_digest(text: str) -> bytes:
     """Parse a hex or base64 SHA-256 digest from a tool's output. Raises ValueError."""
-    text = tidy(text)
+    text = clean(text)
     if match := re.search(r"(?:^|\W)([A-Za-z0-9+/]{43}=)\"?$", text):
         return base64.b64decode(match[1])
     digits = re.sub(r"[:\s]", "", _DIGEST_LABEL.sub("", text, count=1)).lower()

@@ -52,9 +52,9 @@ def find_paths(
     # Comparing names rejects most foreign chains at a tenth of the cost of a validation.
     reason = "" if candidates else "not issued by a trusted CA"
     found = False
-    for certs, trusted in itertools.islice(_choices(chain, candidates), ATTEMPTS_MAX):
+    for certs, trusted in itertools.islice(_candidate_sets(chain, candidates), ATTEMPTS_MAX):
         try:
-            path = _verify(leaf, certs, trusted, when)
+            path = _validate(leaf, certs, trusted, when)
         except X509StoreContextError as error:
             reason = reason or str(error)
         except (Error, ValueError, OverflowError) as error:
@@ -67,19 +67,19 @@ def find_paths(
         raise NoPath(reason)
 
 
-def _choices(
+def _candidate_sets(
     chain: Sequence[x509.Certificate], anchors: Sequence[x509.Certificate]
 ) -> Iterator[tuple[Sequence[x509.Certificate], Sequence[x509.Certificate]]]:
     if not anchors:
         return
     yield chain, anchors
-    combinations = _one_of_each_name(chain)
+    combinations = _one_per_subject(chain)
     if len(anchors) > 1 or len(combinations) > 1:
         for combination, anchor in itertools.product(combinations, anchors):
             yield combination, [anchor]
 
 
-def _one_of_each_name(
+def _one_per_subject(
     certificates: Sequence[x509.Certificate],
 ) -> list[tuple[x509.Certificate, ...]]:
     by_name: dict[x509.Name, list[x509.Certificate]] = {}
@@ -88,7 +88,7 @@ def _one_of_each_name(
     return list(itertools.product(*by_name.values()))
 
 
-def _verify(
+def _validate(
     leaf: x509.Certificate,
     chain: Sequence[x509.Certificate],
     anchors: Sequence[x509.Certificate],
@@ -96,7 +96,7 @@ def _verify(
 ) -> list[x509.Certificate]:
     store = X509Store()
     for cert in anchors:
-        store.add_cert(_converted_anchor(cert))
+        store.add_cert(_anchor_to_openssl(cert))
     store.set_time(when)
     store.set_flags(_FLAGS)
     context = X509StoreContext(
@@ -111,5 +111,5 @@ def _verify(
 
 
 @functools.lru_cache(maxsize=64)
-def _converted_anchor(anchor: x509.Certificate) -> X509:
+def _anchor_to_openssl(anchor: x509.Certificate) -> X509:
     return X509.from_cryptography(anchor)

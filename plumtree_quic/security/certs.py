@@ -16,7 +16,7 @@ from plumtree_quic import system
 from plumtree_quic.errors import ConfigError, CredentialsError
 from plumtree_quic.ids import NodeId
 from plumtree_quic.security.credentials import QuicConfig, load_certificates, read_file
-from plumtree_quic.security.crl import number_of
+from plumtree_quic.security.crl import crl_number
 
 __all__ = ["CA_DAYS", "DAYS_MAX", "KEY_TYPES", "LEAF_DAYS", "DevCa", "Issued", "check_name"]
 
@@ -29,7 +29,7 @@ CA_DAYS = 3650
 DAYS_MAX = 3650
 
 # Assumed maximum clock skew between machines that share a development CA.
-_BACKDATED = datetime.timedelta(minutes=5)
+_BACKDATE = datetime.timedelta(minutes=5)
 
 _PrivateKey = ec.EllipticCurvePrivateKey | ed25519.Ed25519PrivateKey | rsa.RSAPrivateKey
 
@@ -106,7 +106,7 @@ class DevCa:
             .issuer_name(name)
             .public_key(key.public_key())
             .serial_number(x509.random_serial_number())
-            .not_valid_before(now - _BACKDATED)
+            .not_valid_before(now - _BACKDATE)
             .not_valid_after(now + datetime.timedelta(days=days))
             .add_extension(x509.BasicConstraints(ca=True, path_length=0), critical=True)
             .add_extension(key_usage(ca=True), critical=True)
@@ -255,7 +255,7 @@ class DevCa:
         self, name: str, node_id: NodeId, key_type: str = "p256", days: int = LEAF_DAYS
     ) -> tuple[x509.Certificate, _PrivateKey]:
         """Generate a key and a certificate for it."""
-        key = _generate(key_type)
+        key = _generate_key(key_type)
         now = _now()
         not_after = min(now + datetime.timedelta(days=days), self.cert.not_valid_after_utc)
         authority = self.cert.extensions.get_extension_for_class(x509.SubjectKeyIdentifier)
@@ -265,7 +265,7 @@ class DevCa:
             .issuer_name(self.cert.subject)
             .public_key(key.public_key())
             .serial_number(x509.random_serial_number())
-            .not_valid_before(max(now - _BACKDATED, self.cert.not_valid_before_utc))
+            .not_valid_before(max(now - _BACKDATE, self.cert.not_valid_before_utc))
             .not_valid_after(not_after)
             .add_extension(x509.BasicConstraints(ca=False, path_length=None), critical=True)
             .add_extension(key_usage(ca=False), critical=True)
@@ -305,7 +305,7 @@ class DevCa:
         _check_days(days)
         path = self.directory / "ca.crl"
         now = _now()
-        entries, number = self._read_list(path) if os.path.lexists(path) else ({}, 0)
+        entries, number = self._read_crl(path) if os.path.lexists(path) else ({}, 0)
         for name in names:
             check_name(name)
             cert_path, _ = self._paths(name)
@@ -340,13 +340,13 @@ class DevCa:
         _write(path, crl.public_bytes(serialization.Encoding.PEM), mode=0o644, replace=True)
         return path
 
-    def _read_list(self, path: Path) -> tuple[dict[int, x509.RevokedCertificate], int]:
+    def _read_crl(self, path: Path) -> tuple[dict[int, x509.RevokedCertificate], int]:
         """Return a CRL's entries by serial number, and its CRL number."""
         pem = read_file(path)
         try:
             crl = x509.load_pem_x509_crl(pem)
             entries = {entry.serial_number: entry for entry in crl}
-            number = number_of(crl)
+            number = crl_number(crl)
         except (ValueError, x509.InvalidVersion):
             raise CredentialsError(f"{path} is damaged; remove it to start a new CRL") from None
         if not crl.is_signature_valid(self._key.public_key()):
@@ -385,7 +385,7 @@ def _check_days(days: int) -> None:
         raise ConfigError(f"days is {days}; must be 1 to {DAYS_MAX}")
 
 
-def _generate(key_type: str) -> _PrivateKey:
+def _generate_key(key_type: str) -> _PrivateKey:
     match key_type:
         case "p256":
             return ec.generate_private_key(ec.SECP256R1())

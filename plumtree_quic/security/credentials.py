@@ -20,13 +20,18 @@ from cryptography.hazmat.primitives import serialization
 from cryptography.hazmat.primitives.asymmetric import ec, ed25519, rsa
 
 from plumtree_quic.config import Settings
-from plumtree_quic.config.arguments import check_instance, check_path, check_text_type, refuse
-from plumtree_quic.config.textfiles import STREAM_SECONDS_MAX, read_bytes
+from plumtree_quic.config.arguments import (
+    check_instance,
+    check_path,
+    check_string,
+    invalid_argument,
+)
+from plumtree_quic.config.textfiles import PIPE_TIMEOUT_S, read_bytes
 from plumtree_quic.errors import ConfigError, CredentialsError, quote
 from plumtree_quic.ids import INSTANCE_BYTES_MAX, ZONE_BYTES_MAX, NodeId
 from plumtree_quic.security.crl import CRL_FILE_BYTES_MAX, CrlFile, read_crls
-from plumtree_quic.security.diagnostics import NEW_CERT, explain, is_ca, public_key_of
-from plumtree_quic.security.formats import is_pkcs12, private_key_in, read_certificates
+from plumtree_quic.security.diagnostics import REISSUE_HINT, explain, is_ca, public_key_of
+from plumtree_quic.security.formats import is_pkcs12, read_certificates, read_private_key
 from plumtree_quic.security.identity import (
     CHAIN_CERTIFICATES_MAX,
     CheckFailed,
@@ -74,23 +79,23 @@ class Credentials:
     """The validated chain, from the leaf to the topmost trust anchor."""
 
 
-Accept = Callable[[Credentials], None]
+CredentialsValidator = Callable[[Credentials], None]
 """An extra check of new credentials. Raises ConfigError if the node cannot use them."""
 
 
 @attrs.frozen
-class _Files:
+class _FileContents:
     """The raw contents of the certificate, key and CA files, and the parsed CRLs."""
 
     # Hidden from repr, because one file may contain both the certificate and the key.
     cert: bytes = attrs.field(repr=False)
     key: bytes = attrs.field(repr=False)
     ca: bytes = attrs.field(repr=False)
-    lists: tuple[CrlFile, ...] = ()
-    lists_problem: str = ""
+    crls: tuple[CrlFile, ...] = ()
+    crl_error: str = ""
     """Why the CRLs could not be reread, or ""."""
 
-    def has_same_keys_as(self, other: "_Files") -> bool:
+    def equals_except_crls(self, other: "_FileContents") -> bool:
         """Whether everything but the CRLs is identical."""
         return (self.cert, self.key, self.ca) == (other.cert, other.key, other.ca)
 
@@ -132,13 +137,13 @@ class QuicConfig:
     _paths: tuple[Path, Path, Path] | None
     _crl_path: Path | None = None
     _crl_on_stale: str = "open"
-    _pems: "_Files"
-    _looked_at: "_Files | None"
+    _contents: "_FileContents"
+    _last_read: "_FileContents | None"
     _credentials: Credentials
     _names: tuple[str, str, str]
     _key_password: str | bytes | None
-    _ca_fault: str = ""
-    _lists_seen: object = None
+    _ca_problem: str = ""
+    _last_crls: object = None
     # The result of the last `read_crls`: the files, and the error if they could not be reread.
     _crls: tuple[tuple[CrlFile, ...], str] = ((), "")
 
@@ -169,14 +174,14 @@ class QuicConfig:
         self._key_password = key_password
         if self._crl_path is not None:
             self._crls = read_crls(self._crl_path), ""
-        contents, key_status = self._read_files(STREAM_SECONDS_MAX)
+        contents, key_status = self._read_files(PIPE_TIMEOUT_S)
         self._load(
-            pems=contents,
+            contents=contents,
             names=(cert_path, key_path, ca_path),
             key_password=key_password,
             trust_domain=trust_domain,
             cluster=cluster,
-            unwise=_readable_by_others(key_path, key_status),
+            notices=_key_mode_warnings(key_path, key_status),
             crl_on_stale=crl_on_stale,
         )
 
@@ -190,7 +195,7 @@ class QuicConfig:
         expected = "the result of Settings.read()"
         node = check_instance("settings", settings, Settings, expected).node
         files = {"cert": node.cert, "key": node.key, "ca": node.ca}
-        cert, key, ca = (_named(name, path) for name, path in files.items())
+        cert, key, ca = (_require_path(name, path) for name, path in files.items())
         with settings.naming("cluster", "trust_domain", "crl_on_stale"):
             return cls(
                 cert,
@@ -222,12 +227,14 @@ class QuicConfig:
         config = cls.__new__(cls)
         config._paths = config._key_password = None
         config._load(
-            pems=_Files(_pem("cert", cert), _pem("key", key), _pem("ca", ca)),
+            contents=_FileContents(
+                _pem_bytes("cert", cert), _pem_bytes("key", key), _pem_bytes("ca", ca)
+            ),
             names=("cert", "key", "ca"),
             key_password=key_password,
             trust_domain=trust_domain,
             cluster=cluster,
-            unwise=(),
+            notices=(),
         )
         return config
 
@@ -241,20 +248,22 @@ class QuicConfig:
             CredentialsError: The new certificate, key or CA is unusable. The old ones stay in use.
             ConfigError: The credentials came from `from_pem`, so there are no files.
         """
-        return self.take()
+        return self.reload_with()
 
-    def take(self, validate: Accept | None = None) -> bool:
+    def reload_with(self, validate: CredentialsValidator | None = None) -> bool:
         """Like `reload`, but `validate` can also reject the new credentials."""
         if self._paths is None:
             raise ConfigError("these credentials did not come from files; create a new QuicConfig")
         self.read_crls()
         contents, _ = self._read_files()
-        if contents == self._pems:
+        if contents == self._contents:
             return False
-        self._adopt(self._with(contents, validate))
+        self._adopt(self._with_contents(contents, validate))
         return True
 
-    def look(self, previous: object = None, validate: Accept | None = None) -> tuple[object, str]:
+    def poll(
+        self, previous: object = None, validate: CredentialsValidator | None = None
+    ) -> tuple[object, str]:
         """Reread the files and apply any valid changes. Never raises.
 
         The CRLs come from the last `read_crls` call. Some tools rewrite the files in place, one at
@@ -271,40 +280,40 @@ class QuicConfig:
         """
         if self._paths is None:
             return None, ""
-        self._ca_fault = self._fault_of_ca()
+        self._ca_problem = self._check_ca()
         try:
             contents, _ = self._read_files()
         except CredentialsError as error:
-            self._take_lists_alone(validate)
+            self._apply_crls_only(validate)
             return str(error), str(error)
-        if contents != self._pems:
+        if contents != self._contents:
             try:
-                other = self._with(contents, validate)
+                other = self._with_contents(contents, validate)
             except ConfigError as error:
-                self._take_lists_alone(validate)
+                self._apply_crls_only(validate)
                 return contents, str(error)
-            if contents != previous and other._is_worse_than(self):
+            if contents != previous and other._is_regression_from(self):
                 return contents, ""
             self._adopt(other)
         unusable = self._credentials.revocation.unusable
-        return contents, contents.lists_problem or "".join(unusable[:1]) or self._ca_fault
+        return contents, contents.crl_error or "".join(unusable[:1]) or self._ca_problem
 
-    def _take_lists_alone(self, validate: Accept | None) -> None:
+    def _apply_crls_only(self, validate: CredentialsValidator | None) -> None:
         """Apply only the new CRLs, so that a broken certificate, key or CA delays no revocation."""
-        contents = attrs.evolve(self._pems, lists=self._crls[0])
-        previous, self._lists_seen = self._lists_seen, contents.lists
-        if contents != self._pems:
+        contents = attrs.evolve(self._contents, crls=self._crls[0])
+        previous, self._last_crls = self._last_crls, contents.crls
+        if contents != self._contents:
             with contextlib.suppress(ConfigError):
-                other = self._with(contents, validate)
-                if contents.lists == previous or not other._is_worse_than(self):
+                other = self._with_contents(contents, validate)
+                if contents.crls == previous or not other._is_regression_from(self):
                     self._adopt(other)
 
     @property
-    def ca_fault(self) -> str:
+    def ca_problem(self) -> str:
         """Why the certificate no longer chains to a trust anchor, as of the last `poll`, or ""."""
-        return self._ca_fault
+        return self._ca_problem
 
-    def _fault_of_ca(self) -> str:
+    def _check_ca(self) -> str:
         """Revalidate the chain, because CAs expire too. Return the problem, or ""."""
         creds = self._credentials
         now = datetime.datetime.now(datetime.UTC)
@@ -320,21 +329,23 @@ class QuicConfig:
             )
         return ""
 
-    def _with(self, contents: "_Files", validate: Accept | None) -> "QuicConfig":
+    def _with_contents(
+        self, contents: "_FileContents", validate: CredentialsValidator | None
+    ) -> "QuicConfig":
         """Return a validated copy with new file contents. Raises CredentialsError."""
         old = self._credentials
         other = QuicConfig.__new__(QuicConfig)
         other._load(
-            pems=contents,
+            contents=contents,
             names=self._names,
             key_password=self._key_password,
             trust_domain=old.trust_domain,
             cluster=old.cluster,
-            unwise=(),
+            notices=(),
             generation=old.generation + 1,
-            link_generation=old.link_generation + (not contents.has_same_keys_as(self._pems)),
+            link_generation=old.link_generation + (not contents.equals_except_crls(self._contents)),
             crl_on_stale=self._crl_on_stale,
-            before=old.revocation,
+            previous=old.revocation,
         )
         if other.node_id != old.node_id:
             raise CredentialsError(
@@ -349,9 +360,13 @@ class QuicConfig:
         return other
 
     def _adopt(self, other: "QuicConfig") -> None:
-        self._pems, self._credentials, self._ca_fault = other._pems, other._credentials, ""
+        self._contents, self._credentials, self._ca_problem = (
+            other._contents,
+            other._credentials,
+            "",
+        )
 
-    def _is_worse_than(self, previous: "QuicConfig") -> bool:
+    def _is_regression_from(self, previous: "QuicConfig") -> bool:
         """Whether, compared with `previous`, a trust anchor is gone or a CRL has a new problem."""
         new, old = self._credentials, previous._credentials
         return not set(old.anchors) <= set(new.anchors) or not (
@@ -364,11 +379,11 @@ class QuicConfig:
             return False
         self.read_crls()
         try:
-            contents: _Files | None = self._read_files()[0]
+            contents: _FileContents | None = self._read_files()[0]
         except CredentialsError:
             contents = None
-        changed = contents != self._looked_at
-        self._looked_at = contents
+        changed = contents != self._last_read
+        self._last_read = contents
         return changed
 
     @property
@@ -386,14 +401,14 @@ class QuicConfig:
             return
         previous, credentials = self._crls[0], self._credentials
         try:
-            files = read_crls(self._crl_path, previous, wait_s=0.0)
+            files = read_crls(self._crl_path, previous, timeout_s=0.0)
         except CredentialsError as error:
             self._crls = previous, f"{error}; keeping the previous CRLs"
             return
         credentials.revocation.verify(set(files) - set(previous), credentials.path[1:])
         self._crls = files, ""
 
-    def _read_files(self, timeout_s: float = 0.0) -> tuple["_Files", os.stat_result]:
+    def _read_files(self, timeout_s: float = 0.0) -> tuple["_FileContents", os.stat_result]:
         """Return the file contents and the key file's `stat` result.
 
         `timeout_s` is how long to wait for a pipe. A running node must not wait.
@@ -403,50 +418,52 @@ class QuicConfig:
         cert, _ = _read(cert_path, "cert_path", timeout_s)
         key, key_status = _read(key_path, "key_path", timeout_s)
         ca, _ = _read(ca_path, "ca_path", timeout_s)
-        return _Files(cert, key, ca, *self._crls), key_status
+        return _FileContents(cert, key, ca, *self._crls), key_status
 
     def _load(
         self,
         *,
-        pems: "_Files",
+        contents: "_FileContents",
         names: tuple[str, str, str],
         key_password: str | bytes | None,
         trust_domain: str | None,
         cluster: str,
-        unwise: tuple[str, ...],
+        notices: tuple[str, ...],
         generation: int = 1,
         link_generation: int = 1,
         crl_on_stale: str = "open",
-        before: Revocation | None = None,
+        previous: Revocation | None = None,
     ) -> None:
-        _refuse_optimized()
-        _check_cluster(check_text_type("cluster", cluster))
-        if trust_domain is not None and not check_text_type("trust_domain", trust_domain):
+        _reject_optimized_mode()
+        _check_cluster(check_string("cluster", cluster))
+        if trust_domain is not None and not check_string("trust_domain", trust_domain):
             raise ConfigError("trust_domain is empty; omit it to use the certificate's")
         if not isinstance(key_password, str | bytes | None):
-            raise refuse("key_password", type(key_password).__name__, "a string, bytes or None")
+            raise invalid_argument(
+                "key_password", type(key_password).__name__, "a string, bytes or None"
+            )
         cert_name, key_name, ca_name = names
-        certificates = load_certificates(pems.cert, cert_name, key_password)
-        is_shared = is_pkcs12(pems.cert) or is_pkcs12(pems.ca)
-        key = _private_key(pems.key, key_name, key_password, is_shared=is_shared)
-        anchors, skipped = load_anchors(pems.ca, ca_name, key_password)
-        unwise += skipped
-        leaf, chain = _own_chain(certificates, key, cert_name, key_name)
+        certificates = load_certificates(contents.cert, cert_name, key_password)
+        is_shared = is_pkcs12(contents.cert) or is_pkcs12(contents.ca)
+        key = _load_private_key(contents.key, key_name, key_password, is_shared=is_shared)
+        anchors, skipped = load_anchors(contents.ca, ca_name, key_password)
+        notices += skipped
+        leaf, chain = _split_chain(certificates, key, cert_name, key_name)
         try:
-            node_id, path = _judge(leaf, chain, anchors, trust_domain)
+            node_id, path = _validate(leaf, chain, anchors, trust_domain)
         except CheckFailed as failed:
             raise CredentialsError(
                 explain(failed, leaf, chain, anchors, cert_name=cert_name, ca_name=ca_name)
             ) from None
-        if before is None and (problem := why_too_large(leaf, chain)):
-            unwise += (f"{cert_name} {TOO_LARGE}; {problem}",)
+        if previous is None and (problem := chain_size_problem(leaf, chain)):
+            notices += (f"{cert_name} {TOO_LARGE}; {problem}",)
             # Also use `warnings`: scripts that only validate files often do not configure logging.
-            warnings.warn(unwise[-1], stacklevel=3)
+            warnings.warn(notices[-1], stacklevel=3)
         revocation = Revocation.load(
-            pems.lists, anchors, intermediates=path[1:], on_stale=crl_on_stale, before=before
+            contents.crls, anchors, intermediates=path[1:], on_stale=crl_on_stale, previous=previous
         )
-        if pems.lists_problem:
-            problems = (*revocation.problems, pems.lists_problem)
+        if contents.crl_error:
+            problems = (*revocation.problems, contents.crl_error)
             revocation = attrs.evolve(revocation, problems=problems)
         self._credentials = Credentials(
             leaf=leaf,
@@ -462,11 +479,11 @@ class QuicConfig:
             revocation=revocation,
             path=tuple(complete_path(path, anchors)),
         )
-        self._pems = self._looked_at = pems
+        self._contents = self._last_read = contents
         self._names = names
-        self.warnings = unwise
+        self.warnings = notices
         """Non-fatal problems with the files. Each has been logged."""
-        for warning in unwise:
+        for warning in notices:
             logger.warning("%s", warning, extra={"event": "credentials.warning"})
 
     @property
@@ -493,7 +510,7 @@ class QuicConfig:
         return f"QuicConfig({str(self.node_id)!r}, cluster={self.cluster!r})"
 
 
-def _named(name: str, path: str | None) -> str:
+def _require_path(name: str, path: str | None) -> str:
     if path is None:
         raise ConfigError(
             f"PLUMTREE_{name.upper()} is not set; set it, --{name} FILE, or {name} in the [node] "
@@ -503,7 +520,7 @@ def _named(name: str, path: str | None) -> str:
     return path
 
 
-def _refuse_optimized() -> None:
+def _reject_optimized_mode() -> None:
     if sys.flags.optimize:
         raise ConfigError(
             "Python is running with -O (or PYTHONOPTIMIZE), which removes the assertions that "
@@ -519,7 +536,7 @@ def _check_cluster(cluster: str) -> None:
         raise ConfigError(f"cluster is {quote(cluster)}; must contain only printable characters")
 
 
-def _pem(name: str, value: object) -> bytes:
+def _pem_bytes(name: str, value: object) -> bytes:
     if isinstance(value, str):
         if "\n" not in value and value[:1] != "-" and os.path.isfile(value):
             raise ConfigError(
@@ -530,7 +547,7 @@ def _pem(name: str, value: object) -> bytes:
     if isinstance(value, bytes | bytearray | memoryview):
         return bytes(value)
     # Omit the value, which may be a private key.
-    raise refuse(name, type(value).__name__, "PEM data, as a string or bytes")
+    raise invalid_argument(name, type(value).__name__, "PEM data, as a string or bytes")
 
 
 def _der(cert: x509.Certificate) -> bytes:
@@ -562,7 +579,7 @@ def _read(path: Path, argument: str, timeout_s: float) -> tuple[bytes, os.stat_r
     return content, status
 
 
-def _readable_by_others(key_path: str, status: os.stat_result) -> tuple[str, ...]:
+def _key_mode_warnings(key_path: str, status: os.stat_result) -> tuple[str, ...]:
     mode = stat.S_IMODE(status.st_mode)
     # Allow group read access to a file owned by another user, because Kubernetes mounts a Secret as
     # root with the pod's group (fsGroup).
@@ -595,9 +612,11 @@ def load_certificates(
         CredentialsError: There is no certificate, or one is damaged.
     """
     parsed = read_certificates(pem, name, password)
-    if parsed.faults:
-        raise CredentialsError(f"{name}: {parsed.faults[0]}; copy the file again, or {NEW_CERT}")
-    return sorted(parsed.good, key=is_ca)
+    if parsed.errors:
+        raise CredentialsError(
+            f"{name}: {parsed.errors[0]}; copy the file again, or {REISSUE_HINT}"
+        )
+    return sorted(parsed.certificates, key=is_ca)
 
 
 def load_anchors(
@@ -611,14 +630,14 @@ def load_anchors(
         CredentialsError: The file contains no CA or is truncated.
     """
     parsed = read_certificates(pem, name, password)
-    if len(parsed.good) > CAS_MAX:
+    if len(parsed.certificates) > CAS_MAX:
         raise CredentialsError(
-            f"{name} contains {len(parsed.good):,} certificates (the limit is {CAS_MAX:,}); keep "
-            "only the CAs that issue your nodes' certificates"
+            f"{name} contains {len(parsed.certificates):,} certificates (the limit is "
+            f"{CAS_MAX:,}); keep only the CAs that issue your nodes' certificates"
         )
-    skipped = [f"{name}: {item}; using the other certificates" for item in parsed.faults]
+    skipped = [f"{name}: {item}; using the other certificates" for item in parsed.errors]
     anchors = []
-    for item in parsed.good:
+    for item in parsed.certificates:
         if is_ca(item):
             anchors.append(item)
             continue
@@ -632,10 +651,10 @@ def load_anchors(
     return anchors, tuple(skipped)
 
 
-def _private_key(
+def _load_private_key(
     pem: bytes, name: str, password: str | bytes | None, *, is_shared: bool
 ) -> PrivateKey:
-    key = private_key_in(pem, name, password, is_shared=is_shared)
+    key = read_private_key(pem, name, password, is_shared=is_shared)
     if not isinstance(key, PrivateKey):
         raise CredentialsError(
             f"{name} has an unsupported key type; use P-256, P-384, P-521, Ed25519 or RSA"
@@ -643,25 +662,27 @@ def _private_key(
     return key
 
 
-def _is_pair(certificate: x509.Certificate, key: PrivateKey) -> bool:
+def _matches_key(certificate: x509.Certificate, key: PrivateKey) -> bool:
     return public_key_of(certificate) == key.public_key()
 
 
 # --- validation -----------------------------------------------------------------------------------
 
 
-def _own_chain(
+def _split_chain(
     certificates: Sequence[x509.Certificate], key: PrivateKey, cert_name: str, key_name: str
 ) -> tuple[x509.Certificate, list[x509.Certificate]]:
     """Return the certificate that matches `key`, and the intermediates to send with it."""
     # The leaf is not always first: some tools put the CAs first or sort the file.
-    leaf, *chain = sorted(certificates, key=lambda cert: not _is_pair(cert, key))
-    if not _is_pair(leaf, key):
+    leaf, *chain = sorted(certificates, key=lambda cert: not _matches_key(cert, key))
+    if not _matches_key(leaf, key):
         raise CredentialsError(f"{key_name} does not match {cert_name}; were they issued together?")
-    return leaf, sent_along(chain, cert_name)
+    return leaf, intermediates_to_send(chain, cert_name)
 
 
-def sent_along(chain: Sequence[x509.Certificate], cert_name: str) -> list[x509.Certificate]:
+def intermediates_to_send(
+    chain: Sequence[x509.Certificate], cert_name: str
+) -> list[x509.Certificate]:
     """Return the certificates from `chain` that a node sends after its leaf.
 
     Raises:
@@ -679,7 +700,7 @@ def sent_along(chain: Sequence[x509.Certificate], cert_name: str) -> list[x509.C
     return chain
 
 
-def why_too_large(leaf: x509.Certificate, chain: Sequence[x509.Certificate]) -> str:
+def chain_size_problem(leaf: x509.Certificate, chain: Sequence[x509.Certificate]) -> str:
     """Return why this chain might not fit in a node's signed record, or ""."""
     # Imported lazily so that `plumtree-quic certs` does not load the codecs.
     from plumtree_quic.wire.signed import ADDRESS_BYTES_MAX, POLICY_DIGEST_BYTES, build_record
@@ -707,7 +728,7 @@ def why_too_large(leaf: x509.Certificate, chain: Sequence[x509.Certificate]) -> 
     return ""
 
 
-def _judge(
+def _validate(
     leaf: x509.Certificate,
     chain: Sequence[x509.Certificate],
     anchors: Sequence[x509.Certificate],

@@ -13,12 +13,12 @@ import attrs
 from cryptography import x509
 from cryptography.hazmat.primitives import hashes
 
-from plumtree_quic.config.textfiles import STREAM_SECONDS_MAX, read_bytes
+from plumtree_quic.config.textfiles import PIPE_TIMEOUT_S, read_bytes
 from plumtree_quic.errors import CredentialsError
 from plumtree_quic.security.diagnostics import extension_of, is_ca
-from plumtree_quic.security.formats import lists_in
+from plumtree_quic.security.formats import extract_crls
 from plumtree_quic.security.identity import NOT_BEFORE_GRACE
-from plumtree_quic.security.issuers import Signature, normalized
+from plumtree_quic.security.issuers import Signature, normalize_name
 
 CRL_FILE_BYTES_MAX = 4 << 20
 FILES_MAX = 256
@@ -54,7 +54,7 @@ class Crl:
     number: int
     last_update: datetime.datetime
     next_update: datetime.datetime | None
-    flaw: str
+    defect: str
     serials: frozenset[int] = attrs.field(repr=False)
     series: object = attrs.field(repr=False)
     digest: bytes = attrs.field(repr=False)
@@ -66,15 +66,15 @@ class Crl:
         """Parse a CRL. For malformed input, `cryptography` raises exceptions of many types."""
         crl = x509.load_der_x509_crl(der)
         authority = extension_of(crl, x509.AuthorityKeyIdentifier)
-        scope, defect = extension_of(crl, x509.IssuingDistributionPoint), _flaw_of(crl)
+        scope, defect = extension_of(crl, x509.IssuingDistributionPoint), _find_defect(crl)
         serials = frozenset(entry.serial_number for entry in crl)
         return cls(
             source,
             crl.issuer,
-            normalized(crl.issuer),
+            normalize_name(crl.issuer),
             authority.key_identifier if authority is not None else None,
             scope,
-            number_of(crl),
+            crl_number(crl),
             crl.last_update_utc,
             crl.next_update_utc,
             defect,
@@ -85,35 +85,35 @@ class Crl:
         )
 
     @property
-    def issued(self) -> tuple[datetime.datetime, int]:
+    def issue_order(self) -> tuple[datetime.datetime, int]:
         """A sort key, oldest first. Dates are in whole seconds, so the CRL number breaks ties."""
         return self.last_update, self.number
 
     def is_signed_by(self, ca: x509.Certificate) -> bool:
         """Whether the key of `ca` signed this CRL."""
-        if not self._signature.is_by(ca):
+        if not self._signature.is_signed_by(ca):
             return False
         self.signer = self.signer or ca
         return True
 
-    def names(self, ca: x509.Certificate) -> bool:
+    def names_issuer(self, ca: x509.Certificate) -> bool:
         """Whether the CRL's issuer name and key identifier match `ca`."""
-        name, key_id = _identify(ca)
+        name, key_id = _name_and_key_id(ca)
         return name == self.name and (key_id == self.key_id or None in (key_id, self.key_id))
 
-    def why_unusable(self, ca: x509.Certificate) -> str:
+    def unusable_reason(self, ca: x509.Certificate) -> str:
         """Return why this CRL, signed by `ca`, cannot prove a certificate good, or ""."""
-        if not self.names(ca):
+        if not self.names_issuer(ca):
             return (
-                f"its issuer {name_of(self.issuer)} or key identifier differs from that of its CA "
-                f"{name_of(ca.subject)}; issue it with the CA's exact name"
+                f"its issuer {format_name(self.issuer)} or key identifier differs from that of its "
+                f"CA {format_name(ca.subject)}; issue it with the CA's exact name"
             )
         usage = extension_of(ca, x509.KeyUsage)
         if usage is not None and not usage.crl_sign:
             return "the key usage of its CA lacks cRLSign; use the policy's deny lists instead"
-        return self.flaw
+        return self.defect
 
-    def why_not_current(self, now: datetime.datetime) -> str:
+    def stale_reason(self, now: datetime.datetime) -> str:
         """Return why the CRL is not valid at `now`, or ""."""
         if self.next_update is None:
             return f"{self.source}: has no nextUpdate, so it counts as stale; issue it with one"
@@ -124,7 +124,7 @@ class Crl:
             return f"{self.source}: not valid before {when}; check the clocks"
         return ""
 
-    def has_in_scope(self, certificate: x509.Certificate) -> bool:
+    def covers(self, certificate: x509.Certificate) -> bool:
         """Whether this CRL's scope covers `certificate` (RFC 5280, section 6.3.3)."""
         scope, names = self.scope, set[object]()
         if scope is not None:
@@ -132,9 +132,9 @@ class Crl:
                 return False
             if not is_ca(certificate) and scope.only_contains_ca_certs:
                 return False
-            names = _point_names(scope)
+            names = _distribution_point_names(scope)
         for point in extension_of(certificate, x509.CRLDistributionPoints) or ():
-            if point.crl_issuer is None and (not names or names & _point_names(point)):
+            if point.crl_issuer is None and (not names or names & _distribution_point_names(point)):
                 # A point that is limited to some reasons leaves other revocations to other CRLs.
                 return point.reasons is None
         return not names
@@ -146,7 +146,7 @@ class CaIndex:
     def __init__(self, cas: Iterable[x509.Certificate]) -> None:
         self._cas: dict[object, list[x509.Certificate]] = {}
         for ca in dict.fromkeys(cas):
-            name, key_id = _identify(ca)
+            name, key_id = _name_and_key_id(ca)
             for key in (name, key_id or (name, None)):
                 self._cas.setdefault(key, []).append(ca)
 
@@ -173,7 +173,7 @@ class CrlFile:
     @classmethod
     def parse(cls, name: str, content: bytes) -> "CrlFile":
         """Parse a file. Raises CredentialsError if it contains too many CRLs."""
-        parts, crls = lists_in(content, name), []
+        parts, crls = extract_crls(content, name), []
         if len(parts) > CRLS_MAX:
             raise CredentialsError(f"{name} (crl_path) contains more than {CRLS_MAX:,} CRLs")
         for part in parts:
@@ -187,7 +187,7 @@ class CrlFile:
 
 
 def read_crls(
-    path: Path, previous: Sequence[CrlFile] = (), wait_s: float = STREAM_SECONDS_MAX
+    path: Path, previous: Sequence[CrlFile] = (), timeout_s: float = PIPE_TIMEOUT_S
 ) -> tuple[CrlFile, ...]:
     """Read and parse the file at `path`, or every file in that directory. This call blocks.
 
@@ -198,7 +198,7 @@ def read_crls(
     """
     cached = {entry.name: entry for entry in previous}
     files: list[CrlFile] = []
-    for name, content in _read_contents(path, wait_s):
+    for name, content in _read_contents(path, timeout_s):
         file = cached.get(name)
         files.append(file if file and file.content == content else CrlFile.parse(name, content))
         if sum(len(entry.crls) for entry in files) > CRLS_MAX:
@@ -242,29 +242,31 @@ def _files_in(directory: Path) -> list[Path]:
     return sorted(path for path in directory.iterdir() if not path.name.startswith("."))
 
 
-def number_of(crl: x509.CertificateRevocationList) -> int:
+def crl_number(crl: x509.CertificateRevocationList) -> int:
     """Return the CRL number (RFC 5280, section 5.2.3), or 0 if there is none."""
     number = extension_of(crl, x509.CRLNumber)
     return number.crl_number if number is not None else 0
 
 
-def name_of(name: x509.Name) -> str:
+def format_name(name: x509.Name) -> str:
     """Return a quoted and escaped name for use in a message."""
     return ascii(name.rfc4514_string())
 
 
 @functools.lru_cache(maxsize=4_096)
-def _identify(ca: x509.Certificate) -> tuple[object, bytes | None]:
+def _name_and_key_id(ca: x509.Certificate) -> tuple[object, bytes | None]:
     """Return the normalized name and the key identifier of a CA."""
     key_id = extension_of(ca, x509.SubjectKeyIdentifier)
-    return normalized(ca.subject), key_id.digest if key_id is not None else None
+    return normalize_name(ca.subject), key_id.digest if key_id is not None else None
 
 
-def _point_names(point: x509.DistributionPoint | x509.IssuingDistributionPoint) -> set[object]:
+def _distribution_point_names(
+    point: x509.DistributionPoint | x509.IssuingDistributionPoint,
+) -> set[object]:
     return {point.relative_name} if point.relative_name else set(point.full_name or ())
 
 
-def _flaw_of(crl: x509.CertificateRevocationList) -> str:
+def _find_defect(crl: x509.CertificateRevocationList) -> str:
     """Return why a certificate that is absent from `crl` may still be revoked, or ""."""
     hint = "add the CA's full CRL"
     if extension_of(crl, x509.DeltaCRLIndicator) is not None:

@@ -21,8 +21,8 @@ from plumtree_quic.security.identity import (
     may_issue_nodes,
 )
 
-NEW_CERT = "issue a new one (for development: plumtree-quic certs --force NAME)"
-_NEW_CERT_WITH = f"{NEW_CERT} with"
+REISSUE_HINT = "issue a new one (for development: plumtree-quic certs --force NAME)"
+_REISSUE_WITH = f"{REISSUE_HINT} with"
 
 # Step numbers in identity.CHECKS.
 _STEP_KEY, _STEP_DATES, _STEP_IDENTITY = 5, 8, 10
@@ -45,21 +45,21 @@ def explain(
     """
     text: str | None = None
     if failed.step == _STEP_KEY:
-        text = _about_key(failed, leaf, chain)
+        text = _explain_key(failed, leaf, chain)
     elif failed.step == _STEP_DATES:
-        text = _about_dates(failed, leaf)
+        text = _explain_dates(failed, leaf)
     elif failed.step == _STEP_IDENTITY:
-        text = _about_identity(leaf)
+        text = _explain_identity(leaf)
     elif failed.alert == Alert.UNKNOWN_CA:
-        text = _about_chain(leaf, chain, anchors, ca_name, failed.detail)
+        text = _explain_chain(leaf, chain, anchors, ca_name, failed.detail)
     else:
-        text = _about_usages(leaf)
+        text = _explain_usages(leaf)
     if text is None:
-        text = f"would be rejected by every peer: {failed.reason}; {NEW_CERT}"
+        text = f"would be rejected by every peer: {failed.reason}; {REISSUE_HINT}"
     return f"{cert_name} {text}"
 
 
-def _about_key(
+def _explain_key(
     failed: CheckFailed, leaf: x509.Certificate, chain: Sequence[x509.Certificate]
 ) -> str:
     if failed.reason.startswith("issuer"):
@@ -70,7 +70,7 @@ def _about_key(
         )
     return (
         f"has an unsupported key type, {describe_key(public_key_of(leaf))}; use P-256, P-384, "
-        f"P-521, Ed25519 or RSA of 2048 to 4096 bits; {NEW_CERT}"
+        f"P-521, Ed25519 or RSA of 2048 to 4096 bits; {REISSUE_HINT}"
     )
 
 
@@ -88,26 +88,26 @@ def describe_key(public_key: object) -> str:
     return type(public_key).__name__.removesuffix("PublicKey")
 
 
-def _about_dates(failed: CheckFailed, leaf: x509.Certificate) -> str:
+def _explain_dates(failed: CheckFailed, leaf: x509.Certificate) -> str:
     now = datetime.datetime.now(datetime.UTC)
     if failed.reason == CLOCK_IS_WRONG:
         return (
-            f"cannot be validated: the system clock reads {_utc(now)}, which predates this "
+            f"cannot be validated: the system clock reads {_format_utc(now)}, which predates this "
             "release; correct the clock"
         )
-    fix = f"the system clock reads {_utc(now)}: correct the clock, or {NEW_CERT}"
+    fix = f"the system clock reads {_format_utc(now)}: correct the clock, or {REISSUE_HINT}"
     if now < leaf.not_valid_before_utc:
-        return f"is not valid before {_utc(leaf.not_valid_before_utc)}; {fix}"
-    return f"expired at {_utc(leaf.not_valid_after_utc)}; {fix}"
+        return f"is not valid before {_format_utc(leaf.not_valid_before_utc)}; {fix}"
+    return f"expired at {_format_utc(leaf.not_valid_after_utc)}; {fix}"
 
 
-def _utc(moment: datetime.datetime) -> str:
+def _format_utc(moment: datetime.datetime) -> str:
     return f"{moment:%Y-%m-%d %H:%M:%S} UTC"
 
 
-def _about_usages(leaf: x509.Certificate) -> str | None:
+def _explain_usages(leaf: x509.Certificate) -> str | None:
     if is_ca(leaf):
-        return f"is a CA certificate (CA:TRUE) and cannot identify a node; {NEW_CERT}"
+        return f"is a CA certificate (CA:TRUE) and cannot identify a node; {REISSUE_HINT}"
     usages = extension_of(leaf, x509.ExtendedKeyUsage)
     missing = [
         name
@@ -120,36 +120,38 @@ def _about_usages(leaf: x509.Certificate) -> str | None:
     if missing:
         return (
             f"lacks the extended key usage {' and '.join(missing)}; a node is both TLS client and "
-            f"server: {_NEW_CERT_WITH} extendedKeyUsage=serverAuth,clientAuth, or with none"
+            f"server: {_REISSUE_WITH} extendedKeyUsage=serverAuth,clientAuth, or with none"
         )
     usage = extension_of(leaf, x509.KeyUsage)
     if usage is None or not usage.digital_signature:
         return (
             "lacks the key usage digitalSignature, which X509-SVID (section 4.3) requires; "
-            f"{_NEW_CERT_WITH} keyUsage=critical,digitalSignature"
+            f"{_REISSUE_WITH} keyUsage=critical,digitalSignature"
         )
     if usage.key_cert_sign or usage.crl_sign:
         return (
             "has a key usage that is reserved for CAs (keyCertSign or cRLSign); "
-            f"{_NEW_CERT_WITH} keyUsage=critical,digitalSignature"
+            f"{_REISSUE_WITH} keyUsage=critical,digitalSignature"
         )
     return None
 
 
-def _about_identity(leaf: x509.Certificate) -> str:
+def _explain_identity(leaf: x509.Certificate) -> str:
     uris = uris_of(leaf)
     template = "spiffe://<trust-domain>/<path>"
     if not uris:
-        return f"has no identity: its subjectAltName needs exactly one URI, {template}; {NEW_CERT}"
+        return (
+            f"has no identity: its subjectAltName needs exactly one URI, {template}; {REISSUE_HINT}"
+        )
     if len(uris) > 1:
         listed = ", ".join(ascii(uri)[:80] for uri in uris[:4])
-        return f"has {len(uris)} URIs ({listed}); exactly one is allowed; {NEW_CERT}"
+        return f"has {len(uris)} URIs ({listed}); exactly one is allowed; {REISSUE_HINT}"
     try:
         node_id = NodeId.parse(uris[0])
     except ConfigError as error:
-        return f"has an invalid identity: {error}; {NEW_CERT}"
+        return f"has an invalid identity: {error}; {REISSUE_HINT}"
     if node_id.instance:
-        return f"names an instance ({node_id}), but must name only an identity; {NEW_CERT}"
+        return f"names an instance ({node_id}), but must name only an identity; {REISSUE_HINT}"
     return (
         f"belongs to trust domain {node_id.trust_domain!r}, which does not match trust_domain; "
         "use a certificate from the configured domain, or correct trust_domain"
@@ -186,7 +188,7 @@ def is_ca(cert: x509.Certificate) -> bool:
     return constraints is not None and constraints.ca
 
 
-def _about_chain(
+def _explain_chain(
     leaf: x509.Certificate,
     chain: Sequence[x509.Certificate],
     anchors: Sequence[x509.Certificate],
@@ -200,39 +202,41 @@ def _about_chain(
         try:
             algorithm = current.signature_hash_algorithm
         except UnsupportedAlgorithm:
-            return f"was signed with an unsupported algorithm; {NEW_CERT}"
-        prefix = "" if current is leaf else f"chains through {_name(current.subject)}, which "
+            return f"was signed with an unsupported algorithm; {REISSUE_HINT}"
+        prefix = (
+            "" if current is leaf else f"chains through {_format_name(current.subject)}, which "
+        )
         if isinstance(algorithm, hashes.SHA1 | hashes.MD5):
-            return f"{prefix}was signed with {algorithm.name.upper()}; {NEW_CERT}, with SHA-256"
+            return f"{prefix}was signed with {algorithm.name.upper()}; {REISSUE_HINT}, with SHA-256"
         candidates = [ca for ca in (*anchors, *remaining) if ca.subject == current.issuer]
         issuer = next((ca for ca in candidates if is_issued_by(current, ca)), None)
         if issuer is None:
             if candidates:
                 return (
-                    f"{prefix}names {_name(current.issuer)} as its issuer, but that CA in "
+                    f"{prefix}names {_format_name(current.issuer)} as its issuer, but that CA in "
                     f"{ca_name} has a different key (two CAs share this name); use the issuing CA "
-                    f"as ca_path, or {NEW_CERT}"
+                    f"as ca_path, or {REISSUE_HINT}"
                 )
             if current.subject == current.issuer:
-                return f"{prefix}is self-signed, not issued by a CA in {ca_name}; {NEW_CERT}"
-            anchor_names = ", ".join(_name(ca.subject) for ca in anchors[:4])
+                return f"{prefix}is self-signed, not issued by a CA in {ca_name}; {REISSUE_HINT}"
+            anchor_names = ", ".join(_format_name(ca.subject) for ca in anchors[:4])
             return (
-                f"{prefix}was issued by {_name(current.issuer)}, which is not in {ca_name} (it "
-                f"contains {anchor_names}); use that CA as ca_path, add missing intermediates, or "
-                f"{NEW_CERT}"
+                f"{prefix}was issued by {_format_name(current.issuer)}, which is not in {ca_name} "
+                f"(it contains {anchor_names}); use that CA as ca_path, add missing intermediates, "
+                f"or {REISSUE_HINT}"
             )
-        problem = _flaw_of_ca(issuer)
+        problem = _ca_problem(issuer)
         if problem is not None:
             source = f"{ca_name}: " if issuer in anchors else ""
-            return f"is not trusted: its CA {source}{_name(issuer.subject)} {problem}"
+            return f"is not trusted: its CA {source}{_format_name(issuer.subject)} {problem}"
         path.append(issuer)
         if issuer in anchors or issuer not in remaining:
-            return _about_path(path, ca_name, reason)
+            return _explain_path(path, ca_name, reason)
         current = issuer
         remaining.remove(issuer)
 
 
-def _about_path(path: Sequence[x509.Certificate], ca_name: str, reason: str) -> str:
+def _explain_path(path: Sequence[x509.Certificate], ca_name: str, reason: str) -> str:
     """Explain which constraint rejects a path whose signatures and dates are valid."""
     leaf, *issuers = path
     for cert in path:
@@ -242,7 +246,7 @@ def _about_path(path: Sequence[x509.Certificate], ca_name: str, reason: str) -> 
             if extension.critical and isinstance(extension.value, x509.UnrecognizedExtension)
         ]
         if unknown:
-            prefix = "" if cert is leaf else f"is not trusted: its CA {_name(cert.subject)} "
+            prefix = "" if cert is leaf else f"is not trusted: its CA {_format_name(cert.subject)} "
             return (
                 f"{prefix}has an unrecognized critical extension ({', '.join(unknown)}), so it "
                 "must be rejected (RFC 5280, section 4.2); omit it or make it non-critical"
@@ -252,26 +256,31 @@ def _about_path(path: Sequence[x509.Certificate], ca_name: str, reason: str) -> 
         allowed = None if constraints is None else constraints.path_length
         if allowed is not None and depth > allowed:
             return (
-                f"has {depth} intermediates below {_name(ca.subject)}, whose pathLenConstraint "
-                f"allows {allowed}; issue it from a higher CA, or create that CA with "
-                f"pathlen:{depth}"
+                f"has {depth} intermediates below {_format_name(ca.subject)}, whose "
+                f"pathLenConstraint allows {allowed}; issue it from a higher CA, or create that CA "
+                f"with pathlen:{depth}"
             )
     constrained = [ca for ca in issuers if extension_of(ca, x509.NameConstraints) is not None]
     if constrained and ("subtree" in reason or "constraint" in reason):
-        return _about_constraints(leaf, constrained)
-    return f"does not chain to {ca_name}: {reason}; {NEW_CERT}"
+        return _explain_constraints(leaf, constrained)
+    return f"does not chain to {ca_name}: {reason}; {REISSUE_HINT}"
 
 
-def _about_constraints(leaf: x509.Certificate, constrained: Sequence[x509.Certificate]) -> str:
+def _explain_constraints(leaf: x509.Certificate, constrained: Sequence[x509.Certificate]) -> str:
     names = extension_of(leaf, x509.SubjectAlternativeName)
-    listed = ", ".join(_shown(name) for name in names or ()) or "no name"
+    listed = ", ".join(_format_general_name(name) for name in names or ()) or "no name"
     rules = []
     for ca in constrained:
         constraints = extension_of(ca, x509.NameConstraints)
         assert constraints is not None
-        subtrees = [f"permitted;{_shown(name)}" for name in constraints.permitted_subtrees or ()]
-        subtrees += [f"excluded;{_shown(name)}" for name in constraints.excluded_subtrees or ()]
-        rules.append(f"{_name(ca.subject)} has {', '.join(subtrees)}")
+        subtrees = [
+            f"permitted;{_format_general_name(name)}"
+            for name in constraints.permitted_subtrees or ()
+        ]
+        subtrees += [
+            f"excluded;{_format_general_name(name)}" for name in constraints.excluded_subtrees or ()
+        ]
+        rules.append(f"{_format_name(ca.subject)} has {', '.join(subtrees)}")
     (uri, *_) = uris_of(leaf) or ["spiffe://TRUST-DOMAIN/"]
     domain = uri.removeprefix("spiffe://").partition("/")[0]
     return (
@@ -281,23 +290,23 @@ def _about_constraints(leaf: x509.Certificate, constrained: Sequence[x509.Certif
     )
 
 
-def _shown(name: x509.GeneralName) -> str:
+def _format_general_name(name: x509.GeneralName) -> str:
     kinds = {x509.UniformResourceIdentifier: "URI", x509.DNSName: "DNS", x509.RFC822Name: "email"}
     kind = kinds.get(type(name), type(name).__name__)
     return f"{kind}:{ascii(str(name.value))[1:-1][:80]}"
 
 
-def _flaw_of_ca(cert: x509.Certificate) -> str | None:
+def _ca_problem(cert: x509.Certificate) -> str | None:
     now = datetime.datetime.now(datetime.UTC)
     if now >= cert.not_valid_after_utc:
         return (
-            f"expired at {_utc(cert.not_valid_after_utc)}, and the system clock reads "
-            f"{_utc(now)}; correct the clock, or create a new CA"
+            f"expired at {_format_utc(cert.not_valid_after_utc)}, and the system clock reads "
+            f"{_format_utc(now)}; correct the clock, or create a new CA"
         )
     if now < cert.not_valid_before_utc:
         return (
-            f"is not valid before {_utc(cert.not_valid_before_utc)}, and the system clock "
-            f"reads {_utc(now)}; correct the clock"
+            f"is not valid before {_format_utc(cert.not_valid_before_utc)}, and the system clock "
+            f"reads {_format_utc(now)}; correct the clock"
         )
     if not is_ca(cert):
         return "is not a CA certificate (CA:TRUE); set ca_path to the CA's own certificate"
@@ -320,6 +329,6 @@ def _flaw_of_ca(cert: x509.Certificate) -> str | None:
     return None
 
 
-def _name(name: x509.Name) -> str:
+def _format_name(name: x509.Name) -> str:
     """Format a name for display. Certificates may contain any text, so escape and truncate it."""
     return ascii(name.rfc4514_string())[:100]

@@ -22,7 +22,7 @@ from cryptography.utils import CryptographyDeprecationWarning
 from plumtree_quic.errors import CredentialsError
 
 # Everything that `cryptography` raises for malformed input. Not all of it is a ValueError.
-_UNPARSABLE = (
+_PARSE_ERRORS = (
     ValueError,
     TypeError,
     UnsupportedAlgorithm,
@@ -35,12 +35,12 @@ _BEGIN, _END, _DASHES = b"-----BEGIN ", b"-----END ", b"-----"
 _BYTE_ORDER_MARKS = {b"\xff\xfe": "utf-16", b"\xfe\xff": "utf-16", b"\xef\xbb\xbf": "utf-8-sig"}
 _BASE64 = re.compile(rb"[A-Za-z0-9+/]{16,}={0,2}")
 _SEQUENCE = b"\x30"  # every DER structure read here starts with this tag
-_CERTIFICATES = ("CERTIFICATE", "X509 CERTIFICATE", "TRUSTED CERTIFICATE", "PKCS7", "PKCS12")
-_LIST = "X509 CRL"
-_LIST_NAME = re.compile(r"\.(crl|pem|der|r\d+)$", re.IGNORECASE)
+_CERTIFICATE_LABELS = ("CERTIFICATE", "X509 CERTIFICATE", "TRUSTED CERTIFICATE", "PKCS7", "PKCS12")
+_CRL_LABEL = "X509 CRL"
+_CRL_FILE_NAME = re.compile(r"\.(crl|pem|der|r\d+)$", re.IGNORECASE)
 
 # File types that are commonly passed by mistake: PEM label suffix -> (description, hint).
-_OTHERS = {
+_WRONG_FILE_HINTS = {
     "CERTIFICATE REQUEST": (
         "a certificate signing request",
         "have your CA sign it, and use the certificate that it returns",
@@ -81,20 +81,20 @@ class _Block:
 
     label: str
     content: bytes = attrs.field(repr=False)
-    whole: bytes = attrs.field(default=b"", repr=False)
+    pem: bytes = attrs.field(default=b"", repr=False)
     line: int = 1
-    fault: str = ""
+    error: str = ""
 
 
-_CUT = "it has no END line"
+_TRUNCATED = "it has no END line"
 
 
 @attrs.frozen
-class Certificates:
+class ParsedCertificates:
     """The certificates in a file, with an error message for each one that cannot be parsed."""
 
-    good: tuple[x509.Certificate, ...]
-    faults: tuple[str, ...] = ()
+    certificates: tuple[x509.Certificate, ...]
+    errors: tuple[str, ...] = ()
 
 
 # --- entry points ---------------------------------------------------------------------------------
@@ -102,45 +102,45 @@ class Certificates:
 
 def read_certificates(
     content: bytes, name: str, password: str | bytes | None = None
-) -> Certificates:
+) -> ParsedCertificates:
     """Return all certificates in a file. `name` identifies the file in error messages.
 
     Raises:
         CredentialsError: No certificate can be parsed, or the file is truncated.
     """
-    blocks = _blocks(content, name, "certificate")
+    blocks = _split_blocks(content, name, "certificate")
     certificates: list[x509.Certificate] = []
     errors: list[str] = []
     number = 0
     for block in blocks:
-        if block.label not in _CERTIFICATES:
+        if block.label not in _CERTIFICATE_LABELS:
             continue
         number += 1
         location = f"certificate {number} (line {block.line})"
-        if block.fault == _CUT and block is blocks[-1]:
+        if block.error == _TRUNCATED and block is blocks[-1]:
             raise CredentialsError(f"{name} is truncated in {location}; copy it again")
         try:
-            parsed = _certificates_of(block, name, _bytes(password))
+            parsed = _parse_block(block, name, _encode_password(password))
         except CredentialsError:  # wrong password
             raise
-        except _UNPARSABLE as error:
+        except _PARSE_ERRORS as error:
             errors.append(f"{location} is damaged: {ascii(str(error))[1:-1][:100]}")
         else:
             certificates += [cert for cert in parsed if cert not in certificates]
     if certificates:
-        return Certificates(tuple(certificates), tuple(errors))
+        return ParsedCertificates(tuple(certificates), tuple(errors))
     if errors:
         raise CredentialsError(f"{name}: {errors[0]}; copy the file again, or issue a new one")
-    raise CredentialsError(f"{name} contains {_instead(blocks, 'certificate')}")
+    raise CredentialsError(f"{name} contains {_describe_mismatch(blocks, 'certificate')}")
 
 
 def is_pkcs12(content: bytes) -> bool:
     """Whether this is a PKCS#12 file. Most have a password, even if they contain no key."""
-    content = _unwrapped(content)
-    return _BEGIN not in content and _label_of(content) == "PKCS12"
+    content = _unwrap(content)
+    return _BEGIN not in content and _detect_label(content) == "PKCS12"
 
 
-def private_key_in(
+def read_private_key(
     content: bytes, name: str, password: str | bytes | None = None, *, is_shared: bool = False
 ) -> PrivateKeyTypes:
     """Return the first private key in a file. `name` identifies the file in error messages.
@@ -150,19 +150,19 @@ def private_key_in(
     Raises:
         CredentialsError: There is no key, the key is damaged, or the password is wrong.
     """
-    blocks = _blocks(content, name, "private key")
-    secret = _bytes(password)
+    blocks = _split_blocks(content, name, "private key")
+    secret = _encode_password(password)
     if blocks[0].label == "PKCS12":
-        key = _pkcs12_in(blocks[0].content, name, secret).key
+        key = _load_pkcs12(blocks[0].content, name, secret).key
         if key is None:
             raise CredentialsError(f"{name} contains certificates (PKCS#12) but no private key")
         return key
     block = next((item for item in blocks if item.label.endswith("PRIVATE KEY")), None)
     if block is None:
-        raise CredentialsError(f"{name} contains {_instead(blocks, 'private key')}")
-    if block.fault == _CUT:
+        raise CredentialsError(f"{name} contains {_describe_mismatch(blocks, 'private key')}")
+    if block.error == _TRUNCATED:
         raise CredentialsError(f"{name} is truncated in its private key; copy it again")
-    is_legacy = b"Proc-Type: 4,ENCRYPTED" in block.whole
+    is_legacy = b"Proc-Type: 4,ENCRYPTED" in block.pem
     is_encrypted = is_legacy or block.label.startswith("ENCRYPTED")
     if is_encrypted and not secret:
         raise CredentialsError(f"{name} is encrypted; set key_password or PLUMTREE_KEY_PASSWORD")
@@ -173,9 +173,9 @@ def private_key_in(
         secret = None
     try:
         if is_ssh:
-            return serialization.load_ssh_private_key(block.whole, secret)
+            return serialization.load_ssh_private_key(block.pem, secret)
         if is_legacy:
-            return serialization.load_pem_private_key(block.whole, secret)
+            return serialization.load_pem_private_key(block.pem, secret)
         return serialization.load_der_private_key(block.content, secret)
     except UnsupportedAlgorithm:
         raise CredentialsError(
@@ -183,28 +183,28 @@ def private_key_in(
         ) from None
     except (ValueError, TypeError):
         raise CredentialsError(
-            f"{name} cannot be decrypted: {_wrong(secret)}"
+            f"{name} cannot be decrypted: {_wrong_password_message(secret)}"
             if is_encrypted
             else f"{name} has a damaged private key; copy it again, or issue a new certificate"
         ) from None
 
 
-def lists_in(content: bytes, name: str) -> list[bytes]:
+def extract_crls(content: bytes, name: str) -> list[bytes]:
     """Return the DER of every CRL in a file, including damaged ones for the parser to report.
 
     Other files, such as a README or a certificate, yield nothing. Unknown binary content counts as
     a damaged CRL, as does text in a file that is named like a CRL.
     """
-    content = _unwrapped(content)
+    content = _unwrap(content)
     if _BEGIN in content:
-        return [block.content for block in _pem_blocks(content) if block.label == _LIST]
-    return [content] if _LIST_NAME.search(name) or not _is_text(content) else []
+        return [block.content for block in _pem_blocks(content) if block.label == _CRL_LABEL]
+    return [content] if _CRL_FILE_NAME.search(name) or not _is_text(content) else []
 
 
 # --- text and PEM blocks --------------------------------------------------------------------------
 
 
-def _bytes(password: str | bytes | None) -> bytes | None:
+def _encode_password(password: str | bytes | None) -> bytes | None:
     if not isinstance(password, str):
         return password or None
     with contextlib.suppress(UnicodeEncodeError):  # that error would contain the password
@@ -219,7 +219,7 @@ def _is_text(content: bytes) -> bool:
         return False
 
 
-def _encoding_of(content: bytes) -> str:
+def _detect_encoding(content: bytes) -> str:
     """Detect the text encodings that Windows uses. Return "" for any other file."""
     for mark, encoding in _BYTE_ORDER_MARKS.items():
         if content.startswith(mark):
@@ -231,11 +231,11 @@ def _encoding_of(content: bytes) -> str:
     return "utf-16-le" if odd > even else "utf-16-be"
 
 
-def _unwrapped(content: bytes) -> bytes:
+def _unwrap(content: bytes) -> bytes:
     """Strip extra encoding, quoting and escaping from PEM or DER data."""
     if content.startswith(_SEQUENCE):
         return content
-    encoding = _encoding_of(content)
+    encoding = _detect_encoding(content)
     if encoding:
         content = content.decode(encoding, "replace").encode("ascii", "replace")
     if _BEGIN in content:
@@ -244,20 +244,20 @@ def _unwrapped(content: bytes) -> bytes:
     packed = b"".join(content.split()).strip(b"\"'")
     if _BASE64.fullmatch(packed):
         try:
-            return _unwrapped(base64.b64decode(packed, validate=True))
+            return _unwrap(base64.b64decode(packed, validate=True))
         except binascii.Error:
             pass
     return content
 
 
-def _blocks(content: bytes, name: str, expected: str) -> list[_Block]:
+def _split_blocks(content: bytes, name: str, expected: str) -> list[_Block]:
     """Return a file's PEM blocks, or a single block if it is not PEM. Rejects an empty file."""
-    content = _unwrapped(content)
+    content = _unwrap(content)
     if not content.strip():
         raise CredentialsError(f"{name} is empty; it must contain a PEM {expected}")
     if _BEGIN in content:
         return _pem_blocks(content)
-    return [_Block(_label_of(content), content)]
+    return [_Block(_detect_label(content), content)]
 
 
 def _pem_blocks(content: bytes) -> list[_Block]:
@@ -277,7 +277,7 @@ def _pem_block(part: bytes, line: int) -> _Block:
     body, end_marker, _ = rest.partition(end)
     pem = b"".join((_BEGIN, label, _DASHES, body, end, b"\n"))
     if not end_marker:
-        return _Block(name, b"", pem, line, _CUT)
+        return _Block(name, b"", pem, line, _TRUNCATED)
     try:
         # Strip all whitespace, because some tools join or indent lines.
         return _Block(name, base64.b64decode(b"".join(body.split()), validate=True), pem, line)
@@ -285,10 +285,10 @@ def _pem_block(part: bytes, line: int) -> _Block:
         return _Block(name, b"", pem, line, f"not base64: {error}")
 
 
-def _instead(blocks: Sequence[_Block], expected: str) -> str:
+def _describe_mismatch(blocks: Sequence[_Block], expected: str) -> str:
     """Describe what a file contains instead of `expected`, with a hint."""
     for block in blocks:
-        for label, (kind, hint) in _OTHERS.items():
+        for label, (kind, hint) in _WRONG_FILE_HINTS.items():
             if block.label.endswith(label):
                 return f"{kind} but no {expected}; {hint}"
     return f"no {expected} in PEM or DER format; is it the right file?"
@@ -299,25 +299,25 @@ def _instead(blocks: Sequence[_Block], expected: str) -> str:
 _PKCS7_TYPE = bytes.fromhex("06092a864886f70d010702")
 _REJECTED_USES = 0xA0
 _PKCS12_VERSION = b"\x02\x01\x03\x30"
-_SECRET = re.compile(rb"\bkind\"?: *\"?Secret\b")
+_KUBERNETES_SECRET = re.compile(rb"\bkind\"?: *\"?Secret\b")
 _JAVA_KEYSTORES = (b"\xfe\xed\xfe\xed", b"\xce\xce\xce\xce")
 _PARSERS: tuple[tuple[str, Callable[[bytes], object]], ...] = (
     ("CERTIFICATE", x509.load_der_x509_certificate),
     ("CERTIFICATE REQUEST", x509.load_der_x509_csr),
-    (_LIST, x509.load_der_x509_crl),
+    (_CRL_LABEL, x509.load_der_x509_crl),
     ("PUBLIC KEY", serialization.load_der_public_key),
 )
 
 
-def _label_of(content: bytes) -> str:
+def _detect_label(content: bytes) -> str:
     """Detect the type of a non-PEM file, and return the equivalent PEM label."""
     if not content.startswith(_SEQUENCE):
         if content.startswith(_JAVA_KEYSTORES):
             return "JAVA KEYSTORE"
-        if _SECRET.search(content):
+        if _KUBERNETES_SECRET.search(content):
             return "SECRET"
         return {b"<": "HTML", b"{": "JSON"}.get(content.lstrip()[:1], "")
-    prefix = _value_of(content)
+    prefix = _value_prefix(content)
     if prefix.startswith(_PKCS12_VERSION):
         return "PKCS12"
     if prefix.startswith(_PKCS7_TYPE):
@@ -337,23 +337,21 @@ def _label_of(content: bytes) -> str:
             with warnings.catch_warnings():
                 warnings.simplefilter("ignore")
                 parse(content)
-        except _UNPARSABLE:
+        except _PARSE_ERRORS:
             continue
         return label
     return ""
 
 
-def _certificates_of(
-    block: _Block, name: str, password: bytes | None
-) -> Sequence[x509.Certificate]:
+def _parse_block(block: _Block, name: str, password: bytes | None) -> Sequence[x509.Certificate]:
     """Parse a block. Raises one of _PARSE_ERRORS, or CredentialsError for a wrong password."""
-    if block.fault:
-        raise ValueError(block.fault)
+    if block.error:
+        raise ValueError(block.error)
     if block.label == "PKCS12":
-        store = _pkcs12_in(block.content, name, password)
+        store = _load_pkcs12(block.content, name, password)
         entries = [store.cert, *store.additional_certs]
         ders = [_der(item.certificate) for item in entries if item is not None]
-    elif block.label == "PKCS7" or _value_of(block.content).startswith(_PKCS7_TYPE):
+    elif block.label == "PKCS7" or _value_prefix(block.content).startswith(_PKCS7_TYPE):
         # Imported lazily: it is rarely needed and loads the `email` package.
         from cryptography.hazmat.primitives.serialization import pkcs7
 
@@ -361,17 +359,17 @@ def _certificates_of(
             warnings.simplefilter("ignore")  # Windows writes the certificates unsorted
             ders = [_der(item) for item in pkcs7.load_der_pkcs7_certificates(block.content)]
     elif block.label.startswith("TRUSTED"):
-        ders = [_without_trust(block.content)]
+        ders = [_strip_trust_settings(block.content)]
     else:
         ders = [block.content]
-    return [_certificate(item) for item in ders]
+    return [_parse_certificate(item) for item in ders]
 
 
 def _der(certificate: x509.Certificate) -> bytes:
     return certificate.public_bytes(serialization.Encoding.DER)
 
 
-def _certificate(der: bytes) -> x509.Certificate:
+def _parse_certificate(der: bytes) -> x509.Certificate:
     with warnings.catch_warnings():
         # Peers reject what the parser only warns about, such as a serial number below 1.
         warnings.simplefilter("error", CryptographyDeprecationWarning)
@@ -382,7 +380,7 @@ def _certificate(der: bytes) -> x509.Certificate:
     return cert
 
 
-def _wrong(password: bytes | None) -> str:
+def _wrong_password_message(password: bytes | None) -> str:
     """Return an error message for a wrong password, without revealing the password."""
     text = password or b""
     if len(text) > 2 and text[0] == text[-1] and text[:1] in (b'"', b"'"):
@@ -392,12 +390,12 @@ def _wrong(password: bytes | None) -> str:
     return "key_password is wrong"
 
 
-def _pkcs12_in(der: bytes, name: str, password: bytes | None) -> pkcs12.PKCS12KeyAndCertificates:
+def _load_pkcs12(der: bytes, name: str, password: bytes | None) -> pkcs12.PKCS12KeyAndCertificates:
     try:
         return pkcs12.load_pkcs12(der, password)
-    except _UNPARSABLE:
+    except _PARSE_ERRORS:
         raise CredentialsError(
-            f"{name} (PKCS#12) cannot be decrypted: {_wrong(password)}"
+            f"{name} (PKCS#12) cannot be decrypted: {_wrong_password_message(password)}"
             if password
             else f"{name} is password-protected PKCS#12; set key_password or "
             f"PLUMTREE_KEY_PASSWORD, or convert it to PEM: openssl pkcs12 -nodes -in {name} -out "
@@ -405,7 +403,7 @@ def _pkcs12_in(der: bytes, name: str, password: bytes | None) -> pkcs12.PKCS12Ke
         ) from None
 
 
-def _element(der: bytes) -> tuple[int, int]:
+def _value_bounds(der: bytes) -> tuple[int, int]:
     """Return the start and end offsets of the first DER element's value."""
     first = der[1] if len(der) > 1 else 0
     start = 2 + (first & 0x7F if first & 0x80 else 0)
@@ -415,24 +413,24 @@ def _element(der: bytes) -> tuple[int, int]:
     return start, end
 
 
-def _value_of(der: bytes) -> bytes:
+def _value_prefix(der: bytes) -> bytes:
     """Return the first bytes of a DER element's value. The element may be truncated."""
     return der[2 + (der[1] & 0x7F if len(der) > 1 and der[1] & 0x80 else 0) :][:32]
 
 
-def _without_trust(der: bytes) -> bytes:
+def _strip_trust_settings(der: bytes) -> bytes:
     """Strip the trust settings that `openssl x509 -addtrust` appends to a certificate.
 
     Raises:
         ValueError: The settings mark the certificate as rejected.
     """
-    _, end = _element(der)
+    _, end = _value_bounds(der)
     rest = der[end:]
     if rest:
-        start, stop = _element(rest)
+        start, stop = _value_bounds(rest)
         rest = rest[start:stop]
     while rest:
         if rest[0] == _REJECTED_USES:
             raise ValueError("it is marked as rejected (openssl x509 -addreject)")
-        rest = rest[_element(rest)[1] :]
+        rest = rest[_value_bounds(rest)[1] :]
     return der[:end]

@@ -32,15 +32,15 @@ RSA_EXPONENT_MAX = 1 << 32
 OWN_IDENTITY = "that is our own identity"
 """Step 12 reason: the peer has our NodeId, so this node dialed itself or its key was copied."""
 
-UNREADABLE_KEY = "it cannot check our kind of key"
+UNSUPPORTED_KEY = "it cannot check our kind of key"
 """Step 3 reason: the acceptor runs release 0.1.0, which does not support our P-521 key."""
 
 CLOCK_IS_WRONG = "our own clock is wrong"
 """Step 8 reason: the local clock is earlier than CLOCK_MIN."""
-CLOCK_FLOOR = datetime.datetime(2026, 1, 1, tzinfo=datetime.UTC)
+CLOCK_MIN = datetime.datetime(2026, 1, 1, tzinfo=datetime.UTC)
 """This release did not exist before this date, so an earlier clock must be wrong."""
 
-_HASHES = (hashes.SHA256, hashes.SHA384, hashes.SHA512)
+_ALLOWED_HASHES = (hashes.SHA256, hashes.SHA384, hashes.SHA512)
 """The hash algorithms allowed in CA signatures."""
 
 # Accept a new certificate even if the local clock is slightly behind the CA's.
@@ -67,7 +67,7 @@ class Alert:
 
 
 @attrs.frozen
-class Check:
+class ValidationStep:
     """One validation step. `fix` is the advice for the owner of a rejected certificate."""
 
     step: int
@@ -75,28 +75,42 @@ class Check:
     fix: str
 
 
-CHECKS: tuple[Check, ...] = (
-    Check(1, "handshake messages are well-formed and in order", "is this a plumtree-quic node?"),
-    Check(2, "application protocol and transport parameters", "is this a plumtree-quic node?"),
-    Check(3, "the acceptor requests our certificate", "the peer must require client certificates"),
-    Check(4, "a certificate was sent and parses", "configure a certificate on the peer"),
-    Check(5, "key type and size", "use P-256, P-384, P-521, Ed25519 or RSA of 2048 to 4096 bits"),
-    Check(6, "signature scheme matches the key", "the peer's TLS stack uses the wrong scheme"),
-    Check(7, "the peer holds the private key", "the peer's key does not match its certificate"),
-    Check(8, "validity dates", "issue a new certificate, or set the clock"),
-    Check(9, "chain to our CA and key usages", "issue it from the same CA, with both usages"),
-    Check(
+CHECKS: tuple[ValidationStep, ...] = (
+    ValidationStep(
+        1, "handshake messages are well-formed and in order", "is this a plumtree-quic node?"
+    ),
+    ValidationStep(
+        2, "application protocol and transport parameters", "is this a plumtree-quic node?"
+    ),
+    ValidationStep(
+        3, "the acceptor requests our certificate", "the peer must require client certificates"
+    ),
+    ValidationStep(4, "a certificate was sent and parses", "configure a certificate on the peer"),
+    ValidationStep(
+        5, "key type and size", "use P-256, P-384, P-521, Ed25519 or RSA of 2048 to 4096 bits"
+    ),
+    ValidationStep(
+        6, "signature scheme matches the key", "the peer's TLS stack uses the wrong scheme"
+    ),
+    ValidationStep(
+        7, "the peer holds the private key", "the peer's key does not match its certificate"
+    ),
+    ValidationStep(8, "validity dates", "issue a new certificate, or set the clock"),
+    ValidationStep(
+        9, "chain to our CA and key usages", "issue it from the same CA, with both usages"
+    ),
+    ValidationStep(
         10,
         "exactly one identity in our trust domain",
         "issue it with one URI, spiffe://OUR-DOMAIN/PATH",
     ),
-    Check(
+    ValidationStep(
         11,
         "not revoked",
         "issue a new certificate; with crl_on_stale 'closed', also check that the CRLs are current",
     ),
-    Check(12, "identity is expected and admitted", "dial the right address, or admit it"),
-    Check(13, "handshake finished with an identity", "is this a plumtree-quic node?"),
+    ValidationStep(12, "identity is expected and admitted", "dial the right address, or admit it"),
+    ValidationStep(13, "handshake finished with an identity", "is this a plumtree-quic node?"),
 )
 """The steps in order, as printed by `plumtree-quic connect`."""
 
@@ -158,12 +172,14 @@ def check_key(public_key: object) -> None:
             return
         case ed25519.Ed25519PublicKey():
             return
-        case rsa.RSAPublicKey() if _is_usual(public_key):
+        case rsa.RSAPublicKey() if _is_rsa_within_limits(public_key):
             return
-    raise CheckFailed(5, Alert.UNSUPPORTED_CERTIFICATE, "key type or size", _describe(public_key))
+    raise CheckFailed(
+        5, Alert.UNSUPPORTED_CERTIFICATE, "key type or size", _describe_key(public_key)
+    )
 
 
-def _is_usual(key: rsa.RSAPublicKey) -> bool:
+def _is_rsa_within_limits(key: rsa.RSAPublicKey) -> bool:
     return (
         RSA_BITS_MIN <= key.key_size <= RSA_BITS_MAX and key.public_numbers().e <= RSA_EXPONENT_MAX
     )
@@ -173,9 +189,11 @@ def check_issuer_keys(chain: Sequence[x509.Certificate]) -> None:
     """Step 5 for intermediates, with the same requirements as `check_key`. Raises CheckFailed."""
     for cert in chain:
         key = public_key_of(cert)
-        if not is_strong(key) or (isinstance(key, rsa.RSAPublicKey) and not _is_usual(key)):
+        if not is_strong(key) or (
+            isinstance(key, rsa.RSAPublicKey) and not _is_rsa_within_limits(key)
+        ):
             raise CheckFailed(
-                5, Alert.UNSUPPORTED_CERTIFICATE, "issuer key type or size", _describe(key)
+                5, Alert.UNSUPPORTED_CERTIFICATE, "issuer key type or size", _describe_key(key)
             )
 
 
@@ -185,7 +203,7 @@ def check_clock(now: datetime.datetime) -> None:
     Raises:
         CheckFailed: `now` is before CLOCK_MIN. The reason is CLOCK_IS_WRONG.
     """
-    if now < CLOCK_FLOOR:
+    if now < CLOCK_MIN:
         raise CheckFailed(8, Alert.CERTIFICATE_EXPIRED, CLOCK_IS_WRONG)
 
 
@@ -222,7 +240,7 @@ def check_chain(
     problem = ""
     try:
         for path in find_paths(leaf, chain, anchors, max(now, leaf.not_valid_before_utc)):
-            problem = _flaw_of(path)
+            problem = _path_problem(path)
             if not problem:
                 return path
     except (NoPath, ValueError, UnsupportedAlgorithm) as error:
@@ -230,15 +248,15 @@ def check_chain(
     raise CheckFailed(9, Alert.UNKNOWN_CA, "no path to a trusted CA", problem)
 
 
-def _flaw_of(path: Sequence[x509.Certificate]) -> str:
+def _path_problem(path: Sequence[x509.Certificate]) -> str:
     """Check key strength and CA purpose, which OpenSSL does not. Return the problem, or ""."""
     *signed, anchor = path
     for cert in signed:
         # Ed25519 has a built-in hash.
-        if not isinstance(cert.signature_hash_algorithm, (*_HASHES, NoneType)):
+        if not isinstance(cert.signature_hash_algorithm, (*_ALLOWED_HASHES, NoneType)):
             return f"signed with {cert.signature_hash_algorithm.name}"
     if not is_strong(public_key_of(anchor)):
-        return f"the CA's key is {_describe(public_key_of(anchor))}"
+        return f"the CA's key is {_describe_key(public_key_of(anchor))}"
     return "" if all(map(may_issue_nodes, path[1:])) else "a CA on the path is not for TLS clients"
 
 
@@ -324,7 +342,7 @@ def parse_identity(leaf: x509.Certificate, trust_domain: str | None) -> NodeId:
     return node_id
 
 
-def check_meant(node_id: NodeId, local_id: NodeId | None, expected: NodeId | None) -> None:
+def check_expected_peer(node_id: NodeId, local_id: NodeId | None, expected: NodeId | None) -> None:
     """Step 12, first part: check that the peer is the node we dialed, and not this node itself.
 
     `local_id` is None if other instances may share our identity. `expected` is None to accept any
@@ -358,7 +376,7 @@ def public_key_of(cert: x509.Certificate) -> object:
         return error
 
 
-def _describe(public_key: object) -> str:
+def _describe_key(public_key: object) -> str:
     match public_key:
         case ec.EllipticCurvePublicKey():
             return public_key.curve.name

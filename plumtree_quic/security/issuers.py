@@ -17,7 +17,7 @@ from cryptography.hazmat.primitives.asymmetric.utils import Prehashed
 from plumtree_quic.security.cert_fields import attributes_of
 
 # The number of CAs for which a signature caches its verification result.
-RESULTS_MAX = 1_024
+CACHED_RESULTS_MAX = 1_024
 
 
 class Signature:
@@ -39,11 +39,11 @@ class Signature:
             digest.update(self._data)
             self._data = digest.finalize()
 
-    def is_by(self, ca: x509.Certificate) -> bool:
+    def is_signed_by(self, ca: x509.Certificate) -> bool:
         """Whether this signature verifies with the public key of `ca`."""
         result = self._results.get(ca)
         if result is None:
-            if len(self._results) >= RESULTS_MAX:
+            if len(self._results) >= CACHED_RESULTS_MAX:
                 self._results.clear()
             result = self._results[ca] = self._verify(ca)
         return result
@@ -70,7 +70,7 @@ class Signature:
 
 
 @functools.lru_cache(maxsize=4_096)
-def normalized(name: x509.Name) -> tuple[object, ...]:
+def normalize_name(name: x509.Name) -> tuple[object, ...]:
     """Return a comparison key that is equal for matching names (RFC 5280, section 7.1)."""
     return tuple(map(attributes_of, name.rdns))
 
@@ -94,11 +94,11 @@ def _issuer_of(
     certificate: x509.Certificate, anchors: tuple[x509.Certificate, ...]
 ) -> x509.Certificate | None:
     """Return the trust anchor that issued `certificate`. A trusted root is its own issuer."""
-    name = normalized(certificate.issuer)
-    candidates = [ca for ca in anchors if normalized(ca.subject) == name]
+    name = normalize_name(certificate.issuer)
+    candidates = [ca for ca in anchors if normalize_name(ca.subject) == name]
     # Prefer a root to a cross-certificate with the same key, which is only an alternative path.
     candidates.sort(key=lambda ca: (ca != certificate, ca.subject != ca.issuer))
     with suppress(UnsupportedAlgorithm, ValueError):
         signature = Signature(certificate)
-        return next(filter(signature.is_by, candidates), None)
+        return next(filter(signature.is_signed_by, candidates), None)
     return None

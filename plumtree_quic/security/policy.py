@@ -62,7 +62,7 @@ from plumtree_quic.security.rules import ACTIONS, RPC_ACTIONS, Rule, compile_pat
 __all__ = ["ACTIONS", "Policy", "Rule"]
 
 # Decisions are cached so that a bundle costs one lookup. Only members' identities are looked up.
-ANSWERS_MAX = 65_536
+DECISIONS_MAX = 65_536
 
 logger = logging.getLogger("plumtree_quic")
 
@@ -112,7 +112,7 @@ class Policy:
     @classmethod
     def default(cls, own: NodeId) -> "Policy":
         """Return the default policy: allow all identities that share the parent path of `own`."""
-        return cls(allow=(Rule((_siblings(own),), frozenset(ACTIONS)),))
+        return cls(allow=(Rule((_sibling_pattern(own),), frozenset(ACTIONS)),))
 
     @classmethod
     def from_toml(cls, text: str, name: str, own: NodeId) -> "Policy":
@@ -125,20 +125,21 @@ class Policy:
         policy = cls(**parse_policy(text, name, own.trust_domain))
         if not policy.may_join(own):
             hints = [message for message in policy.warnings if "can match no identity" in message]
-            hint = hints[0] if hints else policy._cure(own)
+            hint = hints[0] if hints else policy._join_hint(own)
             raise ConfigError(f"{name} does not allow this node to join ({own}); {hint}")
         for warning in policy.warnings:
             logger.warning("%s", warning, extra={"event": "policy.warning"})
         return policy
 
-    def _cure(self, local_id: NodeId) -> str:
+    def _join_hint(self, local_id: NodeId) -> str:
         """Suggest a change that would allow this node to join."""
+        pattern = _sibling_pattern(local_id)
         if not self.allow:
-            rule = f'{{identities = ["{_siblings(local_id)}"], may = ["join", "relay", "publish"]}}'
+            rule = f'{{identities = ["{pattern}"], may = ["join", "relay", "publish"]}}'
             return f"add the default rule at the top of the file: allow = [{rule}]"
         if any(rule.concerns(local_id, "join", None) for rule in self.allow):
             return "remove the entry that denies it"
-        return f'add "{_siblings(local_id)}" to the identities of an [[allow]] rule, for example'
+        return f'add "{pattern}" to the identities of an [[allow]] rule, for example'
 
     def may_join(self, node_id: NodeId) -> bool:
         """Whether `node_id` may join the cluster and connect to this node."""
@@ -162,7 +163,7 @@ class Policy:
 
     def is_private(self, handler: str) -> bool:
         """Whether `private_handlers` matches this name."""
-        return bool(self._private.find(handler))
+        return bool(self._private_patterns.find(handler))
 
     def explain(self, node_id: NodeId, action: str, name: str | None = None) -> tuple[bool, str]:
         """Return whether a member may perform `action`, and the rule or reason that decides.
@@ -184,7 +185,7 @@ class Policy:
         """The SHA-256 of the rules, independent of their order, formatting and comments."""
         rules = [
             sorted(
-                repr([_ordered(x) for x in (r.identities, r.may, r.topics, r.handlers)])
+                repr([_canonical(x) for x in (r.identities, r.may, r.topics, r.handlers)])
                 for r in group
             )
             for group in (self.allow, self.deny)
@@ -196,7 +197,7 @@ class Policy:
             self.denied_identities,
             self.denied_serials,
         )
-        return hashlib.sha256(repr([rules, *map(_ordered, lists)]).encode()).digest()
+        return hashlib.sha256(repr([rules, *map(_canonical, lists)]).encode()).digest()
 
     def denies(self, path: Sequence[x509.Certificate], node_id: NodeId) -> bool:
         """Whether `node_id`, its identity, or a key or certificate on `path` is denied."""
@@ -227,7 +228,7 @@ class Policy:
         return issuers
 
     @cached_property
-    def _private(self) -> PatternTree[bool]:
+    def _private_patterns(self) -> PatternTree[bool]:
         return compile_patterns(self.private_handlers)
 
     def _may(self, node_id: NodeId, action: str, name: str | None) -> bool:
@@ -235,13 +236,13 @@ class Policy:
         allowed = self._answers.get(query)
         if allowed is None:
             allowed, _ = self.explain(*query)
-            if len(self._answers) >= ANSWERS_MAX:
+            if len(self._answers) >= DECISIONS_MAX:
                 self._answers.clear()
             self._answers[query] = allowed
         return allowed
 
 
-def _ordered(values: Iterable[object] | None) -> list[str] | None:
+def _canonical(values: Iterable[object] | None) -> list[str] | None:
     return None if values is None else sorted(set(map(repr, values)))
 
 
@@ -253,6 +254,6 @@ def spki_sha256_of(certificate: x509.Certificate) -> bytes:
     ).digest()
 
 
-def _siblings(local_id: NodeId) -> str:
+def _sibling_pattern(local_id: NodeId) -> str:
     """Return a pattern for the identities that differ from `local_id` only in the last segment."""
     return f"{local_id.path.rpartition('/')[0]}/*"

@@ -5,8 +5,8 @@ import re
 from collections.abc import Sequence
 from typing import Any
 
-from plumtree_quic.config.arguments import TOPIC_BYTES_MAX, check_text_type
-from plumtree_quic.config.normalize import tidy
+from plumtree_quic.config.arguments import TOPIC_BYTES_MAX, check_string
+from plumtree_quic.config.normalize import clean
 from plumtree_quic.config.pattern_lint import lint_pattern
 from plumtree_quic.config.textfiles import parse_toml
 from plumtree_quic.errors import ConfigError, quote, quote_name
@@ -34,7 +34,7 @@ def parse_policy(text: str, name: str, trust_domain: str | None) -> dict[str, An
     Raises:
         ConfigError: The text is not valid TOML, or has an unknown key or an invalid value.
     """
-    if len(check_text_type("text", text)) > POLICY_BYTES_MAX:
+    if len(check_string("text", text)) > POLICY_BYTES_MAX:
         raise ConfigError(f"{name} is larger than {POLICY_BYTES_MAX >> 20} MiB")
     document = parse_toml(text, name)
     if not document:
@@ -47,19 +47,21 @@ def parse_policy(text: str, name: str, trust_domain: str | None) -> dict[str, An
         raise ConfigError(f"{label} is not a table; write [deny_certificates]")
     _check_keys(denied, ("sha256", "spki_sha256", "identities", "serials"), label)
     warnings: list[str] = []
-    private = _patterns(document, "private_handlers", f"{name}: private_handlers", warnings) or ()
-    allow, deny = (_rules(document, kind, name, warnings) for kind in ("allow", "deny"))
-    _check_coverage(allow, private, name, warnings)
+    private = (
+        _parse_patterns(document, "private_handlers", f"{name}: private_handlers", warnings) or ()
+    )
+    allow, deny = (_parse_rules(document, kind, name, warnings) for kind in ("allow", "deny"))
+    _check_handlers_are_private(allow, private, name, warnings)
     return {
         "allow": allow,
         "deny": deny,
         "private_handlers": private,
-        "denied_certificates": _digests(denied.get("sha256", []), f"{name}: sha256"),
-        "denied_keys": _digests(denied.get("spki_sha256", []), f"{name}: spki_sha256"),
-        "denied_identities": _identities(
+        "denied_certificates": _parse_digests(denied.get("sha256", []), f"{name}: sha256"),
+        "denied_keys": _parse_digests(denied.get("spki_sha256", []), f"{name}: spki_sha256"),
+        "denied_identities": _parse_identities(
             denied.get("identities", []), name, trust_domain, warnings
         ),
-        "denied_serials": _serials(denied.get("serials", []), f"{label}.serials", warnings),
+        "denied_serials": _parse_serials(denied.get("serials", []), f"{label}.serials", warnings),
         "name": name,
         "warnings": tuple(warnings),
     }
@@ -77,7 +79,7 @@ def _check_keys(table: dict[str, Any], allowed: Sequence[str], label: str) -> No
             raise ConfigError(f"{label} has no setting {quote_name(key)!r}{hint}")
 
 
-def _texts(value: object, label: str, limit: int = PATTERNS_MAX) -> tuple[str, ...]:
+def _parse_strings(value: object, label: str, limit: int = PATTERNS_MAX) -> tuple[str, ...]:
     if not isinstance(value, list) or not all(isinstance(item, str) for item in value):
         raise ConfigError(f"{label} is not a list of strings")
     if len(value) > limit:
@@ -86,27 +88,29 @@ def _texts(value: object, label: str, limit: int = PATTERNS_MAX) -> tuple[str, .
         raise ConfigError(
             f"{label} has an entry longer than the limit of {ENTRY_LENGTH_MAX:,} characters"
         )
-    return tuple(tidy(item) for item in value)
+    return tuple(clean(item) for item in value)
 
 
-def _rules(document: dict[str, Any], kind: str, name: str, warnings: list[str]) -> tuple[Rule, ...]:
+def _parse_rules(
+    document: dict[str, Any], kind: str, name: str, warnings: list[str]
+) -> tuple[Rule, ...]:
     tables, label = document.get(kind, []), f"{name}: {kind}"
     if not isinstance(tables, list) or not all(isinstance(table, dict) for table in tables):
         raise ConfigError(f"{label} is not a list of rules; write [[{kind}]]")
     if len(tables) > RULES_MAX:
         raise ConfigError(f"{label} has {len(tables)} rules; the limit is {RULES_MAX}")
     return tuple(
-        _rule(table, f"{label}[{number}]", warnings, denies=kind == "deny")
+        _parse_rule(table, f"{label}[{number}]", warnings, is_deny=kind == "deny")
         for number, table in enumerate(tables)
     )
 
 
-def _rule(table: dict[str, Any], label: str, warnings: list[str], *, denies: bool) -> Rule:
+def _parse_rule(table: dict[str, Any], label: str, warnings: list[str], *, is_deny: bool) -> Rule:
     _check_keys(table, ("identities", "may", "topics", "handlers"), label)
     for key in ("identities", "may"):
         if not table.get(key):
             raise ConfigError(f"{label} has no {key}")
-    identities = _texts(table["identities"], f"{label}.identities")
+    identities = _parse_strings(table["identities"], f"{label}.identities")
     for pattern in identities:
         if not pattern.startswith("/"):
             path = "/" + pattern.removeprefix("spiffe://").partition("/")[2]
@@ -115,9 +119,9 @@ def _rule(table: dict[str, Any], label: str, warnings: list[str], *, denies: boo
                 f"{label}.identities: {quote(pattern)} is not a path; start it with '/', as in "
                 f"{example!r}"
             )
-        if reason := _why_vain(pattern):
+        if reason := _unmatchable_reason(pattern):
             problem = f"{label}.identities: {quote(pattern)} can match no identity: {reason}"
-            if denies:
+            if is_deny:
                 raise ConfigError(problem)
             warnings.append(problem)
         elif re.search(r"[-_]\.\*", pattern):
@@ -125,7 +129,7 @@ def _rule(table: dict[str, Any], label: str, warnings: list[str], *, denies: boo
             warnings.append(
                 f"{label}.identities: {quote(pattern)} needs a literal dot; write {suggestion!r}"
             )
-    may = frozenset(_texts(table["may"], f"{label}.may"))
+    may = frozenset(_parse_strings(table["may"], f"{label}.may"))
     if unknown := may.difference(ALL_ACTIONS):
         raise ConfigError(
             f"{label}.may: {quote(min(unknown))} is not one of {', '.join(ALL_ACTIONS)}"
@@ -136,21 +140,21 @@ def _rule(table: dict[str, Any], label: str, warnings: list[str], *, denies: boo
         raise ConfigError(f"{label}.handlers applies only to 'call' and 'serve'; add one to may")
     return Rule(
         # A stray capital letter must not defeat a deny rule.
-        tuple(identity.lower() for identity in identities) if denies else identities,
+        tuple(identity.lower() for identity in identities) if is_deny else identities,
         may,
-        _patterns(table, "topics", f"{label}.topics", warnings),
-        ignores_case=denies,
-        handlers=_patterns(table, "handlers", f"{label}.handlers", warnings),
+        _parse_patterns(table, "topics", f"{label}.topics", warnings),
+        ignores_case=is_deny,
+        handlers=_parse_patterns(table, "handlers", f"{label}.handlers", warnings),
     )
 
 
-def _patterns(
+def _parse_patterns(
     table: dict[str, Any], key: str, label: str, warnings: list[str]
 ) -> tuple[str, ...] | None:
     """Return the topic or handler patterns under `key`, or None if it is missing."""
     if key not in table:
         return None
-    patterns = _texts(table[key], label)
+    patterns = _parse_strings(table[key], label)
     if not patterns:
         warnings.append(f'{label} is empty, so it matches nothing; write ["**"] to match all')
     for pattern in patterns:
@@ -167,7 +171,7 @@ def _patterns(
     return patterns
 
 
-def _check_coverage(
+def _check_handlers_are_private(
     allow: Sequence[Rule], private: Sequence[str], name: str, warnings: list[str]
 ) -> None:
     """Warn about rules that appear to restrict a handler that is in fact open to all members."""
@@ -183,7 +187,7 @@ def _check_coverage(
                 )
 
 
-def _why_vain(pattern: str) -> str:
+def _unmatchable_reason(pattern: str) -> str:
     """Return why no identity can match this pattern, or "" if one can."""
     if "#" in pattern:
         return "patterns cannot name an instance; use deny_certificates.identities"
@@ -204,9 +208,9 @@ def _why_vain(pattern: str) -> str:
     return ""
 
 
-def _digests(value: object, label: str) -> frozenset[bytes]:
+def _parse_digests(value: object, label: str) -> frozenset[bytes]:
     digests = []
-    for number, text in enumerate(_texts(value, label, DENIED_MAX)):
+    for number, text in enumerate(_parse_strings(value, label, DENIED_MAX)):
         try:
             digests.append(parse_digest(text))
         except ValueError:
@@ -217,7 +221,7 @@ def _digests(value: object, label: str) -> frozenset[bytes]:
     return frozenset(digests)
 
 
-def _serials(value: object, label: str, warnings: list[str]) -> frozenset[tuple[str, int]]:
+def _parse_serials(value: object, label: str, warnings: list[str]) -> frozenset[tuple[str, int]]:
     if not isinstance(value, list) or not all(isinstance(item, dict) for item in value):
         raise ConfigError(f"{label} is not a list of tables; write [[deny_certificates.serials]]")
     denied: set[tuple[str, int]] = set()
@@ -238,7 +242,7 @@ def _serials(value: object, label: str, warnings: list[str]) -> frozenset[tuple[
             raise ConfigError(
                 f'{entry}.serials: write each serial number in quotes, like "0x1f042b"'
             )
-        for text in _texts(serials, f"{entry}.serials", DENIED_MAX):
+        for text in _parse_strings(serials, f"{entry}.serials", DENIED_MAX):
             try:
                 candidates = parse_serial(text)
             except ValueError:
@@ -256,10 +260,10 @@ def _serials(value: object, label: str, warnings: list[str]) -> frozenset[tuple[
     return frozenset(denied)
 
 
-def _identities(
+def _parse_identities(
     value: object, name: str, trust_domain: str | None, warnings: list[str]
 ) -> frozenset[str]:
-    texts = _texts(value, f"{name}: deny_certificates.identities", DENIED_MAX)
+    texts = _parse_strings(value, f"{name}: deny_certificates.identities", DENIED_MAX)
     try:
         node_ids = [NodeId.parse(text.lower()) for text in texts]
     except ConfigError as error:

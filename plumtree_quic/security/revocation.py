@@ -12,14 +12,14 @@ from itertools import chain, pairwise, zip_longest
 import attrs
 from cryptography import x509
 
-from plumtree_quic.security.crl import CaIndex, Crl, CrlFile, name_of
-from plumtree_quic.security.issuers import complete_path, normalized
+from plumtree_quic.security.crl import CaIndex, Crl, CrlFile, format_name
+from plumtree_quic.security.issuers import complete_path, normalize_name
 
 ON_STALE = ("open", "closed")
 """The values of `crl_on_stale`: "open" accepts a chain of unknown status, "closed" rejects it."""
 
 
-class Status(Enum):
+class RevocationStatus(Enum):
     """The revocation status of a certificate. A chain has the worst status of its certificates."""
 
     GOOD = "good"
@@ -31,10 +31,10 @@ class Status(Enum):
 
 
 @attrs.frozen
-class Result:
+class RevocationResult:
     """The revocation status of a chain. Unless it is good, `reason` has the form "problem; fix"."""
 
-    status: Status
+    status: RevocationStatus
     reason: str = ""
     is_rejected: bool = False
 
@@ -51,7 +51,7 @@ class Revocation:
             file might revoke any certificate, so no chain counts as good.
     """
 
-    lists: tuple[Crl, ...] = ()
+    crls: tuple[Crl, ...] = ()
     anchors: tuple[x509.Certificate, ...] = ()
     on_stale: str = "open"
     problems: tuple[str, ...] = ()
@@ -63,30 +63,36 @@ class Revocation:
 
     # --- checking ---------------------------------------------------------------------------------
 
-    def check(self, path: Sequence[x509.Certificate], now: datetime.datetime) -> Result:
+    def check(self, path: Sequence[x509.Certificate], now: datetime.datetime) -> RevocationResult:
         """Return the status of a chain, given leaf first.
 
         The chain is extended to the topmost trust anchor, which does not need a CRL itself.
         """
         fail_closed = self.on_stale == "closed"
         if not self._is_configured and not fail_closed:
-            return Result(Status.GOOD)
+            return RevocationResult(RevocationStatus.GOOD)
         certs = complete_path(path, self.anchors)
         top = certs[-1]
         for certificate, ca in zip_longest(certs, certs[1:]):
-            for crl in self.lists:
+            for crl in self.crls:
                 if certificate.serial_number in crl.serials and self._is_from(crl, certificate, ca):
                     subject = "the certificate"
                     if certificate is not certs[0]:
-                        subject = f"the CA {name_of(certificate.subject)}"
+                        subject = f"the CA {format_name(certificate.subject)}"
                     reason = f"{crl.source} revokes {subject}; issue a new one"
-                    return Result(Status.REVOKED, reason, is_rejected=True)
+                    return RevocationResult(RevocationStatus.REVOKED, reason, is_rejected=True)
         reasons = list(self.unread.values())
-        reasons += (self._why_unknown(certificate, ca, now) for certificate, ca in pairwise(certs))
+        reasons += (
+            self._unknown_reason(certificate, ca, now) for certificate, ca in pairwise(certs)
+        )
         if top not in self.anchors:
-            reasons.append(f"{name_of(top.issuer)} is not a trusted CA; add it to ca_path")
+            reasons.append(f"{format_name(top.issuer)} is not a trusted CA; add it to ca_path")
         reason = next(filter(None, reasons), "")
-        return Result(Status.UNKNOWN, reason, fail_closed) if reason else Result(Status.GOOD)
+        return (
+            RevocationResult(RevocationStatus.UNKNOWN, reason, fail_closed)
+            if reason
+            else RevocationResult(RevocationStatus.GOOD)
+        )
 
     def _is_from(
         self, crl: Crl, certificate: x509.Certificate, ca: x509.Certificate | None
@@ -94,7 +100,7 @@ class Revocation:
         """Whether `crl` is from the issuer of `certificate`. `ca` is that issuer, if known."""
         if ca is not None:
             return crl.is_signed_by(ca)
-        if crl.name != normalized(certificate.issuer):
+        if crl.name != normalize_name(certificate.issuer):
             return False
         if certificate in self.anchors:
             # A root can revoke itself.
@@ -102,27 +108,27 @@ class Revocation:
         # The issuer was removed from ca_path, so compare by name. Stored messages outlive CAs.
         return crl.signer not in self.anchors
 
-    def _why_unknown(
+    def _unknown_reason(
         self, certificate: x509.Certificate, ca: x509.Certificate, now: datetime.datetime
     ) -> str:
         """Return why no current CRL from `ca` covers `certificate`, or "" if one does."""
-        usable = [crl for crl in self.lists if _is_usable(crl, ca)]
+        usable = [crl for crl in self.crls if _is_usable(crl, ca)]
         if not usable:
-            return _no_crl_from(ca)
-        reasons = [crl.why_not_current(now) for crl in usable if crl.has_in_scope(certificate)]
+            return _missing_crl_message(ca)
+        reasons = [crl.stale_reason(now) for crl in usable if crl.covers(certificate)]
         if not reasons:
             return (
                 f"{usable[0].source}: its issuing distribution point excludes a certificate from "
-                f"{name_of(ca.subject)}; add the CRL that covers it"
+                f"{format_name(ca.subject)}; add the CRL that covers it"
             )
         return min(reasons)
 
-    def stale(self, now: datetime.datetime) -> tuple[str, ...]:
+    def stale_warnings(self, now: datetime.datetime) -> tuple[str, ...]:
         """Return a warning for each CA and scope whose CRLs are all stale or not yet valid."""
         reasons: dict[object, list[str]] = {}
-        for crl in self.lists:
+        for crl in self.crls:
             series = crl.name, crl.key_id, crl.signer, crl.series
-            reasons.setdefault(series, []).append(crl.why_not_current(now))
+            reasons.setdefault(series, []).append(crl.stale_reason(now))
         return tuple(filter(None, map(min, reasons.values())))
 
     # --- loading --------------------------------------------------------------------------------
@@ -135,7 +141,7 @@ class Revocation:
         *,
         intermediates: Sequence[x509.Certificate] = (),
         on_stale: str = "open",
-        before: "Revocation | None" = None,
+        previous: "Revocation | None" = None,
     ) -> "Revocation":
         """Build the revocation state from CRL files and the known CAs.
 
@@ -148,23 +154,25 @@ class Revocation:
             previous: The state so far. Each of its CRLs stays in use until it is superseded, so a
                 damaged, deleted or rolled-back file never lifts a revocation.
         """
-        before = before or cls()
+        previous = previous or cls()
         if not files:
             return cls(anchors=tuple(anchors), on_stale=on_stale)
         issuers = tuple(dict.fromkeys((*anchors, *intermediates)))
-        before.verify(files, issuers)
+        previous.verify(files, issuers)
         index, trusted, names = CaIndex(issuers), set(anchors), {file.name for file in files}
-        retired = (before._retired | set(before.anchors)) - trusted
-        had_crls = {crl.source for crl in before.lists} - before.unread.keys()
+        retired = (previous._retired | set(previous.anchors)) - trusted
+        had_crls = {crl.source for crl in previous.crls} - previous.unread.keys()
         damaged = {
             file.name: f"{file.name}: {damage}"
             for file in files
-            if (damage := _damage_of(file, index, had_crls=file.name in had_crls))
+            if (damage := _describe_damage(file, index, had_crls=file.name in had_crls))
         }
         crls = [crl for file in files for crl in file.crls]
         unusable = list(damaged.values())
-        notes = [note for file in files if file.name not in damaged for note in _notes_on(file)]
-        for old, is_rolled_back in _not_replaced(before.lists, crls):
+        notes = [
+            note for file in files if file.name not in damaged for note in _file_warnings(file)
+        ]
+        for old, is_rolled_back in _not_superseded(previous.crls, crls):
             is_trusted = old.signer in trusted
             if not is_trusted and (not old.serials or _is_retired(old, retired, anchors)):
                 continue
@@ -177,7 +185,7 @@ class Revocation:
                     f"{old.source}: {problem}; restore it (its revocations apply until a restart)"
                 )
         covered = {ca for crl in crls for ca in index.candidates(crl) if _is_usable(crl, ca)}
-        notes += [_no_crl_from(ca) for ca in issuers if ca not in covered]
+        notes += [_missing_crl_message(ca) for ca in issuers if ca not in covered]
         return cls(
             tuple(crls),
             tuple(anchors),
@@ -194,7 +202,7 @@ class Revocation:
 
         Call this in a worker thread before `load`, so that `load` has nothing left to verify.
         """
-        signers = (crl.signer for crl in self.lists if crl.signer is not None)
+        signers = (crl.signer for crl in self.crls if crl.signer is not None)
         index = CaIndex((*cas, *self.anchors, *signers))
         for crl in (crl for file in files for crl in file.crls):
             for ca in index.candidates(crl):
@@ -203,40 +211,40 @@ class Revocation:
 
 def _is_usable(crl: Crl, ca: x509.Certificate) -> bool:
     """Whether `crl` can establish that a certificate issued by `ca` is not revoked."""
-    return crl.names(ca) and crl.is_signed_by(ca) and not crl.why_unusable(ca)
+    return crl.names_issuer(ca) and crl.is_signed_by(ca) and not crl.unusable_reason(ca)
 
 
-def _no_crl_from(ca: x509.Certificate) -> str:
+def _missing_crl_message(ca: x509.Certificate) -> str:
     return (
-        f"no usable CRL from {name_of(ca.subject)}, so the status of its certificates is unknown; "
-        "add its CRL to crl_path"
+        f"no usable CRL from {format_name(ca.subject)}, so the status of its certificates is "
+        "unknown; add its CRL to crl_path"
     )
 
 
-def _damage_of(file: CrlFile, issuers: CaIndex, *, had_crls: bool) -> str:
+def _describe_damage(file: CrlFile, issuers: CaIndex, *, had_crls: bool) -> str:
     """Return why `file` may be missing revocations, or ""."""
     if file.is_damaged or (had_crls and not file.crls):
         return "is not a valid CRL (PEM or DER); copy it again"
     for crl in file.crls:
-        if crl.signer is None and any(map(crl.names, issuers.candidates(crl))):
-            return f"is not signed by the trusted CA {name_of(crl.issuer)}; copy it again"
+        if crl.signer is None and any(map(crl.names_issuer, issuers.candidates(crl))):
+            return f"is not signed by the trusted CA {format_name(crl.issuer)}; copy it again"
     return ""
 
 
-def _notes_on(file: CrlFile) -> Iterator[str]:
+def _file_warnings(file: CrlFile) -> Iterator[str]:
     if not file.crls:
         yield f"{file.name}: contains no CRLs; move it out of crl_path"
     for crl in file.crls:
         if crl.signer is None:
             yield (
-                f"{file.name}: its CA {name_of(crl.issuer)} is not in ca_path; it applies only to "
-                "peers that present that CA's certificate"
+                f"{file.name}: its CA {format_name(crl.issuer)} is not in ca_path; it applies only "
+                "to peers that present that CA's certificate"
             )
-        elif reason := crl.why_unusable(crl.signer):
+        elif reason := crl.unusable_reason(crl.signer):
             yield f"{file.name}: {reason}"
 
 
-def _not_replaced(previous: Sequence[Crl], loaded: Sequence[Crl]) -> list[tuple[Crl, bool]]:
+def _not_superseded(previous: Sequence[Crl], loaded: Sequence[Crl]) -> list[tuple[Crl, bool]]:
     """Return each previous CRL that is not superseded, and whether it was rolled back."""
     by_issuer: dict[object, list[Crl]] = {}
     by_series: dict[object, list[Crl]] = {}
@@ -247,22 +255,26 @@ def _not_replaced(previous: Sequence[Crl], loaded: Sequence[Crl]) -> list[tuple[
 
     def supersedes(new: Crl, old: Crl) -> bool:
         # A previous CRL can supersede another one, so that rollbacks do not accumulate.
-        is_newer = new.issued >= old.issued if new in current else new.issued > old.issued
-        return is_newer and _succeeds(new, old)
+        is_newer = (
+            new.issue_order >= old.issue_order
+            if new in current
+            else new.issue_order > old.issue_order
+        )
+        return is_newer and _can_supersede(new, old)
 
     kept = []
     for old in previous:
         series = by_series[old.name, old.key_id, old.series]
         if not any(supersedes(crl, old) for crl in chain(series, by_issuer[old.name])):
-            kept.append((old, any(crl in current and _succeeds(crl, old) for crl in series)))
+            kept.append((old, any(crl in current and _can_supersede(crl, old) for crl in series)))
     return kept
 
 
-def _succeeds(new: Crl, old: Crl) -> bool:
+def _can_supersede(new: Crl, old: Crl) -> bool:
     """Whether `new` is from the same CA as `old` and covers everything that `old` does."""
     if new.key_id != old.key_id and None not in (new.key_id, old.key_id):
         return False
-    if new.series != old.series and (new.flaw or not new.serials >= old.serials):
+    if new.series != old.series and (new.defect or not new.serials >= old.serials):
         return False
     return old.signer is None or new.is_signed_by(old.signer)
 

@@ -23,20 +23,20 @@ _SHA512 = ec.ECDSA(hashes.SHA512())
 _PSS = padding.PSS(padding.MGF1(hashes.SHA256()), salt_length=32)
 
 
-class Kind(Enum):
+class SignatureKind(Enum):
     """Domain separation tags: a signature of one kind is invalid for any other."""
 
     BUNDLE = b"plumtree-quic/1 bundle"
     RECORD = b"plumtree-quic/1 record"
-    FACT = b"plumtree-quic/1 fact"
+    STATE_UPDATE = b"plumtree-quic/1 fact"
     """A member announces that it is alive or leaving."""
-    ACCUSATION = b"plumtree-quic/1 accusation"
+    SUSPICION = b"plumtree-quic/1 accusation"
     """A member reports that it suspects another."""
 
 
-def fact_kind(state: MemberState) -> Kind:
+def update_kind(state: MemberState) -> SignatureKind:
     """Return the signature kind for a state update with this state."""
-    return Kind.ACCUSATION if state is MemberState.SUSPECT else Kind.FACT
+    return SignatureKind.SUSPICION if state is MemberState.SUSPECT else SignatureKind.STATE_UPDATE
 
 
 def key_id_of(leaf_der: bytes) -> bytes:
@@ -44,7 +44,7 @@ def key_id_of(leaf_der: bytes) -> bytes:
     return hashlib.sha256(leaf_der).digest()[:KEY_ID_BYTES]
 
 
-_OF_CURVES: dict[type[ec.EllipticCurve], SignatureAlgorithm] = {
+_ALGORITHM_BY_CURVE: dict[type[ec.EllipticCurve], SignatureAlgorithm] = {
     ec.SECP256R1: SignatureAlgorithm.ECDSA_P256_SHA256,
     ec.SECP384R1: SignatureAlgorithm.ECDSA_P384_SHA384,
     ec.SECP521R1: SignatureAlgorithm.ECDSA_P521_SHA512,
@@ -55,7 +55,7 @@ def algorithm_of(public_key: object) -> SignatureAlgorithm | None:
     """Return the signature algorithm for this key, or None if the key type is unsupported."""
     match public_key:
         case ec.EllipticCurvePublicKey():
-            return _OF_CURVES.get(type(public_key.curve))
+            return _ALGORITHM_BY_CURVE.get(type(public_key.curve))
         case ed25519.Ed25519PublicKey():
             return SignatureAlgorithm.ED25519
         case rsa.RSAPublicKey():
@@ -79,10 +79,11 @@ class Signer:
         self.chain = (credentials.leaf_der, *credentials.chain_der)
         self._key = credentials.key
         self._context = {
-            kind: context(kind, credentials.trust_domain, credentials.cluster) for kind in Kind
+            kind: signing_context(kind, credentials.trust_domain, credentials.cluster)
+            for kind in SignatureKind
         }
 
-    def sign(self, kind: Kind) -> Callable[[bytes, bytes], bytes]:
+    def sign(self, kind: SignatureKind) -> Callable[[bytes, bytes], bytes]:
         """Return the `sign` callback for the `wire.build_*` functions."""
         prefix = self._context[kind]
         key = self._key
@@ -99,7 +100,7 @@ class Signer:
         return signature
 
 
-def context(kind: Kind, trust_domain: str, cluster: str) -> bytes:
+def signing_context(kind: SignatureKind, trust_domain: str, cluster: str) -> bytes:
     """Return the prefix that is signed along with a message's header and body."""
     domain, name = trust_domain.encode(), cluster.encode()
     return b"".join((kind.value, bytes((0, len(domain))), domain, bytes((len(name),)), name))

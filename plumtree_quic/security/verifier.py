@@ -20,99 +20,103 @@ from plumtree_quic.messages import (
     Ack,
     Bundle,
     Certificates,
-    CertificatesWanted,
+    CertificatesRequest,
     Chunk,
     Digest,
-    Fact,
-    Facts,
+    Frame,
     Gossip,
     Hello,
     IHave,
-    Message,
     Ping,
     Record,
     Records,
     Repair,
     SignatureAlgorithm,
+    StateUpdate,
+    StateUpdates,
 )
 from plumtree_quic.rates import TokenBucket
-from plumtree_quic.security.cert_cache import Verdict
+from plumtree_quic.security.cert_cache import SignatureVerdict
 from plumtree_quic.security.policy import Policy
 from plumtree_quic.security.signatures import key_id_of
 
 # Per-link limits on frames that are waiting for a certificate.
-WAITING_MAX = 64
-WAITING_BYTES_MAX = 1 << 20
-WAITING_S = 2.0
+PENDING_MAX = 64
+PENDING_BYTES_MAX = 1 << 20
+PENDING_TIMEOUT_S = 2.0
 # Limits on one certificate request and one reply (docs/wire.md).
-WANTED_MAX = 64
+REQUESTED_MAX = 64
 CERTIFICATES_BYTES_MAX = 30_720
 # Minimum interval between requests for the same certificate on one link.
-ASK_AGAIN_S = 2.0
+REQUEST_INTERVAL_S = 2.0
 # Verified state updates are cached because each arrives over several links. The size is an
 # estimate: a large cluster may have 80,000 updates, but a miss only costs another verification.
-FACTS_REMEMBERED_MAX = 4_096
+VERIFIED_UPDATES_MAX = 4_096
 # Per-link rate limit for serving certificates. An honest peer requests each one only once.
 SERVED_PER_S = 64.0
 SERVED_BURST = 256.0
 
 
-_Signed = TypeVar("_Signed", Bundle, Fact, Record)
+_Signed = TypeVar("_Signed", Bundle, StateUpdate, Record)
 
 
-class Verifier(Protocol):
+class SignatureChecker(Protocol):
     """Checks signatures. Implemented by CertificateCache and by the simulator."""
 
-    def check_bundle(self, bundle: Bundle, now: float) -> Verdict:
+    def check_bundle(self, bundle: Bundle, now: float) -> SignatureVerdict:
         """Check a bundle's signature."""
 
-    def check_record(self, record: Record, now: float) -> Verdict:
+    def check_record(self, record: Record, now: float) -> SignatureVerdict:
         """Check a record's signature and cache its certificates."""
 
-    def check_fact(self, update: Fact, now: float) -> Verdict:
+    def check_update(self, update: StateUpdate, now: float) -> SignatureVerdict:
         """Check a state update's signature."""
 
-    def offer(self, chain: Sequence[bytes], now: float) -> bool:
+    def add_chain(self, chain: Sequence[bytes], now: float) -> bool:
         """Cache a peer's certificate chain if it is valid. Return whether the leaf is cached."""
 
     def chain(self, key_id: bytes) -> tuple[bytes, ...] | None:
         """Return the chain to send to a peer that requests `key_id`."""
 
-    def name_of(self, key_id: bytes) -> NodeId | None:
+    def identity_of(self, key_id: bytes) -> NodeId | None:
         """Return the identity in this certificate, or None if it is not cached."""
 
 
-class Unsigned:
+class UnsignedChecker:
     """The checker for clusters with signing disabled. It rejects anything that is signed."""
 
-    def check_bundle(self, bundle: Bundle, now: float) -> Verdict:  # noqa: ARG002
+    def check_bundle(self, bundle: Bundle, now: float) -> SignatureVerdict:  # noqa: ARG002
         """Accept only an unsigned bundle."""
-        return _judge_unsigned(bundle)
+        return _check_unsigned(bundle)
 
-    def check_record(self, record: Record, now: float) -> Verdict:  # noqa: ARG002
+    def check_record(self, record: Record, now: float) -> SignatureVerdict:  # noqa: ARG002
         """Accept only an unsigned record."""
-        return _judge_unsigned(record)
+        return _check_unsigned(record)
 
-    def check_fact(self, update: Fact, now: float) -> Verdict:  # noqa: ARG002
+    def check_update(self, update: StateUpdate, now: float) -> SignatureVerdict:  # noqa: ARG002
         """Accept only an unsigned state update."""
-        return _judge_unsigned(update)
+        return _check_unsigned(update)
 
-    def offer(self, chain: Sequence[bytes], now: float) -> bool:  # noqa: ARG002
+    def add_chain(self, chain: Sequence[bytes], now: float) -> bool:  # noqa: ARG002
         """Ignore the chain."""
         return False
 
     def chain(self, key_id: bytes) -> None:
         """Return None: no certificates are cached."""
 
-    def name_of(self, key_id: bytes) -> None:
+    def identity_of(self, key_id: bytes) -> None:
         """Return None: no certificates are cached."""
 
 
-def _judge_unsigned(signed: Bundle | Record | Fact) -> Verdict:
-    return Verdict.GOOD if signed.algorithm is SignatureAlgorithm.NONE else Verdict.UNTRUSTED
+def _check_unsigned(signed: Bundle | Record | StateUpdate) -> SignatureVerdict:
+    return (
+        SignatureVerdict.GOOD
+        if signed.algorithm is SignatureAlgorithm.NONE
+        else SignatureVerdict.UNTRUSTED
+    )
 
 
-def _own_alone(frame: Message, key: MemberKey) -> Message | None:
+def _strip_relayed(frame: Frame, key: MemberKey) -> Frame | None:
     """Filter a frame from a peer that may not relay. Return None if nothing is left.
 
     Only bundles, announcements and digest entries of the peer's own origin pass. DigestHashes
@@ -124,22 +128,22 @@ def _own_alone(frame: Message, key: MemberKey) -> Message | None:
         case IHave(announcements):
             return IHave(tuple(item for item in announcements if item.origin == key))
         case Digest(rows):
-            return attrs.evolve(frame, rows=tuple(item for item in rows if item.origin == key))
+            return attrs.evolve(frame, entries=tuple(item for item in rows if item.origin == key))
     return frame
 
 
 @attrs.frozen
-class Refusal:
+class Rejection:
     """A rejected item: its kind, the verdict, and the certificate and instance that it names."""
 
-    what: str
-    verdict: Verdict
+    kind: str
+    verdict: SignatureVerdict
     key_id: bytes
     instance: str = ""
 
 
 @attrs.define
-class Admitted:
+class AdmitResult:
     """The result of `admit` for one frame.
 
     Attributes:
@@ -149,19 +153,19 @@ class Admitted:
         rejections: The items that were rejected.
     """
 
-    messages: list[Message] = attrs.field(factory=list)
+    frames: list[Frame] = attrs.field(factory=list)
     checked: int = 0
-    replies: list[Message] = attrs.field(factory=list)
-    refusals: list[Refusal] = attrs.field(factory=list)
+    replies: list[Frame] = attrs.field(factory=list)
+    rejections: list[Rejection] = attrs.field(factory=list)
 
     @property
     def strikes(self) -> int:
         """The number of rejections that no honest peer would have caused."""
-        return sum(refusal.verdict.is_strike for refusal in self.refusals)
+        return sum(refusal.verdict.is_strike for refusal in self.rejections)
 
 
 @attrs.define
-class GateCounters:
+class VerifierCounters:
     """Counters since node start."""
 
     gate_waited: int = 0
@@ -175,24 +179,24 @@ class GateCounters:
 
 
 @attrs.frozen
-class _Waiting:
+class _PendingFrame:
     """A frame that is waiting for the certificates in `key_ids`."""
 
-    until: float
-    message: Message
+    deadline: float
+    frame: Frame
     key_ids: frozenset[bytes]
     size: int
 
 
 @attrs.define
-class _Link:
-    waiting: list[_Waiting] = attrs.field(factory=list)
-    waiting_bytes: int = 0
-    asked: dict[bytes, float] = attrs.field(factory=dict)
-    served: TokenBucket = attrs.field(factory=lambda: TokenBucket(SERVED_PER_S, SERVED_BURST))
+class _LinkState:
+    pending: list[_PendingFrame] = attrs.field(factory=list)
+    pending_bytes: int = 0
+    requested: dict[bytes, float] = attrs.field(factory=dict)
+    serve_limit: TokenBucket = attrs.field(factory=lambda: TokenBucket(SERVED_PER_S, SERVED_BURST))
 
 
-class Gate:
+class MessageVerifier:
     """Verifies the frames from all of a node's links.
 
     Args:
@@ -205,77 +209,82 @@ class Gate:
 
     def __init__(
         self,
-        checker: Verifier,
+        checker: SignatureChecker,
         *,
         seen: Callable[[Bundle], bool],
         differs: Callable[[Bundle], bool],
     ) -> None:
-        self._verifier = checker
+        self._checker = checker
         self._seen = seen
         self._differs = differs
         self._policy: Policy | None = None
-        self._links: dict[NodeId, _Link] = {}
+        self._links: dict[NodeId, _LinkState] = {}
         # The peers that have pending frames, as an ordered set.
-        self._waiting: dict[NodeId, None] = {}
-        self._facts: OrderedDict[bytes, None] = OrderedDict()
-        self.counters = GateCounters()
+        self._pending_peers: dict[NodeId, None] = {}
+        self._verified_updates: OrderedDict[bytes, None] = OrderedDict()
+        self.counters = VerifierCounters()
 
     # --- inputs ---------------------------------------------------------------------------------
 
     def link_up(self, peer: NodeId) -> None:
         """Reset the state for a new link to `peer`."""
-        self._links[peer] = _Link()
-        self._waiting.pop(peer, None)
+        self._links[peer] = _LinkState()
+        self._pending_peers.pop(peer, None)
 
     def link_down(self, peer: NodeId) -> None:
         """Discard the state of the link to `peer`, including its pending frames."""
         self._links.pop(peer, None)
-        self._waiting.pop(peer, None)
+        self._pending_peers.pop(peer, None)
 
-    def check_hello(self, local_id: NodeId, hello: Hello, now: float) -> tuple[Hello, Verdict]:
+    def check_hello(
+        self, local_id: NodeId, hello: Hello, now: float
+    ) -> tuple[Hello, SignatureVerdict]:
         """Check the record in a Hello. The endpoint has already matched it to the TLS identity.
 
         The peer may include an older record of this node (`yours`). That record is removed from the
         returned Hello unless it has a valid signature from this node.
         """
-        verdict = self._judge(self._verifier.check_record, hello.record, now)
+        verdict = self._check(self._checker.check_record, hello.record, now)
         yours = hello.yours
         if yours is not None and (
-            yours.node_id != local_id or self._verifier.check_record(yours, now) is not Verdict.GOOD
+            yours.node_id != local_id
+            or self._checker.check_record(yours, now) is not SignatureVerdict.GOOD
         ):
             hello = attrs.evolve(hello, yours=None)
         return hello, verdict
 
-    def admit(self, peer: NodeId, frame: Message, now: float) -> Admitted:
+    def admit(self, peer: NodeId, frame: Frame, now: float) -> AdmitResult:
         """Verify a frame that was received from `peer`."""
         policy = self._policy
-        result = Admitted()
+        result = AdmitResult()
         if policy is not None and not policy.may_relay(peer):
-            allowed = _own_alone(frame, member_key(peer))
+            allowed = _strip_relayed(frame, member_key(peer))
             if allowed is None:
-                result.refusals.append(Refusal("relayed bundle", Verdict.NOT_ALLOWED, b""))
+                result.rejections.append(
+                    Rejection("relayed bundle", SignatureVerdict.NOT_ALLOWED, b"")
+                )
                 self.counters.gate_refused += 1
                 return result
             frame = allowed
         match frame:
             case Gossip(bundle=bundle) | Chunk(bundle=bundle) | Repair(bundle=bundle):
                 self._admit_bundle(peer, frame, bundle, now, result)
-            case Facts() | Ping() | Ack() | Records():
-                self._admit_facts(peer, frame, now, result)
-            case CertificatesWanted(key_ids):
-                self._serve(peer, key_ids, now, result)
+            case StateUpdates() | Ping() | Ack() | Records():
+                self._admit_updates(peer, frame, now, result)
+            case CertificatesRequest(key_ids):
+                self._serve_certificates(peer, key_ids, now, result)
             case Certificates(chains):
                 self._on_certificates(peer, chains, now, result)
             case _:
-                result.messages.append(frame)
-        if result.refusals:
-            self.counters.gate_refused += len(result.refusals)
+                result.frames.append(frame)
+        if result.rejections:
+            self.counters.gate_refused += len(result.rejections)
             self.counters.gate_strikes += result.strikes
         return result
 
-    def name_of(self, bundle: Bundle) -> NodeId | None:
+    def origin_of(self, bundle: Bundle) -> NodeId | None:
         """Return a bundle's origin, or None if its certificate was evicted or signing is off."""
-        identity = self._verifier.name_of(bundle.key_id)
+        identity = self._checker.identity_of(bundle.key_id)
         if identity is None:
             return None
         node_id = identity.with_instance(bundle.instance)
@@ -283,156 +292,164 @@ class Gate:
 
     def next_deadline(self) -> float | None:
         """Return the time at which `advance` must next be called, or None."""
-        if not self._waiting:
+        if not self._pending_peers:
             return None
-        return min(self._links[peer].waiting[0].until for peer in self._waiting)
+        return min(self._links[peer].pending[0].deadline for peer in self._pending_peers)
 
     def advance(self, now: float) -> None:
         """Drop pending frames that have timed out. Other links will deliver them again."""
-        for peer in tuple(self._waiting):
+        for peer in tuple(self._pending_peers):
             link = self._links[peer]
-            while link.waiting and link.waiting[0].until <= now:
-                link.waiting_bytes -= link.waiting.pop(0).size
+            while link.pending and link.pending[0].deadline <= now:
+                link.pending_bytes -= link.pending.pop(0).size
                 self.counters.gate_wait_expired += 1
-            if not link.waiting:
-                del self._waiting[peer]
+            if not link.pending:
+                del self._pending_peers[peer]
 
-    def use_policy(self, policy: Policy) -> None:
+    def set_policy(self, policy: Policy) -> None:
         """Set the policy for joining and relaying. Until one is set, every member may do both."""
         self._policy = policy
-        self.judge_again()
+        self.clear_cache()
 
-    def judge_again(self) -> None:
+    def clear_cache(self) -> None:
         """Discard cached results after a change of trust anchors, CRLs or policy."""
-        self._facts.clear()
+        self._verified_updates.clear()
 
-    def _judge(
-        self, check: Callable[[_Signed, float], Verdict], item: _Signed, now: float
-    ) -> Verdict:
+    def _check(
+        self, check: Callable[[_Signed, float], SignatureVerdict], item: _Signed, now: float
+    ) -> SignatureVerdict:
         """Return the verdict of `check`, or NOT_ALLOWED if the policy denies the instance."""
         verdict, policy = check(item, now), self._policy
-        if verdict is Verdict.GOOD and item.instance and policy is not None:
+        if verdict is SignatureVerdict.GOOD and item.instance and policy is not None:
             # A record carries its NodeId, so this also works with signing disabled.
-            name = item.node_id if isinstance(item, Record) else self._verifier.name_of(item.key_id)
+            name = (
+                item.node_id if isinstance(item, Record) else self._checker.identity_of(item.key_id)
+            )
             if name is not None and policy.denies((), name.with_instance(item.instance)):
-                return Verdict.NOT_ALLOWED
+                return SignatureVerdict.NOT_ALLOWED
         return verdict
 
     # --- bundles --------------------------------------------------------------------------------
 
     def _admit_bundle(
-        self, peer: NodeId, frame: Message, bundle: Bundle, now: float, result: Admitted
+        self, peer: NodeId, frame: Frame, bundle: Bundle, now: float, result: AdmitResult
     ) -> None:
         if self._seen(bundle) and not self._differs(bundle):
-            result.messages.append(frame)
+            result.frames.append(frame)
             return
         result.checked += 1
-        verdict = self._judge(self._verifier.check_bundle, bundle, now)
-        if verdict is Verdict.GOOD:
-            result.messages.append(frame)
-        elif verdict is Verdict.UNKNOWN_KEY:
-            self._wait(peer, frame, {bundle.key_id}, len(bundle.raw), now, result)
+        verdict = self._check(self._checker.check_bundle, bundle, now)
+        if verdict is SignatureVerdict.GOOD:
+            result.frames.append(frame)
+        elif verdict is SignatureVerdict.UNKNOWN_KEY:
+            self._defer(peer, frame, {bundle.key_id}, len(bundle.raw), now, result)
         else:
-            result.refusals.append(Refusal("bundle", verdict, bundle.key_id, bundle.instance))
+            result.rejections.append(Rejection("bundle", verdict, bundle.key_id, bundle.instance))
 
     # --- records and state updates ----------------------------------------------------------------
 
-    def _admit_facts(
-        self, peer: NodeId, frame: Facts | Ping | Ack | Records, now: float, result: Admitted
+    def _admit_updates(
+        self,
+        peer: NodeId,
+        frame: StateUpdates | Ping | Ack | Records,
+        now: float,
+        result: AdmitResult,
     ) -> None:
         # Check records first: they carry the certificates for the updates in the same frame.
         records: tuple[Record, ...] = ()
         if isinstance(frame, Records):
-            records = self._good_records(frame.records, now, result)
-        valid: list[Fact] = []
-        pending: list[Fact] = []
-        for update in frame.facts:
-            result.checked += update.raw not in self._facts
-            verdict = self._check_fact(update, now)
-            if verdict is Verdict.GOOD:
+            records = self._valid_records(frame.records, now, result)
+        valid: list[StateUpdate] = []
+        pending: list[StateUpdate] = []
+        for update in frame.updates:
+            result.checked += update.raw not in self._verified_updates
+            verdict = self._check_update(update, now)
+            if verdict is SignatureVerdict.GOOD:
                 valid.append(update)
-            elif verdict is Verdict.UNKNOWN_KEY:
+            elif verdict is SignatureVerdict.UNKNOWN_KEY:
                 pending.append(update)
             else:
-                result.refusals.append(Refusal("fact", verdict, update.key_id, update.instance))
-        if len(valid) == len(frame.facts) and not isinstance(frame, Records):
-            result.messages.append(frame)
+                result.rejections.append(Rejection("fact", verdict, update.key_id, update.instance))
+        if len(valid) == len(frame.updates) and not isinstance(frame, Records):
+            result.frames.append(frame)
         elif isinstance(frame, Records):
-            result.messages.append(attrs.evolve(frame, records=records, facts=tuple(valid)))
+            result.frames.append(attrs.evolve(frame, records=records, updates=tuple(valid)))
         else:
             # A Ping must be acknowledged even if its updates were rejected.
-            result.messages.append(attrs.evolve(frame, facts=tuple(valid)))
+            result.frames.append(attrs.evolve(frame, updates=tuple(valid)))
         if pending:
             size = sum(len(update.raw) for update in pending)
             keys = {update.key_id for update in pending}
-            self._wait(peer, Facts(tuple(pending)), keys, size, now, result)
+            self._defer(peer, StateUpdates(tuple(pending)), keys, size, now, result)
 
-    def _good_records(
-        self, records: tuple[Record, ...], now: float, result: Admitted
+    def _valid_records(
+        self, records: tuple[Record, ...], now: float, result: AdmitResult
     ) -> tuple[Record, ...]:
         valid: list[Record] = []
         for record in records:
             # One check for the record and one for its chain.
             result.checked += 2
-            verdict = self._judge(self._verifier.check_record, record, now)
+            verdict = self._check(self._checker.check_record, record, now)
             policy = self._policy
             if (
-                verdict is Verdict.GOOD
+                verdict is SignatureVerdict.GOOD
                 and policy is not None
                 and not policy.may_join(record.node_id)
             ):
-                verdict = Verdict.NOT_ALLOWED
-            if verdict is Verdict.GOOD:
+                verdict = SignatureVerdict.NOT_ALLOWED
+            if verdict is SignatureVerdict.GOOD:
                 valid.append(record)
             else:
-                result.refusals.append(Refusal("record", verdict, record.key_id, record.instance))
+                result.rejections.append(
+                    Rejection("record", verdict, record.key_id, record.instance)
+                )
         return tuple(valid)
 
-    def _check_fact(self, update: Fact, now: float) -> Verdict:
-        if update.raw in self._facts:
-            self._facts.move_to_end(update.raw)
-            return Verdict.GOOD
-        verdict = self._judge(self._verifier.check_fact, update, now)
-        if verdict is Verdict.GOOD:
-            self._facts[update.raw] = None
-            if len(self._facts) > FACTS_REMEMBERED_MAX:
-                self._facts.popitem(last=False)
+    def _check_update(self, update: StateUpdate, now: float) -> SignatureVerdict:
+        if update.raw in self._verified_updates:
+            self._verified_updates.move_to_end(update.raw)
+            return SignatureVerdict.GOOD
+        verdict = self._check(self._checker.check_update, update, now)
+        if verdict is SignatureVerdict.GOOD:
+            self._verified_updates[update.raw] = None
+            if len(self._verified_updates) > VERIFIED_UPDATES_MAX:
+                self._verified_updates.popitem(last=False)
         return verdict
 
     # --- certificates ---------------------------------------------------------------------------
 
-    def _wait(
+    def _defer(
         self,
         peer: NodeId,
-        frame: Message,
+        frame: Frame,
         key_ids: set[bytes],
         size: int,
         now: float,
-        result: Admitted,
+        result: AdmitResult,
     ) -> None:
         link = self._links.get(peer)
         if link is None:
             return
-        if len(link.waiting) >= WAITING_MAX or link.waiting_bytes + size > WAITING_BYTES_MAX:
+        if len(link.pending) >= PENDING_MAX or link.pending_bytes + size > PENDING_BYTES_MAX:
             # The bundle is not marked as seen, so an IHAVE on another link will trigger a fetch.
             self.counters.gate_wait_refused += 1
             return
         self.counters.gate_waited += 1
-        link.waiting.append(_Waiting(now + WAITING_S, frame, frozenset(key_ids), size))
-        link.waiting_bytes += size
-        self._waiting[peer] = None
-        for key_id in [key for key, retry_at in link.asked.items() if retry_at <= now]:
-            del link.asked[key_id]
-        unrequested = [key for key in sorted(key_ids) if key not in link.asked]
-        capacity = WANTED_MAX - len(link.asked)
+        link.pending.append(_PendingFrame(now + PENDING_TIMEOUT_S, frame, frozenset(key_ids), size))
+        link.pending_bytes += size
+        self._pending_peers[peer] = None
+        for key_id in [key for key, retry_at in link.requested.items() if retry_at <= now]:
+            del link.requested[key_id]
+        unrequested = [key for key in sorted(key_ids) if key not in link.requested]
+        capacity = REQUESTED_MAX - len(link.requested)
         requested = tuple(unrequested[: max(0, capacity)])
         if requested:
-            link.asked.update(dict.fromkeys(requested, now + ASK_AGAIN_S))
+            link.requested.update(dict.fromkeys(requested, now + REQUEST_INTERVAL_S))
             self.counters.gate_certificates_asked += len(requested)
-            result.replies.append(CertificatesWanted(requested))
+            result.replies.append(CertificatesRequest(requested))
 
-    def _serve(
-        self, peer: NodeId, key_ids: tuple[bytes, ...], now: float, result: Admitted
+    def _serve_certificates(
+        self, peer: NodeId, key_ids: tuple[bytes, ...], now: float, result: AdmitResult
     ) -> None:
         link = self._links.get(peer)
         if link is None:
@@ -440,8 +457,8 @@ class Gate:
         chains: list[tuple[bytes, ...]] = []
         remaining = CERTIFICATES_BYTES_MAX - 16
         for key_id in dict.fromkeys(key_ids):
-            chain = self._verifier.chain(key_id)
-            if chain is None or not link.served.take(now):
+            chain = self._checker.chain(key_id)
+            if chain is None or not link.serve_limit.take(now):
                 continue
             size = 4 + sum(len(der) + 4 for der in chain)
             if size > remaining:
@@ -454,34 +471,34 @@ class Gate:
             result.replies.append(Certificates(tuple(chains)))
 
     def _on_certificates(
-        self, peer: NodeId, chains: tuple[tuple[bytes, ...], ...], now: float, result: Admitted
+        self, peer: NodeId, chains: tuple[tuple[bytes, ...], ...], now: float, result: AdmitResult
     ) -> None:
         link = self._links.get(peer)
-        if link is None or not link.asked:
+        if link is None or not link.requested:
             return
         added = False
         for chain in chains:
             # Ignore unsolicited chains, because each would cost a validation.
-            if link.asked.pop(key_id_of(chain[0]), None) is None:
+            if link.requested.pop(key_id_of(chain[0]), None) is None:
                 continue
             result.checked += 2
-            if self._verifier.offer(chain, now):
+            if self._checker.add_chain(chain, now):
                 added = True
             else:
                 self.counters.gate_certificates_refused += 1
         if not added:
             return
-        pending, link.waiting = link.waiting, []
-        link.waiting_bytes = 0
-        self._waiting.pop(peer, None)
+        pending, link.pending = link.pending, []
+        link.pending_bytes = 0
+        self._pending_peers.pop(peer, None)
         for entry in pending:
-            if any(self._verifier.chain(key_id) is None for key_id in entry.key_ids):
-                link.waiting.append(entry)
-                link.waiting_bytes += entry.size
-                self._waiting[peer] = None
+            if any(self._checker.chain(key_id) is None for key_id in entry.key_ids):
+                link.pending.append(entry)
+                link.pending_bytes += entry.size
+                self._pending_peers[peer] = None
                 continue
-            released = self.admit(peer, entry.message, now)
-            result.messages += released.messages
+            released = self.admit(peer, entry.frame, now)
+            result.frames += released.frames
             result.checked += released.checked
             result.replies += released.replies
-            result.refusals += released.refusals
+            result.rejections += released.rejections

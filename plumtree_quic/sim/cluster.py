@@ -7,31 +7,31 @@ import attrs
 
 from plumtree_quic.config import PlumtreeConfig
 from plumtree_quic.config.addresses import Address, join_address
-from plumtree_quic.driver.persistence import WAITING_BYTES_MAX
+from plumtree_quic.driver.persistence import WRITE_BACKLOG_BYTES_MAX
 from plumtree_quic.errors import LinkError
 from plumtree_quic.messages import Bundle, Record
 from plumtree_quic.net.settings import NetSettings
-from plumtree_quic.proto.broadcast.lazy_push import announced_within_s
+from plumtree_quic.proto.broadcast.lazy_push import max_ihave_delay_s
 from plumtree_quic.proto.membership.directory import Directory
 from plumtree_quic.security.policy import Policy
 from plumtree_quic.sim.disks import Disk
-from plumtree_quic.sim.endpoint import Link
-from plumtree_quic.sim.faults import CALM, Blow, Storm, Weather
+from plumtree_quic.sim.endpoint import SimLink
+from plumtree_quic.sim.faults import LAN_CONDITIONS, Fault, FaultSchedule, NetworkConditions
 from plumtree_quic.sim.host import Host, sim_id
 from plumtree_quic.sim.journal import Journal, Report, Violation
 from plumtree_quic.sim.keys import Authority
-from plumtree_quic.sim.network import Network, Time
+from plumtree_quic.sim.network import Network, VirtualClock
 from plumtree_quic.store.memory import MemoryStore
 
 WALL_MS = 1_700_000_000_000
 START_S = 1000.0
 PORT = 7946
-WATCH_EVERY_S = 1.0
+CHECK_INTERVAL_S = 1.0
 # The overlay counts as stable after this long without a link change. It exceeds the lifetime of an
 # unneeded join link.
-STILL_S = 6.0
+STABLE_AFTER_S = 6.0
 # The same for a preloaded cluster, where the overlay only drops one surplus link per second.
-MET_STILL_S = 2.5
+PRELOADED_STABLE_AFTER_S = 2.5
 
 
 class Cluster:
@@ -50,7 +50,7 @@ class Cluster:
         self,
         *,
         config: PlumtreeConfig | None = None,
-        weather: Weather = CALM,
+        conditions: NetworkConditions = LAN_CONDITIONS,
         seed: int = 0,
         zone_of: Callable[[str], str] | None = None,
         disks: bool = False,
@@ -64,27 +64,27 @@ class Cluster:
         self.zone_of = zone_of
         # Packets are not simulated, so skip engine detection.
         self.config = attrs.evolve(config or PlumtreeConfig.lan(), engine="aioquic")
-        self.journal = Journal(announced_within_s(self.config))
-        self.time = Time(START_S)
-        self.network = Network(self.time, f"{seed} network", weather, self.journal.on_frame)
+        self.journal = Journal(max_ihave_delay_s(self.config))
+        self.time = VirtualClock(START_S)
+        self.network = Network(self.time, f"{seed} network", conditions, self.journal.on_frame)
         self.hosts: dict[str, Host] = {}
         # The latest node at each location, and the locations that each DNS name resolves to.
-        self.places: dict[str, Host] = {}
+        self.locations: dict[str, Host] = {}
         self.dns: dict[str, tuple[str, ...]] = {}
         self._addresses: dict[str, Address] = {}
-        self._place_at: dict[Address, str] = {}
+        self._location_at: dict[Address, str] = {}
         self.identities: dict[str, None] = {}
         self.policy = Policy.default(sim_id("any"))
-        self.began = self.links_changed_at = START_S
+        self.started_at = self.links_changed_at = START_S
         self.authority = Authority(seed)
         self._settings = NetSettings()
-        self.liars = self.journal.liars
-        self.time.after(WATCH_EVERY_S, self._watch)
+        self.malicious = self.journal.malicious
+        self.time.after(CHECK_INTERVAL_S, self._check_invariants)
 
     @property
-    def weather(self) -> Weather:
+    def conditions(self) -> NetworkConditions:
         """The current network conditions."""
-        return self.network.weather
+        return self.network.conditions
 
     def wall_ms(self) -> int:
         """Return the true wall clock time, in milliseconds."""
@@ -96,8 +96,8 @@ class Cluster:
         self,
         name: str,
         *seeds: str,
-        place: str | None = None,
-        beside: bool = False,
+        location: str | None = None,
+        duplicate: bool = False,
         remembered: Iterable[Record] = (),
     ) -> Host:
         """Start or restart a node.
@@ -112,11 +112,11 @@ class Cluster:
         epoch = self.wall_ms()
         previous = self.hosts.get(name)
         if previous is not None:
-            if not beside:
-                previous.die()
+            if not duplicate:
+                previous.kill()
             epoch = max(epoch, previous.epoch + 1)
         disk = self._disk_of(name, epoch)
-        host = self._place(Host(self, name, epoch, self._config_of(name), place, disk))
+        host = self._register(Host(self, name, epoch, self._config_of(name), location, disk))
         if self.on_start is not None:
             self.on_start(host)
         host.start(seeds, remembered)
@@ -133,33 +133,33 @@ class Cluster:
             return self.config
         return attrs.evolve(self.config, zone=self.zone_of(name))
 
-    def _place(self, host: Host) -> Host:
+    def _register(self, host: Host) -> Host:
         self.hosts[host.name] = host
-        self.places[host.place] = host
+        self.locations[host.location] = host
         self.network.zones[host.id] = host.config.zone
         self.identities[host.name] = None
-        self.journal.lives.append(host.life)
+        self.journal.runs.append(host.run)
         return host
 
-    def grow(self, count: int, *, seeds: int = 1, gap_s: float = 0.0) -> list[Host]:
+    def start_many(self, count: int, *, seeds: int = 1, interval_s: float = 0.0) -> list[Host]:
         """Start `count` nodes, with the first `seeds` of them as seeds."""
         names = [f"n{i:03}" for i in range(count)]
         hosts: list[Host] = []
         for name in names:
             hosts.append(self.start(name, *(seed for seed in names[:seeds] if seed != name)))
-            self.run(gap_s)
+            self.run(interval_s)
         return hosts
 
-    def ready(self, count: int, *, within_s: float = 30.0) -> list[Host]:
+    def start_joined(self, count: int, *, timeout_s: float = 30.0) -> list[Host]:
         """Start `count` nodes, and run until membership converges and the overlay is stable."""
-        hosts = self.grow(count, seeds=min(3, count))
-        if not self.run(within_s, self.agreed):
-            raise Violation(f"{count} nodes did not converge within {within_s:g} s")
-        if not self.run(60.0, lambda: self.time.now - self.links_changed_at > STILL_S):
+        hosts = self.start_many(count, seeds=min(3, count))
+        if not self.run(timeout_s, self.views_agree):
+            raise Violation(f"{count} nodes did not converge within {timeout_s:g} s")
+        if not self.run(60.0, lambda: self.time.now - self.links_changed_at > STABLE_AFTER_S):
             raise Violation("the overlay did not stabilize within 60 s")
         return hosts
 
-    def converged(self, count: int, *others: str, within_s: float = 30.0) -> list[Host]:
+    def start_converged(self, count: int, *others: str, timeout_s: float = 30.0) -> list[Host]:
         """Start `count` nodes with preloaded membership, and run until the overlay is stable.
 
         The result is equivalent to `start_joined`, but much faster. `others` names additional
@@ -167,66 +167,69 @@ class Cluster:
         """
         names = [*(f"n{i:03}" for i in range(count)), *others]
         hosts = [
-            self._place(Host(self, name, self.wall_ms(), self._config_of(name))) for name in names
+            self._register(Host(self, name, self.wall_ms(), self._config_of(name)))
+            for name in names
         ]
         directory, keys = Directory([host.record() for host in hosts]), self.authority.issued()
         for host in hosts:
-            host.meet(directory, keys)
+            host.preload(directory, keys)
             host.start(())
-        if not self.run(within_s, lambda: self.time.now - self.links_changed_at > MET_STILL_S):
-            raise Violation(f"the overlay did not stabilize within {within_s:g} s")
+        if not self.run(
+            timeout_s, lambda: self.time.now - self.links_changed_at > PRELOADED_STABLE_AFTER_S
+        ):
+            raise Violation(f"the overlay did not stabilize within {timeout_s:g} s")
         return hosts
 
     def crash(self, name: str) -> None:
         """Kill a node."""
         host = self.hosts.pop(name)
-        self.journal.crashes.append((self.time.now, host.life))
-        if self.journal.tell is not None:
-            self.journal.tell(f"{self.time.now:.6f} {name} is killed")
-        host.die()
+        self.journal.crashes.append((self.time.now, host.run))
+        if self.journal.log is not None:
+            self.journal.log(f"{self.time.now:.6f} {name} is killed")
+        host.kill()
 
-    def superseded(self, host: Host) -> None:
+    def on_superseded(self, host: Host) -> None:
         """Stop a node that has discovered a newer process with its ID."""
-        host.die()
+        host.kill()
         if self.hosts.get(host.name) is host:
             del self.hosts[host.name]
 
-    def agreed(self) -> bool:
+    def views_agree(self) -> bool:
         """Whether every live node considers exactly the live nodes to be alive."""
-        self._forget_stopped()
+        self._remove_stopped()
         live = frozenset(self.hosts)
         return all(
             host.core.table.alive_count() == len(live) and host.view() == live
             for host in self.hosts.values()
         )
 
-    def _forget_stopped(self) -> None:
+    def _remove_stopped(self) -> None:
         for name in [name for name, host in self.hosts.items() if not host.alive]:
             del self.hosts[name]
 
     # --- time -----------------------------------------------------------------------------------
 
     def run(
-        self, seconds: float, until: Callable[[], bool] | None = None, *, look_s: float = 0.05
+        self, seconds: float, until: Callable[[], bool] | None = None, *, poll_s: float = 0.05
     ) -> bool:
         """Run for `seconds` of virtual time. Stop early and return True once `until()` holds."""
         end = self.time.now + seconds
         while until is not None and self.time.now < end:
             if until():
                 return True
-            self.time.run(min(look_s, end - self.time.now))
+            self.time.run(min(poll_s, end - self.time.now))
         self.time.run(end - self.time.now)
         return until is not None and until()
 
-    def settled(self, since: int = 0) -> bool:
+    def all_delivered(self, since: int = 0) -> bool:
         """Whether all bundles from index `since` on have been delivered everywhere."""
         return not self.journal.missing(since)
 
-    def _watch(self) -> None:
+    def _check_invariants(self) -> None:
         for host in self.hosts.values():
             if host.alive:
-                host.watch()
-        self.time.after(WATCH_EVERY_S, self._watch)
+                host.check_invariants()
+        self.time.after(CHECK_INTERVAL_S, self._check_invariants)
 
     # --- dialing ----------------------------------------------------------------------------------
 
@@ -237,12 +240,12 @@ class Cluster:
             number = len(self._addresses) + 1
             address = (f"10.{number >> 16}.{number >> 8 & 255}.{number & 255}", PORT)
             self._addresses[location] = address
-            self._place_at[address] = location
+            self._location_at[address] = location
         return address
 
-    def place_at(self, address: Address) -> str:
+    def location_at(self, address: Address) -> str:
         """Return the location with this address, or ""."""
-        return self._place_at.get(address, "")
+        return self._location_at.get(address, "")
 
     def seed_address(self, seed: str) -> str:
         """Return a seed's address as it would appear in the configuration."""
@@ -252,35 +255,35 @@ class Cluster:
         """Resolve "name:port" through the simulated DNS."""
         return [self.address_of(location) for location in self.dns.get(name.rpartition(":")[0], ())]
 
-    def dial(self, host: Host, location: str, link: Link) -> None:
+    def dial(self, host: Host, location: str, link: SimLink) -> None:
         """Attempt one handshake with the process at `location`."""
-        seconds = self.network.dial_s(host.id, sim_id(location or "nowhere"))
+        seconds = self.network.handshake_s(host.id, sim_id(location or "nowhere"))
         is_in_time = seconds <= self._settings.handshake_s
         if is_in_time and self._reachable(host, location):
-            self.time.after(seconds, self._greet, host, location, link)
+            self.time.after(seconds, self._complete_handshake, host, location, link)
         else:
             self.time.after(self._settings.handshake_s, self._fail, host, link)
 
     def _reachable(self, host: Host, location: str) -> bool:
-        other = self.places.get(location)
+        other = self.locations.get(location)
         return (
             other is not None
-            and other.awake()
-            and host.awake()
-            and self.network.passes(host.id, other.id)
-            and self.network.passes(other.id, host.id)
+            and other.is_running()
+            and host.is_running()
+            and self.network.can_reach(host.id, other.id)
+            and self.network.can_reach(other.id, host.id)
         )
 
-    def _greet(self, host: Host, location: str, link: Link) -> None:
+    def _complete_handshake(self, host: Host, location: str, link: SimLink) -> None:
         if not host.alive:
             return
         if self._reachable(host, location):
-            other = self.places[location].endpoint
-            host.endpoint.greet(link, other, self.network, self.config.lane_window)
+            other = self.locations[location].endpoint
+            host.endpoint.complete_handshake(link, other, self.network, self.config.lane_window)
         else:
             self.time.after(self._settings.handshake_s, self._fail, host, link)
 
-    def _fail(self, host: Host, link: Link) -> None:
+    def _fail(self, host: Host, link: SimLink) -> None:
         if host.alive:
             host.endpoint.fail(link, LinkError("no answer"))
 
@@ -301,63 +304,63 @@ class Cluster:
         """Drop all packets from `source` to `target`."""
         self.network.cut(sim_id(source), sim_id(target))
 
-    def mend(self, source: str, target: str) -> None:
+    def heal_cut(self, source: str, target: str) -> None:
         """Undo `cut`."""
-        self.network.mend(sim_id(source), sim_id(target))
+        self.network.heal_cut(sim_id(source), sim_id(target))
 
-    def calm(self) -> None:
+    def heal_network(self) -> None:
         """Heal all cuts and partitions, and restore LAN conditions."""
         self.network.heal()
-        self.network.weather = CALM
+        self.network.conditions = LAN_CONDITIONS
 
-    def unleash(self, schedule: Storm) -> None:
+    def inject(self, schedule: FaultSchedule) -> None:
         """Schedule the faults in `schedule`, relative to the current time."""
-        for fault in schedule.blows:
-            self.time.after(fault.at, self._suffer, fault)
+        for fault in schedule.faults:
+            self.time.after(fault.at, self._apply_fault, fault)
 
-    def _suffer(self, fault: Blow) -> None:
-        if self.journal.tell is not None:
-            self.journal.tell(f"{self.time.now:.6f} {fault}")
+    def _apply_fault(self, fault: Fault) -> None:
+        if self.journal.log is not None:
+            self.journal.log(f"{self.time.now:.6f} {fault}")
         match fault.kind:
             case "break" | "silent_break":
                 self.break_link(*fault.names, silent=fault.kind == "silent_break")
             case "cut":
                 self.cut(*fault.names)
-                self.time.after(fault.seconds, self.mend, *fault.names)
+                self.time.after(fault.seconds, self.heal_cut, *fault.names)
             case "partition":
                 rest = [name for name in self.identities if name not in fault.names]
                 self.partition(fault.names, rest)
                 self.time.after(fault.seconds, self.partition)
             case "weather":
-                assert fault.weather is not None
-                self.network.weather = fault.weather
+                assert fault.conditions is not None
+                self.network.conditions = fault.conditions
             case _:
                 host = self.hosts.get(fault.names[0])
                 if host is not None:
-                    self._hit(host, fault)
+                    self._apply_host_fault(host, fault)
 
-    def _hit(self, host: Host, fault: Blow) -> None:
+    def _apply_host_fault(self, host: Host, fault: Fault) -> None:
         match fault.kind:
             case "crash":
                 self.crash(host.name)
                 if fault.seconds:
                     self.time.after(fault.seconds, self.restart, host.name)
-            case "pause" if host.awake():
+            case "pause" if host.is_running():
                 host.pause(fault.seconds)
-            case "suspend" if host.awake():
+            case "suspend" if host.is_running():
                 host.suspend(fault.seconds)
-            case "clock" if host.awake():
-                host.set_clock(fault.by_s)
+            case "clock" if host.is_running():
+                host.set_clock(fault.amount_s)
             case "slow":
-                host.slow_down(fault.by_s, fault.seconds)
+                host.slow_down(fault.amount_s, fault.seconds)
             case "full_disk" if host.disk is not None:
                 host.disk.fill(fault.seconds)
             case "busy_disk" if host.disk is not None:
-                host.disk.fill(fault.seconds, 2 * WAITING_BYTES_MAX)
+                host.disk.fill(fault.seconds, 2 * WRITE_BACKLOG_BYTES_MAX)
             case "flood":
                 host.flood(sim_id(fault.names[1]), fault.seconds)
             case "debt":
-                host.charge(sim_id(fault.names[1]), fault.seconds)
+                host.exhaust_signature_quota(sim_id(fault.names[1]), fault.seconds)
 
     def restart(self, name: str) -> None:
         """Restart a stopped node, with three other nodes as seeds."""
@@ -368,7 +371,7 @@ class Cluster:
 
     def report(self, since: int = 0) -> Report:
         """Summarize the run, counting the bundles from index `since` on."""
-        self._forget_stopped()
+        self._remove_stopped()
         hosts = list(self.hosts.values())
         return self.journal.report(
             [host.core.broadcasts.stats() for host in hosts],

@@ -8,7 +8,7 @@ from random import Random
 
 from plumtree_quic.ids import NodeId
 from plumtree_quic.messages import Bundle, Range
-from plumtree_quic.sim.network import Time
+from plumtree_quic.sim.network import VirtualClock
 from plumtree_quic.store.contract import (
     Committed,
     Decode,
@@ -35,7 +35,7 @@ class Disk:
     durable = True
     failing = ""
 
-    def __init__(self, time: Time, rng: Random, saved: MemoryStore) -> None:
+    def __init__(self, time: VirtualClock, rng: Random, saved: MemoryStore) -> None:
         self.retention_s = saved.retention_s
         self.head = saved.head
         self.waiting_bytes = 0
@@ -139,10 +139,10 @@ class Disk:
     def _queue(self, call: Callable[[], object]) -> int:
         self._tickets += 1
         self._calls.append(call)
-        self._begin()
+        self._start_commit()
         return self._tickets
 
-    def _begin(self) -> None:
+    def _start_commit(self) -> None:
         if not self._busy and self._calls:
             self._busy = True
             calls, self._calls = self._calls, []
@@ -161,7 +161,7 @@ class Disk:
         if self._on_commit is not None:
             self._on_commit(Committed(through, evicted))
         self._busy = False
-        self._begin()
+        self._start_commit()
 
     # --- queries --------------------------------------------------------------------------------
 

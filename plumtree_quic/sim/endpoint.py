@@ -15,26 +15,25 @@ from plumtree_quic import wire
 from plumtree_quic.errors import IdentityError, PlumtreeError
 from plumtree_quic.frozen import Draft
 from plumtree_quic.ids import NodeId
-from plumtree_quic.messages import Ack, Chunk, Hello, Lane, Message, Piece, Ping, Record, Wanted
+from plumtree_quic.messages import Ack, Chunk, Frame, Hello, Lane, LinkWanted, Piece, Ping, Record
 from plumtree_quic.net.engine import PathStats
 from plumtree_quic.net.interface import (
     DatagramReceived,
     DialFailed,
     Event,
-    Fresh,
+    FrameReceived,
     LinkDown,
     LinkReplaced,
     LinkUp,
-    Received,
+    PeerActive,
     Writable,
 )
-from plumtree_quic.net.link import FRESH_EVERY_S, CloseCode
-from plumtree_quic.net.reconnect import Wishes
+from plumtree_quic.net.link import PEER_ACTIVE_INTERVAL_S, CloseCode
+from plumtree_quic.net.reconnect import Reconnector
 from plumtree_quic.net.settings import NetSettings
 from plumtree_quic.security.identity import Alert
 from plumtree_quic.sim.keys import SimKey
-from plumtree_quic.sim.network import ACK_DELAY_S, End, Network
-from plumtree_quic.sim.network import Link as Connection
+from plumtree_quic.sim.network import ACK_DELAY_S, Connection, LinkEnd, Network
 
 Address = tuple[str, int]
 
@@ -47,28 +46,28 @@ class Process(Protocol):
     id: NodeId
     key: SimKey
 
-    def awake(self) -> bool:
+    def is_running(self) -> bool:
         """Whether the process is alive and not paused."""
 
-    def asleep_s(self) -> float:
+    def pause_remaining_s(self) -> float:
         """Return how much longer the process stays paused, or 0 if it is running or dead."""
 
-    def dial(self, link: "Link") -> None:
+    def dial(self, link: "SimLink") -> None:
         """Start a handshake."""
 
-    def send(self, end: End, message: Message) -> None:
+    def send(self, end: LinkEnd, message: Frame) -> None:
         """Send a frame on a link."""
 
-    def heard(self, end: End, message: Message) -> None:
+    def on_received(self, end: LinkEnd, message: Frame) -> None:
         """Report a received frame to the journal."""
 
-    def spend(self) -> None:
+    def apply_slowdown(self) -> None:
         """If the process is slowed down, pause it for the duration of one frame."""
 
     def read_soon(self) -> None:
         """Have the driver process the endpoint's events after the current callback."""
 
-    def read_late(self, seconds: float) -> None:
+    def read_later(self, seconds: float) -> None:
         """Have the driver process the endpoint's events after `seconds`."""
 
     def turn(self) -> None:
@@ -82,7 +81,7 @@ class _PathDraft(Draft, PathStats):
     __slots__ = ()
 
 
-class _Engine:
+class _SimEngine:
     """A stub packet engine. The simulated network always acknowledges immediately."""
 
     name = "simulated"
@@ -93,13 +92,13 @@ class _Engine:
 
 
 @attrs.frozen
-class _Policy:
+class _DialPolicy:
     """The peer that a dial expects, or None to accept any."""
 
     expected: NodeId | None
 
 
-class Link:
+class SimLink:
     """The driver's view of a simulated link. See `LinkProtocol` in net/interface.py.
 
     Attributes:
@@ -110,67 +109,67 @@ class Link:
     """
 
     __slots__ = (
-        "_told_fresh_at",
+        "_active_reported_at",
         "address",
         "alert",
-        "asleep_s",
-        "awake",
         "context",
         "end",
         "ended",
         "endpoint",
         "epoch",
         "features",
-        "greeted",
+        "has_bulk_in_flight",
         "id",
+        "is_running",
         "key_id",
-        "machine",
+        "pause_remaining_s",
         "peer",
         "policy",
+        "process",
         "replaces",
-        "sends_pieces",
         "version",
+        "was_established",
     )
 
-    end: End
-    engine = _Engine()
+    end: LinkEnd
+    engine = _SimEngine()
 
-    def __init__(self, endpoint: "Endpoint", address: Address, expected: NodeId | None) -> None:
+    def __init__(self, endpoint: "SimEndpoint", address: Address, expected: NodeId | None) -> None:
         self.endpoint = endpoint
-        self.machine = endpoint.machine
-        self.id = endpoint.machine.id
-        self.awake = endpoint.machine.awake
-        self.asleep_s = endpoint.machine.asleep_s
+        self.process = endpoint.process
+        self.id = endpoint.process.id
+        self.is_running = endpoint.process.is_running
+        self.pause_remaining_s = endpoint.process.pause_remaining_s
         self.address = address
-        self.policy = _Policy(expected)
+        self.policy = _DialPolicy(expected)
         self.alert: int | None = None
         self.peer = self.id
         self.key_id = b""
         self.context: object = None
-        self.greeted = self.ended = self.sends_pieces = False
-        self.replaces: Link | None = None
+        self.was_established = self.ended = self.has_bulk_in_flight = False
+        self.replaces: SimLink | None = None
         self.version = (wire.MAJOR, wire.MINOR)
         self.features = 0
         self.epoch = 0
-        self._told_fresh_at = float("-inf")
+        self._active_reported_at = float("-inf")
 
     # --- for the driver -------------------------------------------------------------------------
 
-    def send(self, message: Message) -> None:
+    def send(self, message: Frame) -> None:
         """Queue a frame. Does nothing if the link is closed."""
         if isinstance(message, Piece | Chunk):
-            self.sends_pieces = True
+            self.has_bulk_in_flight = True
         if self.end.up:
-            self.machine.send(self.end, message)
+            self.process.send(self.end, message)
 
     def send_datagram(self, message: Ping | Ack, expires_at: float) -> None:
         """Send a ping or ack, or drop it if it cannot be sent by `expires_at`."""
         if self.end.up:
             self.end.send_datagram(message, expires_at - self.endpoint.now())
 
-    def room(self, lane: Lane) -> int:
+    def send_capacity(self, lane: Lane) -> int:
         """Return how many bytes may be queued without waiting for credit."""
-        return self.end.room(lane)
+        return self.end.capacity(lane)
 
     def backlog(self, lane: Lane) -> int:
         """Return how many queued bytes have not been sent yet."""
@@ -188,7 +187,7 @@ class Link:
         """Return the total number of bytes that the peer has acknowledged on this lane."""
         return self.end.acknowledged(lane)
 
-    def hold(self, lane: Lane, held: bool) -> None:
+    def withhold_credit(self, lane: Lane, held: bool) -> None:
         """Withhold credit from the peer on this lane while `held` is true."""
         self.end.hold(lane, held)
 
@@ -198,7 +197,7 @@ class Link:
         return self.end.link.close_code
 
     @property
-    def fresh_at(self) -> float:
+    def last_ack_at(self) -> float:
         """When the last acknowledgment arrived."""
         return self.end.acknowledged_at
 
@@ -208,7 +207,7 @@ class Link:
         stats: Any = _PathDraft()
         stats.rtt_s, stats.pto_s = end.timing()
         stats.bytes_in_flight = stats.window_bytes = 0
-        stats.sent, stats.lost, stats.fresh_at = end.packets, end.lost, end.acknowledged_at
+        stats.sent, stats.lost, stats.last_ack_at = end.packets, end.lost, end.acknowledged_at
         stats.__class__ = PathStats
         return stats  # type: ignore[no-any-return]
 
@@ -218,45 +217,45 @@ class Link:
 
     # --- for the simulated network --------------------------------------------------------------
 
-    def frame(self, end: End, message: Message) -> None:
+    def on_frame(self, end: LinkEnd, message: Frame) -> None:
         """Receive a frame."""
-        self.machine.heard(end, message)
-        self.endpoint.events.append(Received(self, self.peer, message))
-        if type(message) is Wanted:
+        self.process.on_received(end, message)
+        self.endpoint.events.append(FrameReceived(self, self.peer, message))
+        if type(message) is LinkWanted:
             self.endpoint.on_wanted(self, message.wanted)
 
-    def datagram(self, end: End, message: Ping | Ack) -> None:  # noqa: ARG002
+    def on_datagram(self, end: LinkEnd, message: Ping | Ack) -> None:  # noqa: ARG002
         """Receive a datagram."""
         event = DatagramReceived(self, self.peer, message)
         self.endpoint.events.append(event)
-        self.machine.spend()
+        self.process.apply_slowdown()
 
     def read(self) -> None:
         """Have the driver process what has arrived."""
         self.endpoint.read()
 
-    def fresh(self, end: End) -> None:
+    def on_ack(self, end: LinkEnd) -> None:
         """Handle a new acknowledgment from the peer."""
         now = end.network.time.now
-        if now - self._told_fresh_at >= FRESH_EVERY_S:
-            self._told_fresh_at = now
-            self.endpoint.tell_late(Fresh(self, self.peer))
-        if self.sends_pieces and end.acknowledged(Lane.BULK) >= end.written(Lane.BULK):
+        if now - self._active_reported_at >= PEER_ACTIVE_INTERVAL_S:
+            self._active_reported_at = now
+            self.endpoint.emit_later(PeerActive(self, self.peer))
+        if self.has_bulk_in_flight and end.acknowledged(Lane.BULK) >= end.written(Lane.BULK):
             # The pacer is waiting for this acknowledgment before it sends the next burst.
-            self.sends_pieces = False
-            self.endpoint.tell()
+            self.has_bulk_in_flight = False
+            self.endpoint.emit()
 
-    def writable(self, end: End, lane: Lane) -> None:  # noqa: ARG002
+    def on_writable(self, end: LinkEnd, lane: Lane) -> None:  # noqa: ARG002
         """Handle a full lane becoming writable."""
-        self.endpoint.tell(Writable(self, self.peer, lane))
+        self.endpoint.emit(Writable(self, self.peer, lane))
 
-    def down(self, end: End, reason: str) -> None:
+    def on_down(self, end: LinkEnd, reason: str) -> None:
         """Handle the link closing at this end."""
         by_peer = end.link.closed_by not in (None, end)
         self.endpoint.on_down(self, reason, by_peer=by_peer)
 
 
-class Endpoint:
+class SimEndpoint:
     """Owns the links of one simulated process.
 
     `process` is the owner, `address` its listen address, and `now` its monotonic clock. The other
@@ -272,46 +271,46 @@ class Endpoint:
         *,
         rng: Random,
         record: Callable[[], Record],
-        yours: Callable[[NodeId], Record | None],
-        wanted: Callable[[NodeId], bool],
-        judge_hello: Callable[[Hello, float], tuple[Hello, str]],
+        peer_record: Callable[[NodeId], Record | None],
+        is_wanted: Callable[[NodeId], bool],
+        validate_hello: Callable[[Hello, float], tuple[Hello, str]],
         admit: Callable[[NodeId, bytes], bool],
         features: int = 0,
         **_unused: Any,
     ) -> None:
-        self.machine = process
+        self.process = process
         self.address = address
         self.now = now
         self.admit = admit
         self.events: list[Event] = []
-        self.ends: dict[NodeId, End] = {}
+        self.ends: dict[NodeId, LinkEnd] = {}
         self._settings = settings
         self._rng = rng
         self._record = record
-        self._yours = yours
-        self._judge_hello = judge_hello
+        self._peer_record = peer_record
+        self._validate_hello = validate_hello
         self._features = features
-        self._links: dict[NodeId, Link] = {}
+        self._links: dict[NodeId, SimLink] = {}
         # Typed as Any, because it is declared for the real links of `net/link.py`.
-        self._wishes: Any = Wishes(process.id, settings, rng, wanted)
+        self._reconnector: Any = Reconnector(process.id, settings, rng, is_wanted)
         self._closing = False
         # Whether the driver needs a turn even if there are no events.
-        self._has_news = False
+        self._needs_turn = False
 
     # --- for the driver -------------------------------------------------------------------------
 
-    def link(self, peer: NodeId) -> Link | None:
+    def link(self, peer: NodeId) -> SimLink | None:
         """Return the link on which to send to `peer`, or None."""
         return self._links.get(peer)
 
-    def links(self) -> list[Link]:
+    def links(self) -> list[SimLink]:
         """Return the link of each peer."""
         return list(self._links.values())
 
     def poll(self) -> list[Event]:
         """Return the events since the last call."""
         events, self.events = self.events, []
-        self._has_news = False
+        self._needs_turn = False
         return events
 
     @property
@@ -328,41 +327,41 @@ class Endpoint:
 
     def next_deadline(self) -> float | None:
         """Return when the next dial is due, or None."""
-        dial_at: float | None = self._wishes.next_dial_at
+        dial_at: float | None = self._reconnector.next_dial_at
         return dial_at
 
-    def settle_timers(self) -> None:
+    def reschedule_timers(self) -> None:
         """Do nothing: `next_deadline` is always exact."""
 
     def advance(self, now: float) -> None:
         """Start the dials that are due."""
-        self._wishes.dial_due(self.dial, self._links, now)
+        self._reconnector.dial_due(self.dial, self._links, now)
 
-    def dial(self, address: Address, peer: NodeId | None, now: float) -> Link:  # noqa: ARG002
+    def dial(self, address: Address, peer: NodeId | None, now: float) -> SimLink:  # noqa: ARG002
         """Dial `address` once, and accept only `peer` there, or any peer if it is None."""
-        link = Link(self, address, peer)
-        self.machine.dial(link)
+        link = SimLink(self, address, peer)
+        self.process.dial(link)
         return link
 
-    def want(self, peer: NodeId, addresses: Sequence[Address], now: float) -> None:
+    def maintain_link(self, peer: NodeId, addresses: Sequence[Address], now: float) -> None:
         """Maintain a link to `peer`, redialing whenever it is down."""
         if self._closing or not addresses:
             return
         link = self._links.get(peer)
-        is_new = self._wishes.add(peer, addresses, now, is_linked=link is not None)
+        is_new = self._reconnector.add(peer, addresses, now, is_connected=link is not None)
         if is_new and link is not None:
-            link.send(Wanted(True))
+            link.send(LinkWanted(True))
 
-    def unwant(self, peer: NodeId, now: float) -> None:  # noqa: ARG002
+    def release_link(self, peer: NodeId, now: float) -> None:  # noqa: ARG002
         """Stop maintaining the link to `peer`, and close it unless the peer still wants it."""
-        pending = self._wishes.remove(peer)
+        pending = self._reconnector.remove(peer)
         if pending is not None:
             pending.ended = True
         link = self._links.get(peer)
         if link is None:
             return
         if link.end.wanted_by_peer:
-            link.send(Wanted(False))
+            link.send(LinkWanted(False))
         else:
             link.end.close("not wanted", CloseCode.GOING_AWAY)
 
@@ -374,16 +373,16 @@ class Endpoint:
         self.dial(link.address, peer, now).replaces = link
         return True
 
-    def judge_links(self, now: float) -> None:
+    def revalidate_links(self, now: float) -> None:
         """Do nothing: simulated certificates never expire, and the policy never changes."""
 
-    def use_credentials(self, now: float) -> None:
+    def on_credentials_changed(self, now: float) -> None:
         """Do nothing: simulated nodes never rotate their keys."""
 
     def close(self, now: float, code: int, reason: str) -> None:  # noqa: ARG002
         """Close every link and accept no more."""
         self._closing = True
-        self._wishes.clear()
+        self._reconnector.clear()
         for link in self.links():
             link.end.close(reason, code)
 
@@ -398,85 +397,87 @@ class Endpoint:
 
     # --- events ---------------------------------------------------------------------------------
 
-    def tell(self, *events: Event) -> None:
+    def emit(self, *events: Event) -> None:
         """Queue events for the driver, and schedule a turn."""
         self.events += events
-        if not self._has_news:
-            self._has_news = True
-            self.machine.read_soon()
+        if not self._needs_turn:
+            self._needs_turn = True
+            self.process.read_soon()
 
-    def tell_late(self, event: Event) -> None:
+    def emit_later(self, event: Event) -> None:
         """Queue an event for the driver, to be batched with others for up to one ACK delay."""
         if not self.events:
-            self.machine.read_late(ACK_DELAY_S)
+            self.process.read_later(ACK_DELAY_S)
         self.events.append(event)
 
     def read(self) -> None:
         """Run a driver turn if there is anything to process."""
-        if self.events or self._has_news:
-            self.machine.turn()
+        if self.events or self._needs_turn:
+            self.process.turn()
 
-    def on_wanted(self, link: Link, wanted: bool) -> None:
+    def on_wanted(self, link: SimLink, wanted: bool) -> None:
         """Record whether the peer wants the link, and close it if neither end does."""
         link.end.wanted_by_peer = wanted
-        if not wanted and link.peer not in self._wishes and self._links.get(link.peer) is link:
+        if not wanted and link.peer not in self._reconnector and self._links.get(link.peer) is link:
             link.end.close("not wanted", CloseCode.GOING_AWAY)
 
-    def on_down(self, link: Link, reason: str, *, by_peer: bool) -> None:
+    def on_down(self, link: SimLink, reason: str, *, by_peer: bool) -> None:
         """Report a closed link to the driver, and schedule a reconnect if the peer is wanted."""
         peer = link.peer
         if self._links.get(peer) is not link:
-            self._wishes.note_failed_dial(link, self.now())
+            self._reconnector.on_dial_failed(link, self.now())
             return
         del self._links[peer], self.ends[peer]
-        self.machine.links_changed()
-        self.tell(LinkDown(link, peer, link.close_code, reason, by_peer))
-        self._wishes.note_down(link, self.now())
+        self.process.links_changed()
+        self.emit(LinkDown(link, peer, link.close_code, reason, by_peer))
+        self._reconnector.on_link_down(link, self.now())
 
     # --- handshakes -----------------------------------------------------------------------------
 
-    def fail(self, link: Link, error: PlumtreeError, *, is_turned_down: bool = False) -> None:
+    def fail(self, link: SimLink, error: PlumtreeError, *, is_rejected: bool = False) -> None:
         """Fail a dial. `is_rejected` means that one end rejected the other's identity."""
         if link.ended:
             return
         link.ended = True
         expected = link.policy.expected
         if expected is None or expected not in self._links:
-            self.tell(DialFailed(link.address, expected, error, turned_down=is_turned_down))
-        self._wishes.note_failed_dial(link, self.now())
+            self.emit(DialFailed(link.address, expected, error, incompatible=is_rejected))
+        self._reconnector.on_dial_failed(link, self.now())
 
-    def greet(self, link: Link, other: "Endpoint", network: Network, window: int) -> None:
+    def complete_handshake(
+        self, link: SimLink, other: "SimEndpoint", network: Network, window: int
+    ) -> None:
         """Complete a handshake and exchange Hello frames, keeping one link per pair of nodes."""
-        me, peer = self.machine.id, other.machine.id
+        me, peer = self.process.id, other.process.id
         if link.ended:
             return
         if link.policy.expected not in (None, peer):
             self.fail(link, IdentityError(f"unexpected peer {peer}"))
             return
-        our_key_id, their_key_id = self.machine.key.key_id, other.machine.key.key_id
+        our_key_id, their_key_id = self.process.key.key_id, other.process.key.key_id
         if not (self.admit(peer, their_key_id) and other.admit(me, our_key_id)):
             # The dialer validates first, and gets an alert only if the acceptor rejects it.
             link.alert = Alert.ACCESS_DENIED if self.admit(peer, their_key_id) else None
-            self.fail(link, IdentityError("not admitted"), is_turned_down=True)
+            self.fail(link, IdentityError("not admitted"), is_rejected=True)
             return
         ours, theirs = self._links.get(peer), other._links.get(me)
         is_same_link = ours is not None and theirs is not None and ours.end.other is theirs.end
-        is_up = is_same_link and ours is not None and ours.end.link.whole()
-        link.peer, link.key_id, link.greeted = peer, their_key_id, True
+        is_up = is_same_link and ours is not None and ours.end.link.is_up()
+        link.peer, link.key_id, link.was_established = peer, their_key_id, True
         if is_up and link.replaces is not ours:
             # A simultaneous dial, or a seed address led to a peer that is already connected.
-            self._wishes.note_up(link)
+            self._reconnector.on_link_up(link)
             link.ended = True
-            self.tell()
+            self.emit()
             return
-        accepted = Link(other, self.address, None)
-        accepted.peer, accepted.key_id, accepted.greeted = me, our_key_id, True
+        accepted = SimLink(other, self.address, None)
+        accepted.peer, accepted.key_id, accepted.was_established = me, our_key_id, True
         connection = Connection(network, link, accepted, window)
-        link.end, accepted.end = connection.dialler, connection.acceptor
+        link.end, accepted.end = connection.dialer, connection.acceptor
         hello, reply = self._make_hello(peer), other._make_hello(me)
-        other._take(accepted, hello, None, is_replacement=is_up)
+        other._establish(accepted, hello, None, is_replacement=is_up)
         if link.end.up:
-            self._take(link, reply, link.address, is_replacement=is_up)
+            self._establish(link, reply, link.address, is_replacement=is_up)
 
     def _make_hello(self, peer: NodeId) -> Hello:
         hello = Hello(
@@ -487,19 +488,19 @@ class Endpoint:
             record=self._record(),
             datagram_bytes_max=DATAGRAM_BYTES_MAX,
             link_id=self._rng.randbytes(16),
-            wanted=self._wishes.wants(peer),
-            yours=self._yours(peer),
+            wanted=self._reconnector.wants_link(peer),
+            yours=self._peer_record(peer),
         )
         decoded = wire.decode(Lane.CONTROL, wire.encode(hello))
         assert isinstance(decoded, Hello)
         return decoded
 
-    def _take(
-        self, link: Link, hello: Hello, dialed_address: Address | None, *, is_replacement: bool
+    def _establish(
+        self, link: SimLink, hello: Hello, dialed_address: Address | None, *, is_replacement: bool
     ) -> None:
         """Bring a link up, unless the peer's Hello is rejected."""
         peer, epoch = link.peer, hello.record.epoch
-        hello, rejection = self._judge_hello(hello, self.now())
+        hello, rejection = self._validate_hello(hello, self.now())
         if rejection:
             link.end.close(f"record is {rejection}", CloseCode.IDENTITY_MISMATCH)
             return
@@ -510,16 +511,16 @@ class Endpoint:
         link.epoch, link.features = epoch, hello.features
         link.end.wanted_by_peer = hello.wanted
         self._links[peer], self.ends[peer] = link, link.end
-        self._wishes.note_up(link)
-        self.machine.links_changed()
+        self._reconnector.on_link_up(link)
+        self.process.links_changed()
         if old is not None and is_replacement:
-            link.end.notes = old.end.notes
+            link.end.journal_state = old.end.journal_state
             link.end.network.time.after(self._settings.drain_s, old.end.close, "replaced")
-            self.tell(LinkReplaced(link, peer, hello))
+            self.emit(LinkReplaced(link, peer, hello))
             return
         if old is not None:
             # The peer has restarted, or has already closed its end of the old link.
             old.end.up = False
             reason = "peer restarted" if epoch > old.epoch else "silent"
-            self.tell(LinkDown(old, peer, CloseCode.DUPLICATE_LINK, reason, by_peer=False))
-        self.tell(LinkUp(link, peer, hello, dialed_address))
+            self.emit(LinkDown(old, peer, CloseCode.DUPLICATE_LINK, reason, by_peer=False))
+        self.emit(LinkUp(link, peer, hello, dialed_address))

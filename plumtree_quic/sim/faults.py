@@ -7,7 +7,7 @@ import attrs
 
 
 @attrs.frozen(kw_only=True)
-class Weather:
+class NetworkConditions:
     """The latency, loss and bandwidth of the simulated network.
 
     Attributes:
@@ -22,32 +22,34 @@ class Weather:
     """
 
     latency_s: tuple[float, float] = (0.001, 0.003)
-    border_s: float = 0.0
+    inter_zone_s: float = 0.0
     jitter_s: float = 0.0005
     loss: float = 0.0
     duplicate: float = 0.0
     replay: float = 0.0
     bandwidth: float | None = None
-    border_bandwidth: float | None = None
+    inter_zone_bandwidth: float | None = None
 
 
-CALM = Weather()
+LAN_CONDITIONS = NetworkConditions()
 """A healthy data center network."""
-WIDE = Weather(latency_s=(0.01, 0.12), jitter_s=0.005)
+WAN_CONDITIONS = NetworkConditions(latency_s=(0.01, 0.12), jitter_s=0.005)
 """Nodes on several continents."""
 
 
-OfNodes = Literal["break", "silent_break", "crash", "pause", "suspend", "slow", "clock", "cut"]
+NodeFaultKind = Literal[
+    "break", "silent_break", "crash", "pause", "suspend", "slow", "clock", "cut"
+]
 """Faults that affect one or two nodes."""
-OfAll = Literal["partition", "weather"]
+NetworkFaultKind = Literal["partition", "weather"]
 """Faults that affect the whole network."""
-OfChaos = Literal["full_disk", "busy_disk", "flood", "debt"]
+ChaosFaultKind = Literal["full_disk", "busy_disk", "flood", "debt"]
 """Faults that only the chaos scenario injects, where nodes have stores."""
-Kind = OfNodes | OfAll | OfChaos
+FaultKind = NodeFaultKind | NetworkFaultKind | ChaosFaultKind
 
 
 @attrs.frozen
-class Blow:
+class Fault:
     """One fault to inject.
 
     The less obvious kinds:
@@ -66,73 +68,76 @@ class Blow:
     """
 
     at: float
-    kind: Kind
+    kind: FaultKind
     names: tuple[str, ...] = ()
     seconds: float = 0.0
-    by_s: float = 0.0
-    weather: Weather | None = None
+    amount_s: float = 0.0
+    conditions: NetworkConditions | None = None
 
 
 @attrs.frozen
-class Storm:
+class FaultSchedule:
     """The faults of one run, in chronological order."""
 
     seconds: float
-    blows: tuple[Blow, ...]
+    faults: tuple[Fault, ...]
 
     @classmethod
-    def draw(cls, rng: Random, names: tuple[str, ...], seconds: float) -> "Storm":
+    def generate(cls, rng: Random, names: tuple[str, ...], seconds: float) -> "FaultSchedule":
         """Generate faults at a random rate per kind. At most a third of the nodes crash."""
-        rates: dict[Kind, float] = {
-            kind: rng.choice((0.0, 0.01, 0.05, 0.2)) * len(names) / 10 for kind in get_args(OfNodes)
+        rates: dict[FaultKind, float] = {
+            kind: rng.choice((0.0, 0.01, 0.05, 0.2)) * len(names) / 10
+            for kind in get_args(NodeFaultKind)
         }
-        rates |= {kind: rng.choice((0.0, 0.02, 0.1)) for kind in get_args(OfAll)}
-        faults: list[Blow] = []
+        rates |= {kind: rng.choice((0.0, 0.02, 0.1)) for kind in get_args(NetworkFaultKind)}
+        faults: list[Fault] = []
         for kind, rate in rates.items():
             at = 0.0
             while rate and (at := at + rng.expovariate(rate)) < seconds:
-                faults.append(_draw_blow(rng, at, kind, names))
+                faults.append(_random_fault(rng, at, kind, names))
         crashes = [fault for fault in faults if fault.kind == "crash"]
         excess = crashes[len(names) // 3 :]
         faults = [fault for fault in faults if fault not in excess]
         return cls(seconds, tuple(sorted(faults, key=lambda fault: fault.at)))
 
 
-def _draw_blow(rng: Random, at: float, kind: Kind, names: tuple[str, ...]) -> Blow:
+def _random_fault(rng: Random, at: float, kind: FaultKind, names: tuple[str, ...]) -> Fault:
     match kind:
         case "break" | "silent_break":
-            return Blow(at, kind, tuple(rng.sample(names, 2)))
+            return Fault(at, kind, tuple(rng.sample(names, 2)))
         case "cut":
-            return Blow(at, kind, tuple(rng.sample(names, 2)), _draw_seconds(rng))
+            return Fault(at, kind, tuple(rng.sample(names, 2)), _random_duration(rng))
         case "crash":
             restart_s = rng.choice((0.0, rng.uniform(0.1, 5.0), rng.uniform(5.0, 40.0)))
-            return Blow(at, kind, (rng.choice(names),), restart_s)
+            return Fault(at, kind, (rng.choice(names),), restart_s)
         case "pause":
-            return Blow(at, kind, (rng.choice(names),), rng.choice((0.2, 1.0, 3.0, 20.0)))
+            return Fault(at, kind, (rng.choice(names),), rng.choice((0.2, 1.0, 3.0, 20.0)))
         case "suspend":
-            return Blow(at, kind, (rng.choice(names),), rng.choice((0.6, 3.0, 10.0, 40.0)))
+            return Fault(at, kind, (rng.choice(names),), rng.choice((0.6, 3.0, 10.0, 40.0)))
         case "slow":
             frame_s = rng.choice((0.001, 0.01, 0.05))
-            return Blow(at, kind, (rng.choice(names),), rng.uniform(1.0, 20.0), by_s=frame_s)
+            return Fault(at, kind, (rng.choice(names),), rng.uniform(1.0, 20.0), amount_s=frame_s)
         case "clock":
             # Signatures tolerate up to a minute of skew between any two clocks.
-            return Blow(at, kind, (rng.choice(names),), by_s=rng.choice((-29, -5, -2, 0, 2, 29)))
+            return Fault(
+                at, kind, (rng.choice(names),), amount_s=rng.choice((-29, -5, -2, 0, 2, 29))
+            )
         case "partition":
             side = tuple(rng.sample(names, rng.randrange(1, len(names))))
-            return Blow(at, kind, side, _draw_seconds(rng))
+            return Fault(at, kind, side, _random_duration(rng))
     assert kind == "weather", kind
-    return Blow(at, kind, weather=draw_weather(rng))
+    return Fault(at, kind, conditions=random_conditions(rng))
 
 
-def _draw_seconds(rng: Random) -> float:
+def _random_duration(rng: Random) -> float:
     """Pick a duration that probes miss, that causes a suspicion, or that outlasts the suspicion."""
     return rng.choice((rng.uniform(0.05, 0.5), rng.uniform(0.5, 5.0), rng.uniform(5.0, 60.0)))
 
 
-def draw_weather(rng: Random) -> Weather:
+def random_conditions(rng: Random) -> NetworkConditions:
     """Generate random network conditions, with up to 20% packet loss."""
-    return Weather(
-        latency_s=rng.choice((CALM, WIDE)).latency_s,
+    return NetworkConditions(
+        latency_s=rng.choice((LAN_CONDITIONS, WAN_CONDITIONS)).latency_s,
         jitter_s=rng.choice((0.0, 0.0005, 0.02)),
         loss=rng.choice((0.0, 0.01, 0.05, 0.2)),
         duplicate=rng.choice((0.0, 0.1)),

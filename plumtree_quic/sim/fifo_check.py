@@ -11,102 +11,110 @@ from functools import partial
 import attrs
 
 from plumtree_quic.ids import MemberKey
-from plumtree_quic.node.pubsub.fifo import HoldBack, Hole
+from plumtree_quic.node.pubsub.fifo import HoldBackQueue, MissingRange
 from plumtree_quic.proto.effects import Deliver
 from plumtree_quic.sim.cluster import Cluster
 from plumtree_quic.sim.host import Host
-from plumtree_quic.sim.journal import Life, Violation
+from plumtree_quic.sim.journal import ProcessRun, Violation
 
 HOLD_S = 60.0
 """How long to wait for a missing message. Longer than most generated partitions."""
 QUIET_S = 0.5
 ITEMS_MAX = 100_000
-SETTLE_EVERY_S = 0.25
+FLUSH_INTERVAL_S = 0.25
 
 _Item = tuple[MemberKey, int, int]
 """(origin, epoch, sequence number)."""
 
 
 @attrs.define(eq=False)
-class _Reader:
+class _OrderedSubscriber:
     """One ordered subscriber. `positions` holds the last (epoch, seq) released for each origin."""
 
-    back: HoldBack[_Item]
+    queue: HoldBackQueue[_Item]
     delivered: int = 0
-    handed: int = 0
-    holes: list[Hole] = attrs.field(factory=list)
-    at: dict[MemberKey, tuple[int, int]] = attrs.field(factory=dict)
+    released: int = 0
+    gaps: list[MissingRange] = attrs.field(factory=list)
+    positions: dict[MemberKey, tuple[int, int]] = attrs.field(factory=dict)
 
 
-class Readers:
+class FifoChecker:
     """Checks FIFO order on every node of a cluster. Create it before the first broadcast."""
 
     def __init__(self, cluster: Cluster) -> None:
         self._cluster = cluster
-        self._readers: dict[Life, _Reader] = {}
-        cluster.journal.also_delivered = self._on_delivered
-        cluster.time.after(SETTLE_EVERY_S, self._settle)
+        self._subscribers: dict[ProcessRun, _OrderedSubscriber] = {}
+        cluster.journal.delivery_hook = self._on_delivered
+        cluster.time.after(FLUSH_INTERVAL_S, self._flush)
 
-    def _on_delivered(self, run: Life, effect: Deliver, now: float) -> None:
-        subscriber = self._readers.get(run)
+    def _on_delivered(self, run: ProcessRun, effect: Deliver, now: float) -> None:
+        subscriber = self._subscribers.get(run)
         if subscriber is None:
-            queue: HoldBack[_Item] = HoldBack(hold_s=HOLD_S, quiet_s=QUIET_S, items_max=ITEMS_MAX)
-            subscriber = self._readers[run] = _Reader(queue)
+            queue: HoldBackQueue[_Item] = HoldBackQueue(
+                gap_timeout_s=HOLD_S, quiet_s=QUIET_S, items_max=ITEMS_MAX
+            )
+            subscriber = self._subscribers[run] = _OrderedSubscriber(queue)
         bundle = effect.bundle
         key, epoch, first, last = bundle.origin, bundle.epoch, bundle.first, bundle.last
         items = [(key, epoch, seq) for seq in range(first, last + 1)]
         subscriber.delivered += len(items)
-        late = subscriber.back.late
-        ready = subscriber.back.put(key, epoch, first, last, items, now, bundle.previous)
-        if subscriber.back.late > late:
+        late = subscriber.queue.late
+        ready = subscriber.queue.put(key, epoch, first, last, items, now, bundle.previous)
+        if subscriber.queue.late > late:
             # It arrived after its gap was already reported.
             ready = []
-        self._hand_over(run, subscriber, ready)
+        self._release(run, subscriber, ready)
 
-    def _settle(self) -> None:
+    def _flush(self) -> None:
         now = self._cluster.time.now
         for host in self._cluster.hosts.values():
-            subscriber = self._readers.get(host.life)
-            if subscriber is not None and subscriber.back.is_waiting and host.awake():
-                self._settle_one(host, subscriber, now)
-        self._cluster.time.after(SETTLE_EVERY_S, self._settle)
+            subscriber = self._subscribers.get(host.run)
+            if subscriber is not None and subscriber.queue.is_waiting and host.is_running():
+                self._flush_one(host, subscriber, now)
+        self._cluster.time.after(FLUSH_INTERVAL_S, self._flush)
 
-    def _settle_one(self, host: Host, subscriber: _Reader, now: float) -> None:
+    def _flush_one(self, host: Host, subscriber: _OrderedSubscriber, now: float) -> None:
         broadcasts = host.core.broadcasts
-        ready = subscriber.back.settle(
-            broadcasts.streams.seen_through, partial(broadcasts.arrival.awaits, now=host.now()), now
+        ready = subscriber.queue.release_ready(
+            broadcasts.streams.seen_through,
+            partial(broadcasts.baseline.expects_more, now=host.now()),
+            now,
         )
-        self._hand_over(host.life, subscriber, ready)
+        self._release(host.run, subscriber, ready)
 
-    def _hand_over(self, run: Life, subscriber: _Reader, ready: list[_Item | Hole]) -> None:
+    def _release(
+        self, run: ProcessRun, subscriber: _OrderedSubscriber, ready: list[_Item | MissingRange]
+    ) -> None:
         for item in ready:
-            if isinstance(item, Hole):
+            if isinstance(item, MissingRange):
                 origin, epoch, first, last = item.origin, item.epoch, item.first, item.last
-                subscriber.holes.append(item)
+                subscriber.gaps.append(item)
             else:
                 (origin, epoch, first), last = item, item[2]
-                subscriber.handed += 1
-            if (epoch, first) <= subscriber.at.get(origin, (0, 0)):
+                subscriber.released += 1
+            if (epoch, first) <= subscriber.positions.get(origin, (0, 0)):
                 raise Violation(
                     f"FIFO: {run.name} received message {first} of epoch {epoch} after "
-                    f"{subscriber.at[origin]} from the same origin"
+                    f"{subscriber.positions[origin]} from the same origin"
                 )
-            subscriber.at[origin] = (epoch, last)
-        queue = subscriber.back
-        if subscriber.handed + queue.late + queue.held != subscriber.delivered:
+            subscriber.positions[origin] = (epoch, last)
+        queue = subscriber.queue
+        if subscriber.released + queue.late + queue.held != subscriber.delivered:
             raise Violation(
                 f"unaccounted messages: {run.name} delivered {subscriber.delivered}, but released "
-                f"{subscriber.handed}, holds {queue.held} and dropped {queue.late} as late"
+                f"{subscriber.released}, holds {queue.held} and dropped {queue.late} as late"
             )
 
     def held(self) -> int:
         """Return the number of messages held back at live nodes."""
         live = (
-            subscriber for run, subscriber in self._readers.items() if run.alive and not run.left
+            subscriber
+            for run, subscriber in self._subscribers.items()
+            if run.alive and not run.left
         )
-        return sum(subscriber.back.held for subscriber in live)
+        return sum(subscriber.queue.held for subscriber in live)
 
-    def given(self, run: Life) -> tuple[int, tuple[Hole, ...]]:
+    def released(self, run: ProcessRun) -> tuple[int, tuple[MissingRange, ...]]:
         """Return the number of messages released during `run`, and the gaps reported."""
-        subscriber = self._readers.get(run)
-        return (subscriber.handed, tuple(subscriber.holes)) if subscriber is not None else (0, ())
+        subscriber = self._subscribers.get(run)
+        return (subscriber.released, tuple(subscriber.gaps)) if subscriber is not None else (0, ())

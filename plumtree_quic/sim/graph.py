@@ -37,7 +37,7 @@ class Graph:
                 name: {
                     peer.name: end.latency_s
                     for peer, end in host.links.items()
-                    if end.link.whole() and peer.name in cluster.hosts
+                    if end.link.is_up() and peer.name in cluster.hosts
                 }
                 for name, host in cluster.hosts.items()
             }

@@ -18,35 +18,35 @@ from plumtree_quic.config import PlumtreeConfig
 from plumtree_quic.config.addresses import Address, join_address
 from plumtree_quic.driver.auth.keys import Keys
 from plumtree_quic.driver.auth.quota import LIMITS, SIGNATURES_PER_S
-from plumtree_quic.driver.clocks import Clocks, Jump
-from plumtree_quic.driver.driver import Driver, Machine, Sink
-from plumtree_quic.driver.resolver import Found, Lookup
+from plumtree_quic.driver.clocks import ClockJump, Clocks
+from plumtree_quic.driver.driver import Driver, DriverListener, Machine
+from plumtree_quic.driver.resolver import LookupResult, Resolver
 from plumtree_quic.errors import LinkError
 from plumtree_quic.ids import NodeId, member_key
 from plumtree_quic.messages import (
     Bundle,
     Chunk,
     Direct,
+    Frame,
     Gossip,
+    LinkWanted,
     MemberState,
-    Message,
     Record,
     Undialable,
-    Wanted,
 )
 from plumtree_quic.proto.core import Core
 from plumtree_quic.proto.effects import Deliver, Effect, Equivocated, Strike, Superseded
 from plumtree_quic.proto.membership.directory import Directory
-from plumtree_quic.security.cert_cache import Verdict
-from plumtree_quic.security.verifier import Refusal
+from plumtree_quic.security.cert_cache import SignatureVerdict
+from plumtree_quic.security.verifier import Rejection
 from plumtree_quic.sim.disks import Disk
-from plumtree_quic.sim.endpoint import Endpoint, Link
-from plumtree_quic.sim.journal import Life, Violation
-from plumtree_quic.sim.keys import SimKey, SimRing
-from plumtree_quic.sim.loop import Loop
-from plumtree_quic.sim.network import End
+from plumtree_quic.sim.endpoint import SimEndpoint, SimLink
+from plumtree_quic.sim.journal import ProcessRun, Violation
+from plumtree_quic.sim.keys import SimCertificateCache, SimKey
+from plumtree_quic.sim.loop import SimLoop
+from plumtree_quic.sim.network import LinkEnd
 from plumtree_quic.store.contract import Kept
-from plumtree_quic.store.factory import accepted_age_s
+from plumtree_quic.store.factory import max_message_age_s
 
 if TYPE_CHECKING:
     from plumtree_quic.sim.cluster import Cluster
@@ -55,8 +55,8 @@ if TYPE_CHECKING:
 ANNOUNCED_IDS_MAX = 1_000
 # How long a leaving node keeps its links open, so that its leave message can spread.
 LEAVE_S = 0.5
-REPEATED_AFTER_S = (0.01, 5.0)
-_TOLD_TO_JOURNAL = (Deliver, Strike, Equivocated)
+REPLAY_DELAY_S = (0.01, 5.0)
+_JOURNALED_EFFECTS = (Deliver, Strike, Equivocated)
 
 
 def sim_id(name: str) -> NodeId:
@@ -64,7 +64,7 @@ def sim_id(name: str) -> NodeId:
     return NodeId(f"spiffe://sim/node/{name}")
 
 
-class _Core(Core):
+class _SimCore(Core):
     """A core that reports its broadcasts to the journal."""
 
     def __init__(self, host: "Host", *args: Any, **settings: Any) -> None:
@@ -76,7 +76,7 @@ class _Core(Core):
         return super().broadcast(bundle, now)
 
 
-class _Driver(Driver):
+class _SimDriver(Driver):
     """A driver that reports effects to the journal, and raises its internal errors."""
 
     def __init__(self, host: "Host", *args: Any, **settings: Any) -> None:
@@ -85,36 +85,36 @@ class _Driver(Driver):
 
     def _perform(self, effects: Iterable[Effect], now: float) -> None:
         for effect in effects:
-            if type(effect) in _TOLD_TO_JOURNAL:
+            if type(effect) in _JOURNALED_EFFECTS:
                 self._host.on_effect(effect)
         super()._perform(effects, now)
 
-    def _note_error(self, message: str) -> None:
+    def _report_error(self, message: str) -> None:
         raise sys.exception() or AssertionError(message)
 
 
-class _Clocks(Clocks):
+class _SimClocks(Clocks):
     """Skips the clock comparison unless a jump was injected, for speed."""
 
     has_jumped = False
 
-    def look(self) -> Jump | None:
+    def check(self) -> ClockJump | None:
         if not self.has_jumped:
             return None
         self.has_jumped = False
-        return super().look()
+        return super().check()
 
 
-class _Lookup(Lookup):
+class _SimResolver(Resolver):
     """Resolves names through the simulated DNS."""
 
     host: "Host"
 
-    def find(
+    def lookup(
         self,
         name: str,
         caller: Hashable,  # noqa: ARG002
-        callback: Callable[[Found], None],
+        callback: Callable[[LookupResult], None],
         *,
         urgent: bool = False,  # noqa: ARG002
     ) -> None:
@@ -125,11 +125,11 @@ class _Lookup(Lookup):
 
 
 @attrs.define
-class _Socket:
+class _SimSocket:
     """A dummy socket. Simulated links pass their frames directly to the network."""
 
     address: Address
-    joins: bool = True
+    delivers_batches: bool = True
     is_loopback: bool = False
 
     def send(self, datagrams: list[Any]) -> None:  # noqa: ARG002
@@ -167,15 +167,15 @@ class Host:
         # Cached, because both are needed for every frame.
         self._time, self._journal = cluster.time, cluster.journal
         self.name = name
-        self.place = name if location is None else location
+        self.location = name if location is None else location
         self.id = sim_id(name)
         self.config = config
         self.alive = True
-        self.life = Life(name, epoch)
+        self.run = ProcessRun(name, epoch)
         self.strikes: list[Strike] = []
-        self.refusals: list[tuple[NodeId, Refusal]] = []
+        self.rejections: list[tuple[NodeId, Rejection]] = []
         self.superseded: int | None = None
-        self.overlay_links_most = self.join_links_most = 0
+        self.peak_overlay_links = self.peak_join_links = 0
         self.consumer: Callable[[Kept], None] | None = None
         self.direct: Callable[[NodeId, Direct], None] = lambda *_: None
         self.slept_s = 0.0
@@ -183,23 +183,25 @@ class Host:
         self._paused_until = 0.0
         self._slow_s = self._slow_until = 0.0
         self._is_checking = False
-        self._count_links = False
+        self._links_dirty = False
         self._rng = Random(f"{cluster.seed} {name} {epoch}")
         self._published: Bundle | None = None
-        self._ends: tuple[End, ...] = ()
-        self.loop = Loop(cluster.time, self)
+        self._ends: tuple[LinkEnd, ...] = ()
+        self.loop = SimLoop(cluster.time, self)
         self.key = cluster.authority.issue(self.id)
-        self.ring = SimRing(cluster.authority, self.key, self.wall_ms, accepted_age_s(config, disk))
-        self.endpoint: Endpoint
+        self.cert_cache = SimCertificateCache(
+            cluster.authority, self.key, self.wall_ms, max_message_age_s(config, disk)
+        )
+        self.endpoint: SimEndpoint
         self._directory: Directory | None = None
-        self._keys = Keys(self.id, self.key, self.ring)
-        address = cluster.address_of(self.place)
+        self._keys = Keys(self.id, self.key, self.cert_cache)
+        address = cluster.address_of(self.location)
         self.disk = disk
         recovered = disk.open(wire.parse_bundle, self.wall_ms()) if disk is not None else None
-        self._clocks = _Clocks(
+        self._clocks = _SimClocks(
             self.loop.time, lambda: self.wall_ms() / 1e3, lambda: cluster.time.now
         )
-        self.driver = _Driver(
+        self.driver = _SimDriver(
             self,
             self._keys,
             config,
@@ -207,15 +209,15 @@ class Host:
             make_core=self._make_core,
             listen=address,
             advertise=None,
-            sink=Sink(
+            listener=DriverListener(
                 deliver=self._deliver,
-                fact=self._note_fact,
+                core_event=self._on_core_event,
                 direct=lambda peer, message: self.direct(peer, message),  # noqa: PLW0108
                 link_up=lambda: None,
                 link_down=lambda _: None,
-                security_event=self._note_security,
-                epoch_raised=lambda _: None,
-                superseded=self._stop_for,
+                security_event=self._on_security_event,
+                epoch_changed=lambda _: None,
+                superseded=self._on_superseded,
             ),
             epoch=epoch,
             policy=cluster.policy,
@@ -227,34 +229,34 @@ class Host:
                 clocks=self._clocks,
                 wall_ms=self.wall_ms,
                 rng=Random(f"{cluster.seed} core {name} {epoch}"),
-                make_lookup=self._make_lookup,
+                make_resolver=self._make_resolver,
             ),
         )
 
     def record(self) -> Record:
         """Return the node's initial membership record."""
-        signer = self.driver.author
-        signer.address = join_address(*self.cluster.address_of(self.place))
-        return signer.record(0)
+        signer = self.driver.signer
+        signer.address = join_address(*self.cluster.address_of(self.location))
+        return signer.build_record(0)
 
-    def meet(self, directory: Directory, keys: Mapping[bytes, SimKey]) -> None:
+    def preload(self, directory: Directory, keys: Mapping[bytes, SimKey]) -> None:
         """Preload these members and keys, so that the node can skip joining."""
         self._directory = directory
-        self.ring.meet(keys)
+        self.cert_cache.preload(keys)
 
-    def _make_core(self, *args: Any, **settings: Any) -> _Core:
-        return _Core(self, *args, directory=self._directory, **settings)
+    def _make_core(self, *args: Any, **settings: Any) -> _SimCore:
+        return _SimCore(self, *args, directory=self._directory, **settings)
 
-    def _make_endpoint(self, address: Address, *args: Any, **kwargs: Any) -> Endpoint:
-        self.endpoint = Endpoint(self, address, self.loop.time, *args, **kwargs)
+    def _make_endpoint(self, address: Address, *args: Any, **kwargs: Any) -> SimEndpoint:
+        self.endpoint = SimEndpoint(self, address, self.loop.time, *args, **kwargs)
         return self.endpoint
 
-    def _open_socket(self, host: str, port: int, on_datagrams: Any) -> _Socket:
+    def _open_socket(self, host: str, port: int, on_datagrams: Any) -> _SimSocket:
         self._on_datagrams = on_datagrams
-        return _Socket((host, port))
+        return _SimSocket((host, port))
 
-    def _make_lookup(self, *args: Any) -> Lookup:
-        resolver = _Lookup(*args)
+    def _make_resolver(self, *args: Any) -> Resolver:
+        resolver = _SimResolver(*args)
         resolver.host = self
         return resolver
 
@@ -268,10 +270,10 @@ class Host:
     @property
     def epoch(self) -> int:
         """The node's epoch."""
-        return self.driver.author.epoch
+        return self.driver.signer.epoch
 
     @property
-    def links(self) -> dict[NodeId, End]:
+    def links(self) -> dict[NodeId, LinkEnd]:
         """This end of each link, by peer."""
         return self.endpoint.ends
 
@@ -316,11 +318,11 @@ class Host:
         """Return this node's wall clock time."""
         return self.cluster.wall_ms() + int(1000 * self._clock_ahead_s)
 
-    def awake(self) -> bool:
+    def is_running(self) -> bool:
         """Whether the process is alive and not paused."""
         return self.alive and self._time.now >= self._paused_until
 
-    def asleep_s(self) -> float:
+    def pause_remaining_s(self) -> float:
         """Return how much longer the process stays paused, or 0 if it is running or dead."""
         if self._time.now >= self._paused_until or not self.alive:
             return 0.0
@@ -334,13 +336,13 @@ class Host:
         self.driver.start()
         peers = [(record.node_id, record.addresses) for record in remembered]
         if peers:
-            self.driver.dialler.remember(peers)
-        self.driver.dialler.dial_seeds([self.cluster.seed_address(seed) for seed in seeds])
+            self.driver.dialer.remember(peers)
+        self.driver.dialer.dial_seeds([self.cluster.seed_address(seed) for seed in seeds])
         self.loop.run_ready()
 
-    def die(self) -> None:
+    def kill(self) -> None:
         """Kill the process without notifying its peers."""
-        self.alive = self.life.alive = False
+        self.alive = self.run.alive = False
         if self.disk is not None:
             self.disk.close()
 
@@ -351,15 +353,15 @@ class Host:
         self.loop.call_later(LEAVE_S, lambda: self.loop.create_task(self._stop()))
 
     async def _stop(self) -> None:
-        self.life.left = True
+        self.run.left = True
         await self.driver.close(LEAVE_S)
-        self.die()
+        self.kill()
 
-    def _stop_for(self, other: Superseded) -> None:
+    def _on_superseded(self, other: Superseded) -> None:
         if self.superseded is None:
             self.superseded = other.epoch
-            self._note_fact(other)
-            self._time.after(0.0, self.cluster.superseded, self)
+            self._on_core_event(other)
+            self._time.after(0.0, self.cluster.on_superseded, self)
 
     # --- faults -----------------------------------------------------------------------------------
 
@@ -375,7 +377,7 @@ class Host:
     def _wake(self, seconds: float) -> None:
         self.slept_s += seconds
         self._clocks.has_jumped = True
-        self.life.due = deque((at + seconds, index, ends) for at, index, ends in self.life.due)
+        self.run.due = deque((at + seconds, index, ends) for at, index, ends in self.run.due)
 
     def set_clock(self, ahead_s: float) -> None:
         """Offset the wall clock by `ahead_s` from true time. Negative values set it back."""
@@ -395,14 +397,14 @@ class Host:
             wait_s = 1 / (4 * LIMITS[Undialable][0])
             self.loop.call_later(wait_s, self.flood, peer, seconds - wait_s)
 
-    def charge(self, peer: NodeId, seconds: float) -> None:
+    def exhaust_signature_quota(self, peer: NodeId, seconds: float) -> None:
         """Overdraw the signature quota of `peer`, so that it is throttled for about `seconds`."""
-        quota = self.driver.offences.accounts.quota(peer)
+        quota = self.driver.penalties.accounts.quota(peer)
         if quota is not None:
             rate, burst = SIGNATURES_PER_S
-            quota.note_signatures(int(burst + seconds * rate), self.now())
+            quota.charge_signatures(int(burst + seconds * rate), self.now())
 
-    def spend(self) -> None:
+    def apply_slowdown(self) -> None:
         """If the process is slowed down, pause it for the duration of one frame or timer."""
         if self._slow_s:
             now = self._time.now
@@ -413,92 +415,92 @@ class Host:
 
     # --- for the endpoint -------------------------------------------------------------------------
 
-    def dial(self, link: Link) -> None:
+    def dial(self, link: SimLink) -> None:
         """Start a handshake."""
-        self.cluster.dial(self, self.cluster.place_at(link.address), link)
+        self.cluster.dial(self, self.cluster.location_at(link.address), link)
 
-    def send(self, end: End, message: Message) -> None:
+    def send(self, end: LinkEnd, message: Frame) -> None:
         """Send a frame on a link. Tests override this to make a node malicious."""
-        self._journal.on_told(end, message)
+        self._journal.on_exchanged(end, message)
         end.send(message)
-        replay = end.network.weather.replay
+        replay = end.network.conditions.replay
         if replay and isinstance(message, Gossip | Chunk) and self._rng.random() < replay:
-            wait_s = self._rng.uniform(*REPEATED_AFTER_S)
-            self._time.after(wait_s, self._repeat, end, message)
+            wait_s = self._rng.uniform(*REPLAY_DELAY_S)
+            self._time.after(wait_s, self._replay, end, message)
 
-    def _repeat(self, end: End, message: Message) -> None:
-        if end.up and self.awake():
+    def _replay(self, end: LinkEnd, message: Frame) -> None:
+        if end.up and self.is_running():
             end.send(message)
 
-    def heard(self, end: End, message: Message) -> None:
+    def on_received(self, end: LinkEnd, message: Frame) -> None:
         """Report a received frame to the journal."""
         if self._slow_s:
-            self.spend()
+            self.apply_slowdown()
         try:
             self._journal.on_received(end, message)
         except Violation:
-            if end.peer not in self.cluster.liars:
+            if end.peer not in self.cluster.malicious:
                 raise
-        if type(message) is Wanted:
-            self._count_links = True
+        if type(message) is LinkWanted:
+            self._links_dirty = True
 
     def read_soon(self) -> None:
         """Have the driver process the endpoint's events after the current callback."""
         self.loop.call_soon(self.endpoint.read)
 
-    def read_late(self, seconds: float) -> None:
+    def read_later(self, seconds: float) -> None:
         """Have the driver process the endpoint's events after `seconds`."""
         self._time.after(seconds, self._read)
 
     def _read(self) -> None:
-        if self.awake():
+        if self.is_running():
             self.endpoint.read()
 
     def turn(self) -> None:
         """Run one turn of the driver."""
         self._on_datagrams([])
-        if self._count_links:
-            self._count_links = False
+        if self._links_dirty:
+            self._links_dirty = False
             overlay, joining = self.core.link_counts()
-            self.overlay_links_most = max(self.overlay_links_most, overlay)
-            self.join_links_most = max(self.join_links_most, joining)
+            self.peak_overlay_links = max(self.peak_overlay_links, overlay)
+            self.peak_join_links = max(self.peak_join_links, joining)
 
     def links_changed(self) -> None:
         """Record that a link came up or went down."""
         now = self._time.now
-        self._count_links = True
+        self._links_dirty = True
         self._ends = tuple(self.endpoint.ends.values())
         self.cluster.links_changed_at = now
-        if self.life.linked_at is None:
-            self.life.linked_at = now
+        if self.run.linked_at is None:
+            self.run.linked_at = now
 
     # --- for the journal ------------------------------------------------------------------------
 
     def on_broadcast(self, bundle: Bundle) -> None:
         """Report a broadcast to the journal."""
         self._published = bundle
-        self.cluster.journal.on_published(self.life, bundle, self._ends, self._time.now)
+        self.cluster.journal.on_published(self.run, bundle, self._ends, self._time.now)
         self._check_later()
 
     def on_effect(self, effect: Effect) -> None:
         """Report an effect to the journal."""
         if isinstance(effect, Deliver):
             now = self._time.now
-            self.cluster.journal.on_delivered(self.life, effect, self._ends, now)
+            self.cluster.journal.on_delivered(self.run, effect, self._ends, now)
             self._check_later()
             return
         if isinstance(effect, Strike):
             self.strikes.append(effect)
-        self._note_fact(effect)
+        self._on_core_event(effect)
 
-    def _note_fact(self, effect: Effect) -> None:
-        self.cluster.journal.on_fact(self.life, effect, self._time.now)
+    def _on_core_event(self, effect: Effect) -> None:
+        self.cluster.journal.on_event(self.run, effect, self._time.now)
 
-    def _note_security(self, kind: str, fields: dict[str, Any]) -> None:
+    def _on_security_event(self, kind: str, fields: dict[str, Any]) -> None:
         if kind == "signature.refused":
             key_id = bytes.fromhex(fields["key_id"])
-            rejection = Refusal(fields["what"], Verdict(fields["reason"]), key_id)
-            self.refusals.append((fields["peer"], rejection))
+            rejection = Rejection(fields["what"], SignatureVerdict(fields["reason"]), key_id)
+            self.rejections.append((fields["peer"], rejection))
 
     def _deliver(self, stored: Kept) -> None:
         if stored.origin == self.id:
@@ -507,9 +509,9 @@ class Host:
             self.consumer(stored)
 
     def _check_later(self) -> None:
-        if not self._is_checking and self.life.due:
+        if not self._is_checking and self.run.due:
             self._is_checking = True
-            self._time.at(self.life.due[0][0], self._check)
+            self._time.at(self.run.due[0][0], self._check)
 
     def _check(self) -> None:
         self._is_checking = False
@@ -522,28 +524,28 @@ class Host:
             self._is_checking = True
             self._time.at(ready_at + 0.1, self._check)
         else:
-            self.cluster.journal.check_told(self.life, now)
+            self.cluster.journal.check_forwarded(self.run, now)
             self._check_later()
 
-    def watch(self) -> None:
+    def check_invariants(self) -> None:
         """Check the invariants that must hold at all times."""
         own_state = self.core.table.state_of(self.core.key)
         if own_state not in (MemberState.ALIVE, MemberState.LEFT):
             raise Violation(f"{self.name} considers itself {own_state!r}")
-        entry = self.core.table.own_row
-        self.cluster.journal.check_incarnation(self.life, entry.epoch, entry.incarnation)
+        entry = self.core.table.local_member
+        self.cluster.journal.check_incarnation(self.run, entry.epoch, entry.incarnation)
         for strike in self.strikes:
-            if strike.peer not in self.cluster.liars:
+            if strike.peer not in self.cluster.malicious:
                 raise Violation(f"{self.name} gave a strike to an honest peer: {strike}")
-        for peer, rejection in self.refusals:
-            if peer not in self.cluster.liars:
+        for peer, rejection in self.rejections:
+            if peer not in self.cluster.malicious:
                 raise Violation(f"{self.name} rejected a message from an honest peer: {rejection}")
         known = self.core.table.known_count()
         if known > len(self.cluster.identities):
             raise Violation(
                 f"{self.name} knows {known} members, but only {len(self.cluster.identities)} exist"
             )
-        ranges = self.core.broadcasts.ranges_awaited()
+        ranges = self.core.broadcasts.pending_range_count()
         ranges_max = (ANNOUNCED_IDS_MAX + self.config.sync.max_batch_size) * (len(self.links) + 1)
         if ranges > ranges_max:
             raise Violation(f"{self.name} is waiting for too many ranges: {ranges}")

@@ -15,7 +15,7 @@ PAGE_BYTES = 2 << 20
 MADV_COLLAPSE = 25
 
 
-def use_large_pages() -> int:
+def use_huge_pages() -> int:
     """Collapse this process's heap into huge pages, and return the number of bytes moved.
 
     Call it after the long-lived objects are allocated. Returns 0 if the kernel lacks support, which

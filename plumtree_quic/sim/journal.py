@@ -26,11 +26,11 @@ from plumtree_quic.messages import (
     Bundle,
     Chunk,
     Digest,
-    DigestRow,
+    DigestEntry,
+    Frame,
     Gossip,
     IHave,
     Lane,
-    Message,
     Repair,
 )
 from plumtree_quic.proto.effects import (
@@ -38,19 +38,19 @@ from plumtree_quic.proto.effects import (
     Deliver,
     Effect,
     FellBehind,
-    LeftBehind,
     MemberFailed,
     MemberJoined,
+    MemberLagging,
     MemberLeft,
     MemberSuspected,
     MemberUpdated,
 )
-from plumtree_quic.sim.network import End
+from plumtree_quic.sim.network import LinkEnd
 
-TOLD_SLACK_S = 0.001
+DEADLINE_SLACK_S = 0.001
 UNHASHED_MAX = 10_000
 _BUNDLES = (Gossip, Chunk, Repair)
-_MEMBER_FACTS = (MemberJoined, MemberUpdated, MemberSuspected, MemberFailed, MemberLeft)
+_MEMBER_EVENTS = (MemberJoined, MemberUpdated, MemberSuspected, MemberFailed, MemberLeft)
 
 
 class Violation(AssertionError):
@@ -58,7 +58,7 @@ class Violation(AssertionError):
 
 
 @attrs.define(eq=False)
-class Life:
+class ProcessRun:
     """One run of a node's process, from start to exit.
 
     Attributes:
@@ -72,12 +72,12 @@ class Life:
     linked_at: float | None = None
     left: bool = False
     delivered: set[int] = attrs.field(factory=set)
-    due: deque[tuple[float, int, tuple[End, ...]]] = attrs.field(factory=deque)
+    due: deque[tuple[float, int, tuple[LinkEnd, ...]]] = attrs.field(factory=deque)
     incarnation: tuple[int, int] = (0, -1)
 
 
 @attrs.define(eq=False)
-class Story:
+class BundleStats:
     """How one bundle spread through the cluster.
 
     Attributes:
@@ -88,8 +88,8 @@ class Story:
     """
 
     bundle: Bundle
-    life: Life
-    at: float
+    run: ProcessRun
+    published_at: float
     copies: int = 0
     crossings: int = 0
     hop: int = 0
@@ -142,8 +142,8 @@ class Report:
         """Return the report as text."""
         p50, p99, p100 = (f"{1000 * seconds:.1f}" for seconds in self.latency_s)
         crashes = [
-            f"crash of {d.name}: suspected by all {_after(d.suspected_s)}, declared dead by all "
-            f"{_after(d.failed_s)}"
+            f"crash of {d.name}: suspected by all {_format_delay(d.suspected_s)}, declared dead by "
+            f"all {_format_delay(d.failed_s)}"
             for d in self.detections
         ]
         return [
@@ -164,43 +164,43 @@ class Journal:
     """Observes one run of a cluster."""
 
     def __init__(self, announce_timeout_s: float) -> None:
-        self._interval_s = announce_timeout_s + TOLD_SLACK_S
-        self._published: list[Story] = []
+        self._interval_s = announce_timeout_s + DEADLINE_SLACK_S
+        self._published: list[BundleStats] = []
         self._streams: dict[tuple[MemberKey, int], dict[int, int]] = {}
         self._hash = hashlib.blake2b(digest_size=16)
         # Trace data waiting to be hashed. Hashing it in batches is faster.
         self._unhashed: list[bytes] = []
         self.frames = 0
         self.counts: Counter[str] = Counter()
-        self.facts: list[tuple[float, Life, Effect]] = []
+        self.member_events: list[tuple[float, ProcessRun, Effect]] = []
         # Flow-control events about lagging members, with the run that reported each one.
-        self.lags: list[tuple[Life, LeftBehind | CaughtUp | FellBehind]] = []
-        self.lives: list[Life] = []
-        self.crashes: list[tuple[float, Life]] = []
+        self.lag_events: list[tuple[ProcessRun, MemberLagging | CaughtUp | FellBehind]] = []
+        self.runs: list[ProcessRun] = []
+        self.crashes: list[tuple[float, ProcessRun]] = []
         # Deliberately malicious nodes, which are exempt from the invariants.
-        self.liars: set[NodeId] = set()
+        self.malicious: set[NodeId] = set()
         # Called for each delivery. Used by the FIFO checker.
-        self.also_delivered: Callable[[Life, Deliver, float], None] | None = None
+        self.delivery_hook: Callable[[ProcessRun, Deliver, float], None] | None = None
         # Called with a line of text for each broadcast, delivery and event.
-        self.tell: Callable[[str], None] | None = None
+        self.log: Callable[[str], None] | None = None
 
     # --- network traffic --------------------------------------------------------------------------
 
     def on_frame(
-        self, now: float, source: End, target: End, lane: Lane | None, body: bytes
+        self, now: float, source: LinkEnd, target: LinkEnd, lane: Lane | None, body: bytes
     ) -> None:
         """Add an arriving frame or datagram to the trace."""
         self.frames += 1
         head = pack("!dbI", now, -1 if lane is None else lane, len(body))
         unhashed = self._unhashed
-        unhashed += (head, source.mark, target.mark, body)
+        unhashed += (head, source.trace_id, target.trace_id, body)
         if len(unhashed) > UNHASHED_MAX:
-            self._hash_all()
+            self._flush_hash()
 
-    def on_received(self, end: End, message: Message) -> None:
+    def on_received(self, end: LinkEnd, message: Frame) -> None:
         """Record a frame that a node received."""
         if isinstance(message, IHave):
-            self.on_told(end, message)
+            self.on_exchanged(end, message)
             return
         if isinstance(message, _BUNDLES):
             item = self._find(message.bundle, "arrives")
@@ -209,10 +209,10 @@ class Journal:
             if isinstance(message, Gossip | Chunk) and zones[end.peer] != zones[end.owner.id]:
                 item.crossings += 1
         elif isinstance(message, Digest):
-            end.notes.digests.append(message)
-        self.on_told(end, message)
+            end.journal_state.digests.append(message)
+        self.on_exchanged(end, message)
 
-    def on_told(self, end: End, message: Message) -> None:
+    def on_exchanged(self, end: LinkEnd, message: Frame) -> None:
         """Record the bundles that a sent or received frame pushes or announces."""
         if isinstance(message, IHave):
             for entry in message.announcements:
@@ -223,83 +223,91 @@ class Journal:
                         "which was never broadcast"
                     )
                 if entry.first == entry.last:
-                    end.notes.told |= 1 << stream[entry.first]
+                    end.journal_state.shared |= 1 << stream[entry.first]
                     continue
                 for seq in range(entry.first, entry.last + 1):
                     index = stream.get(seq)
                     if index is not None:
-                        end.notes.told |= 1 << index
+                        end.journal_state.shared |= 1 << index
         elif isinstance(message, _BUNDLES):
             bundle = message.bundle
-            end.notes.told |= 1 << self._streams[bundle.origin, bundle.epoch][bundle.first]
+            end.journal_state.shared |= (
+                1 << self._streams[bundle.origin, bundle.epoch][bundle.first]
+            )
 
     # --- node events ------------------------------------------------------------------------------
 
-    def on_published(self, run: Life, bundle: Bundle, links: tuple[End, ...], now: float) -> None:
+    def on_published(
+        self, run: ProcessRun, bundle: Bundle, links: tuple[LinkEnd, ...], now: float
+    ) -> None:
         """Record that an origin broadcast a bundle."""
         index = len(self._published)
-        self._published.append(Story(bundle, run, now))
+        self._published.append(BundleStats(bundle, run, now))
         self._streams.setdefault((bundle.origin, bundle.epoch), {})[bundle.first] = index
         run.due.append((now + self._interval_s, index, links))
-        if self.tell is not None:
-            self.tell(f"{now:.6f} {run.name} broadcasts {_show(self._published[index])}")
+        if self.log is not None:
+            self.log(f"{now:.6f} {run.name} broadcasts {_format_bundle(self._published[index])}")
 
-    def on_delivered(self, run: Life, effect: Deliver, links: tuple[End, ...], now: float) -> None:
+    def on_delivered(
+        self, run: ProcessRun, effect: Deliver, links: tuple[LinkEnd, ...], now: float
+    ) -> None:
         """Record and check a delivery to a node's application."""
         item = self._find(effect.bundle, "is delivered")
         index = self._streams[item.bundle.origin, item.bundle.epoch][item.bundle.first]
         if index in run.delivered:
-            raise Violation(f"{run.name} delivered {_show(item)} a second time at {now:.6f}")
-        if item.life is run:
-            raise Violation(f"{run.name} delivered its own {_show(item)}")
+            raise Violation(
+                f"{run.name} delivered {_format_bundle(item)} a second time at {now:.6f}"
+            )
+        if item.run is run:
+            raise Violation(f"{run.name} delivered its own {_format_bundle(item)}")
         run.delivered.add(index)
         if not effect.history:
             run.due.append((now + self._interval_s, index, links))
         item.hop = max(item.hop, effect.hop)
-        item.latencies.append(now - item.at)
-        if self.also_delivered is not None:
-            self.also_delivered(run, effect, now)
+        item.latencies.append(now - item.published_at)
+        if self.delivery_hook is not None:
+            self.delivery_hook(run, effect, now)
         self._unhashed.append(pack("!dIB", now, index, effect.hop))
-        if self.tell is not None:
-            self.tell(
-                f"{now:.6f} {run.name} received {_show(item)} from {effect.peer.name}, "
-                f"hop {effect.hop}, after {1e3 * (now - item.at):.3f} ms"
+        if self.log is not None:
+            self.log(
+                f"{now:.6f} {run.name} received {_format_bundle(item)} from {effect.peer.name}, "
+                f"hop {effect.hop}, after {1e3 * (now - item.published_at):.3f} ms"
             )
 
-    def on_fact(self, run: Life, effect: Effect, now: float) -> None:
+    def on_event(self, run: ProcessRun, effect: Effect, now: float) -> None:
         """Record an event that a core reported."""
         self.counts[type(effect).__name__] += 1
-        if self.tell is not None:
-            self.tell(f"{now:.6f} {run.name} {describe(effect)}")
-        if isinstance(effect, LeftBehind | CaughtUp | FellBehind):
-            self.lags.append((run, effect))
-        if isinstance(effect, _MEMBER_FACTS):
-            self.facts.append((now, run, effect))
+        if self.log is not None:
+            self.log(f"{now:.6f} {run.name} {describe(effect)}")
+        if isinstance(effect, MemberLagging | CaughtUp | FellBehind):
+            self.lag_events.append((run, effect))
+        if isinstance(effect, _MEMBER_EVENTS):
+            self.member_events.append((now, run, effect))
             self._unhashed.append(f"{now:.9f} {run.name} {effect!r}".encode())
 
-    def check_told(self, run: Life, now: float) -> None:
+    def check_forwarded(self, run: ProcessRun, now: float) -> None:
         """Check that the node has pushed or announced every bundle whose deadline has passed."""
         while run.due and run.due[0][0] <= now:
             _, index, links = run.due.popleft()
             for end in links:
-                if not end.up or end.notes.told >> index & 1 or end.link.broken:
+                if not end.up or end.journal_state.shared >> index & 1 or end.link.broken:
                     continue
-                if end.peer in self.liars or end.owner.id in self.liars:
+                if end.peer in self.malicious or end.owner.id in self.malicious:
                     continue
                 item = self._published[index]
-                if not _covered(end.notes.digests, item.bundle):
+                if not _covered(end.journal_state.digests, item.bundle):
                     raise Violation(
-                        f"{run.name} has {_show(item)} but neither pushed nor announced it to "
-                        f"{end.peer.name}, which never announced it either (at {now:.6f})"
+                        f"{run.name} has {_format_bundle(item)} but neither pushed nor announced "
+                        f"it to {end.peer.name}, which never announced it either (at {now:.6f})"
                     )
 
-    def check_incarnation(self, run: Life, epoch: int, incarnation: int) -> None:
+    def check_incarnation(self, run: ProcessRun, epoch: int, incarnation: int) -> None:
         """Check that a node's incarnation never decreases within an epoch."""
         if epoch == run.incarnation[0] and incarnation < run.incarnation[1]:
             raise Violation(f"the incarnation of {run.name} fell to {incarnation}")
         run.incarnation = epoch, incarnation
 
-    def _find(self, bundle: Bundle, action: str) -> Story:
+    def _find(self, bundle: Bundle, action: str) -> BundleStats:
         index = self._streams.get((bundle.origin, bundle.epoch), {}).get(bundle.first)
         if index is None or self._published[index].bundle.raw != bundle.raw:
             raise Violation(f"{bundle} {action} but was never broadcast")
@@ -311,7 +319,7 @@ class Journal:
         """Return the number of bundles broadcast so far, for use as a later `since` argument."""
         return len(self._published)
 
-    def story_of(self, bundle: Bundle) -> Story:
+    def stats_of(self, bundle: Bundle) -> BundleStats:
         """Return the statistics of `bundle` so far."""
         return self._find(bundle, "is looked up")
 
@@ -323,22 +331,22 @@ class Journal:
         """Return the zone crossings of each bundle from index `since` on."""
         return [item.crossings for item in self._published[since:]]
 
-    def missing(self, since: int = 0) -> list[tuple[Life, Bundle]]:
+    def missing(self, since: int = 0) -> list[tuple[ProcessRun, Bundle]]:
         """Return the missing deliveries of the bundles from index `since` on."""
         return [
             (run, item.bundle)
-            for run in self.lives
+            for run in self.runs
             if run.alive and not run.left
-            for index, item in self._due(run, since)
+            for index, item in self._expected(run, since)
             if index not in run.delivered
         ]
 
-    def _due(self, run: Life, since: int) -> Iterable[tuple[int, Story]]:
+    def _expected(self, run: ProcessRun, since: int) -> Iterable[tuple[int, BundleStats]]:
         if run.linked_at is None:
             return
         for index in range(since, len(self._published)):
             item = self._published[index]
-            if item.life.alive and item.life is not run and item.at >= run.linked_at:
+            if item.run.alive and item.run is not run and item.published_at >= run.linked_at:
                 yield index, item
 
     def report(
@@ -348,8 +356,8 @@ class Journal:
 
         `stats` holds the broadcast counters of each live node.
         """
-        live = [run for run in self.lives if run.alive and not run.left]
-        expected = sum(item.bundle.count for run in live for _, item in self._due(run, since))
+        live = [run for run in self.runs if run.alive and not run.left]
+        expected = sum(item.bundle.count for run in live for _, item in self._expected(run, since))
         lost = sum(bundle.count for _, bundle in self.missing(since))
         bundles = self._published[since:]
         first = [item for item in bundles if item.bundle.first == 1]
@@ -380,45 +388,45 @@ class Journal:
             trace=self.trace(),
         )
 
-    def _hash_all(self) -> None:
+    def _flush_hash(self) -> None:
         self._hash.update(b"".join(self._unhashed))
         self._unhashed.clear()
 
     def trace(self) -> str:
         """Return a hash of everything that happened, in order. Equal seeds give equal hashes."""
-        self._hash_all()
+        self._flush_hash()
         return self._hash.hexdigest()
 
-    def _detection(self, at: float, crashed: Life) -> Detection:
-        witnesses = [run for run in self.lives if run.alive and run.linked_at is not None]
+    def _detection(self, at: float, crashed: ProcessRun) -> Detection:
+        witnesses = [run for run in self.runs if run.alive and run.linked_at is not None]
         witnesses = [run for run in witnesses if (run.linked_at or 0.0) < at]
-        suspected = self._learnt(MemberSuspected, crashed.name, at)
-        failed = self._learnt(MemberFailed, crashed.name, at)
+        suspected = self._detection_delays(MemberSuspected, crashed.name, at)
+        failed = self._detection_delays(MemberFailed, crashed.name, at)
         return Detection(
             crashed.name,
             min(suspected.values(), default=None),
-            _last(suspected, witnesses),
-            _last(failed, witnesses),
+            _slowest(suspected, witnesses),
+            _slowest(failed, witnesses),
         )
 
-    def _learnt(
+    def _detection_delays(
         self, kind: type[MemberSuspected | MemberFailed], name: str, since: float
     ) -> dict[int, float]:
         """For each run, the seconds from `since` to its first `kind` event about `name`."""
         delays: dict[int, float] = {}
-        for now, run, effect in self.facts:
+        for now, run, effect in self.member_events:
             if now >= since and isinstance(effect, kind) and effect.node_id.name == name:
                 delays.setdefault(id(run), now - since)
         return delays
 
 
-def _last(delays: dict[int, float], witnesses: list[Life]) -> float | None:
+def _slowest(delays: dict[int, float], witnesses: list[ProcessRun]) -> float | None:
     if any(id(run) not in delays for run in witnesses):
         return None
     return max((delays[id(run)] for run in witnesses), default=None)
 
 
-def _rmr(items: Sequence[Story]) -> float:
+def _rmr(items: Sequence[BundleStats]) -> float:
     needed = sum(len(item.latencies) * item.bundle.count for item in items)
     copies = sum(item.copies * item.bundle.count for item in items)
     return copies / needed - 1 if needed else 0.0
@@ -431,7 +439,7 @@ def quantile(values: Sequence[float], fraction: float) -> float:
 
 
 def _covered(digests: Iterable[Digest], bundle: Bundle) -> bool:
-    entries: Iterable[DigestRow] = (entry for digest in digests for entry in digest.rows)
+    entries: Iterable[DigestEntry] = (entry for digest in digests for entry in digest.entries)
     return any(
         entry.origin == bundle.origin
         and entry.epoch == bundle.epoch
@@ -447,10 +455,10 @@ def describe(effect: Effect) -> str:
     return type(effect).__name__ + (f" {node_id.name}" if isinstance(node_id, NodeId) else "")
 
 
-def _show(item: Story) -> str:
+def _format_bundle(item: BundleStats) -> str:
     bundle = item.bundle
-    return f"{item.life.name}/{bundle.epoch}/{bundle.first}..{bundle.last}"
+    return f"{item.run.name}/{bundle.epoch}/{bundle.first}..{bundle.last}"
 
 
-def _after(seconds: float | None) -> str:
+def _format_delay(seconds: float | None) -> str:
     return "(not reached)" if seconds is None else f"after {seconds:.2f} s"

@@ -11,13 +11,13 @@ from collections.abc import Callable, Mapping, Sequence
 import attrs
 
 from plumtree_quic.ids import NodeId, member_key
-from plumtree_quic.messages import Bundle, Fact, Record, SignatureAlgorithm
-from plumtree_quic.security.cert_cache import Verdict
-from plumtree_quic.security.signatures import Kind, fact_kind, key_id_of
+from plumtree_quic.messages import Bundle, Record, SignatureAlgorithm, StateUpdate
+from plumtree_quic.security.cert_cache import SignatureVerdict
+from plumtree_quic.security.signatures import SignatureKind, key_id_of, update_kind
 
 # The size of a P-256 leaf certificate, so that records have a realistic size.
 CERTIFICATE_BYTES = 480
-AHEAD_MS = 60_000
+CLOCK_SKEW_MS = 60_000
 
 
 @attrs.frozen
@@ -30,7 +30,7 @@ class SimKey:
     key_id: bytes
     algorithm: SignatureAlgorithm = SignatureAlgorithm.ED25519
 
-    def sign(self, kind: Kind) -> Callable[[bytes, bytes], bytes]:
+    def sign(self, kind: SignatureKind) -> Callable[[bytes, bytes], bytes]:
         """Return the `sign` callback for `wire.build_*`."""
         return lambda header, body: _mac(self.secret, kind, header, body)
 
@@ -62,7 +62,7 @@ class Authority:
         return self._issued.get(key_id)
 
 
-class SimRing:
+class SimCertificateCache:
     """A simulated node's signature verifier, with the same results as `CertificateCache`."""
 
     def __init__(
@@ -74,39 +74,39 @@ class SimRing:
     ) -> None:
         self._authority = authority
         self._wall_ms = wall_ms
-        self._accepted_age_ms = int(accepted_age_s * 1000) + AHEAD_MS
+        self._accepted_age_ms = int(accepted_age_s * 1000) + CLOCK_SKEW_MS
         self._known: dict[bytes, None] = {own_key.key_id: None}
         # The keys of all members, if preloaded. The mapping is shared between nodes.
-        self._met: Mapping[bytes, SimKey] = {}
+        self._preloaded: Mapping[bytes, SimKey] = {}
         self.revoked: set[bytes] = set()
 
-    def meet(self, keys: Mapping[bytes, SimKey]) -> None:
+    def preload(self, keys: Mapping[bytes, SimKey]) -> None:
         """Treat all these keys as already known."""
-        self._met = keys
+        self._preloaded = keys
 
     def _knows(self, key_id: bytes) -> bool:
-        return key_id in self._known or key_id in self._met
+        return key_id in self._known or key_id in self._preloaded
 
-    def check_bundle(self, bundle: Bundle, now: float) -> Verdict:  # noqa: ARG002
+    def check_bundle(self, bundle: Bundle, now: float) -> SignatureVerdict:  # noqa: ARG002
         """Verify a bundle's signature and age."""
         oldest_ms = self._wall_ms() - self._accepted_age_ms
-        return self._check(bundle, Kind.BUNDLE, bundle.origin, oldest_ms)
+        return self._check(bundle, SignatureKind.BUNDLE, bundle.origin, oldest_ms)
 
-    def check_fact(self, update: Fact, now: float) -> Verdict:  # noqa: ARG002
+    def check_update(self, update: StateUpdate, now: float) -> SignatureVerdict:  # noqa: ARG002
         """Verify a state update's signature."""
-        return self._check(update, fact_kind(update.state), update.signer)
+        return self._check(update, update_kind(update.state), update.signer)
 
-    def check_record(self, record: Record, now: float) -> Verdict:
+    def check_record(self, record: Record, now: float) -> SignatureVerdict:
         """Verify a record's certificate, expiry and signature."""
         if not record.chain or key_id_of(record.chain[0]) != record.key_id:
-            return Verdict.UNTRUSTED
-        if not self._knows(record.key_id) and not self.offer(record.chain, now):
-            return Verdict.UNTRUSTED
+            return SignatureVerdict.UNTRUSTED
+        if not self._knows(record.key_id) and not self.add_chain(record.chain, now):
+            return SignatureVerdict.UNTRUSTED
         if record.valid_until < self._wall_ms():
-            return Verdict.TOO_OLD
-        return self._check(record, Kind.RECORD, member_key(record.node_id))
+            return SignatureVerdict.TOO_OLD
+        return self._check(record, SignatureKind.RECORD, member_key(record.node_id))
 
-    def offer(self, chain: Sequence[bytes], now: float) -> bool:  # noqa: ARG002
+    def add_chain(self, chain: Sequence[bytes], now: float) -> bool:  # noqa: ARG002
         """Cache `chain` if the authority issued it, and return whether it did."""
         key = self._authority.find(key_id_of(chain[0]))
         if key is None or key.chain != tuple(chain):
@@ -119,33 +119,37 @@ class SimRing:
         key = self._authority.find(key_id) if self._knows(key_id) else None
         return key.chain if key is not None else None
 
-    def name_of(self, key_id: bytes) -> NodeId | None:
+    def identity_of(self, key_id: bytes) -> NodeId | None:
         """Return the node ID of a known key, or None."""
         key = self._authority.find(key_id) if self._knows(key_id) else None
         return key.node_id if key is not None else None
 
     def _check(
-        self, signed: Bundle | Fact | Record, kind: Kind, signer: bytes, oldest_ms: int = 0
-    ) -> Verdict:
+        self,
+        signed: Bundle | StateUpdate | Record,
+        kind: SignatureKind,
+        signer: bytes,
+        oldest_ms: int = 0,
+    ) -> SignatureVerdict:
         if signed.algorithm is SignatureAlgorithm.NONE:
-            return Verdict.UNSIGNED
+            return SignatureVerdict.UNSIGNED
         if signed.signed_at < oldest_ms:
-            return Verdict.TOO_OLD
+            return SignatureVerdict.TOO_OLD
         key = self._authority.find(signed.key_id) if self._knows(signed.key_id) else None
         if key is None:
-            return Verdict.UNKNOWN_KEY
+            return SignatureVerdict.UNKNOWN_KEY
         if signed.key_id in self.revoked:
-            return Verdict.REVOKED
+            return SignatureVerdict.REVOKED
         if member_key(key.node_id.with_instance(signed.instance)) != signer:
-            return Verdict.UNTRUSTED
-        if signed.signed_at > self._wall_ms() + AHEAD_MS:
-            return Verdict.TOO_NEW
+            return SignatureVerdict.UNTRUSTED
+        if signed.signed_at > self._wall_ms() + CLOCK_SKEW_MS:
+            return SignatureVerdict.TOO_NEW
         header, body = signed.signed_parts
         is_valid = _mac(key.secret, kind, header, body) == signed.signature
-        return Verdict.GOOD if is_valid else Verdict.BAD_SIGNATURE
+        return SignatureVerdict.GOOD if is_valid else SignatureVerdict.BAD_SIGNATURE
 
 
-def _mac(secret: bytes, kind: Kind, header: bytes, body: bytes) -> bytes:
+def _mac(secret: bytes, kind: SignatureKind, header: bytes, body: bytes) -> bytes:
     state = hashlib.blake2b(digest_size=64, key=secret)
     state.update(kind.value)
     state.update(len(header).to_bytes(4, "big"))

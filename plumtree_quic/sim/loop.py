@@ -8,14 +8,14 @@ from contextvars import Context, copy_context
 from typing import TYPE_CHECKING, Any, cast
 
 from plumtree_quic.sim.journal import Violation
-from plumtree_quic.sim.network import Time
+from plumtree_quic.sim.network import VirtualClock
 
 if TYPE_CHECKING:
     from plumtree_quic.sim.host import Host
 
 # Timers are delayed by this much, so that floating-point rounding never makes them early.
 ROUNDING_S = 1e-9
-TIMERS_AT_ONCE_MAX = 1_000
+TIMERS_PER_INSTANT_MAX = 1_000
 _NEVER = float("inf")
 
 
@@ -34,7 +34,7 @@ class Handle:
         """Cancel the callback."""
         self.is_cancelled = True
 
-    def run(self, loop: "Loop") -> None:
+    def run(self, loop: "SimLoop") -> None:
         """Run the callback unless it was canceled. An exception aborts the simulation."""
         if self.is_cancelled:
             return
@@ -50,15 +50,15 @@ class Handle:
             asyncio._set_running_loop(previous)
 
 
-class Loop:
+class SimLoop:
     """The subset of the asyncio event loop that a driver and its coroutines use.
 
     All loops in a simulation share one clock. Each keeps its own timer heap and registers only the
     earliest timer with the clock, because a driver reschedules its timer on almost every packet.
     """
 
-    def __init__(self, clock: Time, process: "Host") -> None:
-        self._world = clock
+    def __init__(self, clock: VirtualClock, process: "Host") -> None:
+        self._clock = clock
         self._process = process
         self._timers: list[tuple[float, int, Handle]] = []
         self._count = 0
@@ -68,7 +68,7 @@ class Loop:
 
     def time(self) -> float:
         """Return the monotonic time of this machine."""
-        return self._world.now - self._process.slept_s
+        return self._clock.now - self._process.slept_s
 
     def call_soon(
         self, callback: Callable[..., object], *args: Any, context: Context | None = None
@@ -76,7 +76,7 @@ class Loop:
         """Run a callback at the same virtual time, after the current one."""
         handle = Handle(callback, args, context)
         if not self._ready:
-            self._world.at(self._world.now, self._run_soon)
+            self._clock.at(self._clock.now, self._run_soon)
         self._ready.append(handle)
         return handle
 
@@ -138,8 +138,8 @@ class Loop:
             ready.popleft().run(self)
 
     def _run_soon(self) -> None:
-        if paused_s := self._process.asleep_s():
-            self._world.after(paused_s, self._run_soon)
+        if paused_s := self._process.pause_remaining_s():
+            self._clock.after(paused_s, self._run_soon)
         else:
             self.run_ready()
 
@@ -147,7 +147,7 @@ class Loop:
         when += self._process.slept_s
         if when < self._armed_at:
             self._armed_at = when
-            self._world.at(when + ROUNDING_S, self._fire, when)
+            self._clock.at(when + ROUNDING_S, self._fire, when)
 
     def _fire(self, armed_at: float) -> None:
         if armed_at != self._armed_at:
@@ -161,17 +161,17 @@ class Loop:
         now, fired = self.time(), 0
         while timers and timers[0][0] <= now:
             fired += 1
-            if fired > TIMERS_AT_ONCE_MAX:
+            if fired > TIMERS_PER_INSTANT_MAX:
                 raise Violation(f"{process.name} is stuck in a timer loop at {now:.6f}")
-            if paused_s := process.asleep_s():
+            if paused_s := process.pause_remaining_s():
                 # On resume, buffered packets are read before timers fire.
-                self._armed_at = self._world.now + paused_s + ROUNDING_S
-                self._world.at(self._armed_at, self._fire, self._armed_at)
+                self._armed_at = self._clock.now + paused_s + ROUNDING_S
+                self._clock.at(self._armed_at, self._fire, self._armed_at)
                 return
             handle = heapq.heappop(timers)[2]
             if not handle.is_cancelled:
                 handle.run(self)
-                process.spend()
+                process.apply_slowdown()
         while timers and timers[0][2].is_cancelled:
             heapq.heappop(timers)
         if timers:

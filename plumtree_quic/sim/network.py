@@ -16,8 +16,8 @@ import attrs
 
 from plumtree_quic import wire
 from plumtree_quic.ids import NodeId
-from plumtree_quic.messages import LANE_OF, Ack, Digest, Lane, Message, Ping
-from plumtree_quic.sim.faults import CALM, Weather
+from plumtree_quic.messages import LANE_OF, Ack, Digest, Frame, Lane, Ping
+from plumtree_quic.sim.faults import LAN_CONDITIONS, NetworkConditions
 
 IDLE_S = 15.0
 """The idle timeout of a link."""
@@ -28,10 +28,10 @@ RETRY_MAX_S = 3.0
 LOSSES_MAX = 12
 # RFC 9002, section 6.2.1: PTO = smoothed RTT + 4 * variation + max_ack_delay (25 ms).
 ACK_DELAY_S = 0.025
-REPLAYED_AFTER_S = (0.05, 5.0)
+REPLAY_DELAY_S = (0.05, 5.0)
 # A small frame that reaches many nodes is decoded only once. These limit the size of that cache.
-DECODED_MAX = 20_000
-DECODED_BYTES_MAX = 2_048
+DECODE_CACHE_MAX = 20_000
+CACHED_FRAME_BYTES_MAX = 2_048
 SLOTS_PER_S = 1_000
 
 
@@ -53,7 +53,7 @@ class Clock(Protocol):
         """Call `action(*args)` after `seconds`."""
 
 
-class Time:
+class VirtualClock:
     """A discrete-event clock, which jumps from one event to the next."""
 
     def __init__(self, now: float) -> None:
@@ -104,33 +104,33 @@ class Time:
         self.now = end
 
 
-class Port(Protocol):
+class LinkOwner(Protocol):
     """The callbacks that a link end makes to its node. `SimLink` in endpoint.py implements them."""
 
     id: NodeId
 
-    def awake(self) -> bool:
+    def is_running(self) -> bool:
         """Whether the process is alive and not paused."""
 
-    def asleep_s(self) -> float:
+    def pause_remaining_s(self) -> float:
         """Return how much longer the process stays paused, or 0 if it is running or dead."""
 
-    def frame(self, end: "End", message: Message) -> None:
+    def on_frame(self, end: "LinkEnd", message: Frame) -> None:
         """Receive a frame. One call to `read` follows each batch of frames."""
 
-    def datagram(self, end: "End", message: Ping | Ack) -> None:
+    def on_datagram(self, end: "LinkEnd", message: Ping | Ack) -> None:
         """Receive a datagram. A call to `read` follows."""
 
     def read(self) -> None:
         """Have the driver process what has arrived."""
 
-    def fresh(self, end: "End") -> None:
+    def on_ack(self, end: "LinkEnd") -> None:
         """Handle a new acknowledgment from the peer."""
 
-    def writable(self, end: "End", lane: Lane) -> None:
+    def on_writable(self, end: "LinkEnd", lane: Lane) -> None:
         """Handle a full lane that has regained half of its window."""
 
-    def down(self, end: "End", reason: str) -> None:
+    def on_down(self, end: "LinkEnd", reason: str) -> None:
         """Handle the link closing at this end."""
 
 
@@ -147,17 +147,17 @@ class _Lane:
     queue: deque[bytes] | None = None
     queued: int = 0
     sent: int = 0
-    flight: deque[tuple[float, bytes]] = attrs.field(factory=deque)
+    in_flight: deque[tuple[float, bytes]] = attrs.field(factory=deque)
     arrival: float = 0.0
     attempts: int = 0
-    starved: bool = False
+    is_blocked: bool = False
 
 
-_NOTHING_YET = (0,) * len(Lane)
+_ZERO_PER_LANE = (0,) * len(Lane)
 
 
 @attrs.define(eq=False)
-class Notes:
+class JournalState:
     """The journal's state for one link end. A replacement link inherits it.
 
     Attributes:
@@ -165,11 +165,11 @@ class Notes:
         digests: the digests received on this link.
     """
 
-    told: int = 0
+    shared: int = 0
     digests: list[Digest] = attrs.field(factory=list)
 
 
-class End:
+class LinkEnd:
     """One end of a simulated connection. It models the traffic that this end sends.
 
     Attributes:
@@ -189,76 +189,78 @@ class End:
         "_acking",
         "_arrived",
         "_credited",
-        "_crosses",
         "_decoder",
         "_encoder",
         "_free_at",
         "_held",
+        "_is_blocked",
+        "_is_inter_zone",
         "_lanes",
         "_probing",
-        "_starved",
-        "_timed_in",
         "_timing",
+        "_timing_conditions",
         "_transmitting",
         "_waiting",
         "acknowledged_at",
-        "heard_at",
+        "base_rtt_s",
+        "journal_state",
         "latency_s",
         "link",
         "lost",
-        "mark",
         "network",
-        "notes",
         "other",
         "owner",
         "packets",
         "peer",
+        "received_at",
+        "trace_id",
         "up",
         "wanted_by_peer",
-        "ways_s",
     )
 
-    def __init__(self, link: "Link", owner: Port, peer: NodeId, latency_s: float) -> None:
+    def __init__(
+        self, link: "Connection", owner: LinkOwner, peer: NodeId, latency_s: float
+    ) -> None:
         self.link = link
         self.owner = owner
         self.peer = peer
         self.latency_s = latency_s
         self.up = True
-        self.other: End = self
-        self.ways_s = 0.0
-        self._timed_in: Weather | None = None
+        self.other: LinkEnd = self
+        self.base_rtt_s = 0.0
+        self._timing_conditions: NetworkConditions | None = None
         self._timing = (0.0, 0.0)
-        self.heard_at = link.network.time.now
+        self.received_at = link.network.time.now
         self.acknowledged_at = 0.0
         self.packets = self.lost = 0
         self.wanted_by_peer = False
-        self.notes = Notes()
+        self.journal_state = JournalState()
         self.network = link.network
-        self.mark = owner.id.encode()
+        self.trace_id = owner.id.encode()
         self._encoder = wire.LinkEncoder()
         self._decoder = wire.LinkDecoder()
         # Created on first use, because most links use only a few lanes.
-        self._lanes: list[_Lane | None] = [None] * len(_NOTHING_YET)
-        self._arrived = list(_NOTHING_YET)
+        self._lanes: list[_Lane | None] = [None] * len(_ZERO_PER_LANE)
+        self._arrived = list(_ZERO_PER_LANE)
         # Per lane, the bytes that the other end has acknowledged, and those it has credited back.
-        self._acked = self._credited = _NOTHING_YET
+        self._acked = self._credited = _ZERO_PER_LANE
         # For each lane whose credit is withheld, the bytes that had arrived when the hold began.
         self._held: dict[Lane, int] = {}
-        self._starved = False
+        self._is_blocked = False
         self._probing = False
         self._waiting = 0
         self._free_at = 0.0
         self._transmitting = False
         self._acking = False
         zones = link.network.zones
-        self._crosses = zones.get(owner.id) != zones.get(peer)
+        self._is_inter_zone = zones.get(owner.id) != zones.get(peer)
 
     # --- sending --------------------------------------------------------------------------------
 
     @property
     def rtt_s(self) -> float:
         """The round-trip time without packet loss."""
-        return self.ways_s + self.network.weather.jitter_s
+        return self.base_rtt_s + self.network.conditions.jitter_s
 
     @property
     def pto_s(self) -> float:
@@ -267,21 +269,21 @@ class End:
 
     def timing(self) -> tuple[float, float]:
         """Return (`rtt_s`, `pto_s`), cached until the network conditions change."""
-        conditions = self.network.weather
-        if conditions is not self._timed_in:
-            self._timed_in = conditions
+        conditions = self.network.conditions
+        if conditions is not self._timing_conditions:
+            self._timing_conditions = conditions
             self._timing = (self.rtt_s, self.pto_s)
         return self._timing
 
     @property
     def bandwidth(self) -> float | None:
         """Bytes per second in this direction, or None for no limit."""
-        conditions = self.network.weather
-        if self._crosses and conditions.border_bandwidth is not None:
-            return conditions.border_bandwidth
+        conditions = self.network.conditions
+        if self._is_inter_zone and conditions.inter_zone_bandwidth is not None:
+            return conditions.inter_zone_bandwidth
         return conditions.bandwidth
 
-    def send(self, message: Message) -> None:
+    def send(self, message: Frame) -> None:
         """Encode a message, and queue it on its lane."""
         kind = LANE_OF[type(message)]
         parts = self._encoder.encode(message)
@@ -295,7 +297,7 @@ class End:
             and not lane.queue
             and lane.sent - self._credited[kind] < self.link.window
         ):
-            self._leave(lane, body, bandwidth)
+            self._send_frame(lane, body, bandwidth)
             return
         if lane.queue is None:
             lane.queue = deque()
@@ -308,14 +310,14 @@ class End:
         lane = self._lanes[kind] = _Lane(kind)
         return lane
 
-    def room(self, kind: Lane) -> int:
+    def capacity(self, kind: Lane) -> int:
         """Return how many bytes may be queued on this lane without waiting for credit."""
         lane = self._lanes[kind]
         if lane is None:
             return self.link.window
         capacity = self.link.window - (lane.sent - self._credited[lane.lane]) - lane.queued
         if capacity <= 0:
-            lane.starved = self._starved = True
+            lane.is_blocked = self._is_blocked = True
         return capacity
 
     def backlog(self, kind: Lane) -> int:
@@ -338,7 +340,7 @@ class End:
         if held:
             other._held.setdefault(kind, other._arrived[kind])
         elif other._held.pop(kind, None) is not None:
-            self.network.time.after(self.latency_s, other._take_credit)
+            self.network.time.after(self.latency_s, other._update_credit)
 
     def _transmit(self) -> None:
         """Send as much as credit and bandwidth allow, in lane priority order."""
@@ -353,20 +355,20 @@ class End:
                 if bandwidth is not None and self._free_at > time.now:
                     if not self._transmitting:
                         self._transmitting = True
-                        time.at(self._free_at, self._go_on)
+                        time.at(self._free_at, self._resume)
                     return
                 body = lane.queue.popleft()
                 lane.queued -= len(body) + FRAME_OVERHEAD_BYTES
                 self._waiting -= 1
-                self._leave(lane, body, bandwidth)
+                self._send_frame(lane, body, bandwidth)
 
-    def _go_on(self) -> None:
+    def _resume(self) -> None:
         self._transmitting = False
         self._transmit()
 
-    def _leave(self, lane: _Lane, body: bytes, bandwidth: float | None) -> None:
+    def _send_frame(self, lane: _Lane, body: bytes, bandwidth: float | None) -> None:
         network = self.network
-        conditions, time = network.weather, network.time
+        conditions, time = network.conditions, network.time
         now = time.now
         size = len(body) + FRAME_OVERHEAD_BYTES
         lane.sent += size
@@ -383,9 +385,9 @@ class End:
             self.packets += losses
             self.lost += losses
         arrival = lane.arrival = max(lane.arrival, now + delay)
-        if not lane.flight:
+        if not lane.in_flight:
             time.at(arrival, self._arrive, lane)
-        lane.flight.append((arrival, body))
+        lane.in_flight.append((arrival, body))
 
     def _arrive(self, lane: _Lane) -> None:
         """Deliver the frames that are due to the other end, or retry if it cannot receive them."""
@@ -393,12 +395,12 @@ class End:
         if self.link.broken or not other.up:
             return
         time, owner = network.time, other.owner
-        if self.peer in network.deaf and lane.lane in (Lane.GOSSIP, Lane.SYNC, Lane.BULK):
+        if self.peer in network.stalled and lane.lane in (Lane.GOSSIP, Lane.SYNC, Lane.BULK):
             time.after(RETRY_MAX_S, self._arrive, lane)
             return
-        reachable = network.whole or network.passes(self.owner.id, self.peer)
-        if not reachable or not owner.awake():
-            if reachable and (paused_s := owner.asleep_s()):
+        reachable = network.is_intact or network.can_reach(self.owner.id, self.peer)
+        if not reachable or not owner.is_running():
+            if reachable and (paused_s := owner.pause_remaining_s()):
                 # The frame waits in the socket buffer.
                 time.after(paused_s, self._arrive, lane)
                 return
@@ -407,51 +409,51 @@ class End:
             time.after(wait, self._arrive, lane)
             return
         lane.attempts = 0
-        in_flight, now = lane.flight, time.now
+        in_flight, now = lane.in_flight, time.now
         while in_flight and in_flight[0][0] <= now and other.up:
             body = in_flight.popleft()[1]
             self._arrived[lane.lane] += len(body) + FRAME_OVERHEAD_BYTES
-            other.heard_at = now
+            other.received_at = now
             message = network.decode(other._decoder, lane.lane, body)
             network.on_frame(now, self, other, lane.lane, body)
-            owner.frame(other, message)
-            if in_flight and not owner.awake():
+            owner.on_frame(other, message)
+            if in_flight and not owner.is_running():
                 # A slow process handles one frame at a time.
                 break
         owner.read()
         if other.up:
             if not self._acking:
                 self._acking = True
-                time.at(now + other.latency_s, self._take_ack, tuple(self._arrived))
+                time.at(now + other.latency_s, self._on_ack, tuple(self._arrived))
             if in_flight:
                 time.at(in_flight[0][0], self._arrive, lane)
 
     # --- acknowledgments --------------------------------------------------------------------------
 
-    def _take_ack(self, arrived: tuple[int, ...]) -> None:
+    def _on_ack(self, arrived: tuple[int, ...]) -> None:
         network = self.network
         if self.link.broken or not self.up:
             return
         time, owner = network.time, self.owner
-        loss = network.weather.loss
+        loss = network.conditions.loss
         lost = loss and network.random() < loss
-        reachable = network.whole or network.passes(self.peer, owner.id)
-        if lost or not reachable or not owner.awake():
+        reachable = network.is_intact or network.can_reach(self.peer, owner.id)
+        if lost or not reachable or not owner.is_running():
             # The packet would be retransmitted, and acknowledged again.
-            time.after(min(self.pto_s, RETRY_MAX_S), self._take_ack, arrived)
+            time.after(min(self.pto_s, RETRY_MAX_S), self._on_ack, arrived)
             return
         self._acked = arrived
         newest = tuple(self._arrived)
         if newest != arrived:
-            time.after(self.other.latency_s, self._take_ack, newest)
+            time.after(self.other.latency_s, self._on_ack, newest)
         else:
             self._acking = False
-        self.heard_at = self.acknowledged_at = time.now
-        self._take_credit()
+        self.received_at = self.acknowledged_at = time.now
+        self._update_credit()
         if self.up:
-            owner.fresh(self)
+            owner.on_ack(self)
 
-    def _take_credit(self) -> None:
+    def _update_credit(self) -> None:
         self._credited = self._acked
         if self._held:
             self._credited = tuple(
@@ -460,26 +462,26 @@ class End:
             )
         if self._waiting:
             self._transmit()
-        if self._starved:
-            self._tell_room()
+        if self._is_blocked:
+            self._notify_writable()
 
-    def _tell_room(self) -> None:
-        self._starved = False
+    def _notify_writable(self) -> None:
+        self._is_blocked = False
         for lane in self._lanes:
-            if lane is None or not lane.starved:
+            if lane is None or not lane.is_blocked:
                 continue
-            lane.starved = 2 * self.room(lane.lane) < self.link.window
-            if lane.starved:
-                self._starved = True
+            lane.is_blocked = 2 * self.capacity(lane.lane) < self.link.window
+            if lane.is_blocked:
+                self._is_blocked = True
             else:
-                self.owner.writable(self, lane.lane)
+                self.owner.on_writable(self, lane.lane)
 
     # --- datagrams ------------------------------------------------------------------------------
 
     def send_datagram(self, message: Ping | Ack, expires_s: float) -> None:
         """Send a datagram, or drop it if the link is busy for longer than `expires_s`."""
         network = self.network
-        conditions, time = network.weather, network.time
+        conditions, time = network.conditions, network.time
         body = wire.encode(message)
         if len(body) > DATAGRAM_BYTES_MAX:
             raise AssertionError(f"datagram too large: {len(body)} bytes")
@@ -498,39 +500,39 @@ class End:
         if conditions.duplicate and network.random() < conditions.duplicate:
             time.after(delay + conditions.jitter_s, self._arrive_datagram, body)
         if conditions.replay and network.random() < conditions.replay:
-            time.after(delay + network.uniform(*REPLAYED_AFTER_S), self._arrive_datagram, body)
+            time.after(delay + network.uniform(*REPLAY_DELAY_S), self._arrive_datagram, body)
 
     def _arrive_datagram(self, body: bytes) -> None:
         other, network = self.other, self.network
         if self.link.broken or not other.up:
             return
-        if not network.whole and not network.passes(self.owner.id, self.peer):
+        if not network.is_intact and not network.can_reach(self.owner.id, self.peer):
             self._probe_later(0)
             return
-        if not other.owner.awake():
-            if paused_s := other.owner.asleep_s():
+        if not other.owner.is_running():
+            if paused_s := other.owner.pause_remaining_s():
                 network.time.after(paused_s, self._arrive_datagram, body)
             return
         message = wire.decode_datagram(body)
         assert message is not None
-        other.heard_at = network.time.now
+        other.received_at = network.time.now
         network.on_frame(network.time.now, self, other, None, body)
-        network.time.after(other.latency_s, self._take_sign, 0)
-        other.owner.datagram(other, message)
+        network.time.after(other.latency_s, self._on_probe_ack, 0)
+        other.owner.on_datagram(other, message)
         other.owner.read()
 
-    def _take_sign(self, attempts: int) -> None:
+    def _on_probe_ack(self, attempts: int) -> None:
         """Receive or lose the acknowledgment of a datagram or PTO probe."""
         network = self.network
         if self.link.broken or not self.up:
             return
-        loss = network.weather.loss
-        reachable = network.whole or network.passes(self.peer, self.owner.id)
-        if not reachable or (loss and network.random() < loss) or not self.owner.awake():
+        loss = network.conditions.loss
+        reachable = network.is_intact or network.can_reach(self.peer, self.owner.id)
+        if not reachable or (loss and network.random() < loss) or not self.owner.is_running():
             self._probe_later(attempts)
             return
-        self.heard_at = self.acknowledged_at = network.time.now
-        self.owner.fresh(self)
+        self.received_at = self.acknowledged_at = network.time.now
+        self.owner.on_ack(self)
 
     def _probe_later(self, attempts: int) -> None:
         """Send a PTO probe unless an acknowledgment arrives in time (RFC 9002, section 6.2)."""
@@ -544,16 +546,16 @@ class End:
         network, other = self.network, self.other
         if self.link.broken or not self.up or self.acknowledged_at > acknowledged_at:
             return
-        loss = network.weather.loss
-        reachable = network.whole or network.passes(self.owner.id, self.peer)
+        loss = network.conditions.loss
+        reachable = network.is_intact or network.can_reach(self.owner.id, self.peer)
         if (
             reachable
             and other.up
-            and other.owner.awake()
+            and other.owner.is_running()
             and not (loss and network.random() < loss)
         ):
-            other.heard_at = network.time.now
-            network.time.after(self.ways_s, self._take_sign, attempts + 1)
+            other.received_at = network.time.now
+            network.time.after(self.base_rtt_s, self._on_probe_ack, attempts + 1)
         else:
             self._probe_later(attempts + 1)
 
@@ -565,70 +567,72 @@ class End:
             return
         if self.link.closed_by is None:
             self.link.closed_by, self.link.close_code = self, code
-        self._end(reason)
+        self._mark_down(reason)
         other, network = self.other, self.network
-        conditions = network.weather
+        conditions = network.conditions
         delivered = not conditions.loss or network.random() >= conditions.loss
-        if delivered and network.passes(self.owner.id, self.peer):
+        if delivered and network.can_reach(self.owner.id, self.peer):
             network.time.after(self.latency_s, other._closed_by_peer, reason)
 
     def _closed_by_peer(self, reason: str) -> None:
-        if not self.owner.awake():
+        if not self.owner.is_running():
             # The process finds out when it resumes.
             self.network.time.after(RETRY_MAX_S, self._closed_by_peer, reason)
         elif self.up:
-            self._end(reason)
+            self._mark_down(reason)
 
-    def _end(self, reason: str) -> None:
+    def _mark_down(self, reason: str) -> None:
         self.up = False
-        self.owner.down(self, reason)
+        self.owner.on_down(self, reason)
 
-    def watch_idle(self) -> None:
+    def check_idle(self) -> None:
         """Close the link if nothing has arrived for IDLE_S."""
         if not self.up:
             return
-        idle_at = self.heard_at + IDLE_S
+        idle_at = self.received_at + IDLE_S
         now = self.network.time.now
         if idle_at > now:
-            self.network.time.at(idle_at, self.watch_idle)
-        elif self.owner.awake():
+            self.network.time.at(idle_at, self.check_idle)
+        elif self.owner.is_running():
             # If the other end closed the link, its close frame never arrived.
             self.link.closed_by, self.link.close_code = None, 0
-            self._end("idle")
+            self._mark_down("idle")
         else:
-            self.network.time.after(RETRY_MAX_S, self.watch_idle)
+            self.network.time.after(RETRY_MAX_S, self.check_idle)
 
 
-class Link:
+class Connection:
     """An established connection between two nodes."""
 
-    def __init__(self, network: "Network", dialer: Port, acceptor: Port, window: int) -> None:
+    def __init__(
+        self, network: "Network", dialer: LinkOwner, acceptor: LinkOwner, window: int
+    ) -> None:
         self.network = network
         self.window = window
         self.broken = False
         # The close code and the end that closed the link, or 0 and None if it broke.
         self.close_code = 0
-        self.closed_by: End | None = None
-        forward_s, reverse_s = network.way(dialer.id, acceptor.id)
-        self.dialler = End(self, dialer, acceptor.id, forward_s)
-        self.acceptor = End(self, acceptor, dialer.id, reverse_s)
-        self.dialler.other, self.acceptor.other = self.acceptor, self.dialler
-        self.dialler.ways_s = self.acceptor.ways_s = forward_s + reverse_s
-        for end in (self.dialler, self.acceptor):
-            network.time.after(IDLE_S, end.watch_idle)
+        self.closed_by: LinkEnd | None = None
+        forward_s, reverse_s = network.latencies(dialer.id, acceptor.id)
+        self.dialer = LinkEnd(self, dialer, acceptor.id, forward_s)
+        self.acceptor = LinkEnd(self, acceptor, dialer.id, reverse_s)
+        self.dialer.other, self.acceptor.other = self.acceptor, self.dialer
+        self.dialer.base_rtt_s = self.acceptor.base_rtt_s = forward_s + reverse_s
+        for end in (self.dialer, self.acceptor):
+            network.time.after(IDLE_S, end.check_idle)
 
-    def whole(self) -> bool:
+    def is_up(self) -> bool:
         """Whether the link is up at both ends."""
-        return self.dialler.up and self.acceptor.up and not self.broken
+        return self.dialer.up and self.acceptor.up and not self.broken
 
     def break_now(self, *, silent: bool = False) -> None:
         """Break the link. If `silent`, the ends find out only through their idle timeouts."""
         self.broken = True
         if silent:
             return
-        for end in (self.dialler, self.acceptor):
-            if end.up and end.owner.awake():
-                end._end("broken")
+        for end in (self.dialer, self.acceptor):
+            if end.up and end.owner.is_running():
+                end._mark_down("broken")
 
 
 class Network:
@@ -646,38 +650,38 @@ class Network:
         self,
         time: Clock,
         seed: str,
-        conditions: Weather = CALM,
-        on_frame: Callable[[float, End, End, Lane | None, bytes], None] | None = None,
+        conditions: NetworkConditions = LAN_CONDITIONS,
+        on_frame: Callable[[float, LinkEnd, LinkEnd, Lane | None, bytes], None] | None = None,
     ) -> None:
         self.time = time
-        self.weather = conditions
+        self.conditions = conditions
         self.on_frame = on_frame or _ignore
         self._rng = Random(seed)
         self.random = self._rng.random
         self.uniform = self._rng.uniform
         self._seed = seed
         self.zones: dict[NodeId, str] = {}
-        self.deaf: set[NodeId] = set()
-        self._ways: dict[tuple[NodeId, NodeId], tuple[float, float]] = {}
+        self.stalled: set[NodeId] = set()
+        self._latencies: dict[tuple[NodeId, NodeId], tuple[float, float]] = {}
         self._cut: dict[tuple[NodeId, NodeId], None] = {}
         self._side: dict[NodeId, int] = {}
-        self.whole = True
-        self._decoded: dict[bytes, Message] = {}
+        self.is_intact = True
+        self._decoded: dict[bytes, Frame] = {}
 
-    def way(self, a: NodeId, b: NodeId) -> tuple[float, float]:
+    def latencies(self, a: NodeId, b: NodeId) -> tuple[float, float]:
         """Return the fixed latencies from `a` to `b` and back."""
-        latencies = self._ways.get((a, b))
+        latencies = self._latencies.get((a, b))
         if latencies is None:
             # One generator per pair, so that latencies do not depend on the order of dials.
             rng = Random(f"{self._seed} {min(a, b)} {max(a, b)}")
-            latency_s = rng.uniform(*self.weather.latency_s)
+            latency_s = rng.uniform(*self.conditions.latency_s)
             if self.zones.get(a) != self.zones.get(b):
-                latency_s += self.weather.border_s
-            latencies = self._ways[a, b] = (latency_s, latency_s)
-            self._ways[b, a] = latencies
+                latency_s += self.conditions.inter_zone_s
+            latencies = self._latencies[a, b] = (latency_s, latency_s)
+            self._latencies[b, a] = latencies
         return latencies
 
-    def passes(self, source: NodeId, target: NodeId) -> bool:
+    def can_reach(self, source: NodeId, target: NodeId) -> bool:
         """Return whether packets currently get from `source` to `target`."""
         if self._cut and (source, target) in self._cut:
             return False
@@ -688,31 +692,31 @@ class Network:
     def cut(self, source: NodeId, target: NodeId) -> None:
         """Drop all packets from `source` to `target`."""
         self._cut[source, target] = None
-        self._note_ways()
+        self._update_intact()
 
-    def mend(self, source: NodeId, target: NodeId) -> None:
+    def heal_cut(self, source: NodeId, target: NodeId) -> None:
         """Undo `cut`."""
         self._cut.pop((source, target), None)
-        self._note_ways()
+        self._update_intact()
 
     def partition(self, *sides: tuple[NodeId, ...]) -> None:
         """Partition the network into these groups. With no arguments, heal the partition."""
         self._side = {node: number for number, side in enumerate(sides) for node in side}
-        self._note_ways()
+        self._update_intact()
 
     def heal(self) -> None:
         """Heal all cuts and partitions."""
         self._cut.clear()
         self._side.clear()
-        self._note_ways()
+        self._update_intact()
 
-    def _note_ways(self) -> None:
-        self.whole = not (self._cut or self._side)
+    def _update_intact(self) -> None:
+        self.is_intact = not (self._cut or self._side)
 
-    def dial_s(self, source: NodeId, target: NodeId) -> float:
+    def handshake_s(self, source: NodeId, target: NodeId) -> float:
         """Return the duration of a handshake with Retry: two round trips, plus retransmissions."""
-        forward_s, reverse_s = self.way(source, target)
-        conditions = self.weather
+        forward_s, reverse_s = self.latencies(source, target)
+        conditions = self.conditions
         total = 2 * (forward_s + reverse_s) + 4 * conditions.jitter_s * self.random()
         for _ in range(4):
             losses = 0
@@ -722,7 +726,7 @@ class Network:
                 losses += 1
         return total
 
-    def decode(self, decoder: wire.LinkDecoder, lane: Lane, body: bytes) -> Message:
+    def decode(self, decoder: wire.LinkDecoder, lane: Lane, body: bytes) -> Frame:
         """Decode a frame, caching those whose encoding does not depend on the link."""
         if lane is Lane.IHAVE:
             # IHAVE frames refer to origins by per-link indexes.
@@ -730,12 +734,14 @@ class Network:
         message = self._decoded.get(body)
         if message is None:
             message = decoder.decode(lane, body)
-            if len(body) <= DECODED_BYTES_MAX and not isinstance(message, Digest):
-                if len(self._decoded) >= DECODED_MAX:
+            if len(body) <= CACHED_FRAME_BYTES_MAX and not isinstance(message, Digest):
+                if len(self._decoded) >= DECODE_CACHE_MAX:
                     self._decoded.clear()
                 self._decoded[body] = message
         return message
 
 
-def _ignore(_now: float, _source: End, _target: End, _lane: Lane | None, _body: bytes) -> None:
+def _ignore(
+    _now: float, _source: LinkEnd, _target: LinkEnd, _lane: Lane | None, _body: bytes
+) -> None:
     return

@@ -6,7 +6,7 @@ import threading
 from pathlib import Path
 from typing import Literal, cast
 
-from plumtree_quic.concurrency.threads import in_thread, outlast
+from plumtree_quic.concurrency.threads import in_thread, wait_shielded
 from plumtree_quic.config import PlumtreeConfig, StorageConfig
 from plumtree_quic.store.contract import Decode, MessageStore, Recovered
 from plumtree_quic.store.memory import MemoryStore
@@ -15,7 +15,7 @@ logger = logging.getLogger("plumtree_quic")
 
 # How long a canceled open waits for the store to be released. If the disk hangs for longer, the
 # worker thread closes the store later.
-LET_GO_S = 5.0
+CANCEL_TIMEOUT_S = 5.0
 STORE_FILE = "messages.db"
 """Name of the SQLite file in the state directory."""
 
@@ -39,7 +39,7 @@ def make_store(config: StorageConfig, state_dir: Path | None) -> MessageStore:
     )
 
 
-def accepted_age_s(config: PlumtreeConfig, store: MessageStore | None) -> float:
+def max_message_age_s(config: PlumtreeConfig, store: MessageStore | None) -> float:
     """Return the maximum age of accepted messages, which is the longest retention period."""
     retention_s = store.retention_s if store is not None else 0.0
     return max(config.message_cache_ttl, config.storage.retention, retention_s)
@@ -72,9 +72,9 @@ async def open_store(store: MessageStore, decode: Decode, now_ms: int) -> Recove
         with lock:
             keep_open = False
         if is_open:
-            await outlast(in_thread(store.close, "store-close"), LET_GO_S)
+            await wait_shielded(in_thread(store.close, "store-close"), CANCEL_TIMEOUT_S)
         else:
-            await outlast(opening, LET_GO_S)
+            await wait_shielded(opening, CANCEL_TIMEOUT_S)
         raise
 
 
@@ -87,7 +87,7 @@ async def close_store(store: MessageStore, timeout_s: float) -> None:
         store.close()
         return
     closing = in_thread(store.close, "store-close")
-    if await outlast(closing, timeout_s):
+    if await wait_shielded(closing, timeout_s):
         closing.result()
         return
     logger.error(

@@ -10,7 +10,7 @@ from collections.abc import Callable, Iterable, Sequence
 
 from plumtree_quic.config.arguments import check_count
 from plumtree_quic.ids import NodeId
-from plumtree_quic.intervals import Intervals, Shelf
+from plumtree_quic.intervals import BundleIndex, Intervals
 from plumtree_quic.messages import Bundle, Range
 from plumtree_quic.store.contract import (
     ACKED_RUNS_MAX,
@@ -29,7 +29,7 @@ from plumtree_quic.store.names import check_new_key
 __all__ = ["MemoryStore"]
 
 # Per-bundle memory overhead, like the constant in proto/broadcast/cache.py.
-ENTRY_BYTES = 600
+ENTRY_OVERHEAD_BYTES = 600
 
 
 class MemoryStore:
@@ -58,15 +58,15 @@ class MemoryStore:
         self.bytes_max = check_count("bytes_max", bytes_max, 0, "bytes")
         self._order: deque[Kept] = deque()
         # Offsets of the bundles in `_order`, preceded by `_evicted_prefix` evicted ones.
-        self._ats: list[int] = []
-        self._skip = 0
+        self._offsets: list[int] = []
+        self._evicted_prefix = 0
         # Offsets of bundles from expired streams that are still in `_order`.
-        self._over: dict[int, None] = {}
-        self._shelves: dict[StreamKey, Shelf[Kept]] = {}
+        self._tombstones: dict[int, None] = {}
+        self._indexes: dict[StreamKey, BundleIndex[Kept]] = {}
         self._seen: dict[StreamKey, Intervals] = {}
         self._floors: dict[StreamKey, Intervals] = {}
         self._chains: dict[bytes, tuple[bytes, ...]] = {}
-        self._signed: Counter[bytes] = Counter()
+        self._chain_refs: Counter[bytes] = Counter()
         self._readers: dict[str, tuple[int, Intervals]] = {}
         self._messages = self._bytes = self._evicted = self._unacked = 0
         self._tickets = 0
@@ -84,7 +84,7 @@ class MemoryStore:
                 key,
                 tuple(self._seen[key].ranges()) if key in self._seen else (),
                 tuple(self._floors[key].ranges()) if key in self._floors else (),
-                tuple(self._shelves[key].held.ranges()) if key in self._shelves else (),
+                tuple(self._indexes[key].held.ranges()) if key in self._indexes else (),
             )
             for key in keys
         )
@@ -117,29 +117,29 @@ class MemoryStore:
         """Store a bundle, evicting the oldest ones if a limit is exceeded."""
         key = (bundle.origin, bundle.epoch)
         offset, self.head = self.head, self.head + bundle.count
-        self._mark(key, bundle.first, bundle.last)
+        self._mark_seen(key, bundle.first, bundle.last)
         floor = self._floors.get(key)
         if floor is not None:
             floor.remove(bundle.first, bundle.last)
         stored = Kept(offset, bundle, hop, origin, history)
         if chain:
             self._chains.setdefault(bundle.key_id, tuple(chain))
-        index = self._shelves.get(key)
+        index = self._indexes.get(key)
         if index is None:
-            index = self._shelves[key] = Shelf()
+            index = self._indexes[key] = BundleIndex()
         index.put(stored)
         self._order.append(stored)
-        self._ats.append(offset)
-        self._signed[bundle.key_id] += 1
+        self._offsets.append(offset)
+        self._chain_refs[bundle.key_id] += 1
         self._messages += bundle.count
-        self._bytes += len(bundle.raw) + ENTRY_BYTES
+        self._bytes += len(bundle.raw) + ENTRY_OVERHEAD_BYTES
         self._shrink(now_ms)
-        return self._ticket(), offset
+        return self._next_ticket(), offset
 
     def see(self, key: StreamKey, first: int, last: int) -> int:
         """Mark messages as seen."""
-        self._mark(key, first, last)
-        return self._ticket()
+        self._mark_seen(key, first, last)
+        return self._next_ticket()
 
     def set_floor(self, key: StreamKey, floor: Sequence[Range]) -> int:
         """Replace the floor."""
@@ -147,24 +147,24 @@ class MemoryStore:
             self._floors[key] = Intervals.of(floor)
         else:
             self._floors.pop(key, None)
-        return self._ticket()
+        return self._next_ticket()
 
     def mark_joined(self) -> int:
         """Record that this node has joined a cluster."""
         self._joined = True
-        return self._ticket()
+        return self._next_ticket()
 
     def forget(self, key: StreamKey) -> int:
         """Delete all data of a stream."""
-        index = self._shelves.pop(key, None)
+        index = self._indexes.pop(key, None)
         if index is not None:
             for stored in index.between(1, index.held.highest):
                 # Remove it from `_order` lazily, because a member may start new epochs very often.
-                self._over[stored.at] = None
-                self._count_out(stored)
+                self._tombstones[stored.at] = None
+                self._release(stored)
         self._seen.pop(key, None)
         self._floors.pop(key, None)
-        return self._ticket()
+        return self._next_ticket()
 
     def acknowledge(self, name: str, first: int, last: int) -> int:
         """Record that a reader has processed a range of offsets."""
@@ -177,12 +177,12 @@ class MemoryStore:
             end = min(readable - 1, acked.highest)
             if end >= start:
                 acked.add(start, end)
-        return self._ticket()
+        return self._next_ticket()
 
     def forget_reader(self, name: str) -> int:
         """Delete a reader."""
         self._readers.pop(name, None)
-        return self._ticket()
+        return self._next_ticket()
 
     def expire(self, now_ms: int) -> None:
         """Evict expired bundles."""
@@ -199,17 +199,20 @@ class MemoryStore:
         done: Callable[[Page], None],
     ) -> None:
         """Read bundles of one stream."""
-        index = self._shelves.get(key)
+        index = self._indexes.get(key)
         done(_page(index.between(first, last) if index is not None else (), bytes_max))
 
     def read_from(self, at: int, bytes_max: int, done: Callable[[Page], None]) -> None:
         """Read bundles in arrival order."""
-        position = max(bisect_right(self._ats, at, self._skip) - 1, self._skip) - self._skip
+        position = (
+            max(bisect_right(self._offsets, at, self._evicted_prefix) - 1, self._evicted_prefix)
+            - self._evicted_prefix
+        )
         if position < len(self._order) and self._order[position].next_at <= at:
             position += 1
         # Indexing a deque is slow in the middle, but most readers are near one end.
         later = (self._order[i] for i in range(position, len(self._order)))
-        done(_page((stored for stored in later if stored.at not in self._over), bytes_max))
+        done(_page((stored for stored in later if stored.at not in self._tombstones), bytes_max))
 
     def reader(self, name: str, begin: int | None = None) -> ReaderState:
         """Return a reader's position, creating the reader if needed."""
@@ -223,7 +226,7 @@ class MemoryStore:
     def stats(self) -> dict[str, int]:
         """Return counters and gauges."""
         return {
-            "store_bundles": len(self._order) - len(self._over),
+            "store_bundles": len(self._order) - len(self._tombstones),
             "store_messages": self._messages,
             "store_bytes": self._bytes,
             "store_evicted": self._evicted,
@@ -232,11 +235,11 @@ class MemoryStore:
 
     # --- internals ------------------------------------------------------------------------------
 
-    def _ticket(self) -> int:
+    def _next_ticket(self) -> int:
         self._tickets += 1
         return self._tickets
 
-    def _mark(self, key: StreamKey, first: int, last: int) -> None:
+    def _mark_seen(self, key: StreamKey, first: int, last: int) -> None:
         seen = self._seen.get(key)
         if seen is None:
             seen = self._seen[key] = Intervals()
@@ -248,10 +251,10 @@ class MemoryStore:
         while self._order:
             stored = self._order[0]
             bundle = stored.bundle
-            if stored.at in self._over:
-                del self._over[stored.at]
+            if stored.at in self._tombstones:
+                del self._tombstones[stored.at]
                 self._order.popleft()
-                self._skip += 1
+                self._evicted_prefix += 1
                 continue
             if (
                 self._messages <= self.messages_max
@@ -261,30 +264,30 @@ class MemoryStore:
                 break
             key = (bundle.origin, bundle.epoch)
             self._order.popleft()
-            self._skip += 1
-            index = self._shelves[key]
+            self._evicted_prefix += 1
+            index = self._indexes[key]
             index.drop(stored)
             if not index.held:
-                del self._shelves[key]
-            self._count_out(stored)
+                del self._indexes[key]
+            self._release(stored)
             self._evicted += bundle.count
             for start, acked in self._readers.values():
                 if stored.next_at > start and not acked.covers(stored.at, stored.next_at - 1):
                     self._unacked += bundle.count
             evicted.append((key, (bundle.first, bundle.last)))
-        if self._skip > 64 and self._skip * 2 > len(self._ats):
-            del self._ats[: self._skip]
-            self._skip = 0
+        if self._evicted_prefix > 64 and self._evicted_prefix * 2 > len(self._offsets):
+            del self._offsets[: self._evicted_prefix]
+            self._evicted_prefix = 0
         if evicted and self._on_commit is not None:
             self._on_commit(Committed(self._tickets, tuple(evicted)))
 
-    def _count_out(self, stored: Kept) -> None:
+    def _release(self, stored: Kept) -> None:
         bundle = stored.bundle
         self._messages -= bundle.count
-        self._bytes -= len(bundle.raw) + ENTRY_BYTES
-        self._signed[bundle.key_id] -= 1
-        if not self._signed[bundle.key_id]:
-            del self._signed[bundle.key_id]
+        self._bytes -= len(bundle.raw) + ENTRY_OVERHEAD_BYTES
+        self._chain_refs[bundle.key_id] -= 1
+        if not self._chain_refs[bundle.key_id]:
+            del self._chain_refs[bundle.key_id]
             self._chains.pop(bundle.key_id, None)
 
 

@@ -37,41 +37,48 @@ from plumtree_quic.store.contract import (
 )
 from plumtree_quic.store.names import check_new_key, split_key
 from plumtree_quic.store.sqlite_schema import (
-    MOVE_AWAY,
+    MOVE_AWAY_HINT,
+    BundleRow,
     Connect,
-    Row,
+    acquire_lock,
     connect_reader,
     connect_writer,
-    explain,
-    is_damage,
+    is_corruption,
+    open_error,
     prepare,
-    reason_of,
-    reserve,
-    unusable,
+    safe_message,
+    store_error,
 )
-from plumtree_quic.store.sqlite_writer import Book, Limits, Operation, Outcome, Sizes, origin_of
+from plumtree_quic.store.sqlite_writer import (
+    BatchResult,
+    Limits,
+    Operation,
+    Sizes,
+    SqliteWriter,
+    decode_origin,
+)
 
 __all__ = ["SqliteStore"]
 
 logger = logging.getLogger("plumtree_quic")
 
 # Delay between retries of a failed write.
-RETRY_S = 1.0
+RETRY_INTERVAL_S = 1.0
 # Minimum interval between repeats of a log message.
-TELL_S = 60.0
+LOG_INTERVAL_S = 60.0
 # `close` retries failed writes for CLOSE_TIMEOUT_S, then waits JOIN_TIMEOUT_S for a hung disk.
-CLOSE_S = 5.0
-STUCK_S = 5.0
+CLOSE_TIMEOUT_S = 5.0
+JOIN_TIMEOUT_S = 5.0
 
 _BY_STREAM = (
-    f"SELECT {Row.COLUMNS}, node_id FROM bundles LEFT JOIN origins ON key = origin "  # noqa: S608
+    f"SELECT {BundleRow.COLUMNS}, node_id FROM bundles LEFT JOIN origins ON key = origin "  # noqa: S608
     "WHERE origin = :origin AND epoch = :epoch AND last >= :first AND first <= :last "
     # The bundle containing `first` is the last one that starts at or before it.
     "AND first >= coalesce((SELECT max(first) FROM bundles "
     "WHERE origin = :origin AND epoch = :epoch AND first <= :first), :first) ORDER BY first"
 )
 _BY_ARRIVAL = (
-    f"SELECT {Row.COLUMNS}, node_id FROM bundles LEFT JOIN origins ON key = origin "  # noqa: S608
+    f"SELECT {BundleRow.COLUMNS}, node_id FROM bundles LEFT JOIN origins ON key = origin "  # noqa: S608
     "WHERE at >= coalesce((SELECT max(at) FROM bundles WHERE at <= :at), :at) "
     "AND at + last - first >= :at ORDER BY at"
 )
@@ -82,13 +89,13 @@ class _Batch:
     """Queued operations, oldest first."""
 
     operations: list[Operation] = attrs.field(factory=list)
-    number: int = 0
+    ticket: int = 0
     puts: int = 0
     bytes: int = 0
 
 
 @attrs.frozen
-class _Read:
+class _ReadRequest:
     """A queued read and its callback."""
 
     statement: str
@@ -97,21 +104,21 @@ class _Read:
     done: Callable[[Page], None]
 
 
-class _Seldom:
+class _LogThrottle:
     """Allows one log message per LOG_INTERVAL_S about a persistent problem."""
 
     def __init__(self) -> None:
-        self._told_at = float("-inf")
+        self._logged_at = float("-inf")
 
-    def due(self) -> bool:
+    def allow(self) -> bool:
         now = time.monotonic()
-        if now - self._told_at < TELL_S:
+        if now - self._logged_at < LOG_INTERVAL_S:
             return False
-        self._told_at = now
+        self._logged_at = now
         return True
 
-    def over(self) -> None:
-        self._told_at = float("-inf")
+    def reset(self) -> None:
+        self._logged_at = float("-inf")
 
 
 class SqliteStore:
@@ -156,28 +163,28 @@ class SqliteStore:
         self._lock: int | None = None
         # The file's (device, inode), and any permanent error, which later writes must not clear.
         self._inode = (0, 0)
-        self._damage = ""
+        self._fatal_error = ""
         # Reader positions as callers see them. The writer's copy lags by one commit.
         self._readers: dict[str, tuple[int, Intervals]] = {}
         self._unowned: set[str] = set()
-        self._teller: (
+        self._callbacks: (
             tuple[Callable[[Callable[[], None]], object], Callable[[Committed], None]] | None
         ) = None
         # Guards the next four fields and `waiting_bytes`, which all three threads modify.
         self._changed = threading.Condition()
         self._batch = _Batch()
-        self._number = 0
+        self._last_ticket = 0
         self._waiting = 0
-        self._close_by: float | None = None
+        self._close_deadline: float | None = None
         # Each of these is written by one thread and read by `stats`.
         self._sizes = Sizes()
         self._evicted = self._unacked = self._corrupt = 0
         self._commits = self._commit_errors = self._read_errors = 0
-        self._reads: queue.SimpleQueue[_Read | None] = queue.SimpleQueue()
+        self._reads: queue.SimpleQueue[_ReadRequest | None] = queue.SimpleQueue()
         # Offsets of corrupt rows that are already queued for deletion.
-        self._condemned: set[int] = set()
-        self._tell_failing, self._tell_corrupt = _Seldom(), _Seldom()
-        self._tell_unreadable = _Seldom()
+        self._corrupt_offsets: set[int] = set()
+        self._failing_log, self._corrupt_log = _LogThrottle(), _LogThrottle()
+        self._unreadable_log = _LogThrottle()
 
     @property
     def files(self) -> tuple[Path, ...]:
@@ -196,21 +203,23 @@ class SqliteStore:
             StoreError: the store is unusable. The message gives the file and a suggested fix.
         """
         if self._lock is not None:
-            raise unusable(self._path, "the store is already open", "give each node its own store")
+            raise store_error(
+                self._path, "the store is already open", "give each node its own store"
+            )
         if was_open(self._path):
             # SQLite connections must not cross a fork(): https://sqlite.org/howtocorrupt.html
-            raise unusable(
+            raise store_error(
                 self._path,
                 "the file was open when this process was forked, so SQLite could corrupt it",
                 "use another file, or start this process with `spawn` instead of `fork`",
             )
-        lock = reserve(self._path, self.bytes_max)
+        lock = acquire_lock(self._path, self.bytes_max)
         opened: list[sqlite3.Connection] = []
         try:
             db = connect_writer(self._path, self._synchronous, self._connect)
             opened.append(db)
             prepare(db, self._path)
-            writer = Book(db, self._path, self._limits)
+            writer = SqliteWriter(db, self._path, self._limits)
             recovered, result = writer.recover(now_ms)
             opened.append(connect_reader(self._path))
         except BaseException as error:
@@ -218,23 +227,26 @@ class SqliteStore:
                 connection.close()
             os.close(lock)
             if isinstance(error, sqlite3.Error | OSError | UnicodeDecodeError):
-                raise explain(self._path, error) from None
+                raise open_error(self._path, error) from None
             raise
         self._lock = lock
-        self._begin_anew()
+        self._reset()
         self.head = writer.head
         self._readers = {
             name: (start, Intervals.of(acked.ranges()))
             for name, (start, acked) in writer.readers.items()
         }
         self._unowned = writer.unowned()
-        self._count(result)
+        self._update_stats(result)
         self._writer = threading.Thread(
-            target=self._supervise, args=(self._write, writer, db), name="store-writer", daemon=True
+            target=self._supervise,
+            args=(self._write_loop, writer, db),
+            name="store-writer",
+            daemon=True,
         )
         self._reader = threading.Thread(
             target=self._supervise,
-            args=(self._serve, opened[1], decode),
+            args=(self._read_loop, opened[1], decode),
             name="store-reader",
             daemon=True,
         )
@@ -251,18 +263,18 @@ class SqliteStore:
             db.close()
             self._lock = None
             os.close(lock)
-            raise unusable(
+            raise store_error(
                 self._path, f"cannot start its two threads: {error}", "raise the thread limit"
             )
         return recovered
 
-    def _begin_anew(self) -> None:
+    def _reset(self) -> None:
         """Reset the state left by a previous `close`. Both threads must have exited."""
         self._batch, self._reads = _Batch(), queue.SimpleQueue()
         self._waiting = self.waiting_bytes = 0
-        self._close_by = self._teller = None
-        self._condemned.clear()
-        self.failing = self._damage = ""
+        self._close_deadline = self._callbacks = None
+        self._corrupt_offsets.clear()
+        self.failing = self._fatal_error = ""
         self._inode = _inode(self._path)
 
     def attach(
@@ -271,7 +283,7 @@ class SqliteStore:
         on_commit: Callable[[Committed], None],
     ) -> None:
         """Register the commit callback."""
-        self._teller = (post, on_commit)
+        self._callbacks = (post, on_commit)
 
     def close(self) -> None:
         """Flush pending writes, retrying for up to CLOSE_TIMEOUT_S, and release the file."""
@@ -279,11 +291,11 @@ class SqliteStore:
             return
         lock, self._lock = self._lock, None
         with self._changed:
-            self._close_by = time.monotonic() + CLOSE_S
+            self._close_deadline = time.monotonic() + CLOSE_TIMEOUT_S
             self._changed.notify_all()
         self._reads.put(None)
-        self._reader.join(STUCK_S)
-        self._writer.join(CLOSE_S + STUCK_S)
+        self._reader.join(JOIN_TIMEOUT_S)
+        self._writer.join(CLOSE_TIMEOUT_S + JOIN_TIMEOUT_S)
         if self._reader.is_alive() or self._writer.is_alive():
             # The threads may still be writing, so keep the lock.
             logger.error(
@@ -309,44 +321,44 @@ class SqliteStore:
         """Queue a bundle for writing."""
         offset, self.head = self.head, self.head + bundle.count
         stored, certificates = Kept(offset, bundle, hop, origin, history), tuple(chain)
-        ticket = self._queue(
+        ticket = self._enqueue(
             lambda writer: writer.put(stored, certificates, now_ms), len(bundle.raw)
         )
         return ticket, offset
 
     def mark_joined(self) -> int:
         """Record that this node has joined a cluster."""
-        return self._queue(lambda writer: writer.mark_joined())
+        return self._enqueue(lambda writer: writer.mark_joined())
 
     def see(self, key: StreamKey, first: int, last: int) -> int:
         """Mark messages as seen."""
-        return self._queue(lambda writer: writer.see(key, first, last))
+        return self._enqueue(lambda writer: writer.mark_seen(key, first, last))
 
     def set_floor(self, key: StreamKey, floor: Sequence[Range]) -> int:
         """Replace the floor."""
         ranges = tuple(floor)
-        return self._queue(lambda writer: writer.set_floor(key, ranges))
+        return self._enqueue(lambda writer: writer.set_floor(key, ranges))
 
     def forget(self, key: StreamKey) -> int:
         """Delete all data of a stream."""
-        return self._queue(lambda writer: writer.forget(key))
+        return self._enqueue(lambda writer: writer.delete_stream(key))
 
     def acknowledge(self, name: str, first: int, last: int) -> int:
         """Record that a reader has processed a range of offsets."""
         start, acked = self._readers.get(name, (last + 1, Intervals()))
         if last >= start:
             acked.add(max(first, start), last)
-        return self._queue(lambda writer: writer.acknowledge(name, first, last))
+        return self._enqueue(lambda writer: writer.acknowledge(name, first, last))
 
     def forget_reader(self, name: str) -> int:
         """Delete a reader."""
         self._readers.pop(name, None)
         self._unowned.discard(name)
-        return self._queue(lambda writer: writer.forget_reader(name))
+        return self._enqueue(lambda writer: writer.delete_reader(name))
 
     def expire(self, now_ms: int) -> None:
         """Evict expired bundles."""
-        self._queue(lambda writer: writer.expire(now_ms))
+        self._enqueue(lambda writer: writer.expire(now_ms))
 
     # --- queries --------------------------------------------------------------------------------
 
@@ -359,14 +371,14 @@ class SqliteStore:
         done: Callable[[Page], None],
     ) -> None:
         """Read bundles of one stream."""
-        assert self._teller is not None, "attach() must be called first"
+        assert self._callbacks is not None, "attach() must be called first"
         arguments = {"origin": key[0], "epoch": key[1], "first": first, "last": last}
-        self._reads.put(_Read(_BY_STREAM, arguments, bytes_max, done))
+        self._reads.put(_ReadRequest(_BY_STREAM, arguments, bytes_max, done))
 
     def read_from(self, at: int, bytes_max: int, done: Callable[[Page], None]) -> None:
         """Read bundles in arrival order."""
-        assert self._teller is not None, "attach() must be called first"
-        self._reads.put(_Read(_BY_ARRIVAL, {"at": at}, bytes_max, done))
+        assert self._callbacks is not None, "attach() must be called first"
+        self._reads.put(_ReadRequest(_BY_ARRIVAL, {"at": at}, bytes_max, done))
 
     def reader(self, name: str, begin: int | None = None) -> ReaderState:
         """Return a reader's position, creating the reader if needed."""
@@ -377,7 +389,7 @@ class SqliteStore:
             check_new_key(name, self._readers.keys() - self._unowned)
             start = begin or self.head
             known = self._readers[name] = (start, Intervals())
-            self._queue(lambda writer: writer.begin_reader(name, start))
+            self._enqueue(lambda writer: writer.create_reader(name, start))
         start, acked = known
         return ReaderState(start, tuple(acked.ranges()), is_new)
 
@@ -388,7 +400,7 @@ class SqliteStore:
             check_new_key(key, self._readers.keys() - self._unowned)
             self._unowned.remove(name)
             self._readers[key] = self._readers.pop(name)
-            self._queue(lambda writer: writer.claim_reader(name, key))
+            self._enqueue(lambda writer: writer.claim_reader(name, key))
 
     def stats(self) -> dict[str, int]:
         """Return counters and gauges for the committed data."""
@@ -408,24 +420,24 @@ class SqliteStore:
 
     # --- thread coordination --------------------------------------------------------------------
 
-    def _queue(self, operation: Operation, raw_bytes: int = 0) -> int:
+    def _enqueue(self, operation: Operation, raw_bytes: int = 0) -> int:
         """Queue an operation for the writer, and return its ticket. Thread-safe."""
         with self._changed:
-            self._number += 1
+            self._last_ticket += 1
             batch = self._batch
             batch.operations.append(operation)
-            batch.number = self._number
+            batch.ticket = self._last_ticket
             batch.puts += raw_bytes > 0
             batch.bytes += raw_bytes
             self._waiting += 1
             self.waiting_bytes += raw_bytes
             self._changed.notify()
-            return self._number
+            return self._last_ticket
 
     def _post(self, function: Callable[[], None]) -> None:
-        assert self._teller is not None, "attach() must be called first"
+        assert self._callbacks is not None, "attach() must be called first"
         try:
-            self._teller[0](function)
+            self._callbacks[0](function)
         except RuntimeError:
             # The event loop closed before the store did, so there is nothing to notify.
             logger.debug("store %s: the event loop is closed", self._path)
@@ -440,7 +452,7 @@ class SqliteStore:
         try:
             target(*args)
         except BaseException as error:
-            self.failing = self._damage = (
+            self.failing = self._fatal_error = (
                 f"store {self._path} cannot be written: its thread "
                 f"{threading.current_thread().name} crashed with {type(error).__name__}; "
                 "restart the node"
@@ -449,12 +461,12 @@ class SqliteStore:
 
     # --- writer thread --------------------------------------------------------------------------
 
-    def _write(self, writer: Book, db: sqlite3.Connection) -> None:
+    def _write_loop(self, writer: SqliteWriter, db: sqlite3.Connection) -> None:
         while (batch := self._next_batch()) is not None:
             if not self._commit(writer, batch):
                 break
         # SQLite can truncate the write-ahead log only when there are no readers.
-        self._reader.join(STUCK_S)
+        self._reader.join(JOIN_TIMEOUT_S)
         try:
             db.execute("PRAGMA wal_checkpoint(TRUNCATE)")
         except sqlite3.Error:
@@ -465,46 +477,48 @@ class SqliteStore:
     def _next_batch(self) -> _Batch | None:
         """Wait for queued operations and return them all, or None once the store is closing."""
         with self._changed:
-            self._changed.wait_for(lambda: self._batch.operations or self._close_by is not None)
+            self._changed.wait_for(
+                lambda: self._batch.operations or self._close_deadline is not None
+            )
             batch, self._batch = self._batch, _Batch()
         return batch if batch.operations else None
 
-    def _commit(self, writer: Book, batch: _Batch) -> bool:
+    def _commit(self, writer: SqliteWriter, batch: _Batch) -> bool:
         """Write a batch, retrying on failure. Return False if the close deadline passes first."""
         while True:
-            is_closing = self._close_by is not None
+            is_closing = self._close_deadline is not None
             try:
                 # Without this check, SQLite would keep writing to a deleted file.
                 if _inode(self._path) != self._inode:
                     raise StoreError("the file has been replaced")
-                result = writer.apply(batch.operations, batch.number)
+                result = writer.apply(batch.operations, batch.ticket)
             except Exception as error:
-                self._fail(error)
+                self._on_commit_error(error)
                 if not self._wait_to_retry(is_closing):
-                    self._give_up(batch)
+                    self._log_unwritten(batch)
                     return False
             else:
-                self._succeed(batch, result)
+                self._on_commit_success(batch, result)
                 return True
 
-    def _succeed(self, batch: _Batch, result: Outcome) -> None:
-        self._count(result)
+    def _on_commit_success(self, batch: _Batch, result: BatchResult) -> None:
+        self._update_stats(result)
         self._commits += 1
         with self._changed:
             self._waiting -= len(batch.operations)
             self.waiting_bytes -= batch.bytes
-        if self.failing != self._damage:
-            self.failing = self._damage
-            self._tell_failing.over()
+        if self.failing != self._fatal_error:
+            self.failing = self._fatal_error
+            self._failing_log.reset()
             logger.warning(
                 "store %s is writable again", self._path, extra={"event": "store.recovered"}
             )
-        if self._teller is not None:
-            on_commit = self._teller[1]
-            committed = Committed(batch.number, result.evicted)
-            self._post(partial(self._tell, on_commit, committed, result.closed))
+        if self._callbacks is not None:
+            on_commit = self._callbacks[1]
+            committed = Committed(batch.ticket, result.evicted)
+            self._post(partial(self._notify_commit, on_commit, committed, result.auto_acked))
 
-    def _tell(
+    def _notify_commit(
         self,
         on_commit: Callable[[Committed], None],
         committed: Committed,
@@ -517,12 +531,12 @@ class SqliteStore:
                 acked.add(start, last)
         on_commit(committed)
 
-    def _count(self, result: Outcome) -> None:
+    def _update_stats(self, result: BatchResult) -> None:
         self._sizes = result.sizes
         self._evicted += result.messages_evicted
         self._unacked += result.unacked
         self._corrupt += result.corrupt
-        if result.corrupt and self._tell_corrupt.due():
+        if result.corrupt and self._corrupt_log.allow():
             logger.error(
                 "store %s: discarded damaged bundles (%d so far); check the disk",
                 self._path,
@@ -530,14 +544,14 @@ class SqliteStore:
                 extra={"event": "store.corrupt", "bundles": self._corrupt},
             )
 
-    def _fail(self, error: Exception) -> None:
+    def _on_commit_error(self, error: Exception) -> None:
         self._commit_errors += 1
-        waiting, reason = self._waiting, reason_of(error)
+        waiting, reason = self._waiting, safe_message(error)
         self.failing = (
             f"store {self._path} cannot be written: {reason}; {waiting} changes are queued and "
             "retried every second; check whether the disk is full or failing"
         )
-        if self._tell_failing.due():
+        if self._failing_log.allow():
             # Errors that do not come from the disk are bugs, so log their traceback.
             is_bug = not isinstance(error, sqlite3.Error | OSError | StoreError)
             logger.error(
@@ -555,16 +569,16 @@ class SqliteStore:
         with self._changed:
             if not is_closing:
                 # Retry immediately if `close` is called during the wait.
-                self._changed.wait_for(lambda: self._close_by is not None, RETRY_S)
+                self._changed.wait_for(lambda: self._close_deadline is not None, RETRY_INTERVAL_S)
                 return True
-            assert self._close_by is not None
-            remaining_s = self._close_by - time.monotonic()
+            assert self._close_deadline is not None
+            remaining_s = self._close_deadline - time.monotonic()
         if remaining_s <= 0:
             return False
-        time.sleep(min(RETRY_S, remaining_s))
+        time.sleep(min(RETRY_INTERVAL_S, remaining_s))
         return True
 
-    def _give_up(self, batch: _Batch) -> None:
+    def _log_unwritten(self, batch: _Batch) -> None:
         with self._changed:
             puts = batch.puts + self._batch.puts
         logger.error(
@@ -577,18 +591,20 @@ class SqliteStore:
 
     # --- reader thread --------------------------------------------------------------------------
 
-    def _serve(self, db: sqlite3.Connection, decode: Decode) -> None:
-        while (request := self._reads.get()) is not None and self._close_by is None:
+    def _read_loop(self, db: sqlite3.Connection, decode: Decode) -> None:
+        while (request := self._reads.get()) is not None and self._close_deadline is None:
             try:
                 page = self._read_page(db, decode, request)
             except Exception as error:
                 self._read_errors += 1
-                page, reason = Page((), more=True), reason_of(error)
-                if is_damage(error):
+                page, reason = Page((), more=True), safe_message(error)
+                if is_corruption(error):
                     # The next start would reject the file, so new writes are not durable.
                     problem = f"the file is damaged: {reason}"
-                    self.failing = self._damage = str(unusable(self._path, problem, MOVE_AWAY))
-                if self._tell_unreadable.due():
+                    self.failing = self._fatal_error = str(
+                        store_error(self._path, problem, MOVE_AWAY_HINT)
+                    )
+                if self._unreadable_log.allow():
                     logger.error(
                         "store %s cannot be read: %s",
                         self._path,
@@ -599,15 +615,15 @@ class SqliteStore:
             self._post(partial(request.done, page))
         db.close()
 
-    def _read_page(self, db: sqlite3.Connection, decode: Decode, request: _Read) -> Page:
+    def _read_page(self, db: sqlite3.Connection, decode: Decode, request: _ReadRequest) -> Page:
         bundles: list[Kept] = []
         size = 0
         # Always close the cursor: an unfinished read prevents the write-ahead log from resetting.
         with closing(db.execute(request.statement, request.arguments)) as rows:
             for *columns, node_id in rows:
-                stored = _restore(columns, node_id, decode)
+                stored = _decode_row(columns, node_id, decode)
                 if stored is None:
-                    self._condemn(columns[0])
+                    self._discard_corrupt(columns[0])
                     continue
                 if bundles and size + len(stored.bundle.raw) > request.bytes_max:
                     return Page(tuple(bundles), more=True)
@@ -615,11 +631,11 @@ class SqliteStore:
                 bundles.append(stored)
         return Page(tuple(bundles), more=False)
 
-    def _condemn(self, offset: int) -> None:
+    def _discard_corrupt(self, offset: int) -> None:
         """Queue a corrupt row for deletion, once."""
-        if offset not in self._condemned:
-            self._condemned.add(offset)
-            self._queue(lambda writer: writer.drop(offset))
+        if offset not in self._corrupt_offsets:
+            self._corrupt_offsets.add(offset)
+            self._enqueue(lambda writer: writer.drop_corrupt(offset))
 
 
 def _inode(path: Path) -> tuple[int, int]:
@@ -627,12 +643,12 @@ def _inode(path: Path) -> tuple[int, int]:
     return (status.st_dev, status.st_ino)
 
 
-def _restore(columns: Sequence[object], node_id: object, decode: Decode) -> Kept | None:
+def _decode_row(columns: Sequence[object], node_id: object, decode: Decode) -> Kept | None:
     """Decode a row into a stored bundle, or return None if it is corrupt."""
-    row = Row.check(columns)
+    row = BundleRow.from_columns(columns)
     if row is None:
         return None
-    origin = origin_of(row.origin, node_id)
+    origin = decode_origin(row.origin, node_id)
     if origin is None:
         return None
     try:
@@ -642,4 +658,4 @@ def _restore(columns: Sequence[object], node_id: object, decode: Decode) -> Kept
     key = (MemberKey(row.origin), row.epoch)
     if (bundle.origin, bundle.epoch) != key or (bundle.first, bundle.last) != (row.first, row.last):
         return None
-    return Kept(row.at, bundle, row.hop, origin, bool(row.history))
+    return Kept(row.offset, bundle, row.hop, origin, bool(row.history))

@@ -25,7 +25,7 @@ from plumtree_quic.messages import Range
 Connect = Callable[..., sqlite3.Connection]
 """A callable with the signature of `sqlite3.connect`."""
 
-MOVE_AWAY = (
+MOVE_AWAY_HINT = (
     "move it away, along with its -wal and -shm files; the node will then start with an empty store"
 )
 
@@ -33,7 +33,7 @@ MOVE_AWAY = (
 APPLICATION_ID = 0x506C7451
 PAGE_BYTES_MIN = 512
 # How long to wait for another process's lock, such as a backup's, before failing.
-BUSY_S = 1.0
+BUSY_TIMEOUT_S = 1.0
 # Size to which the write-ahead log is truncated when it resets.
 WAL_BYTES_MAX = 16 << 20
 # Each file is limited to this size or this multiple of `bytes_max`, whichever is larger. The
@@ -92,41 +92,43 @@ class StoreDamaged(StoreError):
     """The file is corrupt or incompatible, so a restart would not help."""
 
 
-def unusable(path: Path, problem: object, hint: str) -> StoreError:
+def store_error(path: Path, problem: object, hint: str) -> StoreError:
     """Build the error for an unusable store, with a hint on how to fix it."""
-    kind = StoreDamaged if hint == MOVE_AWAY else StoreError
+    kind = StoreDamaged if hint == MOVE_AWAY_HINT else StoreError
     return kind(f"store {path}: {problem}; {hint}")
 
 
-def is_damage(error: Exception) -> bool:
+def is_corruption(error: Exception) -> bool:
     """Return whether SQLite reports corruption or a non-database file."""
     # Errors raised by the sqlite3 module itself have no code.
     code = getattr(error, "sqlite_errorcode", 0) & 0xFF
     return code in (sqlite3.SQLITE_CORRUPT, sqlite3.SQLITE_NOTADB)
 
 
-def reason_of(error: Exception) -> str:
+def safe_message(error: Exception) -> str:
     """Return an error's message, stripped of any file content that SQLite quotes."""
     if isinstance(error, sqlite3.Error):
         return re.split(r"(?<=database schema) |(?<=decode to UTF-8) ", str(error))[0]
     return str(error)
 
 
-def explain(path: Path, error: Exception) -> StoreError:
+def open_error(path: Path, error: Exception) -> StoreError:
     """Convert a failure to open the store into a StoreError."""
     # SQLite's message can be undecodable if it includes the name of a corrupt table.
-    if isinstance(error, UnicodeDecodeError) or is_damage(error):
-        return unusable(
-            path, f"the file is damaged or is not a message store: {reason_of(error)}", MOVE_AWAY
+    if isinstance(error, UnicodeDecodeError) or is_corruption(error):
+        return store_error(
+            path,
+            f"the file is damaged or is not a message store: {safe_message(error)}",
+            MOVE_AWAY_HINT,
         )
-    return unusable(
+    return store_error(
         path,
-        f"the file cannot be opened: {reason_of(error)}",
-        "check its permissions and whether the disk is full or failing, or " + MOVE_AWAY,
+        f"the file cannot be opened: {safe_message(error)}",
+        "check its permissions and whether the disk is full or failing, or " + MOVE_AWAY_HINT,
     )
 
 
-def reserve(path: Path, bytes_max: int) -> int:
+def acquire_lock(path: Path, bytes_max: int) -> int:
     """Lock the store exclusively, creating its file with mode 0600 if needed.
 
     Returns the lock's file descriptor, which the caller must close.
@@ -147,7 +149,7 @@ def reserve(path: Path, bytes_max: int) -> int:
                 _sync_directory(ancestor.parent)
         lock = _open_private(path.with_name(path.name + ".lock"))
     except OSError as error:
-        raise unusable(
+        raise store_error(
             path,
             f"the directory {directory} cannot be used: {error.strerror or error}",
             "make it writable by this user, or choose another directory",
@@ -163,17 +165,17 @@ def reserve(path: Path, bytes_max: int) -> int:
         _sync_directory(directory)
     except BlockingIOError:
         os.close(lock)
-        raise unusable(
+        raise store_error(
             path,
             "the file is in use by another process",
             "stop that process, or give each node its own path",
         )
     except OSError as error:
         os.close(lock)
-        raise unusable(
+        raise store_error(
             path,
             f"the file cannot be used: {error.strerror or error}",
-            "make it a regular file that this user can read and write, or " + MOVE_AWAY,
+            "make it a regular file that this user can read and write, or " + MOVE_AWAY_HINT,
         )
     except StoreError:
         os.close(lock)
@@ -193,10 +195,10 @@ def _check_files(path: Path, bytes_max: int) -> None:
             raise OSError(errno.EINVAL, f"{file.name} is not a regular file")
         if info.st_size > limit:
             problem = f"{file.name} is larger than the limit of {limit >> 30} GiB"
-            raise unusable(path, problem, "raise storage.max_bytes, or " + MOVE_AWAY)
+            raise store_error(path, problem, "raise storage.max_bytes, or " + MOVE_AWAY_HINT)
         if file == path and 0 < info.st_size < PAGE_BYTES_MIN:
             # SQLite would treat it as empty and overwrite it.
-            raise unusable(path, "the file is not a database", MOVE_AWAY)
+            raise store_error(path, "the file is not a database", MOVE_AWAY_HINT)
 
 
 def _open_private(path: Path) -> int:
@@ -238,12 +240,12 @@ def connect_writer(path: Path, synchronous: str, connect: Connect) -> sqlite3.Co
     """Open the write connection. Transactions must be started and ended explicitly."""
     # Use an absolute path, because SQLite treats some relative names specially.
     db = connect(
-        str(path.absolute()), isolation_level=None, check_same_thread=False, timeout=BUSY_S
+        str(path.absolute()), isolation_level=None, check_same_thread=False, timeout=BUSY_TIMEOUT_S
     )
     try:
         mode = db.execute("PRAGMA journal_mode = WAL").fetchone()[0]
         if mode != "wal":
-            raise unusable(
+            raise store_error(
                 path,
                 f"write-ahead logging is not available here (SQLite chose {mode!r})",
                 "put it on a local file system",
@@ -266,7 +268,7 @@ def connect_reader(path: Path) -> sqlite3.Connection:
         uri=True,
         isolation_level=None,
         check_same_thread=False,
-        timeout=BUSY_S,
+        timeout=BUSY_TIMEOUT_S,
     )
 
 
@@ -287,7 +289,7 @@ def prepare(db: sqlite3.Connection, path: Path) -> None:
     _mark_unowned_readers(db)
 
 
-def examine(path: Path, bytes_max: int = 0) -> None:
+def verify_file(path: Path, bytes_max: int = 0) -> None:
     """Run the checks of `prepare` on a store that is not in use, without modifying it.
 
     Raises:
@@ -299,10 +301,10 @@ def examine(path: Path, bytes_max: int = 0) -> None:
     try:
         _check_files(path, bytes_max)
         uri = f"{path.absolute().as_uri()}?{mode}"
-        with contextlib.closing(sqlite3.connect(uri, uri=True, timeout=BUSY_S)) as db:
+        with contextlib.closing(sqlite3.connect(uri, uri=True, timeout=BUSY_TIMEOUT_S)) as db:
             _check(db, path)
     except (sqlite3.Error, OSError, UnicodeDecodeError) as error:
-        raise explain(path, error) from None
+        raise open_error(path, error) from None
 
 
 def _check(db: sqlite3.Connection, path: Path) -> int:
@@ -311,7 +313,7 @@ def _check(db: sqlite3.Connection, path: Path) -> int:
     # Unlike quick_check, this verifies the index, which reads rely on.
     result = db.execute("PRAGMA integrity_check(1)").fetchone()[0]
     if result != "ok":
-        raise unusable(path, f"the file is damaged: {result}", MOVE_AWAY)
+        raise store_error(path, f"the file is damaged: {result}", MOVE_AWAY_HINT)
     return version
 
 
@@ -321,13 +323,15 @@ def _version(db: sqlite3.Connection, path: Path) -> int:
     if application_id != APPLICATION_ID:
         # A crash during creation can leave a database with no tables.
         if version or db.execute("SELECT count(*) FROM sqlite_master").fetchone()[0]:
-            raise unusable(path, "the database belongs to another program", "choose another path")
+            raise store_error(
+                path, "the database belongs to another program", "choose another path"
+            )
         return 0
     if version > len(MIGRATIONS):
-        raise unusable(
+        raise store_error(
             path,
             f"the schema is version {version}, but this release supports up to {len(MIGRATIONS)}",
-            "use the release that wrote it, or " + MOVE_AWAY,
+            "use the release that wrote it, or " + MOVE_AWAY_HINT,
         )
     return version
 
@@ -364,10 +368,10 @@ def checksum(*fields: int | bytes) -> int:
 
 
 @attrs.frozen
-class Row:
+class BundleRow:
     """A row of the `bundles` table, in column order and without `crc`. Column `at` is `offset`."""
 
-    at: int
+    offset: int
     origin: bytes
     epoch: int
     first: int
@@ -392,7 +396,7 @@ class Row:
             TypeError, ValueError, struct.error: a column has the wrong type.
         """
         head = _BUNDLE_HEAD.pack(
-            self.at,
+            self.offset,
             self.epoch,
             self.first,
             self.last,
@@ -406,7 +410,7 @@ class Row:
         return zlib.crc32(self.raw, crc)
 
     @classmethod
-    def check(cls, columns: Sequence[object]) -> "Row | None":
+    def from_columns(cls, columns: Sequence[object]) -> "BundleRow | None":
         """Build a row from the values of COLUMNS, or return None if it is corrupt."""
         row = cls(*columns[:-1])  # type: ignore[arg-type]
         try:
@@ -418,7 +422,7 @@ class Row:
     def values(self) -> tuple[object, ...]:
         """Return the values of COLUMNS."""
         return (
-            self.at,
+            self.offset,
             self.origin,
             self.epoch,
             self.first,
@@ -435,13 +439,13 @@ class Row:
 # Each statement releases the GIL, which is slow to reacquire while the event loop is busy, so
 # insert many rows per statement.
 _INSERTS = {
-    size: f"INSERT INTO bundles ({Row.COLUMNS}) VALUES "  # noqa: S608 - constant SQL
+    size: f"INSERT INTO bundles ({BundleRow.COLUMNS}) VALUES "  # noqa: S608 - constant SQL
     + ", ".join(["(?, ?, ?, ?, ?, ?, ?, ?, ?, ?, ?)"] * size)
     for size in (64, 8, 1)
 }
 
 
-def insert_rows(db: sqlite3.Connection, rows: Sequence[Row]) -> None:
+def insert_rows(db: sqlite3.Connection, rows: Sequence[BundleRow]) -> None:
     """Insert rows into the `bundles` table."""
     done = 0
     for size, statement in _INSERTS.items():

@@ -17,22 +17,22 @@ from plumtree_quic.messages import Range
 from plumtree_quic.store.contract import ACKED_RUNS_MAX, Kept, Recovered, StoredStream, StreamKey
 
 # Shared, so that `bytes_max` means the same in every store.
-from plumtree_quic.store.memory import ENTRY_BYTES
+from plumtree_quic.store.memory import ENTRY_OVERHEAD_BYTES
 from plumtree_quic.store.sqlite_schema import (
-    MOVE_AWAY,
-    Row,
+    MOVE_AWAY_HINT,
+    BundleRow,
     checksum,
     insert_rows,
     pack_chain,
     pack_ranges,
+    store_error,
     transaction,
     unpack_chain,
     unpack_ranges,
-    unusable,
 )
 
 # Number of oldest rows to prefetch for eviction.
-OLDEST_ROWS = 256
+PREFETCH_ROWS = 256
 
 
 @attrs.frozen
@@ -54,7 +54,7 @@ class Sizes:
 
 
 @attrs.frozen
-class Outcome:
+class BatchResult:
     """The result of a committed batch.
 
     Attributes:
@@ -68,7 +68,7 @@ class Outcome:
     messages_evicted: int
     unacked: int
     corrupt: int
-    closed: tuple[tuple[str, int], ...]
+    auto_acked: tuple[tuple[str, int], ...]
     sizes: Sizes
 
 
@@ -79,10 +79,10 @@ class _Stream:
 
 
 @attrs.frozen
-class _Brief:
+class _RowHeader:
     """A row of the `bundles` table, without the payload."""
 
-    at: int
+    offset: int
     origin: bytes
     epoch: int
     first: int
@@ -108,27 +108,27 @@ class _Brief:
         return self.last - self.first + 1
 
     @property
-    def next_at(self) -> int:
-        return self.at + self.count
+    def next_offset(self) -> int:
+        return self.offset + self.count
 
 
 @attrs.define
-class _Draft:
+class _Changes:
     """Changes accumulated by the current transaction."""
 
-    rows: list[Row] = attrs.field(factory=list)
+    rows: list[BundleRow] = attrs.field(factory=list)
     streams: set[StreamKey] = attrs.field(factory=set)
     readers: set[str] = attrs.field(factory=set)
     evicted: list[tuple[StreamKey, Range]] = attrs.field(factory=list)
     messages_evicted: int = 0
     unacked: int = 0
     corrupt: int = 0
-    closed: dict[str, int] = attrs.field(factory=dict)
-    began_at_cut: int = 0
+    auto_acked: dict[str, int] = attrs.field(factory=dict)
+    initial_cutoff: int = 0
     is_changed: bool = False
 
 
-class Book:
+class SqliteWriter:
     """Applies operations to the database, and enforces the retention limits.
 
     Attributes:
@@ -144,7 +144,7 @@ class Book:
         # Whether the in-memory state must be reloaded from the file.
         self._stale = True
         # Ticket and result of a batch whose COMMIT may or may not have succeeded.
-        self._doubtful: tuple[int, Outcome] | None = None
+        self._in_doubt: tuple[int, BatchResult] | None = None
 
     def _clear(self) -> None:
         self.head = 1
@@ -153,17 +153,17 @@ class Book:
         self._streams: dict[StreamKey, _Stream] = {}
         self.readers: dict[str, tuple[int, Intervals]] = {}
         self._origins: set[bytes] = set()
-        self._chained: set[bytes] = set()
-        self._signed: Counter[bytes] = Counter()
+        self._stored_chains: set[bytes] = set()
+        self._chain_refs: Counter[bytes] = Counter()
         # The oldest rows, prefetched in order and refilled on demand.
-        self._oldest: deque[_Brief] = deque()
+        self._oldest: deque[_RowHeader] = deque()
         # All rows below this offset are deleted, or will be by the current transaction.
-        self._cut = 0
-        self._draft = _Draft()
+        self._cutoff = 0
+        self._changes = _Changes()
 
     # --- recovery -------------------------------------------------------------------------------
 
-    def recover(self, now_ms: int) -> tuple[Recovered, Outcome]:
+    def recover(self, now_ms: int) -> tuple[Recovered, BatchResult]:
         """Verify every row, delete corrupt and expired bundles, and return the remaining state.
 
         Raises:
@@ -185,14 +185,14 @@ class Book:
             )
         self._stale = True
         result = self.apply([lambda writer: writer.expire(now_ms)], 0)
-        held = self._held()
+        held = self._held_ranges()
         for key, intervals in held.items():
             seen = self._streams[key].seen if key in self._streams else Intervals()
             if not all(seen.covers(first, last) for first, last in intervals.ranges()):
-                raise unusable(
+                raise store_error(
                     self._path,
                     "the file is damaged: stored bundles are not marked as seen",
-                    MOVE_AWAY,
+                    MOVE_AWAY_HINT,
                 )
         streams = tuple(
             StoredStream(
@@ -214,8 +214,10 @@ class Book:
 
     def _meta(self) -> tuple[int, int, int]:
         row = self._db.execute("SELECT head, applied, joined, crc FROM meta").fetchone()
-        if row is None or row[3] != _checksum(*row[:3]) or not row[0]:
-            raise unusable(self._path, "the file is damaged: invalid head offset", MOVE_AWAY)
+        if row is None or row[3] != _safe_checksum(*row[:3]) or not row[0]:
+            raise store_error(
+                self._path, "the file is damaged: invalid head offset", MOVE_AWAY_HINT
+            )
         head, applied, joined, _ = row
         return head, applied, joined
 
@@ -225,21 +227,23 @@ class Book:
         origins = {
             key
             for key, node_id in self._db.execute("SELECT key, node_id FROM origins")
-            if origin_of(key, node_id) is not None
+            if decode_origin(key, node_id) is not None
         }
         damaged: list[tuple[int]] = []
         next_offset = 1
-        for columns in self._db.execute(f"SELECT {Row.COLUMNS} FROM bundles ORDER BY at"):  # noqa: S608
-            row = Row.check(columns)
+        for columns in self._db.execute(f"SELECT {BundleRow.COLUMNS} FROM bundles ORDER BY at"):  # noqa: S608
+            row = BundleRow.from_columns(columns)
             if row is None or row.origin not in origins:
                 damaged.append((columns[0],))
                 continue
-            if row.at < next_offset or row.at + row.count > head:
-                raise unusable(self._path, "the file is damaged: overlapping offsets", MOVE_AWAY)
-            next_offset = row.at + row.count
+            if row.offset < next_offset or row.offset + row.count > head:
+                raise store_error(
+                    self._path, "the file is damaged: overlapping offsets", MOVE_AWAY_HINT
+                )
+            next_offset = row.offset + row.count
         return damaged
 
-    def _held(self) -> dict[StreamKey, Intervals]:
+    def _held_ranges(self) -> dict[StreamKey, Intervals]:
         held: dict[StreamKey, Intervals] = {}
         for origin, epoch, first, last in self._db.execute(
             "SELECT origin, epoch, first, last FROM bundles ORDER BY at"
@@ -251,7 +255,7 @@ class Book:
         chains = {}
         for key_id, chain, crc in self._db.execute("SELECT key_id, chain, crc FROM chains"):
             # Skip corrupt chains; the node requests them again when needed.
-            if crc == _checksum(key_id, chain):
+            if crc == _safe_checksum(key_id, chain):
                 chains[key_id] = unpack_chain(chain)
         return chains
 
@@ -263,32 +267,34 @@ class Book:
         for origin, epoch, seen, floor, crc in db.execute(
             "SELECT origin, epoch, seen, floor, crc FROM streams ORDER BY rowid"
         ):
-            if crc != _checksum(origin, epoch, seen, floor):
-                raise unusable(self._path, "the file is damaged: invalid stream state", MOVE_AWAY)
+            if crc != _safe_checksum(origin, epoch, seen, floor):
+                raise store_error(
+                    self._path, "the file is damaged: invalid stream state", MOVE_AWAY_HINT
+                )
             self._streams[MemberKey(origin), epoch] = _Stream(_intervals(seen), _intervals(floor))
         for name, start, acked, crc in db.execute("SELECT name, start, acked, crc FROM readers"):
-            if crc != _checksum(name, start, acked):
-                raise unusable(
-                    self._path, "the file is damaged: invalid subscription position", MOVE_AWAY
+            if crc != _safe_checksum(name, start, acked):
+                raise store_error(
+                    self._path, "the file is damaged: invalid subscription position", MOVE_AWAY_HINT
                 )
             self.readers[name.decode()] = (start, _intervals(acked))
         self._origins = {key for (key,) in db.execute("SELECT key FROM origins")}
-        self._chained = {key_id for (key_id,) in db.execute("SELECT key_id FROM chains")}
-        self._signed.update(key_id for (key_id,) in db.execute("SELECT key_id FROM bundles"))
-        self._measure()
+        self._stored_chains = {key_id for (key_id,) in db.execute("SELECT key_id FROM chains")}
+        self._chain_refs.update(key_id for (key_id,) in db.execute("SELECT key_id FROM bundles"))
+        self._recount()
         self._stale = False
 
-    def _measure(self) -> None:
+    def _recount(self) -> None:
         """Count the rows and bytes in the file."""
         self._bundles, self._messages, self._bytes = self._db.execute(
             "SELECT count(*), coalesce(sum(last - first + 1), 0), "
             "coalesce(sum(length(raw) + ?), 0) FROM bundles",
-            (ENTRY_BYTES,),
+            (ENTRY_OVERHEAD_BYTES,),
         ).fetchone()
 
     # --- transactions ---------------------------------------------------------------------------
 
-    def apply(self, operations: Sequence["Operation"], ticket: int) -> Outcome:
+    def apply(self, operations: Sequence["Operation"], ticket: int) -> BatchResult:
         """Apply `operations` in one transaction. `ticket` identifies the last of them.
 
         After a failure, it is safe to retry with the same arguments.
@@ -299,50 +305,50 @@ class Book:
         try:
             if self._stale:
                 self._load()
-                if self._doubtful is not None and self._doubtful[0] == ticket == self._applied:
-                    return self._doubtful[1]
-            self._draft = _Draft(began_at_cut=self._cut)
-            self._doubtful = None
+                if self._in_doubt is not None and self._in_doubt[0] == ticket == self._applied:
+                    return self._in_doubt[1]
+            self._changes = _Changes(initial_cutoff=self._cutoff)
+            self._in_doubt = None
             with transaction(self._db):
                 changes_before = self._db.total_changes
                 for operation in operations:
                     operation(self)
                 self._finish()
-                if self._draft.corrupt:
+                if self._changes.corrupt:
                     # The sizes in corrupt rows cannot be trusted.
-                    self._measure()
-                if self._db.total_changes != changes_before or self._draft.is_changed:
+                    self._recount()
+                if self._db.total_changes != changes_before or self._changes.is_changed:
                     self._applied = ticket
                     meta = (self.head, ticket, self._joined)
                     self._db.execute(
                         "UPDATE meta SET head = ?, applied = ?, joined = ?, crc = ?",
                         (*meta, checksum(*meta)),
                     )
-                result = self._outcome()
-                self._doubtful = (ticket, result)
-            self._doubtful = None
+                result = self._result()
+                self._in_doubt = (ticket, result)
+            self._in_doubt = None
         except BaseException:
             self._stale = True
             raise
-        if self._draft.corrupt:
+        if self._changes.corrupt:
             # Other cached values may be wrong as well.
             self._stale = True
         return result
 
     def _finish(self) -> None:
         """Write the state that is buffered until the end of the batch."""
-        changes, db = self._draft, self._db
+        changes, db = self._changes, self._db
         self._flush()
-        if self._cut > changes.began_at_cut:
-            db.execute("DELETE FROM bundles WHERE at < ?", (self._cut,))
+        if self._cutoff > changes.initial_cutoff:
+            db.execute("DELETE FROM bundles WHERE at < ?", (self._cutoff,))
         for key in changes.streams:
             self._write_stream(key)
         for name in changes.readers:
             self._write_reader(name)
 
     def _flush(self) -> None:
-        insert_rows(self._db, self._draft.rows)
-        self._draft.rows.clear()
+        insert_rows(self._db, self._changes.rows)
+        self._changes.rows.clear()
 
     def _write_stream(self, key: StreamKey) -> None:
         stream = self._streams.get(key)
@@ -370,14 +376,14 @@ class Book:
             (*fields, checksum(*fields)),
         )
 
-    def _outcome(self) -> Outcome:
-        changes = self._draft
-        return Outcome(
+    def _result(self) -> BatchResult:
+        changes = self._changes
+        return BatchResult(
             tuple(changes.evicted),
             changes.messages_evicted,
             changes.unacked,
             changes.corrupt,
-            tuple(changes.closed.items()),
+            tuple(changes.auto_acked.items()),
             Sizes(self._bundles, self._messages, self._bytes),
         )
 
@@ -392,10 +398,10 @@ class Book:
                 (bundle.origin, stored.origin.encode("ascii")),
             )
             self._origins.add(bundle.origin)
-        if chain and bundle.key_id not in self._chained:
-            self._keep_chain(bundle.key_id, chain)
-        self._draft.rows.append(
-            Row(
+        if chain and bundle.key_id not in self._stored_chains:
+            self._store_chain(bundle.key_id, chain)
+        self._changes.rows.append(
+            BundleRow(
                 stored.at,
                 bundle.origin,
                 bundle.epoch,
@@ -409,26 +415,26 @@ class Book:
             )
         )
         self.head = stored.next_at
-        self._signed[bundle.key_id] += 1
+        self._chain_refs[bundle.key_id] += 1
         self._bundles += 1
         self._messages += bundle.count
-        self._bytes += len(bundle.raw) + ENTRY_BYTES
+        self._bytes += len(bundle.raw) + ENTRY_OVERHEAD_BYTES
         key = (bundle.origin, bundle.epoch)
-        self.see(key, bundle.first, bundle.last)
+        self.mark_seen(key, bundle.first, bundle.last)
         self._stream(key).floor.remove(bundle.first, bundle.last)
         self.expire(now_ms)
 
     def mark_joined(self) -> None:
         """Persist that this node has joined a cluster."""
         self._joined = 1
-        self._draft.is_changed = True
+        self._changes.is_changed = True
 
-    def see(self, key: StreamKey, first: int, last: int) -> None:
+    def mark_seen(self, key: StreamKey, first: int, last: int) -> None:
         """Mark messages as seen."""
         seen = self._stream(key).seen
         if not seen.covers(first, last):
             seen.add(first, last)
-            self._draft.streams.add(key)
+            self._changes.streams.add(key)
 
     def set_floor(self, key: StreamKey, floor: tuple[Range, ...]) -> None:
         """Replace the floor."""
@@ -438,7 +444,7 @@ class Book:
         stream.floor = Intervals.of(floor)
         if not floor and not stream.seen:
             del self._streams[key]
-        self._draft.streams.add(key)
+        self._changes.streams.add(key)
 
     def _stream(self, key: StreamKey) -> _Stream:
         stream = self._streams.get(key)
@@ -446,30 +452,30 @@ class Book:
             stream = self._streams[key] = _Stream()
         return stream
 
-    def _keep_chain(self, key_id: bytes, chain: tuple[bytes, ...]) -> None:
+    def _store_chain(self, key_id: bytes, chain: tuple[bytes, ...]) -> None:
         packed = pack_chain(chain)
         self._db.execute(
             "INSERT OR REPLACE INTO chains VALUES (?, ?, ?)",
             (key_id, packed, checksum(key_id, packed)),
         )
-        self._chained.add(key_id)
+        self._stored_chains.add(key_id)
 
-    def forget(self, key: StreamKey) -> None:
+    def delete_stream(self, key: StreamKey) -> None:
         """Delete all data of a stream."""
         if key not in self._streams:
             return
         self._flush()
-        for header in self._select("origin = ? AND epoch = ? AND at >= ?", (*key, self._cut)):
-            self._count_out(header)
+        for header in self._select("origin = ? AND epoch = ? AND at >= ?", (*key, self._cutoff)):
+            self._release(header)
         self._db.execute("DELETE FROM bundles WHERE origin = ? AND epoch = ?", key)
         self._oldest = deque(header for header in self._oldest if header.key != key)
         del self._streams[key]
-        self._draft.streams.add(key)
+        self._changes.streams.add(key)
 
-    def begin_reader(self, name: str, start: int) -> None:
+    def create_reader(self, name: str, start: int) -> None:
         """Create a reader at offset `start`."""
         self.readers[name] = (start, Intervals())
-        self._draft.readers.add(name)
+        self._changes.readers.add(name)
 
     def acknowledge(self, name: str, first: int, last: int) -> None:
         """Record that a reader has processed a range of offsets."""
@@ -482,42 +488,42 @@ class Book:
         acked.add(first, last)
         if len(acked) > ACKED_RUNS_MAX:
             oldest = self._find_oldest()
-            readable = oldest.at if oldest is not None else self.head
+            readable = oldest.offset if oldest is not None else self.head
             # Later offsets stay unacknowledged, so that the reader is notified if they are evicted.
             end = min(readable - 1, acked.highest)
             if end >= start:
                 acked.add(start, end)
-                self._draft.closed[name] = end
-        self._draft.readers.add(name)
+                self._changes.auto_acked[name] = end
+        self._changes.readers.add(name)
 
-    def forget_reader(self, name: str) -> None:
+    def delete_reader(self, name: str) -> None:
         """Delete a reader."""
         if self.readers.pop(name, None) is not None:
             self._db.execute("DELETE FROM unowned_readers WHERE name = ?", (name.encode(),))
-            self._draft.readers.add(name)
-            self._draft.closed.pop(name, None)
+            self._changes.readers.add(name)
+            self._changes.auto_acked.pop(name, None)
 
     def claim_reader(self, name: str, key: str) -> None:
         """Move an unowned reader to the key of its owner, which may equal `name`."""
         position = self.readers[name]
-        self.forget_reader(name)
+        self.delete_reader(name)
         self.readers[key] = position
-        self._draft.readers.add(key)
+        self._changes.readers.add(key)
 
-    def drop(self, offset: int) -> None:
+    def drop_corrupt(self, offset: int) -> None:
         """Delete the corrupt bundle at `offset`."""
         self._flush()
-        for header in self._select("at = ? AND at >= ?", (offset, self._cut)):
-            self._draft.corrupt += 1
+        for header in self._select("at = ? AND at >= ?", (offset, self._cutoff)):
+            self._changes.corrupt += 1
             if header.is_plausible:
-                self._draft.evicted.append((header.key, (header.first, header.last)))
-                self._count_out(header)
+                self._changes.evicted.append((header.key, (header.first, header.last)))
+                self._release(header)
         self._db.execute("DELETE FROM bundles WHERE at = ?", (offset,))
-        self._oldest = deque(header for header in self._oldest if header.at != offset)
+        self._oldest = deque(header for header in self._oldest if header.offset != offset)
 
     def expire(self, now_ms: int) -> None:
         """Evict bundles in arrival order until all limits are met."""
-        limits, changes = self._limits, self._draft
+        limits, changes = self._limits, self._changes
         oldest_ms = now_ms - int(limits.retention_s * 1000)
         while (oldest := self._find_oldest()) is not None:
             if (
@@ -527,43 +533,45 @@ class Book:
             ):
                 return
             self._oldest.popleft()
-            self._cut = oldest.next_at
-            self._count_out(oldest)
+            self._cutoff = oldest.next_offset
+            self._release(oldest)
             changes.messages_evicted += oldest.count
             for start, acked in self.readers.values():
-                if oldest.next_at > start and not acked.covers(oldest.at, oldest.next_at - 1):
+                if oldest.next_offset > start and not acked.covers(
+                    oldest.offset, oldest.next_offset - 1
+                ):
                     changes.unacked += oldest.count
             changes.evicted.append((oldest.key, (oldest.first, oldest.last)))
 
-    def _find_oldest(self) -> _Brief | None:
+    def _find_oldest(self) -> _RowHeader | None:
         if not self._oldest and self._bundles:
             self._flush()
             self._oldest.extend(
-                self._select(f"at >= ? ORDER BY at LIMIT {OLDEST_ROWS}", (self._cut,))
+                self._select(f"at >= ? ORDER BY at LIMIT {PREFETCH_ROWS}", (self._cutoff,))
             )
         return self._oldest[0] if self._oldest else None
 
-    def _select(self, where: str, arguments: tuple[object, ...]) -> list[_Brief]:
-        statement = f"SELECT {_Brief.COLUMNS} FROM bundles WHERE {where}"  # noqa: S608
-        return [_Brief(*columns) for columns in self._db.execute(statement, arguments)]
+    def _select(self, where: str, arguments: tuple[object, ...]) -> list[_RowHeader]:
+        statement = f"SELECT {_RowHeader.COLUMNS} FROM bundles WHERE {where}"  # noqa: S608
+        return [_RowHeader(*columns) for columns in self._db.execute(statement, arguments)]
 
-    def _count_out(self, header: _Brief) -> None:
+    def _release(self, header: _RowHeader) -> None:
         self._bundles -= 1
         self._messages -= header.count
-        self._bytes -= header.raw_bytes + ENTRY_BYTES
-        self._signed[header.key_id] -= 1
-        if not self._signed[header.key_id]:
-            del self._signed[header.key_id]
-            if header.key_id in self._chained:
-                self._chained.discard(header.key_id)
+        self._bytes -= header.raw_bytes + ENTRY_OVERHEAD_BYTES
+        self._chain_refs[header.key_id] -= 1
+        if not self._chain_refs[header.key_id]:
+            del self._chain_refs[header.key_id]
+            if header.key_id in self._stored_chains:
+                self._stored_chains.discard(header.key_id)
                 self._db.execute("DELETE FROM chains WHERE key_id = ?", (header.key_id,))
 
 
-Operation = Callable[[Book], None]
+Operation = Callable[[SqliteWriter], None]
 """An operation for `SqliteWriter.apply`."""
 
 
-def origin_of(key: bytes, node_id: object) -> NodeId | None:
+def decode_origin(key: bytes, node_id: object) -> NodeId | None:
     """Decode a stored node ID, or return None if it is corrupt or does not match `key`."""
     if not isinstance(node_id, bytes) or not node_id.isascii():
         return None
@@ -571,7 +579,7 @@ def origin_of(key: bytes, node_id: object) -> NodeId | None:
     return origin if member_key(origin) == key else None
 
 
-def _checksum(*fields: int | bytes) -> int:
+def _safe_checksum(*fields: int | bytes) -> int:
     """Return the checksum of possibly corrupt columns, or -1 if a type is wrong."""
     try:
         return checksum(*fields)

@@ -23,7 +23,7 @@ if TYPE_CHECKING:
 __all__ = ["BlockingNet", "Fault", "Net", "cluster", "fake_nodes", "run_in_virtual_time"]
 
 # Imported lazily, because pytest loads this package's plugin on every run.
-_HOME = {
+_LAZY_EXPORTS = {
     "BlockingNet": "plumtree_quic.testing.clusters",
     "Fault": "plumtree_quic.testing.faults",
     "Net": "plumtree_quic.testing.clusters",
@@ -35,6 +35,6 @@ _HOME = {
 if not TYPE_CHECKING:  # otherwise a type checker would accept any attribute name
 
     def __getattr__(name: str) -> Any:
-        if name not in _HOME:
+        if name not in _LAZY_EXPORTS:
             raise AttributeError(f"module {__name__!r} has no attribute {name!r}")
-        return getattr(importlib.import_module(_HOME[name]), name)
+        return getattr(importlib.import_module(_LAZY_EXPORTS[name]), name)

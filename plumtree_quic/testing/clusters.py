@@ -12,7 +12,12 @@ from typing import Generic, TypeVar, overload
 from plumtree_quic.api.delegate import Delegate
 from plumtree_quic.concurrency.loop_thread import LoopThread, running_loop, wait_for
 from plumtree_quic.config import PlumtreeConfig
-from plumtree_quic.config.arguments import check_count, check_number, check_timeout, refuse
+from plumtree_quic.config.arguments import (
+    check_count,
+    check_number,
+    check_timeout,
+    invalid_argument,
+)
 from plumtree_quic.errors import ConfigError, TimedOut
 from plumtree_quic.ids import NodeId
 from plumtree_quic.node.blocking import BlockingNode
@@ -20,30 +25,35 @@ from plumtree_quic.node.node import Node, abort, loop_of
 from plumtree_quic.security.certs import DevCa
 from plumtree_quic.security.credentials import QuicConfig
 from plumtree_quic.store.contract import MessageStore
-from plumtree_quic.testing.convergence import in_members, in_messages, in_records, skip_greeting
+from plumtree_quic.testing.convergence import (
+    membership_differences,
+    message_differences,
+    record_differences,
+    skip_baseline,
+)
 from plumtree_quic.testing.faults import Fault, Faults
-from plumtree_quic.testing.relay import Place, Relay
-from plumtree_quic.testing.sim_transport import SimulatedPlace, SimulatedRelay
+from plumtree_quic.testing.relay import Relay, RelayAddresses
+from plumtree_quic.testing.sim_transport import SimulatedAddresses, SimulatedRelay
 from plumtree_quic.testing.virtual_time import VirtualLoop
 
 _N = TypeVar("_N", bound=Node | BlockingNode)
 _T = TypeVar("_T")
-_Who = Node | BlockingNode | NodeId | str
+_MemberRef = Node | BlockingNode | NodeId | str
 
-START_WITHIN_S = 30.0
-LOOK_EVERY_S = 0.01
+START_TIMEOUT_S = 30.0
+POLL_INTERVAL_S = 0.01
 NODES_MAX = 26
 
 
-def _name_of(member: _Who) -> str:
+def _name_of(member: _MemberRef) -> str:
     if isinstance(member, Node | BlockingNode):
         return member.id.name
     if not isinstance(member, str):
-        raise refuse("member", member, "a node, its id, or its name")
+        raise invalid_argument("member", member, "a node, its id, or its name")
     return NodeId.parse(member).name if "://" in member else member
 
 
-class _Lab:
+class _Harness:
     """The state shared by a cluster's nodes: the CA, the relay and the faults.
 
     `nodes` holds the nodes that run in this process, by name.
@@ -60,8 +70,8 @@ class _Lab:
         )
         self.nodes: dict[str, Node] = {}
         self._ca = DevCa.make(Path(), "test")
-        self._files: TemporaryDirectory[str] | None = None
-        self._ends: set[asyncio.Future[None]] = set()
+        self._temp_dir: TemporaryDirectory[str] | None = None
+        self._shutdowns: set[asyncio.Future[None]] = set()
 
     def call(self, function: Callable[[], _T]) -> _T:
         """Call `function` on the cluster's event loop, from any thread."""
@@ -85,7 +95,7 @@ class _Lab:
         if existing is not None and loop_of(existing) is not None:
             raise ConfigError(f"{name!r} is already running: crash it first or use another name")
         cert, key = self._ca.issue_pem(name)
-        addresses, seeds = self._place(name)
+        addresses, seeds = self._allocate_addresses(name)
         node = self.nodes[name] = Node(
             QuicConfig.from_pem(cert=cert, key=key, ca=self._ca.pem),
             config or self.config or PlumtreeConfig.lan(),
@@ -100,8 +110,8 @@ class _Lab:
     def make_env(self, name: str) -> dict[str, str]:
         """Return the environment variables for a service that creates its own node."""
         cert, key = self._ca.issue_pem(name)
-        if self._files is None:
-            self._files = TemporaryDirectory(prefix="plumtree-quic-")
+        if self._temp_dir is None:
+            self._temp_dir = TemporaryDirectory(prefix="plumtree-quic-")
         files = {
             "CERT": (f"{name}.crt", cert),
             "KEY": (f"{name}.key", key),
@@ -109,25 +119,27 @@ class _Lab:
         }
         environ = {}
         for variable, (file, content) in files.items():
-            path = Path(self._files.name, file)
+            path = Path(self._temp_dir.name, file)
             path.touch(mode=0o600)
             path.write_bytes(content)
             environ[f"PLUMTREE_{variable}"] = str(path)
-        addresses, seeds = self._place(name)
+        addresses, seeds = self._allocate_addresses(name)
         return environ | {
             "PLUMTREE_LISTEN": addresses.listen,
             "PLUMTREE_ADVERTISE_ADDR": addresses.advertise,
             "PLUMTREE_SEEDS": ",".join(seeds),
         }
 
-    def _place(self, name: str) -> tuple[Place | SimulatedPlace, list[str]]:
+    def _allocate_addresses(
+        self, name: str
+    ) -> tuple[RelayAddresses | SimulatedAddresses, list[str]]:
         excluded = {name, *self.relay.crashed()}
         seeds = [
             address for other, address in self.relay.addresses.items() if other not in excluded
         ]
         return self.relay.add(name), seeds
 
-    def names(self, members: Sequence[_Who]) -> frozenset[str]:
+    def names(self, members: Sequence[_MemberRef]) -> frozenset[str]:
         """Return the names of these members."""
         known, names = self.relay.addresses, frozenset(map(_name_of, members))
         for unknown in names.difference(known):
@@ -138,12 +150,12 @@ class _Lab:
 
     def crash(self, name: str) -> None:
         """Stop a node without notifying the others."""
-        self.relay.cut_off(name)
+        self.relay.disconnect(name)
         node = self.nodes.pop(name, None)
         if node is not None:
             abort(node)
             task = self.loop.create_task(node.shutdown())
-            self._ends.add(task)
+            self._shutdowns.add(task)
 
     async def converge(self, timeout: float) -> None:  # noqa: ASYNC109
         """See `Net.converged`."""
@@ -152,21 +164,25 @@ class _Lab:
         while differences := self._differences():
             if time.monotonic() >= deadline:
                 raise TimedOut(f"the cluster has not converged: {'; '.join(differences)}")
-            await asyncio.sleep(LOOK_EVERY_S)
+            await asyncio.sleep(POLL_INTERVAL_S)
 
     def _differences(self) -> list[str]:
         nodes = [node for node in self.nodes.values() if loop_of(node) is not None]
-        return in_members(nodes, self.relay.crashed()) or in_records(nodes) or in_messages(nodes)
+        return (
+            membership_differences(nodes, self.relay.crashed())
+            or record_differences(nodes)
+            or message_differences(nodes)
+        )
 
     async def close(self) -> None:
         """Shut down all nodes concurrently and release all resources."""
         try:
             shutdowns = [node.shutdown() for node in self.nodes.values()]
-            await asyncio.gather(*shutdowns, *self._ends)
+            await asyncio.gather(*shutdowns, *self._shutdowns)
         finally:
             self.relay.close()
-            if self._files is not None:
-                self._files.cleanup()
+            if self._temp_dir is not None:
+                self._temp_dir.cleanup()
 
 
 class _Net(Sequence[_N], Generic[_N]):
@@ -176,49 +192,49 @@ class _Net(Sequence[_N], Generic[_N]):
     nodes are named "a", "b", "c" and so on. All methods are thread-safe.
     """
 
-    def __init__(self, harness: _Lab, wrap: Callable[[Node], _N]) -> None:
-        self._lab = harness
-        self._face = wrap
-        self._first = [wrap(node) for node in harness.nodes.values()]
+    def __init__(self, harness: _Harness, wrap: Callable[[Node], _N]) -> None:
+        self._harness = harness
+        self._wrap = wrap
+        self._initial_nodes = [wrap(node) for node in harness.nodes.values()]
 
     @overload
     def __getitem__(self, index: int) -> _N: ...
     @overload
     def __getitem__(self, index: slice) -> Sequence[_N]: ...
     def __getitem__(self, index: int | slice) -> _N | Sequence[_N]:
-        return self._first[index]
+        return self._initial_nodes[index]
 
     def __len__(self) -> int:
-        return len(self._first)
+        return len(self._initial_nodes)
 
-    def partition(self, *members: _Who) -> Fault:
+    def partition(self, *members: _MemberRef) -> Fault:
         """Partition these members from the rest. Two calls can create a three-way partition."""
         if not members:
             raise ConfigError("partition() needs at least one member to separate from the rest")
-        return self._lab.faults.begin(self._lab.names(members), separates=True)
+        return self._harness.faults.add(self._harness.names(members), is_partition=True)
 
-    def lose(self, share: float, *members: _Who) -> Fault:
+    def lose(self, share: float, *members: _MemberRef) -> Fault:
         """Drop a fraction (0.0 to 1.0) of the packets to and from these members (default: all)."""
         expected = "a fraction from 0.0 to 1.0"
         loss = check_number("share", share, expected)
         if loss > 1.0:
-            raise refuse("share", share, expected)
-        return self._lab.faults.begin(self._lab.names(members) or None, loss=loss)
+            raise invalid_argument("share", share, expected)
+        return self._harness.faults.add(self._harness.names(members) or None, loss=loss)
 
-    def delay(self, seconds: float, *members: _Who) -> Fault:
+    def delay(self, seconds: float, *members: _MemberRef) -> Fault:
         """Add `seconds` of latency to packets to and from these members (default: all)."""
         delay_s = check_number("seconds", seconds, "seconds, 0 or more")
-        return self._lab.faults.begin(self._lab.names(members) or None, delay_s=delay_s)
+        return self._harness.faults.add(self._harness.names(members) or None, delay_s=delay_s)
 
-    def crash(self, member: _Who) -> None:
+    def crash(self, member: _MemberRef) -> None:
         """Stop a node abruptly. To the other members, this looks like kill -9.
 
         Use `node(name)` to create a replacement. If it uses the same store file, call `wait_closed`
         on `member` first. For a service configured with `env`, this only disconnects its network;
         stop the service yourself.
         """
-        (name,) = self._lab.names([member])
-        self._lab.call(lambda: self._lab.crash(name))
+        (name,) = self._harness.names([member])
+        self._harness.call(lambda: self._harness.crash(name))
 
     def node(
         self,
@@ -229,8 +245,8 @@ class _Net(Sequence[_N], Generic[_N]):
         store: MessageStore | None = None,
     ) -> _N:
         """Create another member without starting it: ``async with net.node("d") as d``."""
-        return self._face(
-            self._lab.call(lambda: self._lab.make_node(name, config, delegate, store))
+        return self._wrap(
+            self._harness.call(lambda: self._harness.make_node(name, config, delegate, store))
         )
 
     def env(self, name: str) -> dict[str, str]:
@@ -240,7 +256,7 @@ class _Net(Sequence[_N], Generic[_N]):
         variables do not include the cluster's `config`. Typical use:
         ``Node.from_env(net.env("shop"), join=True)``.
         """
-        return self._lab.call(lambda: self._lab.make_env(name))
+        return self._harness.call(lambda: self._harness.make_env(name))
 
 
 class Net(_Net[Node]):
@@ -264,7 +280,7 @@ class Net(_Net[Node]):
         Raises:
             TimedOut: the cluster did not converge within `timeout` seconds.
         """
-        await self._lab.converge(timeout)
+        await self._harness.converge(timeout)
 
 
 class BlockingNet(_Net[BlockingNode]):
@@ -272,7 +288,7 @@ class BlockingNet(_Net[BlockingNode]):
 
     def converged(self, timeout: float = 30.0) -> None:
         """Wait until the cluster has converged. See `Net.converged`."""
-        wait_for(self._lab.loop, self._lab.converge(timeout))
+        wait_for(self._harness.loop, self._harness.converge(timeout))
 
 
 class cluster:  # noqa: N801 - it is used like a function
@@ -287,23 +303,25 @@ class cluster:  # noqa: N801 - it is used like a function
         config: the nodes' settings; defaults to `PlumtreeConfig.lan()`.
     """
 
-    _lab: _Lab
+    _harness: _Harness
     _thread: LoopThread
 
     def __init__(self, count: int = 1, *, config: PlumtreeConfig | None = None) -> None:
         self._count = check_count("count", count, 0, "nodes")
         if self._count > NODES_MAX:
-            raise refuse("count", count, f"at most {NODES_MAX} nodes, because they share a thread")
+            raise invalid_argument(
+                "count", count, f"at most {NODES_MAX} nodes, because they share a thread"
+            )
         self._config = config
 
     async def __aenter__(self) -> Net:
-        self._lab = harness = _Lab(self._config)
+        self._harness = harness = _Harness(self._config)
         try:
             for number in range(self._count):
                 node = harness.make_node(chr(ord("a") + number))
                 await node.start()
-                skip_greeting(node)
-            await harness.converge(START_WITHIN_S)
+                skip_baseline(node)
+            await harness.converge(START_TIMEOUT_S)
         except BaseException:
             await harness.close()
             raise
@@ -315,7 +333,7 @@ class cluster:  # noqa: N801 - it is used like a function
         exc: BaseException | None,
         traceback: TracebackType | None,
     ) -> None:
-        await self._lab.close()
+        await self._harness.close()
 
     def __enter__(self) -> BlockingNet:
         self._thread = LoopThread()
@@ -325,7 +343,7 @@ class cluster:  # noqa: N801 - it is used like a function
         except BaseException:
             self._thread.stop()
             raise
-        return BlockingNet(self._lab, lambda node: BlockingNode.beside(node, loop))
+        return BlockingNet(self._harness, lambda node: BlockingNode.beside(node, loop))
 
     def __exit__(
         self,
@@ -334,6 +352,6 @@ class cluster:  # noqa: N801 - it is used like a function
         traceback: TracebackType | None,
     ) -> None:
         try:
-            wait_for(self._thread.loop, self._lab.close())
+            wait_for(self._thread.loop, self._harness.close())
         finally:
             self._thread.stop()

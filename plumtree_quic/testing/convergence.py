@@ -7,12 +7,12 @@ from plumtree_quic.node.node import (
     Node,
     busy_subscribers,
     driver_of,
-    keeps_early,
-    unsettled_but_for,
+    has_buffered_broadcasts,
+    unsettled_except,
 )
 
 
-def skip_greeting(node: Node) -> None:
+def skip_baseline(node: Node) -> None:
     """Make a freshly started node skip asking its peers which messages predate it.
 
     Nodes that start together would wait half a second for that baseline, and a new test cluster has
@@ -20,10 +20,10 @@ def skip_greeting(node: Node) -> None:
     """
     driver = driver_of(node)
     assert driver is not None
-    driver.core.broadcasts.arrival.returned()
+    driver.core.broadcasts.baseline.mark_rejoined()
 
 
-def in_members(nodes: Collection[Node], crashed: Collection[str]) -> list[str]:
+def membership_differences(nodes: Collection[Node], crashed: Collection[str]) -> list[str]:
     """List the nodes that are missing members or links, or still see a crashed member as alive."""
     seen = {
         node: {member.node_id for member in node.members() if member.state is MemberState.ALIVE}
@@ -40,13 +40,13 @@ def in_members(nodes: Collection[Node], crashed: Collection[str]) -> list[str]:
         if missing := expected - members:
             names = ", ".join(sorted(member.name for member in missing))
             differences.append(f"{node.id.name} does not see {names}")
-        differences += [f"{node.id.name}: {reason}" for reason in unsettled_but_for(node, crashed)]
+        differences += [f"{node.id.name}: {reason}" for reason in unsettled_except(node, crashed)]
     return differences
 
 
-def in_records(nodes: Collection[Node]) -> list[str]:
+def record_differences(nodes: Collection[Node]) -> list[str]:
     """List the nodes that have not yet received another node's metadata and handlers."""
-    announced = {node.id: driver.author.said for node in nodes if (driver := driver_of(node))}
+    announced = {node.id: driver.signer.app_data for node in nodes if (driver := driver_of(node))}
     return [
         f"{node.id.name} does not know the handlers of {member.node_id.name}"
         for node in nodes
@@ -57,36 +57,36 @@ def in_records(nodes: Collection[Node]) -> list[str]:
     ]
 
 
-def in_messages(nodes: Collection[Node]) -> list[str]:
+def message_differences(nodes: Collection[Node]) -> list[str]:
     """List the nodes that are still sending, storing or processing messages, or missing some."""
     differences, hashes = [], set()
     for node in nodes:
         driver = driver_of(node)
         assert driver is not None  # the node is running
-        persistence = driver.ledger
-        if driver.publisher.unsent() or keeps_early(node):
+        persistence = driver.persistence
+        if driver.publisher.unsent_bytes() or has_buffered_broadcasts(node):
             differences.append(f"{node.id.name} has messages to send")
-        if not persistence.is_safe(persistence.last_waiting):
+        if not persistence.is_committed(persistence.last_pending_ticket):
             differences.append(f"the store of {node.id.name} has messages to write")
         differences += [
             f"{subscriber} of {node.id.name} has not returned"
             for subscriber in busy_subscribers(node)
         ]
-        if len(nodes) > 1 and not driver.core.broadcasts.arrival.is_over:
+        if len(nodes) > 1 and not driver.core.broadcasts.baseline.is_set:
             differences.append(f"{node.id.name} is still waiting for its join baseline")
         hashes.add(driver.core.broadcasts.seen_hashes)
-    if len(hashes) > 1 and _is_any_to_come(nodes):
+    if len(hashes) > 1 and _is_repair_pending(nodes):
         differences.append("some nodes are missing messages that others have")
     return differences
 
 
-def _is_any_to_come(nodes: Collection[Node]) -> bool:
+def _is_repair_pending(nodes: Collection[Node]) -> bool:
     """Return whether a node is missing a message that another still retains and could repair."""
     streams = [driver.core.broadcasts.streams for node in nodes if (driver := driver_of(node))]
     return any(
         key not in other.by_key or not other.by_key[key].seen.covers(*seqs)
         for holder in streams
         for key, stream in holder.by_key.items()
-        for seqs in stream.held_runs()
+        for seqs in stream.available_ranges()
         for other in streams
     )

@@ -9,23 +9,23 @@ from pathlib import Path
 from plumtree_quic.concurrency.loop_thread import running_loop
 from plumtree_quic.concurrency.user_code import current_call
 from plumtree_quic.config import PlumtreeConfig
-from plumtree_quic.config.arguments import check_count, refuse
+from plumtree_quic.config.arguments import check_count, invalid_argument
 from plumtree_quic.driver.driver import make_driver
 from plumtree_quic.errors import LocalProtocolError, TimedOut
-from plumtree_quic.node.node import Node, driver_of, hold_calls, loop_of
+from plumtree_quic.node.node import Node, driver_of, loop_of, set_test_hooks
 from plumtree_quic.security.certs import DevCa
 from plumtree_quic.security.credentials import QuicConfig
-from plumtree_quic.sim.faults import Weather
-from plumtree_quic.testing.convergence import in_messages, in_records, skip_greeting
+from plumtree_quic.sim.faults import NetworkConditions
+from plumtree_quic.testing.convergence import message_differences, record_differences, skip_baseline
 from plumtree_quic.testing.sim_transport import World
 
 NODES_MAX = 26
-SETTLED_WITHIN_S = 10.0
+DELIVERY_TIMEOUT_S = 10.0
 """How long a broadcast waits for subscribers."""
 # Poll this many times without sleeping, then at POLL_INTERVAL_S.
-LOOKS_AT_ONCE = 100
-LOOK_EVERY_S = 0.001
-NO_WEATHER = Weather(latency_s=(0.0, 0.0), jitter_s=0.0)
+IMMEDIATE_POLLS = 100
+POLL_INTERVAL_S = 0.001
+IDEAL_NETWORK = NetworkConditions(latency_s=(0.0, 0.0), jitter_s=0.0)
 
 
 def fake_nodes(count: int = 2) -> list[Node]:
@@ -40,13 +40,13 @@ def fake_nodes(count: int = 2) -> list[Node]:
         LocalProtocolError: no event loop is running in this thread.
     """
     if check_count("count", count, 0, "nodes") > NODES_MAX:
-        raise refuse("count", count, f"at most {NODES_MAX} nodes")
+        raise invalid_argument("count", count, f"at most {NODES_MAX} nodes")
     if running_loop() is None:
         raise LocalProtocolError(
             "fake_nodes() needs a running event loop: call it in an `async def`, like "
             "asyncio.run(test())"
         )
-    world, nodes = World(0, NO_WEATHER), list[Node]()
+    world, nodes = World(0, IDEAL_NETWORK), list[Node]()
     token = make_driver.set(world.make_driver)
     try:
         for number in range(count):
@@ -66,15 +66,15 @@ def _start(name: str, world: World, others: list[Node]) -> None:
         pass
     driver = driver_of(node)
     assert driver is not None
-    driver.publisher.skip_forming()
-    driver.dialler.dial_seeds([other.address for other in others])
+    driver.publisher.skip_tree_forming()
+    driver.dialer.dial_seeds([other.address for other in others])
     world.clock.run_ready()
-    skip_greeting(node)
+    skip_baseline(node)
     others.append(node)
-    hold_calls(
+    set_test_hooks(
         node,
-        meet=lambda: _wait_for_records(others),
-        settle=lambda: _wait_for_subscribers(others),
+        before_request=lambda: _wait_for_records(others),
+        after_broadcast=lambda: _wait_for_subscribers(others),
     )
 
 
@@ -91,24 +91,26 @@ def _credentials(name: str) -> QuicConfig:
 
 async def _wait_for_records(nodes: Sequence[Node]) -> None:
     """Wait until all nodes know each other's handlers."""
-    await _wait_while(lambda: in_records(_running(nodes)), "the request was not sent:")
+    await _wait_converged(lambda: record_differences(_running(nodes)), "the request was not sent:")
 
 
 async def _wait_for_subscribers(nodes: Sequence[Node]) -> None:
     """Wait until all nodes have the same messages, and their subscribers have returned."""
     if current_call.get() is None:  # a subscriber that broadcasts would wait for itself
-        await _wait_while(lambda: in_messages(_running(nodes)), "the message was sent, but")
+        await _wait_converged(
+            lambda: message_differences(_running(nodes)), "the message was sent, but"
+        )
 
 
 def _running(nodes: Sequence[Node]) -> list[Node]:
     return [node for node in nodes if loop_of(node) is not None]
 
 
-async def _wait_while(check: Callable[[], Sequence[str]], error_prefix: str) -> None:
+async def _wait_converged(check: Callable[[], Sequence[str]], error_prefix: str) -> None:
     """Wait until `check` reports no differences, or raise TimedOut."""
-    deadline, polls = time.monotonic() + SETTLED_WITHIN_S, 0
+    deadline, polls = time.monotonic() + DELIVERY_TIMEOUT_S, 0
     while differences := check():
         if time.monotonic() >= deadline:
             raise TimedOut(f"{error_prefix} {'; '.join(differences)}")
         polls += 1
-        await asyncio.sleep(0 if polls < LOOKS_AT_ONCE else LOOK_EVERY_S)
+        await asyncio.sleep(0 if polls < IMMEDIATE_POLLS else POLL_INTERVAL_S)

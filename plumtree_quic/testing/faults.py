@@ -18,13 +18,13 @@ class Fault:
 
     _faults: "Faults"
     _members: Collection[str] | None
-    _separates: bool = False
+    _is_partition: bool = False
     _loss: float = 0.0
     _delay_s: float = 0.0
 
     def heal(self) -> None:
         """End this fault. Calling this again has no effect."""
-        self._faults.end(self)
+        self._faults.remove(self)
 
     def __enter__(self) -> Self:
         return self
@@ -41,7 +41,7 @@ class Fault:
         """Return the (loss rate, delay in seconds) that this fault adds to a path."""
         if self._members is not None:
             has_source, has_target = source in self._members, target in self._members
-            if self._separates and has_source != has_target:
+            if self._is_partition and has_source != has_target:
                 return 1.0, 0.0
             if not (has_source or has_target):
                 return 0.0, 0.0
@@ -58,13 +58,13 @@ class Faults:
     def __init__(self) -> None:
         self._active: tuple[Fault, ...] = ()
         self._rng = Random()
-        self.changed: Callable[[], None] = lambda: None
+        self.on_change: Callable[[], None] = lambda: None
 
-    def begin(
+    def add(
         self,
         members: Collection[str] | None,
         *,
-        separates: bool = False,
+        is_partition: bool = False,
         loss: float = 0.0,
         delay_s: float = 0.0,
     ) -> Fault:
@@ -73,15 +73,15 @@ class Faults:
         `is_partition` isolates the members from the rest. `loss` (a fraction) and `delay_s` apply
         to packets to and from them.
         """
-        fault = Fault(self, members, separates, loss, delay_s)
+        fault = Fault(self, members, is_partition, loss, delay_s)
         self._active = (*self._active, fault)
-        self.changed()
+        self.on_change()
         return fault
 
-    def end(self, fault: Fault) -> None:
+    def remove(self, fault: Fault) -> None:
         """Remove a fault if it is still active."""
         self._active = tuple(other for other in self._active if other is not fault)
-        self.changed()
+        self.on_change()
 
     def path(self, source: str, target: str) -> tuple[float, float]:
         """Return the combined (loss rate, delay in seconds) of all faults on a path."""
@@ -92,7 +92,7 @@ class Faults:
             delay_s += extra_s
         return 1.0 - delivery_rate, delay_s
 
-    def delay_of(self, source: str, target: str) -> float | None:
+    def sample_delay(self, source: str, target: str) -> float | None:
         """Return a packet's delay in seconds, or None if it should be dropped."""
         loss, delay_s = self.path(source, target)
         return None if self._rng.random() < loss else delay_s

@@ -16,7 +16,7 @@ from plumtree_quic.config.addresses import Address, join_address
 from plumtree_quic.testing.faults import Faults
 
 HOST = "127.0.0.1"
-DATAGRAMS_PER_WAKE_UP = 64
+DATAGRAMS_PER_WAKEUP = 64
 DATAGRAM_BYTES = 65_535
 BUFFER_BYTES = 1 << 20
 # Ephemeral ports start at 32,768, so a port below that stays free until its node starts.
@@ -24,11 +24,11 @@ PORTS = range(20_000, 32_768)
 
 
 @attrs.frozen
-class Place:
+class RelayAddresses:
     """A node's real address, and the proxy socket whose address it advertises."""
 
     real: Address
-    shown: socket.socket
+    proxy: socket.socket
 
     @property
     def listen(self) -> str:
@@ -38,7 +38,7 @@ class Place:
     @property
     def advertise(self) -> str:
         """The "host:port" that other nodes dial."""
-        return join_address(*self.shown.getsockname())
+        return join_address(*self.proxy.getsockname())
 
 
 class Relay:
@@ -47,12 +47,12 @@ class Relay:
     def __init__(self, faults: Faults) -> None:
         self._faults = faults
         self._loop = asyncio.get_running_loop()
-        self._places: dict[str, Place] = {}
+        self._nodes: dict[str, RelayAddresses] = {}
         self._names: dict[Address, str] = {}
 
-    def add(self, name: str) -> Place:
+    def add(self, name: str) -> RelayAddresses:
         """Allocate addresses for a node. A replacement node keeps its predecessor's proxy."""
-        previous = self._places.get(name)
+        previous = self._nodes.get(name)
         if previous is None:
             proxy = socket.socket(socket.AF_INET, socket.SOCK_DGRAM)
             proxy.setblocking(False)
@@ -61,34 +61,34 @@ class Relay:
             proxy.bind((HOST, 0))
             self._loop.add_reader(proxy.fileno(), self._on_readable, name, proxy)
         else:
-            self.cut_off(name)
-            proxy = previous.shown
-        node = self._places[name] = Place((HOST, _free_port()), proxy)
+            self.disconnect(name)
+            proxy = previous.proxy
+        node = self._nodes[name] = RelayAddresses((HOST, _free_port()), proxy)
         self._names[node.real] = name
         return node
 
-    def cut_off(self, name: str) -> None:
+    def disconnect(self, name: str) -> None:
         """Stop relaying for a node. A replacement can be added under the same name."""
-        self._names.pop(self._places[name].real, None)
+        self._names.pop(self._nodes[name].real, None)
 
     def crashed(self) -> set[str]:
         """Return the names of the nodes that were disconnected and not replaced."""
-        return {name for name, node in self._places.items() if node.real not in self._names}
+        return {name for name, node in self._nodes.items() if node.real not in self._names}
 
     @property
     def addresses(self) -> dict[str, str]:
         """The advertised address of each node, by name."""
-        return {name: node.advertise for name, node in self._places.items()}
+        return {name: node.advertise for name, node in self._nodes.items()}
 
     def close(self) -> None:
         """Close the proxy sockets. Delayed packets are dropped."""
-        for node in self._places.values():
-            self._loop.remove_reader(node.shown.fileno())
-            node.shown.close()
+        for node in self._nodes.values():
+            self._loop.remove_reader(node.proxy.fileno())
+            node.proxy.close()
         self._names.clear()
 
     def _on_readable(self, target: str, proxy: socket.socket) -> None:
-        for _ in range(DATAGRAMS_PER_WAKE_UP):
+        for _ in range(DATAGRAMS_PER_WAKEUP):
             try:
                 data, address = proxy.recvfrom(DATAGRAM_BYTES)
             except (BlockingIOError, InterruptedError):
@@ -98,18 +98,18 @@ class Relay:
             source = self._names.get(address)
             if source is None:
                 continue
-            delay_s = self._faults.delay_of(source, target)
+            delay_s = self._faults.sample_delay(source, target)
             if delay_s:
                 self._loop.call_later(delay_s, self._send, source, target, data)
             elif delay_s is not None:
                 self._send(source, target, data)
 
     def _send(self, source: str, target: str, data: bytes) -> None:
-        node = self._places[target]
+        node = self._nodes[target]
         if node.real in self._names:
             # A full or closed port drops the packet, as on a real network.
             with contextlib.suppress(OSError):
-                self._places[source].shown.sendto(data, node.real)
+                self._nodes[source].proxy.sendto(data, node.real)
 
 
 def _free_port() -> int:

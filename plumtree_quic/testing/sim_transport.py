@@ -17,37 +17,37 @@ from plumtree_quic.config.addresses import Address, join_address, parse_address
 from plumtree_quic.driver.auth.keys import Keys
 from plumtree_quic.driver.clocks import Clocks, wall_ms
 from plumtree_quic.driver.driver import Driver, Machine
-from plumtree_quic.driver.resolver import Found, Lookup
+from plumtree_quic.driver.resolver import LookupResult, Resolver
 from plumtree_quic.errors import ConfigError, LinkError
 from plumtree_quic.ids import NodeId
-from plumtree_quic.messages import Message
-from plumtree_quic.net.interface import OnDatagrams
+from plumtree_quic.messages import Frame
+from plumtree_quic.net.interface import DatagramCallback
 from plumtree_quic.net.settings import NetSettings
-from plumtree_quic.sim.endpoint import Endpoint, Link
-from plumtree_quic.sim.faults import Weather
-from plumtree_quic.sim.keys import Authority, SimKey, SimRing
-from plumtree_quic.sim.network import End, Network
+from plumtree_quic.sim.endpoint import SimEndpoint, SimLink
+from plumtree_quic.sim.faults import NetworkConditions
+from plumtree_quic.sim.keys import Authority, SimCertificateCache, SimKey
+from plumtree_quic.sim.network import LinkEnd, Network
 from plumtree_quic.store.contract import MessageStore
-from plumtree_quic.store.factory import accepted_age_s
+from plumtree_quic.store.factory import max_message_age_s
 from plumtree_quic.store.sqlite import SqliteStore
 from plumtree_quic.testing.faults import Faults
 
 HOST = "127.0.0.1"
 FIRST_PORT = 20_000
-HANDSHAKE_S = NetSettings().handshake_s
+HANDSHAKE_TIMEOUT_S = NetSettings().handshake_s
 
 
 @attrs.define(eq=False)
-class _Call:
+class _Handle:
     """A scheduled callback."""
 
     callback: Callable[..., object]
     args: tuple[Any, ...]
-    is_cancelled: bool = False
+    is_canceled: bool = False
 
     def cancel(self) -> None:
         """Cancel the callback."""
-        self.is_cancelled = True
+        self.is_canceled = True
 
 
 class Clock:
@@ -58,7 +58,7 @@ class Clock:
 
     def __init__(self, loop: asyncio.AbstractEventLoop) -> None:
         self._loop = loop
-        self._ready: deque[_Call] = deque()
+        self._ready: deque[_Handle] = deque()
         self.time = loop.time
         self.call_at = loop.call_at
         self.call_soon_threadsafe = loop.call_soon_threadsafe
@@ -69,11 +69,11 @@ class Clock:
         """The time in seconds."""
         return self.time()
 
-    def call_soon(self, callback: Callable[..., object], /, *args: Any) -> _Call:
+    def call_soon(self, callback: Callable[..., object], /, *args: Any) -> _Handle:
         """Call `callback` after the current callback."""
         if not self._ready:
             self._loop.call_soon(self.run_ready)
-        call = _Call(callback, args)
+        call = _Handle(callback, args)
         self._ready.append(call)
         return call
 
@@ -92,23 +92,23 @@ class Clock:
         """Run all ready callbacks, including any that they schedule to run immediately."""
         while self._ready:
             call = self._ready.popleft()
-            if not call.is_cancelled:
+            if not call.is_canceled:
                 call.callback(*call.args)
 
 
-class _Lookup(Lookup):
+class _LocalhostResolver(Resolver):
     """Resolves only "localhost". The system resolver's thread would not follow virtual time."""
 
-    def find(
+    def lookup(
         self,
         name: str,
         caller: Hashable,  # noqa: ARG002
-        then: Callable[[Found], None],
+        then: Callable[[LookupResult], None],
         *,
         urgent: bool = False,  # noqa: ARG002
     ) -> None:
         host, _, port = name.rpartition(":")
-        result: Found = LinkError(
+        result: LookupResult = LinkError(
             f"{name}: simulated nodes cannot resolve host names; use an IP address"
         )
         if host == "localhost":
@@ -122,8 +122,8 @@ class _Socket:
 
     _world: "World"
     address: Address
-    on_datagrams: OnDatagrams
-    joins: bool = True
+    on_datagrams: DatagramCallback
+    delivers_batches: bool = True
     is_loopback: bool = False
     process: "_Process | None" = None
 
@@ -150,32 +150,32 @@ class _Process:
     key: SimKey
     socket: _Socket
     window: int
-    is_cut_off: bool
-    endpoint: Endpoint = attrs.field(init=False)
+    is_disconnected: bool
+    endpoint: SimEndpoint = attrs.field(init=False)
     alive: bool = True
 
-    def awake(self) -> bool:
+    def is_running(self) -> bool:
         return self.alive
 
-    def asleep_s(self) -> float:
+    def pause_remaining_s(self) -> float:
         return 0.0
 
-    def dial(self, link: Link) -> None:
+    def dial(self, link: SimLink) -> None:
         self.world.dial(self, link)
 
-    def send(self, end: End, message: Message) -> None:
+    def send(self, end: LinkEnd, message: Frame) -> None:
         end.send(message)
 
-    def heard(self, end: End, message: Message) -> None:
+    def on_received(self, end: LinkEnd, message: Frame) -> None:
         """Do nothing: tests keep no journal."""
 
-    def spend(self) -> None:
+    def apply_slowdown(self) -> None:
         """Do nothing: processing takes no time."""
 
     def read_soon(self) -> None:
         self.world.clock.call_soon(self.endpoint.read)
 
-    def read_late(self, seconds: float) -> None:
+    def read_later(self, seconds: float) -> None:
         self.world.clock.after(seconds, self.endpoint.read)
 
     def turn(self) -> None:
@@ -188,32 +188,32 @@ class _Process:
 class _Path(Network):
     """The network path of one link, with the currently active faults applied."""
 
-    link: Link | None = None
+    link: SimLink | None = None
 
     def __init__(self, world: "World", one: _Process, other: _Process) -> None:
-        super().__init__(world.clock, f"{world.seed} {world.count()}", world.weather)
+        super().__init__(world.clock, f"{world.seed} {world.next_id()}", world.conditions)
         self._world = world
-        self._ends = one, other
-        self._latency_s = self.way(one.id, other.id)[0]
-        self.adapt()
+        self._processes = one, other
+        self._latency_s = self.latencies(one.id, other.id)[0]
+        self.apply_faults()
 
     @property
-    def is_needed(self) -> bool:
+    def is_in_use(self) -> bool:
         """Whether the link is up at either end."""
         return self.link is not None and (self.link.end.up or self.link.end.other.up)
 
-    def adapt(self) -> None:
+    def apply_faults(self) -> None:
         """Apply the currently active faults."""
-        one, other = self._ends
+        one, other = self._processes
         loss, delay_s = self._world.path(one, other)
-        base_conditions = self._world.weather
-        self.weather = attrs.evolve(base_conditions, loss=0.0 if loss >= 1.0 else loss)
+        base_conditions = self._world.conditions
+        self.conditions = attrs.evolve(base_conditions, loss=0.0 if loss >= 1.0 else loss)
         self.partition(*(((one.id,), (other.id,)) if loss >= 1.0 else ()))
         latency_s = self._latency_s + delay_s
-        self._ways = dict.fromkeys(self._ways, (latency_s, latency_s))
+        self._latencies = dict.fromkeys(self._latencies, (latency_s, latency_s))
         if self.link is not None:
             for end in (self.link.end, self.link.end.other):
-                end.latency_s, end.ways_s = latency_s, 2 * latency_s
+                end.latency_s, end.base_rtt_s = latency_s, 2 * latency_s
 
 
 class World:
@@ -228,23 +228,23 @@ class World:
         clock: wraps the event loop.
     """
 
-    def __init__(self, seed: object, conditions: Weather) -> None:
+    def __init__(self, seed: object, conditions: NetworkConditions) -> None:
         self.clock = Clock(asyncio.get_running_loop())
         self.seed = seed
-        self.weather = conditions
+        self.conditions = conditions
         self.sockets: dict[Address, _Socket] = {}
         self._authority = Authority(0)
         self._paths: list[_Path] = []
-        self._counted = 0
+        self._counter = 0
         self._port = FIRST_PORT
         # Maps each address to its node's name and its cluster's faults.
-        self._places: dict[Address, tuple[str, Faults]] = {}
-        self._cut_off: set[Address] = set()
+        self._nodes: dict[Address, tuple[str, Faults]] = {}
+        self._disconnected: set[Address] = set()
 
-    def count(self) -> int:
+    def next_id(self) -> int:
         """Return the next value of a counter."""
-        self._counted += 1
-        return self._counted
+        self._counter += 1
+        return self._counter
 
     def new_address(self) -> Address:
         """Return an unused address."""
@@ -253,31 +253,31 @@ class World:
 
     # --- faults ---------------------------------------------------------------------------------
 
-    def add_place(self, address: Address, name: str, faults: Faults) -> None:
+    def register(self, address: Address, name: str, faults: Faults) -> None:
         """Register the node at `address`, so that `faults` can target it by name."""
-        self._places[address] = name, faults
-        self._cut_off.discard(address)
-        faults.changed = self.adapt
+        self._nodes[address] = name, faults
+        self._disconnected.discard(address)
+        faults.on_change = self.apply_faults
 
-    def cut_off(self, address: Address) -> None:
+    def disconnect(self, address: Address) -> None:
         """Kill the process at `address`, as in a power failure."""
-        self._cut_off.add(address)
+        self._disconnected.add(address)
         socket = self.sockets.pop(address, None)
         if socket is not None and socket.process is not None:
-            socket.process.alive, socket.process.is_cut_off = False, True
-        self.adapt()
+            socket.process.alive, socket.process.is_disconnected = False, True
+        self.apply_faults()
 
-    def adapt(self) -> None:
+    def apply_faults(self) -> None:
         """Apply the currently active faults to all paths."""
-        self._paths = [path for path in self._paths if path.is_needed]
+        self._paths = [path for path in self._paths if path.is_in_use]
         for path in self._paths:
-            path.adapt()
+            path.apply_faults()
 
     def path(self, one: _Process, other: _Process) -> tuple[float, float]:
         """Return the (loss rate, delay in seconds) between two processes."""
-        if one.is_cut_off or other.is_cut_off:
+        if one.is_disconnected or other.is_disconnected:
             return 1.0, 0.0
-        source, target = (self._places.get(process.socket.address) for process in (one, other))
+        source, target = (self._nodes.get(process.socket.address) for process in (one, other))
         if source is None or target is None or source[1] is not target[1]:
             return 0.0, 0.0
         return source[1].path(source[0], target[0])
@@ -298,19 +298,21 @@ class World:
                 "a SqliteStore writes in real time: use a MemoryStore for simulated nodes"
             )
         key = self._authority.issue(keys.node_id)
-        ring = SimRing(self._authority, key, wall_ms, accepted_age_s(config, store))
+        ring = SimCertificateCache(self._authority, key, wall_ms, max_message_age_s(config, store))
         sockets: list[_Socket] = []
 
-        def open_socket(host: str, port: int, on_datagrams: OnDatagrams) -> _Socket:
+        def open_socket(host: str, port: int, on_datagrams: DatagramCallback) -> _Socket:
             sockets.append(self._bind((host, port), on_datagrams))
             return sockets[0]
 
-        def make_endpoint(*args: Any, me: NodeId, **kwargs: Any) -> Endpoint:
+        def make_endpoint(*args: Any, me: NodeId, **kwargs: Any) -> SimEndpoint:
             socket = sockets[0]
-            is_disconnected = socket.address in self._cut_off
+            is_disconnected = socket.address in self._disconnected
             process = _Process(self, me, key, socket, config.lane_window, is_disconnected)
             socket.process = process
-            process.endpoint = Endpoint(process, socket.address, self.clock.time, *args, **kwargs)
+            process.endpoint = SimEndpoint(
+                process, socket.address, self.clock.time, *args, **kwargs
+            )
             return process.endpoint
 
         settings |= {"make_endpoint": make_endpoint, "store": store}
@@ -318,14 +320,14 @@ class World:
             open_socket=open_socket,
             loop=self.clock,
             clocks=Clocks(self.clock.time, self.clock.time, None),
-            rng=Random(f"{self.seed} {keys.node_id} {self.count()}"),
-            make_lookup=_Lookup,
+            rng=Random(f"{self.seed} {keys.node_id} {self.next_id()}"),
+            make_resolver=_LocalhostResolver,
         )
         # Packets are not simulated, so skip engine detection.
         config = attrs.evolve(config, engine="aioquic")
         return Driver(Keys(keys.node_id, key, ring), config, **settings)
 
-    def _bind(self, address: Address, on_datagrams: OnDatagrams) -> _Socket:
+    def _bind(self, address: Address, on_datagrams: DatagramCallback) -> _Socket:
         host, port = address
         address = host or "0.0.0.0", port or self.new_address()[1]  # noqa: S104 - like a real socket
         if address in self.sockets:
@@ -333,7 +335,7 @@ class World:
         socket = self.sockets[address] = _Socket(self, address, on_datagrams)
         return socket
 
-    def _at(self, address: Address) -> _Process | None:
+    def _process_at(self, address: Address) -> _Process | None:
         """Return the process that is listening on `address`, if any."""
         port = address[1]
         for candidate in (address, ("0.0.0.0", port), ("::", port)):  # noqa: S104
@@ -341,28 +343,37 @@ class World:
                 return self.sockets[candidate].process
         return None
 
-    def dial(self, process: _Process, link: Link) -> None:
+    def dial(self, process: _Process, link: SimLink) -> None:
         """Attempt one handshake."""
-        other = self._at(link.address)
+        other = self._process_at(link.address)
         path = None if other is None else _Path(self, process, other)
-        if path is None or other is None or not path.whole:
-            self.clock.after(HANDSHAKE_S, self._fail, process, link)
+        if path is None or other is None or not path.is_intact:
+            self.clock.after(HANDSHAKE_TIMEOUT_S, self._fail, process, link)
             return
-        self.clock.after(path.dial_s(process.id, other.id), self._greet, process, other, link, path)
+        self.clock.after(
+            path.handshake_s(process.id, other.id),
+            self._complete_handshake,
+            process,
+            other,
+            link,
+            path,
+        )
 
-    def _greet(self, process: _Process, other: _Process, link: Link, path: _Path) -> None:
-        path.adapt()
+    def _complete_handshake(
+        self, process: _Process, other: _Process, link: SimLink, path: _Path
+    ) -> None:
+        path.apply_faults()
         if not process.alive:
             return
-        if not (path.whole and other.alive):
-            self.clock.after(HANDSHAKE_S, self._fail, process, link)
+        if not (path.is_intact and other.alive):
+            self.clock.after(HANDSHAKE_TIMEOUT_S, self._fail, process, link)
             return
-        process.endpoint.greet(link, other.endpoint, path, process.window)
+        process.endpoint.complete_handshake(link, other.endpoint, path, process.window)
         if hasattr(link, "end"):  # otherwise the two already had a link
             path.link = link
             self._paths.append(path)
 
-    def _fail(self, process: _Process, link: Link) -> None:
+    def _fail(self, process: _Process, link: SimLink) -> None:
         if process.alive:
             process.endpoint.fail(link, LinkError("no answer"))
 
@@ -373,40 +384,40 @@ class SimulatedRelay:
     def __init__(self, world: World, faults: Faults) -> None:
         self._world = world
         self._faults = faults
-        self._places: dict[str, SimulatedPlace] = {}
-        self._cut_off: set[str] = set()
+        self._nodes: dict[str, SimulatedAddresses] = {}
+        self._disconnected: set[str] = set()
 
-    def add(self, name: str) -> "SimulatedPlace":
+    def add(self, name: str) -> "SimulatedAddresses":
         """Allocate an address for a node. A replacement node keeps its predecessor's."""
-        node = self._places.get(name)
+        node = self._nodes.get(name)
         if node is None:
-            node = self._places[name] = SimulatedPlace(join_address(*self._world.new_address()))
+            node = self._nodes[name] = SimulatedAddresses(join_address(*self._world.new_address()))
         else:
-            self.cut_off(name)
-        self._world.add_place(parse_address(node.listen), name, self._faults)
-        self._cut_off.discard(name)
+            self.disconnect(name)
+        self._world.register(parse_address(node.listen), name, self._faults)
+        self._disconnected.discard(name)
         return node
 
-    def cut_off(self, name: str) -> None:
+    def disconnect(self, name: str) -> None:
         """Disconnect a node. A replacement can be added under the same name."""
-        self._cut_off.add(name)
-        self._world.cut_off(parse_address(self._places[name].listen))
+        self._disconnected.add(name)
+        self._world.disconnect(parse_address(self._nodes[name].listen))
 
     def crashed(self) -> set[str]:
         """Return the names of the nodes that were disconnected and not replaced."""
-        return set(self._cut_off)
+        return set(self._disconnected)
 
     @property
     def addresses(self) -> dict[str, str]:
         """The advertised address of each node, by name."""
-        return {name: node.advertise for name, node in self._places.items()}
+        return {name: node.advertise for name, node in self._nodes.items()}
 
     def close(self) -> None:
         """Do nothing: there are no sockets to close."""
 
 
 @attrs.frozen
-class SimulatedPlace:
+class SimulatedAddresses:
     """A simulated node's address, used for both listening and advertising."""
 
     listen: str

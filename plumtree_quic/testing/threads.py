@@ -12,13 +12,13 @@ _T = TypeVar("_T")
 
 # How long, in real time, the loop waits for a thread before continuing without it. From then on,
 # the order is up to the OS scheduler.
-PATIENCE_S = 1.0
+SLOW_AFTER_S = 1.0
 # A job that runs this long, in real time, is considered stuck.
-THREAD_S = 60.0
+STUCK_AFTER_S = 60.0
 
 
 @attrs.define(eq=False)
-class Work:
+class Job:
     """A function that runs in an executor thread.
 
     Attributes:
@@ -28,107 +28,107 @@ class Work:
         is_slow: whether the loop waits for the function only when it has nothing else to do.
     """
 
-    said: str
+    label: str
     awaited: set[asyncio.Task[Any]] = attrs.field(factory=set)
-    has_ended: bool = False
+    is_done: bool = False
     is_slow: bool = False
 
 
 @attrs.frozen
-class _Call:
+class _ThreadCallback:
     """A callback that a thread scheduled on the loop. `is_result` marks a job's completion."""
 
     handle: asyncio.Handle
-    work: Work | None
+    job: Job | None
     is_result: bool
 
 
-class Here(threading.local):
+class ThreadState(threading.local):
     """The job that this thread is running, and the loop that it belongs to."""
 
     loop: asyncio.AbstractEventLoop | None = None
-    work: Work | None = None
+    job: Job | None = None
 
 
-here = Here()
+thread_state = ThreadState()
 
 
 @attrs.define(eq=False)
-class Works:
+class JobTracker:
     """Tracks one loop's executor jobs.
 
     Attributes:
         is_collecting: whether the loop is blocked in `collect`.
     """
 
-    waits: bool = False
+    is_collecting: bool = False
     # In order of submission.
-    _works: dict[Work, None] = attrs.field(factory=dict)
-    _calls: "SimpleQueue[_Call]" = attrs.field(factory=SimpleQueue)
+    _jobs: dict[Job, None] = attrs.field(factory=dict)
+    _calls: "SimpleQueue[_ThreadCallback]" = attrs.field(factory=SimpleQueue)
     # Keeps a job from starting before the loop has its future.
-    _beginning: threading.RLock = attrs.field(factory=threading.RLock)
+    _start_lock: threading.RLock = attrs.field(factory=threading.RLock)
 
-    def begin(self, job: Work, submit: Callable[[], "asyncio.Future[_T]"]) -> "asyncio.Future[_T]":
+    def track(self, job: Job, submit: Callable[[], "asyncio.Future[_T]"]) -> "asyncio.Future[_T]":
         """Track a job, and call `submit` to hand it to a thread, which must call `run`."""
-        with self._beginning:
+        with self._start_lock:
             future = submit()
-            self._works[job] = None
+            self._jobs[job] = None
         # Stop waiting for a job whose caller was canceled.
-        future.add_done_callback(lambda _: self._works.pop(job, None))
+        future.add_done_callback(lambda _: self._jobs.pop(job, None))
         return future
 
     def run(
-        self, loop: asyncio.AbstractEventLoop, job: Work, func: Callable[..., _T], *args: Any
+        self, loop: asyncio.AbstractEventLoop, job: Job, func: Callable[..., _T], *args: Any
     ) -> _T:
         """Run a job's function. Called in the executor thread."""
-        with self._beginning:
-            here.loop, here.work = loop, job
+        with self._start_lock:
+            thread_state.loop, thread_state.job = loop, job
         try:
             return func(*args)
         finally:
             # This thread's next callback will deliver the job's result.
-            here.loop, job.has_ended = None, True
+            thread_state.loop, job.is_done = None, True
 
-    def note(self, handle: asyncio.Handle) -> None:
+    def put_callback(self, handle: asyncio.Handle) -> None:
         """Queue a callback from a thread."""
-        job = here.work
-        self._calls.put(_Call(handle, job, is_result=job is not None and job.has_ended))
+        job = thread_state.job
+        self._calls.put(_ThreadCallback(handle, job, is_result=job is not None and job.is_done))
 
-    def busy(self) -> list[Work]:
+    def busy(self) -> list[Job]:
         """Return the running jobs, except those that are blocked on the loop."""
-        return [job for job in self._works if not job.awaited]
+        return [job for job in self._jobs if not job.awaited]
 
-    def take(self, *, is_idle: bool) -> list[asyncio.Handle]:
+    def collect(self, *, is_idle: bool) -> list[asyncio.Handle]:
         """Wait for a callback from each running job, and return the callbacks in job order.
 
         If `is_idle`, the loop has nothing else to do, so wait for slow jobs too.
         """
-        order = {job: number for number, job in enumerate(self._works)}
-        awaited: set[Work | None] = {
+        order = {job: number for number, job in enumerate(self._jobs)}
+        awaited: set[Job | None] = {
             pending_job for pending_job in self.busy() if not pending_job.is_slow
         }
-        calls: list[_Call] = []
-        self.waits = True
+        calls: list[_ThreadCallback] = []
+        self.is_collecting = True
         try:
-            while awaited and (call := self._next(PATIENCE_S)):
+            while awaited and (call := self._next(SLOW_AFTER_S)):
                 calls.append(call)
-                awaited.discard(call.work)
+                awaited.discard(call.job)
             for pending_job in awaited:
                 if pending_job is not None:
                     pending_job.is_slow = True
-            if is_idle and not calls and self.busy() and (call := self._next(THREAD_S)):
+            if is_idle and not calls and self.busy() and (call := self._next(STUCK_AFTER_S)):
                 calls.append(call)
         finally:
-            self.waits = False
+            self.is_collecting = False
         while call := self._next(0.0):
             calls.append(call)
         for call in calls:
             if call.is_result:
-                self._works.pop(call.work, None)  # type: ignore[arg-type]
-        calls.sort(key=lambda call: order.get(call.work, len(order)))  # type: ignore[arg-type]
+                self._jobs.pop(call.job, None)  # type: ignore[arg-type]
+        calls.sort(key=lambda call: order.get(call.job, len(order)))  # type: ignore[arg-type]
         return [call.handle for call in calls]
 
-    def _next(self, timeout_s: float) -> "_Call | None":
+    def _next(self, timeout_s: float) -> "_ThreadCallback | None":
         try:
             return self._calls.get(timeout=timeout_s) if timeout_s else self._calls.get_nowait()
         except Empty:

@@ -16,25 +16,25 @@ from typing import Any, NoReturn, TypeVar
 
 from plumtree_quic.concurrency.loop_thread import running_loop
 from plumtree_quic.concurrency.user_code import name_of
-from plumtree_quic.config.arguments import check_timeout, refuse
+from plumtree_quic.config.arguments import check_timeout, invalid_argument
 from plumtree_quic.driver.driver import make_driver
 from plumtree_quic.errors import LocalProtocolError, TimedOut
-from plumtree_quic.sim.faults import Weather
+from plumtree_quic.sim.faults import NetworkConditions
 from plumtree_quic.testing.sim_transport import World
-from plumtree_quic.testing.threads import THREAD_S, Work, Works, here
+from plumtree_quic.testing.threads import STUCK_AFTER_S, Job, JobTracker, thread_state
 
 _T = TypeVar("_T")
 
 # Each loop iteration advances the clock by this much, so time also passes for a test that polls.
-TURN_S = 1e-5
+ITERATION_S = 1e-5
 # A test that polls for this many consecutive iterations is considered stuck.
-TURNS_MAX = 1_000_000
+BUSY_ITERATIONS_MAX = 1_000_000
 # The virtual time that a canceled test gets to shut down its nodes.
-END_WITHIN_S = 60.0
+CLEANUP_TIMEOUT_S = 60.0
 # An idle LAN.
-WEATHER = Weather(latency_s=(0.0002, 0.0008), jitter_s=0.0001)
+LAN_CONDITIONS = NetworkConditions(latency_s=(0.0002, 0.0008), jitter_s=0.0001)
 # Event loop methods that do real I/O, which cannot work in virtual time.
-_REFUSED = (
+_UNSUPPORTED_METHODS = (
     "add_reader",
     "connect_read_pipe",
     "connect_write_pipe",
@@ -60,13 +60,15 @@ class _Selector(selectors.DefaultSelector):
     def select(self, timeout: float | None = None) -> list[tuple[selectors.SelectorKey, int]]:
         loop, ready = self.loop, super().select(0)
         is_idle = timeout != 0 and not ready
-        if loop.hear_threads(is_idle=is_idle) or ready:
+        if loop.collect_thread_callbacks(is_idle=is_idle) or ready:
             return ready
-        if is_idle and (busy := loop.works.busy()):
-            labels = ", ".join(job.said for job in busy)
-            loop.give_up(f"{labels} has been running in a thread for {THREAD_S:g} s of real time")
+        if is_idle and (busy := loop.jobs.busy()):
+            labels = ", ".join(job.label for job in busy)
+            loop.abort_test(
+                f"{labels} has been running in a thread for {STUCK_AFTER_S:g} s of real time"
+            )
         else:
-            loop.pass_time(timeout)
+            loop.advance(timeout)
         return ready
 
 
@@ -90,51 +92,51 @@ class VirtualLoop(asyncio.SelectorEventLoop):
         self.now = 1_000.0
         self.reason = ""
         self._timeout_s = timeout_s
-        self._ends_at = self.now + timeout_s
-        self._turns = 0
-        self.works = Works()
+        self._deadline = self.now + timeout_s
+        self._busy_iterations = 0
+        self.jobs = JobTracker()
         self._thread = threading.get_ident()
         # The job that scheduled the currently running callback.
-        self._asking: Work | None = None
+        self._calling_job: Job | None = None
         selector = _Selector()
         selector.loop = self
         super().__init__(selector)
-        for name in _REFUSED:
-            setattr(self, name, partial(_refuse_io, name))
+        for name in _UNSUPPORTED_METHODS:
+            setattr(self, name, partial(_reject_io, name))
 
     def time(self) -> float:
         """Return the virtual time."""
         return self.now
 
-    def pass_time(self, timeout: float | None) -> None:
+    def advance(self, timeout: float | None) -> None:
         """Advance the clock by the time that the loop would have waited."""
         if timeout == 0:
-            self._turns += 1
-            self.now += TURN_S
-            if self._turns > TURNS_MAX:
-                self.give_up("it keeps polling for something that never happens")
+            self._busy_iterations += 1
+            self.now += ITERATION_S
+            if self._busy_iterations > BUSY_ITERATIONS_MAX:
+                self.abort_test("it keeps polling for something that never happens")
             return
-        self._turns = 0
+        self._busy_iterations = 0
         if timeout is None:
-            self.give_up("it is deadlocked, with no timers or threads left to wake it")
-        elif self.now + timeout > self._ends_at:
-            self.give_up(f"it is still waiting after {self._timeout_s:g} s of virtual time")
+            self.abort_test("it is deadlocked, with no timers or threads left to wake it")
+        elif self.now + timeout > self._deadline:
+            self.abort_test(f"it is still waiting after {self._timeout_s:g} s of virtual time")
         else:
             self.now += timeout
 
-    def give_up(self, reason: str) -> None:
+    def abort_test(self, reason: str) -> None:
         """Cancel the test, so that its traceback shows where it is stuck."""
         if self.reason or self.main is None:
             raise TimedOut(f"the test is stuck: {reason}")
         self.reason = f"the test is stuck: {reason}"
-        self._ends_at, self._turns = self.now + END_WITHIN_S, 0
+        self._deadline, self._busy_iterations = self.now + CLEANUP_TIMEOUT_S, 0
         self.main.cancel()
 
     # --- threads --------------------------------------------------------------------------------
 
-    def hear_threads(self, *, is_idle: bool) -> bool:
+    def collect_thread_callbacks(self, *, is_idle: bool) -> bool:
         """Schedule the callbacks queued by threads, and return whether there were any."""
-        calls = self.works.take(is_idle=is_idle)
+        calls = self.jobs.collect(is_idle=is_idle)
         self._ready.extend(calls)  # type: ignore[attr-defined]
         return bool(calls)
 
@@ -142,56 +144,56 @@ class VirtualLoop(asyncio.SelectorEventLoop):
         self, executor: Executor | None, func: Callable[..., _T], *args: Any
     ) -> "asyncio.Future[_T]":
         """Run `func` in a thread, with the clock stopped."""
-        job = Work(_name_work(func, args))
-        run = partial(self.works.run, self, job, func)
-        return self.works.begin(job, partial(super().run_in_executor, executor, run, *args))
+        job = Job(_job_label(func, args))
+        run = partial(self.jobs.run, self, job, func)
+        return self.jobs.track(job, partial(super().run_in_executor, executor, run, *args))
 
     async def shutdown_default_executor(self, *timeout: Any) -> None:
         """Shut down the default executor, tracking the shutdown as a slow job."""
         shutdown = asyncio.ensure_future(super().shutdown_default_executor(*timeout))
-        await self.works.begin(Work("the default executor", is_slow=True), lambda: shutdown)
+        await self.jobs.track(Job("the default executor", is_slow=True), lambda: shutdown)
 
     def call_soon_threadsafe(  # type: ignore[override]
         self, callback: Callable[..., object], *args: Any, context: Context | None = None
     ) -> asyncio.Handle:
         """Schedule `callback`. The calling job counts as blocked on any task that results."""
-        if threading.get_ident() == self._thread and not self.works.waits:
+        if threading.get_ident() == self._thread and not self.jobs.is_collecting:
             return super().call_soon_threadsafe(callback, *args, context=context)
         if self.is_closed():
             raise RuntimeError("Event loop is closed")
-        if here.work is not None:
-            callback = partial(self._call_for, here.work, callback)
+        if thread_state.job is not None:
+            callback = partial(self._call_for_job, thread_state.job, callback)
         handle = asyncio.Handle(callback, args, self, context)
-        self.works.note(handle)
+        self.jobs.put_callback(handle)
         return handle
 
-    def _call_for(self, job: Work, callback: Callable[..., object], *args: Any) -> None:
-        self._asking = job
+    def _call_for_job(self, job: Job, callback: Callable[..., object], *args: Any) -> None:
+        self._calling_job = job
         try:
             callback(*args)
         finally:
-            self._asking = None
+            self._calling_job = None
 
     def create_task(self, *args: Any, **kwargs: Any) -> asyncio.Task[Any]:
         """Create a task, and record the job that is blocked on it, if any."""
         task = super().create_task(*args, **kwargs)
-        if self._asking is not None:
-            self._asking.awaited.add(task)
-            task.add_done_callback(self._asking.awaited.discard)
+        if self._calling_job is not None:
+            self._calling_job.awaited.add(task)
+            task.add_done_callback(self._calling_job.awaited.discard)
         return task
 
 
-def _name_work(func: Callable[..., object], args: Sequence[object]) -> str:
+def _job_label(func: Callable[..., object], args: Sequence[object]) -> str:
     """Return the name of the application function that a job will call."""
     for argument in (*getattr(func, "args", ()), *args):
         if inspect.isroutine(argument):
             return name_of(argument)
-        if label := getattr(argument, "said", ""):  # a node's subscriber
+        if label := getattr(argument, "label", ""):  # a node's subscriber
             return str(label)
     return name_of(func)
 
 
-def _refuse_io(name: str, *_: object, **__: object) -> NoReturn:
+def _reject_io(name: str, *_: object, **__: object) -> NoReturn:
     raise LocalProtocolError(
         f"{name}: sockets and subprocesses cannot run in virtual time; use asyncio.run instead"
     )
@@ -227,7 +229,7 @@ def run_in_virtual_time(
             subprocess through asyncio.
     """
     if not asyncio.iscoroutine(main):
-        raise refuse("main", main, "a coroutine, such as test() for an `async def test`")
+        raise invalid_argument("main", main, "a coroutine, such as test() for an `async def test`")
     try:
         if running_loop() is not None:
             raise LocalProtocolError(
@@ -235,7 +237,7 @@ def run_in_virtual_time(
                 "it from a plain `def`"
             )
         if not isinstance(seed, int):
-            raise refuse("seed", seed, "an integer")
+            raise invalid_argument("seed", seed, "an integer")
         timeout_s = check_timeout(timeout)
     except BaseException:
         main.close()
@@ -243,7 +245,7 @@ def run_in_virtual_time(
     loop, random_state = VirtualLoop(inf if timeout_s is None else timeout_s), random.getstate()
     random.seed(seed)
     try:
-        with _clocks_of(loop), asyncio.Runner(loop_factory=lambda: loop) as runner:
+        with _patch_time(loop), asyncio.Runner(loop_factory=lambda: loop) as runner:
             return _run(runner, loop, main, seed)
     finally:
         random.setstate(random_state)
@@ -251,7 +253,7 @@ def run_in_virtual_time(
 
 def _run(runner: asyncio.Runner, loop: VirtualLoop, main: Coroutine[Any, Any, _T], seed: int) -> _T:
     async def test() -> _T:
-        loop.main, loop.world = asyncio.current_task(), World(seed, WEATHER)
+        loop.main, loop.world = asyncio.current_task(), World(seed, LAN_CONDITIONS)
         make_driver.set(loop.world.make_driver)
         try:
             return await main
@@ -270,19 +272,19 @@ def _run(runner: asyncio.Runner, loop: VirtualLoop, main: Coroutine[Any, Any, _T
 
 
 @contextlib.contextmanager
-def _clocks_of(loop: VirtualLoop) -> Iterator[None]:
+def _patch_time(loop: VirtualLoop) -> Iterator[None]:
     """Patch the `time` module to use the loop's clock in this thread and its executor jobs."""
     # A whole number of seconds, so that rounding is the same in every run.
     wall_offset_s = int(time.time()) - loop.now
     sleep = time.sleep
 
     def clock(real: Callable[[], _T], virtual: Callable[[], _T]) -> Callable[[], _T]:
-        return lambda: real() if here.loop is None else virtual()
+        return lambda: real() if thread_state.loop is None else virtual()
 
     def sleep_virtually(seconds: float) -> None:
-        if here.loop is None:
+        if thread_state.loop is None:
             sleep(seconds)
-        elif here.work is None:
+        elif thread_state.job is None:
             sleep(min(seconds, 0))  # raises for an invalid duration
             loop.now += seconds
         else:
@@ -297,10 +299,10 @@ def _clocks_of(loop: VirtualLoop) -> Iterator[None]:
         "sleep": sleep_virtually,
     }
     originals = {name: getattr(time, name) for name in clocks}
-    here.loop = loop
+    thread_state.loop = loop
     vars(time).update(clocks)
     try:
         yield
     finally:
         vars(time).update(originals)
-        here.loop = None
+        thread_state.loop = None

@@ -10,8 +10,8 @@ from plumtree_quic.config.arguments import TOPIC_BYTES_MAX
 from plumtree_quic.errors import WireError
 from plumtree_quic.ids import MemberKey
 from plumtree_quic.messages import (
-    PLAIN,
-    WHOLE,
+    NO_EXTRAS,
+    UNCHUNKED,
     Bundle,
     Compression,
     Extras,
@@ -30,7 +30,7 @@ from plumtree_quic.wire.values import (
     PAYLOAD_BYTES_MAX,
     SEQ_MAX,
     SIGNATURE_BYTES_MAX,
-    TWO_BYTES,
+    VARINT_2_BYTE_MIN,
     pack,
     pull_varint,
     read_array,
@@ -52,14 +52,14 @@ _decompressor = zstandard.ZstdDecompressor(max_window_size=ZSTD_WINDOW_BYTES_MAX
 
 # Interns the header fields that an origin's bundles have in common, which saves a fifth of a small
 # cached bundle's memory. The table is kept small because any member can fill it.
-_alike: dict[
+_interned: dict[
     tuple[MemberKey, int, tuple[str, ...], bytes], tuple[MemberKey, int, tuple[str, ...], bytes]
 ] = {}
-_ALIKE_MAX = 512
+_INTERNED_MAX = 512
 
 
 @lru_cache(maxsize=4_096)
-def _head(index: int, size: int) -> bytes:
+def _payload_prefix(index: int, size: int) -> bytes:
     """Return the prefix of a payload in the body. Cached, since sizes often repeat."""
     return varint(index) + varint(size)
 
@@ -77,7 +77,7 @@ def build_bundle(
     signed_at: int = 0,
     sign: Sign = no_signature,
     previous: tuple[int, int] | None = None,
-    chunk: tuple[int, int, int] = WHOLE,
+    chunk: tuple[int, int, int] = UNCHUNKED,
     traces: Sequence[tuple[int, bytes]] = (),
     instance: str = "",
     headers: Sequence[HeaderRun] = (),
@@ -98,7 +98,7 @@ def build_bundle(
     topics: dict[str, int] = {}
     parts: list[bytes] = []
     for topic, payload in messages:
-        parts += (_head(topics.setdefault(topic, len(topics)), len(payload)), payload)
+        parts += (_payload_prefix(topics.setdefault(topic, len(topics)), len(payload)), payload)
     body = b"".join(parts)
     body_bytes = len(body)
     compression = Compression.NONE
@@ -138,7 +138,7 @@ def build_bundle(
         count=len(messages),
         topics=names,
         compression=compression,
-        packed_from=body_bytes if compression is not Compression.NONE else 0,
+        uncompressed_bytes=body_bytes if compression is not Compression.NONE else 0,
         algorithm=algorithm,
         key_id=key_id,
         signed_at=signed_at,
@@ -166,7 +166,7 @@ def parse_bundle(raw: bytes) -> Bundle:
     header = raw[2:header_end]
     signature_end = header_end + 2 + int.from_bytes(raw[header_end : header_end + 2], "big")
     if signature_end > len(raw):
-        raise WireError("bundle ends inside its header")
+        raise WireError("truncated bundle header")
     signature = raw[header_end + 2 : signature_end]
     if len(signature) > SIGNATURE_BYTES_MAX:
         raise WireError("bundle's signature is too long")
@@ -174,10 +174,10 @@ def parse_bundle(raw: bytes) -> Bundle:
     first = read_integer(fields[2], 1, SEQ_MAX)
     count = read_integer(fields[3], 1, BUNDLE_MESSAGES_MAX)
     if first + count - 1 > SEQ_MAX:
-        raise WireError("sequence numbers end beyond the last one")
+        raise WireError("sequence number overflow")
     topics = tuple(read_text(item, TOPIC_BYTES_MAX) for item in read_array(fields[4], TOPICS_MAX))
     if not topics or len(set(topics)) != len(topics):
-        raise WireError("bundle names no topic, or one twice")
+        raise WireError("bundle has no topics or a duplicate topic")
     chunk_index = read_integer(fields[5], 0, CHUNKS_MAX - 1)
     chunk_count = read_integer(fields[6], 1, CHUNKS_MAX)
     if chunk_index >= chunk_count:
@@ -186,20 +186,20 @@ def parse_bundle(raw: bytes) -> Bundle:
     body_bytes = read_integer(fields[9], 1, BUNDLE_BYTES_MAX)
     if chunk_count > 1:
         if count != 1 or len(topics) != 1:
-            raise WireError("a piece of a message holds more than that")
+            raise WireError("chunk has more than one message or topic")
         if first <= chunk_index or first - chunk_index + chunk_count - 1 > SEQ_MAX:
-            raise WireError("the pieces of a message have numbers that cannot be")
+            raise WireError("chunk sequence numbers are out of range")
         if body_bytes != _chunk_body_bytes(chunk_index, chunk_count, chunk_bytes):
-            raise WireError("a piece of a message is not as long as it must be")
+            raise WireError("chunk has the wrong size")
     elif chunk_bytes:
-        raise WireError("a whole message says how long its pieces are together")
+        raise WireError("chunk size set on an unchunked bundle")
     compression = Compression(read_integer(fields[8], 0, max(Compression)))
-    if len(_alike) >= _ALIKE_MAX:
-        _alike.clear()
+    if len(_interned) >= _INTERNED_MAX:
+        _interned.clear()
     common = (read_key(fields[0]), read_epoch(fields[1]), topics, read_id(fields[11]))
-    origin, epoch, topics, key_id = _alike.setdefault(common, common)
+    origin, epoch, topics, key_id = _interned.setdefault(common, common)
     if compression is Compression.NONE and len(raw) - signature_end != body_bytes:
-        raise WireError("bundle's body is not as long as it says")
+        raise WireError("bundle body does not match its declared size")
     return Bundle(
         origin=origin,
         epoch=epoch,
@@ -207,15 +207,15 @@ def parse_bundle(raw: bytes) -> Bundle:
         count=count,
         topics=topics,
         compression=compression,
-        packed_from=body_bytes if compression is not Compression.NONE else 0,
+        uncompressed_bytes=body_bytes if compression is not Compression.NONE else 0,
         algorithm=read_algorithm(fields[10]),
         key_id=key_id,
         signed_at=read_integer(fields[12], 0, MILLISECONDS_MAX),
         raw=raw,
         extras=_extras(
             (chunk_index, chunk_count, chunk_bytes),
-            _previous(fields[1], fields[13:15]) if len(fields) >= 15 else None,
-            *(_read_more(fields, count) if len(fields) > 13 else (b"", "", False)),
+            _read_previous(fields[1], fields[13:15]) if len(fields) >= 15 else None,
+            *(_read_extension(fields, count) if len(fields) > 13 else (b"", "", False)),
         ),
     )
 
@@ -227,13 +227,13 @@ def _extras(
     instance: str,
     has_headers: bool,
 ) -> Extras:
-    is_ordinary = chunk == WHOLE and previous is None
+    is_ordinary = chunk == UNCHUNKED and previous is None
     if is_ordinary and not (traces or instance or has_headers):
-        return PLAIN
+        return NO_EXTRAS
     return Extras(chunk, previous, traces, instance, has_headers)
 
 
-def _more(fields: tuple[Any, ...]) -> tuple[Any, ...]:
+def _extension(fields: tuple[Any, ...]) -> tuple[Any, ...]:
     """Return the header's extension array: trace contexts, instance name, message headers.
 
     It follows the previous epoch, or the fixed fields if there is no previous epoch.
@@ -242,9 +242,9 @@ def _more(fields: tuple[Any, ...]) -> tuple[Any, ...]:
     return extension if type(extension) is tuple else ()
 
 
-def _read_more(fields: tuple[Any, ...], count: int) -> tuple[bytes, str, bool]:
+def _read_extension(fields: tuple[Any, ...], count: int) -> tuple[bytes, str, bool]:
     """Return the trace contexts, the instance name, and whether there are message headers."""
-    extension = _more(fields)
+    extension = _extension(fields)
     if not extension:
         return b"", "", False
     return (
@@ -258,7 +258,7 @@ def headers_of(bundle: Bundle) -> dict[int, bytes]:
     """Return the packed headers of a bundle's messages, by sequence number."""
     if not bundle.has_headers:
         return {}
-    runs = _more(unpack_array(bundle.signed_parts[0], 13))[2]
+    runs = _extension(unpack_array(bundle.signed_parts[0], 13))[2]
     return {bundle.first + index: packed for index, packed in read_runs(runs, bundle.count).items()}
 
 
@@ -271,7 +271,7 @@ def _chunk_body_bytes(index: int, count: int, total: int) -> int:
     return 1 + len(varint(size)) + size
 
 
-def _previous(epoch: int, fields: Sequence[object]) -> tuple[int, int] | None:
+def _read_previous(epoch: int, fields: Sequence[object]) -> tuple[int, int] | None:
     """Return the origin's previous epoch and its last sequence number.
 
     Both are nil if there is no previous epoch but a newer minor version appends fields.
@@ -288,7 +288,7 @@ def open_bundle(bundle: Bundle) -> list[tuple[str, bytes]]:
         WireError: the body does not match the header. Decompression stops at the size declared in
             the header, which is at most BUNDLE_BYTES_MAX.
     """
-    body = bundle.raw[bundle.body_at :]
+    body = bundle.raw[bundle.body_offset :]
     if bundle.compression is Compression.ZSTD:
         body = _decompress(body, bundle.body_bytes)
     topics = bundle.topics
@@ -297,11 +297,11 @@ def open_bundle(bundle: Bundle) -> list[tuple[str, bytes]]:
     try:
         for _ in range(bundle.count):
             index, size = body[offset], body[offset + 1]
-            if index < TWO_BYTES and size < 2 * TWO_BYTES:
+            if index < VARINT_2_BYTE_MIN and size < 2 * VARINT_2_BYTE_MIN:
                 # Fast path: decode short varints inline.
                 offset += 2
-                if size >= TWO_BYTES:
-                    size = (size - TWO_BYTES) << 8 | body[offset]
+                if size >= VARINT_2_BYTE_MIN:
+                    size = (size - VARINT_2_BYTE_MIN) << 8 | body[offset]
                     offset += 1
             else:
                 index, offset = pull_varint(body, offset)
@@ -319,7 +319,7 @@ def open_bundle(bundle: Bundle) -> list[tuple[str, bytes]]:
     return messages
 
 
-def open_piece(bundle: Bundle) -> bytes | memoryview:
+def open_chunk(bundle: Bundle) -> bytes | memoryview:
     """Return the payload of a chunk bundle. Raises WireError."""
     if bundle.compression is not Compression.NONE:
         return open_bundle(bundle)[0][1]
@@ -327,7 +327,7 @@ def open_piece(bundle: Bundle) -> bytes | memoryview:
     span = chunk_span(bundle.chunk_index, bundle.chunk_count, bundle.chunk_bytes)
     assert span is not None
     size = span[1] - span[0]
-    body = memoryview(bundle.raw)[bundle.body_at :]
+    body = memoryview(bundle.raw)[bundle.body_offset :]
     if body[:-size] != varint(0) + varint(size):
         raise WireError("a chunk's topic index or length does not match its header")
     return body[-size:]

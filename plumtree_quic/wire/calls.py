@@ -14,9 +14,9 @@ import re
 
 import attrs
 
-from plumtree_quic.config.arguments import check_text_type
+from plumtree_quic.config.arguments import check_string
 from plumtree_quic.errors import ConfigError, WireError, quote
-from plumtree_quic.messages import DirectKind, Refusal
+from plumtree_quic.messages import DirectKind, RejectReason
 from plumtree_quic.wire.headers import HEADERS_BYTES_MAX
 from plumtree_quic.wire.values import (
     MESSAGE_BYTES_MAX,
@@ -39,18 +39,18 @@ _NAME_BYTES = re.compile(rb"[A-Za-z0-9._-]{1,63}\Z")
 
 
 @attrs.frozen
-class Call:
+class CallPayload:
     """A request to the handler `name`, with packed `headers` and the caller's remaining timeout."""
 
     name: str
-    left_s: float
+    timeout_s: float
     headers: bytes = attrs.field(repr=False)
     payload: bytes
 
 
 def check_handler_name(name: object) -> str:
     """Validate and return a handler name. Raises ConfigError."""
-    text = check_text_type("handler", name)
+    text = check_string("handler", name)
     if not _NAME.match(text):
         raise ConfigError(
             f"handler {quote(text)}: the name must have 1 to {HANDLER_BYTES_MAX} characters from "
@@ -59,15 +59,15 @@ def check_handler_name(name: object) -> str:
     return text
 
 
-def pack_call(call: Call) -> bytes:
+def pack_call(call: CallPayload) -> bytes:
     """Return the payload of a CALL."""
-    timeout_ms = min(max(round(1000 * call.left_s), 1), 1000 * CALL_SECONDS_MAX)
+    timeout_ms = min(max(round(1000 * call.timeout_s), 1), 1000 * CALL_SECONDS_MAX)
     name = call.name.encode()
     prefix = varint(timeout_ms) + bytes((len(name),)) + name + varint(len(call.headers))
     return prefix + call.headers + call.payload
 
 
-def read_call(data: bytes) -> Call:
+def read_call(data: bytes) -> CallPayload:
     """Read the payload of a CALL. Raises WireError."""
     timeout_ms, offset = pull_varint(data, 0)
     name_start = offset + 1
@@ -81,9 +81,9 @@ def read_call(data: bytes) -> Call:
         or headers_bytes > HEADERS_BYTES_MAX
         or payload_start > len(data)
     ):
-        raise WireError("not a request to a handler")
+        raise WireError("malformed call")
     headers = data[headers_start:payload_start]
-    return Call(name.decode(), timeout_ms / 1000, headers, data[payload_start:])
+    return CallPayload(name.decode(), timeout_ms / 1000, headers, data[payload_start:])
 
 
 def pack_large(size: int, call: bytes = b"") -> bytes:
@@ -95,7 +95,7 @@ def read_large(data: bytes) -> tuple[int, bytes]:
     """Return the announced payload size and the packed call, if any. Raises WireError."""
     size, offset = pull_varint(data, 0)
     if not PAYLOAD_BYTES_MAX < size <= MESSAGE_BYTES_MAX:
-        raise WireError("not the length of a large call or reply")
+        raise WireError("large call or reply size is out of range")
     return size, data[offset:]
 
 
@@ -105,27 +105,27 @@ def check_direct(kind: DirectKind, payload: bytes) -> None:
         payload = read_call(payload).payload
     elif kind is DirectKind.LARGE_CALL:
         if read_call(read_large(payload)[1]).payload:
-            raise WireError("a large call with a payload")
+            raise WireError("large call has an inline payload")
     elif kind is DirectKind.LARGE_REPLY:
         if read_large(payload)[1]:
-            raise WireError("a large reply with a payload")
+            raise WireError("large reply has an inline payload")
     elif kind is DirectKind.PIECES_WANTED and payload not in (b"\x00", b"\x01"):
-        raise WireError("pieces of neither a call nor a reply")
+        raise WireError("invalid call/reply flag in a request for pieces")
     if len(payload) > PAYLOAD_BYTES_MAX:
         raise WireError("a direct message is too large")
 
 
-def pack_refusal(reason: Refusal) -> bytes:
+def pack_refusal(reason: RejectReason) -> bytes:
     """Return the payload of a REFUSAL."""
     return bytes((reason,))
 
 
-def read_refusal(payload: bytes) -> Refusal:
+def read_refusal(payload: bytes) -> RejectReason:
     """Read the payload of a REFUSAL. Never raises.
 
     An unknown reason from a newer version maps to LEAVING: either way, the handler did not run.
     """
     try:
-        return Refusal(payload[0])
+        return RejectReason(payload[0])
     except (IndexError, ValueError):
-        return Refusal.LEAVING
+        return RejectReason.LEAVING

@@ -12,34 +12,34 @@ from plumtree_quic.messages import (
     Behind,
     BucketHashes,
     Certificates,
-    CertificatesWanted,
+    CertificatesRequest,
     Chunk,
-    Coverage,
-    CoverageWanted,
+    CoverageQuery,
+    CoverageReply,
     Credit,
     DigestHashes,
     Direct,
     DirectKind,
-    Facts,
+    Frame,
     Goodbye,
     Gossip,
     Graft,
     GraftEntry,
     GraftRefused,
+    GraftRefusedReason,
     Hello,
     Lane,
-    Message,
+    LinkWanted,
+    MemberEntries,
+    MemberEntry,
     Piece,
     Ping,
     Prune,
     Records,
-    RecordsWanted,
-    RefusedReason,
+    RecordsRequest,
     Repair,
-    Row,
-    Rows,
+    StateUpdates,
     Undialable,
-    Wanted,
 )
 from plumtree_quic.wire.bundles import parse_bundle
 from plumtree_quic.wire.calls import PIECE_BYTES, check_direct
@@ -49,8 +49,8 @@ from plumtree_quic.wire.signed import (
     pack_record,
     parse_record,
     read_chain,
-    read_facts,
     read_state,
+    read_updates,
 )
 from plumtree_quic.wire.values import (
     CHUNKS_MAX,
@@ -77,7 +77,7 @@ _HASHES_BYTES = BUCKETS * HASH_BYTES
 HELLO_BYTES_MAX = 16_384
 RECORDS_FRAME_BYTES_MAX = 61_440
 FAILURE_BYTES_MAX = 1_024
-CERTIFICATES_WANTED_MAX = 64
+CERTIFICATES_PER_REQUEST_MAX = 64
 CERTIFICATES_FRAME_BYTES_MAX = 30_720
 HOP_MAX = 255
 
@@ -87,12 +87,12 @@ COVERAGE_MS_MAX = 60_000
 COVERAGE_KEYS_MAX = 4_096
 
 # Type bytes. The high nibble is the lane; datagrams have 0x7_.
-_HELLO, _CREDIT, _WANTED, _FACTS, _GOODBYE = 0x01, 0x02, 0x03, 0x04, 0x05
-_CERTIFICATES_WANTED, _CERTIFICATES, _UNDIALABLE = 0x06, 0x07, 0x08
-_GRAFT, _PRUNE, _REFUSED = 0x11, 0x12, 0x13
+_HELLO, _CREDIT, _LINK_WANTED, _STATE_UPDATES, _GOODBYE = 0x01, 0x02, 0x03, 0x04, 0x05
+_CERTIFICATES_REQUEST, _CERTIFICATES, _UNDIALABLE = 0x06, 0x07, 0x08
+_GRAFT, _PRUNE, _GRAFT_REFUSED = 0x11, 0x12, 0x13
 IHAVE_TYPE = 0x21
 GOSSIP_TYPE = 0x31
-REPAIR_TYPE, DIGEST_TYPE, _BUCKETS, _ROWS, _RECORDS_WANTED, _RECORDS = (
+REPAIR_TYPE, DIGEST_TYPE, _BUCKET_HASHES, _MEMBER_ENTRIES, _RECORDS_REQUEST, _RECORDS = (
     0x41,
     0x42,
     0x43,
@@ -100,7 +100,7 @@ REPAIR_TYPE, DIGEST_TYPE, _BUCKETS, _ROWS, _RECORDS_WANTED, _RECORDS = (
     0x45,
     0x46,
 )
-_DIGEST_HASHES, _COVERAGE_WANTED, _COVERAGE, _BEHIND = 0x14, 0x15, 0x16, 0x17
+_DIGEST_HASHES, _COVERAGE_QUERY, _COVERAGE_REPLY, _BEHIND = 0x14, 0x15, 0x16, 0x17
 _DIRECT = 0x51
 CHUNK_TYPE, _PIECE = 0x61, 0x62
 _PING, _ACK = 0x71, 0x72
@@ -121,7 +121,7 @@ def _escaped(text: str) -> str:
     return "".join(char if char.isprintable() else ascii(char)[1:-1] for char in text)
 
 
-def encode(frame: Message) -> bytes:
+def encode(frame: Frame) -> bytes:
     """Return the body of a frame, without its length prefix.
 
     IHave and Digest refer to origins by a per-link index, so they require a `LinkEncoder`.
@@ -141,34 +141,34 @@ def encode(frame: Message) -> bytes:
             return bytes((_PING,)) + nonce + pack(tuple(update.raw for update in updates))
         case Ack(nonce, updates):
             return bytes((_ACK,)) + nonce + pack(tuple(update.raw for update in updates))
-        case Facts(updates):
-            return bytes((_FACTS,)) + pack(tuple(update.raw for update in updates))
+        case StateUpdates(updates):
+            return bytes((_STATE_UPDATES,)) + pack(tuple(update.raw for update in updates))
         case Prune(origins):
             return bytes((_PRUNE,)) + b"".join(origins)
         case Graft(entries):
             items = tuple((e.origin, e.epoch, e.ranges, e.promote) for e in entries)
             return bytes((_GRAFT,)) + pack(items)
         case GraftRefused(origin, epoch, ranges, reason):
-            return bytes((_REFUSED,)) + pack((origin, epoch, ranges, int(reason)))
+            return bytes((_GRAFT_REFUSED,)) + pack((origin, epoch, ranges, int(reason)))
         case BucketHashes(hashes):
-            return bytes((_BUCKETS,)) + hashes
+            return bytes((_BUCKET_HASHES,)) + hashes
         case DigestHashes(hashes, round_, answer, joins, oldest_ms):
             oldest = oldest_ms.to_bytes(6, "big") if oldest_ms else b""
             return bytes((_DIGEST_HASHES, answer | joins << 1 | round_ << 3)) + hashes + oldest
-        case CoverageWanted(origin, epoch, seq, round_, wide, timeout_s, last, since):
+        case CoverageQuery(origin, epoch, seq, round_, wide, timeout_s, last, since):
             timeout_ms = min(max(round(1000 * timeout_s), 1), COVERAGE_MS_MAX)
             fields = (origin, epoch, seq, round_, wide, timeout_ms, last - seq)
             # Version 1.1 ignores the extra field.
-            return bytes((_COVERAGE_WANTED,)) + pack((*fields, since) if since else fields)
-        case Coverage(origin, epoch, seq, round_, keys, last):
-            return bytes((_COVERAGE,)) + pack((origin, epoch, seq, round_, keys, last))
+            return bytes((_COVERAGE_QUERY,)) + pack((*fields, since) if since else fields)
+        case CoverageReply(origin, epoch, seq, round_, keys, last):
+            return bytes((_COVERAGE_REPLY,)) + pack((origin, epoch, seq, round_, keys, last))
         case Behind(origin, epoch, seq, round_, keys):
             return bytes((_BEHIND,)) + pack((origin, epoch, seq, round_, keys))
-        case Rows(buckets, members, answer):
+        case MemberEntries(buckets, members, answer):
             arrays = tuple((m.key, m.epoch, m.incarnation, int(m.state)) for m in members)
-            return bytes((_ROWS,)) + pack((bytes(buckets), arrays, answer))
-        case RecordsWanted(keys):
-            return bytes((_RECORDS_WANTED,)) + b"".join(keys)
+            return bytes((_MEMBER_ENTRIES,)) + pack((bytes(buckets), arrays, answer))
+        case RecordsRequest(keys):
+            return bytes((_RECORDS_REQUEST,)) + b"".join(keys)
         case Records(records, updates, addresses):
             raws = tuple(record.raw for record in records)
             return bytes((_RECORDS,)) + pack((raws, tuple(u.raw for u in updates), addresses))
@@ -176,12 +176,12 @@ def encode(frame: Message) -> bytes:
             return bytes((_DIRECT, kind)) + varint(seq) + payload
         case Piece(is_reply, seq, index, payload):
             return bytes((_PIECE, is_reply)) + varint(seq) + varint(index) + payload
-        case Wanted(wanted):
-            return bytes((_WANTED, wanted))
+        case LinkWanted(wanted):
+            return bytes((_LINK_WANTED, wanted))
         case Goodbye(code, reason):
             return bytes((_GOODBYE,)) + pack((code, reason))
-        case CertificatesWanted(key_ids):
-            return bytes((_CERTIFICATES_WANTED,)) + b"".join(key_ids)
+        case CertificatesRequest(key_ids):
+            return bytes((_CERTIFICATES_REQUEST,)) + b"".join(key_ids)
         case Certificates(chains):
             return bytes((_CERTIFICATES,)) + pack(chains)
         case Undialable(address):
@@ -207,16 +207,16 @@ def encode(frame: Message) -> bytes:
             raise AssertionError(f"{type(frame).__name__} needs a LinkEncoder")
 
 
-def decode(lane: Lane, body: bytes) -> Message:
+def decode(lane: Lane, body: bytes) -> Frame:
     """Decode the body of a frame that arrived on `lane`. Raises only WireError."""
     if not body:
         raise WireError("empty frame")
     decoder = _DECODERS.get(body[0])
     if decoder is None:
-        raise WireError(f"unknown message type 0x{body[0]:02x}")
+        raise WireError(f"unknown frame type 0x{body[0]:02x}")
     frame = decoder(body)
     if LANE_OF.get(type(frame)) is not lane:
-        raise WireError(f"{type(frame).__name__} does not travel on the {lane.name} lane")
+        raise WireError(f"{type(frame).__name__} is not allowed on the {lane.name} lane")
     return frame
 
 
@@ -225,7 +225,7 @@ def decode_datagram(body: bytes) -> Ping | Ack | None:
     if not body or body[0] not in (_PING, _ACK):
         return None
     nonce = read_bytes(body[1:9], 8, 8)
-    updates = read_facts(unpack_array(body[9:], 0), 32)
+    updates = read_updates(unpack_array(body[9:], 0), 32)
     return Ping(nonce, updates) if body[0] == _PING else Ack(nonce, updates)
 
 
@@ -234,7 +234,7 @@ def _decode_gossip(body: bytes) -> Gossip:
         raise WireError("bundle frame without a bundle")
     bundle = parse_bundle(body[2:])
     if bundle.chunk_count > 1:
-        raise WireError("a piece of a large message is pushed like a small one")
+        raise WireError("Gossip frame carries a chunk")
     return Gossip(body[1], bundle)
 
 
@@ -243,7 +243,7 @@ def _decode_chunk(body: bytes) -> Chunk:
         raise WireError("bundle frame without a bundle")
     bundle = parse_bundle(body[2:])
     if bundle.chunk_count == 1:
-        raise WireError("what is no piece of a large message is pushed like one")
+        raise WireError("Chunk frame carries an unchunked bundle")
     return Chunk(body[1], bundle)
 
 
@@ -265,14 +265,14 @@ def _decode_credit(body: bytes) -> Credit:
     return Credit(tuple(consumed))
 
 
-def _decode_wanted(body: bytes) -> Wanted:
+def _decode_link_wanted(body: bytes) -> LinkWanted:
     if len(body) < 2 or body[1] > 1:
-        raise WireError("wanted is neither 0 nor 1")
-    return Wanted(body[1] == 1)
+        raise WireError("invalid LinkWanted flag")
+    return LinkWanted(body[1] == 1)
 
 
-def _decode_facts(body: bytes) -> Facts:
-    return Facts(read_facts(unpack_array(body[1:], 0), ITEMS_MAX))
+def _decode_state_updates(body: bytes) -> StateUpdates:
+    return StateUpdates(read_updates(unpack_array(body[1:], 0), ITEMS_MAX))
 
 
 def _decode_goodbye(body: bytes) -> Goodbye:
@@ -280,15 +280,15 @@ def _decode_goodbye(body: bytes) -> Goodbye:
     return Goodbye(read_integer(fields[0], 0, 0xFFFF), read_text(fields[1], 128))
 
 
-def _decode_certificates_wanted(body: bytes) -> CertificatesWanted:
-    if len(body) % 16 != 1 or not 17 <= len(body) <= 1 + 16 * CERTIFICATES_WANTED_MAX:
-        raise WireError("wanted certificates are not a list of key ids")
-    return CertificatesWanted(tuple(body[i : i + 16] for i in range(1, len(body), 16)))
+def _decode_certificates_request(body: bytes) -> CertificatesRequest:
+    if len(body) % 16 != 1 or not 17 <= len(body) <= 1 + 16 * CERTIFICATES_PER_REQUEST_MAX:
+        raise WireError("malformed key ID list in CertificatesRequest")
+    return CertificatesRequest(tuple(body[i : i + 16] for i in range(1, len(body), 16)))
 
 
 def _decode_certificates(body: bytes) -> Certificates:
     if len(body) > CERTIFICATES_FRAME_BYTES_MAX:
-        raise WireError("a frame of certificates is too long")
+        raise WireError("Certificates frame is too large")
     return Certificates(tuple(read_chain(item, 1) for item in unpack_array(body[1:], 0)))
 
 
@@ -302,30 +302,30 @@ def _decode_graft(body: bytes) -> Graft:
     for item in unpack_array(body[1:], 1):
         fields = read_array(item, 16)
         if len(fields) < 4:
-            raise WireError("a graft entry lacks fields")
+            raise WireError("graft entry has too few fields")
         ranges = read_ranges(fields[2], ranges_left)
         ranges_left -= len(ranges)
         entries.append(
             GraftEntry(read_key(fields[0]), read_epoch(fields[1]), ranges, read_flag(fields[3]))
         )
         if len(entries) > RANGES_MAX:
-            raise WireError("a graft names too many origins")
+            raise WireError("graft has too many origins")
     return Graft(tuple(entries))
 
 
 def _decode_prune(body: bytes) -> Prune:
     if len(body) % 16 != 1 or not 17 <= len(body) <= 1 + 16 * ITEMS_MAX:
-        raise WireError("a prune is not a list of member keys")
+        raise WireError("malformed key list in Prune")
     return Prune(tuple(MemberKey(body[i : i + 16]) for i in range(1, len(body), 16)))
 
 
-def _decode_refused(body: bytes) -> GraftRefused:
+def _decode_graft_refused(body: bytes) -> GraftRefused:
     fields = unpack_array(body[1:], 4)
-    reason = RefusedReason(read_integer(fields[3], 1, max(RefusedReason)))
+    reason = GraftRefusedReason(read_integer(fields[3], 1, max(GraftRefusedReason)))
     return GraftRefused(read_key(fields[0]), read_epoch(fields[1]), read_ranges(fields[2]), reason)
 
 
-def _decode_buckets(body: bytes) -> BucketHashes:
+def _decode_bucket_hashes(body: bytes) -> BucketHashes:
     return BucketHashes(read_bytes(body[1:], _HASHES_BYTES, _HASHES_BYTES))
 
 
@@ -336,10 +336,10 @@ def _decode_digest_hashes(body: bytes) -> DigestHashes:
     return DigestHashes(hashes, body[1] >> 3, bool(body[1] & 1), bool(body[1] & 2), oldest_ms)
 
 
-def _decode_coverage_wanted(body: bytes) -> CoverageWanted:
+def _decode_coverage_query(body: bytes) -> CoverageQuery:
     fields = unpack_array(body[1:], 7)
     seq = read_integer(fields[2], 1, SEQ_MAX)
-    return CoverageWanted(
+    return CoverageQuery(
         read_key(fields[0]),
         read_epoch(fields[1]),
         seq,
@@ -351,14 +351,14 @@ def _decode_coverage_wanted(body: bytes) -> CoverageWanted:
     )
 
 
-def _decode_coverage(body: bytes) -> Coverage:
+def _decode_coverage_reply(body: bytes) -> CoverageReply:
     fields = unpack_array(body[1:], 6)
-    return Coverage(
+    return CoverageReply(
         read_key(fields[0]),
         read_epoch(fields[1]),
         read_integer(fields[2], 1, SEQ_MAX),
         read_integer(fields[3], 1, COVERAGE_ROUND_MAX),
-        _begins(fields[4], 0),
+        _read_key_prefixes(fields[4], 0),
         read_flag(fields[5]),
     )
 
@@ -370,46 +370,46 @@ def _decode_behind(body: bytes) -> Behind:
         read_epoch(fields[1]),
         read_integer(fields[2], 1, SEQ_MAX),
         read_integer(fields[3], 1, COVERAGE_ROUND_MAX),
-        _begins(fields[4], 1),
+        _read_key_prefixes(fields[4], 1),
     )
 
 
-def _begins(value: object, count_min: int) -> bytes:
+def _read_key_prefixes(value: object, count_min: int) -> bytes:
     """Read at least `count_min` concatenated 8-byte member key prefixes."""
     keys = read_bytes(value, 8 * count_min, 8 * COVERAGE_KEYS_MAX)
     if len(keys) % 8:
-        raise WireError("the begin of a member key is cut short")
+        raise WireError("truncated member key prefix")
     return keys
 
 
-def _decode_rows(body: bytes) -> Rows:
+def _decode_member_entries(body: bytes) -> MemberEntries:
     fields = unpack_array(body[1:], 3)
-    entries: list[Row] = []
+    entries: list[MemberEntry] = []
     for item in read_array(fields[1], ITEMS_MAX):
         entry = read_array(item, 16)
         if len(entry) < 4:
-            raise WireError("a member row lacks fields")
+            raise WireError("member entry has too few fields")
         state = read_state(entry[3])
         incarnation = read_integer(entry[2], 0, INCARNATION_MAX)
-        entries.append(Row(read_key(entry[0]), read_epoch(entry[1]), incarnation, state))
-    return Rows(tuple(read_bytes(fields[0], 0, 256)), tuple(entries), read_flag(fields[2]))
+        entries.append(MemberEntry(read_key(entry[0]), read_epoch(entry[1]), incarnation, state))
+    return MemberEntries(tuple(read_bytes(fields[0], 0, 256)), tuple(entries), read_flag(fields[2]))
 
 
-def _decode_records_wanted(body: bytes) -> RecordsWanted:
+def _decode_records_request(body: bytes) -> RecordsRequest:
     if len(body) % 16 != 1 or not 17 <= len(body) <= 1 + 16 * ITEMS_MAX:
-        raise WireError("wanted records are not a list of member keys")
-    return RecordsWanted(tuple(MemberKey(body[i : i + 16]) for i in range(1, len(body), 16)))
+        raise WireError("malformed key list in RecordsRequest")
+    return RecordsRequest(tuple(MemberKey(body[i : i + 16]) for i in range(1, len(body), 16)))
 
 
 def _decode_records(body: bytes) -> Records:
     if len(body) > RECORDS_FRAME_BYTES_MAX:
-        raise WireError("a frame of records is too long")
+        raise WireError("Records frame is too large")
     fields = unpack_array(body[1:], 3)
     records = tuple(
         parse_record(read_bytes(item, 1, RECORD_BYTES_MAX)) for item in read_array(fields[0], 256)
     )
     addresses = tuple(read_text(item, ADDRESS_BYTES_MAX) for item in read_array(fields[2], 16))
-    return Records(records, read_facts(fields[1], ITEMS_MAX), addresses)
+    return Records(records, read_updates(fields[1], ITEMS_MAX), addresses)
 
 
 _DIRECT_KIND_MAX = max(DirectKind)
@@ -417,7 +417,7 @@ _DIRECT_KIND_MAX = max(DirectKind)
 
 def _decode_direct(body: bytes) -> Direct:
     if len(body) < 3 or body[1] > _DIRECT_KIND_MAX:
-        raise WireError("not a direct message")
+        raise WireError("malformed Direct frame")
     seq, offset = pull_varint(body, 2)
     kind = DirectKind(body[1])
     payload = body[offset:]
@@ -427,7 +427,7 @@ def _decode_direct(body: bytes) -> Direct:
 
 def _decode_piece(body: bytes) -> Piece:
     if len(body) < 2 or body[1] > 1:
-        raise WireError("a piece of neither a call nor a reply")
+        raise WireError("invalid call/reply flag in Piece")
     seq, index_offset = pull_varint(body, 2)
     index, offset = pull_varint(body, index_offset)
     return Piece(body[1] == 1, seq, index, read_bytes(body[offset:], 1, PIECE_BYTES))
@@ -453,27 +453,27 @@ def _decode_hello(body: bytes) -> Hello:
     )
 
 
-_DECODERS: dict[int, Callable[[bytes], Message]] = {
+_DECODERS: dict[int, Callable[[bytes], Frame]] = {
     _HELLO: _decode_hello,
     _CREDIT: _decode_credit,
-    _WANTED: _decode_wanted,
-    _FACTS: _decode_facts,
+    _LINK_WANTED: _decode_link_wanted,
+    _STATE_UPDATES: _decode_state_updates,
     _GOODBYE: _decode_goodbye,
-    _CERTIFICATES_WANTED: _decode_certificates_wanted,
+    _CERTIFICATES_REQUEST: _decode_certificates_request,
     _CERTIFICATES: _decode_certificates,
     _UNDIALABLE: _decode_undialable,
     _GRAFT: _decode_graft,
     _PRUNE: _decode_prune,
-    _REFUSED: _decode_refused,
+    _GRAFT_REFUSED: _decode_graft_refused,
     GOSSIP_TYPE: _decode_gossip,
     REPAIR_TYPE: _decode_repair,
-    _BUCKETS: _decode_buckets,
+    _BUCKET_HASHES: _decode_bucket_hashes,
     _DIGEST_HASHES: _decode_digest_hashes,
-    _COVERAGE_WANTED: _decode_coverage_wanted,
-    _COVERAGE: _decode_coverage,
+    _COVERAGE_QUERY: _decode_coverage_query,
+    _COVERAGE_REPLY: _decode_coverage_reply,
     _BEHIND: _decode_behind,
-    _ROWS: _decode_rows,
-    _RECORDS_WANTED: _decode_records_wanted,
+    _MEMBER_ENTRIES: _decode_member_entries,
+    _RECORDS_REQUEST: _decode_records_request,
     _RECORDS: _decode_records,
     _DIRECT: _decode_direct,
     CHUNK_TYPE: _decode_chunk,

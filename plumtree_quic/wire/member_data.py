@@ -39,17 +39,19 @@ def read_data(packed: bytes) -> dict[str, Any]:
     if not packed:
         return {}
     try:
-        data = json.loads(packed.decode(), parse_constant=_refuse, parse_float=_finite)
+        data = json.loads(
+            packed.decode(), parse_constant=_reject_constant, parse_float=_parse_finite
+        )
     except (ValueError, RecursionError):
         return {}
     return data if isinstance(data, dict) else {}
 
 
-def _refuse(name: str) -> NoReturn:
+def _reject_constant(name: str) -> NoReturn:
     # Python accepts NaN and Infinity, but they are not valid JSON and browsers reject them.
     raise ValueError(f"{name} is not valid JSON")
 
 
-def _finite(text: str) -> float:
+def _parse_finite(text: str) -> float:
     number = float(text)
-    return number if math.isfinite(number) else _refuse(text)
+    return number if math.isfinite(number) else _reject_constant(text)

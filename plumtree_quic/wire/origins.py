@@ -11,11 +11,11 @@ from plumtree_quic.messages import (
     Announcement,
     Chunk,
     Digest,
-    DigestRow,
+    DigestEntry,
+    Frame,
     Gossip,
     IHave,
     Lane,
-    Message,
     Range,
     Repair,
 )
@@ -29,10 +29,17 @@ from plumtree_quic.wire.frames import (
     decode,
     encode,
 )
-from plumtree_quic.wire.values import ITEMS_MAX, SEQ_MAX, TWO_BYTES, pull_varint, read_epoch, varint
+from plumtree_quic.wire.values import (
+    ITEMS_MAX,
+    SEQ_MAX,
+    VARINT_2_BYTE_MIN,
+    pull_varint,
+    read_epoch,
+    varint,
+)
 
 ORIGINS_PER_LINK_MAX = 16_384
-_DEFINE, _FORGET, _FIRST_INDEX = 0, 1, 2
+_DEFINE, _RESET, _FIRST_INDEX = 0, 1, 2
 
 
 class LinkEncoder:
@@ -42,7 +49,7 @@ class LinkEncoder:
         self._ihave: dict[tuple[MemberKey, int], int] = {}
         self._sync: dict[tuple[MemberKey, int], int] = {}
 
-    def encode(self, frame: Message) -> tuple[bytes, ...]:
+    def encode(self, frame: Frame) -> tuple[bytes, ...]:
         """Return the frame body in parts, to avoid copying a bundle."""
         match frame:
             case IHave(announcements):
@@ -83,7 +90,7 @@ def _push_origin(
         return
     if len(table) >= ORIGINS_PER_LINK_MAX:
         table.clear()
-        out.append(_FORGET)
+        out.append(_RESET)
     table[(origin, epoch)] = len(table)
     out.append(_DEFINE)
     out += origin + epoch.to_bytes(6, "big")
@@ -96,7 +103,7 @@ class LinkDecoder:
         self._ihave: list[tuple[MemberKey, int]] = []
         self._sync: list[tuple[MemberKey, int]] = []
 
-    def decode(self, lane: Lane, body: bytes) -> Message:
+    def decode(self, lane: Lane, body: bytes) -> Frame:
         """Decode the body of a frame that arrived on `lane`. Raises only WireError."""
         if body:
             if body[0] == IHAVE_TYPE and lane is Lane.IHAVE:
@@ -117,7 +124,7 @@ class LinkDecoder:
             else:
                 extra, offset = pull_varint(body, offset)
             if first < 1 or first + extra > SEQ_MAX or offset >= size:
-                raise WireError("an announcement is out of range or cut off")
+                raise WireError("announcement is out of range or truncated")
             announcements.append(Announcement(origin, epoch, first, first + extra, body[offset]))
             offset += 1
             if len(announcements) > ITEMS_MAX:
@@ -126,17 +133,17 @@ class LinkDecoder:
 
     def _decode_digest(self, body: bytes) -> Digest:
         if len(body) < 2:
-            raise WireError("a digest ends before its flags")
+            raise WireError("truncated digest")
         flags = body[1]
         if flags & 2:
             raise WireError("a digest has an unknown flag")
-        entries: list[DigestRow] = []
+        entries: list[DigestEntry] = []
         offset = 2
         while offset < len(body):
             origin, epoch, offset = _pull_origin(body, offset, self._sync)
             count, offset = pull_varint(body, offset)
             if count > ITEMS_MAX or len(entries) >= ITEMS_MAX:
-                raise WireError("too many rows or ranges in a digest")
+                raise WireError("too many entries or ranges in a digest")
             held: list[Range] = []
             last = 0
             for _ in range(count):
@@ -145,32 +152,32 @@ class LinkDecoder:
                 first = last + skip
                 last = first + extra
                 if skip < 1 or last > SEQ_MAX:
-                    raise WireError("a digest's ranges do not ascend")
+                    raise WireError("digest ranges are not ascending")
                 held.append((first, last))
-            entries.append(DigestRow(origin, epoch, tuple(held)))
+            entries.append(DigestEntry(origin, epoch, tuple(held)))
         return Digest(tuple(entries), bool(flags & 1), bool(flags & 4), flags >> 3)
 
 
 def _pull_origin(
     body: bytes, offset: int, table: list[tuple[MemberKey, int]]
 ) -> tuple[MemberKey, int, int]:
-    code = body[offset] if offset < len(body) else TWO_BYTES
-    if code < TWO_BYTES:
+    code = body[offset] if offset < len(body) else VARINT_2_BYTE_MIN
+    if code < VARINT_2_BYTE_MIN:
         # Fast path: decode a one-byte varint inline.
         offset += 1
     else:
         code, offset = pull_varint(body, offset)
-    if code == _FORGET:
+    if code == _RESET:
         table.clear()
         code, offset = pull_varint(body, offset)
     if code >= _FIRST_INDEX:
         try:
             origin, epoch = table[code - _FIRST_INDEX]
         except IndexError:
-            raise WireError("an origin's index was never defined")
+            raise WireError("undefined origin index")
         return origin, epoch, offset
     if code != _DEFINE or offset + 22 > len(body) or len(table) >= ORIGINS_PER_LINK_MAX:
-        raise WireError("an origin is not defined as it should be")
+        raise WireError("invalid origin definition")
     origin = MemberKey(body[offset : offset + 16])
     epoch = read_epoch(int.from_bytes(body[offset + 16 : offset + 22], "big"))
     table.append((origin, epoch))

@@ -13,7 +13,7 @@ from plumtree_quic.ids import (
     NodeId,
     check_instance_name,
 )
-from plumtree_quic.messages import Fact, MemberState, Record, SignatureAlgorithm
+from plumtree_quic.messages import MemberState, Record, SignatureAlgorithm, StateUpdate
 from plumtree_quic.wire.calls import HANDLERS_BYTES_MAX
 from plumtree_quic.wire.values import (
     INCARNATION_MAX,
@@ -33,7 +33,7 @@ from plumtree_quic.wire.values import (
 # Two must fit in a Hello: the sender's record and its copy of the receiver's.
 RECORD_BYTES_MAX = 8_000
 # Version 1.1 accepts 640 bytes, and is never sent updates whose signer has an instance name.
-FACT_BYTES_MAX = 640 + 1 + INSTANCE_BYTES_MAX
+UPDATE_BYTES_MAX = 640 + 1 + INSTANCE_BYTES_MAX
 META_BYTES_MAX = 512
 POLICY_DIGEST_BYTES = 8
 ADDRESSES_MAX = 8
@@ -43,8 +43,8 @@ CERTIFICATE_BYTES_MAX = 4_096
 
 # Every neighbor sends the same records and updates, so parse results are cached. With at most 8,000
 # bytes per record and 704 per update, these counts also bound the memory.
-RECORDS_KEPT = 1_024
-FACTS_KEPT = 4_096
+RECORD_CACHE_SIZE = 1_024
+UPDATE_CACHE_SIZE = 4_096
 _ALGORITHM_MAX = max(SignatureAlgorithm)
 _STATE_MAX = max(MemberState)
 
@@ -63,7 +63,7 @@ Sign = Callable[[bytes, bytes], bytes]
 """Returns the signature of (header, body), which is empty if signing is disabled."""
 
 
-class Signed(TypedDict, total=False):
+class SigningArgs(TypedDict, total=False):
     """The signing arguments of the `build_` functions."""
 
     algorithm: SignatureAlgorithm
@@ -178,7 +178,7 @@ def build_record(
         )
 
 
-@lru_cache(maxsize=RECORDS_KEPT)
+@lru_cache(maxsize=RECORD_CACHE_SIZE)
 def parse_record(raw: bytes) -> Record:
     """Decode and validate a record, except for its signature. Raises WireError."""
     fields, signature, span = _pull_signed(raw, RECORD_BYTES_MAX, 11)
@@ -222,7 +222,7 @@ def pack_record(record: Record | None) -> bytes:
     return record.raw if record is not None else b""
 
 
-def build_fact(
+def build_update(
     *,
     subject: MemberKey,
     epoch: int,
@@ -234,24 +234,24 @@ def build_fact(
     key_id: bytes = b"",
     signed_at: int = 0,
     sign: Sign = no_signature,
-) -> Fact:
+) -> StateUpdate:
     """Build and sign a state update. `instance` is the signer's instance name."""
     fields = (subject, epoch, incarnation, int(state), signer, int(algorithm), key_id, signed_at)
     signed = pack((*fields, instance) if instance else fields)
-    return _parse_fact(pack((signed, sign(signed, b""))))
+    return _parse_update(pack((signed, sign(signed, b""))))
 
 
-def _parse_fact(raw: object) -> Fact:
-    return _parse_fact_bytes(read_bytes(raw, 1, FACT_BYTES_MAX))
+def _parse_update(raw: object) -> StateUpdate:
+    return _parse_update_bytes(read_bytes(raw, 1, UPDATE_BYTES_MAX))
 
 
-@lru_cache(maxsize=FACTS_KEPT)
-def _parse_fact_bytes(blob: bytes) -> Fact:
-    fields, signature, span = _pull_signed(blob, FACT_BYTES_MAX, 8)
+@lru_cache(maxsize=UPDATE_CACHE_SIZE)
+def _parse_update_bytes(blob: bytes) -> StateUpdate:
+    fields, signature, span = _pull_signed(blob, UPDATE_BYTES_MAX, 8)
     state = read_state(fields[3])
     if state is MemberState.DEAD:
-        raise WireError("no member may declare another one dead; each node concludes it by itself")
-    return Fact(
+        raise WireError("DEAD is not allowed in a state update")
+    return StateUpdate(
         subject=read_key(fields[0]),
         epoch=read_epoch(fields[1]),
         incarnation=read_integer(fields[2], 0, INCARNATION_MAX),
@@ -267,6 +267,6 @@ def _parse_fact_bytes(blob: bytes) -> Fact:
     )
 
 
-def read_facts(value: object, high: int) -> tuple[Fact, ...]:
+def read_updates(value: object, high: int) -> tuple[StateUpdate, ...]:
     """Read an array of at most `high` state updates."""
-    return tuple(_parse_fact(item) for item in read_array(value, high))
+    return tuple(_parse_update(item) for item in read_array(value, high))

@@ -8,7 +8,7 @@ from plumtree_quic.messages import Bundle
 # by the index of its message (2 bytes).
 TRACE_BYTES = 25
 TRACE_SAMPLED = 0x01
-_TRACE_ROW_BYTES = 2 + TRACE_BYTES
+_TRACE_ENTRY_BYTES = 2 + TRACE_BYTES
 
 
 # W3C Trace Context, section 3.2. Fields that later versions add after the flags are ignored.
@@ -23,17 +23,17 @@ def read_traces(packed: object, count: int) -> bytes:
 
     A malformed field is dropped instead of rejected, since traces are only a debugging aid.
     """
-    if type(packed) is not bytes or len(packed) % _TRACE_ROW_BYTES:
+    if type(packed) is not bytes or len(packed) % _TRACE_ENTRY_BYTES:
         return b""
-    return packed if len(packed) <= count * _TRACE_ROW_BYTES else b""
+    return packed if len(packed) <= count * _TRACE_ENTRY_BYTES else b""
 
 
 def traces_of(bundle: Bundle) -> dict[int, bytes]:
     """Return the trace contexts of a bundle's messages, by sequence number."""
     contexts: dict[int, bytes] = {}
-    for offset in range(0, len(bundle.traces), _TRACE_ROW_BYTES):
+    for offset in range(0, len(bundle.traces), _TRACE_ENTRY_BYTES):
         index = int.from_bytes(bundle.traces[offset : offset + 2], "big")
-        context = bundle.traces[offset + 2 : offset + _TRACE_ROW_BYTES]
+        context = bundle.traces[offset + 2 : offset + _TRACE_ENTRY_BYTES]
         is_valid = context[:16] != _NO_TRACE_ID and context[16:24] != _NO_SPAN_ID
         if is_valid and index < bundle.count:
             contexts[bundle.first + index] = context
@@ -42,7 +42,7 @@ def traces_of(bundle: Bundle) -> dict[int, bytes]:
 
 def is_sampled(bundle: Bundle) -> bool:
     """Whether any message of the bundle belongs to a sampled trace."""
-    for flags in bundle.traces[_TRACE_ROW_BYTES - 1 :: _TRACE_ROW_BYTES]:
+    for flags in bundle.traces[_TRACE_ENTRY_BYTES - 1 :: _TRACE_ENTRY_BYTES]:
         if flags & TRACE_SAMPLED:
             return True
     return False

@@ -32,14 +32,14 @@ MILLISECONDS_MAX = (1 << 48) - 1
 
 
 # The smallest number whose varint takes two bytes.
-TWO_BYTES = 0x40
-_SMALL = tuple(bytes((value,)) for value in range(TWO_BYTES))
+VARINT_2_BYTE_MIN = 0x40
+_ONE_BYTE_VARINTS = tuple(bytes((value,)) for value in range(VARINT_2_BYTE_MIN))
 
 
 def varint(value: int) -> bytes:
     """Encode 0 <= value < 2**62 (RFC 9000, section 16)."""
-    if 0 <= value < TWO_BYTES:
-        return _SMALL[value]
+    if 0 <= value < VARINT_2_BYTE_MIN:
+        return _ONE_BYTE_VARINTS[value]
     if value < 0x4000:
         return (value | 0x4000).to_bytes(2, "big")
     if value < 0x4000_0000:
@@ -52,13 +52,13 @@ def pull_varint(data: bytes, offset: int) -> tuple[int, int]:
     try:
         first = data[offset]
     except IndexError:
-        raise WireError("frame ends inside a number")
-    if first < TWO_BYTES:
+        raise WireError("truncated varint")
+    if first < VARINT_2_BYTE_MIN:
         return first, offset + 1
     size = 1 << (first >> 6)
     end = offset + size
     if end > len(data):
-        raise WireError("frame ends inside a number")
+        raise WireError("truncated varint")
     return int.from_bytes(data[offset:end], "big") & ((1 << (8 * size - 2)) - 1), end
 
 
@@ -68,13 +68,13 @@ def pack(value: object) -> bytes:
     return packed
 
 
-def _refuse_map(_pairs: object) -> object:
-    raise WireError("a map where none is allowed")
+def _reject_map(_pairs: object) -> object:
+    raise WireError("msgpack maps are not allowed")
 
 
-def _refuse_extension(_code: int, _data: bytes) -> object:
+def _reject_extension(_code: int, _data: bytes) -> object:
     # `max_ext_len=0` still allows an empty extension.
-    raise WireError("an extension where none is allowed")
+    raise WireError("msgpack extensions are not allowed")
 
 
 def unpack_array(data: bytes, fields_min: int) -> tuple[Any, ...]:
@@ -85,8 +85,8 @@ def unpack_array(data: bytes, fields_min: int) -> tuple[Any, ...]:
             use_list=False,
             raw=False,
             strict_map_key=True,
-            object_pairs_hook=_refuse_map,
-            ext_hook=_refuse_extension,
+            object_pairs_hook=_reject_map,
+            ext_hook=_reject_extension,
             max_array_len=ITEMS_MAX,
             max_map_len=0,
             max_ext_len=0,
@@ -151,7 +151,7 @@ def read_array(value: object, high: int) -> tuple[Any, ...]:
 def read_text(value: object, bytes_max: int) -> str:
     """Read a string of at most `bytes_max` bytes without control characters."""
     if type(value) is not str:
-        raise WireError("a text is of the wrong type")
+        raise WireError("expected a string")
     try:
         return check_text(value, bytes_max)
     except ConfigError as error:

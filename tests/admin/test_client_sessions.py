@@ -13,7 +13,7 @@ from plumtree_quic.admin import client_quota as budget
 from plumtree_quic.admin import client_sessions as programs
 from plumtree_quic.admin import permissions as rights
 from plumtree_quic.admin.control_server import ControlServer
-from plumtree_quic.client.frames import LINE_BYTES_MAX, FrameReader, pack, socket_of
+from plumtree_quic.client.frames import HEADER_BYTES_MAX, FrameReader, control_socket_path, pack
 from tests.rigs import inside, nodes
 from tests.rigs.clients import serving
 from tests.rigs.waiting import WAIT_S, until
@@ -33,7 +33,7 @@ async def node(pki, tmp_path):
 @contextlib.asynccontextmanager
 async def program(state_dir):
     """A program that has said its version, and does as the test likes."""
-    reader, writer = await asyncio.open_unix_connection(str(socket_of(state_dir)))
+    reader, writer = await asyncio.open_unix_connection(str(control_socket_path(state_dir)))
     writer.write(pack({"version": 1}))
     frames = FrameReader(reader, 65_536)
     assert (await frames.next())[0]["version"] == 1
@@ -53,7 +53,7 @@ async def is_ended(frames):
     "frame",
     [
         b"\xff\xff\xff\xff",
-        (LINE_BYTES_MAX + 65_537).to_bytes(4, "big"),
+        (HEADER_BYTES_MAX + 65_537).to_bytes(4, "big"),
         b"\0\0\0\0",
         b"\0\0\0\x02{}",
         b"\0\0\0\x03{]\n",
@@ -114,7 +114,7 @@ async def test_literal_topics_alone_are_not_all_topics(node, tmp_path):
 
 
 async def test_a_program_of_another_version_is_told_ours(node, tmp_path):
-    reader, writer = await asyncio.open_unix_connection(str(socket_of(tmp_path)))
+    reader, writer = await asyncio.open_unix_connection(str(control_socket_path(tmp_path)))
     frames = FrameReader(reader, 0)
     writer.write(pack({"version": 2}))
     assert (await frames.next())[0]["version"] == 1
@@ -134,7 +134,7 @@ async def is_refused(writer):
 
 async def test_a_subscriber_that_never_reads_loses_its_connection(node, tmp_path, monkeypatch):
     monkeypatch.setattr(programs, "MESSAGES_MAX", 10)
-    monkeypatch.setattr(forwarding, "_LOOK_S", 0.01)
+    monkeypatch.setattr(forwarding, "_POLL_INTERVAL_S", 0.01)
     async with AsyncClient(tmp_path) as other, program(tmp_path) as (frames, writer):
         writer.write(pack({"number": 1, "op": "subscribe", "topics": ["large"]}))
         assert (await frames.next())[0] == {"number": 1, "answer": {}}
@@ -158,7 +158,7 @@ async def test_a_program_that_reads_no_replies_loses_its_connection(node, tmp_pa
 
 
 async def test_a_program_cannot_hold_memory_by_announcing_a_frame(pki, tmp_path, monkeypatch):
-    monkeypatch.setattr(programs, "seconds_for", lambda _size: 0.01)
+    monkeypatch.setattr(programs, "upload_timeout", lambda _size: 0.01)
     config = PlumtreeConfig.lan(max_message_size=10_000_000)
     async with (
         serving(pki, tmp_path, config=config),
@@ -175,19 +175,19 @@ async def test_a_program_cannot_hold_memory_by_announcing_a_frame(pki, tmp_path,
 
 
 async def test_large_calls_wait_for_memory_in_order():
-    shared = budget.Budget(1)
-    size = shared._left // 2
-    await shared.take(size)
-    takes = [asyncio.create_task(shared.take(each)) for each in (2 * size, size, size)]
+    shared = budget.MemoryBudget(1)
+    size = shared._available // 2
+    await shared.acquire(size)
+    takes = [asyncio.create_task(shared.acquire(each)) for each in (2 * size, size, size)]
     await asyncio.sleep(0)
     assert not any(each.done() for each in takes)
     takes[0].cancel()
     await takes[1]
     assert not takes[2].done()
-    shared.give_back(size)
+    shared.release(size)
     await takes[2]
-    shared.give_back(2 * size)
-    assert shared._left == 2 * size
+    shared.release(2 * size)
+    assert shared._available == 2 * size
 
 
 async def test_a_flood_of_calls_whose_answers_nobody_reads_waits_in_the_socket(node, tmp_path):
@@ -217,17 +217,17 @@ async def test_a_subscription_ends_when_it_is_cancelled_or_its_program_goes(node
 
 
 async def test_another_user_cannot_use_the_node(node, tmp_path, monkeypatch):
-    stranger = rights.Peer(os.getuid() + 1, frozenset())
-    monkeypatch.setattr(rights, "peer_of", lambda _connection: stranger)
-    reader, writer = await asyncio.open_unix_connection(str(socket_of(tmp_path)))
+    stranger = rights.PeerUser(os.getuid() + 1, frozenset())
+    monkeypatch.setattr(rights, "get_peer_user", lambda _connection: stranger)
+    reader, writer = await asyncio.open_unix_connection(str(control_socket_path(tmp_path)))
     assert await reader.read() == b""
     writer.close()
 
 
 async def test_only_so_many_programs_are_served(node, tmp_path, monkeypatch, caplog):
-    monkeypatch.setattr(programs, "PROGRAMS_MAX", 1)
+    monkeypatch.setattr(programs, "CLIENTS_MAX", 1)
     async with program(tmp_path):
-        reader, writer = await asyncio.open_unix_connection(str(socket_of(tmp_path)))
+        reader, writer = await asyncio.open_unix_connection(str(control_socket_path(tmp_path)))
         assert await reader.read() == b""
         writer.close()
     assert "another one was refused" in caplog.text
@@ -282,7 +282,7 @@ async def test_a_stopping_node_waits_for_all_acks(pki, tmp_path):
     async with nodes.node(pki, store=MemoryStore()) as node, AsyncClient(tmp_path) as client:
         control = ControlServer(node, tmp_path)
         await control.start()
-        finish = control._programs.finish
+        finish = control._clients.drain
         async with client.subscribe("a", ack="manual") as messages:
             await node.broadcast_many([b"1", b"2"], "a")
             first, second = await anext(messages), await anext(messages)

@@ -10,7 +10,13 @@ import threading
 import pytest
 
 from plumtree_quic.admin import control_client as client
-from plumtree_quic.admin.control_client import NodeFrozen, ask, check_condition, leave, stream
+from plumtree_quic.admin.control_client import (
+    NodeFrozen,
+    check_condition,
+    leave,
+    send_request,
+    stream,
+)
 from plumtree_quic.errors import ConfigError, LinkError
 
 LISTENS = """
@@ -26,7 +32,7 @@ sys.stdin.read()
 @pytest.fixture
 def silent(tmp_path, monkeypatch):
     """A process that has the socket of a node and never answers."""
-    monkeypatch.setattr(client, "SIGN_S", 0.05)
+    monkeypatch.setattr(client, "PING_TIMEOUT_S", 0.05)
     path = tmp_path / "admin.sock"
     command = [sys.executable, "-c", LISTENS, str(path)]
     with subprocess.Popen(command, stdin=subprocess.PIPE, stdout=subprocess.PIPE) as process:
@@ -38,7 +44,11 @@ def silent(tmp_path, monkeypatch):
 
 @pytest.mark.parametrize(
     "question",
-    [lambda path: ask(path, {"op": "status"}), leave, lambda path: next(stream(path, None))],
+    [
+        lambda path: send_request(path, {"op": "status"}),
+        leave,
+        lambda path: next(stream(path, None)),
+    ],
     ids=["ask", "leave", "subscribe"],
 )
 def test_a_process_that_does_not_answer_is_named_with_what_shows_why(silent, question):
@@ -55,18 +65,18 @@ def test_a_process_that_was_stopped_is_told_apart(silent):
     os.kill(pid, signal.SIGSTOP)
     os.waitid(os.P_PID, pid, os.WSTOPPED | os.WNOWAIT)
     with pytest.raises(NodeFrozen, match=f"it is stopped.*kill -CONT {pid}") as said:
-        ask(path, {"op": "status"})
+        send_request(path, {"op": "status"})
     assert said.value.is_stopped
 
 
 def test_a_node_that_was_killed_has_not_just_never_run(tmp_path):
     path = tmp_path / "admin.sock"
     with pytest.raises(LinkError, match="start one with"):
-        ask(path, {"op": "status"})
+        send_request(path, {"op": "status"})
     with socket.socket(socket.AF_UNIX) as former:
         former.bind(str(path))
     with pytest.raises(LinkError, match="was killed, or crashed"):
-        ask(path, {"op": "status"})
+        send_request(path, {"op": "status"})
 
 
 def test_a_node_of_an_older_version_is_answered_by(tmp_path):
@@ -86,7 +96,7 @@ def test_a_node_of_an_older_version_is_answered_by(tmp_path):
         listening.listen()
         thread = threading.Thread(target=answer, args=(listening,))
         thread.start()
-        assert ask(path, {"op": "status"}) == {"node_id": "a"}
+        assert send_request(path, {"op": "status"}) == {"node_id": "a"}
         thread.join()
 
 
@@ -108,9 +118,9 @@ def test_without_an_answer_the_directories_of_other_workers_are_named(tmp_path, 
         with socket.socket(socket.AF_UNIX) as gone:
             gone.bind(str(path))
     with pytest.raises(LinkError, match="no node answers") as alone:
-        ask(path, {"op": "status"})
+        send_request(path, {"op": "status"})
     assert "there are nodes" not in str(alone.value)
     (tmp_path / "7947").mkdir()
     (tmp_path / "7947" / "admin.sock").touch()
     with pytest.raises(LinkError, match=f"; there are nodes in {tmp_path}/7947$"):
-        ask(path, {"op": "status"})
+        send_request(path, {"op": "status"})

@@ -12,7 +12,7 @@ import pytest
 
 from plumtree_quic import ConfigError, LinkError, PlumtreeError
 from plumtree_quic.admin import permissions as rights
-from plumtree_quic.admin.control_client import ask, socket_path, stream
+from plumtree_quic.admin.control_client import send_request, socket_path, stream
 from plumtree_quic.admin.control_server import ControlServer
 from plumtree_quic.ids import member_key
 from plumtree_quic.node import Message
@@ -44,7 +44,7 @@ def path(control, tmp_path):
 
 async def tell(path, request, payload=b""):
     """What the node answers."""
-    return await asyncio.to_thread(ask, path, request, payload)
+    return await asyncio.to_thread(send_request, path, request, payload)
 
 
 @contextlib.asynccontextmanager
@@ -155,8 +155,8 @@ async def test_a_socket_that_a_killed_node_left_behind_is_replaced(node, control
 
 
 async def test_another_users_connection_is_closed_unanswered(path, monkeypatch):
-    stranger = rights.Peer(os.getuid() + 1, frozenset())
-    monkeypatch.setattr(rights, "peer_of", lambda _connection: stranger)
+    stranger = rights.PeerUser(os.getuid() + 1, frozenset())
+    monkeypatch.setattr(rights, "get_peer_user", lambda _connection: stranger)
     with pytest.raises(LinkError, match="closed"):
         await tell(path, {"op": "status"})
 
@@ -168,7 +168,7 @@ async def test_a_subscription_streams_messages_and_gaps(node, path):
     (reader,) = inside.readers(node)
     message = Message(node.id, 1, 3, "t", b"hi", 1, 0.0)
     made = build_bundle(origin=member_key(node.id), epoch=1, first=3, messages=[("t", b"hi")])
-    reader.take(Kept(0, made, 1, node.id), [message], 0.0)
+    reader.deliver(Kept(0, made, 1, node.id), [message], 0.0)
     reader.close()
     gap, got = await asyncio.wait_for(reading, WAIT_S)
     assert gap == {"gap": {"origin": node.id, "epoch": 1, "first": 1, "last": 2}}
@@ -180,11 +180,11 @@ async def test_a_subscription_through_the_socket_takes_patterns(node, path):
     reading = asyncio.create_task(asyncio.to_thread(lambda: [next(streamed), next(streamed)]))
     await until(lambda: [*inside.readers(node)])
     (reader,) = inside.readers(node)
-    assert [reader.wants(topic) for topic in ("a.b", "b", "c")] == [True, True, False]
+    assert [reader.matches(topic) for topic in ("a.b", "b", "c")] == [True, True, False]
     made = [
         Message(node.id, 1, at, topic, b"", 1, 0.0) for at, topic in enumerate(("b", "c", "a.b"))
     ]
-    reader.take(None, made, 0.0)
+    reader.deliver(None, made, 0.0)
     assert [each["topic"] for each in await asyncio.wait_for(reading, WAIT_S)] == ["b", "a.b"]
 
 
@@ -196,7 +196,7 @@ async def test_the_socket_of_another_user_says_so(tmp_path, monkeypatch):
     socket_path(tmp_path).touch(mode=0o600)
     monkeypatch.setattr(socket.socket, "connect", refuse)
     with pytest.raises(LinkError, match=r"is for the user .* alone: start it with --socket-group"):
-        ask(socket_path(tmp_path), {"op": "status"})
+        send_request(socket_path(tmp_path), {"op": "status"})
 
 
 def test_a_path_too_long_for_a_unix_socket_is_named():

@@ -8,7 +8,7 @@ from plumtree_quic import MemberState, Node
 from plumtree_quic.admin.dashboard import DETAIL_CHARACTERS_MAX, MEMBERS_MAX, Recorder, view
 from plumtree_quic.ids import NodeId
 from plumtree_quic.node import Branch, Member, Peer
-from plumtree_quic.proto.effects import FellBehind, LeftBehind
+from plumtree_quic.proto.effects import FellBehind, MemberLagging
 from tests.rigs import inside
 from tests.rigs.nodes import node, quic
 from tests.rigs.waiting import until
@@ -65,7 +65,7 @@ async def test_a_security_event_is_a_sentence_and_cut_details_say_that_they_are_
     a, recorder = recorded
     for issuer in ("CN=a", "CN=" + "b" * 290):
         fields = {"address": "x:1", "issuer": issuer}
-        inside.events(a).tell_security("handshake.rejected", fields)
+        inside.events(a).emit_security("handshake.rejected", fields)
     await until(lambda: len(recorder.events()) == 2)
     long, short = recorder.events()
     assert short["what"] == "a handshake failed, because this node rejected the peer"
@@ -76,7 +76,7 @@ async def test_a_security_event_is_a_sentence_and_cut_details_say_that_they_are_
 
 async def test_the_page_tells_who_is_too_slow_for_whom(recorded):
     a, recorder = recorded
-    for fact in (LeftBehind(NodeId("spiffe://test/b")), FellBehind(NodeId("spiffe://test/c"))):
+    for fact in (MemberLagging(NodeId("spiffe://test/b")), FellBehind(NodeId("spiffe://test/c"))):
         inside.tell(a, fact)
     await until(lambda: len(recorder.events()) == 2)
     assert [(each["who"], each["what"]) for each in recorder.events()] == [

@@ -6,7 +6,7 @@ import os
 import pytest
 
 from plumtree_quic.admin.control_server import StateDirInUse
-from plumtree_quic.admin.exits import CONFLICT, FAILED, WRONG, exit_status
+from plumtree_quic.admin.exits import CONFLICT, FAILED, MISCONFIGURED, exit_status
 from plumtree_quic.errors import (
     ConfigError,
     CredentialsError,
@@ -35,17 +35,17 @@ def caused_by(number, kind=ConfigError):
     [
         (LinkError("the port is taken"), FAILED),
         (StoreError("the disk is full"), FAILED),
-        (StoreDamaged("it is damaged"), WRONG),
+        (StoreDamaged("it is damaged"), MISCONFIGURED),
         (OSError(errno.ENOSPC, "no space"), FAILED),
         (CredentialsError("there is no certificate yet"), FAILED),
         (StateDirInUse("a former process is ending"), FAILED),
         (caused_by(errno.ENOSPC), FAILED),
         (caused_by(errno.EADDRINUSE), FAILED),
         (caused_by(errno.EADDRINUSE, LinkError), FAILED),
-        (caused_by(errno.EACCES), WRONG),
-        (caused_by(errno.EACCES, LinkError), WRONG),
-        (caused_by(errno.ENOTDIR), WRONG),
-        (ConfigError("an unknown setting"), WRONG),
+        (caused_by(errno.EACCES), MISCONFIGURED),
+        (caused_by(errno.EACCES, LinkError), MISCONFIGURED),
+        (caused_by(errno.ENOTDIR), MISCONFIGURED),
+        (ConfigError("an unknown setting"), MISCONFIGURED),
         (IdentityConflict("another process"), CONFLICT),
     ],
 )

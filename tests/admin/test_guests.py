@@ -26,8 +26,8 @@ from plumtree_quic.admin import client_sessions as programs
 from plumtree_quic.admin import permissions as rights
 from plumtree_quic.admin.control_client import socket_path
 from plumtree_quic.admin.control_server import ControlServer
-from plumtree_quic.admin.peercred import NO_ID, Peer
-from plumtree_quic.client.frames import FrameReader, pack, socket_of
+from plumtree_quic.admin.peercred import NO_ID, PeerUser
+from plumtree_quic.client.frames import FrameReader, control_socket_path, pack
 from plumtree_quic.store.contract import READERS_MAX
 from plumtree_quic.store.names import GUEST_USERS_MAX, key_of
 from tests.rigs import nodes, outsiders
@@ -58,7 +58,9 @@ class Host:
                 await self.control.close()
 
     def become(self, uid):
-        self.monkeypatch.setattr(rights, "peer_of", lambda _: Peer(uid, frozenset([GROUP])))
+        self.monkeypatch.setattr(
+            rights, "get_peer_user", lambda _: PeerUser(uid, frozenset([GROUP]))
+        )
 
     @contextlib.asynccontextmanager
     async def client(self, uid):
@@ -70,7 +72,9 @@ class Host:
     @contextlib.asynccontextmanager
     async def raw(self, uid):
         self.become(uid)
-        reader, writer = await asyncio.open_unix_connection(str(socket_of(self.state_dir)))
+        reader, writer = await asyncio.open_unix_connection(
+            str(control_socket_path(self.state_dir))
+        )
         try:
             writer.write(pack({"version": 1}))
             frames = FrameReader(reader, 65_536)
@@ -242,8 +246,8 @@ async def test_unmapped_users_get_no_names(host):
 
 
 async def test_guest_cannot_hold_the_connections_of_others(host, monkeypatch):
-    monkeypatch.setattr(rights, "GUESTS_MAX", 3)
-    monkeypatch.setattr(programs, "PROGRAMS_MAX", 1)
+    monkeypatch.setattr(rights, "GUEST_CONNECTIONS_MAX", 3)
+    monkeypatch.setattr(programs, "CLIENTS_MAX", 1)
     async with host.node(), contextlib.AsyncExitStack() as stack:
         *kept, newest = [await stack.enter_async_context(host.raw(ALICE)) for _ in range(3)]
         kept += [await stack.enter_async_context(host.raw(uid)) for uid in (BOB, OWNER)]
@@ -261,7 +265,7 @@ async def test_guest_cannot_keep_an_uncounted_socket_by_not_reading(host):
         await node.broadcast_many([os.urandom(60_000) for _ in range(40)])
         host.become(ALICE)
         with socket.socket(socket.AF_UNIX) as deaf:
-            deaf.connect(str(socket_of(host.state_dir)))
+            deaf.connect(str(control_socket_path(host.state_dir)))
             deaf.sendall(pack({"version": 1}) + pack({"number": 1, "op": "subscribe", "since": 0}))
             deaf.setblocking(False)
             await until(lambda: unread_bytes(deaf) > 50_000)
@@ -281,7 +285,7 @@ def unread_bytes(connection):
 
 async def test_stalled_uploads_of_a_guest_do_not_hold_up_the_owner(host, monkeypatch):
     size = 8 << 20
-    monkeypatch.setattr(programs, "seconds_for", lambda _size: None)
+    monkeypatch.setattr(programs, "upload_timeout", lambda _size: None)
     config = PlumtreeConfig.lan(max_message_size=size)
     async with host.node(MemoryStore(), config=config), contextlib.AsyncExitStack() as stack:
         for _ in range(9):
@@ -292,10 +296,10 @@ async def test_stalled_uploads_of_a_guest_do_not_hold_up_the_owner(host, monkeyp
 
 
 async def test_budget_survives_a_waiter_that_is_cancelled_as_memory_is_freed():
-    shared = budget.Budget(0)
-    await shared.take(64 << 20)
-    cancelled, waiting = (asyncio.create_task(shared.take(1)) for _ in range(2))
+    shared = budget.MemoryBudget(0)
+    await shared.acquire(64 << 20)
+    cancelled, waiting = (asyncio.create_task(shared.acquire(1)) for _ in range(2))
     await asyncio.sleep(0)
     cancelled.cancel()
-    shared.give_back(1)
+    shared.release(1)
     await asyncio.wait_for(waiting, WAIT_S)

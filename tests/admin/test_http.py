@@ -251,7 +251,7 @@ async def test_a_crowd_is_let_in_a_few_at_a_time_so_that_the_node_has_its_turn(n
     async with asyncio.timeout(WAIT_S):
         while server.connections < len(crowd):
             await asyncio.sleep(0)
-            assert server.connections - before <= http.ACCEPTED_AT_ONCE
+            assert server.connections - before <= http.ACCEPT_BATCH
             before = server.connections
     for each in crowd:
         each.close()
@@ -261,7 +261,7 @@ async def test_a_crowd_is_let_in_a_few_at_a_time_so_that_the_node_has_its_turn(n
 async def test_no_more_connections_stay_than_are_counted_however_many_come_at_once(
     node, monkeypatch
 ):
-    monkeypatch.setattr(http, "ACCEPTED_AT_ONCE", 100)
+    monkeypatch.setattr(http, "ACCEPT_BATCH", 100)
     monkeypatch.setattr(http, "CONNECTIONS_MAX", 10)
     server = HttpServer(node, "127.0.0.1:0")
     await server.start()
@@ -273,15 +273,17 @@ async def test_no_more_connections_stay_than_are_counted_however_many_come_at_on
 
 
 async def test_who_never_ends_its_request_is_cut(node, serve, monkeypatch):
-    monkeypatch.setattr(http, "REQUEST_S", 0.1)
+    monkeypatch.setattr(http, "REQUEST_TIMEOUT_S", 0.1)
     at = await serve(node)
     async with asyncio.timeout(WAIT_S):
         assert await send(at, b"GET /healthz HTTP/1.1\r\nHost: ") == b""
 
 
 async def test_who_never_reads_its_answer_is_cut(node, monkeypatch):
-    monkeypatch.setattr(http, "REQUEST_S", 0.5)
-    monkeypatch.setattr(http, "_health", lambda _: http._Answer(200, bytes(64 << 20), "text/plain"))
+    monkeypatch.setattr(http, "REQUEST_TIMEOUT_S", 0.5)
+    monkeypatch.setattr(
+        http, "_health", lambda _: http._Response(200, bytes(64 << 20), "text/plain")
+    )
     server = HttpServer(node, "127.0.0.1:0")
     await server.start()
     reader, writer = await asyncio.open_connection(*server.address.split(":"), limit=1024)
@@ -293,7 +295,7 @@ async def test_who_never_reads_its_answer_is_cut(node, monkeypatch):
 
 
 async def test_those_who_read_nothing_hold_a_bounded_number_of_bytes(node, monkeypatch):
-    answer = http._Answer(200, bytes(12 << 20), "text/plain")
+    answer = http._Response(200, bytes(12 << 20), "text/plain")
     monkeypatch.setattr(http, "_health", lambda _: answer)
     server = HttpServer(node, "127.0.0.1:0")
     await server.start()
@@ -304,7 +306,7 @@ async def test_those_who_read_nothing_hold_a_bounded_number_of_bytes(node, monke
         readers[-1][1].write(b"GET /healthz HTTP/1.1\r\nHost: localhost\r\n\r\n")
         async with asyncio.timeout(WAIT_S):
             await readers[-1][0].readexactly(1)
-        assert sum(each.unread for each in server._open) <= http.UNREAD_BYTES_MAX
+        assert sum(each.unsent_bytes for each in server._connections) <= http.UNREAD_BYTES_MAX
     async with asyncio.timeout(WAIT_S):
         assert len(await readers[-1][0].read()) > len(answer.body), "the newest has all of it"
     for _, writer in readers:
@@ -336,7 +338,7 @@ async def test_what_is_too_large_or_no_http_is_refused_without_a_word_in_the_log
 
 
 async def test_an_answer_is_built_once_for_many_who_ask_at_a_time(node, serve, monkeypatch):
-    monkeypatch.setattr(http, "KEPT_TIMES", 1e9)
+    monkeypatch.setattr(http, "CACHE_TTL_FACTOR", 1e9)
     built = []
     monkeypatch.setattr(http, "status", lambda each: built.append(each) or {})
     at = await serve(node)

@@ -10,7 +10,7 @@ from prometheus_client.parser import text_string_to_metric_families
 from plumtree_quic import JoinError, Node, PlumtreeConfig, QuicConfig, SqliteStore
 from plumtree_quic.admin.metrics import NodeMetrics, render
 from plumtree_quic.config import SyncConfig
-from plumtree_quic.net.rejections import _REFUSED_AT, REFUSAL_REASONS
+from plumtree_quic.net.rejections import _REASON_BY_STEP, REJECTION_REASONS
 from plumtree_quic.security.identity import CHECKS
 from tests.rigs import inside
 from tests.rigs.nodes import cluster, joined, node
@@ -138,8 +138,8 @@ async def test_who_is_refused_is_counted_on_both_sides(pki):
 
 
 def test_every_step_of_the_check_has_a_reason_of_its_own():
-    assert list(_REFUSED_AT) == [check.step for check in CHECKS]
-    assert len(set(REFUSAL_REASONS)) == len(REFUSAL_REASONS)
+    assert list(_REASON_BY_STEP) == [check.step for check in CHECKS]
+    assert len(set(REJECTION_REASONS)) == len(REJECTION_REASONS)
 
 
 async def test_a_store_has_metrics_and_who_has_none_says_nothing_of_it(pki, tmp_path):
@@ -155,9 +155,9 @@ async def test_a_store_has_metrics_and_who_has_none_says_nothing_of_it(pki, tmp_
 
 async def test_an_origin_whose_clock_is_ahead_counts_as_quick_and_history_not_at_all(pki):
     async with cluster(pki, "ab") as (a, b):
-        real = inside.author(a).sign
+        real = inside.author(a).signing_args
         for offset_ms in (5_000, -3_600_000):
-            inside.author(a).sign = lambda kind, offset_ms=offset_ms: (
+            inside.author(a).signing_args = lambda kind, offset_ms=offset_ms: (
                 real(kind) | {"signed_at": real(kind)["signed_at"] + offset_ms}
             )
             await a.broadcast(b"x")

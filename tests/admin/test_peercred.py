@@ -91,7 +91,7 @@ def test_under_gvisor_sockets_are_private_and_socket_group_is_rejected(files, tm
 
 
 def test_linux_credentials_are_trusted():
-    assert peercred.why_untrusted() == ""
+    assert peercred.untrusted_reason() == ""
 
 
 @pytest.mark.skipif(not IS_ROOT, reason="needs root")
@@ -152,7 +152,7 @@ async def test_without_credentials_only_the_owner_is_served(pki, tmp_path, monke
             ControlServer(node, tmp_path, [str(os.getegid())])
         control = ControlServer(node, tmp_path)
         await control.start()
-        for path in (control.path, control.programs_path):
+        for path in (control.path, control.client_socket_path):
             assert path.stat().st_mode & 0o777 == 0o600
         async with AsyncClient(tmp_path) as client:
             await client.broadcast(b"x")

@@ -17,7 +17,7 @@ from plumtree_quic.admin import client_sessions as programs
 from plumtree_quic.admin import permissions as rights
 from plumtree_quic.admin.control_client import socket_path
 from plumtree_quic.admin.control_server import ControlServer
-from plumtree_quic.client.frames import FrameReader, pack, socket_of
+from plumtree_quic.client.frames import FrameReader, control_socket_path, pack
 from plumtree_quic.config import StorageConfig
 from tests.rigs import nodes, outsiders
 from tests.rigs.outsiders import GROUP, IS_ROOT, OTHER
@@ -147,7 +147,7 @@ async def test_a_closed_socket_names_the_group_that_can_use_it(serve, state_dir,
     if not IS_ROOT:
         # A process of ours is refused like another user's when the mode has nothing for the owner.
         socket_path(state_dir).chmod(0o060)
-        socket_of(state_dir).chmod(0o060)
+        control_socket_path(state_dir).chmod(0o060)
     code = """
 path = socket_path(state_dir)
 calls = [outcome(ask, path, {"op": "status"}), outcome(Client(state_dir, timeout=0.1).members)]
@@ -190,8 +190,8 @@ async def test_what_follows_a_refused_message_is_never_read_as_a_command(
     serve, state_dir, monkeypatch
 ):
     await serve(f"{GROUP}=operate")
-    peer = rights.Peer(os.getuid() + 1, frozenset([GROUP]))
-    monkeypatch.setattr(rights, "peer_of", lambda _connection: peer)
+    peer = rights.PeerUser(os.getuid() + 1, frozenset([GROUP]))
+    monkeypatch.setattr(rights, "get_peer_user", lambda _connection: peer)
     reader, writer = await asyncio.open_unix_connection(str(socket_path(state_dir)))
     payload = b'{"op": "describe", "data": {"a": "b"}}\n'
     writer.write(json.dumps({"op": "publish", "bytes": len(payload)}).encode() + b"\n" + payload)
@@ -207,10 +207,10 @@ async def test_what_follows_a_refused_message_is_never_read_as_a_command(
 
 async def test_who_has_no_right_cannot_hold_a_connection(serve, state_dir, monkeypatch):
     await serve(GROUP, OTHER)
-    peer = rights.Peer(os.getuid() + 1, frozenset())
-    monkeypatch.setattr(rights, "peer_of", lambda _connection: peer)
-    monkeypatch.setattr(rights, "_STRANGER_S", 0.0)
-    for path in (socket_path(state_dir), socket_of(state_dir)):
+    peer = rights.PeerUser(os.getuid() + 1, frozenset())
+    monkeypatch.setattr(rights, "get_peer_user", lambda _connection: peer)
+    monkeypatch.setattr(rights, "_UNAUTHORIZED_TIMEOUT_S", 0.0)
+    for path in (socket_path(state_dir), control_socket_path(state_dir)):
         reader, writer = await asyncio.open_unix_connection(str(path))
         assert await asyncio.wait_for(reader.read(), WAIT_S) == b""
         writer.close()
@@ -220,9 +220,9 @@ async def test_who_has_no_right_cannot_hold_a_connection_by_not_reading(
     serve, state_dir, monkeypatch
 ):
     await serve(GROUP, OTHER)
-    peer = rights.Peer(os.getuid() + 1, frozenset())
-    monkeypatch.setattr(rights, "peer_of", lambda _connection: peer)
-    monkeypatch.setattr(rights, "_STRANGER_S", 0.5)
+    peer = rights.PeerUser(os.getuid() + 1, frozenset())
+    monkeypatch.setattr(rights, "get_peer_user", lambda _connection: peer)
+    monkeypatch.setattr(rights, "_UNAUTHORIZED_TIMEOUT_S", 0.5)
     with socket.socket(socket.AF_UNIX) as deaf:
         deaf.connect(str(socket_path(state_dir)))
         deaf.setblocking(False)
@@ -233,12 +233,12 @@ async def test_who_has_no_right_cannot_hold_a_connection_by_not_reading(
 
 async def test_other_users_leave_room_for_the_owner(serve, state_dir, monkeypatch):
     await serve(GROUP)
-    monkeypatch.setattr(rights, "GUESTS_MAX", 0)
-    own, guest = rights.peer_of, rights.Peer(os.getuid() + 1, frozenset([GROUP]))
-    assert programs.PROGRAMS_MAX > 240
+    monkeypatch.setattr(rights, "GUEST_CONNECTIONS_MAX", 0)
+    own, guest = rights.get_peer_user, rights.PeerUser(os.getuid() + 1, frozenset([GROUP]))
+    assert programs.CLIENTS_MAX > 240
     for peer_of, is_served in ((lambda _connection: guest, False), (own, True)):
-        monkeypatch.setattr(rights, "peer_of", peer_of)
-        reader, writer = await asyncio.open_unix_connection(str(socket_of(state_dir)))
+        monkeypatch.setattr(rights, "get_peer_user", peer_of)
+        reader, writer = await asyncio.open_unix_connection(str(control_socket_path(state_dir)))
         frames = FrameReader(reader, 0)
         writer.write(pack({"version": 1}))
         if is_served:
@@ -250,8 +250,8 @@ async def test_other_users_leave_room_for_the_owner(serve, state_dir, monkeypatc
 
 
 async def test_every_call_of_a_program_has_a_right(pki, state_dir):
-    calls = programs._Session(nodes.node(pki), None, Mock(), None, None, None)._does
-    assert calls.keys() <= rights._NEEDS.keys()
+    calls = programs._ClientSession(nodes.node(pki), None, Mock(), None, None, None)._handlers
+    assert calls.keys() <= rights._REQUIRED_PERMISSION.keys()
 
 
 # --- what keeps a node from letting others in -----------------------------------------------------

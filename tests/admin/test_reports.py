@@ -3,7 +3,7 @@
 import pytest
 
 from plumtree_quic import Branch, ConfigError, Member, MemberState, NodeId
-from plumtree_quic.admin.reports import lacks, update_order
+from plumtree_quic.admin.reports import unmet_conditions, update_order
 
 ME, A, B, C, SEED = (NodeId(f"spiffe://test/node/{name}") for name in ("me", "a", "b", "c", "seed"))
 
@@ -47,11 +47,11 @@ def test_who_is_gone_is_not_updated():
 
 
 def test_what_lacks_is_counted():
-    assert lacks(Seen(), "peers=2") == []
-    assert lacks(Seen(), "peers=3") == ["2 of 3 other members are alive"]
+    assert unmet_conditions(Seen(), "peers=2") == []
+    assert unmet_conditions(Seen(), "peers=3") == ["2 of 3 other members are alive"]
 
 
 @pytest.mark.parametrize("wanted", ["", "None", "peers", "peers=²", "links=3"])
 def test_an_unknown_condition_is_refused(wanted):
     with pytest.raises(ConfigError, match="healthy, converged or peers=N"):
-        lacks(Seen(), wanted)
+        unmet_conditions(Seen(), wanted)

@@ -40,7 +40,9 @@ async def test_an_embedded_node_answers_probes_the_page_and_commands(read, tmp_p
         assert (await ask(probes, "/readyz", hosts=["a.example"])).json()["ready"] is True
         assert (await ask(probes, "/status")).status == 404
         assert (await ask(page, "/status")).json()["node_id"] == node.id
-        told = await asyncio.to_thread(client.ask, client.socket_path(tmp_path), {"op": "status"})
+        told = await asyncio.to_thread(
+            client.send_request, client.socket_path(tmp_path), {"op": "status"}
+        )
         assert told["node_id"] == node.id
 
 
@@ -124,7 +126,7 @@ async def test_workers_with_the_same_settings_each_have_their_socket_and_their_p
         own = second.address.rpartition(":")[2]
         for node, directory in ((first, state), (second, state / own)):
             path = client.socket_path(directory)
-            answer = await asyncio.to_thread(client.ask, path, {"op": "status"})
+            answer = await asyncio.to_thread(client.send_request, path, {"op": "status"})
             assert answer["node_id"] == node.id
         assert len({each.address for admin in servers for each in admin.http}) == 4
     assert not list(state.rglob("*.sock"))

@@ -12,9 +12,9 @@ from plumtree_quic.proto.effects import (
     FellBehind,
     GraftFailed,
     GraftSent,
-    LeftBehind,
     MemberFailed,
     MemberJoined,
+    MemberLagging,
     MemberLeft,
     MemberSuspected,
     MemberUpdated,
@@ -34,7 +34,7 @@ FACTS = {
     "on_member_suspected": MemberSuspected(B),
     "on_member_failed": MemberFailed(B),
     "on_member_left": MemberLeft(B),
-    "on_member_left_behind": LeftBehind(B),
+    "on_member_left_behind": MemberLagging(B),
     "on_member_caught_up": CaughtUp(B),
     "on_fell_behind": FellBehind(B),
     "on_eager_promotion": PeerPromoted(B),
@@ -98,7 +98,7 @@ def test_the_log_says_how_many_security_events_were_left_out(caplog, monkeypatch
     monkeypatch.setattr("plumtree_quic.node.events.time.monotonic", lambda: now[0])
     events = Events(Callbacks(None), None)
     for now[0] in [*range(30), 100.0]:
-        events.tell_security("signature.refused", {"peer": B, "reason": "too old"})
+        events.emit_security("signature.refused", {"peer": B, "reason": "too old"})
     last = caplog.records[-1]
     assert last.suppressed == 31 - len(caplog.records) > 0
     assert f"({last.suppressed} more like this" in LogLines().format(last)

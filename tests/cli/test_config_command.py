@@ -22,7 +22,7 @@ from plumtree_quic import Node, PlumtreeConfig, QuicConfig
 from plumtree_quic.admin.control_server import ControlServer
 from plumtree_quic.admin.http import HttpServer
 from plumtree_quic.cli.main import run
-from plumtree_quic.cli.preflight import Verdict, clock, socket_buffers
+from plumtree_quic.cli.preflight import Severity, check_clock, check_socket_buffers
 from plumtree_quic.config import StorageConfig
 from plumtree_quic.net.engine import qh3
 from plumtree_quic.security.certs import DevCa
@@ -443,11 +443,14 @@ async def test_what_a_sibling_has_taken_is_no_failure_for_a_worker(capsys):
 @pytest.mark.linux
 def test_buffers_smaller_than_asked_for_warn_with_the_line_that_mends_it():
     large = (1 << 31) - 1
-    findings = list(socket_buffers(large))
-    assert [each.verdict for each in findings] == [Verdict.WARNING, Verdict.WARNING]
+    findings = list(check_socket_buffers(large))
+    assert [each.severity for each in findings] == [Severity.WARNING, Severity.WARNING]
     assert f"sysctl -w net.core.rmem_max={large}" in findings[0].fix
     assert f"sysctl -w net.core.wmem_max={large}" in findings[1].fix
-    assert [each.verdict for each in socket_buffers(4_096)] == [Verdict.PASSED, Verdict.PASSED]
+    assert [each.severity for each in check_socket_buffers(4_096)] == [
+        Severity.PASSED,
+        Severity.PASSED,
+    ]
 
 
 def test_few_open_files_warn(capsys):
@@ -463,10 +466,10 @@ def test_few_open_files_warn(capsys):
 
 @pytest.mark.linux
 def test_a_clock_that_nothing_keeps_right_warns():
-    assert clock(True).verdict is Verdict.PASSED
+    assert check_clock(True).severity is Severity.PASSED
     for untold in (False, None):
-        assert clock(untold).verdict is Verdict.WARNING
-        assert "chrony" in clock(untold).fix
+        assert check_clock(untold).severity is Severity.WARNING
+        assert "chrony" in check_clock(untold).fix
 
 
 def test_a_packet_engine_that_is_not_installed_fails(capsys, monkeypatch):

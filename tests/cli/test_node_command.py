@@ -247,7 +247,7 @@ def refused(*arguments, env=None, status=None):
     try:
         with (
             mock.patch.dict(os.environ, env or {}),
-            mock.patch("plumtree_quic.cli.node._open_log"),
+            mock.patch("plumtree_quic.cli.node._configure_logging"),
             contextlib.redirect_stderr(said),
         ):
             code = run(arguments)

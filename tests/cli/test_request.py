@@ -107,6 +107,8 @@ def test_a_worker_is_found_by_the_name_of_its_service_if_it_is_the_only_one(
     monkeypatch, tmp_path, name, found
 ):
     ids = [f"spiffe://test/node/{each}" for each in ("shop#7946", "bill#1", "bill#2")]
-    monkeypatch.setattr(names, "ask", lambda *_: {"members": [{"node_id": each} for each in ids]})
+    monkeypatch.setattr(
+        names, "send_request", lambda *_: {"members": [{"node_id": each} for each in ids]}
+    )
     with contextlib.nullcontext() if found else pytest.raises(ConfigError):
         assert names.find_member(tmp_path, name) == found

@@ -6,7 +6,7 @@ import pytest
 
 from plumtree_quic.cli.main import run
 from plumtree_quic.sim.scenarios import catalog as scenarios
-from plumtree_quic.sim.scenarios.catalog import SCENARIOS, Figure, Outcome
+from plumtree_quic.sim.scenarios.catalog import SCENARIOS, Metric, ScenarioResult
 
 
 def test_json_is_one_object_on_the_last_line(capsys):
@@ -41,7 +41,7 @@ def test_rings_are_the_number_of_links_that_each_node_wants(capsys):
 
 def test_a_missed_bound_is_exit_status_1_and_marked(capsys, monkeypatch):
     def bad(_run):
-        return Outcome([Figure("lost", 3, bound=0), Figure("after", float("inf"), "s")])
+        return ScenarioResult([Metric("lost", 3, bound=0), Metric("after", float("inf"), "s")])
 
     monkeypatch.setitem(scenarios.SCENARIOS, "stable", scenarios.Scenario(bad, 4, 2, "bad"))
     assert run(["sim", "stable"]) == 1

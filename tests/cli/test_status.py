@@ -15,8 +15,8 @@ from cryptography.hazmat.primitives.hashes import SHA256
 from plumtree_quic import Node, QuicConfig
 from plumtree_quic.admin.control_server import ControlServer
 from plumtree_quic.cli.main import run
-from plumtree_quic.cli.status import short_names, shortened
-from plumtree_quic.cli.top import frame, rates
+from plumtree_quic.cli.status import elide, name_shortener
+from plumtree_quic.cli.top import compute_rates, render_screen
 from plumtree_quic.security.certs import DevCa
 from tests.rigs.terminals import PROGRAM, address_of, identity, terminal
 from tests.rigs.waiting import WAIT_S
@@ -126,7 +126,7 @@ async def test_reload_says_which_certificate_counts_and_why_a_new_one_does_not(
     tmp_path, monkeypatch, capsys
 ):
     # By itself a node looks once a second.
-    monkeypatch.setattr("plumtree_quic.node.lifecycle.LOOK_EVERY_S", 3600.0)
+    monkeypatch.setattr("plumtree_quic.node.lifecycle.CHECK_INTERVAL_S", 3600.0)
     ca = DevCa.create(tmp_path)
     ca.issue("a", days=5)
 
@@ -178,7 +178,7 @@ async def test_reload_says_which_certificate_counts_and_why_a_new_one_does_not(
 
 
 async def test_reload_fails_while_a_revocation_list_is_no_good(tmp_path, monkeypatch, capsys):
-    monkeypatch.setattr("plumtree_quic.node.lifecycle.LOOK_EVERY_S", 3600.0)
+    monkeypatch.setattr("plumtree_quic.node.lifecycle.CHECK_INTERVAL_S", 3600.0)
     ca = DevCa.create(tmp_path)
     for name in "ab":
         ca.issue(name)
@@ -239,10 +239,10 @@ def pulse(at, delivered, within_5_ms, dropped=0):
 
 
 def test_rates_and_latencies_are_those_between_two_pulses():
-    told = rates(pulse(10.0, 1_000, 0), pulse(12.0, 1_100, 60))
+    told = compute_rates(pulse(10.0, 1_000, 0), pulse(12.0, 1_100, 60))
     assert told["per_second"]["delivered"] == 50.0
     assert told["latency_ms"] == {"p50": 5.0, "p99": 100.0}
-    assert rates(pulse(0.0, 5, 5), pulse(1.0, 5, 5))["latency_ms"]["p50"] is None
+    assert compute_rates(pulse(0.0, 5, 5), pulse(1.0, 5, 5))["latency_ms"]["p50"] is None
 
 
 def test_top_shows_reasons_and_losses_that_count_up(capsys):
@@ -251,7 +251,7 @@ def test_top_shows_reasons_and_losses_that_count_up(capsys):
     name = f"spiffe://t/node/{'long-' * 20}13"
     link = {"node_id": name, "zone": "z", "address": "x:1", "eager": True, "rtt_ms": 1.0}
     last = {**pulse(1.0, 0, 0, 5), "peers": [link]}
-    Console(width=80).print(frame(pulse(0.0, 0, 0, 2), last, 9))
+    Console(width=80).print(render_screen(pulse(0.0, 0, 0, 2), last, 9))
     out = capsys.readouterr().out
     assert max(map(len, out.splitlines())) <= 80
     assert "g-13  z " in out
@@ -260,12 +260,12 @@ def test_top_shows_reasons_and_losses_that_count_up(capsys):
 
 
 def test_shortened_names_keep_their_end():
-    assert [shortened("orders-13", most) for most in (9, 8, 5, 2, 1)] == [
+    assert [elide("orders-13", most) for most in (9, 8, 5, 2, 1)] == [
         "orders-13", "ord…s-13", "or…13", "…3", "…"
     ]  # fmt: skip
 
 
 def test_names_are_cut_where_they_are_the_same():
-    name = short_names(["spiffe://t/ns/x/a", "spiffe://t/ns/xy/b"])
+    name = name_shortener(["spiffe://t/ns/x/a", "spiffe://t/ns/xy/b"])
     assert name("spiffe://t/ns/x/a") == "x/a"
-    assert short_names(["spiffe://t/node/a"])("spiffe://t/node/a") == "a"
+    assert name_shortener(["spiffe://t/node/a"])("spiffe://t/node/a") == "a"

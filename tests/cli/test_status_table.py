@@ -7,7 +7,7 @@ from rich.console import Console
 
 from plumtree_quic.cli import status as views
 from plumtree_quic.cli.main import run
-from plumtree_quic.cli.status import output, show_status
+from plumtree_quic.cli.status import show_status, stdout_console
 
 
 def shown(capsys, members, peers=(), reasons=(), console=None, **more):
@@ -84,7 +84,7 @@ def test_in_a_pipe_every_name_and_every_reason_is_whole_and_on_one_line(capsys, 
     monkeypatch.setenv("COLUMNS", "40")
     members = [{"node_id": each, "zone": "eu-west-1"} for each in PODS]
     reason = "a certificate that ends soon, " * 9 + "and more"
-    lines = shown(capsys, members, reasons=[reason], console=output()).splitlines()
+    lines = shown(capsys, members, reasons=[reason], console=stdout_console()).splitlines()
     assert lines[1] == f"  {reason}"
     assert [line.split()[0] for line in lines[3:]] == [
         f"orders-and-invoices-eu-west-1-{n}" for n in (3, 13, 113)
@@ -97,7 +97,7 @@ def test_on_a_narrow_terminal_names_keep_the_end_in_which_they_differ(capsys, mo
     monkeypatch.setenv("TERM", "xterm")
     monkeypatch.setenv("NO_COLOR", "1")
     members = [{"node_id": each} for each in PODS]
-    table = shown(capsys, members, console=output()).splitlines()[-3:]
+    table = shown(capsys, members, console=stdout_console()).splitlines()[-3:]
     assert max(map(len, table)) <= 50
     assert [line.split()[0][-4:] for line in table] == ["-1-3", "1-13", "-113"]
     assert all("…" in line.split()[0] for line in table)
@@ -117,7 +117,9 @@ def members(capsys, monkeypatch):
         common = {"zone": "", "addresses": ["10.0.0.5:7946"], "epoch": 1, "seed": False}
         found = [{**common, "node_id": each, "state": "alive"} for each in node_ids]
         answer = {"members": found, "update_order": list(node_ids)}
-        monkeypatch.setattr(views, "ask", lambda _path, asked: {asked["op"]: answer[asked["op"]]})
+        monkeypatch.setattr(
+            views, "send_request", lambda _path, asked: {asked["op"]: answer[asked["op"]]}
+        )
         assert run(("members", "--state-dir", "state", *arguments)) == 0
         return capsys.readouterr().out.splitlines()
 
@@ -159,6 +161,6 @@ def test_a_long_instance_is_shortened_and_takes_one_line(members, monkeypatch):
 
 
 def test_links_with_instances_of_one_identity_are_named_by_the_instance():
-    name = views.short_names(WORKERS)
+    name = views.name_shortener(WORKERS)
     assert name(WORKERS[0]) == "10.0.0.5-7946"
-    assert views.short_names(["spiffe://shop/api", *WORKERS])(WORKERS[0]) == "api#10.0.0.5-7946"
+    assert views.name_shortener(["spiffe://shop/api", *WORKERS])(WORKERS[0]) == "api#10.0.0.5-7946"

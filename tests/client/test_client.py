@@ -27,7 +27,7 @@ from plumtree_quic import (
 from plumtree_quic.admin import client_sessions as programs
 from plumtree_quic.admin.control_server import ControlServer
 from plumtree_quic.client.connection import Connection
-from plumtree_quic.client.driver import Driver
+from plumtree_quic.client.driver import ClientDriver
 from plumtree_quic.config.patterns import Topic
 from tests.rigs import inside, nodes
 from tests.rigs.clients import read, run, serving
@@ -149,7 +149,7 @@ async def test_a_subscription_ends_when_the_program_drops_it(node, tmp_path):
 
 
 async def test_all_threads_share_one_connection(node, tmp_path, monkeypatch):
-    monkeypatch.setattr(programs, "PROGRAMS_MAX", 1)
+    monkeypatch.setattr(programs, "CLIENTS_MAX", 1)
     with Client(tmp_path) as client:
         calls = [asyncio.to_thread(client.broadcast, b"") for _ in range(50)]
         assert len({each.id for each in await asyncio.gather(*calls)}) == 50
@@ -600,13 +600,13 @@ async def test_acknowledgements_that_nobody_awaits_outlast_the_close_of_a_client
 
 
 async def test_one_question_covers_messages_that_took_many_calls(pki, tmp_path, monkeypatch):
-    asked, ask = set(), Receipt._ask
+    asked, ask = set(), Receipt._query
 
     def note(receipt, first, last, *rest, **options):
         asked.add((first, last))
         return ask(receipt, first, last, *rest, **options)
 
-    monkeypatch.setattr(Receipt, "_ask", note)
+    monkeypatch.setattr(Receipt, "_query", note)
     async with (
         serving(pki, tmp_path) as node,
         nodes.node(pki, "b", seeds=[node.address]),
@@ -659,7 +659,7 @@ async def test_a_subscription_that_a_child_has_inherited_stays_closed(node, tmp_
 async def test_a_client_that_was_let_in_waits_while_the_next_node_has_a_closed_directory(
     pki, tmp_path, monkeypatch
 ):
-    tries, connect = [], Driver.connect
+    tries, connect = [], ClientDriver.connect
 
     def connect_late(driver, link):
         tries.append(link)
@@ -670,7 +670,7 @@ async def test_a_client_that_was_let_in_waits_while_the_next_node_has_a_closed_d
     async with AsyncClient(tmp_path, timeout=WAIT_S) as client:
         async with serving(pki, tmp_path):
             await client.members()
-        monkeypatch.setattr(Driver, "connect", connect_late)
+        monkeypatch.setattr(ClientDriver, "connect", connect_late)
         async with serving(pki, tmp_path):
             assert await client.members()
     assert len(tries) == 7

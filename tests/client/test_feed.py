@@ -2,7 +2,7 @@
 
 from types import SimpleNamespace
 
-from plumtree_quic.api.subscribe import Wanted
+from plumtree_quic.api.subscribe import SubscribeOptions
 from plumtree_quic.client.feed import Feed
 
 
@@ -11,10 +11,10 @@ def messages(count):
 
 
 def test_a_gap_is_no_dropped_message():
-    wanted = Wanted.read(
+    wanted = SubscribeOptions.parse(
         topic=None, own=False, order="unordered", since=None, ack="auto", name="n", buffer=2
     )
-    feed = Feed(wanted, goes_on=True)
-    feed.take(messages(3))  # all are dropped for a gap
-    feed.take(messages(2))  # the gap and one message fill the buffer
+    feed = Feed(wanted, reports_gaps=True)
+    feed.put(messages(3))  # all are dropped for a gap
+    feed.put(messages(2))  # the gap and one message fill the buffer
     assert feed.dropped == 5

@@ -4,11 +4,11 @@ from pathlib import Path
 
 from plumtree_quic import ReplyLost
 from plumtree_quic.client.frames import FrameParser, pack
-from plumtree_quic.client.session import Later, Link
+from plumtree_quic.client.session import CallNotStarted, Session
 
 
 def link_to_release_0_2():
-    link = Link(Path("node.sock"), lambda _: None, lambda _: None)
+    link = Session(Path("node.sock"), lambda _: None, lambda _: None)
     sent(link)
     link.receive(pack({"version": 1, "payload_bytes_max": 65_536}))
     return link
@@ -18,8 +18,8 @@ def sent(link):
     parser, frames = FrameParser(65_536), []
     while link.outgoing:
         parser.feed(link.outgoing)
-        link.note_sent(len(link.outgoing))
-    while frame := parser.next_here():
+        link.on_sent(len(link.outgoing))
+    while frame := parser.next_buffered():
         frames.append(frame[0])
     return frames
 
@@ -48,6 +48,6 @@ def test_waiting_calls_take_freed_slots_in_order():
 def test_only_a_completely_sent_call_may_have_run():
     link = link_to_release_0_2()
     calls = [link.start({"op": "publish"}) for _ in range(3)]
-    link.note_sent(2 * calls[0].size - 1)
+    link.on_sent(2 * calls[0].size - 1)
     link.close("")
-    assert [type(each.error) for each in calls] == [ReplyLost, Later, Later]
+    assert [type(each.error) for each in calls] == [ReplyLost, CallNotStarted, CallNotStarted]

@@ -29,7 +29,7 @@ async def test_a_client_gets_earlier_messages(node, tmp_path):
 async def test_a_function_gets_earlier_messages_once_though_it_was_too_slow(
     node, tmp_path, caplog, monkeypatch
 ):
-    monkeypatch.setattr(hosts, "RETRY_S", 0.01)
+    monkeypatch.setattr(hosts, "RETRY_DELAY_S", 0.01)
     seen = []
     await node.broadcast(b"old")
     with Client(tmp_path) as client:

@@ -185,7 +185,7 @@ async def test_functions_of_an_async_client_run_while_its_application_does(node,
 async def test_a_function_is_called_no_more_after_the_end_of_its_client(
     node, tmp_path, monkeypatch
 ):
-    monkeypatch.setattr(hosts, "WORK_S", 0.1)
+    monkeypatch.setattr(hosts, "JOIN_TIMEOUT_S", 0.1)
     seen, is_closed = [], threading.Event()
     async with AsyncClient(tmp_path) as client:
 

@@ -54,10 +54,13 @@ MODULES = {
 WRITTEN_BY_USERS = ("Delegate", "MessageStore")
 # Members that look public, but are undocumented and only called by the package itself.
 INTERNAL = re.compile(
-    r"\w*Subscription\.(attach|begin|fail|forget|has_room|is_fed|is_open|is_waiting|lose|miss"
-    r"|note_progress|on_gap|on_room|patterns|put|put_all|settle|take|unread|wants)"
-    r"|\w+Store\.knows_reader|QuicConfig\.(ca_fault|look|take)|Client\.parts|Fault\.path"
-    r"|Written\.(meant|note)"
+    r"\w*Subscription\.(attach|begin|deliver|fail|forget|has_capacity|has_room|is_fed|is_open"
+    r"|is_store_backed|is_waiting|lose|loss_risk|matches|miss|note_progress|on_capacity|on_chunk"
+    r"|on_gap|on_message_dropped|on_room|patterns|put|put_all|release_ready|remove_origin|settle"
+    r"|signal_gap|start_at|take|unread|wants)"
+    r"|\w+Store\.knows_reader|QuicConfig\.(ca_fault|ca_problem|look|poll|reload_with|take)"
+    r"|Client\.parts|Fault\.path"
+    r"|Written\.(meant|normalized|note)"
 )
 # Calls return these, and programs never construct them.
 RETURNED = re.compile("Blocking(Net|Receipt|Subscription)|Fault|Net")

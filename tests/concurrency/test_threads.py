@@ -6,7 +6,7 @@ import threading
 
 import pytest
 
-from plumtree_quic.concurrency.threads import Workers
+from plumtree_quic.concurrency.threads import DaemonThreadPool
 from tests.rigs.waiting import WAIT_S
 
 PROGRAM = """
@@ -56,7 +56,7 @@ def test_functions_that_never_return_are_named_and_do_not_keep_the_process(pki, 
 
 
 def test_threads_start_when_they_are_needed_and_are_used_again():
-    workers, together = Workers(2, "test"), threading.Barrier(2)
+    workers, together = DaemonThreadPool(2, "test"), threading.Barrier(2)
     assert len({workers.submit(threading.get_ident).result() for _ in range(9)}) == 1
     # Both have to run at once.
     for each in [workers.submit(together.wait, WAIT_S) for _ in range(2)]:
@@ -66,7 +66,7 @@ def test_threads_start_when_they_are_needed_and_are_used_again():
 
 
 def test_what_has_not_begun_at_the_end_is_cancelled():
-    workers, go_on = Workers(1, "test"), threading.Event()
+    workers, go_on = DaemonThreadPool(1, "test"), threading.Event()
     first, second = workers.submit(go_on.wait), workers.submit(print)
     while not first.running():
         pass

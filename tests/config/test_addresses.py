@@ -2,7 +2,7 @@
 
 import pytest
 
-from plumtree_quic.admin.http import served_at
+from plumtree_quic.admin.http import listen_address
 from plumtree_quic.config import Settings
 from plumtree_quic.config.addresses import advertised_address, check_addresses, parse_address
 from plumtree_quic.errors import ConfigError
@@ -94,4 +94,4 @@ def test_a_wrong_address_says_where_it_is_written(variable, value):
 
 def test_an_address_for_http_is_told_its_own_usual_port():
     with pytest.raises(ConfigError, match="the usual one is 9464: host:9464"):
-        served_at("host", probes_only=True)
+        listen_address("host", probes_only=True)

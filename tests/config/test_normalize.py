@@ -9,7 +9,7 @@ import pytest
 
 from plumtree_quic.config import NodeSettings, PlumtreeConfig, Settings, Written
 from plumtree_quic.config.arguments import check_path
-from plumtree_quic.config.normalize import expand_path, host_names, split_list, tidy
+from plumtree_quic.config.normalize import clean, expand_path, host_names, split_list
 from plumtree_quic.errors import ConfigError
 
 PATH_SETTINGS = ("cert", "key", "ca", "crl", "policy", "security_log", "state_dir")
@@ -42,7 +42,7 @@ def refused(**variables):
     ],
 )  # fmt: skip
 def test_what_env_files_leave_round_a_value_is_no_part_of_it(written):
-    assert tidy(written) == "orders"
+    assert clean(written) == "orders"
     assert Settings.read({"PLUMTREE_CLUSTER": written}).node.cluster == "orders"
     assert Settings.read({}, {"node.cluster": Written(written, "-")}).node.cluster == "orders"
 
@@ -73,7 +73,7 @@ def test_a_trust_domain_may_be_written_as_the_beginning_of_an_identity():
 
 def test_quotes_inside_a_value_stay():
     for text in ('rack "7"', 'a "b" c', '"a" and "b"', "it's", '"'):
-        assert tidy(text) == text
+        assert clean(text) == text
 
 
 def test_a_variable_with_nothing_but_quotes_is_as_if_it_were_not_set(tmp_path):

@@ -8,7 +8,7 @@ from hypothesis import example, given
 from hypothesis import strategies as st
 
 from plumtree_quic import Topic
-from plumtree_quic.config.patterns import FOUND_MAX, PatternTree
+from plumtree_quic.config.patterns import CACHED_MATCHES_MAX, PatternTree
 
 
 def lines_run(call):
@@ -114,6 +114,6 @@ def test_the_cost_of_add_find_and_remove_is_at_most_linear(pattern):
 
 def test_a_tree_remembers_the_results_for_a_bounded_number_of_topics():
     tree = PatternTree()
-    for number in range(3 * FOUND_MAX):
+    for number in range(3 * CACHED_MATCHES_MAX):
         tree.find(str(number))
-    assert len(tree._found) <= FOUND_MAX
+    assert len(tree._cache) <= CACHED_MATCHES_MAX

@@ -58,7 +58,7 @@ def test_a_file_that_cannot_be_opened_says_what_to_do(tmp_path, monkeypatch):
     with pytest.raises(ConfigError, match="Is a directory; name the file in it"):
         read_text(tmp_path)
     with pytest.raises(ConfigError, match=r"\(policy\) cannot be read: No such file or directory$"):
-        read_text(tmp_path / "nowhere", what="policy")
+        read_text(tmp_path / "nowhere", description="policy")
 
     def closed(*_):
         raise PermissionError(errno.EACCES, "Permission denied")
@@ -152,7 +152,7 @@ def test_a_pipe_without_a_writer_or_without_an_end_times_out(tmp_path):
     os.write(writer, b"[plumtree]\n")
     for path in (tmp_path / "fifo", Path(f"/dev/fd/{reader}")):
         with pytest.raises(ConfigError, match=r"did not end within 0\.01 s"):
-            read_text(path, wait_s=0.01)
+            read_text(path, timeout_s=0.01)
     os.close(reader)
     os.close(writer)
 

@@ -6,7 +6,7 @@ import threading
 
 import pytest
 
-from plumtree_quic.admin.control_client import ask, socket_path, stream
+from plumtree_quic.admin.control_client import send_request, socket_path, stream
 from plumtree_quic.errors import PlumtreeError
 from tests.rigs.pods import NETWORK, Cluster, met
 from tests.rigs.waiting import until
@@ -44,7 +44,9 @@ class Talk:
             text = f"{self.pod.address} {self.begun}"
             self.begun += 1
             try:
-                ask(self._socket, {"op": "publish", "topic": "", "bytes": len(text)}, text.encode())
+                send_request(
+                    self._socket, {"op": "publish", "topic": "", "bytes": len(text)}, text.encode()
+                )
             except (PlumtreeError, OSError):
                 return  # The pod leaves, and has refused this one.
             self.said.append(text)

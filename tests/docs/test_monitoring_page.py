@@ -14,7 +14,7 @@ import pytest
 import yaml
 
 from plumtree_quic import SqliteStore
-from plumtree_quic.admin.metrics import _READINGS, NodeMetrics, render
+from plumtree_quic.admin.metrics import _STATS_METRICS, NodeMetrics, render
 from plumtree_quic.config import HealthConfig
 from tests.docs.test_delivery_page import rows as delivery_rows
 from tests.docs.test_page_names import anchors, is_printed, printed_texts, text_of
@@ -137,20 +137,20 @@ def test_every_name_of_the_guide_is_a_metric_or_said_not_to_be_here():
 
 
 def test_every_value_of_a_label_that_needs_words_has_them():
-    for reading in _READINGS:
+    for reading in _STATS_METRICS:
         if reading.label and reading.label != "reason":
             (row,) = re.findall(rf"^\| `{reading.name}` .*$", PAGE, re.MULTILINE)
             values = set(reading.source) if reading.label != "lane" else set()
             assert values - set(re.findall(r"`(\w+)`", row)) == set(), reading.name
     for name in ("handshakes_refused", "dials_failed", "refusals"):
-        (reading,) = [each for each in _READINGS if each.name == f"plumtree_{name}_total"]
+        (reading,) = [each for each in _STATS_METRICS if each.name == f"plumtree_{name}_total"]
         (row,) = re.findall(rf"^\| `{reading.name}` .*$", PAGE, re.MULTILINE)
         assert set(reading.source) - set(re.findall(r"`(\w+)`", row)) == set()
 
 
 def test_every_counter_of_a_loss_is_a_metric():
     read = set()
-    for reading in _READINGS:
+    for reading in _STATS_METRICS:
         read |= (
             {reading.source} if isinstance(reading.source, str) else set(reading.source.values())
         )

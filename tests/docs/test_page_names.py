@@ -17,8 +17,8 @@ from plumtree_quic.admin.metrics import render
 from plumtree_quic.api.subscribe import WhenFull
 from plumtree_quic.cli.main import COMMANDS
 from plumtree_quic.config import NODE_ENVIRONMENT
-from plumtree_quic.driver.counters import END_REASONS
-from plumtree_quic.net.rejections import REFUSAL_REASONS
+from plumtree_quic.driver.counters import LINK_DOWN_REASONS
+from plumtree_quic.net.rejections import REJECTION_REASONS
 from tests.docs.test_pages import PAGES, ROOT
 from tests.rigs import nodes
 from tests.rigs.pages import blocks
@@ -111,7 +111,7 @@ def test_every_link_leads_to_a_file_and_to_a_section_of_it(page):
 
 async def test_every_field_counter_and_argument_that_operators_are_told_of_exists(pki):
     async with nodes.node(pki) as a:
-        known = {*a.stats(), *get_args(WhenFull), *END_REASONS, *REFUSAL_REASONS}
+        known = {*a.stats(), *get_args(WhenFull), *LINK_DOWN_REASONS, *REJECTION_REASONS}
         known |= set(re.findall(r"^\w+", render(a)[0].decode(), re.MULTILINE))
     known |= {name.removeprefix("PLUMTREE_").lower() for name in NODE_ENVIRONMENT}
     for field in attrs.fields(attrs.resolve_types(PlumtreeConfig)):

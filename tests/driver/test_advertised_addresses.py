@@ -3,7 +3,7 @@
 import pytest
 
 from plumtree_quic import NodeId
-from plumtree_quic.proto.effects import Link
+from plumtree_quic.proto.effects import Connect
 from tests.rigs import inside
 from tests.rigs.nodes import node
 from tests.rigs.waiting import until
@@ -37,7 +37,7 @@ async def test_whatever_a_record_says_the_good_address_beside_it_is_dialled(
     monkeypatch.setattr(
         inside.endpoint(started), "want", lambda peer, addresses, now: wanted.extend(addresses)
     )
-    inside.perform(started, [Link(PEER, (address, "127.0.0.1:9"))])
+    inside.perform(started, [Connect(PEER, (address, "127.0.0.1:9"))])
     await until(lambda: not inside.names_sought(started))
     assert wanted == [("127.0.0.1", 9)]
     assert started.stats()["errors"] == 0
@@ -47,7 +47,7 @@ async def test_whatever_a_record_says_the_good_address_beside_it_is_dialled(
 async def test_a_name_that_resolves_to_something_odd_raises_nowhere(started, monkeypatch, caplog):
     """The resolver itself raises many kinds of errors for text that is no name."""
     for host in ("x\0y", "x" * 300, "\ud800"):
-        inside.perform(started, [Link(PEER, (f"{host}:7",))])
+        inside.perform(started, [Connect(PEER, (f"{host}:7",))])
     await until(lambda: not inside.names_sought(started))
     assert started.stats()["errors"] == 0
     assert not caplog.records

@@ -2,7 +2,7 @@
 
 import pytest
 
-from plumtree_quic.driver.clocks import Clocks, Jump
+from plumtree_quic.driver.clocks import ClockJump, Clocks
 
 
 class Machine:
@@ -29,11 +29,11 @@ class Machine:
         self.wall += seconds
 
     def look(self):
-        return self.clocks.look()
+        return self.clocks.check()
 
 
 def near(slept_s, stepped_s):
-    return Jump(pytest.approx(slept_s, abs=1e-3), pytest.approx(stepped_s, abs=1e-3))
+    return ClockJump(pytest.approx(slept_s, abs=1e-3), pytest.approx(stepped_s, abs=1e-3))
 
 
 def test_clocks_that_go_on_together_tell_nothing():
@@ -82,7 +82,7 @@ def test_a_leap_second_and_a_moment_between_two_readings_are_no_jump():
 
 def test_this_machines_clocks_agree_with_one_another():
     clocks = Clocks()
-    jumps = [clocks.look() for _ in range(100)]
+    jumps = [clocks.check() for _ in range(100)]
     assert jumps.count(None) > 90
 
 
@@ -104,7 +104,7 @@ def test_what_other_processes_take_while_the_clocks_are_read_first_is_no_jump_la
         lambda: machine.read("boot"),
     )
     machine.run(5.0)
-    assert clocks.look() is None
+    assert clocks.check() is None
 
 
 def test_a_true_jump_is_told_also_when_each_reading_is_disturbed():

@@ -5,27 +5,27 @@ from types import SimpleNamespace
 import attrs
 import pytest
 
-from plumtree_quic.driver.compat import Shown
+from plumtree_quic.driver.compat import LegacyFilter
 from plumtree_quic.ids import member_key
 from plumtree_quic.messages import (
     Ack,
     Announcement,
     Chunk,
-    CoverageWanted,
+    CoverageQuery,
     Digest,
-    DigestRow,
-    Facts,
+    DigestEntry,
     Gossip,
     Graft,
     GraftEntry,
     IHave,
+    MemberEntries,
+    MemberEntry,
     MemberState,
     Ping,
     Prune,
     Records,
     Repair,
-    Row,
-    Rows,
+    StateUpdates,
 )
 from tests.rigs import wire_examples as examples
 from tests.rigs.wire_examples import EPOCH, INSTANCE, INSTANCE_BUNDLE, KEY_A, KEY_B, KEY_I
@@ -36,7 +36,7 @@ ABOUT_INSTANCE = attrs.evolve(examples.ALIVE, subject=KEY_I, signer=KEY_I)
 
 def shown(message):
     core = SimpleNamespace(node_id_of=NAMES.get, hearing=SimpleNamespace(unread=set()))
-    return Shown(lambda: core).show(message)
+    return LegacyFilter(lambda: core).apply(message)
 
 
 def announced(*keys):
@@ -48,11 +48,13 @@ def grafted(*keys):
 
 
 def held(*keys):
-    return Digest(tuple(DigestRow(key, EPOCH, ((1, 1),)) for key in keys))
+    return Digest(tuple(DigestEntry(key, EPOCH, ((1, 1),)) for key in keys))
 
 
 def listed(*keys):
-    return Rows((1,), tuple(Row(key, EPOCH, 0, MemberState.ALIVE) for key in keys), True)
+    return MemberEntries(
+        (1,), tuple(MemberEntry(key, EPOCH, 0, MemberState.ALIVE) for key in keys), True
+    )
 
 
 @pytest.mark.parametrize("carried", [Gossip, Repair, Chunk])
@@ -78,13 +80,13 @@ def test_an_answer_without_rows_is_sent(about):
 
 
 def test_nobody_is_asked_who_has_a_message_of_an_instance():
-    wanted = CoverageWanted(KEY_I, EPOCH, 1, 1, wide=False, within_s=1.0, last=1)
+    wanted = CoverageQuery(KEY_I, EPOCH, 1, 1, wide=False, timeout_s=1.0, last=1)
     assert shown(wanted) is None
     plain = attrs.evolve(wanted, origin=KEY_A)
     assert shown(plain) is plain
 
 
-@pytest.mark.parametrize("make", [Facts, lambda facts: Ping(bytes(8), facts),
+@pytest.mark.parametrize("make", [StateUpdates, lambda facts: Ping(bytes(8), facts),
                                   lambda facts: Ack(bytes(8), facts)])  # fmt: skip
 def test_facts_of_and_about_instances_are_left_out(make):
     facts = (examples.SUSPECT, examples.INSTANCE_FACT, ABOUT_INSTANCE)

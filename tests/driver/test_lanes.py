@@ -27,7 +27,7 @@ async def test_gossip_ihave_and_graft_never_share_a_stream_and_probes_are_datagr
     engine,
 ):
     if engine == "qh3":
-        from plumtree_quic.net.engine.qh3.engine import CoreEngine as carrier
+        from plumtree_quic.net.engine.qh3.engine import Qh3Engine as carrier
     else:
         carrier = AioquicEngine
     # The self-tests at the first start have lanes, too, with other things on them.

@@ -4,7 +4,7 @@ from types import SimpleNamespace
 
 import pytest
 
-from plumtree_quic.driver.link_stats import SILENT_S, LinkMeter
+from plumtree_quic.driver.link_stats import SILENT_S, LinkStats
 from plumtree_quic.net.link import CloseCode
 
 RTT_S = 0.006
@@ -23,19 +23,19 @@ def quiet_link(fresh_at):
 
 def test_a_killed_peer_had_everything_until_its_very_last_frame():
     """Otherwise it gets messages again after its restart that came between the two frames."""
-    link, meter = quiet_link(fresh_at=9.0), LinkMeter()
-    meter.frame_came(link, 10.0)
+    link, meter = quiet_link(fresh_at=9.0), LinkStats()
+    meter.on_frame(link, 10.0)
     meter.report(link, 10.0)
-    meter.frame_came(link, 10.09)
-    assert meter.last_words(link, 0, "", 11.0, by_peer=False) == (False, 10.09 - RTT_S)
+    meter.on_frame(link, 10.09)
+    assert meter.final_state(link, 0, "", 11.0, by_peer=False) == (False, 10.09 - RTT_S)
 
 
 def test_what_others_pushed_after_the_peers_last_sign_of_life_may_be_missing():
     """The first push after a crash finds nothing unacknowledged, and proves no life."""
-    link, meter = quiet_link(fresh_at=9.0), LinkMeter()
-    meter.look_before_push(link, 12.0)
+    link, meter = quiet_link(fresh_at=9.0), LinkStats()
+    meter.check_before_push(link, 12.0)
     link.written = lambda _: 1
-    assert meter.last_words(link, 0, "", 20.0, by_peer=False) == (True, 9.0)
+    assert meter.final_state(link, 0, "", 20.0, by_peer=False) == (True, 9.0)
 
 
 @pytest.mark.parametrize(
@@ -45,8 +45,8 @@ def test_what_others_pushed_after_the_peers_last_sign_of_life_may_be_missing():
 def test_a_link_that_ends_after_a_long_silence_means_that_the_peers_process_has_ended(
     silent_s, by_peer, is_over
 ):
-    meter = LinkMeter()
-    _, had_all_until = meter.last_words(
+    meter = LinkStats()
+    _, had_all_until = meter.final_state(
         quiet_link(fresh_at=10.0),
         CloseCode.GOING_AWAY,
         "not wanted",

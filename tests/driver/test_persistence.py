@@ -4,9 +4,16 @@ from functools import partial
 from types import SimpleNamespace
 
 from plumtree_quic.driver import persistence as ledger
-from plumtree_quic.driver.persistence import PAGE_BYTES, Ledger
-from plumtree_quic.messages import RefusedReason, Repair
-from plumtree_quic.proto.effects import Deliver, FloorMoved, Forgotten, Greeted, Serve, Skipped
+from plumtree_quic.driver.persistence import PAGE_BYTES, Persistence
+from plumtree_quic.messages import GraftRefusedReason, Repair
+from plumtree_quic.proto.effects import (
+    BaselineSet,
+    Deliver,
+    EpochExpired,
+    FloorMoved,
+    RepairFromStore,
+    Skipped,
+)
 from plumtree_quic.store.contract import Committed
 from plumtree_quic.store.memory import MemoryStore
 from plumtree_quic.wire import parse_bundle
@@ -53,7 +60,7 @@ class Rig:
         self.links = Endpoint()
         self.handed = []
         certificates = SimpleNamespace(chain=lambda key_id: (b"chain of " + key_id,))
-        self.ledger = Ledger(
+        self.ledger = Persistence(
             self.store,
             SimpleNamespace(node_id=node("me"), verifier=certificates),
             lambda: self.core,
@@ -61,16 +68,16 @@ class Rig:
             loop=None,
             wall_ms=lambda: 0,
             deliver=lambda kept: self.handed.append((kept.bundle.first, kept.at)),
-            offences=None,
+            penalties=None,
         )
-        self.store.attach(lambda then: then(), self.ledger.committed)
+        self.store.attach(lambda then: then(), self.ledger.on_committed)
 
     def deliver(self, first, **what):
         made = bundle(first, **what)
-        self.ledger.delivered(Deliver(made, 1, P), node("o"))
+        self.ledger.store_received(Deliver(made, 1, P), node("o"))
 
     def asked(self, *ranges, peer=P):
-        self.ledger.note(Serve(peer, *STREAM, ranges))
+        self.ledger.apply(RepairFromStore(peer, *STREAM, ranges))
 
 
 def test_what_is_delivered_is_handed_over_when_it_is_safe_and_in_that_order():
@@ -79,13 +86,13 @@ def test_what_is_delivered_is_handed_over_when_it_is_safe_and_in_that_order():
     rig.deliver(2)
     assert rig.handed == []
     assert rig.ledger.is_pending(STREAM)
-    rig.ledger.committed(Committed(1))
+    rig.ledger.on_committed(Committed(1))
     assert rig.handed == [(1, 1)]
     assert rig.ledger.is_pending(STREAM)
-    rig.ledger.committed(Committed(2))
+    rig.ledger.on_committed(Committed(2))
     assert rig.handed == [(1, 1), (2, 2)]
     assert not rig.ledger.is_pending(STREAM)
-    assert not rig.ledger.last_waiting
+    assert not rig.ledger.last_pending_ticket
 
 
 def test_a_store_that_is_not_durable_holds_nothing_up():
@@ -97,9 +104,9 @@ def test_a_store_that_is_not_durable_holds_nothing_up():
 def test_a_broadcast_is_accepted_when_it_is_safe():
     rig = Rig(Slow())
     accepted = []
-    rig.ledger.broadcast(bundle(1, origin="me"), lambda: accepted.append(1))
+    rig.ledger.store_published(bundle(1, origin="me"), lambda: accepted.append(1))
     assert accepted == []
-    rig.ledger.committed(Committed(1))
+    rig.ledger.on_committed(Committed(1))
     assert accepted == [1]
 
 
@@ -107,21 +114,21 @@ def test_only_what_is_safe_is_on_offer_and_what_was_let_go_is_not():
     rig = Rig(Slow())
     rig.core.streams.recover(STREAM, [(1, 9)], [], [])
     rig.deliver(1, count=3)
-    held = rig.core.streams.by_key[STREAM].held_runs
+    held = rig.core.streams.by_key[STREAM].available_ranges
     assert held() == []
-    rig.ledger.committed(Committed(1))
+    rig.ledger.on_committed(Committed(1))
     assert held() == [(1, 3)]
-    rig.ledger.committed(Committed(1, ((STREAM, (1, 2)),)))
+    rig.ledger.on_committed(Committed(1, ((STREAM, (1, 2)),)))
     assert held() == [(3, 3)]
 
 
 def test_what_the_core_says_of_seen_floor_and_epochs_is_remembered():
     rig = Rig()
-    rig.ledger.note(Skipped(*STREAM, 1, 2))
-    rig.ledger.note(FloorMoved(*STREAM, ((5, 6),)))
-    rig.ledger.note(Skipped(key("p"), 1, 1, 1))
-    rig.ledger.note(Forgotten(key("p"), 1))
-    rig.ledger.note(Greeted())
+    rig.ledger.apply(Skipped(*STREAM, 1, 2))
+    rig.ledger.apply(FloorMoved(*STREAM, ((5, 6),)))
+    rig.ledger.apply(Skipped(key("p"), 1, 1, 1))
+    rig.ledger.apply(EpochExpired(key("p"), 1))
+    rig.ledger.apply(BaselineSet())
     recovered = rig.store.open(parse_bundle, 0)
     assert recovered.joined
     assert [(each.key, each.seen, each.floor) for each in recovered.streams] == [
@@ -132,15 +139,15 @@ def test_what_the_core_says_of_seen_floor_and_epochs_is_remembered():
 def test_a_core_is_told_what_a_former_life_left():
     former = Rig()
     former.deliver(3, count=2)
-    former.ledger.note(FloorMoved(*STREAM, ((1, 2),)))
-    former.ledger.note(Greeted())
+    former.ledger.apply(FloorMoved(*STREAM, ((1, 2),)))
+    former.ledger.apply(BaselineSet())
     rig = Rig(former.store)
     rig.ledger.recover(former.store.open(parse_bundle, 0))
     stream = rig.core.streams.by_key[STREAM]
     assert stream.seen.ranges() == [(1, 4)]
-    assert stream.claimed.ranges() == [(1, 2)]
-    assert stream.held_runs() == [(3, 4)]
-    assert rig.core.arrival.is_over
+    assert stream.baseline.ranges() == [(1, 2)]
+    assert stream.available_ranges() == [(3, 4)]
+    assert rig.core.baseline.is_set
 
 
 def test_certificates_go_into_the_store_with_what_they_signed():
@@ -169,7 +176,7 @@ def test_what_was_let_go_since_it_was_announced_is_gone():
     for first in (1, 2, 4, 5, 7):
         rig.deliver(first)
     rig.asked((1, 8))
-    gone = RefusedReason.GONE
+    gone = GraftRefusedReason.GONE
     assert rig.links.answers == [
         (P, gone, (1, 3)), (P, 4), (P, 5), (P, gone, (6, 6)), (P, 7), (P, gone, (8, 8)),
     ]  # fmt: skip
@@ -187,14 +194,14 @@ def test_the_same_question_is_answered_once_while_its_answer_waits():
 
 
 def test_a_link_that_asks_for_too_much_is_told_that_we_are_busy(monkeypatch):
-    monkeypatch.setattr(ledger, "SERVING_RANGES_MAX", 2)
+    monkeypatch.setattr(ledger, "REPAIR_RANGES_MAX", 2)
     rig = Rig()
     rig.links.backlogs[P] = 1 << 20
     rig.asked((1, 1), (3, 3), (5, 5))
-    assert rig.links.answers == [(P, RefusedReason.BUSY, (5, 5))]
+    assert rig.links.answers == [(P, GraftRefusedReason.BUSY, (5, 5))]
     assert rig.ledger.counters.ranges_unserved == 1
     rig.asked((1, 1), peer=Q)
-    assert (Q, RefusedReason.GONE, (1, 1)) in rig.links.answers
+    assert (Q, GraftRefusedReason.GONE, (1, 1)) in rig.links.answers
 
 
 def test_what_a_link_asked_for_that_is_gone_is_not_read():

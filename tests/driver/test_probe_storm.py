@@ -25,9 +25,9 @@ class Prober:
         link = inside.link(self.node, self.target)
         link.send_datagram(Ping(os.urandom(8)), sent_at + 5)
         inside.turn(self.node)
-        while link.engine.fresh_at <= sent_at and loop.time() < sent_at + 5:
+        while link.engine.last_ack_at <= sent_at and loop.time() < sent_at + 5:
             await asyncio.sleep(0.001)
-        return link.engine.fresh_at > sent_at
+        return link.engine.last_ack_at > sent_at
 
 
 async def storm(node, target):
@@ -56,12 +56,9 @@ async def test_a_storm_of_probes_is_answered_up_to_a_rate_and_other_peers_lose_n
         stats = a.stats()
         came = stats["swim_pings_received"] - before["swim_pings_received"]
         dropped = stats["swim_pings_dropped"] - before["swim_pings_dropped"]
-        assert came > 2 * probing.PINGS_ANSWERED_BURST
+        assert came > 2 * probing.PINGS_ACKED_BURST
         assert came - dropped <= (
-            PROBES
-            + 50
-            + probing.PINGS_ANSWERED_BURST
-            + (spent_s + 1) * probing.PINGS_ANSWERED_PER_S
+            PROBES + 50 + probing.PINGS_ACKED_BURST + (spent_s + 1) * probing.PINGS_ACKED_PER_S
         )
         assert dropped > 0
         states = {member.node_id: member.state for member in b.members()}

@@ -3,8 +3,8 @@
 import socket
 from types import SimpleNamespace
 
-from plumtree_quic.driver.reachability import Reach
-from plumtree_quic.messages import SINCE, Undialable
+from plumtree_quic.driver.reachability import Reachability
+from plumtree_quic.messages import MIN_VERSION, Undialable
 from tests.rigs import inside
 from tests.rigs.nodes import node, running
 from tests.rigs.relay import Relay, free_port
@@ -39,7 +39,7 @@ async def test_a_node_that_is_dialled_at_another_address_than_it_speaks_from_is_
         ):
             await b.join([real[0]])
             await linked([a, b])
-            await until(lambda: inside.reach(a).trials)
+            await until(lambda: inside.reach(a).checks)
             assert not inside.reach(a).undialable
             assert not inside.reach(b).is_undialable
 
@@ -47,14 +47,14 @@ async def test_a_node_that_is_dialled_at_another_address_than_it_speaks_from_is_
 def test_a_node_is_undialable_only_when_all_who_would_say_so_have_failed():
     links = []
     endpoint = SimpleNamespace(links=lambda: links)
-    reach = Reach("10.0.0.1:7946", endpoint, lambda peer, message: None)
+    reach = Reachability("10.0.0.1:7946", endpoint, lambda peer, message: None)
     assert not reach.is_undialable
-    links += [SimpleNamespace(peer=peer, version=SINCE[Undialable]) for peer in "ab"]
+    links += [SimpleNamespace(peer=peer, version=MIN_VERSION[Undialable]) for peer in "ab"]
     links.append(SimpleNamespace(peer="older", version=(1, 0)))
-    reach.told("a", Undialable("10.0.0.1:7946"))
-    reach.told("b", Undialable("an earlier address"))
+    reach.on_undialable("a", Undialable("10.0.0.1:7946"))
+    reach.on_undialable("b", Undialable("an earlier address"))
     assert not reach.is_undialable
-    reach.told("b", Undialable("10.0.0.1:7946"))
+    reach.on_undialable("b", Undialable("10.0.0.1:7946"))
     assert reach.is_undialable
     reach.link_down("a")
     assert not reach.is_undialable

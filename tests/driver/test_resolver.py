@@ -10,7 +10,7 @@ from concurrent.futures import ThreadPoolExecutor
 import pytest
 
 from plumtree_quic import JoinError
-from plumtree_quic.driver.resolver import THREADS_MAX, Lookup
+from plumtree_quic.driver.resolver import THREADS_MAX, Resolver
 from plumtree_quic.errors import LinkError
 from plumtree_quic.proto.membership.seeds import SEED_BACKOFF_MIN_S
 from tests.rigs import inside
@@ -136,11 +136,11 @@ def test_a_process_ends_well_though_a_nameserver_never_answers(pki, tmp_path):
 
 
 async def test_names_beyond_what_is_looked_up_at_once_wait_and_seeds_go_first(dns):
-    lookup = Lookup(asyncio.get_running_loop(), socket.AF_INET, lambda _name, _error: None)
+    lookup = Resolver(asyncio.get_running_loop(), socket.AF_INET, lambda _name, _error: None)
     found = {}
 
     def find(name, **options):
-        lookup.find(f"{name}:9", "test", lambda each: found.update({name: each}), **options)
+        lookup.lookup(f"{name}:9", "test", lambda each: found.update({name: each}), **options)
 
     for number in range(THREADS_MAX):
         find(f"{number}.slow")
@@ -156,8 +156,8 @@ async def test_names_beyond_what_is_looked_up_at_once_wait_and_seeds_go_first(dn
 
 
 async def test_a_name_that_does_not_exist_is_told_to_who_asked(dns):
-    lookup, found = Lookup(asyncio.get_running_loop(), socket.AF_INET, print), []
-    lookup.find("seed.unknown:9", "test", found.append)
+    lookup, found = Resolver(asyncio.get_running_loop(), socket.AF_INET, print), []
+    lookup.lookup("seed.unknown:9", "test", found.append)
     await until(lambda: found)
     assert isinstance(found[0], LinkError)
     assert str(found[0]) == "seed.unknown:9 does not resolve to an address: " + UNKNOWN

@@ -9,7 +9,7 @@ import sys
 
 import pytest
 
-from plumtree_quic.cli.bench.cluster import Run, measure, swarm
+from plumtree_quic.cli.bench.cluster import Workload, local_cluster, measure
 
 NO_PROGRESS = lambda delivered, expected, redundancy: None  # noqa: E731
 
@@ -101,9 +101,9 @@ def test_restart_without_kill_is_a_mistake():
 
 
 async def test_kill_9_in_mid_stream_then_restart():
-    async with swarm() as made:
+    async with local_cluster() as made:
         await made.start(4)
-        run = Run(messages=1200, size=256, rate=200.0, kill=1)
+        run = Workload(messages=1200, size=256, rate=200.0, kill=1)
         judge = made.workers[0]
         victim = made.workers[-1]
         result = await measure(made, run, NO_PROGRESS)
@@ -112,21 +112,23 @@ async def test_kill_9_in_mid_stream_then_restart():
         failed = await judge.wait("failed", timeout_s=60.0)
         assert failed["node_id"] == victim.node_id
         again = await made.spawn(victim.name, listen=victim.address)
-        again.tell("join", seeds=[judge.address])
+        again.send("join", seeds=[judge.address])
         await made.converge(4)
-        result = await measure(made, Run(messages=50, size=256), NO_PROGRESS, {judge.node_id: 1200})
+        result = await measure(
+            made, Workload(messages=50, size=256), NO_PROGRESS, {judge.node_id: 1200}
+        )
         assert result["lost"] == 0
         assert again.latest("report")["delivered"] == 50
 
 
 async def test_suspicion_of_a_killed_node_to_which_we_push_comes_within_seconds():
-    async with swarm() as made:
+    async with local_cluster() as made:
         await made.start(4)
         victim, judges = made.workers[-1], made.workers[:-1]
         for worker in made.workers:
             publisher = judges[0].node_id
-            worker.tell("expect", expected={publisher: 4000}, base={}, warm={publisher: 0})
-        judges[0].tell("publish", count=4000, size=256, rate=200.0)
+            worker.send("expect", expected={publisher: 4000}, base={}, warm={publisher: 0})
+        judges[0].send("publish", count=4000, size=256, rate=200.0)
         await asyncio.sleep(0.5)
         began = asyncio.get_running_loop().time()
         await victim.kill()

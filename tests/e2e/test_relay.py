@@ -6,7 +6,7 @@ An acceptor sees the relay's address as the dialler's, too: links are by identit
 import asyncio
 import contextlib
 
-from plumtree_quic.cli.bench.cluster import Run, measure, swarm
+from plumtree_quic.cli.bench.cluster import Workload, local_cluster, measure
 from tests.rigs.relay import Faults, Relay, RelayProcess, free_port
 from tests.rigs.waiting import ASIDE, WAIT_S
 
@@ -17,14 +17,17 @@ NODES = 4
 @contextlib.asynccontextmanager
 async def relayed(*, seed, preset="default", faults=None, nodes=NODES):
     """(swarm, relay): nodes that reach one another through the relay alone, and have converged."""
-    async with Relay(seed=seed, faults=faults, life_s=280.0) as relay, swarm(preset) as made:
+    async with (
+        Relay(seed=seed, faults=faults, life_s=280.0) as relay,
+        local_cluster(preset) as made,
+    ):
         addresses = []
         for number in range(nodes):
             real = f"{ASIDE}:{free_port(ASIDE)}"
             addresses.append(relay.add(f"n{number}", real))
             await made.spawn(f"n{number}", listen=real, advertise=addresses[-1])
         for worker in made.workers:
-            worker.tell("join", seeds=addresses[:2])
+            worker.send("join", seeds=addresses[:2])
         await made.converge(nodes)
         yield made, relay
 
@@ -32,7 +35,7 @@ async def relayed(*, seed, preset="default", faults=None, nodes=NODES):
 async def test_everything_arrives_at_ten_percent_loss_and_fifty_milliseconds():
     faults = Faults(loss=0.10, delay_s=0.05)
     async with relayed(seed=11, faults=faults) as (made, relay):
-        run = Run(messages=300, size=512, publishers=2, rate=60.0)
+        run = Workload(messages=300, size=512, publishers=2, rate=60.0)
         result = await measure(made, run, NO_PROGRESS)
         assert result["expected"] == 300 * (NODES - 1)
         assert result["delivered"] == result["expected"]
@@ -45,7 +48,7 @@ async def test_everything_arrives_at_ten_percent_loss_and_fifty_milliseconds():
 async def test_nothing_is_delivered_twice_when_packets_are_repeated_replayed_and_reordered():
     faults = Faults(delay_s=0.002, jitter_s=0.02, duplicate=0.3, replay=0.3)
     async with relayed(seed=12, faults=faults) as (made, relay):
-        run = Run(messages=600, size=256, publishers=2, rate=300.0)
+        run = Workload(messages=600, size=256, publishers=2, rate=300.0)
         result = await measure(made, run, NO_PROGRESS)
         assert result["delivered"] == result["expected"]
         assert result["duplicates"] == 0
@@ -57,7 +60,7 @@ async def test_a_one_way_cut_heals():
     async with relayed(seed=13) as (made, relay):
         publisher = made.workers[0]
         measuring = asyncio.create_task(
-            measure(made, Run(messages=400, size=256, rate=50.0), NO_PROGRESS)
+            measure(made, Workload(messages=400, size=256, rate=50.0), NO_PROGRESS)
         )
         await asyncio.sleep(1.0)
         relay.cut("n0", "n1")
@@ -68,7 +71,7 @@ async def test_a_one_way_cut_heals():
         assert result["duplicates"] == 0
         assert relay.counts["cut"] > 0
         await made.converge(NODES)
-        again = Run(messages=100, size=256, rate=100.0)
+        again = Workload(messages=100, size=256, rate=100.0)
         result = await measure(made, again, NO_PROGRESS, {publisher.node_id: 400})
         assert result["delivered"] == result["expected"]
 

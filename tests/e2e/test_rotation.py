@@ -3,7 +3,7 @@
 import asyncio
 from types import SimpleNamespace
 
-from plumtree_quic.cli.bench.cluster import Run, measure, swarm
+from plumtree_quic.cli.bench.cluster import Workload, local_cluster, measure
 from plumtree_quic.security.certs import DevCa
 from tests.rigs.waiting import WAIT_S, until
 
@@ -59,14 +59,14 @@ async def rotate(made, new):
 
 async def replaced(worker):
     """How many of its links a node has made anew by now."""
-    worker.forget("report")
-    worker.tell("report")
+    worker.clear_events("report")
+    worker.send("report")
     return (await worker.wait("report"))["stats"]["net_replaced"]
 
 
 async def test_all_certificates_and_the_ca_are_replaced_and_no_message_is_lost():
-    run = Run(messages=int(RATE * SECONDS), size=256, rate=RATE, publishers=NODES)
-    async with swarm() as made:
+    run = Workload(messages=int(RATE * SECONDS), size=256, rate=RATE, publishers=NODES)
+    async with local_cluster() as made:
         new = DevCa.create(made.directory / "new", trust_domain="cluster")
         old = made.directory / "old"
         old.mkdir()
@@ -89,6 +89,6 @@ async def test_all_certificates_and_the_ca_are_replaced_and_no_message_is_lost()
         for suffix in ("crt", "key"):
             (old / f"late.{suffix}").write_bytes((made.directory / f"late.{suffix}").read_bytes())
         stranger = await made.spawn("late", issuer=SimpleNamespace(directory=old))
-        stranger.tell("join", seeds=[made.workers[0].address])
+        stranger.send("join", seeds=[made.workers[0].address])
         failed = await stranger.wait("join_failed", timeout_s=60.0)
         assert "refused" in failed["error"]

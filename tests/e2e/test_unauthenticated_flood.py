@@ -8,7 +8,7 @@ from pathlib import Path
 
 import pytest
 
-from plumtree_quic.cli.bench.cluster import Run, measure, swarm
+from plumtree_quic.cli.bench.cluster import Workload, local_cluster, measure
 from tests.rigs.evil_quic import Initials, crypto_frame, header_of
 
 HALF_OPEN = 3_000
@@ -78,10 +78,10 @@ def garbage(address, size):
 
 @pytest.mark.linux
 async def test_half_open_handshakes_and_garbage_leave_memory_flat_and_delivery_complete():
-    async with swarm() as made:
+    async with local_cluster() as made:
         await made.start(4)
         target = made.workers[0]
-        await measure(made, Run(messages=2_000, size=1_024, publishers=4), NO_PROGRESS)
+        await measure(made, Workload(messages=2_000, size=1_024, publishers=4), NO_PROGRESS)
         bases = {worker.node_id: 500 for worker in made.workers}
         before = resident_mib(target)
 
@@ -91,7 +91,7 @@ async def test_half_open_handshakes_and_garbage_leave_memory_flat_and_delivery_c
             return begun, sent, resident_mib(target)
 
         flooding = asyncio.ensure_future(flood())
-        run = Run(messages=2_000, size=1_024, publishers=4, rate=200.0)
+        run = Workload(messages=2_000, size=1_024, publishers=4, rate=200.0)
         result = await measure(made, run, NO_PROGRESS, bases)
         begun, sent, after = await flooding
         assert begun >= 0.9 * HALF_OPEN
@@ -99,8 +99,8 @@ async def test_half_open_handshakes_and_garbage_leave_memory_flat_and_delivery_c
         assert (result["lost"], result["duplicates"]) == (0, 0)
         assert after - before < MEMORY_MIB, (before, after)
         assert not [e for w in made.workers for e in w.events if e["event"] == "failed"]
-        target.forget("report")
-        target.tell("report")
+        target.clear_events("report")
+        target.send("report")
         stats = (await target.wait("report"))["stats"]
         assert stats["net_over_budget"] > 0
         assert stats["net_filtered"] > 0

@@ -22,9 +22,9 @@ from plumtree_quic.messages import (
     chunk_span,
 )
 from plumtree_quic.net.engine import EngineFailed
-from plumtree_quic.net.framing import FRAME_BYTES_MAX_OF, FrameReader
+from plumtree_quic.net.framing import FRAME_BYTES_MAX_BY_LANE, FrameReader
 from plumtree_quic.proto.broadcast.plumtree import Plumtree
-from plumtree_quic.security.cert_cache import KeyRing
+from plumtree_quic.security.cert_cache import CertificateCache
 from plumtree_quic.security.identity import (
     CheckFailed,
     check_chain,
@@ -33,7 +33,7 @@ from plumtree_quic.security.identity import (
     parse_identity,
     public_key_of,
 )
-from plumtree_quic.security.verifier import Gate
+from plumtree_quic.security.verifier import MessageVerifier
 from tests.rigs import handshakes
 from tests.rigs.evil_quic import Initials, crypto_frame
 from tests.rigs.pki import utc
@@ -79,13 +79,13 @@ def frame(data: bytes) -> None:
     if not data:
         return
     lane = Lane(data[0] % len(Lane))
-    reader, decoder = FrameReader(FRAME_BYTES_MAX_OF[lane]), wire.LinkDecoder()
+    reader, decoder = FrameReader(FRAME_BYTES_MAX_BY_LANE[lane]), wire.LinkDecoder()
     cut = data[0] * len(data) // 256
     try:
         for part in (data[1:cut], data[cut:]):
             for body, _ in reader.feed(part):
                 _again(lane, decoder.decode(lane, body))
-        assert reader.buffered <= FRAME_BYTES_MAX_OF[lane] + 8
+        assert reader.buffered <= FRAME_BYTES_MAX_BY_LANE[lane] + 8
     except WireError:
         pass
     try:
@@ -108,13 +108,13 @@ def bundle(data: bytes) -> None:
         return
     header, body = parsed.signed_parts
     assert header + body
-    assert parsed.says_the_same(wire.parse_bundle(parsed.raw))
+    assert parsed.has_same_content(wire.parse_bundle(parsed.raw))
     lane = Lane.BULK if parsed.is_chunk else Lane.GOSSIP
     _gate().admit(OTHER, wire.decode(lane, bytes(((lane << 4) + 1, 1)) + data), 1.0)
     try:
         if parsed.is_chunk:
             first, end = chunk_span(parsed.chunk_index, parsed.chunk_count, parsed.chunk_bytes)
-            assert len(wire.open_piece(parsed)) == end - first
+            assert len(wire.open_chunk(parsed)) == end - first
         messages = wire.open_bundle(parsed)
     except WireError:
         return
@@ -141,9 +141,9 @@ def record(data: bytes) -> None:
         gate.admit(OTHER, message, 1.0)
 
 
-def _gate() -> Gate:
-    ring = KeyRing(CREDENTIALS, wall_ms=lambda: NOW_MS, retention_s=60.0)
-    gate = Gate(ring, seen=lambda _: False, differs=lambda _: False)
+def _gate() -> MessageVerifier:
+    ring = CertificateCache(CREDENTIALS, wall_ms=lambda: NOW_MS, retention_s=60.0)
+    gate = MessageVerifier(ring, seen=lambda _: False, differs=lambda _: False)
     gate.link_up(OTHER)
     return gate
 

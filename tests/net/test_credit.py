@@ -7,13 +7,13 @@ from plumtree_quic.errors import WireError
 from plumtree_quic.ids import NodeId
 from plumtree_quic.messages import Credit, Direct, DirectKind, Goodbye, Lane
 from plumtree_quic.net import lanes
-from plumtree_quic.net.framing import frame
+from plumtree_quic.net.framing import add_length_prefix
 from plumtree_quic.net.link import Link
 from plumtree_quic.net.settings import NetSettings
 from plumtree_quic.wire import encode
 from tests.rigs import inside
 
-BODY = b"".join(frame((encode(Direct(DirectKind.MESSAGE, 1, bytes(20_000))),)))
+BODY = b"".join(add_length_prefix((encode(Direct(DirectKind.MESSAGE, 1, bytes(20_000))),)))
 STREAM = 3 + 4 * Lane.DIRECT
 
 
@@ -25,9 +25,9 @@ def bring(link, stream_id, data):
 @pytest.fixture
 def greeted(monkeypatch):
     monkeypatch.setattr(lanes, "WINDOW_BYTES_MAX", 100_000)
-    link = Link(None, NetSettings(), None, ("127.0.0.1", 1), 0.0, dialled=True)
+    link = Link(None, NetSettings(), None, ("127.0.0.1", 1), 0.0, dialed=True)
     link.hello = object()
-    link._receiving.is_greeted = True
+    link._receiving.hello_received = True
     link._peer = NodeId("spiffe://test/node/b")
     bring(link, STREAM, bytes((Lane.DIRECT,)))
     return link
@@ -55,7 +55,7 @@ def test_credit_and_farewells_that_say_nothing_are_not_taken_for_ever(greeted):
     out.sent = 1_000_000
 
     def say(message):
-        bring(greeted, control, b"".join(frame((encode(message),))))
+        bring(greeted, control, b"".join(add_length_prefix((encode(message),))))
 
     for consumed in range(10_000, 1_000_000, 10_000):
         say(Credit(((Lane.GOSSIP, consumed),)))

@@ -8,7 +8,7 @@ import pytest
 
 from plumtree_quic.errors import IdentityError, LinkError
 from plumtree_quic.ids import NodeId
-from plumtree_quic.messages import Facts
+from plumtree_quic.messages import StateUpdates
 from plumtree_quic.net import peer_links as pairs
 from plumtree_quic.net.interface import LinkDown, LinkUp
 from plumtree_quic.net.link import CloseCode, Link, LinkState
@@ -104,7 +104,7 @@ def test_a_dial_to_our_own_address_is_an_identity_conflict():
     assert a.ups == []
     assert a.security("identity.conflict")
     assert "a certificate of its own" in str(a.failures[0].error)
-    assert not a.failures[0].turned_down
+    assert not a.failures[0].incompatible
 
 
 def test_a_second_process_with_our_key_is_refused_and_knows_why():
@@ -151,7 +151,7 @@ def test_a_refused_dialler_hears_which_alert_and_the_acceptor_tells_its_log():
     a.dial(b)
     net.run(0.5)
     assert "48" in str(a.failures[0].error)
-    assert a.failures[0].turned_down
+    assert a.failures[0].incompatible
     (event,) = b.security("handshake.rejected")
     assert event.fields["alert"] == 48
     assert a.ups == b.ups == []
@@ -234,11 +234,11 @@ def test_a_link_stays_while_either_end_wants_it():
     net.run(0.5)
     b.want(a)
     net.run(0.5)
-    a.endpoint.unwant(b.id, net.now)
+    a.endpoint.release_link(b.id, net.now)
     a.pump()
     net.run(30.0)
     assert a.downs == b.downs == []
-    b.endpoint.unwant(a.id, net.now)
+    b.endpoint.release_link(a.id, net.now)
     b.pump()
     net.run(1.0)
     assert a.downs[0].code == b.downs[0].code == CloseCode.GOING_AWAY
@@ -252,8 +252,8 @@ def test_ends_that_stop_wanting_at_the_same_moment_close_it():
     a.want(b)
     b.want(a)
     net.run(1.0)
-    a.endpoint.unwant(b.id, net.now)
-    b.endpoint.unwant(a.id, net.now)
+    a.endpoint.release_link(b.id, net.now)
+    b.endpoint.release_link(a.id, net.now)
     a.pump()
     b.pump()
     net.run(1.0)
@@ -266,7 +266,7 @@ def test_a_dial_that_is_not_wanted_any_more_ends_without_a_word():
     a, b = net.pair()
     a.want(b)
     net.run(0.02)
-    a.endpoint.unwant(b.id, net.now)
+    a.endpoint.release_link(b.id, net.now)
     a.pump()
     net.run(10.0)
     assert a.events == b.ups == []
@@ -276,7 +276,7 @@ def test_a_dial_that_is_not_wanted_any_more_ends_without_a_word():
 def test_want_without_an_address_waits_for_one():
     net = Net()
     a, b = net.pair()
-    a.endpoint.want(b.id, [], net.now)
+    a.endpoint.maintain_link(b.id, [], net.now)
     assert a.endpoint.next_deadline() is None
     a.want(b)
     net.run(0.5)
@@ -294,8 +294,8 @@ def test_what_is_asked_each_turn_costs_the_same_with_many_wanted_peers():
     a, b = net.linked()
     for number in range(100):
         peer = NodeId(f"spiffe://test/node/{number}")
-        a.endpoint.want(peer, [("192.0.2.99", 1)], net.now + 1.0 + number)
-    inside.wishes(a.endpoint)._wishes = Untouched(inside.wishes(a.endpoint)._wishes)
+        a.endpoint.maintain_link(peer, [("192.0.2.99", 1)], net.now + 1.0 + number)
+    inside.wishes(a.endpoint)._desired = Untouched(inside.wishes(a.endpoint)._desired)
     for _ in range(3):
         a.endpoint.next_deadline()
         a.endpoint.advance(net.now)
@@ -309,7 +309,7 @@ def test_each_wanted_peer_is_dialled_when_its_own_turn_comes():
     turns = [3.0, 1.0, 2.0, 2.0]
     for number, wait_s in enumerate(turns):
         peer = NodeId(f"spiffe://test/node/z{number}")
-        a.endpoint.want(peer, [("192.0.2.99", number)], START + wait_s)
+        a.endpoint.maintain_link(peer, [("192.0.2.99", number)], START + wait_s)
     a.pump()
     net.run(3.5)
     assert [(round(at - START, 3), address[1]) for at, address in dials] == [
@@ -323,7 +323,7 @@ def test_each_wanted_peer_is_dialled_when_its_own_turn_comes():
 def test_a_dial_that_raised_is_tried_again():
     net = Net()
     a, b = net.pair()
-    a.endpoint.want(b.id, [b.address], net.now)
+    a.endpoint.maintain_link(b.id, [b.address], net.now)
     dial = a.endpoint.dial
 
     def raising(address, peer, now):
@@ -345,8 +345,8 @@ def test_closing_a_pair_of_two_links_tells_down_once():
     a.want(b)
     net.run(0.2)
     b.dial(a)
-    assert net.until(lambda: inside.pairs(a.endpoint)[b.id].contenders, 1.0, step_s=0.002)
-    a.endpoint.unwant(b.id, net.now)
+    assert net.until(lambda: inside.pairs(a.endpoint)[b.id].candidates, 1.0, step_s=0.002)
+    a.endpoint.release_link(b.id, net.now)
     a.pump()
     net.run(3.0)
     assert len(a.downs) == len(a.ups) == 1
@@ -377,7 +377,7 @@ def test_all_addresses_of_a_peer_are_tried_in_turn():
     a, b = net.pair()
     times = dials_of(net, a)
     nowhere = ("192.0.2.250", 1)
-    a.endpoint.want(b.id, [nowhere, b.address], net.now)
+    a.endpoint.maintain_link(b.id, [nowhere, b.address], net.now)
     a.pump()
     net.run(20.0)
     assert [address for _, address in times] == [nowhere, b.address]
@@ -416,7 +416,7 @@ def test_after_a_link_went_down_the_smaller_dials_first_and_the_larger_waits():
         net.path = lambda source, to, data: False
         for node in (a, b):
             link = next(iter(node.endpoint._links))
-            node.endpoint._hard_drop(link, net.now)
+            node.endpoint._abort(link, net.now)
             node.pump()
         net.run(1.6)
         assert 0.05 <= of_a[0][0] - down_at <= 0.51
@@ -437,13 +437,13 @@ def test_a_peer_that_refuses_our_hello_is_not_hammered():
 def test_a_dial_that_fails_while_the_peer_has_a_link_is_no_news_and_blocks_no_later_dial():
     net = Net(1)
     a, b = net.pair()
-    a.endpoint.want(b.id, [("192.0.2.250", 1)], net.now)
+    a.endpoint.maintain_link(b.id, [("192.0.2.250", 1)], net.now)
     a.pump()
     b.dial(a)
     net.run(8.0)
     assert a.failures == []
     assert len(a.ups) == 1
-    a.endpoint.want(b.id, [b.address], net.now)
+    a.endpoint.maintain_link(b.id, [b.address], net.now)
     b.link(a).close(CloseCode.GOING_AWAY, "test", net.now)
     b.pump()
     net.run(3.0)
@@ -544,7 +544,7 @@ def test_what_one_link_raises_ends_that_link_and_no_other(where, monkeypatch):
 
 
 def test_what_a_greeting_raises_ends_that_link(monkeypatch):
-    monkeypatch.setattr(Link, "greet", lambda link, hello: [].pop())
+    monkeypatch.setattr(Link, "send_hello", lambda link, hello: [].pop())
     net = Net()
     a, b = net.pair()
     a.dial(b)
@@ -588,7 +588,7 @@ def test_a_thousand_connects_leave_nothing_behind():
     assert len(a.ups) == len(b.ups) == len(a.downs) == len(b.downs) == 1_000
     net.run(30.0)
     assert a.tables() == b.tables() == EMPTY
-    assert not a.endpoint._fed
+    assert not a.endpoint._fed_links
     assert a.endpoint.next_deadline() is None
 
 
@@ -612,7 +612,7 @@ def test_a_datagram_costs_the_same_with_many_links(monkeypatch):
     nodes[0].pump()
     asked.clear()
     net.run(0.006)
-    touched = {id(each) for each in asked if not each.dialled}
+    touched = {id(each) for each in asked if not each.dialed}
     assert touched == {id(b.link(nodes[0]))}
 
 
@@ -668,7 +668,7 @@ def test_close_says_goodbye_on_all_links_and_takes_no_more():
         assert (node.downs[0].code, node.downs[0].by_peer) == (CloseCode.GOING_AWAY, True)
     late = net.node("late")
     late.dial(b)
-    b.endpoint.want(late.id, [late.address], net.now)
+    b.endpoint.maintain_link(late.id, [late.address], net.now)
     net.run(8.0)
     assert late.ups == []
     assert b.tables() == EMPTY
@@ -694,7 +694,7 @@ def test_sends_on_a_link_that_has_ended_do_nothing():
     b.pump()
     net.run(0.2)
     for _ in range(100):
-        link.send(Facts(()))
+        link.send(StateUpdates(()))
         link.send(direct(1, 60_000))
     assert link.unacknowledged() < 1_000
     assert not a.send(b, direct(1))
@@ -702,7 +702,7 @@ def test_sends_on_a_link_that_has_ended_do_nothing():
 
 def test_one_identity_has_a_bounded_number_of_links(monkeypatch):
     """However often it dials, there is room for others, and one link that stays."""
-    monkeypatch.setattr(pairs, "PAIR_LINKS_MAX", 3)
+    monkeypatch.setattr(pairs, "PEER_LINKS_MAX", 3)
     net = Net()
     a, b = net.linked()
     for _ in range(5):

@@ -64,7 +64,7 @@ class Storm:
                 again.want(other)
 
     def change_mind(self, one, other):
-        one.endpoint.unwant(other.id, self.net.now)
+        one.endpoint.release_link(other.id, self.net.now)
         one.pump()
         self.net.run(self.rng.uniform(0.0, 0.5))
         one.want(other)
@@ -77,7 +77,7 @@ class Storm:
 
     def drop(self, one, other):
         if (link := one.link(other)) is not None:
-            one.endpoint._hard_drop(link, self.net.now)
+            one.endpoint._abort(link, self.net.now)
             # This one is the storm's, not a fault.
             one.endpoint.counters.hard_dropped -= 1
             one.pump()
@@ -110,8 +110,8 @@ def check_story(node):
 def check_dials(node):
     """Nobody who waits to be dialled is overslept."""
     endpoint = node.endpoint
-    for peer, wish in inside.wishes(endpoint)._wishes.items():
-        if wish.dialling is None and peer not in inside.pairs(endpoint):
+    for peer, wish in inside.wishes(endpoint)._desired.items():
+        if wish.pending_dial is None and peer not in inside.pairs(endpoint):
             assert endpoint.next_deadline() <= wish.dial_at
 
 

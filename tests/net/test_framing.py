@@ -8,9 +8,9 @@ from plumtree_quic.errors import WireError
 from plumtree_quic.messages import Lane
 from plumtree_quic.net.framing import (
     CONTROL_FRAME_BYTES_MAX,
-    FRAME_BYTES_MAX_OF,
+    FRAME_BYTES_MAX_BY_LANE,
     FrameReader,
-    frame,
+    add_length_prefix,
 )
 from plumtree_quic.net.lanes import CREDIT_STEP_BYTES, SMALL_LANE_WINDOW
 from plumtree_quic.wire import HELLO_BYTES_MAX, varint
@@ -19,17 +19,17 @@ pytestmark = pytest.mark.aioquic
 
 
 def framed(*bodies):
-    return b"".join(part for body in bodies for part in frame((body,)))
+    return b"".join(part for body in bodies for part in add_length_prefix((body,)))
 
 
 def test_a_frame_is_its_length_and_its_body():
-    assert b"".join(frame((b"abc",))) == b"\x03abc"
-    assert b"".join(frame((bytes(100),))) == b"\x40\x64" + bytes(100)
+    assert b"".join(add_length_prefix((b"abc",))) == b"\x03abc"
+    assert b"".join(add_length_prefix((bytes(100),))) == b"\x40\x64" + bytes(100)
 
 
 def test_a_body_in_parts_is_one_frame_and_its_large_part_is_not_copied():
     large = bytes(5_000)
-    parts = frame((b"\x01\x02", large))
+    parts = add_length_prefix((b"\x01\x02", large))
     assert parts[1] is large
     assert FrameReader(10_000).feed(b"".join(parts)) == [(b"\x01\x02" + large, 5_004)]
 
@@ -124,10 +124,10 @@ def test_a_large_frame_in_small_pieces_comes_out_whole():
 
 
 def test_every_lane_has_a_bound_and_a_hello_fits_into_control():
-    assert set(FRAME_BYTES_MAX_OF) == set(Lane)
-    assert HELLO_BYTES_MAX <= CONTROL_FRAME_BYTES_MAX == FRAME_BYTES_MAX_OF[Lane.CONTROL]
+    assert set(FRAME_BYTES_MAX_BY_LANE) == set(Lane)
+    assert HELLO_BYTES_MAX <= CONTROL_FRAME_BYTES_MAX == FRAME_BYTES_MAX_BY_LANE[Lane.CONTROL]
 
 
 def test_credit_comes_before_the_smallest_window_is_used_up_by_half_a_frame():
-    largest = max(FRAME_BYTES_MAX_OF.values()) + 4
+    largest = max(FRAME_BYTES_MAX_BY_LANE.values()) + 4
     assert SMALL_LANE_WINDOW - largest >= CREDIT_STEP_BYTES

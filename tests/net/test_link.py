@@ -10,24 +10,24 @@ from plumtree_quic.messages import (
     Ack,
     Credit,
     Direct,
-    Facts,
     Goodbye,
     Lane,
+    LinkWanted,
+    MemberEntries,
+    MemberEntry,
     MemberState,
     Ping,
-    RecordsWanted,
-    Row,
-    Rows,
-    Wanted,
+    RecordsRequest,
+    StateUpdates,
 )
 from plumtree_quic.net import lanes
 from plumtree_quic.net import link as links
 from plumtree_quic.net import pmtud as packet_size
-from plumtree_quic.net.framing import frame
-from plumtree_quic.net.interface import DatagramReceived, Received, Writable
+from plumtree_quic.net.framing import add_length_prefix
+from plumtree_quic.net.interface import DatagramReceived, FrameReceived, Writable
 from plumtree_quic.net.link import CloseCode, Link, LinkState
 from plumtree_quic.net.settings import NetSettings
-from plumtree_quic.security.identity import CLOCK_FLOOR, CLOCK_IS_WRONG
+from plumtree_quic.security.identity import CLOCK_IS_WRONG, CLOCK_MIN
 from plumtree_quic.wire import LinkEncoder, encode
 from tests.net.accept.test_floods import EvilNode
 from tests.rigs import inside
@@ -47,7 +47,7 @@ def write(node, other, lane, data):
 
 
 def framed(message):
-    return b"".join(frame(LinkEncoder().encode(message)))
+    return b"".join(add_length_prefix(LinkEncoder().encode(message)))
 
 
 def end_lane(link, lane, data=b""):
@@ -57,7 +57,7 @@ def end_lane(link, lane, data=b""):
         engine._streams[stream_id].sender.write(data, end_stream=True)
     else:
         engine._core.send_stream(stream_id, data, True)
-        engine._is_due = True
+        engine._must_poll = True
 
 
 def closed_with(node):
@@ -67,8 +67,8 @@ def closed_with(node):
 
 def change_hello(node, **changes):
     greeter = inside.greeter(node.endpoint)
-    node.endpoint._greeter = SimpleNamespace(
-        make=lambda link: attrs.evolve(greeter.make(link), **changes), accept=greeter.accept
+    node.endpoint._hello = SimpleNamespace(
+        make=lambda link: attrs.evolve(greeter.build(link), **changes), accept=greeter.accept
     )
 
 
@@ -83,8 +83,8 @@ def test_both_ends_know_who_the_other_is_and_what_it_said():
         assert link.state is LinkState.UP
         assert link.peer == other.id == link.hello.record.node_id
         assert link.hello.link_id == other.link(node).link_id
-    assert a.ups[0].dialled_address == b.address
-    assert b.ups[0].dialled_address is None
+    assert a.ups[0].dialed_address == b.address
+    assert b.ups[0].dialed_address is None
 
 
 def test_nothing_is_queued_before_the_link_is_up():
@@ -98,17 +98,17 @@ def test_nothing_is_queued_before_the_link_is_up():
         assert link.unacknowledged() == hello
         net.run(0.001)
     net.run(1.0)
-    assert b.of(Received) == b.of(DatagramReceived) == []
+    assert b.of(FrameReceived) == b.of(DatagramReceived) == []
 
 
 def test_a_dialler_is_up_only_when_the_acceptors_hello_is_here(monkeypatch):
-    monkeypatch.setattr(Link, "greet", lambda link, hello: None)
+    monkeypatch.setattr(Link, "send_hello", lambda link, hello: None)
     net = Net()
     a, b = net.pair()
     link = a.dial(b)
     net.run(1.0)
     assert link.engine.peer_id == b.id
-    assert link.state is LinkState.GREETING
+    assert link.state is LinkState.AWAITING_HELLO
     assert a.ups == b.ups == []
 
 
@@ -167,7 +167,7 @@ def test_a_record_of_somebody_else_is_an_identity_mismatch(who):
 def test_a_second_hello_closes_the_link():
     net = Net()
     a, b = net.linked()
-    write(a, b, Lane.CONTROL, framed(inside.greeter(a.endpoint).make(a.link(b))))
+    write(a, b, Lane.CONTROL, framed(inside.greeter(a.endpoint).build(a.link(b))))
     net.run(1.0)
     assert closed_with(b) == CloseCode.PROTOCOL_ERROR
 
@@ -175,11 +175,11 @@ def test_a_second_hello_closes_the_link():
 def test_a_second_hello_in_the_same_packet_closes_the_link(monkeypatch):
     def greet(link, hello):
         original(link, hello)
-        if not link.dialled:
+        if not link.dialed:
             link._sending.add(hello)
 
-    original = Link.greet
-    monkeypatch.setattr(Link, "greet", greet)
+    original = Link.send_hello
+    monkeypatch.setattr(Link, "send_hello", greet)
     net = Net()
     a, b = net.pair()
     a.dial(b)
@@ -192,10 +192,10 @@ def test_a_second_hello_in_the_same_packet_closes_the_link(monkeypatch):
 def test_a_frame_before_hello_closes_the_link(monkeypatch):
     def greet(link, hello):
         link.engine.send_stream_data(
-            inside.lane_out(link, 0).stream_id, b"\x00" + framed(Wanted(True))
+            inside.lane_out(link, 0).stream_id, b"\x00" + framed(LinkWanted(True))
         )
 
-    monkeypatch.setattr(Link, "greet", greet)
+    monkeypatch.setattr(Link, "send_hello", greet)
     net = Net()
     a, b = net.pair()
     link = a.dial(b)
@@ -208,15 +208,15 @@ def hold_hello_back(monkeypatch, data):
     """The acceptor opens its direct lane and writes `data` before it says hello."""
 
     def greet(link, hello):
-        if link.dialled:
+        if link.dialed:
             original(link, hello)
             return
         stream = inside.lane_out(link, Lane.DIRECT).stream_id
         link.engine.send_stream_data(stream, bytes((Lane.DIRECT,)) + data)
         link.test_hello = hello
 
-    original = Link.greet
-    monkeypatch.setattr(Link, "greet", greet)
+    original = Link.send_hello
+    monkeypatch.setattr(Link, "send_hello", greet)
 
 
 def test_what_overtakes_a_hello_waits_for_it(monkeypatch):
@@ -225,28 +225,28 @@ def test_what_overtakes_a_hello_waits_for_it(monkeypatch):
     a, b = net.pair()
     a.dial(b)
     net.run(0.2)
-    assert a.of(Received) == []
+    assert a.of(FrameReceived) == []
     (theirs,) = b.endpoint._links
     theirs.engine.send_stream_data(
         inside.lane_out(theirs, 0).stream_id, b"\x00" + framed(theirs.test_hello)
     )
-    b.endpoint._touched[theirs] = None
+    b.endpoint._dirty[theirs] = None
     b.pump()
     net.run(0.2)
     assert [each.seq for each in a.messages()] == [1, 2]
 
 
 def test_what_comes_before_hello_is_bounded(monkeypatch):
-    hold_hello_back(monkeypatch, bytes(lanes.EARLY_BYTES_MAX + 2))
+    hold_hello_back(monkeypatch, bytes(lanes.PRE_HELLO_BYTES_MAX + 2))
     net = Net()
     a, b = net.pair()
     link = a.dial(b)
     kept = 0
     while link.state is not LinkState.CLOSED and net.now < START + 5:
         net.run(0.01)
-        kept = max(kept, sum(map(len, link._receiving._early.values())))
+        kept = max(kept, sum(map(len, link._receiving._pre_hello.values())))
     assert link.close_code == CloseCode.PROTOCOL_ERROR
-    assert 0 < kept <= lanes.EARLY_BYTES_MAX
+    assert 0 < kept <= lanes.PRE_HELLO_BYTES_MAX
 
 
 # --- deadlines ---
@@ -269,13 +269,13 @@ def test_a_dial_that_nobody_answers_ends_at_the_handshake_deadline():
 
 @pytest.mark.parametrize("silent", ["dialler", "acceptor"])
 def test_a_peer_that_says_no_hello_is_gone_at_the_welcome_deadline(monkeypatch, silent):
-    original = Link.greet
+    original = Link.send_hello
 
     def greet(link, hello):
-        if link.dialled == (silent == "acceptor"):
+        if link.dialed == (silent == "acceptor"):
             original(link, hello)
 
-    monkeypatch.setattr(Link, "greet", greet)
+    monkeypatch.setattr(Link, "send_hello", greet)
     net = Net()
     a, b = net.pair()
     a.dial(b)
@@ -500,7 +500,7 @@ def test_a_clock_before_this_release_believes_no_certificate_however_old():
     a, b = net.pair()
     lifelong = {"not_before": utc(days=-3_650), "not_after": utc(days=3_650)}
     b.creds = credentials_of(PKI.node("b", **lifelong))
-    a.wall_offset_s = (CLOCK_FLOOR - net.wall_start).total_seconds() - 60.0
+    a.wall_offset_s = (CLOCK_MIN - net.wall_start).total_seconds() - 60.0
     a.dial(b)
     net.run(7.0)
     assert a.ups == b.ups == []
@@ -548,12 +548,12 @@ def test_a_wall_clock_that_is_set_back_closes_nothing():
 def test_urgent_lanes_leave_first_in_one_transmit():
     net = Net()
     a, b = net.linked()
-    for message in (direct(1, 900), RecordsWanted((bytes(16),)), Facts(())):
+    for message in (direct(1, 900), RecordsRequest((bytes(16),)), StateUpdates(())):
         a.send(b, message)
     a.pump()
     net.run(0.2)
-    kinds = [type(each.message) for each in b.of(Received)]
-    assert kinds == [Facts, RecordsWanted, Direct]
+    kinds = [type(each.message) for each in b.of(FrameReceived)]
+    assert kinds == [StateUpdates, RecordsRequest, Direct]
 
 
 def test_frames_of_a_lane_arrive_in_order_whatever_the_network_does():
@@ -626,7 +626,7 @@ def test_a_lane_that_is_reset_or_stopped_closes_the_link(how):
 def test_a_message_on_the_wrong_lane_closes_the_link():
     net = Net()
     a, b = net.linked()
-    write(a, b, Lane.GOSSIP, framed(Wanted(True)))
+    write(a, b, Lane.GOSSIP, framed(LinkWanted(True)))
     net.run(0.2)
     assert closed_with(b) == CloseCode.PROTOCOL_ERROR
 
@@ -642,7 +642,9 @@ def test_nothing_is_delivered_after_a_rule_was_broken():
 
 
 def test_a_frame_cut_off_by_the_end_of_its_lane_is_not_delivered():
-    body = framed(Rows((1, 2), (Row(bytes(16), EPOCH, 0, MemberState.ALIVE),), False))
+    body = framed(
+        MemberEntries((1, 2), (MemberEntry(bytes(16), EPOCH, 0, MemberState.ALIVE),), False)
+    )
     net = Net()
     b = net.node("b")
     for cut in range(1, len(body), 6):
@@ -653,7 +655,7 @@ def test_a_frame_cut_off_by_the_end_of_its_lane_is_not_delivered():
         a.pump()
         net.run(0.3)
         assert a.downs[-1].code == CloseCode.PROTOCOL_ERROR
-    assert b.of(Received) == []
+    assert b.of(FrameReceived) == []
 
 
 def test_hostile_frames_close_the_link_and_raise_nothing():
@@ -670,7 +672,10 @@ def test_hostile_frames_close_the_link_and_raise_nothing():
             if a.link(b) is None:
                 break
             write(
-                a, b, Lane((body[0] >> 4) % 7 if body else 0), b"".join(frame((body or b"\xff",)))
+                a,
+                b,
+                Lane((body[0] >> 4) % 7 if body else 0),
+                b"".join(add_length_prefix((body or b"\xff",))),
             )
         net.run(0.1)
         if a.downs:
@@ -687,11 +692,11 @@ def test_a_stalled_reader_stops_the_sender_at_its_credit_and_memory_is_flat():
     net = Net()
     a, b = net.linked()
     ours, theirs = a.link(b), b.link(a)
-    theirs.hold(Lane.GOSSIP, True)
-    theirs.hold(Lane.DIRECT, True)
+    theirs.withhold_credit(Lane.GOSSIP, True)
+    theirs.withhold_credit(Lane.DIRECT, True)
     window = inside.lane_out(ours, Lane.DIRECT).window
     sent = 0
-    while ours.room(Lane.DIRECT) > 0:
+    while ours.send_capacity(Lane.DIRECT) > 0:
         a.send(b, direct(sent, 2_000))
         sent += 1
     assert sent * 2_000 <= window
@@ -704,18 +709,18 @@ def test_a_stalled_reader_stops_the_sender_at_its_credit_and_memory_is_flat():
         assert inside.lane_out(ours, Lane.DIRECT).sent <= window
         assert sum(each.reader.buffered for each in theirs._receiving._lanes.values()) <= 4_096
     assert len(set(levels)) == 1
-    assert ours.room(Lane.DIRECT) <= 0
+    assert ours.send_capacity(Lane.DIRECT) <= 0
     # More is queued, not sent; what other lanes carry goes on.
     for number in range(sent, sent + 50):
         a.send(b, direct(number, 2_000))
-    a.send(b, Facts(()))
+    a.send(b, StateUpdates(()))
     a.pump()
     net.run(1.0)
     assert len(b.messages()) <= window // 2_000 + 1
-    assert len(b.messages(Facts)) == 1
+    assert len(b.messages(StateUpdates)) == 1
     assert ours.backlog(Lane.DIRECT) > 90_000
     # The reader goes on: everything arrives, and whoever waited for room is told.
-    theirs.hold(Lane.DIRECT, False)
+    theirs.withhold_credit(Lane.DIRECT, False)
     assert b.link(a) is theirs
     b.pump()
     net.run(2.0)
@@ -765,7 +770,7 @@ def test_credit_that_goes_back_closes_the_link():
 def test_a_send_backlog_above_4_mib_closes_the_link_and_is_let_go():
     net = Net()
     a, b = net.linked()
-    b.link(a).hold(Lane.DIRECT, True)
+    b.link(a).withhold_credit(Lane.DIRECT, True)
     link = a.link(b)
     queued = 0
     while queued <= lanes.BACKLOG_BYTES_MAX + 2_000_000:
@@ -785,7 +790,7 @@ def test_a_send_backlog_above_4_mib_closes_the_link_and_is_let_go():
 def test_a_backlog_of_less_than_4_mib_is_kept():
     net = Net()
     a, b = net.linked()
-    b.link(a).hold(Lane.DIRECT, True)
+    b.link(a).withhold_credit(Lane.DIRECT, True)
     for number in range(60):
         a.send(b, direct(number, 60_000))
     a.pump()
@@ -853,7 +858,7 @@ def test_probes_and_echoes_travel_as_datagrams():
     net.run(0.1)
     assert datagrams(b) == [nonce(1)]
     assert datagrams(a, Ack) == [nonce(2)]
-    assert a.of(Received) == b.of(Received) == []
+    assert a.of(FrameReceived) == b.of(FrameReceived) == []
 
 
 def test_many_datagrams_of_one_turn_leave_without_waiting_for_anything():
@@ -872,7 +877,7 @@ def test_at_most_256_datagrams_wait():
     link = a.link(b)
     for number in range(400):
         link.send_datagram(Ping(nonce(number)), net.now + 1)
-    assert len(link._datagrams) == links.DATAGRAMS_MAX
+    assert len(link._datagrams) == links.QUEUED_DATAGRAMS_MAX
 
 
 def test_a_stale_datagram_is_dropped_and_not_sent():
@@ -909,8 +914,8 @@ def test_a_probe_goes_before_gossip_and_waits_at_most_one_congestion_window():
     a.link(b).send_datagram(Ping(nonce(1)), net.now + 5)
     a.pump()
     assert net.until(lambda: datagrams(b), 1.0, step_s=0.001)
-    kinds = [type(each) for each in b.events if isinstance(each, DatagramReceived | Received)]
-    before = kinds[: kinds.index(DatagramReceived)].count(Received)
+    kinds = [type(each) for each in b.events if isinstance(each, DatagramReceived | FrameReceived)]
+    before = kinds[: kinds.index(DatagramReceived)].count(FrameReceived)
     assert before * 2_000 <= path.window_bytes
     assert before > 0
 
@@ -924,8 +929,8 @@ def test_a_probe_leaves_in_the_same_turn_before_gossip_that_was_queued_first():
     link.send_datagram(Ping(nonce(1)), net.now + 1)
     a.pump()
     net.run(0.5)
-    kinds = [type(each) for each in b.events if isinstance(each, DatagramReceived | Received)]
-    assert kinds == [DatagramReceived] + 4 * [Received]
+    kinds = [type(each) for each in b.events if isinstance(each, DatagramReceived | FrameReceived)]
+    assert kinds == [DatagramReceived] + 4 * [FrameReceived]
 
 
 ODD_DATAGRAMS = {
@@ -990,7 +995,7 @@ def test_packets_grow_to_what_both_ends_take_after_two_probes():
     found = sizes(net, a)
     a.dial(b)
     net.run(0.5)
-    assert found.count(9_000) == packet_size.PACKET_PROBES
+    assert found.count(9_000) == packet_size.PROBES_PER_SIZE
     assert max(each for each in found if each != 9_000) <= 1_200
     found.clear()
     a.send(b, direct(1, 60_000))
@@ -1026,7 +1031,7 @@ def test_a_path_that_drops_large_packets_keeps_the_link_at_1200_and_is_asked_aga
     net.run(0.4)
     assert len(b.messages()) == 1
     asked = found.count(1_452)
-    assert asked == packet_size.PACKET_PROBES
+    assert asked == packet_size.PROBES_PER_SIZE
     net.path = None
     net.run(8.0)
     found.clear()
@@ -1099,7 +1104,7 @@ def test_a_path_that_begins_to_drop_large_packets_falls_back_to_1200():
     # It is tried again, but not soon.
     found.clear()
     net.path = None
-    net.run(packet_size.PROBE_AGAIN_S[-1] + 5)
+    net.run(packet_size.PROBE_INTERVALS_S[-1] + 5)
     found.clear()
     a.send(b, direct(100, 30_000))
     a.pump()

@@ -53,7 +53,7 @@ def test_one_lane_over_100_ms_carries_its_window_in_full_packets(loss, jitter_s,
     body = bytes(1_024)
 
     def keep_full():
-        while a.link(b).room(Lane.DIRECT) > 2 * len(body):
+        while a.link(b).send_capacity(Lane.DIRECT) > 2 * len(body):
             a.send(b, Direct(DirectKind.MESSAGE, 1, body))
         a.pump()
         net.at(net.now + 0.005, keep_full)

@@ -22,7 +22,7 @@ def renew(node, **changes):
     node.creds = attrs.evolve(
         renewed, generation=2, link_generation=2, anchors=node.creds.anchors, **changes
     )
-    node.endpoint.use_credentials(node.net.now)
+    node.endpoint.on_credentials_changed(node.net.now)
     node.pump()
 
 

@@ -12,7 +12,7 @@ from plumtree_quic.messages import Lane
 from plumtree_quic.net import endpoint
 from plumtree_quic.net.engine.aioquic import AioquicEngine
 from plumtree_quic.net.engine.selection import choose_engine
-from plumtree_quic.net.interface import LinkFace
+from plumtree_quic.net.interface import LinkProtocol
 from plumtree_quic.net.link import CloseCode
 from tests.rigs import inside
 from tests.rigs.virtual_net import Net, credentials, direct
@@ -51,7 +51,7 @@ def write_at(link, lane, offset):
 
 
 def touch(node, link):
-    node.endpoint._touched[link] = None
+    node.endpoint._dirty[link] = None
     node.pump()
 
 
@@ -147,7 +147,7 @@ def hello_was_refused(net):
 def failed_inside(net):
     a, b = net.linked()
     link = a.link(b)
-    link.engine._takes_short = link.engine._core = None
+    link.engine._can_fast_read = link.engine._core = None
     b.send(a, direct(1, 10))
     b.pump()
     net.run(0.1)
@@ -227,11 +227,11 @@ def test_a_driver_can_ask_an_ended_link_whatever_it_asks_an_open_one():
     net = Net()
     a, _, link = used_link(net)
     end_link(net, a, link)
-    asked = [name for name in vars(LinkFace) if not name.startswith("_")]
+    asked = [name for name in vars(LinkProtocol) if not name.startswith("_")]
     done = {"send", "send_datagram", "hold", "close"}
     of_lanes = {"room", "backlog", "progress", "written", "acknowledged"}
     for name in set(asked) - done - of_lanes - {"path"}:
         getattr(link, name)
     for name in of_lanes:
         assert getattr(link, name)(Lane.DIRECT) >= 0
-    assert link.fresh_at == link.path().fresh_at > 0
+    assert link.last_ack_at == link.path().last_ack_at > 0

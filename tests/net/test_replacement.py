@@ -12,16 +12,16 @@ from plumtree_quic.ids import MemberKey
 from plumtree_quic.messages import (
     Announcement,
     Direct,
-    Facts,
     Gossip,
     IHave,
     Lane,
+    LinkWanted,
     Prune,
-    RecordsWanted,
-    Wanted,
+    RecordsRequest,
+    StateUpdates,
 )
-from plumtree_quic.net.interface import LinkDown, LinkReplaced, LinkUp, Received, Writable
-from plumtree_quic.net.link import PROOF_OF_LIFE_S, CloseCode, LinkState
+from plumtree_quic.net.interface import FrameReceived, LinkDown, LinkReplaced, LinkUp, Writable
+from plumtree_quic.net.link import LIVENESS_TIMEOUT_S, CloseCode, LinkState
 from plumtree_quic.wire import build_bundle
 from tests.rigs import inside
 from tests.rigs.virtual_net import EPOCH, Net, Node, direct
@@ -36,11 +36,11 @@ def messages_of_all_lanes(number, size=40):
         origin=key, epoch=EPOCH, first=number + 1, messages=[("", bytes(size))], signed_at=EPOCH
     )
     return [
-        Facts(()),
+        StateUpdates(()),
         Prune((key,)),
         IHave((Announcement(key, EPOCH, number + 1, number + 1, 1),)),
         Gossip(1, bundle),
-        RecordsWanted((key,)),
+        RecordsRequest((key,)),
         direct(number, size),
     ]
 
@@ -54,11 +54,11 @@ def tell(message):
             return ("ihave", announcements[0].first - 1)
         case Gossip():
             return ("gossip", message.bundle.first - 1)
-        case RecordsWanted(keys):
+        case RecordsRequest(keys):
             return ("sync", int.from_bytes(keys[0], "big"))
         case Direct():
             return ("direct", message.seq)
-        case Facts():
+        case StateUpdates():
             return ("control", 0)
     return None
 
@@ -89,12 +89,12 @@ class Talk:
         for sender, receiver in ((a, b), (b, a)):
             got = Counter(
                 tell(each.message)
-                for each in receiver.of(Received)
-                if not isinstance(each.message, Wanted)
+                for each in receiver.of(FrameReceived)
+                if not isinstance(each.message, LinkWanted)
             )
             assert got == self.sent[sender.name], got - self.sent[sender.name]
             orders = {}
-            for each in receiver.of(Received):
+            for each in receiver.of(FrameReceived):
                 if (told := tell(each.message)) is not None:
                     orders.setdefault((each.link.link_id, told[0]), []).append(told[1])
             assert all(numbers == sorted(numbers) for numbers in orders.values())
@@ -128,7 +128,7 @@ def test_dials_that_cross_leave_one_link_and_lose_or_repeat_no_frame(chunk):
         net.run(0.5)
         link = one_link(a, b)
         # The one that the smaller NodeId dialled, unless they did not cross at all.
-        assert link.dialled or not a.replaced
+        assert link.dialed or not a.replaced
         assert (a.downs, b.downs) == ([], [])
         assert (len(a.ups), len(b.ups)) == (1, 1)
         talk.check()
@@ -184,7 +184,7 @@ def test_a_link_that_lost_says_duplicate_and_is_closed_after_the_winner_is_up():
     net.run(3.0)
     assert loser.close_code == CloseCode.DUPLICATE_LINK
     assert loser.state is LinkState.CLOSED
-    assert one_link(a, b).dialled
+    assert one_link(a, b).dialed
 
 
 # --- restarts ---
@@ -246,7 +246,7 @@ def test_a_silent_incumbent_loses_within_a_second():
     incumbent = a.link(b)
     # b lost its end without a word, and dials again in the same life.
     lost = b.link(a)
-    b.endpoint._hard_drop(lost, net.now)
+    b.endpoint._abort(lost, net.now)
     dialled_at = net.now
     b.dial(a)
     assert net.until(lambda: len(a.ups) == 2, 5.0)
@@ -271,8 +271,8 @@ def test_what_a_newcomer_says_is_told_after_it_has_taken_the_place_of_a_dead_inc
     assert net.until(lambda: b.link(a) is not None, 3.0)
     b.send(a, direct(7))
     assert net.until(lambda: a.messages()[-1:] == [direct(7)], 5.0)
-    told = [type(each) for each in a.events[before:] if isinstance(each, (LinkUp, Received))]
-    assert told.index(LinkUp) < told.index(Received)
+    told = [type(each) for each in a.events[before:] if isinstance(each, (LinkUp, FrameReceived))]
+    assert told.index(LinkUp) < told.index(FrameReceived)
     # So an answer leaves on the link that lives.
     assert a.link(b) is not old
 
@@ -283,31 +283,31 @@ def test_an_incumbent_that_answers_is_not_given_up_for_a_newcomer():
     b.dial(a)
     net.run(3.0)
     assert (a.downs, b.downs, a.replaced, b.replaced) == ([], [], [], [])
-    assert one_link(a, b).dialled
+    assert one_link(a, b).dialed
 
 
 def test_any_acknowledgement_that_advances_proves_the_incumbent():
     net = Net(4)
     a, b = net.linked()
     incumbent = a.link(b)
-    incumbent.ask_for_life(net.now)
+    incumbent.check_liveness(net.now)
     a.send(b, direct(1))
     a.pump()
     net.run(0.2)
-    assert incumbent.proved_alive
+    assert incumbent.liveness_confirmed
     net.run(2.0)
-    assert not incumbent.failed_to_answer
+    assert not incumbent.liveness_timed_out
 
 
 def test_a_process_that_stood_still_gives_the_incumbent_time_to_answer():
     net = Net(6)
     a, b = net.linked()
     incumbent = a.link(b)
-    incumbent.ask_for_life(net.now)
+    incumbent.check_liveness(net.now)
     incumbent.advance(net.now + 5.0)
-    assert not incumbent.failed_to_answer
-    incumbent.advance(net.now + 5.0 + PROOF_OF_LIFE_S)
-    assert incumbent.failed_to_answer
+    assert not incumbent.liveness_timed_out
+    incumbent.advance(net.now + 5.0 + LIVENESS_TIMEOUT_S)
+    assert incumbent.liveness_timed_out
 
 
 def test_the_peer_is_down_only_when_no_link_of_the_pair_is_left():
@@ -316,7 +316,7 @@ def test_the_peer_is_down_only_when_no_link_of_the_pair_is_left():
     incumbent = a.link(b)
     b.dial(a)
     assert net.until(
-        lambda: len(a.open_links()) == 2 and inside.pairs(a.endpoint)[b.id].contenders, 1.0
+        lambda: len(a.open_links()) == 2 and inside.pairs(a.endpoint)[b.id].candidates, 1.0
     )
     incumbent.close(CloseCode.GOING_AWAY, "test", net.now)
     assert a.link(b) is incumbent  # touched
@@ -404,10 +404,10 @@ def test_whoever_waits_for_room_is_told_by_the_link_that_takes_over():
     net = Net(1)
     a, b = net.linked()
     old = a.link(b)
-    b.link(a).hold(Lane.DIRECT, True)
+    b.link(a).withhold_credit(Lane.DIRECT, True)
     for number in range(5):
         a.send(b, direct(number, 60_000))
-    assert old.room(Lane.DIRECT) < 0
+    assert old.send_capacity(Lane.DIRECT) < 0
     a.endpoint.replace(b.id, net.now)
     a.pump()
     net.run(0.5)
@@ -420,18 +420,18 @@ def test_what_changed_while_dialling_is_told_again_on_the_new_link():
     a, b = net.linked()
     a.want(b)
     net.run(0.1)
-    assert b.link(a).peer_wants
+    assert b.link(a).wanted_by_peer
     a.endpoint.replace(b.id, net.now)
     a.pump()
     assert net.until(lambda: any(each.link_id and each.replaces for each in a.open_links()), 1.0)
     # hello has been made; the overlay changes its mind on the link that is still in use.
     b.want(a)
-    a.endpoint.unwant(b.id, net.now)
+    a.endpoint.release_link(b.id, net.now)
     a.pump()
     net.run(1.0)
     assert len(b.replaced) == 1
-    assert not b.link(a).peer_wants
-    assert a.link(b).peer_wants
+    assert not b.link(a).wanted_by_peer
+    assert a.link(b).wanted_by_peer
 
 
 def test_the_order_of_events_is_up_replaced_down():

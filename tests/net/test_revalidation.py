@@ -3,7 +3,7 @@
 import pytest
 
 from plumtree_quic.messages import Direct
-from plumtree_quic.net.interface import LinkDown, Received
+from plumtree_quic.net.interface import FrameReceived, LinkDown
 from plumtree_quic.net.link import CloseCode
 from tests.rigs import inside
 from tests.rigs.virtual_net import Net, direct
@@ -35,9 +35,9 @@ def linked(**rules):
 )
 def test_what_a_revoked_peer_brought_reaches_nobody(rules, code, kind):
     net, a, b = linked(**rules)
-    a.endpoint.judge_links(net.now)
+    a.endpoint.revalidate_links(net.now)
     events = a.endpoint.poll()
-    assert not [each for each in events if isinstance(each, Received)]
+    assert not [each for each in events if isinstance(each, FrameReceived)]
     (down,) = [each for each in events if isinstance(each, LinkDown)]
     assert (down.peer, down.code) == (b.id, code)
     assert [each.kind for each in events if hasattr(each, "kind")] == [kind]
@@ -48,7 +48,7 @@ def test_what_a_revoked_peer_brought_reaches_nobody(rules, code, kind):
 
 def test_links_that_would_be_made_again_stay():
     net, a, b = linked(is_revoked=lambda path, peer: False, admit=lambda peer, key_id: True)
-    a.endpoint.judge_links(net.now)
+    a.endpoint.revalidate_links(net.now)
     assert a.endpoint.link(b.id) is not None
-    (received,) = [each for each in a.endpoint.poll() if isinstance(each, Received)]
+    (received,) = [each for each in a.endpoint.poll() if isinstance(each, FrameReceived)]
     assert isinstance(received.message, Direct)

@@ -14,7 +14,7 @@ from plumtree_quic import system
 from plumtree_quic.config.addresses import numeric_address, parse_address
 from plumtree_quic.errors import ConfigError, LinkError
 from plumtree_quic.net import udp
-from plumtree_quic.net.udp import UdpSocket, leads_to
+from plumtree_quic.net.udp import UdpSocket, reaches_socket
 
 pytestmark = pytest.mark.aioquic
 
@@ -72,7 +72,7 @@ async def test_one_wake_up_hands_over_many_datagrams_together_and_a_bounded_numb
     got = await inbox.wait(200)
     assert [data[0] for data, _ in got] == list(range(200))
     assert len(inbox.batches) < 20
-    assert max(map(len, inbox.batches)) <= 2 * udp.DATAGRAMS_PER_WAKE_UP
+    assert max(map(len, inbox.batches)) <= 2 * udp.DATAGRAMS_PER_WAKEUP
 
 
 @pytest.mark.linux
@@ -289,8 +289,8 @@ async def test_without_a_host_it_is_ipv4_alone_on_a_machine_that_has_no_ipv6(mak
     ],
 )
 def test_an_address_leads_to_the_socket_that_takes_what_is_sent_there(host, bound, leads):
-    assert leads_to((host, 7946), (bound, 7946)) is leads
-    assert not leads_to((host, 7946), (bound, 7947))
+    assert reaches_socket((host, 7946), (bound, 7946)) is leads
+    assert not reaches_socket((host, 7946), (bound, 7947))
 
 
 def test_the_address_of_an_interface_leads_to_a_socket_on_all_of_them():
@@ -299,8 +299,8 @@ def test_the_address_of_an_interface_leads_to_a_socket_on_all_of_them():
         with contextlib.suppress(OSError):
             out.connect(("203.0.113.1", 9))
         own = out.getsockname()[0].replace("0.0.0.0", "127.0.0.1")
-    assert leads_to((own, 7946), ("::", 7946))
-    assert not leads_to((own, 7946), ("127.0.0.3", 7946))
+    assert reaches_socket((own, 7946), ("::", 7946))
+    assert not reaches_socket((own, 7946), ("127.0.0.3", 7946))
 
 
 @pytest.mark.parametrize("host", ["not an address", "nul\0", "127.0.0.1\0", "999.1.1.1"])
@@ -352,7 +352,7 @@ async def test_a_path_that_takes_no_segments_gets_datagrams_one_by_one(make, mon
     def refuse(*_):
         raise OSError(errno.EINVAL, "no segments here")
 
-    monkeypatch.setattr(a, "_send_run", refuse)
+    monkeypatch.setattr(a, "_send_batch", refuse)
     sent = [bytes((number,)) * 1_200 for number in range(10)]
     a.send([(data, b.address) for data in sent])
     assert [data for data, _ in await inbox.wait(10)] == sent

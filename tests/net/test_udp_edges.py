@@ -199,7 +199,7 @@ class Offloading(Kernel):
 async def offloading(bind):
     one, _, kernel = bind()
     one._socket = Offloading(kernel._real)
-    one._segments = True
+    one._has_gso = True
     return one
 
 
@@ -234,9 +234,9 @@ async def test_a_route_that_fails_costs_its_own_datagrams_and_no_other_link_its_
 async def test_an_address_of_the_other_family_costs_no_other_link_its_speed():
     """Any member may write one into its record."""
     one = UdpSocket.bind("127.0.0.1", 0, lambda _: None)
-    before = one._segments
+    before = one._has_gso
     one.send([(bytes(1_200), ("2001:db8::1", 7946))] * 2)
-    assert (one._segments, one.dropped) == (before, 2)
+    assert (one._has_gso, one.dropped) == (before, 2)
     one.close()
 
 

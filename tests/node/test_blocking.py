@@ -161,7 +161,7 @@ def test_on_gap_of_a_blocking_subscription_may_use_its_node(pair):
     with pytest.raises(ConfigError, match="a thread needs a `def`"):
         a.subscribe("prices", on_gap=read_later)
     with a.subscribe("prices", on_gap=read) as prices:
-        loop_of(a._node).call_soon_threadsafe(prices._reader.miss)
+        loop_of(a._node).call_soon_threadsafe(prices._subscription.signal_gap)
         b.broadcast(b"coffee", "prices")
         assert prices.get().payload == b"coffee"
         assert read_anew == [b"4.20"]

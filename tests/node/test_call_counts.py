@@ -140,22 +140,22 @@ async def test_the_socket_is_drained_before_the_core_is_asked(pki, monkeypatch):
     async with node(pki, "a") as a:
         driver = inside.driver(a)
         await asyncio.sleep(0.05)
-        real_receive, real_decide = inside.endpoint(a).receive, driver._decide
+        real_receive, real_decide = inside.endpoint(a).receive, driver._process
         monkeypatch.setattr(
             inside.endpoint(a), "receive", lambda *args: (order.append("in"), real_receive(*args))
         )
         monkeypatch.setattr(
-            driver, "_decide", lambda now: (order.append("decide"), real_decide(now))
+            driver, "_process", lambda now: (order.append("decide"), real_decide(now))
         )
         host, port = driver._socket.address
         with socket.socket(socket.AF_INET, socket.SOCK_DGRAM) as stranger:
-            for _ in range(udp.DATAGRAMS_PER_WAKE_UP + 6):
+            for _ in range(udp.DATAGRAMS_PER_WAKEUP + 6):
                 stranger.sendto(b"\x40" + bytes(40), (host, port))
             async with asyncio.timeout(WAIT_S):
-                while order.count("in") < udp.DATAGRAMS_PER_WAKE_UP + 6:
+                while order.count("in") < udp.DATAGRAMS_PER_WAKEUP + 6:
                     await asyncio.sleep(0)
         runs = "".join("i" if each == "in" else "d" for each in order).lstrip("d")
-        assert runs.startswith("i" * udp.DATAGRAMS_PER_WAKE_UP + "d")
+        assert runs.startswith("i" * udp.DATAGRAMS_PER_WAKEUP + "d")
 
 
 async def test_a_handler_answers_before_its_request_is_acknowledged(pki, monkeypatch):

@@ -112,7 +112,7 @@ def test_a_method_that_was_put_on_the_object_counts():
     delegate, heard = Delegate(), []
     delegate.on_deliver = heard.append
     callbacks = Callbacks(delegate)
-    assert callbacks.hears
+    assert callbacks.has_on_deliver
     callbacks.call("on_deliver", "message")
     assert heard == ["message"]
 
@@ -178,7 +178,7 @@ async def test_who_asks_gets_any_bytes_or_hears_whose_handler_gave_what(pki):
             # What a program of version 0.1 expects.
             assert isinstance(error, TimeoutError)
         assert b.stats()["delegate_errors"] == 4
-        assert not inside.direct(a)._requests
+        assert not inside.direct(a)._pending
 
 
 async def test_an_older_asker_is_sent_nothing_that_it_would_not_know(pki, caplog):

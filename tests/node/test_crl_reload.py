@@ -31,7 +31,7 @@ from tests.rigs.waiting import WAIT_S, until
 @pytest.fixture(autouse=True)
 def impatient(monkeypatch):
     """Files are looked at ten times a second."""
-    monkeypatch.setattr("plumtree_quic.node.lifecycle.LOOK_EVERY_S", 0.1)
+    monkeypatch.setattr("plumtree_quic.node.lifecycle.CHECK_INTERVAL_S", 0.1)
 
 
 def write_list(site, ends_s):
@@ -85,7 +85,7 @@ async def test_a_list_that_is_damaged_or_gone_lets_no_revoked_one_in_and_no_othe
     tmp_path, monkeypatch, on_stale, spoil
 ):
     # Who was refused waits half a minute: a busy machine could miss the one dial before that.
-    eager = functools.partial(NetSettings, refused_floor_s=0.0, redial_s=(0.1, 0.2))
+    eager = functools.partial(NetSettings, rejected_backoff_s=0.0, redial_s=(0.1, 0.2))
     monkeypatch.setattr("plumtree_quic.driver.driver.NetSettings", eager)
     site = Site(tmp_path, "a", "b", "c")
     nodes = [site.node(name, crl_on_stale=on_stale) for name in "abc"]

@@ -46,13 +46,13 @@ def silent():
 @pytest.fixture(autouse=True)
 def patient(monkeypatch):
     """However busy the machine is, no node takes itself for the first one too early."""
-    monkeypatch.setattr("plumtree_quic.node.join.VAIN_S", WAIT_S)
+    monkeypatch.setattr("plumtree_quic.node.join.SEED_TIMEOUT_S", WAIT_S)
 
 
 @pytest.fixture
 def impatient(patient, monkeypatch):
     """Nodes find out sooner that they are alone."""
-    monkeypatch.setattr("plumtree_quic.node.join.VAIN_S", 0.2)
+    monkeypatch.setattr("plumtree_quic.node.join.SEED_TIMEOUT_S", 0.2)
 
 
 def lines(caplog, event):
@@ -139,7 +139,7 @@ async def test_early_broadcasts_survive_a_clock_that_went_back(pki, monkeypatch)
             await a.ready()
             epoch = inside.author(a).epoch
         again = node(pki, "a", seeds=[b.address])
-        monkeypatch.setattr(again._life, "_new_epoch", lambda _recovered: epoch - 3_600_000)
+        monkeypatch.setattr(again._lifecycle, "_new_epoch", lambda _recovered: epoch - 3_600_000)
         async with b.subscribe() as messages, again:
             receipt = await again.broadcast(b"early")
             noted, blocking = {receipt.id: "early"}, BlockingReceipt(receipt, None)
@@ -161,7 +161,7 @@ async def test_requests_wait_until_the_node_has_joined(pki):
         node(pki, "d", seeds=[a.address]) as d,
     ):
         assert await d.request(c.id, b"early", timeout=WAIT_S) == b"EARLY"
-        await until(lambda: inside.core(d).is_informed)
+        await until(lambda: inside.core(d).is_synced)
         with pytest.raises(LinkError, match="not a known member"):
             await d.send("spiffe://test/node/nobody", b"x")
 
@@ -238,8 +238,8 @@ async def test_from_env_joins_the_seeds_of_the_settings_when_told_to(pki, tmp_pa
 
 
 async def test_silent_seeds_are_named_once_with_the_reason(pki, silent, monkeypatch, caplog):
-    monkeypatch.setattr("plumtree_quic.node.join.SILENT_S", 0.5)
-    monkeypatch.setattr("plumtree_quic.node.lifecycle.LOOK_EVERY_S", 0.1)
+    monkeypatch.setattr("plumtree_quic.node.join.SILENT_WARNING_S", 0.5)
+    monkeypatch.setattr("plumtree_quic.node.lifecycle.CHECK_INTERVAL_S", 0.1)
     unknown = OSError(-2, "Name or service not known")
 
     def getaddrinfo(*_, **__):
@@ -252,7 +252,7 @@ async def test_silent_seeds_are_named_once_with_the_reason(pki, silent, monkeypa
     ):
         await until(lambda: lines(caplog, "seeds.silent"))
         # The next look logs nothing.
-        monkeypatch.setattr("plumtree_quic.node.join.SILENT_S", 0.0)
+        monkeypatch.setattr("plumtree_quic.node.join.SILENT_WARNING_S", 0.0)
         await asyncio.sleep(0.3)
     (line,) = lines(caplog, "seeds.silent")
     assert line.startswith(f"nobody has answered at 2 of 3 seeds: {silent}; nobody.test:7946 ")
@@ -270,7 +270,7 @@ async def test_a_node_that_met_nobody_says_at_its_end_how_many_messages_are_lost
     pki, silent, monkeypatch, caplog, waits
 ):
     if not waits:  # The node takes itself for the first one, and sends its messages to nobody.
-        monkeypatch.setattr("plumtree_quic.node.join.VAIN_S", 0.0)
+        monkeypatch.setattr("plumtree_quic.node.join.SEED_TIMEOUT_S", 0.0)
     config = PlumtreeConfig.lan(shutdown_timeout=0.2 if waits else WAIT_S)
     async with node(pki, "a", config, seeds=[silent]) as a:
         await a.broadcast_many([b"1", b"2"])
@@ -309,8 +309,8 @@ async def test_a_node_that_is_its_own_only_seed_misses_nobody(pki, caplog):
 async def test_seeds_that_nobody_uses_are_told_with_the_remedy(
     pki, tmp_path, silent, monkeypatch, caplog, joins
 ):
-    monkeypatch.setattr("plumtree_quic.node.join.SILENT_S", 0.0)
-    monkeypatch.setattr("plumtree_quic.node.lifecycle.LOOK_EVERY_S", 0.1)
+    monkeypatch.setattr("plumtree_quic.node.join.SILENT_WARNING_S", 0.0)
+    monkeypatch.setattr("plumtree_quic.node.lifecycle.CHECK_INTERVAL_S", 0.1)
     caplog.set_level(logging.WARNING)
     async with Node.from_env(environ(pki, tmp_path, silent)) as a:
         joining = asyncio.create_task(a.join([silent], timeout=WAIT_S)) if joins else None
@@ -327,7 +327,7 @@ async def test_seeds_that_nobody_uses_are_told_with_the_remedy(
 async def test_the_first_of_several_seeds_is_up_before_the_others_are_there(
     pki, silent, monkeypatch, host
 ):
-    monkeypatch.setattr("plumtree_quic.node.join.FIRST_S", 0.2)
+    monkeypatch.setattr("plumtree_quic.node.join.FIRST_NODE_WAIT_S", 0.2)
     async with node(pki, "a") as a:
         assert await a.join([a.address.replace("127.0.0.1", host), silent]) == 0
         with pytest.raises(JoinError):

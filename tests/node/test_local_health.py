@@ -7,8 +7,8 @@ import attrs
 import pytest
 
 from plumtree_quic import HealthStatus, PlumtreeConfig
-from plumtree_quic.driver.clocks import Jump
-from plumtree_quic.proto.effects import MemberFailed, MemberSuspected, Relink
+from plumtree_quic.driver.clocks import ClockJump
+from plumtree_quic.proto.effects import MemberFailed, MemberSuspected, Reconnect
 from plumtree_quic.proto.membership.local_health import SCORE_MAX
 from tests.rigs import inside
 from tests.rigs.nodes import cluster
@@ -17,8 +17,8 @@ from tests.rigs.waiting import until
 
 def jump(driver, slept_s, stepped_s):
     """What the clocks say at the next look, once."""
-    said = iter([Jump(slept_s, stepped_s)])
-    driver._machine.clocks.look = lambda: next(said, None)
+    said = iter([ClockJump(slept_s, stepped_s)])
+    driver._machine.clocks.check = lambda: next(said, None)
 
 
 async def test_a_blocked_loop_is_noticed_and_held_against_ourselves(pki):
@@ -35,7 +35,7 @@ async def test_a_subscriber_is_told_that_its_node_stood_still(pki, is_asleep):
     # A pause counts from half the time for which others keep messages.
     config = PlumtreeConfig.lan(message_cache_ttl=3.0)
     async with cluster(pki, "ab", config=config) as (a, _b):
-        await until(lambda: inside.core(a).broadcasts.arrival.is_over)
+        await until(lambda: inside.core(a).broadcasts.baseline.is_set)
         gaps = []
         a.subscriber("orders", print, on_gap=lambda: gaps.append(None))
         if is_asleep:
@@ -76,9 +76,9 @@ async def test_after_a_sleep_that_ended_the_links_all_are_dialled_anew(pki):
         told = []
 
         def listen(driver):
-            pass_on = driver._sink.fact
+            pass_on = driver._listener.core_event
             told_too = lambda effect: (told.append(effect), pass_on(effect))  # noqa: E731
-            driver._sink = attrs.evolve(driver._sink, fact=told_too)
+            driver._listener = attrs.evolve(driver._listener, fact=told_too)
 
         for each in (a, b, c):
             listen(inside.driver(each))
@@ -93,7 +93,7 @@ async def test_relinking_keeps_the_old_link_until_the_new_one_is_up(pki):
     async with cluster(pki, "ab") as (a, b):
         endpoint = inside.endpoint(a)
         before = endpoint.link(b.id).link_id
-        inside.perform(a, [Relink(b.id)])
+        inside.perform(a, [Reconnect(b.id)])
         inside.turn(a)
         while endpoint.link(b.id).link_id == before:
             assert b.id in [peer.node_id for peer in a.peers()]

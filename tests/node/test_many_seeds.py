@@ -64,7 +64,7 @@ async def test_repeated_joins_evict_the_oldest_seeds_but_no_configured_one(
             with pytest.raises(JoinError):
                 await a.join([seed], timeout=0.01)
         assert inside.dialler(a).seeds == [configured, first, third]
-        assert second not in inside.dialler(a).places
+        assert second not in inside.dialler(a).seed_addresses
         assert second not in inside.core(a).seeds._seeds
 
 

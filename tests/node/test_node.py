@@ -102,7 +102,7 @@ async def test_validate_stops_a_message_at_the_node_that_refuses_it(pki):
     async with cluster(pki, "ab", delegates={"b": Judge()}) as (a, b), b.subscribe() as messages:
         await a.broadcast(b"bad")
         # A bundle is judged as a whole.
-        await until(lambda: inside.core(b).refused)
+        await until(lambda: inside.core(b).bundles_rejected)
         await a.broadcast(b"good")
         assert [each.payload for each in await collect(messages, 1)] == [b"good"]
         assert b.stats()["messages_delivered"] == 1
@@ -284,7 +284,7 @@ async def test_events_tell_of_members(pki):
 
 async def test_join_counts_the_seeds_that_answered_this_time(pki, monkeypatch):
     # On a busy machine the second answer may come more than 50 ms after the first.
-    monkeypatch.setattr("plumtree_quic.node.join.OTHER_SEEDS_S", 2.0)
+    monkeypatch.setattr("plumtree_quic.node.join.OTHER_SEEDS_WAIT_S", 2.0)
     async with node(pki, "a") as a, node(pki, "b") as b, node(pki, "c") as c:
         assert await c.join([a.address, b.address]) == 2
         with pytest.raises(JoinError):
@@ -405,4 +405,4 @@ async def test_addresses_that_others_have_chosen_are_never_kept_as_seeds(pki):
         inside.dialler(b).remember([(a.id, [a.address])])
         await linked([a, b])
         assert b.seeds() == set()
-        assert inside.dialler(b).places == {}
+        assert inside.dialler(b).seed_addresses == {}

@@ -7,7 +7,7 @@ from cryptography.hazmat.primitives import hashes
 
 from plumtree_quic import ConfigError, JoinError, Node, NotAllowed, PlumtreeConfig, Policy, wire
 from plumtree_quic.messages import Gossip, Graft, GraftEntry
-from plumtree_quic.security.signatures import Kind
+from plumtree_quic.security.signatures import SignatureKind
 from tests.rigs import inside
 from tests.rigs.nodes import collect, running
 from tests.rigs.site import ALL, Site, peers
@@ -17,7 +17,7 @@ from tests.rigs.waiting import until
 @pytest.fixture(autouse=True)
 def impatient(monkeypatch):
     """Files are looked at five times a second."""
-    monkeypatch.setattr("plumtree_quic.node.lifecycle.LOOK_EVERY_S", 0.2)
+    monkeypatch.setattr("plumtree_quic.node.lifecycle.CHECK_INTERVAL_S", 0.2)
 
 
 # --- joining ------------------------------------------------------------------------------------
@@ -194,7 +194,7 @@ async def test_what_comes_from_a_peer_that_may_not_relay_counts_only_when_it_is_
         (held,) = [
             wire.parse_bundle(held.raw)
             for stream in inside.tree(inside.core(b)).streams.by_key.values()
-            for held in stream.shelf.between(1, 1)
+            for held in stream.cached.between(1, 1)
             if stream.key[0] == inside.core(a).key
         ]
         refused = c.stats()["gate_refused"]
@@ -275,7 +275,7 @@ async def test_nothing_under_a_revoked_key_passes_whoever_brings_it(tmp_path):
             epoch=inside.author(c).epoch,
             first=2,
             messages=[("", b"after")],
-            **inside.author(c).sign(Kind.BUNDLE),
+            **inside.author(c).signing_args(SignatureKind.BUNDLE),
         )
         site.ca.revoke("c")
         await until(lambda: peers(a) == {"b"} and peers(b) == {"a"})

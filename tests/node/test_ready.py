@@ -6,8 +6,8 @@ import time
 import pytest
 
 from plumtree_quic import PlumtreeConfig, testing
-from plumtree_quic.driver.member_sync import STALLED_S
-from plumtree_quic.messages import BucketHashes, Rows
+from plumtree_quic.driver.member_sync import STALL_TIMEOUT_S
+from plumtree_quic.messages import BucketHashes, MemberEntries
 from plumtree_quic.testing import run_in_virtual_time
 from tests.rigs import inside
 from tests.rigs.nodes import node
@@ -40,8 +40,8 @@ def test_ready_waits_for_a_slower_seed_if_the_first_one_knows_nobody(pki):
         async with testing.cluster(3) as net, node(pki, "empty") as empty:
             seed = inside.driver(net[0]).endpoint
             world = asyncio.get_running_loop().world
-            greet = world._greet
-            world._greet = lambda *args: (
+            greet = world._complete_handshake
+            world._complete_handshake = lambda *args: (
                 world.clock.after(0.1, greet, *args) if args[1].endpoint is seed else greet(*args)
             )
             async with node(pki, "joiner", seeds=[empty.address, net[0].address]) as joiner:
@@ -58,7 +58,7 @@ def test_ready_returns_if_the_seed_fails_during_the_sync(fault):
             if fault == "no member list":
                 seed = inside.driver(net[0])
                 seed._send = lambda effect, send=seed._send: (
-                    isinstance(effect.message, BucketHashes | Rows) or send(effect)
+                    isinstance(effect.message, BucketHashes | MemberEntries) or send(effect)
                 )
             joiner = net.node("joiner")
             net.delay(0.05, joiner)
@@ -69,7 +69,7 @@ def test_ready_returns_if_the_seed_fails_during_the_sync(fault):
                 net.crash(net[0])
             elif fault == "leave":
                 await net[0].shutdown()
-            assert await seconds_until_ready(joiner) <= STALLED_S + 0.1
+            assert await seconds_until_ready(joiner) <= STALL_TIMEOUT_S + 0.1
 
     run_in_virtual_time(join())
 

@@ -86,7 +86,7 @@ async def test_a_process_that_its_seed_denies_is_told_so(pki, tmp_path):
 async def test_who_may_still_join_is_not_degraded_by_a_refusal(pki):
     async with node(pki, "a") as a, stranger(pki, Pki("test"), "we refuse") as b:
         inside.dialler(b).dial_seeds([a.address])
-        await until(inside.dialler(b).seed_refusal)
+        await until(inside.dialler(b).seed_rejection)
         assert b.health().status is HealthStatus.HEALTHY
 
 

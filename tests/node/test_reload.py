@@ -7,9 +7,9 @@ import pytest
 from plumtree_quic import QuicConfig
 from plumtree_quic.driver.auth.keys import Keys
 from plumtree_quic.ids import NodeId
-from plumtree_quic.node.reload import Renewal
+from plumtree_quic.node.reload import Reloader
 from plumtree_quic.security.certs import DevCa
-from plumtree_quic.security.verifier import Unsigned
+from plumtree_quic.security.verifier import UnsignedChecker
 from tests.rigs.pki import Pki, utc
 
 ADMITS_A = '[[allow]]\nidentities = ["/node/a"]\nmay = ["join"]\n'
@@ -18,7 +18,7 @@ ADMITS_A = '[[allow]]\nidentities = ["/node/a"]\nmay = ["join"]\n'
 class Driver:
     """Takes what the real one takes, and does nothing with it."""
 
-    keys = Keys(NodeId("spiffe://test/node/a"), None, Unsigned())
+    keys = Keys(NodeId("spiffe://test/node/a"), None, UnsignedChecker())
 
     def use_credentials(self):
         pass
@@ -41,8 +41,8 @@ class Site:
         self.cert, self.key, self.ca = (folder / name for name in ("a.crt", "a.key", "ca.crt"))
         self.write(self.pki)
         self.quic = QuicConfig(self.cert, self.key, self.ca, **options)
-        self.renewal = Renewal(self.quic, None)
-        self.told = list(self.renewal.begin(Driver()))
+        self.renewal = Reloader(self.quic, None)
+        self.told = list(self.renewal.start(Driver()))
 
     def write(self, pki):
         made = pki.node("a")
@@ -52,7 +52,7 @@ class Site:
 
     def look(self):
         """What is told at one look, a second after the last one."""
-        told = [kind for kind, _ in self.renewal.look(Driver())]
+        told = [kind for kind, _ in self.renewal.poll(Driver())]
         self.told += told
         return told
 
@@ -117,11 +117,11 @@ def test_files_that_stay_broken_are_told_once_and_for_as_long_as_they_are(site):
 
 
 def test_of_two_nodes_that_share_their_credentials_each_says_that_the_files_are_broken(site):
-    other = Renewal(site.quic, None)
+    other = Reloader(site.quic, None)
     site.cert.unlink()
     for _ in range(2):
         site.look()
-        list(other.look(Driver()))
+        list(other.poll(Driver()))
     assert f"{site.cert} (cert_path) does not exist" in site.renewal.disk_error
     assert other.disk_error == site.renewal.disk_error
 
@@ -157,12 +157,12 @@ def test_lists_and_a_policy_that_would_stop_the_next_start_show_too(tmp_path):
     made, lists, policy = ca.issue("a"), ca.revoke(), tmp_path / "policy.toml"
     policy.write_text(ADMITS_A)
     quic = QuicConfig(made.cert_path, made.key_path, tmp_path / "ca.crt", crl_path=lists)
-    renewal = Renewal(quic, policy)
-    list(renewal.begin(Driver()))
+    renewal = Reloader(quic, policy)
+    list(renewal.start(Driver()))
     lists.unlink()
     policy.write_text("[[allow")
     quic.read_crls()
-    told = [[kind for kind, _ in renewal.look(Driver())] for _ in range(3)]
+    told = [[kind for kind, _ in renewal.poll(Driver())] for _ in range(3)]
     assert told == [[], ["policy.refused", "credentials.rotated", "crl.unusable"], []]
     assert f"{lists} (crl_path) does not exist" in renewal.disk_error
     assert str(policy) in renewal.disk_error

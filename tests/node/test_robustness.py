@@ -13,10 +13,10 @@ from plumtree_quic.messages import Lane, MemberState
 from plumtree_quic.net.interface import LinkDown
 from plumtree_quic.net.link import CloseCode
 from plumtree_quic.net.settings import NetSettings
-from plumtree_quic.node.status import Status
-from plumtree_quic.observe.windows import WINDOW_S, Recent
+from plumtree_quic.node.status import NodeStatus
+from plumtree_quic.observe.windows import WINDOW_S, CounterWindow
 from plumtree_quic.proto import core
-from plumtree_quic.proto.effects import Deliver, Link, Strike, TurnAway, Unlink
+from plumtree_quic.proto.effects import Connect, Deliver, Disconnect, Shed, Strike
 from tests.rigs import inside
 from tests.rigs.byzantine import build_spoiled
 from tests.rigs.nodes import Watch, cluster, collect, joined, node, quic
@@ -70,7 +70,7 @@ async def test_a_body_that_validate_cannot_open_is_refused(pki, monkeypatch):
         real = wire.build_bundle
         monkeypatch.setattr(wire, "build_bundle", lambda **options: build_spoiled(real, options))
         await a.broadcast(b"spoiled")
-        await until(lambda: inside.core(b).refused == 1)
+        await until(lambda: inside.core(b).bundles_rejected == 1)
         assert b.stats()["bundles_delivered"] == 0
 
 
@@ -79,7 +79,7 @@ async def test_a_request_that_nobody_answers_is_no_error_of_ours(pki):
         with pytest.raises(TimeoutError):
             await a.request(b.id, b"anybody?", timeout=0.3)
         assert b.stats()["delegate_errors"] == 0
-        assert not inside.direct(a)._requests
+        assert not inside.direct(a)._pending
 
 
 async def test_strikes_are_counted_across_a_replaced_link(pki):
@@ -98,8 +98,8 @@ async def test_strikes_are_counted_across_a_replaced_link(pki):
 
 
 async def test_who_was_cut_gets_no_new_link_for_a_while_and_then_begins_anew(pki, monkeypatch):
-    monkeypatch.setattr("plumtree_quic.driver.auth.quota.CUT_FOR_S", 3600.0)
-    eager = functools.partial(NetSettings, refused_floor_s=0.0, redial_s=(0.1, 0.2))
+    monkeypatch.setattr("plumtree_quic.driver.auth.quota.BAN_DURATION_S", 3600.0)
+    eager = functools.partial(NetSettings, rejected_backoff_s=0.0, redial_s=(0.1, 0.2))
     monkeypatch.setattr("plumtree_quic.driver.driver.NetSettings", eager)
     watch = Watch()
     async with cluster(pki, "ab", delegates={"a": watch}) as (a, b):
@@ -117,7 +117,7 @@ async def test_who_was_cut_gets_no_new_link_for_a_while_and_then_begins_anew(pki
 
 
 async def test_frames_that_break_the_protocol_are_strikes_across_links(pki, monkeypatch):
-    monkeypatch.setattr("plumtree_quic.driver.auth.quota.CUT_FOR_S", 3600.0)
+    monkeypatch.setattr("plumtree_quic.driver.auth.quota.BAN_DURATION_S", 3600.0)
     async with cluster(pki, "ab") as (a, b):
         bad = 0
         # Three are enough; one that leaves on a link which another one just replaces never arrives.
@@ -127,7 +127,7 @@ async def test_frames_that_break_the_protocol_are_strikes_across_links(pki, monk
             link = inside.link(b, a.id)
             # A frame of a kind that no lane has.
             link.engine.send_stream_data(inside.lane_out(link, Lane.GOSSIP).stream_id, b"\x01\xff")
-            inside.endpoint(b)._touched[link] = None
+            inside.endpoint(b)._dirty[link] = None
             inside.turn(b)
             await until(lambda link=link: inside.link(b, a.id) is not link)
         assert bad >= 3
@@ -144,7 +144,7 @@ async def test_an_effect_that_fails_costs_no_other_effect(pki, monkeypatch, capl
             inside.endpoint(a), "want", lambda *_: (_ for _ in ()).throw(RuntimeError("a bug"))
         )
         monkeypatch.setattr(inside.endpoint(a), "unwant", lambda peer, now: closed.append(peer))
-        inside.perform(a, [Link(b.id, ("127.0.0.1:9",)), Unlink(c.id)])
+        inside.perform(a, [Connect(b.id, ("127.0.0.1:9",)), Disconnect(c.id)])
         assert closed == [c.id]
         assert a.stats()["errors"] == 1
     caplog.clear()
@@ -182,7 +182,7 @@ async def test_a_stall_is_noticed_when_packets_wait_behind_it(pki, monkeypatch):
             # A stall of the test itself would be told, too.
             frozen.setattr(driver._loop, "time", lambda: now)
             # The turn of a packet comes before the timer that was due meanwhile.
-            driver._alarm.at = now - 0.7
+            driver._timer.fires_at = now - 0.7
             driver._on_datagrams([(b"\x40" + bytes(40), ("127.0.0.1", 9))])
             assert told == [pytest.approx(0.7)]
             driver._turn()
@@ -254,7 +254,7 @@ async def test_whoever_waits_is_released_by_shutdown(pki):
         assert [type(each) for each in results] == [NodeClosed] * 3 + [type(None)] * 2
         assert not inside.peer_waiters(a)
         assert not inside.events(a)._waiters.futures
-        assert not inside.direct(a)._requests
+        assert not inside.direct(a)._pending
 
 
 async def test_waits_that_run_out_leave_nothing_behind(pki):
@@ -265,9 +265,9 @@ async def test_waits_that_run_out_leave_nothing_behind(pki):
         assert not inside.peer_waiters(a)
         inside.publisher(a)._forming_until = inside.now(a) + 60
         for _ in range(2):
-            await inside.publisher(a).wait_for_room()
-        assert not inside.publisher(a)._room_waiters.futures
-        inside.publisher(a)._outbox.due = inside.now(a) + 60
+            await inside.publisher(a).wait_writable()
+        assert not inside.publisher(a)._writable_waiters.futures
+        inside.publisher(a)._batch.due = inside.now(a) + 60
 
 
 async def test_an_exception_in_the_block_leaves_and_frees_the_address(pki):
@@ -425,12 +425,12 @@ async def test_a_replaced_parent_link_stays_held_until_released(pki):
     async with cluster(pki, "abc") as (a, b, c):
         old = inside.link(a, b.id)
         full = inside.link(a, c.id)
-        inside.pressure(a).note_full(full, Lane.GOSSIP, b.id, inside.now(a) + 60)
+        inside.pressure(a).on_full(full, Lane.GOSSIP, b.id, inside.now(a) + 60)
         assert inside.endpoint(a).replace(b.id, inside.now(a))
         inside.turn(a)
         await until(lambda: inside.link(a, b.id) is not old)
         assert inside.link(a, b.id)._receiving._held[Lane.GOSSIP]
-        inside.pressure(a).note_room(c.id, Lane.GOSSIP)
+        inside.pressure(a).on_writable(c.id, Lane.GOSSIP)
         assert not inside.link(a, b.id)._receiving._held[Lane.GOSSIP]
 
 
@@ -474,7 +474,7 @@ async def test_a_late_dns_answer_does_not_bring_back_an_unwanted_peer(pki, monke
         wanted = []
         monkeypatch.setattr(inside.endpoint(a), "want", lambda *args: wanted.append(args))
         monkeypatch.setattr(inside.core(a).overlay, "wants", lambda peer: False)
-        inside.perform(a, [Link(b.id, ("localhost:9",))])
+        inside.perform(a, [Connect(b.id, ("localhost:9",))])
         await until(lambda: not inside.names_sought(a))
         assert not wanted
 
@@ -485,8 +485,8 @@ async def test_being_shown_our_own_present_record_is_no_conflict(pki):
         await a.broadcast(b"before any link")
         record = inside.core(a).record
         greeter = inside.greeter(inside.endpoint(b))
-        real = greeter._yours
-        greeter._yours = lambda peer: record if peer == a.id else real(peer)
+        real = greeter._peer_record
+        greeter._peer_record = lambda peer: record if peer == a.id else real(peer)
         await a.join([b.address])
         await a.wait_for_peers(1)
         assert a.health().status is not HealthStatus.UNHEALTHY
@@ -504,7 +504,7 @@ async def test_a_node_whose_clock_went_back_starts_above_its_own_past_and_keeps_
             await a.wait_for_peers(1)
             epoch = inside.author(a).epoch
         again = node(pki, "a", state_dir=tmp_path, instance=instance)
-        monkeypatch.setattr(again._life, "_new_epoch", lambda _recovered: epoch - 3_600_000)
+        monkeypatch.setattr(again._lifecycle, "_new_epoch", lambda _recovered: epoch - 3_600_000)
         async with again, b.subscribe() as messages:
             await joined(b, again)
             receipt = await again.broadcast(b"after")
@@ -556,8 +556,8 @@ async def test_what_went_wrong_longer_ago_than_a_minute_is_forgotten(pki):
         assert a.health().status is HealthStatus.UNHEALTHY
         # As if it had been looked at two minutes ago, and nothing has failed since.
         before = time.monotonic() - 120
-        inside.status(a)._recent = Recent(WINDOW_S, before - 60)
-        inside.status(a)._recent.look(inside.status(a)._recent_counters(), before)
+        inside.status(a)._recent = CounterWindow(WINDOW_S, before - 60)
+        inside.status(a)._recent.sample(inside.status(a)._recent_counters(), before)
         assert a.health().status is HealthStatus.HEALTHY
 
 
@@ -567,7 +567,7 @@ async def test_events_that_happened_before_shutdown_are_still_read(pki):
         waiting = asyncio.ensure_future(anext(events))
         await asyncio.sleep(0)
         for number in range(3):
-            inside.events(a).tell_security("limit.hit", {"number": number})
+            inside.events(a).emit_security("limit.hit", {"number": number})
         await a.shutdown()
         got = [await waiting] + [event async for event in events]
         assert [e.detail["number"] for e in got if e.detail.get("kind") == "limit.hit"] == [0, 1, 2]
@@ -640,7 +640,7 @@ async def test_a_link_that_is_turned_away_closes_as_overloaded_and_nobody_is_sus
             return events
 
         endpoint.poll = note
-        inside.perform(a, [TurnAway(b.id)])
+        inside.perform(a, [Shed(b.id)])
         inside.turn(a)
         await until(lambda: codes)
         assert codes[0] == CloseCode.OVERLOADED
@@ -655,14 +655,14 @@ async def test_who_was_turned_away_tries_whom_it_was_told_of_and_gets_in_once_th
     async with cluster(pki, "ab") as (a, b):
         cores = [inside.core(each) for each in (a, b)]
         monkeypatch.setattr(core, "JOINERS_MAX", 0)
-        monkeypatch.setattr(core.Core, "_has_little_room", lambda _: True)
+        monkeypatch.setattr(core.Core, "_is_near_link_limit", lambda _: True)
         for each in cores:
             # In so small a cluster all are neighbours; to these it shall be a stranger.
             monkeypatch.setattr(inside.overlay(each), "member_alive", lambda *_, **__: [])
         async with node(pki, "c") as c:
             await c.join([a.address])
             # Of b it knows by a's word alone.
-            await until(lambda: all(each.turned_away for each in cores))
+            await until(lambda: all(each.links_shed for each in cores))
             assert all(c.id not in {view.node_id for view in each.peers()} for each in cores)
             monkeypatch.undo()
             await c.wait_for_peers(2, timeout=20)
@@ -671,7 +671,7 @@ async def test_who_was_turned_away_tries_whom_it_was_told_of_and_gets_in_once_th
 
 
 async def test_what_fails_in_the_look_of_every_second_ends_no_later_look(pki, monkeypatch, caplog):
-    monkeypatch.setattr("plumtree_quic.node.lifecycle.LOOK_EVERY_S", 0.01)
+    monkeypatch.setattr("plumtree_quic.node.lifecycle.CHECK_INTERVAL_S", 0.01)
     a = node(pki, "a")
     looks = []
 
@@ -679,8 +679,8 @@ async def test_what_fails_in_the_look_of_every_second_ends_no_later_look(pki, mo
         looks.append("losses")
         raise RuntimeError("counters cannot be read")
 
-    monkeypatch.setattr(Status, "tell_losses", fail)
-    monkeypatch.setattr(a._life, "_look_at_files", lambda: looks.append("files"))
+    monkeypatch.setattr(NodeStatus, "report_losses", fail)
+    monkeypatch.setattr(a._lifecycle, "_reload_files", lambda: looks.append("files"))
     async with a:
         await until(lambda: len(looks) >= 4)
     assert looks[:4] == ["losses", "files"] * 2

@@ -24,7 +24,7 @@ from tests.rigs.waiting import until
 @pytest.fixture(autouse=True)
 def impatient(monkeypatch):
     """Files are looked at five times a second."""
-    monkeypatch.setattr("plumtree_quic.node.lifecycle.LOOK_EVERY_S", 0.2)
+    monkeypatch.setattr("plumtree_quic.node.lifecycle.CHECK_INTERVAL_S", 0.2)
 
 
 class Site:
@@ -188,7 +188,7 @@ async def test_a_new_ca_takes_over_by_overlapping_bundles_without_losing_a_messa
 async def test_a_peer_whose_ca_is_trusted_no_more_is_cut_and_cannot_come_back(
     tmp_path, monkeypatch
 ):
-    monkeypatch.setattr("plumtree_quic.net.revalidation.CUT_AFTER_S", 1.0)
+    monkeypatch.setattr("plumtree_quic.net.revalidation.UNTRUSTED_GRACE_S", 1.0)
     site = Site(tmp_path, "a", "b", "c")
     new = Pki("test")
     async with running(*site.nodes()) as nodes:
@@ -353,7 +353,7 @@ async def test_a_wall_clock_that_jumps_is_told_and_trust_is_judged_again(tmp_pat
         ring = inside.keys(a).verifier
         monkeypatch.setattr(ring, "judge_again", lambda: judged.append("signatures"))
         trust = inside.trust(inside.endpoint(a))
-        wall = trust._wall
+        wall = trust._wall_clock
         jump = datetime.timedelta(hours=1)
         monkeypatch.setattr(trust, "_wall", lambda: wall() + jump)
 
@@ -389,7 +389,7 @@ async def test_a_certificates_end_is_told_when_it_should_have_been_renewed_long_
     not_after = now + datetime.timedelta(seconds=left_s)
     site.issue("a", not_before=not_after - datetime.timedelta(seconds=life_s), not_after=not_after)
     async with running(*site.nodes()) as (a,):
-        a._life._look_at_files()
+        a._lifecycle._reload_files()
         assert bool(site.watches["a"].of("cert.expiring")) == told
 
 

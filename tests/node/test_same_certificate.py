@@ -7,8 +7,8 @@ import pytest
 
 from plumtree_quic import IdentityConflict, MemberState, wire
 from plumtree_quic.ids import member_key
-from plumtree_quic.messages import Facts
-from plumtree_quic.security.signatures import Kind
+from plumtree_quic.messages import StateUpdates
+from plumtree_quic.security.signatures import SignatureKind
 from tests.rigs import inside
 from tests.rigs.nodes import Watch, node, running
 from tests.rigs.relay import Relay
@@ -143,16 +143,16 @@ async def test_an_instance_whose_farewell_somebody_else_signs_stops_and_says_why
     async with running(node(pki, "b"), thief) as (b, _):
         await victim.start()
         await victim.join([b.address])
-        farewell = wire.build_fact(
+        farewell = wire.build_update(
             subject=member_key(victim.id),
             epoch=inside.author(victim).epoch,
             incarnation=0,
             state=MemberState.LEFT,
             signer=member_key(victim.id),
             instance=victim.id.instance,
-            **inside.author(thief).sign(Kind.FACT),
+            **inside.author(thief).signing_args(SignatureKind.STATE_UPDATE),
         )
-        inside.send(thief, b.id, Facts((farewell,)))
+        inside.send(thief, b.id, StateUpdates((farewell,)))
         error = await asyncio.wait_for(victim.wait_closed(), WAIT_S)
         assert isinstance(error, IdentityConflict)
         assert "has told the cluster that it leaves" in str(error)

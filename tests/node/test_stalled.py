@@ -9,7 +9,7 @@ import pytest
 
 from plumtree_quic import HealthStatus, PlumtreeConfig, SqliteStore, TimedOut, testing
 from plumtree_quic.observe import health
-from plumtree_quic.store.sqlite_writer import Book
+from plumtree_quic.store.sqlite_writer import SqliteWriter
 from plumtree_quic.testing import run_in_virtual_time
 from tests.rigs.nodes import node
 from tests.rigs.waiting import until
@@ -65,7 +65,7 @@ async def test_health_reports_a_call_that_waits_for_the_store(pki, tmp_path, mon
 
 
 @pytest.mark.parametrize(
-    "failing", [(Book, "apply"), (SqliteStore, "_read_page")], ids=["write", "read"]
+    "failing", [(SqliteWriter, "apply"), (SqliteStore, "_read_page")], ids=["write", "read"]
 )
 async def test_a_reason_names_only_events_that_are_in_the_log(
     pki, tmp_path, monkeypatch, caplog, failing
@@ -73,7 +73,7 @@ async def test_a_reason_names_only_events_that_are_in_the_log(
     def fail(*_):
         raise sqlite3.OperationalError("disk I/O error")
 
-    monkeypatch.setattr("plumtree_quic.store.sqlite.RETRY_S", 0.01)
+    monkeypatch.setattr("plumtree_quic.store.sqlite.RETRY_INTERVAL_S", 0.01)
     async with node(pki, store=SqliteStore(tmp_path / "a.db")) as a:
         await a.broadcast(b"stored")
         with monkeypatch.context() as patch:

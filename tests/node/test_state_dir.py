@@ -282,7 +282,7 @@ async def test_who_is_looked_for_no_more_keeps_no_node_unsettled(pki, tmp_path, 
     StateDir(tmp_path, "test", "default").write_peers([peer("gone", f"{ASIDE}:9")])
     async with node(pki, "a", state_dir=tmp_path) as a:
         assert len(a.unsettled()) == 1
-        monkeypatch.setattr("plumtree_quic.driver.dialer.DEAD_MEMORY_S", 0.0)
+        monkeypatch.setattr("plumtree_quic.driver.dialer.DEAD_TTL_S", 0.0)
         assert a.unsettled() == []
 
 
@@ -320,7 +320,7 @@ async def test_a_file_of_nobody_does_not_replace_one_of_somebody(pki, tmp_path):
 
 
 async def test_changes_are_written_while_the_node_runs(pki, tmp_path, monkeypatch):
-    monkeypatch.setattr("plumtree_quic.node.state_dir.PEERS_EVERY_S", 0.05)
+    monkeypatch.setattr("plumtree_quic.node.state_dir.PEERS_INTERVAL_S", 0.05)
     async with node(pki, "a") as a, node(pki, "b", state_dir=tmp_path) as b:
         await b.join([a.address])
         async with asyncio.timeout(15):

@@ -57,7 +57,7 @@ async def test_special_file_is_rejected_without_blocking(pki, tmp_path, name, ma
         await start(pki, tmp_path)
     if name in STORE_FILES:
         with pytest.raises(StoreError, match=f"{name} is not a regular file"):
-            database.examine(tmp_path / "messages.db")
+            database.verify_file(tmp_path / "messages.db")
 
 
 @pytest.mark.parametrize(

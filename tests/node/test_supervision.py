@@ -33,7 +33,7 @@ def test_the_protocol_timer_survives_an_error(monkeypatch, step):
     async def idle():
         async with testing.cluster(1) as net:
             driver = inside.driver(net[0])
-            failed = fail_once(monkeypatch, type(driver._alarm), step)
+            failed = fail_once(monkeypatch, type(driver._timer), step)
             await asyncio.sleep(2)
             turns = driver.counters.turns
             await asyncio.sleep(5)
@@ -66,7 +66,7 @@ async def test_an_error_in_one_delivery_does_not_hold_up_the_rest_of_a_commit(
 ):
     async with node(pki, store=SqliteStore(tmp_path / "a.db", retention_s=86_400)) as a:
         await a.broadcast(b"first")
-        failed = fail_once(monkeypatch, type(inside.driver(a).ledger), "hand_over")
+        failed = fail_once(monkeypatch, type(inside.driver(a).persistence), "hand_over")
         await a.broadcast(b"second", timeout=WAIT_S)
         assert failed
 

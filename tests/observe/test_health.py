@@ -7,8 +7,8 @@ import pytest
 
 from plumtree_quic.config import HealthConfig
 from plumtree_quic.ids import NodeId
-from plumtree_quic.observe.callback_health import Trouble
-from plumtree_quic.observe.health import Facts, HealthStatus, judge
+from plumtree_quic.observe.callback_health import CallbackIssue
+from plumtree_quic.observe.health import HealthStatus, NodeSnapshot, evaluate_health
 from tests.rigs.effects import shows_effect_of
 
 NOW = datetime.datetime(2026, 3, 1, 12, tzinfo=datetime.UTC)
@@ -20,7 +20,7 @@ def days(number):
     return datetime.timedelta(days=number)
 
 
-WELL = Facts(
+WELL = NodeSnapshot(
     links=5,
     alive=5,
     bundles=1_000,
@@ -33,7 +33,7 @@ WELL = Facts(
 
 
 def judged(**facts):
-    return judge(attrs.evolve(WELL, **facts), HealthConfig())
+    return evaluate_health(attrs.evolve(WELL, **facts), HealthConfig())
 
 
 def test_a_node_with_which_nothing_is_wrong_is_healthy_without_reasons():
@@ -107,15 +107,19 @@ def test_the_first_node_is_alone_and_healthy():
             DEGRADED,
             "does not keep up with its subscription to topic 'b' (and 1 more), which is 50% full",
         ),
-        ({"troubles": (Trouble("f", "KeyError"),)}, DEGRADED, "f raises again and again, last Key"),
         (
-            {"troubles": (Trouble("f", blocked_s=2.0),)},
+            {"troubles": (CallbackIssue("f", "KeyError"),)},
+            DEGRADED,
+            "f raises again and again, last Key",
+        ),
+        (
+            {"troubles": (CallbackIssue("f", blocked_s=2.0),)},
             DEGRADED,
             "f blocked the event loop",
         ),
-        ({"troubles": (Trouble("f", is_stuck=True),)}, DEGRADED, "f does not return"),
+        ({"troubles": (CallbackIssue("f", is_stuck=True),)}, DEGRADED, "f does not return"),
         (
-            {"troubles": (Trouble("f", places=9, waiting=3),)},
+            {"troubles": (CallbackIssue("f", concurrency=9, waiting=3),)},
             DEGRADED,
             "f has no free place: 9 requests are at work and 3 wait",
         ),
@@ -163,7 +167,7 @@ THRESHOLDS = [
 def test_each_threshold_decides_what_is_degraded_by_default(threshold, value, facts, status):
     assert judged(**facts).status is DEGRADED
     limits = HealthConfig(**{threshold: value})
-    assert judge(attrs.evolve(WELL, **facts), limits).status is status
+    assert evaluate_health(attrs.evolve(WELL, **facts), limits).status is status
 
 
 def test_a_certificate_that_lives_for_an_hour_is_no_alarm_before_it_should_have_been_renewed():

@@ -7,8 +7,8 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from plumtree_quic.messages import Graft, GraftEntry
-from plumtree_quic.observe.histogram import Histogram, bound_of
-from plumtree_quic.observe.measures import ASKED_MAX, GraftTimes
+from plumtree_quic.observe.histogram import Histogram, quantile_bound
+from plumtree_quic.observe.measures import PENDING_GRAFTS_MAX, GraftTimes
 
 
 def test_a_value_on_a_bound_is_below_it_as_prometheus_has_it():
@@ -40,10 +40,10 @@ def graft(*firsts):
 
 def test_a_graft_is_measured_from_the_first_question_to_the_answer():
     times = GraftTimes(Histogram((1.0, 5.0)))
-    times.asked(graft(1, 9), 10.0)
-    times.asked(graft(9), 12.0)
-    times.came(b"o" * 16, 7, 9, 13.0)
-    times.came(b"o" * 16, 7, 9, 99.0)
+    times.on_graft(graft(1, 9), 10.0)
+    times.on_graft(graft(9), 12.0)
+    times.on_repair(b"o" * 16, 7, 9, 13.0)
+    times.on_repair(b"o" * 16, 7, 9, 99.0)
     assert times.retries == 1
     assert times.latency.counts == [0, 1, 0]
     assert times.latency.total == 3.0
@@ -51,18 +51,18 @@ def test_a_graft_is_measured_from_the_first_question_to_the_answer():
 
 def test_what_comes_unasked_is_not_measured():
     times = GraftTimes(Histogram((1.0,)))
-    times.came(b"o" * 16, 7, 1, 1.0)
+    times.on_repair(b"o" * 16, 7, 1, 1.0)
     assert times.latency.count == 0
 
 
 def test_of_questions_that_nobody_answers_a_bounded_number_is_remembered():
     times = GraftTimes(Histogram((1.0,)))
-    for first in range(1, ASKED_MAX + 11):
-        times.asked(graft(first), 0.0)
-    assert len(times._asked_at) == ASKED_MAX
-    times.came(b"o" * 16, 7, 10, 1.0)
+    for first in range(1, PENDING_GRAFTS_MAX + 11):
+        times.on_graft(graft(first), 0.0)
+    assert len(times._sent_at) == PENDING_GRAFTS_MAX
+    times.on_repair(b"o" * 16, 7, 10, 1.0)
     assert times.latency.count == 0
-    times.came(b"o" * 16, 7, 11, 1.0)
+    times.on_repair(b"o" * 16, 7, 11, 1.0)
     assert times.latency.count == 1
 
 
@@ -80,4 +80,4 @@ def test_the_bound_of_a_share_is_the_first_that_so_many_stayed_within(values, sh
     histogram = Histogram((1, 10))
     for value in values:
         histogram.observe(value)
-    assert bound_of(share, histogram.cumulative()) == bound
+    assert quantile_bound(share, histogram.cumulative()) == bound

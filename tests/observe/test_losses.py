@@ -4,27 +4,27 @@ import asyncio
 import logging
 
 from plumtree_quic import Delegate, Loss
-from plumtree_quic.observe.losses import DELAYS, LOSSES, TOLD_EVERY_S, LossWatch
+from plumtree_quic.observe.losses import DELAYS, LOSSES, REPORT_INTERVAL_S, LossWatch
 from tests.rigs.nodes import node
 from tests.rigs.waiting import WAIT_S, until
 
 
 def test_what_counts_up_is_told_with_how_much():
     watch = LossWatch()
-    assert watch.look({"order_gaps": 0}, 0.0) == []
+    assert watch.poll({"order_gaps": 0}, 0.0) == []
     what = LOSSES["order_gaps"]
-    assert watch.look({"order_gaps": 3}, 1.0) == [Loss("order_gaps", 3, True, what)]
-    assert watch.look({"order_gaps": 3}, 100.0) == []
+    assert watch.poll({"order_gaps": 3}, 1.0) == [Loss("order_gaps", 3, True, what)]
+    assert watch.poll({"order_gaps": 3}, 100.0) == []
 
 
 def test_what_goes_on_is_told_now_and_then_and_nothing_of_it_is_left_out():
     watch = LossWatch()
     told = []
     for second in range(26):
-        told += watch.look({"congested": second}, float(second))
+        told += watch.poll({"congested": second}, float(second))
     assert [loss.count for loss in told] == [1, 10, 10]
     assert not any(loss.is_final for loss in told)
-    assert TOLD_EVERY_S == 10.0
+    assert REPORT_INTERVAL_S == 10.0
 
 
 def test_no_reason_is_both_a_loss_and_a_delay():

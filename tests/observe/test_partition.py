@@ -3,7 +3,7 @@
 import datetime
 
 from plumtree_quic.ids import NodeId
-from plumtree_quic.observe.partition import FORGOTTEN_S, TOGETHER_S, LostMembers
+from plumtree_quic.observe.partition import FAILURE_WINDOW_S, LOST_TTL_S, PartitionDetector
 
 NOON = datetime.datetime(2026, 3, 1, 12, tzinfo=datetime.UTC)
 MINUTE = 60.0
@@ -13,21 +13,21 @@ class Cluster:
     """`size` members, as the first of them sees them."""
 
     def __init__(self, size):
-        self.alive, self.lost, self.left = size, LostMembers(), set()
+        self.alive, self.lost, self.left = size, PartitionDetector(), set()
 
     def fail(self, *names, now=0.0):
         for name in names:
             self.alive -= 1
-            self.lost.fail(NodeId(name), self.alive, now)
+            self.lost.on_failed(NodeId(name), self.alive, now)
 
     def come_back(self, *names):
         for name in names:
             self.alive += 1
-            self.lost.come_back(NodeId(name))
+            self.lost.on_alive(NodeId(name))
 
     def at(self, now):
-        self.lost.look(self.left.__contains__, now)
-        lost = self.lost.now_lost(self.alive, now)
+        self.lost.prune(self.left.__contains__, now)
+        lost = self.lost.current(self.alive, now)
         return None if lost is None else (lost.members, lost.known)
 
 
@@ -77,8 +77,8 @@ def test_members_that_fail_minutes_apart_do_not_count_together():
     """So a cluster may shrink by `kill -9`, or have its members replaced by others."""
     cluster = Cluster(4)
     cluster.fail("c", now=0.0)
-    cluster.fail("d", now=TOGETHER_S)
-    assert cluster.at(TOGETHER_S) is None
+    cluster.fail("d", now=FAILURE_WINDOW_S)
+    assert cluster.at(FAILURE_WINDOW_S) is None
 
 
 def test_members_are_lost_until_all_have_returned():
@@ -102,15 +102,15 @@ def test_a_member_that_left_unseen_is_not_lost():
 def test_after_half_an_hour_the_cluster_has_that_size():
     cluster = Cluster(4)
     cluster.fail("c", "d", now=0.0)
-    assert cluster.at(FORGOTTEN_S - 1.0) is not None
-    assert cluster.at(FORGOTTEN_S) is None
+    assert cluster.at(LOST_TTL_S - 1.0) is not None
+    assert cluster.at(LOST_TTL_S) is None
 
 
 def news(cluster, now):
     """The event of the line that is logged at `now`."""
     cluster.at(now)
-    lost = cluster.lost.now_lost(cluster.alive, now)
-    told = cluster.lost.news(lost, NOON + datetime.timedelta(seconds=now))
+    lost = cluster.lost.current(cluster.alive, now)
+    told = cluster.lost.transition(lost, NOON + datetime.timedelta(seconds=now))
     return told and told[0]
 
 
@@ -122,7 +122,7 @@ def test_the_begin_and_the_end_are_told_once():
     cluster.come_back("c", "d")
     assert [news(cluster, now) for now in (3.0, 4.0)] == ["members.returned", None]
     cluster.fail("c", "d", now=5.0)
-    assert [news(cluster, now) for now in (5.0, 5.0 + FORGOTTEN_S)] == [
+    assert [news(cluster, now) for now in (5.0, 5.0 + LOST_TTL_S)] == [
         "members.lost",
         "members.forgotten",
     ]
@@ -132,7 +132,7 @@ def test_the_sentence_says_who_and_since_when_and_does_not_change_while_time_goe
     cluster = Cluster(20)
     cluster.fail(*"abcdefghij", now=90.0)
     said = {
-        cluster.lost.now_lost(10, now).sentence(NOON + datetime.timedelta(seconds=now))
+        cluster.lost.current(10, now).describe(NOON + datetime.timedelta(seconds=now))
         for now in (100.0, 500.0)
     }
     assert said == {

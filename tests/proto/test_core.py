@@ -8,30 +8,30 @@ from plumtree_quic.messages import (
     Announcement,
     BucketHashes,
     Digest,
+    DigestEntry,
     DigestHashes,
-    DigestRow,
     Gossip,
     Graft,
     IHave,
+    LinkWanted,
+    MemberEntries,
+    MemberEntry,
     MemberState,
     Records,
-    RecordsWanted,
+    RecordsRequest,
     Repair,
-    Row,
-    Rows,
-    Wanted,
 )
 from plumtree_quic.proto import core as core_module
 from plumtree_quic.proto.core import Core
 from plumtree_quic.proto.effects import (
+    Connect,
     Deliver,
     DialSeed,
-    Link,
+    Disconnect,
     Push,
     Send,
+    Shed,
     Strike,
-    TurnAway,
-    Unlink,
 )
 from plumtree_quic.wire import parse_bundle
 from tests.rigs.broadcast import bundle, key
@@ -44,12 +44,12 @@ def core(name="m"):
         PlumtreeConfig.lan(),
         Random(1),
         make_record=lambda incarnation: record(name, incarnation=incarnation),
-        make_fact=lambda subject, epoch, incarnation, state: fact(
+        make_update=lambda subject, epoch, incarnation, state: fact(
             name, state, signer=name, epoch=epoch, incarnation=incarnation
         ),
         wall_ms=lambda: WALL_MS,
         decode=parse_bundle,
-        keeps_s=300.0,
+        max_age_s=300.0,
     )
     made.start(0.0)
     return made
@@ -79,7 +79,7 @@ def drain(made, now, until):
 def test_a_node_that_leaves_while_a_seed_is_due_does_not_spin():
     made = core()
     made.dial_seeds([address("nobody")], 0.0)
-    made.seeds.failed(address("nobody"), 1.0)
+    made.seeds.on_failed(address("nobody"), 1.0)
     made.leave(1.5)
     drain(made, 1.5, 120.0)
 
@@ -90,13 +90,13 @@ def test_a_bundle_that_comes_before_its_origins_record_is_fetched_again():
     made.receive(node_id("a"), Digest(()), 0.0)
     early = bundle(1, origin="x")
     made.receive(node_id("a"), Gossip(1, early), 0.1)
-    assert made.bundles_unnamed == 1
-    assert not made.broadcasts.streams.is_settled(early)
+    assert made.bundles_unknown_origin == 1
+    assert not made.broadcasts.streams.is_duplicate(early)
     asked = [each.message for each in drain(made, 0.1, 2.0) if type(each) is Send]
-    assert RecordsWanted((key("x"),)) in asked
+    assert RecordsRequest((key("x"),)) in asked
     compared = [each.round for each in asked if isinstance(each, DigestHashes)]
     made.receive(node_id("a"), Records((record("x"),)), 2.0)
-    row = DigestRow(key("x"), 1, ((1, 1),))
+    row = DigestEntry(key("x"), 1, ((1, 1),))
     made.receive(node_id("a"), Digest((row,), round=compared[-1]), 2.0)
     effects = made.receive(node_id("a"), Repair(1, early), 2.1)
     assert [each.bundle for each in effects if type(each) is Deliver] == [early]
@@ -107,7 +107,7 @@ def test_a_peer_that_serves_bundles_before_their_origins_record_is_no_liar():
     made = core()
     rest = meet(made, "a", 0.0)
     rest += made.receive(node_id("a"), Digest(()), 0.0)
-    rest += made.receive(node_id("a"), Digest((DigestRow(key("x"), 1, ((1, 300),)),)), 0.1)
+    rest += made.receive(node_id("a"), Digest((DigestEntry(key("x"), 1, ((1, 300),)),)), 0.1)
     now, delivered, repairs = 0.1, [], 0
     while now < 200.0 and len(delivered) < 300:
         while rest:
@@ -118,9 +118,9 @@ def test_a_peer_that_serves_bundles_before_their_origins_record_is_no_liar():
                 continue
             match effect.message:
                 case DigestHashes(round=number):
-                    row = DigestRow(key("x"), 1, ((1, 300),))
+                    row = DigestEntry(key("x"), 1, ((1, 300),))
                     rest += made.receive(node_id("a"), Digest((row,), round=number), now)
-                case RecordsWanted() if now >= 10.0:
+                case RecordsRequest() if now >= 10.0:
                     known = Records((record("x"),))
                     rest += made.receive(node_id("a"), known, now)
                 case Graft(entries):
@@ -143,24 +143,26 @@ def test_a_joiner_wants_no_link_before_it_has_rows_and_then_its_neighbours_alone
     made = core()
     made.dial_seeds([address("s")], 0.0)
     effects = meet(made, "s", 0.1, wanted=False, dialled=address("s"))
-    assert not [each for each in effects if type(each) is Link]
+    assert not [each for each in effects if type(each) is Connect]
     assert sent(effects, BucketHashes)
     key = member_key(node_id("n"))
-    effects = made.receive(node_id("s"), Rows((), (Row(key, 1, 0, MemberState.ALIVE),), True), 0.2)
+    effects = made.receive(
+        node_id("s"), MemberEntries((), (MemberEntry(key, 1, 0, MemberState.ALIVE),), True), 0.2
+    )
     effects += made.advance(0.2)
-    assert not [each for each in effects if type(each) is Link]
+    assert not [each for each in effects if type(each) is Connect]
     effects = made.receive(node_id("s"), Records((record("n"),)), 0.3)
-    assert {each.peer.name for each in effects if type(each) is Link} == {"s", "n"}
+    assert {each.peer.name for each in effects if type(each) is Connect} == {"s", "n"}
 
 
 def test_a_joiner_without_a_member_list_links_with_the_peers_that_it_met():
     made = core()
     made.dial_seeds([address("s")], 0.0)
     meet(made, "s", 0.1, wanted=False, dialled=address("s"))
-    early = made.advance(0.1 + core_module.HOLD_S - 0.01)
-    assert not [each for each in early if type(each) is Link]
-    effects = made.advance(0.1 + core_module.HOLD_S)
-    assert [each.peer.name for each in effects if type(each) is Link] == ["s"]
+    early = made.advance(0.1 + core_module.MEMBER_LIST_TIMEOUT_S - 0.01)
+    assert not [each for each in early if type(each) is Connect]
+    effects = made.advance(0.1 + core_module.MEMBER_LIST_TIMEOUT_S)
+    assert [each.peer.name for each in effects if type(each) is Connect] == ["s"]
 
 
 def crowd(made, count, *, wanted, now=0.0):
@@ -182,7 +184,7 @@ def test_64_joiners_are_served_and_the_next_is_told_of_others_and_closed_half_a_
     made, _ = full_of_neighbours()
     others = [
         f"j{number:03}" for number in range(200)
-        if not made.overlay.would_neighbour(node_id(f"j{number:03}"))
+        if not made.overlay.would_be_neighbor(node_id(f"j{number:03}"))
     ]  # fmt: skip
     served, last = others[: core_module.JOINERS_MAX], others[core_module.JOINERS_MAX]
     for name in served:
@@ -198,14 +200,16 @@ def test_64_joiners_are_served_and_the_next_is_told_of_others_and_closed_half_a_
     assert busy.peer == node_id(last)
     assert len(busy.message.busy_addresses) == 16
     assert made.link_counts()[1] == core_module.JOINERS_MAX
-    assert made.turned_away == 1
+    assert made.links_shed == 1
     # Nothing that it says counts any more.
-    assert made.receive(node_id(last), Wanted(True), 1.1) == []
-    assert TurnAway(node_id(last)) in made.advance(1.0 + core_module.TURNED_AWAY_S)
+    assert made.receive(node_id(last), LinkWanted(True), 1.1) == []
+    assert Shed(node_id(last)) in made.advance(1.0 + core_module.SHED_DELAY_S)
     # And places end.
     effects = made.advance(1.0 + core_module.UNWANTED_LINK_S)
     # A few have come to be wanted: none of those is here that should be.
-    assert len([each for each in effects if type(each) is Unlink]) >= core_module.JOINERS_MAX - 8
+    assert (
+        len([each for each in effects if type(each) is Disconnect]) >= core_module.JOINERS_MAX - 8
+    )
     assert made.link_counts()[1] == 0
 
 
@@ -217,7 +221,7 @@ def test_links_that_only_others_want_end_at_the_bound_and_a_neighbour_always_has
         meet(made, name, 1.0, wanted=True)
         assert made.link_counts()[0] <= made.overlay.links_max
     assert made.link_counts()[0] == made.overlay.links_max
-    assert made.turned_away == 60 + 1 - made.overlay.links_max
+    assert made.links_shed == 60 + 1 - made.overlay.links_max
     for name in neighbours:
         meet(made, name, 2.0, wanted=True)
         assert node_id(name) in {view.node_id for view in made.peers()}
@@ -226,7 +230,7 @@ def test_links_that_only_others_want_end_at_the_bound_and_a_neighbour_always_has
     sneak = strangers[70]
     meet(made, sneak, 3.0, wanted=False)
     assert node_id(sneak) in {view.node_id for view in made.peers()}
-    effects = made.receive(node_id(sneak), Wanted(True), 3.1)
+    effects = made.receive(node_id(sneak), LinkWanted(True), 3.1)
     assert made.link_counts()[0] <= made.overlay.links_max
     assert [each.peer.name for each in sent(effects, Records)] == [sneak]
 
@@ -258,7 +262,7 @@ def test_an_identity_cannot_take_all_places_for_joiners():
     for number in range(core_module.JOINERS_MAX + 20):
         meet(made, f"shop#{number}", 1.0, wanted=False)
     assert made.link_counts()[1] == core_module.JOINERS_MAX
-    joiners = [f"j{n}" for n in range(50) if not made.overlay.would_neighbour(node_id(f"j{n}"))]
+    joiners = [f"j{n}" for n in range(50) if not made.overlay.would_be_neighbor(node_id(f"j{n}"))]
     (busy,) = sent(meet(made, joiners[0], 2.0, wanted=False), Records)
     assert busy.peer.name.startswith("shop")
     assert linked(made, joiners[0])
@@ -270,7 +274,7 @@ def test_a_joiner_leaves_a_full_seed_at_once_and_tries_other_members():
     made.dial_seeds([address("s")], 0.0)
     meet(made, "s", 0.1, wanted=False, dialled=address("s"))
     effects = made.receive(node_id("s"), Records((), (), (address("t"),)), 0.2)
-    assert effects[-1] == TurnAway(node_id("s"))
+    assert effects[-1] == Shed(node_id("s"))
     assert made.peers() == []
     dials = []
     now = 0.2
@@ -285,7 +289,7 @@ def test_only_a_dialled_seed_may_send_a_joiner_to_other_addresses():
     made.dial_seeds([address("s")], 0.0)
     meet(made, "x", 0.1, wanted=True)
     effects = made.receive(node_id("x"), Records((), (), (address("t"),)), 0.2)
-    assert TurnAway(node_id("x")) in effects
+    assert Shed(node_id("x")) in effects
     dials = []
     now = 0.2
     while (now := made.next_deadline()) < 20.0:
@@ -309,7 +313,7 @@ def test_a_short_path_that_loses_packets_is_asked_after_longer_ones_that_do_not(
     for name in ("first", "a", "b", "c"):
         meet(made, name, 1.0)
     for name, rtt_s, loss in (("a", 0.02, 0.3), ("b", 0.06, 0.0), ("c", 0.04, 0.0)):
-        made.heard(node_id(name), 2.0, rtt_s, 3 * (1.5 * rtt_s + 0.025), loss)
+        made.on_activity(node_id(name), 2.0, rtt_s, 3 * (1.5 * rtt_s + 0.025), loss)
     # Who announces first is asked at once, and does not answer.
     announced = IHave((Announcement(member_key(node_id("origin")), 1, 1, 1, 1),))
     for name in ("first", "a", "b", "c"):
@@ -329,20 +333,20 @@ def pushes(effects):
 def test_own_messages_without_any_push_are_unsure_until_a_member_has_them():
     made = core()
     made.broadcast(bundle(1, origin="m"), 0.0)
-    assert made.published.unsure() is None, "nobody else was there"
+    assert made.tracker.unreplicated() is None, "nobody else was there"
     for name in "ab":
         meet(made, name, 1.0)
     assert pushes(made.broadcast(bundle(2, origin="m"), 2.0))
-    made.broadcasts.links.mark_full(node_id("a"))
+    made.broadcasts.links.mark_congested(node_id("a"))
     assert pushes(made.broadcast(bundle(3, origin="m"), 2.0))
-    assert made.published.unsure() is None
-    made.broadcasts.links.mark_full(node_id("b"))
+    assert made.tracker.unreplicated() is None
+    made.broadcasts.links.mark_congested(node_id("b"))
     assert not pushes(made.broadcast(bundle(4, origin="m"), 2.0))
-    assert made.published.unsure() == (1, 4)
-    made.published.sure(4)
-    assert made.published.unsure() is None
+    assert made.tracker.unreplicated() == (1, 4)
+    made.tracker.mark_replicated(4)
+    assert made.tracker.unreplicated() is None
     assert not pushes(made.broadcast(bundle(5, origin="m"), 2.0))
-    assert made.published.unsure() == (5, 5)
+    assert made.tracker.unreplicated() == (5, 5)
 
 
 def test_own_messages_are_unsure_when_a_link_was_lost_that_owed_some_and_not_otherwise():
@@ -350,12 +354,12 @@ def test_own_messages_are_unsure_when_a_link_was_lost_that_owed_some_and_not_oth
     for name in "abc":
         meet(made, name, 0.0)
     made.broadcast(bundle(1, origin="m"), 1.0)
-    made.link_down(node_id("a"), 2.0, owed=False)
-    assert made.published.unsure() is None
-    made.link_down(node_id("b"), 3.0, owed=True)
-    assert made.published.unsure() == (1, 1)
+    made.link_down(node_id("a"), 2.0, had_in_flight=False)
+    assert made.tracker.unreplicated() is None
+    made.link_down(node_id("b"), 3.0, had_in_flight=True)
+    assert made.tracker.unreplicated() == (1, 1)
     made.advance(1.0 + PlumtreeConfig.lan().message_cache_ttl)
-    assert made.published.unsure() is None, "we could not give them any more"
+    assert made.tracker.unreplicated() is None, "we could not give them any more"
 
 
 def test_messages_sent_to_a_seed_that_turns_the_node_away_are_unsure():
@@ -364,19 +368,19 @@ def test_messages_sent_to_a_seed_that_turns_the_node_away_are_unsure():
     meet(made, "s", 0.1, wanted=False, dialled=address("s"))
     assert pushes(made.broadcast(bundle(1, origin="m"), 0.15))
     made.receive(node_id("s"), Records((), (), (address("t"),)), 0.2)
-    assert made.published.unsure() == (1, 1)
+    assert made.tracker.unreplicated() == (1, 1)
 
 
 def test_a_long_range_of_unsure_messages_is_asked_about_in_parts():
     made = core()
     meet(made, "a", 0.0)
-    made.broadcasts.links.mark_full(node_id("a"))
+    made.broadcasts.links.mark_congested(node_id("a"))
     for first in range(1, 10_001, 100):
         made.broadcast(bundle(first, origin="m", count=100), 1.0)
     parts = []
-    while (run := made.published.unsure()) is not None:
+    while (run := made.tracker.unreplicated()) is not None:
         parts.append(run)
-        made.published.sure(run[1])
+        made.tracker.mark_replicated(run[1])
     assert parts == [(1, 4096), (4097, 8192), (8193, 10_000)]
 
 
@@ -385,11 +389,11 @@ def test_later_joiners_do_not_make_a_node_wait_for_its_unsure_messages():
     meet(made, "a", 0.0)
     made.broadcast(bundle(1, origin="m"), 1.0)
     made.link_down(node_id("a"), 2.0)
-    assert made.published.unsure() == (1, 1)
+    assert made.tracker.unreplicated() == (1, 1)
     meet(made, "a", 3.0)
-    assert made.published.unsure() == (1, 1), "it may come back with a store"
+    assert made.tracker.unreplicated() == (1, 1), "it may come back with a store"
     made.receive(node_id("a"), DigestHashes(bytes(2048), 1, answer=False, joins=True), 3.1)
-    assert made.published.unsure() is None
+    assert made.tracker.unreplicated() is None
 
 
 def test_a_joiner_that_is_turned_away_by_one_member_joins_through_the_next():

@@ -73,7 +73,7 @@ class Net:
             self.links[x, y] = (latency_s, generation)
         for x, y in ((a, b), (b, a)):
             self.perform(x, self.cores[x].link_up(node(y), self.now))
-            self.cores[x].links.heard(node(y), self.now, 2 * latency_s, 10.0)
+            self.cores[x].links.on_activity(node(y), self.now, 2 * latency_s, 10.0)
 
     def cut(self, a, b):
         """What is on its way is lost."""

@@ -12,14 +12,14 @@ from plumtree_quic.messages import (
     Announcement,
     Bundle,
     Digest,
-    DigestRow,
+    DigestEntry,
     Gossip,
     GraftRefused,
+    GraftRefusedReason,
     IHave,
-    RefusedReason,
     Repair,
 )
-from plumtree_quic.security.signatures import Kind, fact_kind
+from plumtree_quic.security.signatures import SignatureKind, update_kind
 
 
 def sim_id(name):
@@ -32,7 +32,7 @@ class Liar:
     def __init__(self, cluster, name):
         self.cluster, self.host = cluster, cluster.hosts[name]
         self.id, self.key = self.host.id, self.host.key
-        cluster.liars.add(self.id)
+        cluster.malicious.add(self.id)
 
     # --- saying -----------------------------------------------------------------------------
 
@@ -73,8 +73,8 @@ class Liar:
                 streams = [
                     (member_key(host.id), host.epoch) for host in self.cluster.hosts.values()
                 ]
-                rows = tuple(DigestRow(key, epoch, ((1, 1 << 40),)) for key, epoch in streams)
-                return [attrs.evolve(message, rows=rows, past=False)]
+                rows = tuple(DigestEntry(key, epoch, ((1, 1 << 40),)) for key, epoch in streams)
+                return [attrs.evolve(message, entries=rows, past=False)]
             return answer(message) if isinstance(message, Repair | GraftRefused) else [message]
 
         self.twist(change)
@@ -110,14 +110,14 @@ class Liar:
         """A fact about `subject`, spoken by `signer` (itself by default)."""
         row = self.host.core.table.get(member_key(sim_id(subject)))
         speaker = sim_id(signer) if signer else self.id
-        return wire.build_fact(
+        return wire.build_update(
             subject=member_key(sim_id(subject)),
             epoch=row.epoch if epoch is None else epoch,
             incarnation=row.incarnation if incarnation is None else incarnation,
             state=state,
             signer=member_key(speaker),
             instance=speaker.instance,
-            **self.signed(fact_kind(state), of),
+            **self.signed(update_kind(state), of),
         )
 
     def record(self, name, *, of=None, incarnation=1, epoch=None, addresses=("liar.sim:1",)):
@@ -130,7 +130,7 @@ class Liar:
             addresses=addresses,
             valid_until=self.cluster.wall_ms() + 3_600_000,
             chain=claimed.chain,
-            **self.signed(Kind.RECORD, of),
+            **self.signed(SignatureKind.RECORD, of),
         )
 
     def bundle(self, origin, first, payload=b"forged", *, of=None, epoch=None):
@@ -141,7 +141,7 @@ class Liar:
             epoch=epoch if epoch is not None else host.epoch,
             first=first,
             messages=[("", payload)],
-            **self.signed(Kind.BUNDLE, of),
+            **self.signed(SignatureKind.BUNDLE, of),
         )
 
 
@@ -180,8 +180,8 @@ def withhold(message):
 def claim_to_hold_everything(message):
     """For `twist`: of every origin in a digest it claims all that there will ever be."""
     if isinstance(message, Digest):
-        rows = tuple(attrs.evolve(row, held=((1, 1 << 40),)) for row in message.rows)
-        return [attrs.evolve(message, rows=rows)]
+        rows = tuple(attrs.evolve(row, held=((1, 1 << 40),)) for row in message.entries)
+        return [attrs.evolve(message, entries=rows)]
     return [message]
 
 
@@ -190,9 +190,9 @@ def say_busy(message):
     match message:
         case Repair(bundle=bundle):
             ranges = ((bundle.first, bundle.last),)
-            return [GraftRefused(bundle.origin, bundle.epoch, ranges, RefusedReason.BUSY)]
+            return [GraftRefused(bundle.origin, bundle.epoch, ranges, GraftRefusedReason.BUSY)]
         case _:
-            return [attrs.evolve(message, reason=RefusedReason.BUSY)]
+            return [attrs.evolve(message, reason=GraftRefusedReason.BUSY)]
 
 
 def say_nothing(message):
@@ -205,7 +205,7 @@ def say_gone(message):
     match message:
         case Repair(bundle=bundle):
             ranges = ((bundle.first, bundle.last),)
-            return [GraftRefused(bundle.origin, bundle.epoch, ranges, RefusedReason.GONE)]
+            return [GraftRefused(bundle.origin, bundle.epoch, ranges, GraftRefusedReason.GONE)]
         case _:
             return [message]
 

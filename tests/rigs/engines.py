@@ -5,7 +5,7 @@ from importlib.util import find_spec
 
 import pytest
 
-from plumtree_quic.net.engine import Carriage
+from plumtree_quic.net.engine import PathSettings
 
 BOTH = ("aioquic", "qh3")
 HAS_QH3 = find_spec("qh3") is not None
@@ -19,7 +19,7 @@ def chooser():
     """For `engine.dial` and `engine.accept`."""
     if under_test == "aioquic":
         return None
-    return lambda *_: Carriage("qh3", 1_200, 1_452)
+    return lambda *_: PathSettings("qh3", 1_200, 1_452)
 
 
 @contextlib.contextmanager

@@ -14,7 +14,7 @@ import time
 from collections import Counter, defaultdict
 from pathlib import Path
 
-from plumtree_quic.cli.bench.cluster import WorkerProcess, swarm
+from plumtree_quic.cli.bench.cluster import WorkerProcess, local_cluster
 from plumtree_quic.errors import PlumtreeError
 from tests.rigs.relay import RelayProcess, free_port
 from tests.rigs.verdict import (
@@ -129,7 +129,7 @@ class Fleet:
         self.counts["kills"] += 1
 
     def publish(self, worker):
-        worker.tell("publish", rate=self.plan.rate / self.plan.nodes)
+        worker.send("publish", rate=self.plan.rate / self.plan.nodes)
 
     def publish_all(self):
         """Let every node publish, those that are started later as well."""
@@ -153,8 +153,8 @@ class Fleet:
 
     async def statuses(self):
         for worker in self.running.values():
-            worker.forget("status")
-            worker.tell("status")
+            worker.clear_events("status")
+            worker.send("status")
         return {
             name: await worker.wait("status", timeout_s=self.plan.start_s)
             for name, worker in self.running.items()
@@ -238,7 +238,7 @@ class Fleet:
         """Let nobody publish any more, and wait for the broadcasts that are under way."""
         self.publishing = False
         for worker in self.running.values():
-            worker.tell("hush")
+            worker.send("hush")
             await worker.wait("ready", timeout_s=self.plan.start_s)
         began = time.monotonic()
         while calls := sum(each["calls"] for each in (await self.statuses()).values()):
@@ -301,7 +301,7 @@ class Fleet:
         record.figures["seconds"] = round(time.monotonic() - began, 1)
         logged = defaultdict(list)
         for worker in self.made.workers:
-            logged[worker.name] += worker.complaints
+            logged[worker.name] += worker.stderr_lines
         record.figures["logged"] = {name: lines for name, lines in logged.items() if lines}
         if keep is not None and broken_rules(record):
             for worker in self.running.values():
@@ -315,6 +315,9 @@ async def run_fleet(fleet, plan, record, say, keep, *, relayed=True):
     keep: a directory that is given the logs and stores of a run that broke a rule.
     """
     relay_process = RelayProcess(seed=plan.seed, life_s=plan.limit_s + 60.0)
-    async with relay_process if relayed else contextlib.nullcontext() as relay, swarm() as made:
+    async with (
+        relay_process if relayed else contextlib.nullcontext() as relay,
+        local_cluster() as made,
+    ):
         await fleet(plan, made, record, say, relay).finish(plan.limit_s, keep)
     return record

@@ -7,7 +7,7 @@ from collections.abc import Iterator
 
 from plumtree_quic.errors import WireError
 from plumtree_quic.messages import Chunk, Gossip, Lane, Repair
-from plumtree_quic.wire import LinkDecoder, decode_datagram, open_bundle, open_piece
+from plumtree_quic.wire import LinkDecoder, decode_datagram, open_bundle, open_chunk
 from tests.rigs.wire_examples import golden
 
 INTERESTING = (0x00, 0x01, 0x3F, 0x40, 0x7F, 0x80, 0x90, 0xC0, 0xC1, 0xC4, 0xC6, 0xC9, 0xD9, 0xDD)
@@ -65,7 +65,7 @@ def fuzz(seed: int, count: int) -> Counter[str]:
             if isinstance(message, Gossip | Chunk | Repair):
                 open_bundle(message.bundle)
                 if message.bundle.is_chunk:
-                    open_piece(message.bundle)
+                    open_chunk(message.bundle)
         except WireError:
             outcomes["refused"] += 1
             decoder = LinkDecoder()

@@ -8,7 +8,7 @@ import asyncio
 
 def driver(node):
     """Runs the node's socket and timer, and carries out what the core decides."""
-    return node._life.parts.driver
+    return node._lifecycle.parts.driver
 
 
 def core(node):
@@ -40,51 +40,51 @@ def quic(node):
 
 def renewal(node):
     """Reads certificates and policies again when their files change."""
-    return node._life._renewal
+    return node._lifecycle._reloader
 
 
 def store(node):
-    return node._life.store
+    return node._lifecycle.store
 
 
 def readers(node):
     """The node's subscriptions."""
-    return node._life.parts.delivery.readers
+    return node._lifecycle.parts.delivery.subscriptions
 
 
 def reading(node):
     """Hands messages to the subscriptions."""
-    return node._life.parts.delivery
+    return node._lifecycle.parts.delivery
 
 
 def events(node):
     """Tells the application what happens in the cluster."""
-    return node._life.events
+    return node._lifecycle.events
 
 
 def peer_waiters(node):
     """Calls that wait for a link or for a member."""
-    return node._life.peers.futures
+    return node._lifecycle.peer_waiters.futures
 
 
 def direct(node):
     """Sends messages to single peers, and waits for their replies."""
-    return node._life.direct
+    return node._lifecycle.direct
 
 
 def requests(node):
     """Asks the handlers of members."""
-    return node._life.requests
+    return node._lifecycle.requests
 
 
 def handlers(node):
     """Answers requests with the application's functions."""
-    return node._life.handlers
+    return node._lifecycle.handlers
 
 
 def status(node):
     """Counts what went wrong lately, and judges the node's health by it."""
-    return node._life.parts.status
+    return node._lifecycle.parts.status
 
 
 # --- parts of a driver --------------------------------------------------------------------------
@@ -97,12 +97,12 @@ def publisher(node):
 
 def pressure(node):
     """Knows which links are full, and which peers must wait for that."""
-    return driver(node)._pressure
+    return driver(node)._backpressure
 
 
 def author(node):
     """Signs for the node, and knows its epoch."""
-    return driver(node).author
+    return driver(node).signer
 
 
 def keys(node):
@@ -112,12 +112,12 @@ def keys(node):
 
 def accounts(node):
     """Remembers what each peer has sent lately, and its strikes."""
-    return driver(node).offences.accounts
+    return driver(node).penalties.accounts
 
 
 def may_return(node, other):
     """Whether the node would take a new link with the other one now."""
-    return accounts(node).may_link(other.id.identity, keys(other).signer.key_id, now(node))
+    return accounts(node).may_connect(other.id.identity, keys(other).signer.key_id, now(node))
 
 
 def pardon(node):
@@ -133,22 +133,22 @@ def policy(node):
 
 def dialler(node):
     """Finds and dials seeds and members, and knows why dials failed."""
-    return driver(node).dialler
+    return driver(node).dialer
 
 
 def names_sought(node):
     """The names that the node looks up now."""
-    return driver(node).dialler._lookup._callers
+    return driver(node).dialer._resolver._callers
 
 
 def farewell(node):
     """Finds out which members have the node's messages."""
-    return driver(node).farewell
+    return driver(node).drain
 
 
 def reach(node):
     """Finds out whether members can be dialled at the addresses that they advertise."""
-    return driver(node).reach
+    return driver(node).reachability
 
 
 # --- parts of an endpoint -----------------------------------------------------------------------
@@ -156,7 +156,7 @@ def reach(node):
 
 def pairs(endpoint):
     """The links with each peer, by peer."""
-    return endpoint._pairs.by_peer
+    return endpoint._peer_links.by_peer
 
 
 def connector(endpoint):
@@ -166,27 +166,27 @@ def connector(endpoint):
 
 def greeter(endpoint):
     """Makes and judges hellos."""
-    return endpoint._greeter
+    return endpoint._hello
 
 
 def wishes(endpoint):
     """Knows which peers the node wants links with, and when to dial them again."""
-    return endpoint._wishes
+    return endpoint._reconnector
 
 
 def strangers(endpoint):
     """Holds links whose handshake is not complete."""
-    return endpoint._strangers
+    return endpoint._acceptor
 
 
 def trust(endpoint):
     """Judges links again when certificates or clocks change."""
-    return endpoint._trust
+    return endpoint._revalidator
 
 
 def relief(endpoint):
     """Replaces links whose large packets do not arrive any more."""
-    return endpoint._relief
+    return endpoint._black_holes
 
 
 def lane_out(link, lane):
@@ -209,12 +209,12 @@ def tree(core):
 
 def records_behind(core):
     """Members that have said something newer than their record, which the node will fetch."""
-    return core.swim.fetching._old
+    return core.swim.fetcher._stale
 
 
 def accuse_nobody(core):
     """From now on the node of `core` accuses no member, however silent it is."""
-    core.swim._opinions.accuse = lambda _key, _now: []
+    core.swim._states.suspect = lambda _key, _now: []
 
 
 def overlay(core):
@@ -248,7 +248,7 @@ def perform(node, effects):
 
 def tell(node, effect):
     """Tell the node something that its core would tell it."""
-    driver(node)._sink.fact(effect)
+    driver(node)._listener.core_event(effect)
 
 
 def deafen(node):
@@ -258,4 +258,4 @@ def deafen(node):
 
 def set_seeds(node, *addresses):
     """Replace the seeds of a node that has not started."""
-    node._life.seeds = addresses
+    node._lifecycle.seeds = addresses

@@ -94,7 +94,7 @@ class Flow:
         )
         if recovery is Recovery:
             self.loss.__class__ = Recovery
-            self.loss.adopt()
+            self.loss.initialize()
         self.loss.handshake_confirmed = True
         self.space = QuicPacketSpace(is_application_data=True)
         self.loss.spaces = [self.space]

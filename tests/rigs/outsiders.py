@@ -46,8 +46,8 @@ async def run(monkeypatch, code, state_dir, *, group=UID, groups=()):
     It can use `state_dir`, `Client`, `ask`, `socket_path` and `outcome`.
     """
     if not IS_ROOT:
-        peer = rights.Peer(os.getuid() + 1, frozenset((group, *groups)))
-        monkeypatch.setattr(rights, "peer_of", lambda _connection: peer)
+        peer = rights.PeerUser(os.getuid() + 1, frozenset((group, *groups)))
+        monkeypatch.setattr(rights, "get_peer_user", lambda _connection: peer)
     argument = json.dumps([str(state_dir), UID if IS_ROOT else 0, group, *groups])
     process = await asyncio.create_subprocess_exec(
         sys.executable, "-c", _PRELUDE + code, argument, stdout=asyncio.subprocess.PIPE

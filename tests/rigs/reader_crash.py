@@ -24,9 +24,9 @@ from types import SimpleNamespace
 
 from plumtree_quic import wire
 from plumtree_quic.api.message import Message
-from plumtree_quic.driver.persistence import Ledger
+from plumtree_quic.driver.persistence import Persistence
 from plumtree_quic.intervals import Intervals
-from plumtree_quic.node.pubsub.catchup import CatchUp, Place
+from plumtree_quic.node.pubsub.catchup import CatchUp, Cursor
 from plumtree_quic.proto.effects import Deliver
 from tests.rigs.broadcast import bundle, key, node
 from tests.rigs.store import TRUSTING, sqlite_store
@@ -78,7 +78,7 @@ class Life:
         self.store = sqlite_store(directory, connect=connect, messages_max=1_000)
         recovered = self.store.open(wire.parse_bundle, 0)
         certificates = SimpleNamespace(chain=lambda key_id: ())
-        self.ledger = Ledger(
+        self.ledger = Persistence(
             self.store,
             SimpleNamespace(node_id=node(ME), verifier=certificates),
             lambda: self.core,
@@ -86,9 +86,9 @@ class Life:
             loop=None,
             wall_ms=lambda: 0,
             deliver=self.hand_over,
-            offences=None,
+            penalties=None,
         )
-        self.store.attach(self.posted.put, self.ledger.committed)
+        self.store.attach(self.posted.put, self.ledger.on_committed)
         self.ledger.recover(recovered)
         for stream in recovered.streams:
             if stream.key[0] == key(ME):
@@ -100,9 +100,9 @@ class Life:
             acked.add(*run)
         self.catching = CatchUp(
             self.store, self,
-            Place(state.start, name="log", acked=acked, redelivered_below=self.store.head),
-            me=node(ME), handed_at=lambda: self.handed_at, read=self.read_bundle,
-            clock=lambda: 0.0, when_safe=lambda ticket: ticket, signers=TRUSTING,
+            Cursor(state.start, name="log", acked=acked, redelivered_below=self.store.head),
+            me=node(ME), live_offset=lambda: self.handed_at, decode=self.read_bundle,
+            clock=lambda: 0.0, wait_durable=lambda ticket: ticket, signers=TRUSTING,
         )  # fmt: skip
         self.catching.pull()
 
@@ -140,13 +140,15 @@ class Life:
         for message in messages:
             self.tell("again" if message.redelivered else "handed", message.seq)
             if self.number > 1 or message.seq % 2:
-                self.ledger.after(message.ack(), partial(self.tell, "acked", message.seq))
+                self.ledger.call_when_durable(
+                    message.ack(), partial(self.tell, "acked", message.seq)
+                )
 
     # --- what happens ---
 
     def settle(self):
         """Until all is safe and read."""
-        while self.ledger.last_waiting or not self.catching.is_live:
+        while self.ledger.last_pending_ticket or not self.catching.is_live:
             self.posted.get(timeout=WAIT_S)()
         self.store.forget((key("nobody"), 1))
 
@@ -156,14 +158,14 @@ class Life:
             stream = (made.origin, made.epoch)
             if not self.core.seen.get(stream, Intervals()).covers(seq, seq):
                 self.core.see(stream, seq, seq)
-                self.ledger.delivered(Deliver(made, 1, node("peer")), node(FOREIGN))
+                self.ledger.store_received(Deliver(made, 1, node("peer")), node(FOREIGN))
             if seq % 3 == 0:
                 self.settle()
         for seq in range(1, OWN + 1):
             payload = f"{self.number} {seq}".encode()
             made = bundle(seq, origin=ME, epoch=self.number, payload=payload)
             told = partial(self.tell, "accepted", self.number, seq, payload.decode())
-            self.ledger.broadcast(made, told)
+            self.ledger.store_published(made, told)
             self.settle()
         self.settle()
         self.store.close()

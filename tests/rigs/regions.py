@@ -14,7 +14,7 @@ import time
 
 import attrs
 
-from plumtree_quic.cli.bench.cluster import swarm
+from plumtree_quic.cli.bench.cluster import local_cluster
 from tests.rigs import soak
 from tests.rigs.border import Border, BorderError, cut, limit, lose
 from tests.rigs.fleet import Fleet
@@ -81,7 +81,7 @@ async def two_regions(regions, delay_ms, jitter_ms):
         # The swarm makes its directory with the certificates in here.
         tempfile.tempdir = str(border.directory)
         try:
-            async with swarm() as made:
+            async with local_cluster() as made:
                 yield border, made
         finally:
             tempfile.tempdir = None

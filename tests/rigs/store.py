@@ -9,14 +9,14 @@ import queue
 import sqlite3
 
 from plumtree_quic.node.pubsub.stored_signers import StoredSigners
-from plumtree_quic.security.revocation import Result, Status
+from plumtree_quic.security.revocation import RevocationResult, RevocationStatus
 from plumtree_quic.store.memory import MemoryStore
 from plumtree_quic.store.sqlite import SqliteStore
 from plumtree_quic.wire import build_bundle, parse_bundle
 from tests.rigs.broadcast import key, node
 from tests.rigs.waiting import WAIT_S
 
-TRUSTING = StoredSigners(lambda bundle, origin: Result(Status.GOOD), None)
+TRUSTING = StoredSigners(lambda bundle, origin: RevocationResult(RevocationStatus.GOOD), None)
 NOBODY = (key("nobody"), 1)
 LIMITS = {"retention_s": 1_000.0, "messages_max": 12, "bytes_max": 1 << 20}
 

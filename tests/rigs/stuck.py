@@ -24,7 +24,7 @@ import attrs
 from rich.console import Console
 from rich.table import Table
 
-from plumtree_quic.cli.bench.cluster import percentile_ms, swarm
+from plumtree_quic.cli.bench.cluster import local_cluster, percentile_ms
 
 STUCK_READERS = ("wait", "disconnect", "drop_oldest", "drop_newest")
 # Part of the run at its begin and at its end in which nobody is stopped.
@@ -101,24 +101,24 @@ def rss_mb(pid):
 async def run(plan):
     record = Record(plan)
     storage = {"enabled": True, "max_bytes": plan.store_mb << 20}
-    async with swarm() as made:
+    async with local_cluster() as made:
         names = ("publisher", "reader", "other", "stuck", "stopped")
         workers = [await made.spawn(name, storage=storage) for name in names]
         for worker in workers:
-            worker.tell("join", seeds=[each.address for each in workers[:3]])
+            worker.send("join", seeds=[each.address for each in workers[:3]])
         await made.converge(len(workers))
         publisher, *_, stuck, stopped = workers
         for when_full in STUCK_READERS:
-            stuck.forget("stuck")
-            stuck.tell("stick", when_full=when_full, buffer=plan.buffer)
+            stuck.clear_events("stuck")
+            stuck.send("stick", when_full=when_full, buffer=plan.buffer)
             await stuck.wait("stuck")
         judged = workers[:-1]
         origin = publisher.node_id
         for worker in judged:
-            worker.tell("expect", expected={origin: plan.messages}, base={}, warm={origin: 0})
+            worker.send("expect", expected={origin: plan.messages}, base={}, warm={origin: 0})
             await worker.wait("expecting")
         record.rss_mb = {worker.name: [rss_mb(worker.process.pid)] for worker in judged}
-        publisher.tell("publish", count=plan.messages, size=plan.size, rate=plan.rate)
+        publisher.send("publish", count=plan.messages, size=plan.size, rate=plan.rate)
         await _watch(plan, record, judged, stopped)
         for worker in judged:
             await worker.wait("done", timeout_s=PATIENCE_S)
@@ -146,7 +146,7 @@ async def _watch(plan, record, judged, stopped):
 
 async def _judge(plan, record, judged):
     for worker in judged:
-        worker.tell("report")
+        worker.send("report")
         report = await worker.wait("report")
         if worker is not judged[0]:
             record.lacking += plan.messages - report["delivered"]

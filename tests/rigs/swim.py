@@ -5,9 +5,9 @@ from random import Random
 from plumtree_quic import wire
 from plumtree_quic.config import PlumtreeConfig
 from plumtree_quic.ids import member_key
-from plumtree_quic.messages import Facts, MemberState, Records, Row, Rows
+from plumtree_quic.messages import MemberEntries, MemberEntry, MemberState, Records, StateUpdates
 from plumtree_quic.proto.effects import Send, SendDatagram
-from plumtree_quic.proto.membership.members import Members
+from plumtree_quic.proto.membership.members import MemberTable
 from plumtree_quic.proto.membership.swim import Swim
 from tests.rigs.membership import DAY_MS, WALL_MS, hello, node_id, record
 
@@ -30,7 +30,7 @@ class Rig:
         self.now = 0.0
         config.setdefault("maintenance_interval", 0.0)
         self.config = PlumtreeConfig(**config)
-        self.table = Members(record("m"), lambda: self.wall)
+        self.table = MemberTable(record("m"), lambda: self.wall)
         self.swim = Swim(
             self.table,
             self.config,
@@ -50,7 +50,7 @@ class Rig:
         return self.wall + DAY_MS
 
     def make_fact(self, subject, epoch, incarnation, state):
-        return wire.build_fact(
+        return wire.build_update(
             subject=subject, epoch=epoch, incarnation=incarnation, state=state, signer=key("m")
         )
 
@@ -66,11 +66,11 @@ class Rig:
         return self.take(self.swim.receive(node_id(peer), message, self.now))
 
     def facts(self, peer, *facts):
-        return self.receive(peer, Facts(facts))
+        return self.receive(peer, StateUpdates(facts))
 
     def hear(self, *peers):
         for peer in peers:
-            self.swim.heard(node_id(peer), self.now, 0.05)
+            self.swim.on_activity(node_id(peer), self.now, 0.05)
 
     def flush(self):
         return self.take(self.swim.advance(self.now))
@@ -93,7 +93,7 @@ class Rig:
 
     def know(self, *names):
         """Make these members known through the first link. They have no links of their own."""
-        peer = next(iter(self.swim._probing.links))
+        peer = next(iter(self.swim._prober.links))
         for name in names:
             self.take(self.swim.receive(peer, Records((record(name),)), self.now))
         self.flush()
@@ -114,13 +114,13 @@ def sent(effects, kind, peer=None):
 def facts_to(effects, peer):
     return [
         (one.subject, one.state, one.incarnation)
-        for message in sent(effects, Facts, peer)
-        for one in message.facts
+        for message in sent(effects, StateUpdates, peer)
+        for one in message.updates
     ]
 
 
 def rows(*names):
-    return Rows((), tuple(Row(key(name), 1, 0, ALIVE) for name in names), False)
+    return MemberEntries((), tuple(MemberEntry(key(name), 1, 0, ALIVE) for name in names), False)
 
 
 def members(rig, *names):

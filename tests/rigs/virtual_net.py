@@ -16,10 +16,10 @@ from plumtree_quic.messages import Direct, DirectKind
 from plumtree_quic.net.endpoint import Endpoint
 from plumtree_quic.net.interface import (
     DialFailed,
+    FrameReceived,
     LinkDown,
     LinkReplaced,
     LinkUp,
-    Received,
     SecurityEvent,
 )
 from plumtree_quic.net.link import LinkState
@@ -74,9 +74,9 @@ class Node:
             self.settings,
             rng=random.Random(f"{net.seed} {name} {epoch}"),
             record=self.record,
-            yours=lambda peer: None,
-            wanted=lambda peer: False,
-            wall=self.wall,
+            peer_record=lambda peer: None,
+            is_wanted=lambda peer: False,
+            wall_clock=self.wall,
             **options,
         )
 
@@ -99,7 +99,7 @@ class Node:
         return link
 
     def want(self, other):
-        self.endpoint.want(other.id, [other.address], self.net.now)
+        self.endpoint.maintain_link(other.id, [other.address], self.net.now)
         self.pump()
 
     def link(self, other):
@@ -166,7 +166,7 @@ class Node:
         return self.of(DialFailed)
 
     def messages(self, kind=Direct):
-        return [each.message for each in self.of(Received) if isinstance(each.message, kind)]
+        return [each.message for each in self.of(FrameReceived) if isinstance(each.message, kind)]
 
     def security(self, kind):
         return [each for each in self.of(SecurityEvent) if each.kind == kind]
@@ -188,7 +188,7 @@ class Node:
             "half_open": len(inside.strangers(endpoint)._half_open),
             "per_address": len(inside.strangers(endpoint)._per_host),
             "pairs": len(inside.pairs(endpoint)),
-            "touched": len(endpoint._touched),
+            "touched": len(endpoint._dirty),
             "timers": len(endpoint._timers._heap),
             "outgoing": len(endpoint._outgoing),
         }

@@ -15,48 +15,48 @@ from plumtree_quic.messages import (
     Behind,
     BucketHashes,
     Certificates,
-    CertificatesWanted,
+    CertificatesRequest,
     Chunk,
-    Coverage,
-    CoverageWanted,
+    CoverageQuery,
+    CoverageReply,
     Credit,
     Digest,
+    DigestEntry,
     DigestHashes,
-    DigestRow,
     Direct,
     DirectKind,
-    Facts,
+    Frame,
     Goodbye,
     Gossip,
     Graft,
     GraftEntry,
     GraftRefused,
+    GraftRefusedReason,
     Hello,
     IHave,
     Lane,
+    LinkWanted,
+    MemberEntries,
+    MemberEntry,
     MemberState,
-    Message,
     Piece,
     Ping,
     Prune,
     Records,
-    RecordsWanted,
-    Refusal,
-    RefusedReason,
+    RecordsRequest,
+    RejectReason,
     Repair,
-    Row,
-    Rows,
     SignatureAlgorithm,
+    StateUpdates,
     Undialable,
-    Wanted,
 )
 from plumtree_quic.wire import (
-    Call,
+    CallPayload,
     LinkDecoder,
     LinkEncoder,
     build_bundle,
-    build_fact,
     build_record,
+    build_update,
     decode_datagram,
     pack_call,
     pack_headers,
@@ -93,11 +93,13 @@ RECORD = build_record(
 BARE_RECORD = build_record(
     node_id=BETA, epoch=EPOCH + 1, incarnation=0, addresses=(), valid_until=EPOCH + 2
 )
-SUSPECT = build_fact(
+SUSPECT = build_update(
     subject=KEY_B, epoch=EPOCH, incarnation=7, state=MemberState.SUSPECT, signer=KEY_A, **SIGNED
 )
-ALIVE = build_fact(subject=KEY_B, epoch=EPOCH, incarnation=8, state=MemberState.ALIVE, signer=KEY_B)
-LEFT = build_fact(
+ALIVE = build_update(
+    subject=KEY_B, epoch=EPOCH, incarnation=8, state=MemberState.ALIVE, signer=KEY_B
+)
+LEFT = build_update(
     subject=KEY_A, epoch=EPOCH, incarnation=3, state=MemberState.LEFT, signer=KEY_A, **SIGNED
 )
 BUNDLE = build_bundle(
@@ -156,7 +158,7 @@ KEY_I = member_key(INSTANCE)
 INSTANCE_RECORD = build_record(
     node_id=INSTANCE, epoch=EPOCH, incarnation=0, addresses=(), valid_until=EPOCH + 2, minor=2
 )
-INSTANCE_FACT = build_fact(
+INSTANCE_FACT = build_update(
     subject=KEY_B,
     epoch=EPOCH,
     incarnation=7,
@@ -170,7 +172,7 @@ INSTANCE_BUNDLE = build_bundle(
 
 # name -> messages that one side writes, in order, on one link. What zstd packs to depends on its
 # version, so those bytes are only read, never compared with what is packed today.
-STREAMS: dict[str, tuple[Message, ...]] = {
+STREAMS: dict[str, tuple[Frame, ...]] = {
     "hello": (Hello(1, 0, 0, "default", BARE_RECORD, 1_472, b"L" * 16, True),),
     "hello with all": (
         Hello(1, 7, 5, "blue", RECORD, 65_527, b"L" * 16, False, b"R" * 16, BARE_RECORD),
@@ -178,10 +180,10 @@ STREAMS: dict[str, tuple[Message, ...]] = {
     "credit": (
         Credit(((Lane.GOSSIP, 262_144), (Lane.SYNC, 63), (Lane.DIRECT, 0), (Lane.IHAVE, 1 << 40))),
     ),
-    "wanted": (Wanted(True), Wanted(False)),
-    "facts": (Facts((SUSPECT, ALIVE, LEFT)), Facts(())),
+    "wanted": (LinkWanted(True), LinkWanted(False)),
+    "facts": (StateUpdates((SUSPECT, ALIVE, LEFT)), StateUpdates(())),
     "goodbye": (Goodbye(0x10, "maintenance"), Goodbye(0)),
-    "certificates wanted": (CertificatesWanted((bytes(range(16)), b"k" * 16)),),
+    "certificates wanted": (CertificatesRequest((bytes(range(16)), b"k" * 16)),),
     "certificates": (
         Certificates(((b"leaf certificate", b"intermediate certificate"), (b"other leaf",))),
         Certificates(()),
@@ -196,9 +198,9 @@ STREAMS: dict[str, tuple[Message, ...]] = {
     ),
     "prune": (Prune((KEY_A, KEY_B)),),
     "graft refused": (
-        GraftRefused(KEY_A, EPOCH, ((3, 9),), RefusedReason.BUSY),
-        GraftRefused(KEY_A, EPOCH, (), RefusedReason.FULL),
-        GraftRefused(KEY_B, EPOCH, ((1, 1), (5, 6)), RefusedReason.GONE),
+        GraftRefused(KEY_A, EPOCH, ((3, 9),), GraftRefusedReason.BUSY),
+        GraftRefused(KEY_A, EPOCH, (), GraftRefusedReason.FULL),
+        GraftRefused(KEY_B, EPOCH, ((1, 1), (5, 6)), GraftRefusedReason.GONE),
     ),
     "ihave": (
         IHave((Announcement(KEY_A, EPOCH, 1, 3, 0), Announcement(KEY_B, EPOCH, 70_000, 70_000, 4))),
@@ -216,16 +218,16 @@ STREAMS: dict[str, tuple[Message, ...]] = {
     "digest": (
         Digest(
             (
-                DigestRow(KEY_A, EPOCH, ((1, 40), (44, 44), (100_000, 1 << 40))),
-                DigestRow(KEY_B, EPOCH, ()),
+                DigestEntry(KEY_A, EPOCH, ((1, 40), (44, 44), (100_000, 1 << 40))),
+                DigestEntry(KEY_B, EPOCH, ()),
             ),
             last=False,
         ),
-        Digest((DigestRow(KEY_A, EPOCH, ((45, 45),)),), last=True),
+        Digest((DigestEntry(KEY_A, EPOCH, ((45, 45),)),), last=True),
         Digest(()),
     ),
     "pages of a digest": (
-        Digest((DigestRow(KEY_B, EPOCH, ((1, 39),)),), last=False, past=True, round=1),
+        Digest((DigestEntry(KEY_B, EPOCH, ((1, 39),)),), last=False, past=True, round=1),
         Digest((), round=31),
     ),
     "digest hashes": (
@@ -233,28 +235,31 @@ STREAMS: dict[str, tuple[Message, ...]] = {
         DigestHashes(bytes(2_048), round=31, answer=True),
     ),
     "coverage wanted": (
-        CoverageWanted(KEY_A, EPOCH, 45, 1, wide=False, within_s=2.0, last=45),
-        CoverageWanted(KEY_A, EPOCH, 1, (1 << 32) - 1, wide=True, within_s=0.001, last=4_096),
+        CoverageQuery(KEY_A, EPOCH, 45, 1, wide=False, timeout_s=2.0, last=45),
+        CoverageQuery(KEY_A, EPOCH, 1, (1 << 32) - 1, wide=True, timeout_s=0.001, last=4_096),
     ),
     "coverage wanted since": (
-        CoverageWanted(KEY_A, EPOCH, 45, 1, wide=False, within_s=2.0, last=60, since=7),
+        CoverageQuery(KEY_A, EPOCH, 45, 1, wide=False, timeout_s=2.0, last=60, since=7),
     ),
     "coverage": (
-        Coverage(KEY_A, EPOCH, 45, 1, b"", last=True),
-        Coverage(KEY_A, EPOCH, 45, 7, KEY_A[:8] + KEY_B[:8], last=False),
+        CoverageReply(KEY_A, EPOCH, 45, 1, b"", last=True),
+        CoverageReply(KEY_A, EPOCH, 45, 7, KEY_A[:8] + KEY_B[:8], last=False),
     ),
     "behind": (Behind(KEY_A, EPOCH, 45, 3, KEY_B[:8]),),
     "undialable": (Undialable("10.0.0.9:7946"),),
     "bucket hashes": (BucketHashes(bytes(range(256)) * 8),),
     "rows": (
-        Rows(
+        MemberEntries(
             (0, 7, 255),
-            (Row(KEY_A, EPOCH, 3, MemberState.ALIVE), Row(KEY_B, EPOCH, 0, MemberState.DEAD)),
+            (
+                MemberEntry(KEY_A, EPOCH, 3, MemberState.ALIVE),
+                MemberEntry(KEY_B, EPOCH, 0, MemberState.DEAD),
+            ),
             True,
         ),
-        Rows((), (), False),
+        MemberEntries((), (), False),
     ),
-    "records wanted": (RecordsWanted((KEY_A, KEY_B)),),
+    "records wanted": (RecordsRequest((KEY_A, KEY_B)),),
     "records": (
         Records((RECORD, BARE_RECORD), (LEFT,), ("10.0.0.9:7946",)),
         Records(()),
@@ -270,22 +275,22 @@ STREAMS: dict[str, tuple[Message, ...]] = {
         Direct(
             DirectKind.CALL,
             4,
-            pack_call(Call("price", 9.5, b"currency:EUR\n", b"coffee")),
+            pack_call(CallPayload("price", 9.5, b"currency:EUR\n", b"coffee")),
         ),
         Direct(DirectKind.CANCEL, 4, b""),
-        Direct(DirectKind.REFUSAL, 4, pack_refusal(Refusal.BUSY)),
+        Direct(DirectKind.REFUSAL, 4, pack_refusal(RejectReason.BUSY)),
     ),
     "large call and reply": (
         Direct(
             DirectKind.LARGE_CALL,
             5,
-            pack_large(70_000, pack_call(Call("shrink", 9.5, b"size:64\n", b""))),
+            pack_large(70_000, pack_call(CallPayload("shrink", 9.5, b"size:64\n", b""))),
         ),
         Direct(DirectKind.LARGE_REPLY, 5, pack_large(5_000_000)),
         Direct(DirectKind.PIECES_WANTED, 5, b"\x00"),
         Direct(DirectKind.PIECES_WANTED, 5, b"\x01"),
         Direct(DirectKind.REPLY_REFUSED, 5, b""),
-        Direct(DirectKind.REFUSAL, 5, pack_refusal(Refusal.TOO_LARGE)),
+        Direct(DirectKind.REFUSAL, 5, pack_refusal(RejectReason.TOO_LARGE)),
     ),
     "pieces": (Piece(False, 5, 0, b"\x89PNG"), Piece(True, 70_000, 152, b"\x00\xff")),
 }
@@ -295,7 +300,7 @@ DATAGRAMS: dict[str, tuple[Ping | Ack, ...]] = {
 }
 
 
-def frames(messages: tuple[Message, ...]) -> list[bytes]:
+def frames(messages: tuple[Frame, ...]) -> list[bytes]:
     """Encode what one side writes on one link."""
     encoder = LinkEncoder()
     return [b"".join(encoder.encode(message)) for message in messages]
@@ -306,7 +311,7 @@ def lane_of(frame: bytes) -> Lane:
     return Lane(frame[0] >> 4)
 
 
-def read(bodies: list[bytes]) -> tuple[Message, ...]:
+def read(bodies: list[bytes]) -> tuple[Frame, ...]:
     """Decode what one side wrote on one link."""
     decoder = LinkDecoder()
     return tuple(

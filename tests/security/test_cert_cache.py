@@ -11,9 +11,14 @@ from plumtree_quic.driver.auth import signing as author
 from plumtree_quic.ids import NodeId, member_key
 from plumtree_quic.messages import MemberState, SignatureAlgorithm
 from plumtree_quic.security import cert_cache as keyring
-from plumtree_quic.security.cert_cache import AHEAD_MS, LIFE_MS, KeyRing, Verdict
+from plumtree_quic.security.cert_cache import (
+    CLOCK_SKEW_MS,
+    LIFETIME_MS,
+    CertificateCache,
+    SignatureVerdict,
+)
 from plumtree_quic.security.credentials import QuicConfig
-from plumtree_quic.security.signatures import Kind, Signer, fact_kind, key_id_of
+from plumtree_quic.security.signatures import SignatureKind, Signer, key_id_of, update_kind
 from tests.rigs.pki import CLIENT, SERVER, Pki, make_key, utc
 
 PKI = Pki("test", not_before=utc(days=-30))
@@ -22,7 +27,7 @@ NOW = utc()
 NOW_MS = int(NOW.timestamp()) * 1000
 HOUR_MS = 3_600_000
 RETENTION_S = 60.0
-GOOD = Verdict.GOOD
+GOOD = SignatureVerdict.GOOD
 
 
 def at(*, hours=0.0, seconds=0.0):
@@ -63,7 +68,7 @@ class Speaker:
             "sign": signer.sign(kind),
         }
 
-    def bundle(self, signed_at=None, *, origin=None, body=b"payload", kind=Kind.BUNDLE):
+    def bundle(self, signed_at=None, *, origin=None, body=b"payload", kind=SignatureKind.BUNDLE):
         return wire.build_bundle(
             origin=member_key(origin or self.node_id),
             epoch=1,
@@ -74,17 +79,17 @@ class Speaker:
 
     def fact(self, signed_at=None, *, state=MemberState.ALIVE, signer=None, kind=None):
         signer = signer or self.node_id
-        return wire.build_fact(
+        return wire.build_update(
             subject=member_key(B if state is MemberState.SUSPECT else signer),
             epoch=1,
             incarnation=0,
             state=state,
             signer=member_key(signer),
-            **self.signed(kind or fact_kind(state), signed_at),
+            **self.signed(kind or update_kind(state), signed_at),
         )
 
     def record(self, signed_at=None, *, node_id=None, chain=None, valid_until=None, **changes):
-        signed = self.signed(Kind.RECORD, signed_at) | changes
+        signed = self.signed(SignatureKind.RECORD, signed_at) | changes
         return wire.build_record(
             node_id=node_id or self.node_id,
             epoch=1,
@@ -111,7 +116,7 @@ def credentials(*anchors, name="me", **options):
 OWN = credentials()
 
 
-class Ring(KeyRing):
+class Ring(CertificateCache):
     """A ring whose wall clock and revocations a test sets."""
 
     def __init__(self, own=OWN, *known, retention_s=RETENTION_S, anchors=None):
@@ -125,7 +130,7 @@ class Ring(KeyRing):
             is_revoked=self._judge,
         )
         for each in known:
-            assert self.offer(each.chain, 0.0)
+            assert self.add_chain(each.chain, 0.0)
 
     def _judge(self, path, node_id):
         self.asked.append((tuple(path), node_id))
@@ -133,7 +138,7 @@ class Ring(KeyRing):
 
     def revoke(self, cert):
         self.revoked.add(cert.cert.serial_number)
-        self.judge_again()
+        self.invalidate_revocation()
 
 
 def verdicts(ring, one, signed_at=None):
@@ -141,8 +146,8 @@ def verdicts(ring, one, signed_at=None):
     return [
         ring.check_bundle(one.bundle(signed_at), 0.0),
         ring.check_record(one.record(signed_at), 0.0),
-        ring.check_fact(one.fact(signed_at), 0.0),
-        ring.check_fact(one.fact(signed_at, state=MemberState.SUSPECT), 0.0),
+        ring.check_update(one.fact(signed_at), 0.0),
+        ring.check_update(one.fact(signed_at, state=MemberState.SUSPECT), 0.0),
     ]
 
 
@@ -179,13 +184,13 @@ def test_a_certificate_below_an_intermediate_is_good():
 
 def test_a_key_that_is_not_known_is_said_to_be_unknown_until_it_is_learnt():
     one, ring = speaker(), Ring()
-    assert ring.check_bundle(one.bundle(), 0.0) is Verdict.UNKNOWN_KEY
-    assert ring.check_fact(one.fact(), 0.0) is Verdict.UNKNOWN_KEY
+    assert ring.check_bundle(one.bundle(), 0.0) is SignatureVerdict.UNKNOWN_KEY
+    assert ring.check_update(one.fact(), 0.0) is SignatureVerdict.UNKNOWN_KEY
     assert ring.chain(one.key_id) is None
-    assert ring.offer(one.chain, 0.0)
+    assert ring.add_chain(one.chain, 0.0)
     assert ring.chain(one.key_id) == one.chain
     assert ring.check_bundle(one.bundle(), 0.0) is GOOD
-    assert ring.check_fact(one.fact(), 0.0) is GOOD
+    assert ring.check_update(one.fact(), 0.0) is GOOD
 
 
 def test_a_record_brings_its_own_certificate():
@@ -200,11 +205,11 @@ def test_a_record_brings_its_own_certificate():
 def test_nobody_speaks_for_another():
     one = speaker()
     ring = Ring(OWN, one, speaker("b"))
-    assert ring.check_bundle(one.bundle(origin=B), 0.0) is Verdict.UNTRUSTED
-    assert ring.check_fact(one.fact(signer=B), 0.0) is Verdict.UNTRUSTED
+    assert ring.check_bundle(one.bundle(origin=B), 0.0) is SignatureVerdict.UNTRUSTED
+    assert ring.check_update(one.fact(signer=B), 0.0) is SignatureVerdict.UNTRUSTED
     accusation = one.fact(signer=B, state=MemberState.SUSPECT)
-    assert ring.check_fact(accusation, 0.0) is Verdict.UNTRUSTED
-    assert ring.check_record(one.record(node_id=B), 0.0) is Verdict.UNTRUSTED
+    assert ring.check_update(accusation, 0.0) is SignatureVerdict.UNTRUSTED
+    assert ring.check_record(one.record(node_id=B), 0.0) is SignatureVerdict.UNTRUSTED
     assert ring.counters.keys_signatures_checked == 0
 
 
@@ -213,12 +218,12 @@ def test_a_name_that_another_key_stands_behind_is_a_bad_signature_and_a_strike()
     ring = Ring(OWN, one)
     forged = other.bundle()
     forged = wire.parse_bundle(forged.raw.replace(other.key_id, one.key_id))
-    assert ring.check_bundle(forged, 0.0) is Verdict.BAD_SIGNATURE
-    assert Verdict.BAD_SIGNATURE.is_strike
+    assert ring.check_bundle(forged, 0.0) is SignatureVerdict.BAD_SIGNATURE
+    assert SignatureVerdict.BAD_SIGNATURE.is_strike
 
 
 def test_only_a_bad_signature_is_a_strike():
-    assert [each for each in Verdict if each.is_strike] == [Verdict.BAD_SIGNATURE]
+    assert [each for each in SignatureVerdict if each.is_strike] == [SignatureVerdict.BAD_SIGNATURE]
 
 
 def test_an_altered_body_is_a_bad_signature():
@@ -226,32 +231,36 @@ def test_an_altered_body_is_a_bad_signature():
     raw = bytearray(one.bundle().raw)
     raw[-1] ^= 1
     bundle = wire.parse_bundle(bytes(raw))
-    assert Ring(OWN, one).check_bundle(bundle, 0.0) is Verdict.BAD_SIGNATURE
+    assert Ring(OWN, one).check_bundle(bundle, 0.0) is SignatureVerdict.BAD_SIGNATURE
 
 
 def test_one_kind_of_statement_is_not_taken_for_another():
     one = speaker()
     ring = Ring(OWN, one)
-    bad = Verdict.BAD_SIGNATURE
+    bad = SignatureVerdict.BAD_SIGNATURE
     suspect = MemberState.SUSPECT
-    for kind in Kind:
-        assert (ring.check_bundle(one.bundle(kind=kind), 0.0) is bad) == (kind != Kind.BUNDLE)
-        assert (ring.check_fact(one.fact(kind=kind), 0.0) is bad) == (kind != Kind.FACT)
+    for kind in SignatureKind:
+        assert (ring.check_bundle(one.bundle(kind=kind), 0.0) is bad) == (
+            kind != SignatureKind.BUNDLE
+        )
+        assert (ring.check_update(one.fact(kind=kind), 0.0) is bad) == (
+            kind != SignatureKind.STATE_UPDATE
+        )
         accusation = one.fact(kind=kind, state=suspect)
-        assert (ring.check_fact(accusation, 0.0) is bad) == (kind != Kind.ACCUSATION)
+        assert (ring.check_update(accusation, 0.0) is bad) == (kind != SignatureKind.SUSPICION)
 
 
 def test_what_was_signed_for_another_cluster_is_refused():
     one = speaker()
     one.cluster = "another"
-    assert verdicts(Ring(OWN, one), one) == [Verdict.BAD_SIGNATURE] * 4
+    assert verdicts(Ring(OWN, one), one) == [SignatureVerdict.BAD_SIGNATURE] * 4
 
 
 def test_an_identity_of_another_trust_domain_is_not_learnt():
     one = Speaker(PKI.node("a", uris=["spiffe://other/node/a"]), NodeId("spiffe://other/node/a"))
     ring = Ring()
-    assert not ring.offer(one.chain, 0.0)
-    assert ring.check_record(one.record(), 0.0) is Verdict.UNTRUSTED
+    assert not ring.add_chain(one.chain, 0.0)
+    assert ring.check_record(one.record(), 0.0) is SignatureVerdict.UNTRUSTED
 
 
 def test_what_is_not_signed_says_so_and_costs_nothing():
@@ -259,16 +268,16 @@ def test_what_is_not_signed_says_so_and_costs_nothing():
     bare = {"algorithm": SignatureAlgorithm.NONE, "key_id": b"", "signed_at": 0}
     record = one.record(**bare)
     bundle = wire.build_bundle(origin=member_key(A), epoch=1, first=1, messages=[("", b"x")])
-    fact = wire.build_fact(
+    fact = wire.build_update(
         subject=member_key(A),
         epoch=1,
         incarnation=0,
         state=MemberState.ALIVE,
         signer=member_key(A),
     )
-    assert ring.check_record(record, 0.0) is Verdict.UNSIGNED
-    assert ring.check_bundle(bundle, 0.0) is Verdict.UNSIGNED
-    assert ring.check_fact(fact, 0.0) is Verdict.UNSIGNED
+    assert ring.check_record(record, 0.0) is SignatureVerdict.UNSIGNED
+    assert ring.check_bundle(bundle, 0.0) is SignatureVerdict.UNSIGNED
+    assert ring.check_update(fact, 0.0) is SignatureVerdict.UNSIGNED
     assert ring.counters.keys_chains_checked == 0
 
 
@@ -280,11 +289,11 @@ def test_the_algorithm_that_is_stated_must_fit_the_key():
         bundle = attrs.evolve(bundle, algorithm=algorithm)
         verdict = ring.check_bundle(bundle, 0.0)
         if algorithm is SignatureAlgorithm.NONE:
-            assert verdict is Verdict.UNSIGNED
+            assert verdict is SignatureVerdict.UNSIGNED
         elif algorithm is SignatureAlgorithm.ECDSA_P256_SHA256:
             assert verdict is GOOD
         else:
-            assert verdict is Verdict.BAD_SIGNATURE
+            assert verdict is SignatureVerdict.BAD_SIGNATURE
 
 
 # --- records ------------------------------------------------------------------------------------
@@ -299,38 +308,38 @@ def test_a_records_chain_must_begin_with_the_key_that_it_names():
         one.record(key_id=other.key_id),
         one.record(key_id=b""),
     ):
-        assert ring.check_record(record, 0.0) is Verdict.UNTRUSTED
+        assert ring.check_record(record, 0.0) is SignatureVerdict.UNTRUSTED
     assert len(ring) == 1
 
 
 def test_a_record_past_its_valid_until_is_too_old():
     one, ring = speaker(), Ring()
     assert ring.check_record(one.record(valid_until=NOW_MS), 0.0) is GOOD
-    assert ring.check_record(one.record(valid_until=NOW_MS - 1), 0.0) is Verdict.TOO_OLD
+    assert ring.check_record(one.record(valid_until=NOW_MS - 1), 0.0) is SignatureVerdict.TOO_OLD
 
 
 def test_a_record_that_claims_a_longer_life_gets_no_more_than_a_day_from_its_signature():
     one = speaker(not_before=at(hours=-50), not_after=at(hours=50))
     ring = Ring(OWN, one)
     forever = (1 << 48) - 1
-    oldest = NOW_MS - LIFE_MS - AHEAD_MS
+    oldest = NOW_MS - LIFETIME_MS - CLOCK_SKEW_MS
     assert ring.check_record(one.record(oldest, valid_until=forever), 0.0) is GOOD
     late = one.record(oldest - 1, valid_until=forever)
-    assert ring.check_record(late, 0.0) is Verdict.TOO_OLD
+    assert ring.check_record(late, 0.0) is SignatureVerdict.TOO_OLD
 
 
 def test_our_own_records_live_no_longer_than_others_believe_them():
-    assert author.RECORD_VALID_MS <= LIFE_MS
+    assert author.RECORD_VALID_MS <= LIFETIME_MS
 
 
 def test_a_fact_counts_for_a_day_after_its_signature():
     one = speaker(not_before=at(hours=-50), not_after=at(hours=50))
     ring = Ring(OWN, one)
-    oldest = NOW_MS - LIFE_MS - AHEAD_MS
+    oldest = NOW_MS - LIFETIME_MS - CLOCK_SKEW_MS
     for state in (MemberState.ALIVE, MemberState.LEFT, MemberState.SUSPECT):
-        assert ring.check_fact(one.fact(oldest, state=state), 0.0) is GOOD
+        assert ring.check_update(one.fact(oldest, state=state), 0.0) is GOOD
         late = one.fact(oldest - 1, state=state)
-        assert ring.check_fact(late, 0.0) is Verdict.TOO_OLD
+        assert ring.check_update(late, 0.0) is SignatureVerdict.TOO_OLD
 
 
 # --- dates --------------------------------------------------------------------------------------
@@ -339,23 +348,23 @@ def test_a_fact_counts_for_a_day_after_its_signature():
 def test_nothing_may_be_signed_more_than_a_minute_ahead_of_us():
     one = speaker()
     ring = Ring(OWN, one)
-    assert verdicts(ring, one, NOW_MS + AHEAD_MS) == [GOOD] * 4
-    assert verdicts(ring, one, NOW_MS + AHEAD_MS + 1) == [Verdict.TOO_NEW] * 4
+    assert verdicts(ring, one, NOW_MS + CLOCK_SKEW_MS) == [GOOD] * 4
+    assert verdicts(ring, one, NOW_MS + CLOCK_SKEW_MS + 1) == [SignatureVerdict.TOO_NEW] * 4
 
 
 def test_a_bundle_may_not_be_older_than_the_retention_window_and_a_minute():
     one = speaker()
     ring = Ring(OWN, one)
-    oldest = NOW_MS - int(RETENTION_S * 1000) - AHEAD_MS
+    oldest = NOW_MS - int(RETENTION_S * 1000) - CLOCK_SKEW_MS
     assert ring.check_bundle(one.bundle(oldest), 0.0) is GOOD
-    assert ring.check_bundle(one.bundle(oldest - 1), 0.0) is Verdict.TOO_OLD
-    assert ring.check_bundle(one.bundle(0), 0.0) is Verdict.TOO_OLD
+    assert ring.check_bundle(one.bundle(oldest - 1), 0.0) is SignatureVerdict.TOO_OLD
+    assert ring.check_bundle(one.bundle(0), 0.0) is SignatureVerdict.TOO_OLD
 
 
 def test_what_is_too_old_or_too_new_is_refused_before_its_key_is_asked_for():
     one, ring = speaker(), Ring()
-    assert ring.check_bundle(one.bundle(NOW_MS - HOUR_MS), 0.0) is Verdict.TOO_OLD
-    assert ring.check_bundle(one.bundle(NOW_MS + HOUR_MS), 0.0) is Verdict.TOO_NEW
+    assert ring.check_bundle(one.bundle(NOW_MS - HOUR_MS), 0.0) is SignatureVerdict.TOO_OLD
+    assert ring.check_bundle(one.bundle(NOW_MS + HOUR_MS), 0.0) is SignatureVerdict.TOO_NEW
 
 
 def test_what_was_signed_outside_of_the_certificates_dates_is_refused():
@@ -363,13 +372,13 @@ def test_what_was_signed_outside_of_the_certificates_dates_is_refused():
     ring = Ring(OWN, one, retention_s=86_400.0)
     first, last = ms(at(hours=-2)), ms(at(hours=-1))
     for signed_at, verdict in (
-        (first - AHEAD_MS - 1, Verdict.OUT_OF_DATES),
-        (first - AHEAD_MS, GOOD),  # the CA's clock may be ahead of the node's
+        (first - CLOCK_SKEW_MS - 1, SignatureVerdict.OUT_OF_DATES),
+        (first - CLOCK_SKEW_MS, GOOD),  # the CA's clock may be ahead of the node's
         (first, GOOD),
         (last, GOOD),
         (last + 999, GOOD),  # a certificate's last second is its own
-        (last + 1000, Verdict.OUT_OF_DATES),
-        (NOW_MS, Verdict.OUT_OF_DATES),
+        (last + 1000, SignatureVerdict.OUT_OF_DATES),
+        (NOW_MS, SignatureVerdict.OUT_OF_DATES),
     ):
         assert verdicts(ring, one, signed_at) == [verdict] * 4, signed_at
 
@@ -381,15 +390,15 @@ def test_a_certificate_that_has_expired_still_verifies_what_it_signed_while_it_w
     ring.wall += 40_000
     assert ring.check_bundle(things[0], 0.0) is GOOD
     assert ring.check_record(things[1], 0.0) is GOOD
-    assert ring.check_fact(things[2], 0.0) is GOOD
-    assert ring.check_bundle(one.bundle(ring.wall), 0.0) is Verdict.OUT_OF_DATES
+    assert ring.check_update(things[2], 0.0) is GOOD
+    assert ring.check_bundle(one.bundle(ring.wall), 0.0) is SignatureVerdict.OUT_OF_DATES
 
 
 def test_a_certificate_that_has_expired_can_still_be_learnt():
     one, ring = speaker(not_after=at(seconds=10)), Ring()
     bundle = one.bundle()
     ring.wall += 40_000
-    assert ring.offer(one.chain, 0.0)
+    assert ring.add_chain(one.chain, 0.0)
     assert ring.check_bundle(bundle, 0.0) is GOOD
 
 
@@ -400,24 +409,24 @@ def test_a_chain_is_judged_when_it_signed_and_not_by_a_ca_that_has_expired_since
     for learnt_before in (True, False):
         ring = Ring(anchors=(PKI.ca.cert, old.ca.cert))
         if learnt_before:
-            assert ring.offer(one.chain, 0.0)
+            assert ring.add_chain(one.chain, 0.0)
         ring.wall = NOW_MS + 40_000
-        assert ring.offer(one.chain, 0.0)
+        assert ring.add_chain(one.chain, 0.0)
         assert ring.check_bundle(one.bundle(NOW_MS), 0.0) is GOOD
-        assert ring.check_bundle(one.bundle(NOW_MS + 20_000), 0.0) is Verdict.UNTRUSTED
+        assert ring.check_bundle(one.bundle(NOW_MS + 20_000), 0.0) is SignatureVerdict.UNTRUSTED
         assert ring.check_bundle(one.bundle(NOW_MS), 0.0) is GOOD
 
 
 def test_who_stole_an_expired_key_can_use_it_for_a_day_at_most():
     one = speaker(not_before=at(hours=-30), not_after=at(hours=-26))
     ring = Ring(OWN, one)
-    for signed_at in (ms(at(hours=-30)), ms(at(hours=-26)), NOW_MS - LIFE_MS, NOW_MS):
+    for signed_at in (ms(at(hours=-30)), ms(at(hours=-26)), NOW_MS - LIFETIME_MS, NOW_MS):
         forged = (
             ring.check_record(one.record(signed_at, valid_until=(1 << 48) - 1), 0.0),
-            ring.check_fact(one.fact(signed_at, state=MemberState.LEFT), 0.0),
+            ring.check_update(one.fact(signed_at, state=MemberState.LEFT), 0.0),
             ring.check_bundle(one.bundle(signed_at), 0.0),
         )
-        assert set(forged) <= {Verdict.TOO_OLD, Verdict.OUT_OF_DATES}
+        assert set(forged) <= {SignatureVerdict.TOO_OLD, SignatureVerdict.OUT_OF_DATES}
 
 
 # --- revocation ---------------------------------------------------------------------------------
@@ -426,19 +435,19 @@ def test_who_stole_an_expired_key_can_use_it_for_a_day_at_most():
 def test_revocation_does_not_look_at_the_date_that_a_statement_carries():
     one = speaker(not_before=at(hours=-9))
     ring = Ring(OWN, one, retention_s=86_400.0)
-    dates = (NOW_MS, NOW_MS - HOUR_MS, ms(at(hours=-9)), NOW_MS + AHEAD_MS)
+    dates = (NOW_MS, NOW_MS - HOUR_MS, ms(at(hours=-9)), NOW_MS + CLOCK_SKEW_MS)
     for signed_at in dates:
         assert verdicts(ring, one, signed_at) == [GOOD] * 4
     ring.revoke(one.cert)
     for signed_at in dates:
-        assert verdicts(ring, one, signed_at) == [Verdict.REVOKED] * 4
+        assert verdicts(ring, one, signed_at) == [SignatureVerdict.REVOKED] * 4
 
 
 def test_what_is_revoked_when_it_comes_is_known_to_be_so():
     one, ring = speaker(), Ring()
     ring.revoke(one.cert)
-    assert ring.check_record(one.record(), 0.0) is Verdict.REVOKED
-    assert ring.check_bundle(one.bundle(), 0.0) is Verdict.REVOKED
+    assert ring.check_record(one.record(), 0.0) is SignatureVerdict.REVOKED
+    assert ring.check_bundle(one.bundle(), 0.0) is SignatureVerdict.REVOKED
     assert ring.counters.keys_signatures_checked == 0
 
 
@@ -447,7 +456,7 @@ def test_a_revoked_intermediate_takes_all_below_it():
     below, beside = speaker("a", issuer=inter), speaker("b")
     ring = Ring(OWN, below, beside)
     ring.revoke(inter)
-    assert verdicts(ring, below) == [Verdict.REVOKED] * 4
+    assert verdicts(ring, below) == [SignatureVerdict.REVOKED] * 4
     assert verdicts(ring, beside) == [GOOD] * 4
 
 
@@ -455,7 +464,7 @@ def test_a_revoked_certificate_that_is_merely_sent_along_says_nothing_of_the_lea
     decoy = PKI.authority("decoy")
     one, ring = speaker(), Ring()
     ring.revoke(decoy)
-    assert ring.offer((one.cert.der, decoy.der), 0.0)
+    assert ring.add_chain((one.cert.der, decoy.der), 0.0)
     assert ring.check_bundle(one.bundle(), 0.0) is GOOD
 
 
@@ -464,11 +473,11 @@ def test_a_leaf_that_came_with_a_revoked_issuer_is_learnt_with_another_one():
     old, new = (PKI.authority("between", key=key) for _ in range(2))
     one, ring = speaker(issuer=new), Ring()
     ring.revoke(old)
-    assert ring.offer((one.cert.der, old.der), 0.0)
-    assert ring.check_bundle(one.bundle(), 0.0) is Verdict.REVOKED
-    assert ring.offer(one.chain, 0.0)
+    assert ring.add_chain((one.cert.der, old.der), 0.0)
+    assert ring.check_bundle(one.bundle(), 0.0) is SignatureVerdict.REVOKED
+    assert ring.add_chain(one.chain, 0.0)
     assert ring.check_bundle(one.bundle(), 0.0) is GOOD
-    assert ring.offer((one.cert.der, old.der), 0.0)
+    assert ring.add_chain((one.cert.der, old.der), 0.0)
     assert ring.check_bundle(one.bundle(), 0.0) is GOOD
 
 
@@ -479,18 +488,18 @@ def test_revocation_is_asked_once_per_path_and_again_when_it_changed():
         assert ring.check_bundle(one.bundle(), 0.0) is GOOD
     assert ring.asked == [((one.cert.cert, PKI.ca.cert), A)]
     ring.revoke(one.cert)
-    assert ring.check_bundle(one.bundle(), 0.0) is Verdict.REVOKED
+    assert ring.check_bundle(one.bundle(), 0.0) is SignatureVerdict.REVOKED
     ring.revoked.clear()
-    assert ring.check_bundle(one.bundle(), 0.0) is Verdict.REVOKED
-    ring.judge_again()
+    assert ring.check_bundle(one.bundle(), 0.0) is SignatureVerdict.REVOKED
+    ring.invalidate_revocation()
     assert ring.check_bundle(one.bundle(), 0.0) is GOOD
     assert len(ring.asked) == 3
 
 
 def test_without_revocations_nothing_is_revoked():
     one = speaker()
-    ring = KeyRing(OWN, wall_ms=lambda: NOW_MS, retention_s=60.0)
-    assert ring.offer(one.chain, 0.0)
+    ring = CertificateCache(OWN, wall_ms=lambda: NOW_MS, retention_s=60.0)
+    assert ring.add_chain(one.chain, 0.0)
     assert verdicts(ring, one) == [GOOD] * 4
 
 
@@ -501,18 +510,18 @@ def test_a_new_ca_is_believed_from_the_moment_it_is_an_anchor_and_the_old_one_un
     new = Pki("test", common_name="new CA")
     old_one, new_one = speaker("a"), speaker("b", pki=new)
     ring = Ring(OWN, old_one)
-    assert not ring.offer(new_one.chain, 0.0)
+    assert not ring.add_chain(new_one.chain, 0.0)
 
-    ring.use(credentials(PKI, new))
-    assert ring.offer(new_one.chain, 0.0)
+    ring.set_credentials(credentials(PKI, new))
+    assert ring.add_chain(new_one.chain, 0.0)
     assert verdicts(ring, old_one) == [GOOD] * 4
     assert verdicts(ring, new_one) == [GOOD] * 4
 
-    ring.use(credentials(new))
-    assert verdicts(ring, old_one) == [Verdict.UNTRUSTED] * 4
+    ring.set_credentials(credentials(new))
+    assert verdicts(ring, old_one) == [SignatureVerdict.UNTRUSTED] * 4
     assert verdicts(ring, new_one) == [GOOD] * 4
 
-    ring.use(credentials(new, PKI))
+    ring.set_credentials(credentials(new, PKI))
     assert verdicts(ring, old_one) == [GOOD] * 4
 
 
@@ -522,10 +531,10 @@ def test_a_certificate_that_others_can_follow_to_their_anchor_is_kept_though_we_
     one = speaker(pki=new)
     chain = (one.cert.der, cross.der)
     ring = Ring(credentials(PKI, new))
-    assert ring.offer(chain, 0.0)
+    assert ring.add_chain(chain, 0.0)
     assert ring.chain(one.key_id) == chain
     other = Ring()
-    assert other.offer(ring.chain(one.key_id), 0.0)
+    assert other.add_chain(ring.chain(one.key_id), 0.0)
     assert other.check_bundle(one.bundle(), 0.0) is GOOD
 
 
@@ -536,13 +545,13 @@ def test_a_leaf_that_is_known_with_a_chain_that_leads_nowhere_now_is_learnt_with
     below_new = new.authority("between", key=inter_key)
     one = speaker(issuer=below_old)
     ring = Ring(OWN, one)
-    ring.use(credentials(new))
-    assert ring.check_bundle(one.bundle(), 0.0) is Verdict.UNTRUSTED
+    ring.set_credentials(credentials(new))
+    assert ring.check_bundle(one.bundle(), 0.0) is SignatureVerdict.UNTRUSTED
     assert ring.check_record(one.record(chain=(one.cert.der, below_new.der)), 0.0) is GOOD
     assert ring.check_bundle(one.bundle(), 0.0) is GOOD
     # And nothing worse takes its place.
-    assert ring.offer((one.cert.der, below_old.der), 0.0)
-    assert ring.offer((one.cert.der,), 0.0)
+    assert ring.add_chain((one.cert.der, below_old.der), 0.0)
+    assert ring.add_chain((one.cert.der,), 0.0)
     assert ring.check_bundle(one.bundle(), 0.0) is GOOD
 
 
@@ -556,7 +565,7 @@ def test_a_chain_is_verified_once_and_a_signature_once_per_call():
         for _ in range(2):
             assert ring.check_bundle(one.bundle(NOW_MS - number), 0.0) is GOOD
     assert ring.check_record(one.record(), 0.0) is GOOD
-    assert ring.offer(one.chain, 0.0)
+    assert ring.add_chain(one.chain, 0.0)
     assert ring.counters.keys_chains_checked == 1
     assert ring.counters.keys_signatures_checked == 11
 
@@ -564,10 +573,10 @@ def test_a_chain_is_verified_once_and_a_signature_once_per_call():
 def test_a_chain_that_leads_nowhere_is_verified_once_as_well():
     one = speaker()
     ring = Ring(OWN, one)
-    ring.use(credentials(Pki("test")))
+    ring.set_credentials(credentials(Pki("test")))
     checked = ring.counters.keys_chains_checked
     for _ in range(5):
-        assert ring.check_bundle(one.bundle(), 0.0) is Verdict.UNTRUSTED
+        assert ring.check_bundle(one.bundle(), 0.0) is SignatureVerdict.UNTRUSTED
     assert ring.counters.keys_chains_checked == checked + 1
     assert ring.counters.keys_signatures_checked == 0
 
@@ -580,7 +589,7 @@ def test_a_chain_is_verified_once_for_each_span_in_which_its_dates_do_not_change
     for _ in range(3):
         assert ring.check_bundle(one.bundle(ms(at(hours=-3))), 0.0) is GOOD
         assert ring.check_bundle(one.bundle(ms(at(hours=-7))), 0.0) is GOOD
-        assert ring.check_bundle(one.bundle(ms(at(hours=-1.5))), 0.0) is Verdict.UNTRUSTED
+        assert ring.check_bundle(one.bundle(ms(at(hours=-1.5))), 0.0) is SignatureVerdict.UNTRUSTED
     # Until two hours ago, and since: both were judged when the certificate was learnt.
     assert ring.counters.keys_chains_checked == checked == 2
 
@@ -590,13 +599,13 @@ def test_every_verdict_is_counted_under_its_name():
     ring = Ring(OWN, one)
     ring.check_bundle(one.bundle(), 0.0)
     ring.check_bundle(one.bundle(origin=B), 0.0)
-    ring.check_fact(one.fact(NOW_MS + HOUR_MS), 0.0)
+    ring.check_update(one.fact(NOW_MS + HOUR_MS), 0.0)
     ring.check_record(one.record(chain=()), 0.0)
     counters = attrs.asdict(ring.counters)
     assert counters["keys_good"] == counters["keys_too_new"] == 1
     assert counters["keys_untrusted"] == 2
     # What the policy does not allow is the gate's to say.
-    verdicts = set(Verdict) - {Verdict.NOT_ALLOWED}
+    verdicts = set(SignatureVerdict) - {SignatureVerdict.NOT_ALLOWED}
     assert {f"keys_{each.name.lower()}" for each in verdicts} <= set(counters)
 
 
@@ -621,7 +630,7 @@ def test_a_forgery_does_not_keep_the_key_that_it_names():
     raw = bytearray(one.bundle().raw)
     raw[-1] ^= 1
     ring = Ring(OWN, one)
-    assert ring.check_bundle(wire.parse_bundle(bytes(raw)), 100.0) is Verdict.BAD_SIGNATURE
+    assert ring.check_bundle(wire.parse_bundle(bytes(raw)), 100.0) is SignatureVerdict.BAD_SIGNATURE
     ring.expire(126.1)
     assert names_of(ring, one) == [False]
 
@@ -641,7 +650,7 @@ def test_our_own_key_stays_and_our_former_one_while_what_it_signed_travels():
     ring.expire(1e6)
     assert ring.chain(former) == (OWN.leaf_der,)
     fresh = credentials()
-    ring.use(fresh)
+    ring.set_credentials(fresh)
     ring.expire(1e6 + 30)
     ring.expire(1e6 + 155)
     assert ring.chain(former) == (OWN.leaf_der,)
@@ -652,7 +661,7 @@ def test_our_own_key_stays_and_our_former_one_while_what_it_signed_travels():
 
 def test_the_same_certificate_under_new_anchors_stays_ours():
     ring = Ring()
-    ring.use(attrs.evolve(OWN, anchors=(*OWN.anchors, Pki("test").ca.cert)))
+    ring.set_credentials(attrs.evolve(OWN, anchors=(*OWN.anchors, Pki("test").ca.cert)))
     ring.expire(1e6)
     ring.expire(2e6)
     assert ring.chain(key_id_of(OWN.leaf_der)) == (OWN.leaf_der,)
@@ -665,10 +674,10 @@ def test_the_key_that_was_used_longest_ago_makes_room_when_the_ring_is_full(monk
     ring = Ring(OWN, one, two, three)
     ring.expire(1.0, {two.key_id})
     assert ring.check_bundle(one.bundle(), 1.0) is GOOD
-    assert ring.offer(four.chain, 2.0)
+    assert ring.add_chain(four.chain, 2.0)
     # The kept one and our own stay, though both were used before the third.
     assert keys_of(ring) == {key_id_of(OWN.leaf_der), one.key_id, two.key_id, four.key_id}
-    assert ring.offer(five.chain, 3.0)
+    assert ring.add_chain(five.chain, 3.0)
     assert names_of(ring, one, two, three, four, five) == [False, True, False, True, True]
     assert len(ring) == 4
 
@@ -679,7 +688,7 @@ def test_one_identity_cannot_push_out_the_keys_of_others(monkeypatch):
     ring = Ring(OWN, honest)
     many = [speaker("a", key=make_key("p256")) for _ in range(11)]
     for number, each in enumerate(many):
-        assert ring.offer(each.chain, float(number))
+        assert ring.add_chain(each.chain, float(number))
     assert len(ring) == 2 + 8
     assert names_of(ring, honest, many[2], many[3]) == [True, False, True]
     assert verdicts(ring, many[-1]) == [GOOD] * 4
@@ -692,11 +701,11 @@ def test_keys_of_living_replicas_stay_beside_as_many_others_as_one_identity_may_
     for number in range(2, 5):
         # They join one by one, and each signs its record under a certificate of its own.
         ring.expire(0.0, {each.key_id for each in replicas[:number]})
-        assert ring.offer(replicas[number].chain, float(number))
+        assert ring.add_chain(replicas[number].chain, float(number))
     ring.expire(5.0, {each.key_id for each in replicas})
     renewed = [speaker("a") for _ in range(3)]
     for number, each in enumerate(renewed, start=5):
-        assert ring.offer(each.chain, float(number))
+        assert ring.add_chain(each.chain, float(number))
     assert names_of(ring, *replicas, *renewed) == [True] * 5 + [False, True, True]
 
 
@@ -711,10 +720,10 @@ def test_replicas_that_renew_together_leave_their_last_messages_verifiable():
 def test_a_ring_that_many_keys_passed_through_holds_on_to_none_of_them():
     ring = Ring()
     for number in range(20):
-        assert ring.offer(speaker(f"n{number}").chain, float(number))
+        assert ring.add_chain(speaker(f"n{number}").chain, float(number))
     ring.expire(1e6)
     assert len(ring) == 1
-    assert list(ring._of_member) == [member_key(ME)]
+    assert list(ring._by_member) == [member_key(ME)]
 
 
 # --- chains from peers --------------------------------------------------------------------------
@@ -725,7 +734,7 @@ def test_certificates_that_lead_nowhere_are_neither_kept_nor_passed_on():
     own_root = PKI.ca
     one, ring = speaker(), Ring()
     sent = (one.cert.der, padding[0].der, own_root.der, padding[1].der)
-    assert ring.offer(sent, 0.0)
+    assert ring.add_chain(sent, 0.0)
     assert ring.chain(one.key_id) == one.chain
 
 
@@ -733,7 +742,7 @@ def test_an_issuer_in_name_alone_is_not_kept():
     inter = PKI.authority("between")
     fake = Pki("test").authority("between", issuer_name=f"{PKI.trust_domain} CA")
     one, ring = speaker(issuer=inter), Ring()
-    assert ring.offer((one.cert.der, fake.der, inter.der), 0.0)
+    assert ring.add_chain((one.cert.der, fake.der, inter.der), 0.0)
     assert ring.chain(one.key_id) == one.chain
 
 
@@ -771,7 +780,7 @@ GARBAGE = {
 def test_a_chain_that_a_peers_handshake_would_be_refused_for_is_not_learnt(name):
     ring = Ring()
     chain = GARBAGE[name]()
-    assert not ring.offer(chain, 0.0)
+    assert not ring.add_chain(chain, 0.0)
     assert len(ring) == 1
     if chain:
         assert ring.chain(key_id_of(chain[0])) is None
@@ -788,7 +797,7 @@ def test_dates_at_the_ends_of_the_calendar_raise_nothing(year, where):
         chain = one.chain
         for old in swaps:
             chain = tuple(each.replace(old, year) for each in chain)
-        assert not Ring(anchors=(PKI.ca.cert, STRANGER.ca.cert)).offer(chain, 0.0)
+        assert not Ring(anchors=(PKI.ca.cert, STRANGER.ca.cert)).add_chain(chain, 0.0)
 
 
 def test_no_damaged_certificate_is_learnt_and_none_makes_the_ring_raise():
@@ -807,16 +816,16 @@ def test_no_damaged_certificate_is_learnt_and_none_makes_the_ring_raise():
                 case _:
                     chain[hit][place:place] = rng.randbytes(rng.choice((1, 4)))
         if tuple(map(bytes, chain)) != one.chain:
-            assert not ring.offer([bytes(each) for each in chain], 0.0)
+            assert not ring.add_chain([bytes(each) for each in chain], 0.0)
     assert len(ring) == 1
-    assert ring.offer(one.chain, 0.0)
+    assert ring.add_chain(one.chain, 0.0)
 
 
 def test_a_fact_cannot_be_given_the_name_of_a_certificate_that_was_refused():
     one, ring = speaker(pki=STRANGER), Ring()
-    assert not ring.offer(one.chain, 0.0)
-    assert ring.check_fact(one.fact(), 0.0) is Verdict.UNKNOWN_KEY
-    assert ring.check_record(one.record(), 0.0) is Verdict.UNTRUSTED
+    assert not ring.add_chain(one.chain, 0.0)
+    assert ring.check_update(one.fact(), 0.0) is SignatureVerdict.UNKNOWN_KEY
+    assert ring.check_record(one.record(), 0.0) is SignatureVerdict.UNTRUSTED
 
 
 def test_an_intermediate_may_be_our_anchor_and_travels_for_those_who_trust_its_issuer():
@@ -826,5 +835,5 @@ def test_an_intermediate_may_be_our_anchor_and_travels_for_those_who_trust_its_i
     ring = Ring(
         QuicConfig.from_pem(cert=own.cert_pem, key=own.key_pem, ca=inter.leaf_pem).credentials
     )
-    assert ring.offer(one.chain, 0.0)
+    assert ring.add_chain(one.chain, 0.0)
     assert ring.chain(one.key_id) == one.chain

@@ -9,7 +9,7 @@ from cryptography.hazmat.primitives import hashes
 
 from plumtree_quic import CredentialsError, QuicConfig
 from plumtree_quic.cli.main import run
-from plumtree_quic.security.cert_cache import KeyRing
+from plumtree_quic.security.cert_cache import CertificateCache
 from plumtree_quic.security.identity import CheckFailed, check_chain
 from plumtree_quic.security.signatures import key_id_of
 from tests.rigs.handshakes import B, meet
@@ -218,9 +218,9 @@ def judges_that_accept(pki, made, folder):
         accepted.add("an acceptor")
     chain = (made.der, *made.chain_der)
     for judge in ("a key ring", "the next key ring"):
-        ring = KeyRing(B, wall_ms=lambda: int(utc().timestamp() * 1000), retention_s=60.0)
+        ring = CertificateCache(B, wall_ms=lambda: int(utc().timestamp() * 1000), retention_s=60.0)
         ring._credentials = ours
-        if ring.offer(chain, 0.0):
+        if ring.add_chain(chain, 0.0):
             accepted.add(judge)
             chain = ring.chain(key_id_of(made.der))  # what it passes on
     if run(["certs", "inspect", str(cert)]) == 0:

@@ -232,7 +232,7 @@ def test_a_certificate_of_tomorrow_is_refused_with_both_clocks(pki):
 
 
 def test_a_clock_before_this_release_is_named_and_not_the_certificate(pki, monkeypatch):
-    monkeypatch.setattr("plumtree_quic.security.identity.CLOCK_FLOOR", utc(days=1))
+    monkeypatch.setattr("plumtree_quic.security.identity.CLOCK_MIN", utc(days=1))
     message = refused(pki.node("a"), pki)
     assert "this machine's clock says" in message
     assert "correct the clock" in message
@@ -555,5 +555,5 @@ def test_a_reload_does_not_wait_for_a_pipe(tmp_path, name):
     (tmp_path / name).unlink()
     os.mkfifo(tmp_path / name)
     quic.read_crls()
-    seen, _ = quic.look()
-    assert "it is a pipe or a device" in quic.look(seen)[1]
+    seen, _ = quic.poll()
+    assert "it is a pipe or a device" in quic.poll(seen)[1]

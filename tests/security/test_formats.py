@@ -17,7 +17,7 @@ from cryptography.hazmat.primitives.serialization import (
 from plumtree_quic import ConfigError, CredentialsError, QuicConfig
 from plumtree_quic.cli.main import run
 from plumtree_quic.security.crl import CrlFile, read_crls
-from plumtree_quic.security.revocation import Revocation, Status
+from plumtree_quic.security.revocation import Revocation, RevocationStatus
 from tests.rigs.pki import Pki, key_pem, utc
 
 PKI = Pki("test")
@@ -273,7 +273,7 @@ def test_a_revocation_list_counts_in_every_form(form):
     content = der(pem) if form == "DER" else ANY_TEXT[form](pem)
     lists = Revocation.load([CrlFile.parse("ca.crl", content)], [PKI.ca.cert])
     assert lists.problems == ()
-    assert lists.check([A.cert, BETWEEN.cert], utc()).status is Status.UNKNOWN
+    assert lists.check([A.cert, BETWEEN.cert], utc()).status is RevocationStatus.UNKNOWN
     assert lists.check([PKI.node("b", serial=A.cert.serial_number).cert], utc()).is_rejected
 
 
@@ -290,7 +290,7 @@ def test_other_files_beside_the_lists_are_named_and_refuse_nobody(tmp_path):
     (tmp_path / "README").write_text("the lists of our CA\n")
     (tmp_path / "ca.pem").write_bytes(PKI.ca_pem)
     lists = Revocation.load(read_crls(tmp_path), [PKI.ca.cert], on_stale="closed")
-    assert lists.check([PKI.node("b").cert], utc()).status is Status.GOOD
+    assert lists.check([PKI.node("b").cert], utc()).status is RevocationStatus.GOOD
     assert [each.partition(":")[0] for each in lists.problems] == [
         str(tmp_path / "README"),
         str(tmp_path / "ca.pem"),

@@ -10,8 +10,8 @@ from plumtree_quic.security.identity import (
     OWN_IDENTITY,
     CheckFailed,
     check_chain,
+    check_expected_peer,
     check_key,
-    check_meant,
     parse_certificates,
     parse_identity,
     public_key_of,
@@ -89,11 +89,11 @@ def test_years_at_the_ends_of_the_calendar_are_refused_like_any_others(year):
 
 
 def test_whom_we_meant():
-    check_meant(B, A, None)
-    check_meant(B, A, B)
-    assert failure(check_meant, B, A, NodeId("spiffe://test/node/c")) == (12, 49)
+    check_expected_peer(B, A, None)
+    check_expected_peer(B, A, B)
+    assert failure(check_expected_peer, B, A, NodeId("spiffe://test/node/c")) == (12, 49)
     with pytest.raises(CheckFailed, match=OWN_IDENTITY):
-        check_meant(A, A, A)
+        check_expected_peer(A, A, A)
 
 
 def test_a_failure_says_its_step_and_keeps_detail_out_of_the_reason():

@@ -339,7 +339,7 @@ def test_patterns_match_what_the_plain_regular_expression_matches():
 
 
 def test_answers_are_remembered_within_bounds(monkeypatch):
-    monkeypatch.setattr(policy_module, "ANSWERS_MAX", 10)
+    monkeypatch.setattr(policy_module, "DECISIONS_MAX", 10)
     made = policy('[[allow]]\nidentities = ["/node/*"]\nmay = ["publish"]\n')
     for number in range(100):
         assert made.may_publish(node(f"/node/{number}"), ["x"])

@@ -14,7 +14,7 @@ import pytest
 from cryptography import x509
 
 from plumtree_quic import HealthStatus, JoinError, Node, PlumtreeConfig, QuicConfig
-from plumtree_quic.security.revocation import Status
+from plumtree_quic.security.revocation import RevocationStatus
 from tests.rigs.nodes import Watch, collect, running
 from tests.rigs.pages import ROOT, blocks
 from tests.rigs.site import peers
@@ -68,7 +68,7 @@ class Ca:
 
 @pytest.fixture(autouse=True)
 def impatient(monkeypatch):
-    monkeypatch.setattr("plumtree_quic.node.lifecycle.LOOK_EVERY_S", 0.1)
+    monkeypatch.setattr("plumtree_quic.node.lifecycle.CHECK_INTERVAL_S", 0.1)
 
 
 async def check_cluster_and_revocation(ca):
@@ -132,7 +132,7 @@ class CfsslCrls(Ca):
 async def test_a_crl_from_cfssl_for_a_ca_from_openssl(tmp_path):
     ca = CfsslCrls(tmp_path)
     own = ca.quic("a").credentials
-    assert own.revocation.lists[0].issuer.public_bytes() != own.leaf.issuer.public_bytes()
+    assert own.revocation.crls[0].issuer.public_bytes() != own.leaf.issuer.public_bytes()
     await check_cluster_and_revocation(ca)
 
 
@@ -140,7 +140,10 @@ async def test_a_crl_from_cfssl_for_a_ca_from_openssl(tmp_path):
 def test_a_crl_in_which_cfssl_has_changed_the_issuers_name_still_revokes(tmp_path):
     ca = CfsslCrls(tmp_path, "/CN=prod CA/O=Example/emailAddress=ca@example.org")
     ca.revoke("c")
-    assert [ca.status(name) for name in "ac"] == [Status.UNKNOWN, Status.REVOKED]
+    assert [ca.status(name) for name in "ac"] == [
+        RevocationStatus.UNKNOWN,
+        RevocationStatus.REVOKED,
+    ]
     assert "differs from that of its CA" in ca.quic("a").credentials.revocation.problems[0]
 
 
@@ -189,4 +192,4 @@ async def test_the_vault_recipe(tmp_path, vault):
     # Revoking the intermediate revokes every node below it.
     ca.run("vault write pki/revoke certificate=@issuing.crt")
     ca.run(VAULT[-1])
-    assert ca.status("a") is Status.REVOKED
+    assert ca.status("a") is RevocationStatus.REVOKED

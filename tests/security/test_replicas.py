@@ -19,7 +19,7 @@ KEY_TYPES = ("p256", "p384", "p521", "ed25519")
 @pytest.fixture(autouse=True)
 def impatient(monkeypatch):
     """Files are looked at five times a second."""
-    monkeypatch.setattr("plumtree_quic.node.lifecycle.LOOK_EVERY_S", 0.2)
+    monkeypatch.setattr("plumtree_quic.node.lifecycle.CHECK_INTERVAL_S", 0.2)
 
 
 class Shop:

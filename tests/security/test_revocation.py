@@ -15,7 +15,7 @@ from plumtree_quic.security import revocation as revocation_module
 from plumtree_quic.security.certs import DevCa
 from plumtree_quic.security.crl import CrlFile, read_crls
 from plumtree_quic.security.issuers import Signature
-from plumtree_quic.security.revocation import Revocation, Status
+from plumtree_quic.security.revocation import Revocation, RevocationStatus
 from tests.rigs.pki import Pki, crl
 
 NOW = datetime.datetime.now(datetime.UTC)
@@ -108,7 +108,7 @@ def test_a_list_that_is_not_our_cas_is_a_problem_and_counts_as_the_operator_chos
     }[spoil]
     lists = load(pki, content, on_stale=on_stale)
     assert "list0" in lists.problems[0]
-    assert lists.check([a], NOW).status is Status.UNKNOWN
+    assert lists.check([a], NOW).status is RevocationStatus.UNKNOWN
     assert rejects(lists, [a], NOW) is (on_stale == "closed")
 
 
@@ -124,7 +124,7 @@ def test_a_stale_list_still_counts_and_refuses_everybody_only_when_chosen(pki, o
     bad, good = pki.node("a").cert, pki.node("b").cert
     yesterday = NOW - datetime.timedelta(days=1)
     lists = load(pki, crl(pki, bad, next_update=yesterday), on_stale=on_stale)
-    assert lists.stale(NOW)
+    assert lists.stale_warnings(NOW)
     assert rejects(lists, [bad], NOW)
     assert rejects(lists, [good], NOW) is (on_stale == "closed")
     # It was not stale two days ago, and a newer one heals it.
@@ -135,7 +135,7 @@ def test_a_stale_list_still_counts_and_refuses_everybody_only_when_chosen(pki, o
 
 def test_without_crls_nothing_is_checked_and_closed_rejects_everything(pki):
     a = pki.node("a").cert
-    assert load(pki).check([a], NOW).status is Status.GOOD
+    assert load(pki).check([a], NOW).status is RevocationStatus.GOOD
     assert rejects(load(pki, on_stale="closed"), [a], NOW)
 
 
@@ -226,7 +226,7 @@ def test_a_list_that_does_not_say_when_it_ends_counts_and_is_stale_from_the_star
         lists = load(pki, hand_made(pki, a, has_next_update=False), on_stale=on_stale)
         assert rejects(lists, [a], NOW)
         assert rejects(lists, [b], NOW) is (on_stale == "closed")
-        assert "has no nextUpdate" in lists.stale(NOW)[0]
+        assert "has no nextUpdate" in lists.stale_warnings(NOW)[0]
 
 
 def test_a_ca_without_crl_sign_revokes_but_shows_nothing_to_be_good():
@@ -251,14 +251,16 @@ def test_a_crl_from_the_future_is_not_current(pki):
     a = pki.node("a").cert
     lists = load(pki, crl(pki, last_update=days(1), next_update=days(3)))
     assert statuses(lists, a) == ["unknown"]
-    assert "not valid before" in lists.stale(NOW)[0]
-    assert lists.check([a], days(1) - datetime.timedelta(seconds=30)).status is Status.GOOD
+    assert "not valid before" in lists.stale_warnings(NOW)[0]
+    assert (
+        lists.check([a], days(1) - datetime.timedelta(seconds=30)).status is RevocationStatus.GOOD
+    )
 
 
 def test_a_fresh_delta_or_forgery_does_not_hide_that_the_full_crl_is_stale(pki):
     delta = crl(pki, extensions=[(x509.DeltaCRLIndicator(1), True)])
     lists = load(pki, crl(pki, next_update=days(-1)), delta, crl(pki, key=Pki("test").ca.key))
-    assert [each.partition(":")[0] for each in lists.stale(NOW)] == ["list0"]
+    assert [each.partition(":")[0] for each in lists.stale_warnings(NOW)] == ["list0"]
 
 
 def partition(pki, number, *certs, **dates):
@@ -272,12 +274,12 @@ def test_renewing_partitioned_crls_compares_each_with_its_own_predecessor(pki, m
         b"".join(partition(pki, n, last_update=days(age)) for n in range(50)) for age in (-2, -1)
     )
     before, compared = load(pki, old), []
-    succeeds = revocation_module._succeeds
+    succeeds = revocation_module._can_supersede
     monkeypatch.setattr(
-        revocation_module, "_succeeds", lambda *pair: compared.append(pair) or succeeds(*pair)
+        revocation_module, "_can_supersede", lambda *pair: compared.append(pair) or succeeds(*pair)
     )
     renewed = load(pki, new, before=before)
-    assert (len(renewed.lists), renewed.problems, renewed.stale(NOW)) == (50, (), ())
+    assert (len(renewed.crls), renewed.problems, renewed.stale_warnings(NOW)) == (50, (), ())
     assert len(compared) == 50
 
 
@@ -305,8 +307,10 @@ def test_a_subdirectory_and_a_dangling_link_are_not_ignored(pki, tmp_path):
 def test_loading_compares_each_crl_with_its_own_ca_only(pki, monkeypatch):
     cas = [pki.authority(f"CA {each}", issuer="self") for each in range(50)]
     contents = [("crls", b"".join(crl(pki, ca=each) for each in cas))]
-    compared, names = set(), crl_module.Crl.names
-    monkeypatch.setattr(crl_module.Crl, "names", lambda *pair: compared.add(pair) or names(*pair))
+    compared, names = set(), crl_module.Crl.names_issuer
+    monkeypatch.setattr(
+        crl_module.Crl, "names_issuer", lambda *pair: compared.add(pair) or names(*pair)
+    )
     assert loaded(contents, [each.cert for each in cas]).problems == ()
     assert len(compared) == 50
 
@@ -352,7 +356,10 @@ def test_each_ca_on_the_path_needs_a_crl(pki, below, missing):
     for on_stale in ("open", "closed"):
         lists = loaded(contents.items(), [pki.ca.cert], intermediates=path[1:], on_stale=on_stale)
         result = lists.check(path, NOW)
-        assert (result.status, result.is_rejected) == (Status.UNKNOWN, on_stale == "closed")
+        assert (result.status, result.is_rejected) == (
+            RevocationStatus.UNKNOWN,
+            on_stale == "closed",
+        )
         assert result.reason.startswith(f"no usable CRL from 'CN={name}'")
         assert lists.problems == (result.reason,)
 
@@ -360,17 +367,20 @@ def test_each_ca_on_the_path_needs_a_crl(pki, below, missing):
 def test_a_trusted_intermediate_is_checked_unless_it_is_the_topmost_ca(pki, below):
     path = [pki.node("a", issuer=below).cert, below.cert]
     contents = [("below", crl(pki, ca=below)), ("root", crl(pki, below.cert))]
-    assert loaded(contents, [below.cert, pki.ca.cert]).check(path, NOW).status is Status.REVOKED
-    assert loaded(contents[:1], [below.cert]).check(path, NOW).status is Status.GOOD
+    assert (
+        loaded(contents, [below.cert, pki.ca.cert]).check(path, NOW).status
+        is RevocationStatus.REVOKED
+    )
+    assert loaded(contents[:1], [below.cert]).check(path, NOW).status is RevocationStatus.GOOD
 
 
 def test_a_crl_is_verified_once_for_each_ca(pki, below, monkeypatch):
     path = [pki.node("a", issuer=below).cert, below.cert, pki.ca.cert]
     lists = load(pki, crl(pki), crl(pki, ca=below))
-    assert lists.check(path, NOW).status is Status.GOOD
+    assert lists.check(path, NOW).status is RevocationStatus.GOOD
     monkeypatch.delattr(Signature, "_verify")
     path[0] = pki.node("b", issuer=below).cert
-    assert lists.check(path, NOW).status is Status.GOOD
+    assert lists.check(path, NOW).status is RevocationStatus.GOOD
 
 
 def test_a_list_signed_by_another_than_the_intermediate_on_the_path_says_nothing_of_it(pki, below):
@@ -423,7 +433,7 @@ def test_a_list_that_was_good_counts_on_while_its_file_is_damaged(pki, on_stale,
     lists = load(pki, content, on_stale=on_stale, before=before)
     for _ in range(3):
         assert len(lists.problems) == 1
-        assert len(lists.lists) <= 2
+        assert len(lists.crls) <= 2
         assert rejects(lists, [bad], NOW)
         assert not rejects(lists, [good], NOW)
         lists = load(pki, content, on_stale=on_stale, before=lists)
@@ -516,7 +526,7 @@ def test_two_intermediates_with_one_name_have_lists_of_their_own(pki):
 
     contents = [("old", list_of(old, bad, next_update=days(-1))), ("new", list_of(new))]
     before = loaded(contents, [pki.ca.cert])
-    assert [each.partition(":")[0] for each in before.stale(NOW)] == ["old"]
+    assert [each.partition(":")[0] for each in before.stale_warnings(NOW)] == ["old"]
     lists = loaded(contents[1:], [pki.ca.cert], before=before)
     assert rejects(lists, [bad, old.cert, pki.ca.cert], NOW)
 
@@ -568,7 +578,7 @@ def test_a_list_that_names_another_place_replaces_one_whose_revocations_it_has(p
     point = x509.IssuingDistributionPoint(name, None, False, False, None, False, False)
     before = load(pki, crl(pki, bad, extensions=[(point, True)]))
     lists = load(pki, crl(pki, bad), before=before)
-    assert (lists.problems, len(lists.lists)) == ((), 1)
+    assert (lists.problems, len(lists.crls)) == ((), 1)
 
 
 def test_a_list_older_than_the_one_that_it_replaces_takes_nothing_back(pki):
@@ -578,7 +588,7 @@ def test_a_list_older_than_the_one_that_it_replaces_takes_nothing_back(pki):
         lists = load(pki, crl(pki, third, last_update=days(age)), before=lists)
         assert "is older than before" in lists.problems[0]
         assert [rejects(lists, [each], NOW) for each in (first, second, third)] == [True] * 3
-        assert len(lists.lists) == 2
+        assert len(lists.crls) == 2
     newer = load(pki, crl(pki, first, last_update=days(-1)), before=lists)
     assert newer.problems == ()
     assert [rejects(newer, [each], NOW) for each in (first, second)] == [True, False]
@@ -622,7 +632,7 @@ def test_the_list_of_a_new_ca_with_the_name_of_the_old_one_may_be_older(pki):
     both = loaded([("crl", old_list + new_list)], [pki.ca.cert, new.ca.cert])
     alone = loaded([("crl", new_list)], [new.ca.cert], before=both)
     assert (both.problems, alone.problems) == ((), ())
-    assert (len(both.lists), len(alone.lists)) == (2, 1)
+    assert (len(both.crls), len(alone.crls)) == (2, 1)
 
 
 # --- stale --------------------------------------------------------------------------------------
@@ -637,7 +647,7 @@ def test_a_stale_list_says_nothing_of_another_cas_certificates(pki):
     )
     assert rejects(lists, [pki.node("a").cert, pki.ca.cert], NOW)
     assert not rejects(lists, [other.node("a").cert, other.ca.cert], NOW)
-    (sentence,) = lists.stale(NOW)
+    (sentence,) = lists.stale_warnings(NOW)
     assert sentence == f"old: stale since {days(-1):%Y-%m-%d %H:%M:%S} UTC; renew it"
 
 

@@ -17,15 +17,15 @@ from benchmarks import signatures as benchmark
 from plumtree_quic import wire
 from plumtree_quic.errors import WireError
 from plumtree_quic.ids import NodeId, member_key
-from plumtree_quic.messages import Facts, Lane, MemberState, SignatureAlgorithm
+from plumtree_quic.messages import Lane, MemberState, SignatureAlgorithm, StateUpdates
 from plumtree_quic.security.credentials import QuicConfig
 from plumtree_quic.security.signatures import (
-    Kind,
+    SignatureKind,
     Signer,
     algorithm_of,
-    context,
-    fact_kind,
     key_id_of,
+    signing_context,
+    update_kind,
     verify,
 )
 from tests.rigs.pki import Pki, make_key
@@ -53,7 +53,7 @@ ORDERS = {
     ),
     "ed25519": (1 << 252) + 27742317777372353535851937790883648493,
 }
-PREFIX = context(Kind.BUNDLE, "test", "default")
+PREFIX = signing_context(SignatureKind.BUNDLE, "test", "default")
 
 
 @attrs.frozen(eq=False)
@@ -97,7 +97,11 @@ def one(key_type):
 
 def bundle_of(one, messages=(("orders", b"payload"), ("", b"more"))):
     return wire.build_bundle(
-        origin=member_key(A), epoch=7, first=3, messages=messages, **one.signed(Kind.BUNDLE)
+        origin=member_key(A),
+        epoch=7,
+        first=3,
+        messages=messages,
+        **one.signed(SignatureKind.BUNDLE),
     )
 
 
@@ -109,28 +113,28 @@ def record_of(one):
         addresses=("10.0.0.1:7946",),
         valid_until=1_790_000_100_000,
         chain=one.signer.chain,
-        **one.signed(Kind.RECORD),
+        **one.signed(SignatureKind.RECORD),
     )
 
 
 def fact_of(one, state=MemberState.ALIVE):
-    return wire.build_fact(
+    return wire.build_update(
         subject=member_key(B if state is MemberState.SUSPECT else A),
         epoch=7,
         incarnation=2,
         state=state,
         signer=member_key(A),
-        **one.signed(fact_kind(state)),
+        **one.signed(update_kind(state)),
     )
 
 
 def is_good(one, thing, kind, *, trust_domain="test", cluster="default"):
-    prefix = context(kind, trust_domain, cluster)
+    prefix = signing_context(kind, trust_domain, cluster)
     header, body = thing.signed_parts
     return verify(one.public_key, thing.algorithm, prefix, header, body, thing.signature)
 
 
-def sign(one, header=b"header", body=b"body", kind=Kind.BUNDLE):
+def sign(one, header=b"header", body=b"body", kind=SignatureKind.BUNDLE):
     return one.signer.sign(kind)(header, body)
 
 
@@ -139,27 +143,27 @@ def sign(one, header=b"header", body=b"body", kind=Kind.BUNDLE):
 
 def test_bundles_records_and_facts_round_trip_with_every_kind_of_key(one, key_type):
     assert one.signer.algorithm is KEY_TYPES[key_type]
-    assert is_good(one, bundle_of(one), Kind.BUNDLE)
-    assert is_good(one, record_of(one), Kind.RECORD)
+    assert is_good(one, bundle_of(one), SignatureKind.BUNDLE)
+    assert is_good(one, record_of(one), SignatureKind.RECORD)
     for state, kind in (
-        (MemberState.ALIVE, Kind.FACT),
-        (MemberState.LEFT, Kind.FACT),
-        (MemberState.SUSPECT, Kind.ACCUSATION),
+        (MemberState.ALIVE, SignatureKind.STATE_UPDATE),
+        (MemberState.LEFT, SignatureKind.STATE_UPDATE),
+        (MemberState.SUSPECT, SignatureKind.SUSPICION),
     ):
-        assert fact_kind(state) is kind
+        assert update_kind(state) is kind
         assert is_good(one, fact_of(one, state), kind)
 
 
 def test_what_crossed_the_wire_verifies_as_what_was_built(one):
-    assert is_good(one, wire.parse_bundle(bundle_of(one).raw), Kind.BUNDLE)
-    assert is_good(one, wire.parse_record(record_of(one).raw), Kind.RECORD)
+    assert is_good(one, wire.parse_bundle(bundle_of(one).raw), SignatureKind.BUNDLE)
+    assert is_good(one, wire.parse_record(record_of(one).raw), SignatureKind.RECORD)
 
 
 def test_the_signed_bytes_are_those_that_the_wire_page_states():
     one = IDENTITIES["ed25519"]
     bundle = bundle_of(one)
     size = int.from_bytes(bundle.raw[:2], "big")
-    header, body = bundle.raw[2 : 2 + size], bundle.raw[bundle.body_at :]
+    header, body = bundle.raw[2 : 2 + size], bundle.raw[bundle.body_offset :]
     stated = b"plumtree-quic/1 bundle\x00\x04test\x07default"
     stated += size.to_bytes(4, "big") + header + body
     one.public_key.verify(bundle.signature, stated)
@@ -176,10 +180,10 @@ def test_a_bundle_packed_with_zstd_is_signed_as_it_travels(one):
         first=1,
         messages=[("", b"x" * 4_000)],
         zstd_level=3,
-        **one.signed(Kind.BUNDLE),
+        **one.signed(SignatureKind.BUNDLE),
     )
     assert len(bundle.raw) < 1_500
-    assert is_good(one, bundle, Kind.BUNDLE)
+    assert is_good(one, bundle, SignatureKind.BUNDLE)
 
 
 def test_the_signature_and_the_hop_count_are_not_in_what_is_signed(one):
@@ -190,7 +194,7 @@ def test_the_signature_and_the_hop_count_are_not_in_what_is_signed(one):
         len(header).to_bytes(2, "big") + header + (3).to_bytes(2, "big") + b"sig" + body
     )
     assert other.signed_parts == bundle.signed_parts
-    assert other.says_the_same(bundle)
+    assert other.has_same_content(bundle)
 
 
 def test_fields_that_a_newer_minor_version_appends_are_covered(one):
@@ -201,10 +205,10 @@ def test_fields_that_a_newer_minor_version_appends_are_covered(one):
         sizes = [len(each).to_bytes(2, "big") for each in (header, signature)]
         return wire.parse_bundle(sizes[0] + header + sizes[1] + signature + body)
 
-    signature = one.signer.sign(Kind.BUNDLE)(newer, body)
-    assert is_good(one, parse(signature, newer), Kind.BUNDLE)
-    assert not is_good(one, parse(signature, newer.replace(b"new", b"old")), Kind.BUNDLE)
-    assert not is_good(one, parse(signature, header), Kind.BUNDLE)
+    signature = one.signer.sign(SignatureKind.BUNDLE)(newer, body)
+    assert is_good(one, parse(signature, newer), SignatureKind.BUNDLE)
+    assert not is_good(one, parse(signature, newer.replace(b"new", b"old")), SignatureKind.BUNDLE)
+    assert not is_good(one, parse(signature, header), SignatureKind.BUNDLE)
 
 
 def test_the_key_id_is_16_bytes_of_sha_256_over_the_leaf_and_the_chain_is_leaf_first():
@@ -254,7 +258,7 @@ def test_every_flipped_byte_of_a_bundle_on_the_wire_is_refused(one):
             bundle = wire.parse_bundle(bad)
         except WireError:
             continue
-        assert not is_good(one, bundle, Kind.BUNDLE)
+        assert not is_good(one, bundle, SignatureKind.BUNDLE)
 
 
 @pytest.mark.parametrize("build", [record_of, fact_of])
@@ -263,13 +267,13 @@ def test_no_flipped_byte_of_a_record_or_fact_changes_what_is_said_and_stays_good
     thing = build(one)
     parse = wire.parse_record
     if build is fact_of:
-        frame = wire.encode(Facts((thing,)))
+        frame = wire.encode(StateUpdates((thing,)))
         lead = frame[: frame.index(thing.raw)]
 
         def parse(raw):
-            return wire.LinkDecoder().decode(Lane.CONTROL, lead + raw).facts[0]
+            return wire.LinkDecoder().decode(Lane.CONTROL, lead + raw).updates[0]
 
-    kind = Kind.RECORD if build is record_of else Kind.FACT
+    kind = SignatureKind.RECORD if build is record_of else SignatureKind.STATE_UPDATE
     for at in range(len(thing.raw)):
         for flip in (1, 0x80):
             bad = thing.raw[:at] + bytes((thing.raw[at] ^ flip,)) + thing.raw[at + 1 :]
@@ -286,24 +290,26 @@ def test_a_byte_cannot_move_between_header_and_body(one):
 
 
 def test_a_byte_cannot_move_between_trust_domain_and_cluster():
-    assert context(Kind.BUNDLE, "test", "default") != context(Kind.BUNDLE, "testd", "efault")
+    assert signing_context(SignatureKind.BUNDLE, "test", "default") != signing_context(
+        SignatureKind.BUNDLE, "testd", "efault"
+    )
     contexts = {
-        context(kind, domain, cluster)
-        for kind in Kind
+        signing_context(kind, domain, cluster)
+        for kind in SignatureKind
         for domain in ("a", "ab", "abc")
         for cluster in ("c", "bc", "\x01c")
     }
-    assert len(contexts) == len(Kind) * 9
+    assert len(contexts) == len(SignatureKind) * 9
 
 
 def test_no_kind_of_statement_passes_for_another(one):
-    for kind in Kind:
+    for kind in SignatureKind:
         signature = sign(one, kind=kind)
-        for other in Kind:
+        for other in SignatureKind:
             good = verify(
                 one.public_key,
                 one.signer.algorithm,
-                context(other, "test", "default"),
+                signing_context(other, "test", "default"),
                 b"header",
                 b"body",
                 signature,
@@ -312,17 +318,17 @@ def test_no_kind_of_statement_passes_for_another(one):
 
 
 def test_no_kind_is_the_beginning_of_another():
-    tags = [kind.value + b"\0" for kind in Kind]
+    tags = [kind.value + b"\0" for kind in SignatureKind]
     assert not any(a is not b and a.startswith(b) for a in tags for b in tags)
 
 
 def test_a_signature_counts_in_its_cluster_and_trust_domain_alone(one):
     bundle = bundle_of(one)
-    assert not is_good(one, bundle, Kind.BUNDLE, cluster="another")
-    assert not is_good(one, bundle, Kind.BUNDLE, trust_domain="another")
+    assert not is_good(one, bundle, SignatureKind.BUNDLE, cluster="another")
+    assert not is_good(one, bundle, SignatureKind.BUNDLE, trust_domain="another")
     elsewhere = identity("p256", cluster="another")
-    assert not is_good(elsewhere, bundle_of(elsewhere), Kind.BUNDLE)
-    assert is_good(elsewhere, bundle_of(elsewhere), Kind.BUNDLE, cluster="another")
+    assert not is_good(elsewhere, bundle_of(elsewhere), SignatureKind.BUNDLE)
+    assert is_good(elsewhere, bundle_of(elsewhere), SignatureKind.BUNDLE, cluster="another")
 
 
 def test_another_key_of_the_same_kind_is_refused(one, key_type):
@@ -421,13 +427,15 @@ def test_the_second_valid_form_of_an_ecdsa_signature_is_the_same_bundle(key_type
     sizes = [len(each).to_bytes(2, "big") for each in (header, second)]
     twin = wire.parse_bundle(sizes[0] + header + sizes[1] + second + body)
     assert twin.raw != bundle.raw
-    assert is_good(one, twin, Kind.BUNDLE)
-    assert twin.says_the_same(bundle)
-    assert bundle.says_the_same(twin)
+    assert is_good(one, twin, SignatureKind.BUNDLE)
+    assert twin.has_same_content(bundle)
+    assert bundle.has_same_content(twin)
 
 
 def test_two_signatures_of_one_origin_over_other_words_are_not_the_same_bundle(one):
-    assert not bundle_of(one).says_the_same(bundle_of(one, [("orders", b"otherwise"), ("", b"x")]))
+    assert not bundle_of(one).has_same_content(
+        bundle_of(one, [("orders", b"otherwise"), ("", b"x")])
+    )
 
 
 def test_an_ed25519_signature_has_one_form():
@@ -477,7 +485,7 @@ def test_rsa_keys_of_every_allowed_size_round_trip_within_the_wire_limit(bits):
     one = identity(f"rsa{bits}")
     bundle = bundle_of(one)
     assert len(bundle.signature) == bits // 8 <= wire.SIGNATURE_BYTES_MAX
-    assert is_good(one, wire.parse_bundle(bundle.raw), Kind.BUNDLE)
+    assert is_good(one, wire.parse_bundle(bundle.raw), SignatureKind.BUNDLE)
 
 
 # --- what it costs ------------------------------------------------------------------------------

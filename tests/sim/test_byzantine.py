@@ -11,7 +11,6 @@ from plumtree_quic.config import PlumtreeConfig, SyncConfig
 from plumtree_quic.ids import member_key
 from plumtree_quic.messages import (
     Announcement,
-    Facts,
     Gossip,
     Graft,
     IHave,
@@ -19,10 +18,11 @@ from plumtree_quic.messages import (
     Ping,
     Records,
     Repair,
+    StateUpdates,
 )
 from plumtree_quic.proto.effects import Equivocated
 from plumtree_quic.proto.membership.members import INCARNATION_STEP_MAX
-from plumtree_quic.security.cert_cache import Verdict
+from plumtree_quic.security.cert_cache import SignatureVerdict
 from plumtree_quic.sim.cluster import Cluster
 from tests.rigs.byzantine import (
     Liar,
@@ -49,12 +49,12 @@ LIAR, VICTIM = "n003", "n005"
 def scene(request):
     """(cluster, liar): everybody knows everybody, and nobody suspects anything."""
     cluster = Cluster(seed=request.param)
-    cluster.converged(request.param)
+    cluster.start_converged(request.param)
     return cluster, Liar(cluster, LIAR)
 
 
 def honest(cluster):
-    return [host for host in cluster.hosts.values() if host.id not in cluster.liars]
+    return [host for host in cluster.hosts.values() if host.id not in cluster.malicious]
 
 
 def all_alive(cluster):
@@ -65,7 +65,7 @@ def all_alive(cluster):
 
 def refusals(cluster, verdict):
     return sum(
-        refusal.verdict is verdict for host in honest(cluster) for _, refusal in host.refusals
+        refusal.verdict is verdict for host in honest(cluster) for _, refusal in host.rejections
     )
 
 
@@ -84,7 +84,7 @@ def missing(cluster, since):
     return [
         (life.name, item)
         for life, item in cluster.journal.missing(since)
-        if sim_id(life.name) not in cluster.liars
+        if sim_id(life.name) not in cluster.malicious
     ]
 
 
@@ -97,12 +97,14 @@ def test_nobody_speaks_for_another_member(scene, state):
     for incarnation in (0, 5):
         for of in (None, VICTIM):
             liar.say(
-                Facts((liar.fact(VICTIM, state, signer=VICTIM, of=of, incarnation=incarnation),))
+                StateUpdates(
+                    (liar.fact(VICTIM, state, signer=VICTIM, of=of, incarnation=incarnation),)
+                )
             )
     cluster.run(5.0)
     assert all_alive(cluster)
-    assert refusals(cluster, Verdict.UNTRUSTED) > 0
-    assert refusals(cluster, Verdict.BAD_SIGNATURE) > 0
+    assert refusals(cluster, SignatureVerdict.UNTRUSTED) > 0
+    assert refusals(cluster, SignatureVerdict.BAD_SIGNATURE) > 0
     assert cluster.hosts[VICTIM].core.record.incarnation == 0
 
 
@@ -111,7 +113,7 @@ def test_a_forged_fact_that_rides_on_a_probe_is_taken_off(scene):
     liar.ping(Ping(b"12345678", (liar.fact(VICTIM, LEFT, signer=VICTIM, of=VICTIM),)))
     cluster.run(5.0)
     assert all_alive(cluster)
-    assert refusals(cluster, Verdict.BAD_SIGNATURE) > 0
+    assert refusals(cluster, SignatureVerdict.BAD_SIGNATURE) > 0
 
 
 def test_one_accuser_alone_removes_nobody_who_answers(scene):
@@ -119,7 +121,9 @@ def test_one_accuser_alone_removes_nobody_who_answers(scene):
     cluster, liar = scene
     rounds = 10
     for _ in range(rounds):
-        liar.say(Facts(tuple(liar.fact(name, SUSPECT) for name in cluster.hosts if name != LIAR)))
+        liar.say(
+            StateUpdates(tuple(liar.fact(name, SUSPECT) for name in cluster.hosts if name != LIAR))
+        )
         cluster.run(0.5)
         for host in honest(cluster):
             assert DEAD not in {host.state_of(name) for name in cluster.hosts}
@@ -134,7 +138,7 @@ def test_accusations_in_the_names_of_others_are_no_votes(scene):
     others = [name for name in cluster.hosts if name not in (LIAR, VICTIM)]
     for of in (None, True):
         liar.say(
-            Facts(
+            StateUpdates(
                 tuple(
                     liar.fact(VICTIM, SUSPECT, signer=name, of=name if of else None)
                     for name in others[:5]
@@ -144,12 +148,12 @@ def test_accusations_in_the_names_of_others_are_no_votes(scene):
         cluster.run(0.5)
     for host in honest(cluster):
         assert host.state_of(VICTIM) is ALIVE
-        assert not host.core.table.get(member_key(sim_id(VICTIM))).accusations
+        assert not host.core.table.get(member_key(sim_id(VICTIM))).votes
 
 
 def test_an_accusation_of_an_incarnation_that_the_accused_never_had_is_nothing(scene):
     cluster, liar = scene
-    liar.say(Facts((liar.fact(VICTIM, SUSPECT, incarnation=7),)))
+    liar.say(StateUpdates((liar.fact(VICTIM, SUSPECT, incarnation=7),)))
     cluster.run(0.2)
     assert all(host.state_of(VICTIM) is ALIVE for host in honest(cluster) if host.name != VICTIM)
 
@@ -157,14 +161,14 @@ def test_an_accusation_of_an_incarnation_that_the_accused_never_had_is_nothing(s
 def test_the_dead_stay_dead_whatever_is_replayed(scene):
     cluster, liar = scene
     # It answers an accusation, and what it says of itself then can be repeated later.
-    liar.say(Facts((liar.fact(VICTIM, SUSPECT),)))
+    liar.say(StateUpdates((liar.fact(VICTIM, SUSPECT),)))
     cluster.run(1.0)
     row = liar.host.core.table.get(member_key(sim_id(VICTIM)))
-    record, spoken = row.record, row.spoken
+    record, spoken = row.record, row.self_update
     cluster.crash(VICTIM)
     assert cluster.run(60.0, lambda: all(host.state_of(VICTIM) is DEAD for host in honest(cluster)))
     for _ in range(10):
-        liar.say(Records((record,), (spoken,)), Facts((spoken,)))
+        liar.say(Records((record,), (spoken,)), StateUpdates((spoken,)))
         cluster.run(0.5)
     assert all(host.state_of(VICTIM) is DEAD for host in honest(cluster))
 
@@ -174,13 +178,13 @@ def test_who_left_and_came_back_is_not_removed_by_its_old_farewell(scene):
     cluster.hosts[VICTIM].leave()
     cluster.run(3.0)
     row = liar.host.core.table.get(member_key(sim_id(VICTIM)))
-    farewell = row.spoken
+    farewell = row.self_update
     assert farewell.state is LEFT
     cluster.run(1.0)
     cluster.start(VICTIM, "n000")
-    assert cluster.run(30.0, cluster.agreed)
+    assert cluster.run(30.0, cluster.views_agree)
     for _ in range(5):
-        liar.say(Facts((farewell,)))
+        liar.say(StateUpdates((farewell,)))
         cluster.run(0.5)
     assert all_alive(cluster)
 
@@ -190,7 +194,7 @@ def test_an_old_record_does_not_replace_a_newer_one(scene):
     old = liar.host.core.table.get(member_key(sim_id(VICTIM))).record
     cluster.crash(VICTIM)
     cluster.start(VICTIM, "n000")
-    assert cluster.run(60.0, cluster.agreed)
+    assert cluster.run(60.0, cluster.views_agree)
     liar.say(Records((old,)))
     cluster.run(2.0)
     epoch = cluster.hosts[VICTIM].epoch
@@ -207,7 +211,7 @@ def test_members_cannot_be_invented(scene):
     cluster.run(3.0)
     for host in honest(cluster):
         assert host.core.table.known_count() == len(cluster.hosts)
-    assert refusals(cluster, Verdict.UNTRUSTED) >= 20
+    assert refusals(cluster, SignatureVerdict.UNTRUSTED) >= 20
 
 
 def test_nobody_changes_another_members_addresses(scene):
@@ -224,7 +228,7 @@ def test_nobody_changes_another_members_addresses(scene):
 def test_how_far_its_own_incarnation_rises_in_one_step_is_bounded(scene):
     cluster, liar = scene
     high = liar.fact(LIAR, ALIVE, incarnation=INCARNATION_STEP_MAX + 1_000)
-    liar.say(Facts((high,)), Records((liar.record(LIAR, incarnation=1 << 40),)))
+    liar.say(StateUpdates((high,)), Records((liar.record(LIAR, incarnation=1 << 40),)))
     cluster.run(2.0)
     for host in honest(cluster):
         assert host.core.table.get(member_key(liar.id)).incarnation <= INCARNATION_STEP_MAX
@@ -234,7 +238,7 @@ def test_the_highest_incarnation_of_a_stranger_locks_no_member_out(scene):
     """It raises its own as often as it likes: that harms nobody else."""
     cluster, liar = scene
     for step in range(1, 20):
-        liar.say(Facts((liar.fact(LIAR, ALIVE, incarnation=step * INCARNATION_STEP_MAX),)))
+        liar.say(StateUpdates((liar.fact(LIAR, ALIVE, incarnation=step * INCARNATION_STEP_MAX),)))
         cluster.run(0.1)
     publish_and_settle(cluster, ["n000", VICTIM])
     assert all_alive(cluster)
@@ -243,11 +247,15 @@ def test_the_highest_incarnation_of_a_stranger_locks_no_member_out(scene):
 def test_nobody_can_be_driven_out_of_reach_by_what_is_said_of_its_incarnation(scene):
     """Were it to speak above whatever it hears, nobody would believe it any more."""
     cluster, liar = scene
-    liar.say(Facts((liar.fact(VICTIM, SUSPECT, incarnation=INCARNATION_STEP_MAX),)))
+    liar.say(StateUpdates((liar.fact(VICTIM, SUSPECT, incarnation=INCARNATION_STEP_MAX),)))
     cluster.run(1.0)
     for _ in range(60):
         ahead = cluster.hosts[VICTIM].core.record.incarnation + 100
-        liar.say(Facts((liar.fact(VICTIM, SUSPECT), liar.fact(VICTIM, SUSPECT, incarnation=ahead))))
+        liar.say(
+            StateUpdates(
+                (liar.fact(VICTIM, SUSPECT), liar.fact(VICTIM, SUSPECT, incarnation=ahead))
+            )
+        )
         cluster.run(0.1)
         assert DEAD not in {host.state_of(VICTIM) for host in honest(cluster)}
     assert cluster.run(30.0, lambda: all_alive(cluster))
@@ -269,7 +277,7 @@ def test_two_stories_about_itself_set_nobody_against_those_who_pass_them_on(scen
 def test_nobody_leaves_in_a_time_far_ahead(scene):
     """With a stolen key, it would keep the name's owner out for ever."""
     cluster, liar = scene
-    liar.say(Facts((liar.fact(LIAR, LEFT, epoch=(1 << 48) - 1),)))
+    liar.say(StateUpdates((liar.fact(LIAR, LEFT, epoch=(1 << 48) - 1),)))
     cluster.run(2.0)
     for host in honest(cluster):
         assert host.core.table.get(liar.host.core.key).epoch == liar.host.epoch
@@ -294,9 +302,9 @@ def test_bodies_that_a_relay_alters_never_spread_and_are_fetched_from_others(sce
     cluster, liar = scene
     liar.twist(alter_bodies)
     publish_and_settle(cluster, ["n000", VICTIM, "n001"], 10)
-    if cluster.seed == 8 or refusals(cluster, Verdict.BAD_SIGNATURE):
+    if cluster.seed == 8 or refusals(cluster, SignatureVerdict.BAD_SIGNATURE):
         # In a mesh it may relay nothing at all.
-        assert all(peer == liar.id for host in honest(cluster) for peer, _ in host.refusals)
+        assert all(peer == liar.id for host in honest(cluster) for peer, _ in host.rejections)
 
 
 def test_announcing_what_does_not_exist_delays_nobody_for_long(scene):
@@ -327,7 +335,7 @@ def test_announcing_and_withholding_costs_one_graft_timeout_a_try(scene):
 def test_a_parent_that_is_late_on_purpose_teaches_nobody_to_wait_for_it():
     """A little later each time, so that it is always within what was waited for before."""
     cluster = Cluster(seed=18)
-    cluster.converged(18)
+    cluster.start_converged(18)
     liar = Liar(cluster, LIAR)
     delay, slowest = 0.0, 0.0
     published = {}
@@ -364,7 +372,7 @@ def test_who_greets_a_joiner_first_does_not_choose_what_it_never_hears(scene):
     publish_and_settle(cluster, ["n000", VICTIM], 2)
     liar.twist(claim_to_hold_everything)
     cluster.start("n100", LIAR)
-    assert cluster.run(30.0, cluster.agreed)
+    assert cluster.run(30.0, cluster.views_agree)
     cluster.run(10.0)
     publish_and_settle(cluster, ["n000", VICTIM, "n001"], 5)
 
@@ -374,17 +382,17 @@ def test_claims_in_digests_that_are_not_kept_cost_little_and_hide_nothing(answer
     """It claims all that there will ever be, whenever anybody compares with it."""
     config = PlumtreeConfig.lan(sync=SyncConfig(sync_interval=2.0))
     cluster = Cluster(config=config, seed=8)
-    cluster.converged(8)
+    cluster.start_converged(8)
     liar = Liar(cluster, LIAR)
     asked = []
-    heard = liar.host.heard
+    heard = liar.host.on_received
 
     def note(end, message):
         if isinstance(message, Graft):
             asked.append(cluster.time.now)
         heard(end, message)
 
-    liar.host.heard = note
+    liar.host.on_received = note
     liar.claim_in_digests(answer)
     publish_and_settle(cluster, ["n000", VICTIM, "n001"], 5)
     cluster.run(100.0)
@@ -401,14 +409,14 @@ def test_two_bundles_under_one_number_are_told_with_their_proof_and_the_first_st
     cluster, liar = scene
     names = [host.name for host in honest(cluster)]
     told = []
-    on_fact = cluster.journal.on_fact
+    on_fact = cluster.journal.on_event
 
     def note(life, effect, now):
         if isinstance(effect, Equivocated):
             told.append((life.name, effect))
         on_fact(life, effect, now)
 
-    cluster.journal.on_fact = note
+    cluster.journal.on_event = note
     one = liar.host.publish(b"to be believed")
     cluster.run(2.0)
     two = liar.bundle(LIAR, one.first, b"to be doubted")
@@ -423,7 +431,7 @@ def test_two_bundles_under_one_number_are_told_with_their_proof_and_the_first_st
 
 def test_an_altered_copy_of_what_everybody_has_is_no_equivocation_of_its_origin():
     cluster = Cluster(seed=3)
-    cluster.ready(4)
+    cluster.start_joined(4)
     liar = Liar(cluster, LIAR)
     bundle = cluster.hosts["n000"].publish(b"x")
     cluster.run(1.0)
@@ -431,13 +439,13 @@ def test_an_altered_copy_of_what_everybody_has_is_no_equivocation_of_its_origin(
     cluster.run(1.0)
     for host in honest(cluster):
         assert host.core.broadcasts.stats()["tree_equivocations"] == 0
-        assert [peer for peer, _ in host.refusals] == [liar.id]
+        assert [peer for peer, _ in host.rejections] == [liar.id]
 
 
 def test_a_liar_that_only_ever_lies_is_cut_off_by_its_strikes_in_the_config_of_every_preset():
     for preset in ("lan", "wan", "large_cluster"):
         cluster = Cluster(config=getattr(PlumtreeConfig, preset)(), seed=9)
-        cluster.ready(8)
+        cluster.start_joined(8)
         liar = Liar(cluster, LIAR)
         liar.say(Gossip(1, liar.bundle(VICTIM, 1, of=VICTIM)))
         cluster.run(1.0)

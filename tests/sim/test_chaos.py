@@ -6,24 +6,24 @@ from click.testing import CliRunner
 
 from plumtree_quic.cli.sim import seeds
 from plumtree_quic.config import PlumtreeConfig, StorageConfig
-from plumtree_quic.driver.persistence import Ledger
+from plumtree_quic.driver.persistence import Persistence
 from plumtree_quic.node.pubsub import catchup
-from plumtree_quic.node.pubsub.fifo import HoldBack
+from plumtree_quic.node.pubsub.fifo import HoldBackQueue
 from plumtree_quic.sim.cluster import Cluster
 from plumtree_quic.sim.disks import Disk
-from plumtree_quic.sim.faults import Blow, Storm
-from plumtree_quic.sim.scenarios.chaos import Logs, weather_chaos
+from plumtree_quic.sim.faults import Fault, FaultSchedule
+from plumtree_quic.sim.scenarios.chaos import ConsumerLogs, run_chaos
 from plumtree_quic.store.contract import Recovered
 
 
 @pytest.mark.parametrize("seed", range(8))
 def test_every_log_has_every_accepted_message_once_and_in_order(seed):
-    outcome = weather_chaos(seed)
+    outcome = run_chaos(seed)
     assert outcome.violation == "", outcome.replay
 
 
 def test_a_seed_is_replayed_by_one_command():
-    outcome = weather_chaos(2)
+    outcome = run_chaos(2)
     assert outcome.replay == "python -m plumtree_quic.sim --chaos --seed 2"
     ran = CliRunner().invoke(seeds, ["--chaos", "--seed", "2"])
     assert ran.exit_code == 0
@@ -34,8 +34,8 @@ def quiet(nodes=3, **config):
     """Return a calm cluster with disks, and its logs."""
     config = PlumtreeConfig.lan(storage=StorageConfig(enabled=True), **config)
     cluster = Cluster(config=config, disks=True)
-    logs = Logs(cluster)
-    cluster.ready(nodes)
+    logs = ConsumerLogs(cluster)
+    cluster.start_joined(nodes)
     return cluster, logs
 
 
@@ -45,7 +45,7 @@ def quiet(nodes=3, **config):
 )
 def test_chaos_meets_the_limits_of_a_node(kind, counter):
     cluster, logs = quiet()
-    cluster.unleash(Storm(30.0, (Blow(0.0, kind, ("n000", "n001"), 30.0),)))
+    cluster.inject(FaultSchedule(30.0, (Fault(0.0, kind, ("n000", "n001"), 30.0),)))
     for _ in range(60):
         cluster.hosts["n001"].publish(b"x")
         cluster.run(0.5)
@@ -130,11 +130,11 @@ def test_what_a_dead_origin_had_accepted_reaches_who_has_never_met_it():
 def broken(monkeypatch, where, name, value, seeds=range(4)):
     """Replace a method by a wrong one, and yield the rules that this breaks."""
     monkeypatch.setattr(where, name, value)
-    return (violation for seed in seeds if (violation := weather_chaos(seed).violation))
+    return (violation for seed in seeds if (violation := run_chaos(seed).violation))
 
 
 def test_same_a_store_that_keeps_nothing_for_others_is_found(monkeypatch):
-    said = broken(monkeypatch, Ledger, "_on_serve", lambda self, effect: None)
+    said = broken(monkeypatch, Persistence, "_on_serve", lambda self, effect: None)
     # What it has reaches nobody.
     assert any("strikes" in each or each.startswith("same: ") for each in said)
 
@@ -160,13 +160,13 @@ def test_again_a_store_that_forgets_what_was_acknowledged_is_found(monkeypatch):
 
 
 def test_a_node_that_forgets_what_it_had_seen_is_found(monkeypatch):
-    said = broken(monkeypatch, Ledger, "recover", lambda self, recovered: Recovered())
+    said = broken(monkeypatch, Persistence, "recover", lambda self, recovered: Recovered())
     assert any(said)
 
 
 def test_order_a_reader_that_is_handed_messages_as_they_come_is_found(monkeypatch):
     said = broken(
-        monkeypatch, HoldBack, "put",
+        monkeypatch, HoldBackQueue, "put",
         lambda self, origin, epoch, first, last, items, now, previous=None: list(items),
     )  # fmt: skip
     assert any("order: " in each or "FIFO: " in each for each in said)

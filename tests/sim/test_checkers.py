@@ -12,7 +12,7 @@ from plumtree_quic.messages import MemberState
 from plumtree_quic.proto.core import Core
 from plumtree_quic.proto.effects import Deliver, Strike
 from plumtree_quic.sim.cluster import Cluster
-from plumtree_quic.sim.faults import CALM, OfAll, OfNodes, Storm
+from plumtree_quic.sim.faults import LAN_CONDITIONS, FaultSchedule, NetworkFaultKind, NodeFaultKind
 from plumtree_quic.sim.journal import Violation
 from plumtree_quic.sim.scenarios import randomized as storms
 from plumtree_quic.wire import build_bundle
@@ -20,7 +20,7 @@ from plumtree_quic.wire import build_bundle
 
 def cluster_of(size, seed=1):
     cluster = Cluster(seed=seed)
-    cluster.ready(size)
+    cluster.start_joined(size)
     return cluster
 
 
@@ -77,7 +77,7 @@ def test_told_an_announcement_that_is_never_sent_is_found():
     cluster.run(1.0)
     # At both ends of a link: one announcement on it is enough.
     for host in cluster.hosts.values():
-        host.core.broadcasts._announce = lambda frames, effects: None
+        host.core.broadcasts._send_ihaves = lambda frames, effects: None
 
     def stream():
         for _ in range(40):
@@ -105,7 +105,7 @@ def test_a_message_that_somebody_lacks_is_found():
     ]
     cluster.hosts["n000"].publish()
     cluster.run(5.0)
-    assert not cluster.settled()
+    assert not cluster.all_delivered()
     assert [(life.name, bundle.first) for life, bundle in cluster.journal.missing()] == [
         ("n002", 1)
     ]
@@ -115,7 +115,7 @@ def test_a_message_that_somebody_lacks_is_found():
 def test_who_holds_itself_for_dead_is_found():
     cluster = cluster_of(3)
     host = cluster.hosts["n001"]
-    host.core.table.own_row.state = MemberState.DEAD
+    host.core.table.local_member.state = MemberState.DEAD
     with pytest.raises(Violation, match="n001 considers itself"):
         cluster.run(2.0)
 
@@ -123,8 +123,8 @@ def test_who_holds_itself_for_dead_is_found():
 def test_an_incarnation_that_falls_is_found():
     cluster = cluster_of(3)
     host = cluster.hosts["n001"]
-    row = host.core.table.own_row
-    cluster.journal.check_incarnation(host.life, row.epoch, row.incarnation + 1)
+    row = host.core.table.local_member
+    cluster.journal.check_incarnation(host.run, row.epoch, row.incarnation + 1)
     with pytest.raises(Violation, match=f"the incarnation of n001 fell to {row.incarnation}"):
         cluster.run(2.0)
 
@@ -157,13 +157,13 @@ def test_the_report_counts_extra_copies_and_hops():
 # Those of the first 25 that take least.
 @pytest.mark.parametrize("seed", [0, 1, 3, 5, 6, 7, 10, 11, 12, 16, 19, 20, 21, 22, 24])
 def test_every_rule_holds_in_a_storm_and_all_agree_after_it(seed):
-    outcome = storms.weather_a_storm(seed)
+    outcome = storms.run_randomized(seed)
     assert not outcome.violation, f"{outcome.violation}\n{outcome.options}\n{outcome.replay}"
 
 
 def test_a_failing_seed_ends_with_the_command_that_replays_it(monkeypatch):
     def fail(cluster, *rest):
-        cluster.grow(2)
+        cluster.start_many(2)
         raise Violation("told: the sky is falling")
 
     monkeypatch.setattr(storms, "_run", fail)
@@ -177,7 +177,7 @@ def test_a_failing_seed_ends_with_the_command_that_replays_it(monkeypatch):
 
 def test_whatever_a_core_raises_is_a_failed_seed(monkeypatch, capsys):
     monkeypatch.setattr(storms, "_run", lambda *rest: {}["missing"])
-    outcome = storms.weather_a_storm(3)
+    outcome = storms.run_randomized(3)
     assert outcome.violation == "KeyError: 'missing'"
 
 
@@ -185,18 +185,18 @@ def test_a_storm_is_drawn_from_its_seed_and_spares_two_thirds():
     names = tuple(f"n{i}" for i in range(12))
     kinds = set()
     for seed in range(60):
-        storm = Storm.draw(Random(seed), names, 60.0)
-        assert storm == Storm.draw(Random(seed), names, 60.0)
-        assert [blow.at for blow in storm.blows] == sorted(blow.at for blow in storm.blows)
-        assert sum(blow.kind == "crash" for blow in storm.blows) <= 4
-        kinds |= {blow.kind for blow in storm.blows}
-    assert kinds == {*get_args(OfNodes), *get_args(OfAll)}
+        storm = FaultSchedule.generate(Random(seed), names, 60.0)
+        assert storm == FaultSchedule.generate(Random(seed), names, 60.0)
+        assert [blow.at for blow in storm.faults] == sorted(blow.at for blow in storm.faults)
+        assert sum(blow.kind == "crash" for blow in storm.faults) <= 4
+        kinds |= {blow.kind for blow in storm.faults}
+    assert kinds == {*get_args(NodeFaultKind), *get_args(NetworkFaultKind)}
 
 
 def test_after_a_storm_all_is_calm():
-    cluster = Cluster(weather=attrs.evolve(CALM, loss=0.5))
+    cluster = Cluster(conditions=attrs.evolve(LAN_CONDITIONS, loss=0.5))
     cluster.partition(("a",), ("b",))
-    cluster.calm()
-    assert cluster.weather == CALM
-    hosts = cluster.ready(3)
+    cluster.heal_network()
+    assert cluster.conditions == LAN_CONDITIONS
+    hosts = cluster.start_joined(3)
     assert all(len(host.links) == 2 for host in hosts)

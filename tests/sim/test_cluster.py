@@ -9,28 +9,28 @@ from plumtree_quic.config import PlumtreeConfig
 from plumtree_quic.messages import IHave, MemberState
 from plumtree_quic.proto.effects import MemberFailed, MemberJoined, MemberSuspected, MemberUpdated
 from plumtree_quic.sim.cluster import Cluster
-from plumtree_quic.sim.faults import WIDE
-from plumtree_quic.sim.network import End
+from plumtree_quic.sim.faults import WAN_CONDITIONS
+from plumtree_quic.sim.network import LinkEnd
 
 
 @pytest.mark.parametrize("preset", ["lan", "wan", "large_cluster"])
 @pytest.mark.parametrize("size", [2, 8, 24])
 def test_the_first_broadcast_after_the_join_reaches_everyone(preset, size):
     config = getattr(PlumtreeConfig, preset)()
-    cluster = Cluster(config=config, weather=WIDE, seed=size)
-    hosts = cluster.grow(size)
-    assert cluster.run(30.0, cluster.agreed)
+    cluster = Cluster(config=config, conditions=WAN_CONDITIONS, seed=size)
+    hosts = cluster.start_many(size)
+    assert cluster.run(30.0, cluster.views_agree)
     hosts[-1].publish()
-    assert cluster.run(10.0, cluster.settled)
+    assert cluster.run(10.0, cluster.all_delivered)
     assert cluster.report().expected == size - 1
 
 
 @pytest.mark.parametrize("fanout", [2, 3])
 def test_on_rings_a_first_broadcast_is_pushed_on_eager_fanout_links_and_reaches_everyone(fanout):
     cluster = Cluster(config=PlumtreeConfig(eager_fanout=fanout), seed=fanout)
-    hosts = cluster.ready(30)
+    hosts = cluster.start_joined(30)
     hosts[-1].publish()
-    assert cluster.run(10.0, cluster.settled)
+    assert cluster.run(10.0, cluster.all_delivered)
     report = cluster.report()
     assert report.lost == 0
     # Each of 30 nodes pushes it on `fanout` links at most; a flood of rings costs about 10.
@@ -39,7 +39,7 @@ def test_on_rings_a_first_broadcast_is_pushed_on_eager_fanout_links_and_reaches_
 
 def test_one_of_eight_is_killed_suspected_within_four_seconds_and_declared_failed():
     cluster = Cluster(seed=8)
-    cluster.ready(8)
+    cluster.start_joined(8)
     cluster.crash("n005")
     cluster.run(20.0)
     (found,) = cluster.report().detections
@@ -48,13 +48,13 @@ def test_one_of_eight_is_killed_suspected_within_four_seconds_and_declared_faile
     assert found.failed_s is not None
     assert found.failed_s <= 4.0 + cluster.config.suspicion_timeout + 0.1
     assert all(host.state_of("n005") is MemberState.DEAD for host in cluster.hosts.values())
-    assert cluster.agreed()
+    assert cluster.views_agree()
 
 
 @pytest.mark.parametrize("pause_s", [0.5, 20.0])
 def test_a_killed_node_restarts_with_the_same_id_and_a_higher_epoch_and_is_alive(pause_s):
     cluster = Cluster(seed=14)
-    cluster.ready(8)
+    cluster.start_joined(8)
     before = cluster.hosts["n005"]
     before.publish()
     cluster.run(1.0)
@@ -63,17 +63,17 @@ def test_a_killed_node_restarts_with_the_same_id_and_a_higher_epoch_and_is_alive
     crashed_for = cluster.time.now
     after = cluster.start("n005", "n000")
     assert (after.id, after.epoch > before.epoch) == (before.id, True)
-    assert cluster.run(2.0, cluster.agreed)
+    assert cluster.run(2.0, cluster.views_agree)
     since = cluster.journal.published()
     after.publish()
     cluster.hosts["n000"].publish()
-    assert cluster.run(3.0, cluster.settled)
+    assert cluster.run(3.0, cluster.all_delivered)
     assert cluster.report(since).expected == 14
     cluster.run(30.0)
-    assert cluster.agreed()
+    assert cluster.views_agree()
     told = {
         type(effect)
-        for now, _, effect in cluster.journal.facts
+        for now, _, effect in cluster.journal.member_events
         if now > crashed_for and _names(effect) == "n005"
     }
     failed_before = pause_s > 10
@@ -87,7 +87,7 @@ def _names(effect):
 
 def test_after_a_leave_the_others_have_everything_and_nobody_was_suspected():
     cluster = Cluster(seed=2)
-    cluster.ready(8)
+    cluster.start_joined(8)
     leaver = cluster.hosts["n003"]
     cluster.hosts["n000"].publish()
     cluster.run(1.0)
@@ -98,40 +98,40 @@ def test_after_a_leave_the_others_have_everything_and_nobody_was_suspected():
     for _ in range(20):
         cluster.hosts["n000"].publish()
         cluster.run(0.05)
-    assert cluster.run(5.0, cluster.settled)
+    assert cluster.run(5.0, cluster.all_delivered)
     cluster.run(20.0)
-    assert cluster.agreed()
-    kinds = {type(effect) for _, _, effect in cluster.journal.facts}
+    assert cluster.views_agree()
+    kinds = {type(effect) for _, _, effect in cluster.journal.member_events}
     assert not kinds & {MemberSuspected, MemberFailed}
 
 
 def test_a_joiner_in_mid_stream_gets_all_that_is_published_from_its_first_link_on():
     cluster = Cluster(seed=12)
-    hosts = cluster.ready(12)
+    hosts = cluster.start_joined(12)
     for step in range(120):
         hosts[step % 3].publish()
         if step == 40:
             cluster.start("late", "n007")
         cluster.run(0.02)
-    assert cluster.run(10.0, cluster.settled)
+    assert cluster.run(10.0, cluster.all_delivered)
     late = cluster.hosts["late"]
-    assert len(late.life.delivered) >= 70
+    assert len(late.run.delivered) >= 70
 
 
 def test_of_the_two_ends_of_a_link_that_carries_no_push_mostly_one_announces(monkeypatch):
     cluster = Cluster(config=PlumtreeConfig.lan(), seed=4)
-    hosts = cluster.converged(60)
+    hosts = cluster.start_converged(60)
     for _ in range(22):
         hosts[0].publish()
         cluster.run(1.0)
     announced = []
-    send = End.send
+    send = LinkEnd.send
 
     def note(end, message):
         announced.extend(message.announcements if isinstance(message, IHave) else ())
         send(end, message)
 
-    monkeypatch.setattr(End, "send", note)
+    monkeypatch.setattr(LinkEnd, "send", note)
     for _ in range(20):
         hosts[0].publish()
         cluster.run(1.0)
@@ -143,7 +143,7 @@ def test_of_the_two_ends_of_a_link_that_carries_no_push_mostly_one_announces(mon
 
 def test_one_link_per_pair_when_both_dial():
     cluster = Cluster(seed=6)
-    hosts = cluster.ready(8)
+    hosts = cluster.start_joined(8)
     for host in hosts:
         assert len(host.links) == 7
         for peer, end in host.links.items():

@@ -9,7 +9,7 @@ import pytest
 from plumtree_quic.config import PlumtreeConfig
 from plumtree_quic.proto.effects import MemberFailed
 from plumtree_quic.sim.cluster import Cluster
-from plumtree_quic.sim.faults import CALM
+from plumtree_quic.sim.faults import LAN_CONDITIONS
 from plumtree_quic.sim.journal import quantile
 from plumtree_quic.sim.scenarios import detection
 from tests.rigs import inside
@@ -20,17 +20,17 @@ pytestmark = pytest.mark.timeout(400)
 
 @pytest.mark.slow
 def test_two_of_fifty_stand_still_and_no_healthy_node_is_declared_failed():
-    found = detection.stalls(1, nodes=50, unwell=2, seconds=30.0, gap_s_max=10.0)
-    assert found.failed_healthy == found.failed_unwell == 0
+    found = detection.stalls(1, nodes=50, degraded=2, seconds=30.0, gap_s_max=10.0)
+    assert found.failed_healthy == found.failed_degraded == 0
     # They were suspected, rightly; and hardly ever suspected others.
-    assert found.suspected_unwell > 0
-    assert found.suspected_healthy < found.suspected_unwell / 20
-    assert found.stretch_max > 1
+    assert found.suspected_degraded > 0
+    assert found.suspected_healthy < found.suspected_degraded / 20
+    assert found.health_multiplier_max > 1
 
 
 @pytest.mark.slow
 def test_a_crash_of_one_of_fifty_is_known_to_all_in_time_while_two_stand_still():
-    found = detection.crashes(1, nodes=50, unwell=2, count=1)
+    found = detection.crashes(1, nodes=50, degraded=2, count=1)
     assert found.failed_healthy == 0
     assert found.known_to_healthy_s[0] <= 10.0
     assert found.known_to_all_s[0] <= 20.0
@@ -48,22 +48,22 @@ def test_a_fifth_of_all_packets_of_fifty_nodes_is_lost_and_nobody_is_declared_fa
 
 def test_under_twice_that_loss_local_health_rises_and_recovers():
     cluster = Cluster(seed=5)
-    hosts = cluster.converged(20)
-    cluster.network.weather = attrs.evolve(CALM, loss=0.4)
+    hosts = cluster.start_converged(20)
+    cluster.network.conditions = attrs.evolve(LAN_CONDITIONS, loss=0.4)
     worst = 0
     for _ in range(100):
         cluster.run(0.3)
         worst = max(worst, *(host.core.swim.health.score for host in hosts))
     assert worst > 0
     assert not _told(cluster, MemberFailed)
-    cluster.calm()
-    assert cluster.run(60.0, cluster.agreed)
+    cluster.heal_network()
+    assert cluster.run(60.0, cluster.views_agree)
     assert cluster.run(60.0, lambda: not any(host.core.swim.health.score for host in hosts))
 
 
 def test_a_node_that_stands_still_half_of_the_time_raises_its_local_health():
     cluster = Cluster(seed=6)
-    hosts = cluster.converged(12)
+    hosts = cluster.start_converged(12)
     for _ in range(10):
         hosts[3].pause(2.0)
         cluster.run(4.0)
@@ -76,49 +76,49 @@ def test_a_node_that_stands_still_half_of_the_time_raises_its_local_health():
 
 def test_a_node_that_nobody_reaches_any_more_doubts_itself_for_long():
     cluster = Cluster(seed=7)
-    hosts = cluster.converged(12)
+    hosts = cluster.start_converged(12)
     alone, *others = hosts
     cluster.partition((alone.name,), [host.name for host in others])
     cluster.run(20.0)
     assert all(host.state_of(alone.name).name == "DEAD" for host in others)
     assert not [life for life, _ in _told(cluster, MemberFailed) if life == alone.name]
     assert alone.core.swim.health.score > 0
-    cluster.calm()
-    assert cluster.run(60.0, cluster.agreed)
+    cluster.heal_network()
+    assert cluster.run(60.0, cluster.views_agree)
 
 
 def test_each_monitor_probes_at_least_once_in_three_intervals_or_heard_something_fresh():
     config = PlumtreeConfig.lan()
     cluster = Cluster(seed=8, config=config)
-    hosts = cluster.converged(30)
+    hosts = cluster.start_converged(30)
     longest = 0.0
     for _ in range(200):
         cluster.run(0.1)
         for host in hosts:
             for end in host.links.values():
-                link = inside.swim(host.core)._probing.links[end.peer]
-                longest = max(longest, cluster.time.now - link.fresh_at)
+                link = inside.swim(host.core)._prober.links[end.peer]
+                longest = max(longest, cluster.time.now - link.active_at)
     assert 1.0 < longest <= 3 * config.probe_interval
 
 
 @pytest.mark.parametrize("kind", detection.BAD_PATHS)
 def test_a_member_whom_some_cannot_reach_and_others_hear_is_not_suspected(kind):
     found = detection.bad_paths(3, kind)
-    assert found.failed_healthy == found.failed_unwell == 0
-    assert found.suspected_healthy == found.suspected_unwell == 0
+    assert found.failed_healthy == found.failed_degraded == 0
+    assert found.suspected_healthy == found.suspected_degraded == 0
     if kind == "lossy":
         # QUIC sends lost packets again, so nearly every probe is answered in time: with 120 seeds,
         # 29 of 32,386 were not.
         assert found.probes_failed <= found.pings / 100
     else:
         # They asked for it, and it has answered.
-        assert found.accusations > 0
+        assert found.suspicions > 0
         assert found.refutations > 0
 
 
 def test_a_member_whom_nobody_hears_any_more_is_failed_in_time_after_it_has_answered_often():
     cluster = Cluster(seed=9)
-    one, *others = cluster.converged(5)
+    one, *others = cluster.start_converged(5)
     for other in others[:3]:
         cluster.cut(one.name, other.name)
     cluster.run(40.0)
@@ -139,4 +139,8 @@ def test_a_quantile_is_one_of_the_values(share):
 
 
 def _told(cluster, kind):
-    return [(life.name, fact) for _, life, fact in cluster.journal.facts if isinstance(fact, kind)]
+    return [
+        (life.name, fact)
+        for _, life, fact in cluster.journal.member_events
+        if isinstance(fact, kind)
+    ]

@@ -8,29 +8,29 @@ import pytest
 from plumtree_quic import wire
 from plumtree_quic.config import PlumtreeConfig
 from plumtree_quic.driver.auth.quota import LIMITS
-from plumtree_quic.messages import Behind, CoverageWanted, Lane
-from plumtree_quic.proto.effects import CaughtUp, FellBehind, LeftBehind
-from plumtree_quic.proto.flow.controller import ASK_S
-from plumtree_quic.proto.flow.receivers import PATIENCE, SLOW_S_MAX
+from plumtree_quic.messages import Behind, CoverageQuery, Lane
+from plumtree_quic.proto.effects import CaughtUp, FellBehind, MemberLagging
+from plumtree_quic.proto.flow.controller import QUERY_TIMEOUT_S
+from plumtree_quic.proto.flow.receivers import MAX_LAG_FRACTION, SLOW_S_MAX
 from plumtree_quic.sim.cluster import Cluster
-from plumtree_quic.sim.faults import CALM
-from plumtree_quic.sim.publisher import Publisher
+from plumtree_quic.sim.faults import LAN_CONDITIONS
+from plumtree_quic.sim.publisher import LoadGenerator
 
-PATIENCE_S = PATIENCE * PlumtreeConfig.lan().message_cache_ttl
+PATIENCE_S = MAX_LAG_FRACTION * PlumtreeConfig.lan().message_cache_ttl
 
 
 def regions(size, bytes_per_s, seed=1):
     """Return two regions of `size` nodes. Links between them carry `bytes_per_s`."""
-    weather = attrs.evolve(CALM, border_s=0.048, border_bandwidth=bytes_per_s)
+    weather = attrs.evolve(LAN_CONDITIONS, inter_zone_s=0.048, inter_zone_bandwidth=bytes_per_s)
     cluster = Cluster(
-        weather=weather, seed=seed, zone_of=lambda name: "eu" if int(name[1:]) < size else "us"
+        conditions=weather, seed=seed, zone_of=lambda name: "eu" if int(name[1:]) < size else "us"
     )
     return cluster, started(cluster, 2 * size)
 
 
 def started(cluster, count):
     """Return nodes whose trees have formed."""
-    hosts = cluster.ready(count)
+    hosts = cluster.start_joined(count)
     for host in hosts:
         host.publish()
     cluster.run(3.0)
@@ -40,7 +40,7 @@ def started(cluster, count):
 def publish(cluster, hosts, seconds, **options):
     """Let these nodes publish for so long, as fast as `broadcast()` lets them."""
     until = cluster.time.now + seconds
-    publishers = [Publisher(host, until=until, **options) for host in hosts]
+    publishers = [LoadGenerator(host, until=until, **options) for host in hosts]
     cluster.run(seconds)
     return publishers
 
@@ -49,7 +49,7 @@ def lags(cluster, *kinds):
     """Return (node, kind of fact) for each fact of these kinds."""
     return [
         (life.name, type(each).__name__)
-        for life, each in cluster.journal.lags
+        for life, each in cluster.journal.lag_events
         if isinstance(each, kinds)
     ]
 
@@ -58,19 +58,19 @@ def lags(cluster, *kinds):
 def test_nothing_is_lost_on_a_border_that_carries_less_than_is_published(count):
     cluster, hosts = regions(2, 100_000)
     publishers = publish(cluster, hosts[:: 4 // count], 10.0, rate=800)
-    assert cluster.run(5.0, cluster.settled)
+    assert cluster.run(5.0, cluster.all_delivered)
     accepted = sum(each.sent for each in publishers)
     # All that the border carried, and no more than it carries in a few seconds beyond.
     assert 60_000 < accepted * 1_024 / count / 10.0 < 130_000
-    assert not any(host.core.published.flow.left_behind for host in hosts)
+    assert not any(host.core.tracker.flow.lagging_total for host in hosts)
 
 
 def test_a_border_that_becomes_slow_under_load_loses_nothing():
     cluster, hosts = regions(2, None)
-    slow = attrs.evolve(cluster.weather, border_bandwidth=100_000)
+    slow = attrs.evolve(cluster.conditions, border_bandwidth=100_000)
     cluster.time.after(4.0, setattr, cluster.network, "weather", slow)
     (publisher,) = publish(cluster, hosts[:1], 12.0, rate=600)
-    assert cluster.run(30.0, cluster.settled)
+    assert cluster.run(30.0, cluster.all_delivered)
     assert publisher.sent > 2_400
 
 
@@ -82,7 +82,7 @@ def test_joiners_leavers_and_restarts_hold_nobody_up_and_lose_nothing():
     time.after(9.0, cluster.crash, "n005")
     time.after(11.0, cluster.start, "n005", "n001")
     (publisher,) = publish(cluster, hosts[:1], 20.0, rate=300)
-    assert cluster.run(10.0, cluster.settled)
+    assert cluster.run(10.0, cluster.all_delivered)
     assert publisher.longest_wait_s < 5.0
 
 
@@ -92,13 +92,13 @@ def test_questions_stay_below_what_a_peer_may_ask_on_a_border_that_carries_nearl
     on_frame = cluster.network.on_frame
 
     def count(now, source, target, lane, body):
-        if lane is Lane.GRAFT and isinstance(wire.decode(lane, body), CoverageWanted):
+        if lane is Lane.GRAFT and isinstance(wire.decode(lane, body), CoverageQuery):
             asked[source.owner.id, target.owner.id, int(now)] += 1
         on_frame(now, source, target, lane, body)
 
     cluster.network.on_frame = count
     publish(cluster, hosts, 20.0, rate=17)
-    assert max(asked.values()) <= LIMITS[CoverageWanted][0]
+    assert max(asked.values()) <= LIMITS[CoverageQuery][0]
 
 
 def test_a_quick_cluster_is_hardly_asked_and_never_held_up():
@@ -107,31 +107,32 @@ def test_a_quick_cluster_is_hardly_asked_and_never_held_up():
     (publisher,) = publish(cluster, hosts[:1], 8.0, rate=250)
     assert publisher.longest_wait_s == 0.0
     # Two frames for each member and question, beside four copies of each of 2,000 messages.
-    assert 1 <= hosts[0].core.published.flow.questions < 10
+    assert 1 <= hosts[0].core.tracker.flow.queries_sent < 10
 
 
 def test_little_traffic_asks_no_questions():
     cluster = Cluster(seed=2)
     hosts = started(cluster, 4)
     publish(cluster, hosts, 60.0, rate=2)
-    assert [host.core.published.flow.questions for host in hosts] == [0] * 4
+    assert [host.core.tracker.flow.queries_sent for host in hosts] == [0] * 4
 
 
 @pytest.mark.parametrize(
-    ("zone", "longest_s"), [("", PATIENCE_S + 2 * ASK_S), ("eu", SLOW_S_MAX + 2 * ASK_S)]
+    ("zone", "longest_s"),
+    [("", PATIENCE_S + 2 * QUERY_TIMEOUT_S), ("eu", SLOW_S_MAX + 2 * QUERY_TIMEOUT_S)],
 )
 def test_a_member_that_takes_nothing_holds_the_others_up_for_the_stated_time(zone, longest_s):
     cluster = Cluster(seed=2, zone_of=lambda _name: zone)
     hosts = started(cluster, 5)
     last = hosts[-1]
-    cluster.time.after(2.0, cluster.network.deaf.add, last.id)
+    cluster.time.after(2.0, cluster.network.stalled.add, last.id)
     (publisher,) = publish(cluster, hosts[:1], 23.0, rate=50)
     assert SLOW_S_MAX < publisher.longest_wait_s < longest_s
-    assert hosts[0].core.published.left_behind() == [last.id]
+    assert hosts[0].core.tracker.lagging_members() == [last.id]
     # The others go on at full speed, and both sides know it.
     assert publisher.last_wait_s == 0.0
     assert publisher.sent > 50 * (21.0 - longest_s)
-    assert lags(cluster, LeftBehind, FellBehind) == [
+    assert lags(cluster, MemberLagging, FellBehind) == [
         (hosts[0].name, "LeftBehind"),
         (last.name, "FellBehind"),
     ]
@@ -154,12 +155,12 @@ def test_a_member_that_keeps_up_again_is_waited_for_again():
     cluster = Cluster(seed=2, zone_of=lambda _name: "eu")
     hosts = started(cluster, 5)
     last = hosts[-1]
-    cluster.network.deaf.add(last.id)
+    cluster.network.stalled.add(last.id)
     publish(cluster, hosts[:1], 26.0, rate=50)
-    assert hosts[0].core.published.left_behind() == [last.id]
-    cluster.network.deaf.clear()
+    assert hosts[0].core.tracker.lagging_members() == [last.id]
+    cluster.network.stalled.clear()
     publish(cluster, hosts[:1], 30.0, rate=50)
-    assert hosts[0].core.published.left_behind() == []
+    assert hosts[0].core.tracker.lagging_members() == []
     assert (hosts[0].name, "CaughtUp") in lags(cluster, CaughtUp)
 
 
@@ -168,6 +169,6 @@ def test_one_slow_machine_of_many_in_a_zone_does_not_slow_the_others():
     hosts = started(cluster, 5)
     cluster.time.after(1.0, hosts[-1].slow_down, 0.1, 1_000.0)
     (publisher,) = publish(cluster, hosts[:1], 20.0, rate=250)
-    assert publisher.longest_wait_s < SLOW_S_MAX + 3 * ASK_S
+    assert publisher.longest_wait_s < SLOW_S_MAX + 3 * QUERY_TIMEOUT_S
     assert publisher.last_wait_s == 0.0
     assert publisher.sent > 2_000

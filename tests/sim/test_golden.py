@@ -12,8 +12,8 @@ import pytest
 
 from plumtree_quic import PlumtreeConfig
 from plumtree_quic.sim.cluster import Cluster
-from plumtree_quic.sim.faults import CALM
-from plumtree_quic.sim.scenarios.randomized import weather_a_storm
+from plumtree_quic.sim.faults import LAN_CONDITIONS
+from plumtree_quic.sim.scenarios.randomized import run_randomized
 
 GOLDEN = Path(__file__).with_name("golden.json")
 
@@ -34,7 +34,7 @@ def written(report):
 def calm(preset):
     """A mesh that grows, then 40 messages of two origins, a crash and a farewell."""
     cluster = Cluster(config=getattr(PlumtreeConfig, preset)(), seed=11)
-    hosts = cluster.ready(10)
+    hosts = cluster.start_joined(10)
     for number in range(40):
         hosts[number % 2].publish(bytes(50 + number))
         cluster.run(0.05)
@@ -50,7 +50,7 @@ def calm(preset):
 def rings():
     """40 nodes on rings, three origins, a fifth of them killed at once."""
     cluster = Cluster(seed=12)
-    hosts = cluster.converged(40)
+    hosts = cluster.start_converged(40)
     for number in range(30):
         hosts[number % 3].publish(bytes(80))
         cluster.run(0.1)
@@ -66,14 +66,16 @@ def rings():
 def slow_links():
     """One of six nodes publishes more than its links carry: lanes fill, and drain in the end."""
     config = PlumtreeConfig.lan(lane_window=139_264)
-    cluster = Cluster(config=config, weather=attrs.evolve(CALM, bandwidth=200_000.0), seed=17)
-    hosts = cluster.ready(6)
+    cluster = Cluster(
+        config=config, conditions=attrs.evolve(LAN_CONDITIONS, bandwidth=200_000.0), seed=17
+    )
+    hosts = cluster.start_joined(6)
     for _ in range(150):
         hosts[0].publish(bytes(10_000))
         cluster.run(0.02)
     assert hosts[0].driver.counters.congested > 0
-    assert cluster.run(120.0, cluster.settled)
-    assert all(host.driver.publisher.has_room for host in hosts)
+    assert cluster.run(120.0, cluster.all_delivered)
+    assert all(host.driver.publisher.is_writable for host in hosts)
     return cluster.report()
 
 
@@ -82,8 +84,8 @@ STORIES = {
     "calm wan": lambda: calm("wan"),
     "rings": rings,
     "slow links": slow_links,
-    "storm 21": lambda: weather_a_storm(21).report,
-    "storm 22": lambda: weather_a_storm(22).report,
+    "storm 21": lambda: run_randomized(21).report,
+    "storm 22": lambda: run_randomized(22).report,
 }
 
 

@@ -2,7 +2,7 @@
 
 import random
 
-from plumtree_quic.sim.huge_pages import regions, use_large_pages
+from plumtree_quic.sim.huge_pages import regions, use_huge_pages
 
 MAPS = """\
 00400000-00600000 r--p 00000000 fd:00 1234 /usr/bin/python3.11
@@ -26,5 +26,5 @@ def test_the_heap_is_moved_and_neither_files_nor_stacks_nor_what_is_shared():
 def test_nothing_changes_in_what_is_moved():
     content = random.Random(1).randbytes(8 << 20)
     copies = [bytearray(content) for _ in range(2)]
-    assert use_large_pages() >= 0
+    assert use_huge_pages() >= 0
     assert all(copy == content for copy in copies)

@@ -10,7 +10,7 @@ def up(*names):
     cluster = Cluster(seed=1)
     for name in names:
         cluster.start(name, names[0])
-    assert cluster.run(30.0, cluster.agreed)
+    assert cluster.run(30.0, cluster.views_agree)
     return cluster
 
 
@@ -33,5 +33,5 @@ def test_a_newcomer_meets_an_instance_that_has_run_for_longer_than_its_record_is
     cluster = up("me", "api#1")
     cluster.run(4_000.0)
     cluster.start("new", "me")
-    assert cluster.run(30.0, cluster.agreed)
+    assert cluster.run(30.0, cluster.views_agree)
     assert cluster.hosts["new"].view() == {"me", "api#1", "new"}

@@ -12,9 +12,9 @@ from plumtree_quic.node.rpc.authorization import Authorization
 from plumtree_quic.node.rpc.goaway import GoAway
 from plumtree_quic.node.rpc.handlers import KINDS, Handlers
 from plumtree_quic.node.rpc.requests import Requests
-from plumtree_quic.node.rpc.transport import Post
+from plumtree_quic.node.rpc.transport import RpcTransport
 from plumtree_quic.sim.cluster import Cluster
-from plumtree_quic.sim.faults import CALM
+from plumtree_quic.sim.faults import LAN_CONDITIONS
 
 MIB = 1 << 20
 CONFIG = PlumtreeConfig.lan(max_message_size=4 * MIB)
@@ -48,7 +48,7 @@ class Service:
 
     def __init__(self, host):
         self.host = host
-        self.post = Post(host.id, lambda: host.driver, Waiters(), meet, self.receive)
+        self.post = RpcTransport(host.id, lambda: host.driver, Waiters(), meet, self.receive)
         size = host.config.max_message_size
         rights = Authorization(SimpleNamespace(policy=Policy()), self.post, print)
         self.handlers = Handlers(size, self.post, rights, lambda _names: None)
@@ -63,24 +63,24 @@ class Service:
         if message.kind in KINDS:
             self.handlers.receive(peer, message)
         else:
-            self.requests.take(peer, message)
+            self.requests.on_response(peer, message)
 
     def ask(self, other, payload, timeout=60.0, handler="echo"):
         """Begin to ask the handler of another node."""
-        question = self.requests.read(payload, handler, None, timeout)
+        question = self.requests.prepare(payload, handler, None, timeout)
         return Asking(self.host, self.requests.request(other.host.id, question))
 
     @property
     def pieces(self):
         """What became of pieces here: sent, received, dropped, and the bytes that have room."""
         counters = self.host.driver.counters
-        held = self.host.driver.piece_collector.held_bytes()
+        held = self.host.driver.piece_receiver.reserved_bytes()
         return counters.pieces_sent, counters.pieces_received, counters.pieces_dropped, held
 
 
 def services(weather, count=2, config=CONFIG):
-    cluster = Cluster(weather=weather, seed=5, config=config)
-    return cluster, [Service(host) for host in cluster.ready(count)]
+    cluster = Cluster(conditions=weather, seed=5, config=config)
+    return cluster, [Service(host) for host in cluster.start_joined(count)]
 
 
 async def echo(request):
@@ -88,7 +88,7 @@ async def echo(request):
 
 
 def test_a_large_request_and_its_reply_arrive_on_a_path_that_loses_packets():
-    cluster, (a, b) = services(attrs.evolve(CALM, loss=0.1, jitter_s=0.005))
+    cluster, (a, b) = services(attrs.evolve(LAN_CONDITIONS, loss=0.1, jitter_s=0.005))
     b.handlers.add("echo", echo, 1)
     payload = bytes(range(256)) * 8_000
     asking = a.ask(b, payload)
@@ -99,7 +99,7 @@ def test_a_large_request_and_its_reply_arrive_on_a_path_that_loses_packets():
 
 def test_small_requests_and_broadcasts_pass_large_ones():
     """At 1 MB/s the large requests take seconds. Others wait for a piece or two, of 33 ms each."""
-    cluster, (a, b) = services(attrs.evolve(CALM, bandwidth=1e6))
+    cluster, (a, b) = services(attrs.evolve(LAN_CONDITIONS, bandwidth=1e6))
     delivered = []
     b.host.consumer = lambda kept: delivered.append(b.host.now())
     b.handlers.add("echo", echo, 10)
@@ -121,7 +121,7 @@ def test_small_requests_and_broadcasts_pass_large_ones():
 @pytest.mark.parametrize("end", ["cancelled", "late"])
 @pytest.mark.parametrize("way", ["request", "reply"])
 def test_pieces_stop_when_a_request_ends_in_the_middle_of_them(end, way):
-    cluster, (a, b) = services(attrs.evolve(CALM, bandwidth=1e6))
+    cluster, (a, b) = services(attrs.evolve(LAN_CONDITIONS, bandwidth=1e6))
     begun = []
 
     async def answer(request):
@@ -155,7 +155,7 @@ def test_pieces_stop_when_a_request_ends_in_the_middle_of_them(end, way):
 
 
 def test_requests_of_one_member_wait_for_room_and_others_pass_them():
-    cluster, (a, b, c) = services(attrs.evolve(CALM, bandwidth=4e6), 3)
+    cluster, (a, b, c) = services(attrs.evolve(LAN_CONDITIONS, bandwidth=4e6), 3)
     most = [0]
 
     async def work(request):

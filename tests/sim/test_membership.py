@@ -9,16 +9,16 @@ from plumtree_quic.sim.cluster import Cluster
 
 def told(cluster, kind):
     """Return the facts of this kind that nodes reported to their applications."""
-    return [fact for _, _, fact in cluster.journal.facts if type(fact) is kind]
+    return [fact for _, _, fact in cluster.journal.member_events if type(fact) is kind]
 
 
 @pytest.mark.parametrize("size", [2, 10, 30])
 def test_every_node_is_told_once_of_each_other_node_that_joins(size):
     cluster = Cluster(seed=size)
-    cluster.grow(size, gap_s=0.05)
-    assert cluster.run(5.0, cluster.agreed)
+    cluster.start_many(size, interval_s=0.05)
+    assert cluster.run(5.0, cluster.views_agree)
     cluster.run(20.0)
-    assert cluster.agreed()
+    assert cluster.views_agree()
     assert len(told(cluster, MemberJoined)) == size * (size - 1)
     assert not told(cluster, MemberSuspected)
 
@@ -32,23 +32,23 @@ def test_a_node_with_seeds_in_two_clusters_makes_them_one():
     cluster.run(5.0)
     assert len(cluster.hosts["a3"].view()) == len(cluster.hosts["b3"].view()) == 8
     cluster.start("bridge", "a5", "b2")
-    assert cluster.run(10.0, cluster.agreed)
+    assert cluster.run(10.0, cluster.views_agree)
 
 
 def test_after_a_short_partition_suspects_prove_that_they_live_and_nobody_is_declared_dead():
     cluster = Cluster(seed=12)
-    names = [host.name for host in cluster.ready(6)]
+    names = [host.name for host in cluster.start_joined(6)]
     cluster.partition(names[:3], names[3:])
     cluster.run(4.0)
-    cluster.calm()
-    assert cluster.run(20.0, cluster.agreed)
+    cluster.heal_network()
+    assert cluster.run(20.0, cluster.views_agree)
     assert told(cluster, MemberSuspected)
     assert not told(cluster, MemberFailed)
 
 
 def test_an_idle_cluster_sends_little_but_probes():
     cluster = Cluster(seed=17)
-    cluster.ready(10)
+    cluster.start_joined(10)
     cluster.run(30.0)
     before = cluster.journal.frames
     cluster.run(60.0)
@@ -59,7 +59,7 @@ def test_an_idle_cluster_sends_little_but_probes():
 
 def test_a_cluster_forgets_the_senders_that_have_left_it():
     cluster = Cluster(config=PlumtreeConfig.lan(message_cache_ttl=60.0))
-    cluster.ready(3)
+    cluster.start_joined(3)
     for number in range(6):
         job = cluster.start(f"job{number}", "n000")
         cluster.run(3.0)

@@ -6,9 +6,9 @@ import attrs
 import pytest
 
 from plumtree_quic.ids import NodeId
-from plumtree_quic.messages import Direct, DirectKind, Gossip, Lane, Ping, Wanted
-from plumtree_quic.sim.faults import CALM, WIDE, Weather
-from plumtree_quic.sim.network import IDLE_S, Link, Network, Time
+from plumtree_quic.messages import Direct, DirectKind, Gossip, Lane, LinkWanted, Ping
+from plumtree_quic.sim.faults import LAN_CONDITIONS, WAN_CONDITIONS, NetworkConditions
+from plumtree_quic.sim.network import IDLE_S, Connection, Network, VirtualClock
 from plumtree_quic.wire import build_bundle
 from tests.rigs.broadcast import bundle
 
@@ -29,28 +29,28 @@ class Port:
         self.asleep = False
         self.wakes_at = None
 
-    def awake(self):
+    def is_running(self):
         return not self.asleep and (self.wakes_at is None or self.time.now >= self.wakes_at)
 
-    def asleep_s(self):
+    def pause_remaining_s(self):
         return 0.0 if self.wakes_at is None else max(0.0, self.wakes_at - self.time.now)
 
-    def frame(self, end, message):
+    def on_frame(self, end, message):
         self.got.append((self.time.now, message))
 
-    def datagram(self, end, message):
+    def on_datagram(self, end, message):
         self.datagrams.append((self.time.now, message))
 
     def read(self):
         pass
 
-    def fresh(self, end):
+    def on_ack(self, end):
         self.acks.append(self.time.now)
 
-    def writable(self, end, lane):
+    def on_writable(self, end, lane):
         self.writable_at.append(self.time.now)
 
-    def down(self, end, reason):
+    def on_down(self, end, reason):
         self.downs.append((self.time.now, reason))
 
     def messages(self):
@@ -58,12 +58,12 @@ class Port:
 
 
 class Pair:
-    def __init__(self, weather=CALM, *, window=WINDOW, seed="1"):
-        self.time = Time(100.0)
+    def __init__(self, weather=LAN_CONDITIONS, *, window=WINDOW, seed="1"):
+        self.time = VirtualClock(100.0)
         self.network = Network(self.time, seed, weather)
         self.a, self.b = Port(self.time, "a"), Port(self.time, "b")
-        self.link = Link(self.network, self.a, self.b, window)
-        self.end = self.link.dialler
+        self.link = Connection(self.network, self.a, self.b, window)
+        self.end = self.link.dialer
 
 
 def direct(number):
@@ -72,7 +72,7 @@ def direct(number):
 
 def test_events_run_in_the_order_of_their_times_and_of_their_making():
     rng = Random(1)
-    time = Time(100.0)
+    time = VirtualClock(100.0)
     told, made = [], []
 
     def act(number, when):
@@ -101,7 +101,7 @@ def test_events_run_in_the_order_of_their_times_and_of_their_making():
 
 @pytest.mark.parametrize("loss", [0.0, 0.3])
 def test_a_lane_is_in_order_and_lossless_whatever_the_network_loses(loss):
-    pair = Pair(Weather(loss=loss, jitter_s=0.05))
+    pair = Pair(NetworkConditions(loss=loss, jitter_s=0.05))
     sent = [direct(number) for number in range(200)]
     for message in sent:
         pair.end.send(message)
@@ -111,7 +111,7 @@ def test_a_lane_is_in_order_and_lossless_whatever_the_network_loses(loss):
 
 
 def test_loss_is_delay_on_lanes_and_loss_of_datagrams():
-    calm, rough = Pair(CALM), Pair(attrs.evolve(CALM, loss=0.3))
+    calm, rough = Pair(LAN_CONDITIONS), Pair(attrs.evolve(LAN_CONDITIONS, loss=0.3))
     for pair in (calm, rough):
         for number in range(500):
             pair.end.send(direct(number + 1))
@@ -123,19 +123,19 @@ def test_loss_is_delay_on_lanes_and_loss_of_datagrams():
 
 
 def test_a_lane_waits_for_its_own_losses_only():
-    pair = Pair(attrs.evolve(CALM, loss=0.5), seed="3")
+    pair = Pair(attrs.evolve(LAN_CONDITIONS, loss=0.5), seed="3")
     for number in range(1, 50):
         pair.end.send(direct(number))
-        pair.end.send(Wanted(True))
+        pair.end.send(LinkWanted(True))
     pair.time.run(14.0)
     order = [type(message) for message in pair.b.messages()]
-    assert order.count(Wanted) == order.count(Direct) == 49
+    assert order.count(LinkWanted) == order.count(Direct) == 49
     assert order != sorted(order, key=order.index)
     assert order[:98:2] != [Direct] * 49
 
 
 def test_datagrams_come_twice_and_again_much_later():
-    pair = Pair(attrs.evolve(CALM, duplicate=0.5, replay=0.5))
+    pair = Pair(attrs.evolve(LAN_CONDITIONS, duplicate=0.5, replay=0.5))
     for number in range(200):
         pair.end.send_datagram(Ping(number.to_bytes(8, "big")), 1.0)
     pair.time.run(1.0)
@@ -149,7 +149,7 @@ def test_datagrams_come_twice_and_again_much_later():
 
 
 def test_a_link_that_breaks_loses_what_is_on_its_way():
-    pair = Pair(WIDE)
+    pair = Pair(WAN_CONDITIONS)
     pair.end.send(direct(1))
     pair.link.break_now()
     pair.time.run(60.0)
@@ -204,32 +204,32 @@ def test_a_way_may_be_closed_in_one_direction():
 
 
 def test_a_partition_closes_all_ways_between_its_sides():
-    network = Network(Time(0.0), "1")
+    network = Network(VirtualClock(0.0), "1")
     a, b, c = (NodeId(f"spiffe://sim/node/{name}") for name in "abc")
     network.partition((a, b), (c,))
-    assert network.passes(a, b)
-    assert not network.passes(a, c)
-    assert not network.passes(c, b)
+    assert network.can_reach(a, b)
+    assert not network.can_reach(a, c)
+    assert not network.can_reach(c, b)
     network.heal()
-    assert network.passes(c, b)
+    assert network.can_reach(c, b)
 
 
 def test_bandwidth_is_shared_and_lower_lanes_leave_first():
-    pair = Pair(attrs.evolve(CALM, bandwidth=100_000.0))
+    pair = Pair(attrs.evolve(LAN_CONDITIONS, bandwidth=100_000.0))
     for number in range(1, 21):
         pair.end.send(Gossip(1, bundle(number, payload=b"x" * 10_000)))
-    pair.end.send(Wanted(True))
+    pair.end.send(LinkWanted(True))
     pair.time.run(10.0)
     assert pair.b.got[-1][0] - 100.0 == pytest.approx(2.0, abs=0.1)
     # Behind the one that was leaving, before all that waited; jitter may swap neighbours.
-    assert Wanted in [type(message) for message in pair.b.messages()[:2]]
+    assert LinkWanted in [type(message) for message in pair.b.messages()[:2]]
 
 
 def test_more_than_the_window_waits_for_credit_and_room_is_told():
-    pair = Pair(WIDE, window=50_000)
+    pair = Pair(WAN_CONDITIONS, window=50_000)
     for number in range(1, 21):
         pair.end.send(Gossip(1, bundle(number, payload=b"x" * 10_000)))
-    assert pair.end.room(Lane.GOSSIP) < 0
+    assert pair.end.capacity(Lane.GOSSIP) < 0
     assert pair.end.backlog(Lane.GOSSIP) > 100_000
     pair.time.run(pair.end.latency_s + 0.01)
     assert len(pair.b.got) <= 6
@@ -237,14 +237,14 @@ def test_more_than_the_window_waits_for_credit_and_room_is_told():
     pair.time.run(10.0)
     assert len(pair.b.got) == 20
     assert len(pair.a.writable_at) == 1
-    assert pair.end.room(Lane.GOSSIP) == 50_000
+    assert pair.end.capacity(Lane.GOSSIP) == 50_000
 
 
 def test_a_pair_is_equally_far_apart_whoever_asks_first():
     a, b, c = (NodeId(f"spiffe://sim/node/{name}") for name in "abc")
-    one, other = Network(Time(0.0), "1"), Network(Time(0.0), "1")
-    one.way(a, b)
-    assert one.way(a, c) == other.way(c, a)
+    one, other = Network(VirtualClock(0.0), "1"), Network(VirtualClock(0.0), "1")
+    one.latencies(a, b)
+    assert one.latencies(a, c) == other.latencies(c, a)
 
 
 def test_what_is_the_same_on_every_link_is_decoded_once():

@@ -4,7 +4,7 @@ import pytest
 
 from plumtree_quic.config import PlumtreeConfig, SyncConfig
 from plumtree_quic.ids import member_key
-from plumtree_quic.messages import Ack, Facts, Hello, MemberState, Ping, Records, Wanted
+from plumtree_quic.messages import Ack, Hello, LinkWanted, MemberState, Ping, Records, StateUpdates
 from plumtree_quic.sim.cluster import Cluster
 from tests.rigs import inside
 from tests.rigs.byzantine import Liar, sim_id
@@ -26,7 +26,7 @@ SHOP = sim_id("shop")
 def keep_to_itself(message):
     """For `twist`: it answers probes, and passes nothing on."""
     match message:
-        case Hello() | Wanted():
+        case Hello() | LinkWanted():
             return [message]
         case Ping(nonce) | Ack(nonce):
             return [type(message)(nonce, ())]
@@ -40,7 +40,7 @@ def surrounded():
     names = [each.name for each in surround(sim_id(VICTIM), SHOP, rings=RINGS, depth=52)][:200]
     assert len(names) == 200
     cluster = Cluster(seed=1, config=CONFIG)
-    cluster.converged(20, *names)
+    cluster.start_converged(20, *names)
     liars = [Liar(cluster, name) for name in names]
     for liar in liars:
         liar.twist(keep_to_itself)
@@ -49,14 +49,14 @@ def surrounded():
 
 
 def honest(cluster):
-    return [host for host in cluster.hosts.values() if host.id not in cluster.liars]
+    return [host for host in cluster.hosts.values() if host.id not in cluster.malicious]
 
 
 def missing(cluster, since):
     return [
         (life.name, item)
         for life, item in cluster.journal.missing(since)
-        if sim_id(life.name) not in cluster.liars
+        if sim_id(life.name) not in cluster.malicious
     ]
 
 
@@ -78,7 +78,7 @@ def test_the_accusers_around_a_member_do_not_remove_it_while_it_answers(surround
     assert len(accusers) > 10
     for _ in range(3):
         for liar in accusers:
-            liar.say(Facts((liar.fact(VICTIM, MemberState.SUSPECT),)))
+            liar.say(StateUpdates((liar.fact(VICTIM, MemberState.SUSPECT),)))
         cluster.run(5.0)
         for host in honest(cluster):
             assert host.state_of(VICTIM) is not MemberState.DEAD, host.name
@@ -88,7 +88,7 @@ def test_the_accusers_around_a_member_do_not_remove_it_while_it_answers(surround
 def test_endless_instances_leave_member_tables_small():
     config = PlumtreeConfig.lan(max_instances=10)
     cluster = Cluster(seed=2, config=config)
-    cluster.converged(5, "shop")
+    cluster.start_converged(5, "shop")
     liar = Liar(cluster, "shop")
     # Each is older than the one before, so that it takes the place of another one.
     for first in range(0, 600, 50):
@@ -100,7 +100,7 @@ def test_endless_instances_leave_member_tables_small():
     for host in honest(cluster):
         rows = list(host.core.table)
         assert 10 < len(rows) <= 6 + 2 * 10
-        assert all(host.core.table.lives(member_key(each.id)) for each in honest(cluster))
+        assert all(host.core.table.is_live(member_key(each.id)) for each in honest(cluster))
 
 
 def test_the_death_of_a_surrounded_member_is_noticed(surrounded):

@@ -7,17 +7,23 @@ import pytest
 from plumtree_quic.sim.cluster import Cluster
 from plumtree_quic.sim.graph import Graph
 from plumtree_quic.sim.journal import Violation
-from plumtree_quic.sim.scenarios.catalog import SCENARIOS, Figure, Outcome, Run, play
+from plumtree_quic.sim.scenarios.catalog import (
+    SCENARIOS,
+    Metric,
+    ScenarioResult,
+    ScenarioRun,
+    run_scenario,
+)
 
 
 def figures(outcome):
-    return {each.name: each.value for each in outcome.figures}
+    return {each.name: each.value for each in outcome.metrics}
 
 
 def test_stable_every_message_reaches_everybody_once_and_nearly_as_fast_as_by_flooding():
-    run = Run(nodes=50, seed=1)
-    outcome = play(SCENARIOS["stable"], run)
-    assert outcome.holds, outcome
+    run = ScenarioRun(nodes=50, seed=1)
+    outcome = run_scenario(SCENARIOS["stable"], run)
+    assert outcome.passed, outcome
     got = figures(outcome)
     assert got["reliability"] == 100.0
     assert got["rmr"] <= 0.02
@@ -27,8 +33,8 @@ def test_stable_every_message_reaches_everybody_once_and_nearly_as_fast_as_by_fl
 
 
 def test_origins_trees_of_many_origins_cost_nothing_more():
-    outcome = play(SCENARIOS["origins"], Run(nodes=20, seed=2))
-    assert outcome.holds, outcome
+    outcome = run_scenario(SCENARIOS["origins"], ScenarioRun(nodes=20, seed=2))
+    assert outcome.passed, outcome
     assert (
         figures(outcome)["rmr of the first bundles"]
         > figures(outcome)["rmr after the first bundles"]
@@ -36,14 +42,14 @@ def test_origins_trees_of_many_origins_cost_nothing_more():
 
 
 def test_crash_survivors_get_everything_that_survivors_say_from_that_instant_on():
-    outcome = play(SCENARIOS["crash"], Run(nodes=30, seed=3, share=0.5))
-    assert outcome.holds, outcome
+    outcome = run_scenario(SCENARIOS["crash"], ScenarioRun(nodes=30, seed=3, fraction=0.5))
+    assert outcome.passed, outcome
     assert figures(outcome)["survivors"] == 15
 
 
 def test_partition_two_halves_become_one_again():
-    outcome = play(SCENARIOS["partition"], Run(nodes=24, seed=4))
-    assert outcome.holds, outcome
+    outcome = run_scenario(SCENARIOS["partition"], ScenarioRun(nodes=24, seed=4))
+    assert outcome.passed, outcome
 
 
 @pytest.mark.parametrize(
@@ -51,15 +57,17 @@ def test_partition_two_halves_become_one_again():
     [("stalls", 12, 60.0), ("losses", 8, 120.0), ("borders", 24, None), ("paths", 8, 20.0)],
 )
 def test_every_scenario_of_one_line_holds_when_it_is_small(name, nodes, seconds):
-    outcome = play(SCENARIOS[name], Run(nodes=nodes, seed=1, seconds=seconds, preset="default"))
-    assert outcome.holds, outcome
+    outcome = run_scenario(
+        SCENARIOS[name], ScenarioRun(nodes=nodes, seed=1, seconds=seconds, preset="default")
+    )
+    assert outcome.passed, outcome
 
 
 def test_the_same_seed_gives_the_same_run_and_another_seed_another_one():
     traces = []
     for seed in (5, 5, 6):
-        run = Run(nodes=6, seed=seed)
-        play(SCENARIOS["origins"], run)
+        run = ScenarioRun(nodes=6, seed=seed)
+        run_scenario(SCENARIOS["origins"], run)
         traces.append(run.cluster.journal.trace())
     assert traces[0] == traces[1] != traces[2]
 
@@ -68,23 +76,23 @@ def test_a_broken_rule_is_part_of_the_outcome():
     def broken(run):
         raise Violation("twice")
 
-    outcome = play(SimpleNamespace(run=broken), Run(nodes=2, seed=0))
+    outcome = run_scenario(SimpleNamespace(run=broken), ScenarioRun(nodes=2, seed=0))
     assert outcome.violation == "twice"
-    assert not outcome.holds
+    assert not outcome.passed
 
 
 @pytest.mark.parametrize(
     ("figure", "holds"),
     [
-        (Figure("a", 1.0), True),
-        (Figure("a", 1.0, bound=1.0), True),
-        (Figure("a", 1.1, bound=1.0), False),
-        (Figure("a", 0.9, bound=1.0, at_least=True), False),
-        (Figure("a", float("inf"), bound=30.0), False),
+        (Metric("a", 1.0), True),
+        (Metric("a", 1.0, bound=1.0), True),
+        (Metric("a", 1.1, bound=1.0), False),
+        (Metric("a", 0.9, bound=1.0, at_least=True), False),
+        (Metric("a", float("inf"), bound=30.0), False),
     ],
 )
 def test_a_bound_holds_or_is_missed(figure, holds):
-    assert Outcome([figure]).holds is holds
+    assert ScenarioResult([figure]).passed is holds
 
 
 def test_flooding_takes_the_quickest_ways_and_counts_the_links_of_those():
@@ -99,11 +107,11 @@ def test_flooding_takes_the_quickest_ways_and_counts_the_links_of_those():
 def test_a_converged_cluster_is_what_a_grown_one_becomes():
     """Both have the same members and links."""
     grown = Cluster(seed=7)
-    grown.ready(20)
+    grown.start_joined(20)
     grown.run(60.0)
     met = Cluster(seed=7)
-    met.converged(20)
-    assert met.agreed()
+    met.start_converged(20)
+    assert met.views_agree()
     for name, host in met.hosts.items():
         assert set(host.links) == set(grown.hosts[name].links), name
 
@@ -111,8 +119,8 @@ def test_a_converged_cluster_is_what_a_grown_one_becomes():
 def test_a_trace_tells_in_words_what_happens():
     lines = []
     cluster = Cluster(seed=8)
-    cluster.journal.tell = lines.append
-    cluster.converged(3)
+    cluster.journal.log = lines.append
+    cluster.start_converged(3)
     cluster.hosts["n000"].publish(b"x")
     cluster.run(1.0)
     cluster.crash("n002")

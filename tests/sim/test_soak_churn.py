@@ -47,7 +47,7 @@ def minute(cluster):
         cluster.hosts["n007"].publish()
         cluster.run(2.0)
         largest = max(largest, *(entries(cluster.hosts[name].core) for name in ("n000", "n003")))
-    assert cluster.agreed()
+    assert cluster.views_agree()
     return largest
 
 
@@ -55,7 +55,7 @@ def test_a_member_that_dies_each_minute_leaves_nothing_behind(monkeypatch):
     # Remembered for as long as there is room: let there be little.
     monkeypatch.setattr(grafting, "REPAIRED_MAX", 4)
     cluster = Cluster(seed=19)
-    cluster.ready(NODES)
+    cluster.start_joined(NODES)
     for _ in range(WARM_MIN):
         minute(cluster)
     one = max(minute(cluster) for _ in range(HALF_MIN))

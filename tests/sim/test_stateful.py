@@ -12,12 +12,12 @@ from plumtree_quic import PlumtreeConfig
 from plumtree_quic.config import SyncConfig
 from plumtree_quic.messages import MemberState
 from plumtree_quic.sim.cluster import Cluster
-from plumtree_quic.sim.faults import CALM, WIDE, Weather
+from plumtree_quic.sim.faults import LAN_CONDITIONS, WAN_CONDITIONS, NetworkConditions
 
 NODES_MAX = 7
 SEEDS = ("n000", "n001")
 CALM_S = 180.0
-LOSSY = Weather(loss=0.2, duplicate=0.1, replay=0.05, jitter_s=0.01)
+LOSSY = NetworkConditions(loss=0.2, duplicate=0.1, replay=0.05, jitter_s=0.01)
 # Histories longer than the cache are another promise; here all can be repaired.
 CONFIG = PlumtreeConfig.lan(
     message_cache_ttl=3_600.0,
@@ -66,26 +66,26 @@ class ClusterMachine(RuleBasedStateMachine):
     @rule(number=which)
     def leave(self, number):
         host = self.cluster.hosts[self.pick(number)]
-        if host.awake():
+        if host.is_running():
             host.leave()
             self.cluster.run(1.0)
 
     @rule(number=which, count=st.integers(1, 3))
     def publish(self, number, count):
         host = self.cluster.hosts[self.pick(number)]
-        if host.awake() and not host.core.leaving:
+        if host.is_running() and not host.core.leaving:
             host.publish(*[bytes(40)] * count)
 
     @rule(number=which, seconds=st.sampled_from([0.3, 2.0, 8.0]))
     def pause(self, number, seconds):
         host = self.cluster.hosts[self.pick(number)]
-        if host.awake():
+        if host.is_running():
             host.pause(seconds)
 
     @rule(number=which, seconds=st.sampled_from([0.6, 5.0, 20.0]))
     def suspend(self, number, seconds):
         host = self.cluster.hosts[self.pick(number)]
-        if host.awake():
+        if host.is_running():
             host.suspend(seconds)
 
     @rule(
@@ -97,7 +97,7 @@ class ClusterMachine(RuleBasedStateMachine):
     @rule(number=which, ahead_s=st.sampled_from([-29.0, 0.0, 29.0]))
     def set_clock(self, number, ahead_s):
         host = self.cluster.hosts[self.pick(number)]
-        if host.awake():
+        if host.is_running():
             host.set_clock(ahead_s)
 
     @rule(one=which, other=which, silent=st.booleans())
@@ -118,9 +118,9 @@ class ClusterMachine(RuleBasedStateMachine):
     def heal(self):
         self.cluster.network.heal()
 
-    @rule(weather=st.sampled_from([CALM, WIDE, LOSSY]))
+    @rule(weather=st.sampled_from([LAN_CONDITIONS, WAN_CONDITIONS, LOSSY]))
     def turn(self, weather):
-        self.cluster.network.weather = weather
+        self.cluster.network.conditions = weather
 
     @rule(seconds=st.sampled_from([0.05, 1.0, 10.0]))
     def wait(self, seconds):
@@ -141,13 +141,13 @@ class ClusterMachine(RuleBasedStateMachine):
         cluster = self.cluster
         if cluster is None:
             return
-        cluster.calm()
+        cluster.heal_network()
         # Whoever knows the seeds alone finds the others through them, if one of them lives.
         if not set(SEEDS) & set(self.living()):
             self.start(0)
-        cluster.run(CALM_S, lambda: cluster.agreed() and cluster.settled(), look_s=1.0)
+        cluster.run(CALM_S, lambda: cluster.views_agree() and cluster.all_delivered(), poll_s=1.0)
         views = {name: sorted(host.view()) for name, host in cluster.hosts.items()}
-        assert cluster.agreed(), views
+        assert cluster.views_agree(), views
         assert not cluster.journal.missing()
 
 

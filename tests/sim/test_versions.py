@@ -1,15 +1,15 @@
 """Half of a simulated cluster speaks a later wire version, as during an update."""
 
 from plumtree_quic.sim.cluster import Cluster
-from plumtree_quic.sim.faults import WIDE
-from plumtree_quic.sim.network import End
+from plumtree_quic.sim.faults import WAN_CONDITIONS
+from plumtree_quic.sim.network import LinkEnd
 from plumtree_quic.wire import bundles, signed
 from plumtree_quic.wire.values import pack
 from tests.rigs import newer
 
 
 def test_old_and_newer_nodes_are_one_cluster(monkeypatch):
-    made = End.__init__
+    made = LinkEnd.__init__
     records = []
 
     def is_newer(node_id):
@@ -28,19 +28,19 @@ def test_old_and_newer_nodes_are_one_cluster(monkeypatch):
             records.append(fields[0])
         return pack(longer)
 
-    monkeypatch.setattr(End, "__init__", begin)
+    monkeypatch.setattr(LinkEnd, "__init__", begin)
     monkeypatch.setattr(signed, "pack", pack_longer)
     monkeypatch.setattr(bundles, "pack", pack_longer)
-    cluster = Cluster(weather=WIDE, seed=11)
-    hosts = cluster.ready(20)
+    cluster = Cluster(conditions=WAN_CONDITIONS, seed=11)
+    hosts = cluster.start_joined(20)
     for host in hosts:
         host.publish()
-    assert cluster.run(20.0, cluster.settled)
+    assert cluster.run(20.0, cluster.all_delivered)
     cluster.crash("n003")
     cluster.run(5.0)
     cluster.start("n003", "n000")
-    assert cluster.run(30.0, cluster.agreed)
+    assert cluster.run(30.0, cluster.views_agree)
     assert cluster.report().lost == 0
     assert len(set(records)) == 10
     # What was signed with fields that the old ones do not know has passed through them.
-    assert not any(host.strikes or host.refusals for host in cluster.hosts.values())
+    assert not any(host.strikes or host.rejections for host in cluster.hosts.values())

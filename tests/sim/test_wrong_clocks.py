@@ -16,15 +16,15 @@ def ready(seed=1):
     # Longer than anybody sleeps: what is not kept is lost to whoever slept, by design.
     config = PlumtreeConfig.lan(message_cache_ttl=600.0, sync=SyncConfig(sync_interval=5.0))
     cluster = Cluster(config=config, seed=seed)
-    hosts = cluster.ready(OTHERS + 1)
+    hosts = cluster.start_joined(OTHERS + 1)
     return cluster, hosts
 
 
 def failed_by(cluster, host):
     return [
         fact
-        for _, life, fact in cluster.journal.facts
-        if life is host.life and isinstance(fact, MemberFailed)
+        for _, life, fact in cluster.journal.member_events
+        if life is host.run and isinstance(fact, MemberFailed)
     ]
 
 
@@ -40,9 +40,9 @@ def test_a_machine_that_slept_accuses_nobody_and_gets_what_it_missed(seconds):
     # Nothing has run, and its timers' clock has stood still.
     assert sleeper.core.swim.counters.slept_ms == round(1000 * seconds)
     assert sleeper.now() == pytest.approx(before)
-    cluster.run(60.0, lambda: cluster.agreed() and cluster.settled(), look_s=1.0)
-    assert cluster.agreed()
-    assert cluster.settled()
+    cluster.run(60.0, lambda: cluster.views_agree() and cluster.all_delivered(), poll_s=1.0)
+    assert cluster.views_agree()
+    assert cluster.all_delivered()
     assert failed_by(cluster, sleeper) == []
 
 
@@ -67,10 +67,10 @@ def test_a_wall_clock_that_is_set_harms_nobody_within_what_signatures_allow(ahea
         host.publish(b"signed under its own clock")
         cluster.run(1.0)
     cluster.run(30.0)
-    assert cluster.settled()
-    assert cluster.agreed()
+    assert cluster.all_delivered()
+    assert cluster.views_agree()
     assert not any(failed_by(cluster, host) for host in hosts)
-    assert not any(host.refusals for host in hosts)
+    assert not any(host.rejections for host in hosts)
 
 
 def test_a_wall_clock_beyond_that_is_refused_and_the_watch_says_so():
@@ -92,10 +92,10 @@ def test_a_slow_node_takes_its_time_and_loses_nothing():
         late.append(len(cluster.journal.missing()))
     # It falls behind while it is slow: four frames a second are not enough for it.
     assert max(late) >= 1
-    cluster.run(60.0, lambda: cluster.settled() and cluster.agreed(), look_s=1.0)
-    assert cluster.settled()
-    assert cluster.agreed()
-    assert len(cluster.journal.story_of(bundle).latencies) == OTHERS
+    cluster.run(60.0, lambda: cluster.all_delivered() and cluster.views_agree(), poll_s=1.0)
+    assert cluster.all_delivered()
+    assert cluster.views_agree()
+    assert len(cluster.journal.stats_of(bundle).latencies) == OTHERS
 
 
 # --- clocks that are days off ---------------------------------------------------------------------
@@ -108,17 +108,17 @@ def start_with_clock(cluster, name, ahead_s, *seeds):
 
     def set_clock(host):
         host.set_clock(ahead_s)
-        host._clocks.look()
-        host.driver.author.epoch = host.wall_ms()
+        host._clocks.check()
+        host.driver.signer.epoch = host.wall_ms()
 
     # Nodes reject each other's signatures meanwhile.
-    cluster.liars.update(sim_id(each) for each in (*cluster.hosts, name))
+    cluster.malicious.update(sim_id(each) for each in (*cluster.hosts, name))
     cluster.on_start = set_clock
     return cluster.start(name, *seeds)
 
 
 def check_joined(cluster, hosts):
-    assert cluster.run(5.0, cluster.agreed)
+    assert cluster.run(5.0, cluster.views_agree)
     cluster.run(2.0)
     for host in hosts:
         assert host.superseded is None
@@ -157,7 +157,7 @@ def test_two_nodes_that_have_met_under_one_wrong_clock_both_join():
 @pytest.mark.parametrize("ahead_s", [DAYS_S, -DAYS_S])
 def test_a_member_whose_clock_goes_wrong_for_a_while_keeps_its_epoch(ahead_s):
     cluster, hosts = ready()
-    cluster.liars.update(host.id for host in hosts)
+    cluster.malicious.update(host.id for host in hosts)
     epoch = hosts[3].epoch
     hosts[3].set_clock(ahead_s)
     cluster.run(60.0)
@@ -172,7 +172,9 @@ def test_a_large_message_in_progress_is_sent_again_under_the_new_epoch():
     cluster, hosts = ready()
     host = start_with_clock(cluster, "x", DAYS_S, "n000")
     publisher, got = host.driver.publisher, []
-    publisher._may_send_piece = lambda _now: publisher._large.at < 2 or cluster.agreed()
+    publisher._may_send_chunk = lambda _now: (
+        publisher._large.next_index < 2 or cluster.views_agree()
+    )
     done = publisher.accept_large("", bytes(4 * CHUNK_BYTES))[2]
     cluster.run(5.0)
     hosts[0].consumer = got.append

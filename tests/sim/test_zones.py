@@ -13,8 +13,8 @@ import pytest
 from plumtree_quic.config import PlumtreeConfig
 from plumtree_quic.messages import Lane
 from plumtree_quic.sim.cluster import Cluster
-from plumtree_quic.sim.faults import CALM
-from plumtree_quic.sim.scenarios.zones import cross_borders, zones_by_number
+from plumtree_quic.sim.faults import LAN_CONDITIONS
+from plumtree_quic.sim.scenarios.zones import measure_crossings, zones_by_number
 from tests.rigs import inside
 
 ZONES = 4
@@ -24,8 +24,10 @@ ZONES = 4
 def crossings(request):
     config = getattr(PlumtreeConfig, request.param)()
     # Zones are further apart than their members.
-    weather = attrs.evolve(CALM, border_s=0.02)
-    return cross_borders(ZONES * 8, ZONES, broadcasts=40, origins=4, config=config, weather=weather)
+    weather = attrs.evolve(LAN_CONDITIONS, inter_zone_s=0.02)
+    return measure_crossings(
+        ZONES * 8, ZONES, broadcasts=40, origins=4, config=config, conditions=weather
+    )
 
 
 @pytest.mark.slow
@@ -49,7 +51,7 @@ def test_a_zone_that_loses_all_bridges_has_everything_within_10_s(crossings):
 
 def test_in_a_full_mesh_of_three_zones_two_copies_cross():
     cluster = Cluster(seed=1, zone_of=zones_by_number(3))
-    cluster.converged(12)
+    cluster.start_converged(12)
     for name in ("n000", "n001", "n005"):
         since = cluster.journal.published()
         for _ in range(3):
@@ -71,11 +73,11 @@ def test_announcements_across_borders_cost_less_than_the_payload(preset):
     zones = ["eu"] * 4 + ["us"] * 3 + ["ap"] * 3
     cluster = Cluster(
         config=getattr(PlumtreeConfig, preset)(),
-        weather=attrs.evolve(CALM, border_s=0.03),
+        conditions=attrs.evolve(LAN_CONDITIONS, inter_zone_s=0.03),
         seed=5,
         zone_of=lambda name: zones[int(name[1:])],
     )
-    hosts = cluster.converged(len(zones))
+    hosts = cluster.start_converged(len(zones))
     publishers = [hosts[0], hosts[4], hosts[7]]
     for host in publishers:
         host.publish()
@@ -109,7 +111,7 @@ def test_announcements_across_borders_cost_less_than_the_payload(preset):
 @pytest.mark.parametrize("size", [1, 3])
 def test_many_small_zones_get_everything_and_their_trees_settle(size):
     cluster = Cluster(seed=2, zone_of=lambda name: f"z{int(name[1:]) // size}")
-    cluster.converged(30)
+    cluster.start_converged(30)
     origin = cluster.hosts["n007"]
     for _ in range(5):
         origin.publish()
@@ -123,18 +125,18 @@ def test_many_small_zones_get_everything_and_their_trees_settle(size):
 def test_a_node_that_comes_back_in_another_zone_is_linked_there():
     zone_of = {f"n{number:03}": f"z{number % 2}" for number in range(24)}
     cluster = Cluster(seed=3, zone_of=lambda name: zone_of[name])
-    cluster.converged(24)
+    cluster.start_converged(24)
     zone_of["n000"] = "z1"
     moved = cluster.start("n000", "n001", "n002")
     cluster.run(5.0)
-    assert cluster.agreed()
+    assert cluster.views_agree()
     near = [peer for peer in moved.links if cluster.network.zones[peer] == "z1"]
     # Two rings of its zone, and what the others bring.
     assert len(near) >= 4
     for host in cluster.hosts.values():
         assert {record.zone for record, _ in host.core.table.members()} == {"z0", "z1"}
         own = sum(zone == zone_of[host.name] for zone in zone_of.values())
-        assert inside.overlay(host.core).rings.zone_members() == own
+        assert inside.overlay(host.core).rings.zone_size() == own
     since = cluster.journal.published()
     moved.publish()
     cluster.run(5.0)
@@ -142,8 +144,8 @@ def test_a_node_that_comes_back_in_another_zone_is_linked_there():
 
 
 def test_the_way_between_zones_is_longer():
-    weather = attrs.evolve(CALM, border_s=0.5)
-    cluster = Cluster(seed=4, weather=weather, zone_of=zones_by_number(2))
+    weather = attrs.evolve(LAN_CONDITIONS, inter_zone_s=0.5)
+    cluster = Cluster(seed=4, conditions=weather, zone_of=zones_by_number(2))
     ids = [cluster.start(f"n00{number}").id for number in range(3)]
-    assert cluster.network.way(ids[0], ids[2])[0] < 0.1
-    assert cluster.network.way(ids[0], ids[1])[0] > 0.5
+    assert cluster.network.latencies(ids[0], ids[2])[0] < 0.1
+    assert cluster.network.latencies(ids[0], ids[1])[0] > 0.5

@@ -12,7 +12,7 @@ from plumtree_quic.intervals import Intervals
 from plumtree_quic.store import memory
 from plumtree_quic.store import sqlite_writer as book
 from plumtree_quic.store.contract import READERS_MAX, ReaderState
-from plumtree_quic.store.memory import ENTRY_BYTES, MemoryStore
+from plumtree_quic.store.memory import ENTRY_OVERHEAD_BYTES, MemoryStore
 from plumtree_quic.store.sqlite import SqliteStore
 from plumtree_quic.wire import parse_bundle
 from tests.rigs.broadcast import key, node
@@ -117,7 +117,7 @@ def test_above_messages_max_the_oldest_arrivals_go_and_that_is_told(lives):
 
 
 def test_above_bytes_max_the_oldest_go(lives):
-    one = len(signed(1).raw) + ENTRY_BYTES
+    one = len(signed(1).raw) + ENTRY_OVERHEAD_BYTES
     store = lives.open(bytes_max=2 * one)
     for first in (1, 2, 3):
         store.put(signed(first))
@@ -338,7 +338,7 @@ KEYS = [b"", b"a" * 16, b"b" * 16]
 class Pair:
     """Two stores that are told the same, and are to know the same."""
 
-    LIMITS = {"retention_s": 25.0, "messages_max": 10, "bytes_max": 7 * ENTRY_BYTES}
+    LIMITS = {"retention_s": 25.0, "messages_max": 10, "bytes_max": 7 * ENTRY_OVERHEAD_BYTES}
 
     def __init__(self, directory):
         self.lives = [Lives("memory", directory), Lives("sqlite", directory)]

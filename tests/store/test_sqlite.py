@@ -360,11 +360,13 @@ def test_sizes_are_right_with_the_commit_that_lets_a_damaged_row_go(tmp_path):
             store.put(signed(first))
     edit(path, "UPDATE bundles SET epoch = 'x' WHERE at = 2")
     with closing(database.connect_writer(path, "full", sqlite3.connect)) as db:
-        made = book.Book(db, path, book.Limits(1_000.0, 10, 1 << 20))
+        made = book.SqliteWriter(db, path, book.Limits(1_000.0, 10, 1 << 20))
         # In one transaction with others, as the writer takes what has come together.
-        outcome = made.apply([lambda book: book.drop(2), lambda book: book.see(O1, 4, 4)], 1)
+        outcome = made.apply(
+            [lambda book: book.drop_corrupt(2), lambda book: book.mark_seen(O1, 4, 4)], 1
+        )
         assert (outcome.corrupt, outcome.sizes.bundles, outcome.sizes.messages) == (1, 2, 2)
-        assert made.apply([lambda book: book.see(O1, 5, 5)], 2).sizes == outcome.sizes
+        assert made.apply([lambda book: book.mark_seen(O1, 5, 5)], 2).sizes == outcome.sizes
 
 
 def test_what_the_decoder_refuses_is_a_damaged_row(tmp_path):
@@ -395,7 +397,7 @@ class Failing:
         self.times = None
         self.failed = threading.Semaphore(0)
         monkeypatch.setattr(Faulty, "hook", staticmethod(self))
-        monkeypatch.setattr(sqlite, "RETRY_S", 0.01)
+        monkeypatch.setattr(sqlite, "RETRY_INTERVAL_S", 0.01)
 
     def __call__(self, when, statement):
         if self.on and when == self.when and self.part in statement:
@@ -485,7 +487,7 @@ def test_a_disk_that_is_really_full_is_waited_for(tmp_path, monkeypatch):
             refused.release()
 
     monkeypatch.setattr(Faulty, "hook", staticmethod(hook))
-    monkeypatch.setattr(sqlite, "RETRY_S", 0.01)
+    monkeypatch.setattr(sqlite, "RETRY_INTERVAL_S", 0.01)
     with opened(sqlite_store(tmp_path, connect=connect)) as store:
         store.put(signed(1))
         store.settle()
@@ -503,7 +505,7 @@ def test_a_disk_that_is_really_full_is_waited_for(tmp_path, monkeypatch):
 
 
 def test_a_file_that_was_taken_away_is_missed_and_written_when_it_is_back(tmp_path, monkeypatch):
-    monkeypatch.setattr(sqlite, "RETRY_S", 0.01)
+    monkeypatch.setattr(sqlite, "RETRY_INTERVAL_S", 0.01)
     path, aside = tmp_path / "store.db", tmp_path / "aside"
     with opened(sqlite_store(tmp_path)) as store:
         store.put(signed(1))
@@ -560,8 +562,8 @@ def test_a_commit_that_was_made_and_yet_failed_is_not_made_twice(tmp_path, monke
 
 
 def test_a_file_that_another_program_has_locked_is_waited_for(tmp_path, monkeypatch):
-    monkeypatch.setattr(sqlite, "RETRY_S", 0.01)
-    monkeypatch.setattr(database, "BUSY_S", 0.01)
+    monkeypatch.setattr(sqlite, "RETRY_INTERVAL_S", 0.01)
+    monkeypatch.setattr(database, "BUSY_TIMEOUT_S", 0.01)
     with opened(sqlite_store(tmp_path)) as store:
         with closing(sqlite3.connect(tmp_path / "store.db", isolation_level=None)) as other:
             other.execute("BEGIN IMMEDIATE")
@@ -604,7 +606,7 @@ def test_close_writes_what_waits(tmp_path):
 
 
 def test_close_gives_up_in_the_end_and_says_how_much_is_lost(tmp_path, monkeypatch, caplog):
-    monkeypatch.setattr(sqlite, "CLOSE_S", 0.05)
+    monkeypatch.setattr(sqlite, "CLOSE_TIMEOUT_S", 0.05)
     disk = Failing(monkeypatch)
     store = Driven(faulty_store(tmp_path))
     store.put(signed(1))
@@ -626,7 +628,7 @@ def test_close_gives_up_in_the_end_and_says_how_much_is_lost(tmp_path, monkeypat
 
 def test_close_tries_once_more_and_at_once(tmp_path, monkeypatch):
     disk = Failing(monkeypatch)
-    monkeypatch.setattr(sqlite, "RETRY_S", WAIT_S)
+    monkeypatch.setattr(sqlite, "RETRY_INTERVAL_S", WAIT_S)
     store = Driven(faulty_store(tmp_path))
     disk.on = True
     store.put(signed(1))

@@ -166,7 +166,7 @@ def test_implausible_credentials_are_not_trusted(monkeypatch, answer, why):
     answers = {1: answer, 2: struct.pack("i", os.getpid())}
     monkeypatch.setattr(system, "_IS_MACOS", True)
     monkeypatch.setattr(socket.socket, "getsockopt", lambda _, level, option, size: answers[option])
-    assert why in peercred.why_untrusted()
+    assert why in peercred.untrusted_reason()
 
 
 def test_only_one_module_depends_on_the_operating_system():

@@ -102,7 +102,7 @@ async def test_fake_nodes_check_as_real_ones_do():
 
 
 async def test_a_subscriber_that_never_returns_is_named(monkeypatch):
-    monkeypatch.setattr(fakes, "SETTLED_WITHIN_S", 0.05)
+    monkeypatch.setattr(fakes, "DELIVERY_TIMEOUT_S", 0.05)
     a, b = fake_nodes()
 
     async def stuck(message):

@@ -122,12 +122,12 @@ def test_writing_the_known_peers_takes_no_virtual_time(tmp_path):
 
 
 def test_a_function_in_a_thread_may_take_longer_than_the_loop_is_patient(monkeypatch):
-    monkeypatch.setattr("plumtree_quic.testing.threads.PATIENCE_S", 0.01)
+    monkeypatch.setattr("plumtree_quic.testing.threads.SLOW_AFTER_S", 0.01)
     assert run_in_virtual_time(asyncio.to_thread(lambda: threading.Event().wait(0.1) or "done"))
 
 
 def test_the_loop_goes_on_while_a_thread_waits_for_it_in_its_own_way(monkeypatch):
-    monkeypatch.setattr("plumtree_quic.testing.threads.PATIENCE_S", 0.01)
+    monkeypatch.setattr("plumtree_quic.testing.threads.SLOW_AFTER_S", 0.01)
 
     async def scenario():
         begun, go_on = threading.Event(), threading.Event()
@@ -207,7 +207,7 @@ def test_a_test_that_waits_for_ever_ends_with_the_place_where_it_waits(scenario,
 
 
 def test_a_test_that_polls_for_ever_ends(monkeypatch):
-    monkeypatch.setattr("plumtree_quic.testing.virtual_time.TURNS_MAX", 1_000)
+    monkeypatch.setattr("plumtree_quic.testing.virtual_time.BUSY_ITERATIONS_MAX", 1_000)
 
     async def poll():
         while True:
@@ -228,7 +228,7 @@ def test_time_goes_on_for_a_test_that_polls():
 
 @pytest.mark.parametrize("is_subscriber", [False, True])
 def test_a_thread_that_never_returns_is_named(monkeypatch, is_subscriber):
-    monkeypatch.setattr("plumtree_quic.testing.threads.THREAD_S", 0.05)
+    monkeypatch.setattr("plumtree_quic.testing.threads.STUCK_AFTER_S", 0.05)
     end = threading.Event()
 
     def stuck(message=None):

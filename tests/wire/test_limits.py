@@ -9,7 +9,7 @@ from plumtree_quic.ids import NodeId
 from plumtree_quic.messages import (
     Announcement,
     Certificates,
-    CertificatesWanted,
+    CertificatesRequest,
     Credit,
     IHave,
     Lane,
@@ -306,12 +306,12 @@ def test_a_chain_of_certificates_has_one_to_four_of_them():
             wire.decode(Lane.CONTROL, wire.encode(Certificates((chain,))))
 
 
-@pytest.mark.parametrize("count", [0, wire.CERTIFICATES_WANTED_MAX + 1])
+@pytest.mark.parametrize("count", [0, wire.CERTIFICATES_PER_REQUEST_MAX + 1])
 def test_wanted_certificates_are_1_to_64_key_ids(count):
     with pytest.raises(WireError, match="key ids"):
-        wire.decode(Lane.CONTROL, wire.encode(CertificatesWanted((bytes(16),) * count)))
+        wire.decode(Lane.CONTROL, wire.encode(CertificatesRequest((bytes(16),) * count)))
     with pytest.raises(WireError, match="key ids"):
-        wire.decode(Lane.CONTROL, wire.encode(CertificatesWanted((bytes(15),))))
+        wire.decode(Lane.CONTROL, wire.encode(CertificatesRequest((bytes(15),))))
 
 
 @pytest.mark.parametrize("thing", [RECORD, ALIVE, BUNDLE], ids=lambda each: type(each).__name__)
@@ -323,17 +323,20 @@ def test_what_is_signed_is_what_the_signer_was_given(thing):
 
 
 def test_the_gate_asks_and_answers_within_the_wires_limits():
-    assert gate.WANTED_MAX == wire.CERTIFICATES_WANTED_MAX
+    assert gate.REQUESTED_MAX == wire.CERTIFICATES_PER_REQUEST_MAX
     assert gate.CERTIFICATES_BYTES_MAX == wire.CERTIFICATES_FRAME_BYTES_MAX
 
 
 def test_what_a_node_writes_in_one_frame_is_within_what_the_lane_takes():
     """A frame above its lane's limit costs the link: a page of facts once was."""
-    control, sync = framing.FRAME_BYTES_MAX_OF[Lane.CONTROL], framing.FRAME_BYTES_MAX_OF[Lane.SYNC]
-    assert control > news.FACTS_BYTES_MAX + wire.FACT_BYTES_MAX
+    control, sync = (
+        framing.FRAME_BYTES_MAX_BY_LANE[Lane.CONTROL],
+        framing.FRAME_BYTES_MAX_BY_LANE[Lane.SYNC],
+    )
+    assert control > news.BATCH_BYTES_MAX + wire.UPDATE_BYTES_MAX
     assert control > wire.CERTIFICATES_FRAME_BYTES_MAX
     assert 2 * wire.RECORD_BYTES_MAX < wire.HELLO_BYTES_MAX < control
     assert comparing.RECORDS_BYTES_MAX < wire.RECORDS_FRAME_BYTES_MAX < sync
-    assert sync > anti_entropy.PAGE_OF_ROWS_BYTES
+    assert sync > anti_entropy.DIGEST_PAGE_BYTES
     row_bytes = 16 + 9 + 9 + 3
-    assert comparing.ROWS_PER_FRAME_MAX * row_bytes + 300 < sync
+    assert comparing.ENTRIES_PER_FRAME_MAX * row_bytes + 300 < sync

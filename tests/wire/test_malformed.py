@@ -23,7 +23,7 @@ from plumtree_quic.messages import (
     Lane,
     MemberState,
     Prune,
-    Refusal,
+    RejectReason,
     Repair,
 )
 from tests.rigs.fuzz import fuzz
@@ -117,7 +117,7 @@ def test_the_hand_made_parts_of_these_tests_are_valid():
         decode(kind, fields)
     for kind, item in LISTS.items():
         decode(kind, (item,))
-    assert decode(0x04, (signed_blob(FACT_FIELDS),)).facts[0].signer == KEY_B
+    assert decode(0x04, (signed_blob(FACT_FIELDS),)).updates[0].signer == KEY_B
 
 
 # --- random and cut-off frames --------------------------------------------------------------------
@@ -669,7 +669,7 @@ def test_a_piece_of_a_call_has_1_to_32768_bytes():
 
 
 def test_a_refusal_that_a_newer_version_has_added_still_says_that_nothing_started():
-    assert wire.read_refusal(b"\x63") is wire.read_refusal(b"") is Refusal.LEAVING
+    assert wire.read_refusal(b"\x63") is wire.read_refusal(b"") is RejectReason.LEAVING
 
 
 def test_kinds_lanes_and_flags_that_do_not_exist_are_refused():
@@ -720,9 +720,9 @@ def test_a_chunk_index_is_below_the_chunk_count():
 
 
 def test_a_piece_holds_one_payload_of_one_topic_and_of_the_length_that_its_header_implies():
-    assert wire.open_piece(wire.parse_bundle(piece(0, 3, 6))) == b"hi"
-    assert wire.open_piece(wire.parse_bundle(piece(2, 3, 6))) == b"hi"
-    assert wire.open_piece(wire.parse_bundle(piece(2, 3, 5, body=b"\x00\x01h"))) == b"h"
+    assert wire.open_chunk(wire.parse_bundle(piece(0, 3, 6))) == b"hi"
+    assert wire.open_chunk(wire.parse_bundle(piece(2, 3, 6))) == b"hi"
+    assert wire.open_chunk(wire.parse_bundle(piece(2, 3, 5, body=b"\x00\x01h"))) == b"h"
     for raw in (
         piece(0, 3, 6, count_=2),
         piece(0, 3, 6, topics=("a", "b")),
@@ -743,7 +743,7 @@ def test_a_piece_holds_one_payload_of_one_topic_and_of_the_length_that_its_heade
 def test_a_piece_whose_body_is_not_what_its_header_says_is_refused_when_it_is_opened(body):
     parsed = wire.parse_bundle(piece(0, 3, 6, body=body))
     with pytest.raises(WireError):
-        wire.open_piece(parsed)
+        wire.open_chunk(parsed)
     with pytest.raises(WireError):
         wire.open_bundle(parsed)
 

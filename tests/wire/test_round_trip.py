@@ -17,39 +17,39 @@ from plumtree_quic.messages import (
     Behind,
     BucketHashes,
     Certificates,
-    CertificatesWanted,
+    CertificatesRequest,
     Chunk,
     Compression,
-    Coverage,
-    CoverageWanted,
+    CoverageQuery,
+    CoverageReply,
     Credit,
     Digest,
+    DigestEntry,
     DigestHashes,
-    DigestRow,
     Direct,
     DirectKind,
-    Facts,
     Goodbye,
     Gossip,
     Graft,
     GraftEntry,
     GraftRefused,
+    GraftRefusedReason,
     Hello,
     IHave,
     Lane,
+    LinkWanted,
+    MemberEntries,
+    MemberEntry,
     MemberState,
     Piece,
     Ping,
     Prune,
     Records,
-    RecordsWanted,
-    RefusedReason,
+    RecordsRequest,
     Repair,
-    Row,
-    Rows,
     SignatureAlgorithm,
+    StateUpdates,
     Undialable,
-    Wanted,
     chunk_span,
 )
 from tests.rigs.wire_examples import ALIVE, BARE_RECORD, EPOCH, KEY_A, KEY_B, RECORD, frames, read
@@ -100,7 +100,7 @@ records = st.builds(
     chain=st.lists(st.binary(min_size=1, max_size=600), max_size=4).map(tuple),
 )
 facts = st.builds(
-    lambda signature, **fields: wire.build_fact(**fields, **signature),
+    lambda signature, **fields: wire.build_update(**fields, **signature),
     signature=signatures,
     subject=keys,
     epoch=epochs,
@@ -156,12 +156,12 @@ announcements = st.builds(
     hops,
 )
 digest_rows = st.builds(
-    DigestRow, st.sampled_from([bytes([n]) * 16 for n in range(6)]), st.integers(1, 3),
+    DigestEntry, st.sampled_from([bytes([n]) * 16 for n in range(6)]), st.integers(1, 3),
     range_lists(),
 )  # fmt: skip
-member_rows = st.builds(Row, keys, epochs, incarnations, st.sampled_from(MemberState))
+member_rows = st.builds(MemberEntry, keys, epochs, incarnations, st.sampled_from(MemberState))
 calls = st.builds(
-    wire.Call,
+    wire.CallPayload,
     st.from_regex(r"[A-Za-z0-9._-]{1,63}", fullmatch=True),
     st.integers(1, 3_600_000).map(lambda ms: ms / 1000),
     st.binary(max_size=wire.HEADERS_BYTES_MAX),
@@ -193,15 +193,15 @@ MESSAGES = {
     Credit: st.dictionaries(st.sampled_from(Lane), st.integers(0, wire.SEQ_MAX)).map(
         lambda consumed: Credit(tuple(consumed.items()))
     ),
-    Wanted: st.builds(Wanted, st.booleans()),
-    Facts: st.builds(Facts, few_facts),
+    LinkWanted: st.builds(LinkWanted, st.booleans()),
+    StateUpdates: st.builds(StateUpdates, few_facts),
     Goodbye: st.builds(Goodbye, st.integers(0, 0xFFFF), texts(128)),
     Graft: st.lists(
         st.builds(GraftEntry, keys, epochs, range_lists(4), st.booleans()), min_size=1, max_size=8
     ).map(lambda entries: Graft(tuple(entries))),
     Prune: st.lists(keys, min_size=1, max_size=20).map(lambda each: Prune(tuple(each))),
     GraftRefused: st.builds(
-        GraftRefused, keys, epochs, range_lists(), st.sampled_from(RefusedReason)
+        GraftRefused, keys, epochs, range_lists(), st.sampled_from(GraftRefusedReason)
     ),
     IHave: st.lists(announcements, max_size=10).map(lambda each: IHave(tuple(each))),
     Gossip: st.builds(Gossip, hops, bundles),
@@ -222,8 +222,8 @@ MESSAGES = {
         st.booleans(),
         times,
     ),
-    CoverageWanted: st.builds(
-        lambda key, epoch, seq, number, wide, ms, more, since: CoverageWanted(
+    CoverageQuery: st.builds(
+        lambda key, epoch, seq, number, wide, ms, more, since: CoverageQuery(
             key, epoch, seq, number, wide, ms / 1000, min(seq + more, wire.SEQ_MAX), min(since, seq)
         ),
         keys,
@@ -244,8 +244,8 @@ MESSAGES = {
         st.lists(st.binary(min_size=8, max_size=8), min_size=1, max_size=9).map(b"".join),
     ),
     Undialable: st.builds(Undialable, texts(40)),
-    Coverage: st.builds(
-        Coverage,
+    CoverageReply: st.builds(
+        CoverageReply,
         keys,
         epochs,
         seqs,
@@ -254,20 +254,20 @@ MESSAGES = {
         st.booleans(),
     ),
     BucketHashes: st.binary(min_size=2_048, max_size=2_048).map(BucketHashes),
-    Rows: st.builds(
-        Rows,
+    MemberEntries: st.builds(
+        MemberEntries,
         st.lists(st.integers(0, 255), max_size=256).map(tuple),
         st.lists(member_rows, max_size=10).map(tuple),
         st.booleans(),
     ),
-    CertificatesWanted: st.lists(
-        st.binary(min_size=16, max_size=16), min_size=1, max_size=wire.CERTIFICATES_WANTED_MAX
-    ).map(lambda each: CertificatesWanted(tuple(each))),
+    CertificatesRequest: st.lists(
+        st.binary(min_size=16, max_size=16), min_size=1, max_size=wire.CERTIFICATES_PER_REQUEST_MAX
+    ).map(lambda each: CertificatesRequest(tuple(each))),
     Certificates: st.lists(
         st.lists(st.binary(min_size=1, max_size=60), min_size=1, max_size=4).map(tuple), max_size=8
     ).map(lambda each: Certificates(tuple(each))),
-    RecordsWanted: st.lists(keys, min_size=1, max_size=20).map(
-        lambda each: RecordsWanted(tuple(each))
+    RecordsRequest: st.lists(keys, min_size=1, max_size=20).map(
+        lambda each: RecordsRequest(tuple(each))
     ),
     Records: st.builds(
         Records,
@@ -357,7 +357,7 @@ def test_an_origin_is_named_in_full_once_and_by_a_small_number_afterwards():
 
 def test_the_lanes_have_tables_of_their_own():
     ihave, digest = frames(
-        (IHave((Announcement(KEY_A, EPOCH, 9, 9, 1),)), Digest((DigestRow(KEY_A, EPOCH, ()),)))
+        (IHave((Announcement(KEY_A, EPOCH, 9, 9, 1),)), Digest((DigestEntry(KEY_A, EPOCH, ()),)))
     )
     assert KEY_A in ihave
     assert KEY_A in digest
@@ -514,9 +514,9 @@ def test_a_hop_count_stops_at_255_instead_of_failing():
 def test_the_same_record_and_fact_are_parsed_once_whoever_brings_them():
     again = bytes(bytearray(RECORD.raw))
     assert wire.parse_record(again) is wire.parse_record(RECORD.raw)
-    first = wire.decode(Lane.CONTROL, wire.encode(Facts((ALIVE,))))
-    other = wire.decode(Lane.CONTROL, wire.encode(Facts((ALIVE, ALIVE))))
-    assert other.facts[0] is other.facts[1] is first.facts[0]
+    first = wire.decode(Lane.CONTROL, wire.encode(StateUpdates((ALIVE,))))
+    other = wire.decode(Lane.CONTROL, wire.encode(StateUpdates((ALIVE, ALIVE))))
+    assert other.updates[0] is other.updates[1] is first.updates[0]
     # A byte apart is another thing; and what was refused once is refused again.
     assert wire.parse_record(BARE_RECORD.raw) is not wire.parse_record(RECORD.raw)
     for _ in range(2):

@@ -21,7 +21,7 @@ import click
 from rich.console import Console
 from rich.table import Table
 
-from plumtree_quic.cli.bench.worker import STAMP_BYTES, value_of
+from plumtree_quic.cli.bench.worker import TIMESTAMP_BYTES, latency_of
 from plumtree_quic.cli.flags import with_options
 from plumtree_quic.errors import ConfigError, PlumtreeError
 from plumtree_quic.ids import NodeId
@@ -29,14 +29,14 @@ from plumtree_quic.security.certs import DevCa
 
 # The largest cluster that forms a full mesh when PlumtreeConfig.max_peers is None.
 FULL_MESH_MEMBERS_MAX = 16
-WARM_SHARE = 0.05
+WARMUP_FRACTION = 0.05
 START_TIMEOUT_S = 60.0
 # Give up after this long without a delivery.
 STALL_TIMEOUT_S = 60.0
 # Identifies the report line in the output of `cluster-member`.
-REPORT_START = '{"event": "member"'
+REPORT_PREFIX = '{"event": "member"'
 # Lines of stderr to keep per process; enough for a traceback.
-COMPLAINTS_KEPT = 200
+STDERR_LINES_MAX = 200
 
 _Command = TypeVar("_Command", bound=Callable[..., Any])
 
@@ -53,12 +53,12 @@ class WorkerProcess:
         self.copies = 0
         self.killed = False
         self.events: list[dict[str, Any]] = []
-        self.complaints: deque[str] = deque(maxlen=COMPLAINTS_KEPT)
+        self.stderr_lines: deque[str] = deque(maxlen=STDERR_LINES_MAX)
         self._changed = asyncio.Event()
-        self._reading = asyncio.create_task(self._read())
-        self._hearing = asyncio.create_task(self._hear())
+        self._stdout_task = asyncio.create_task(self._read_events())
+        self._stderr_task = asyncio.create_task(self._read_stderr())
 
-    async def _read(self) -> None:
+    async def _read_events(self) -> None:
         assert self.process.stdout is not None
         async for line in self.process.stdout:
             event = json.loads(line)
@@ -69,13 +69,13 @@ class WorkerProcess:
             self._changed.set()
         self._changed.set()
 
-    async def _hear(self) -> None:
+    async def _read_stderr(self) -> None:
         """Read stderr continuously, because a full pipe would block the process."""
         assert self.process.stderr is not None
         async for line in self.process.stderr:
-            self.complaints.append(line.decode(errors="replace").rstrip())
+            self.stderr_lines.append(line.decode(errors="replace").rstrip())
 
-    def tell(self, op: str, **fields: Any) -> None:
+    def send(self, op: str, **fields: Any) -> None:
         """Send a command. The result arrives as an event."""
         assert self.process.stdin is not None
         with contextlib.suppress(ConnectionError):
@@ -85,7 +85,7 @@ class WorkerProcess:
         """Return the latest event of any of the given kinds."""
         return next((event for event in reversed(self.events) if event["event"] in kinds), None)
 
-    def forget(self, *kinds: str) -> None:
+    def clear_events(self, *kinds: str) -> None:
         """Discard past events of the given kinds, so that `wait` sees only new ones."""
         self.events = [event for event in self.events if event["event"] not in kinds]
 
@@ -94,8 +94,10 @@ class WorkerProcess:
         try:
             async with asyncio.timeout(timeout_s):
                 while (event := self.latest(*kinds)) is None:
-                    if self._reading.done():
-                        raise PlumtreeError(f"node process {self.name} exited: {await self.why()}")
+                    if self._stdout_task.done():
+                        raise PlumtreeError(
+                            f"node process {self.name} exited: {await self.exit_reason()}"
+                        )
                     self._changed.clear()
                     await self._changed.wait()
         except TimeoutError:
@@ -104,13 +106,13 @@ class WorkerProcess:
             )
         return event
 
-    async def why(self) -> str:
+    async def exit_reason(self) -> str:
         """Return the last stderr line of an exited process, or else its exit code."""
         with contextlib.suppress(TimeoutError):
             async with asyncio.timeout(2.0):
-                await asyncio.shield(self._hearing)
+                await asyncio.shield(self._stderr_task)
                 await self.process.wait()
-                lines = [line for line in self.complaints if line]
+                lines = [line for line in self.stderr_lines if line]
                 return lines[-1] if lines else f"exit code {self.process.returncode}"
         return "unknown reason"
 
@@ -124,20 +126,20 @@ class WorkerProcess:
     async def close(self) -> None:
         """Stop the process gracefully, and kill it if that times out."""
         if self.process.returncode is None:
-            self.tell("stop")
+            self.send("stop")
             try:
                 async with asyncio.timeout(12.0):
                     await self.process.wait()
             except TimeoutError:
                 self.process.kill()
                 await self.process.wait()
-        for task in (self._reading, self._hearing):
+        for task in (self._stdout_task, self._stderr_task):
             task.cancel()
             with contextlib.suppress(asyncio.CancelledError):
                 await task
 
 
-class Swarm:
+class LocalCluster:
     """The worker processes of one benchmark, and their certificates."""
 
     def __init__(self, directory: Path, preset: str = "lan") -> None:
@@ -193,15 +195,15 @@ class Swarm:
         self.workers.sort(key=lambda worker: int(worker.name[1:]))
         seeds = [worker.address for worker in self.workers[:3]]
         for worker in self.workers:
-            worker.tell("join", seeds=seeds)
+            worker.send("join", seeds=seeds)
         await self.converge(nodes)
 
     async def converge(self, nodes: int) -> None:
         """Wait until every live worker knows `nodes` members and has its links."""
         links = nodes - 1 if nodes <= FULL_MESH_MEMBERS_MAX else min(nodes - 1, 8)
         for worker in self.live():
-            worker.forget("converged")
-            worker.tell("converge", members=nodes - 1, links=links)
+            worker.clear_events("converged")
+            worker.send("converge", members=nodes - 1, links=links)
         await asyncio.gather(*(worker.wait("converged") for worker in self.live()))
 
     def live(self) -> list[WorkerProcess]:
@@ -214,7 +216,7 @@ class Swarm:
 
 
 @contextlib.asynccontextmanager
-async def swarm(preset: str = "lan") -> AsyncIterator[Swarm]:
+async def local_cluster(preset: str = "lan") -> AsyncIterator[LocalCluster]:
     """Create a `LocalCluster` in a temporary directory and stop its workers on exit.
 
     SIGTERM is handled like Ctrl-C, so that no processes or private keys are left behind.
@@ -233,7 +235,7 @@ async def swarm(preset: str = "lan") -> AsyncIterator[Swarm]:
     with contextlib.suppress(NotImplementedError, RuntimeError, ValueError):
         loop.add_signal_handler(signal.SIGTERM, terminate)
     with tempfile.TemporaryDirectory(prefix="plumtree-cluster-") as directory:
-        cluster = Swarm(Path(directory), preset)
+        cluster = LocalCluster(Path(directory), preset)
         try:
             yield cluster
         except asyncio.CancelledError:
@@ -247,7 +249,7 @@ async def swarm(preset: str = "lan") -> AsyncIterator[Swarm]:
 
 
 @attrs.frozen(kw_only=True)
-class Run:
+class Workload:
     """Benchmark parameters. `rate` is the total messages per second, or None for unlimited."""
 
     messages: int
@@ -262,8 +264,8 @@ Progress = Callable[[int, int, float], None]
 
 
 async def measure(
-    cluster: Swarm,
-    workload: Run,
+    cluster: LocalCluster,
+    workload: Workload,
     progress: Progress,
     bases: dict[str, int] | None = None,
 ) -> dict[str, Any]:
@@ -277,37 +279,37 @@ async def measure(
     publishers = workers[: workload.publishers]
     victims = workers[len(workers) - workload.kill :] if workload.kill else []
     survivors = [worker for worker in workers if worker not in victims]
-    counts, warmup = shares(workload, [worker.node_id for worker in publishers])
+    counts, warmup = split_messages(workload, [worker.node_id for worker in publishers])
     for worker in workers:
         worker.delivered = worker.copies = 0
-        worker.forget("done", "report", "expecting", "published", "suspected", "failed")
-        worker.tell("expect", expected=counts, base=bases or {}, warm=warmup)
+        worker.clear_events("done", "report", "expecting", "published", "suspected", "failed")
+        worker.send("expect", expected=counts, base=bases or {}, warm=warmup)
     await asyncio.gather(*(worker.wait("expecting") for worker in workers))
     expected = workload.messages * (len(survivors) - 1)
     started_at = time.monotonic()
     for worker in publishers:
         rate = workload.rate / workload.publishers if workload.rate else None
-        worker.tell("publish", count=counts[worker.node_id], size=workload.size, rate=rate)
+        worker.send("publish", count=counts[worker.node_id], size=workload.size, rate=rate)
     if victims:
-        await _until_share(survivors, expected, 0.3)
+        await _wait_for_fraction(survivors, expected, 0.3)
         for worker in victims:
             await worker.kill()
         if workload.restart:
             for worker in victims:
                 restarted = await cluster.spawn(worker.name, listen=worker.address)
-                restarted.tell("join", seeds=[survivor.address for survivor in survivors[:3]])
-    await _until_done(survivors, expected, progress)
+                restarted.send("join", seeds=[survivor.address for survivor in survivors[:3]])
+    await _wait_until_done(survivors, expected, progress)
     for worker in survivors:
-        worker.tell("report")
+        worker.send("report")
     reports = await asyncio.gather(*(worker.wait("report") for worker in survivors))
     if workload.restart:
         await cluster.converge(len(workers))
     # All processes on a host share the monotonic clock.
     elapsed_s = max(report["last_at"] for report in reports) - started_at
-    return sum_up(workload, len(workers), elapsed_s, reports)
+    return aggregate(workload, len(workers), elapsed_s, reports)
 
 
-def run_flags(command: _Command) -> _Command:
+def workload_flags(command: _Command) -> _Command:
     """Add the options that define a `Workload`."""
     options = [
         click.option(
@@ -319,7 +321,7 @@ def run_flags(command: _Command) -> _Command:
         ),
         click.option(
             "--size",
-            type=click.IntRange(STAMP_BYTES, 65_536),
+            type=click.IntRange(TIMESTAMP_BYTES, 65_536),
             default=1024,
             show_default=True,
             help="Message size in bytes.",
@@ -340,7 +342,9 @@ def run_flags(command: _Command) -> _Command:
     return with_options(command, options)
 
 
-def shares(workload: Run, publishers: Sequence[str]) -> tuple[dict[str, int], dict[str, int]]:
+def split_messages(
+    workload: Workload, publishers: Sequence[str]
+) -> tuple[dict[str, int], dict[str, int]]:
     """Return each publisher's message count and warm-up count.
 
     Warm-up messages build the trees, so their duplicates are excluded from the redundancy figure.
@@ -350,10 +354,14 @@ def shares(workload: Run, publishers: Sequence[str]) -> tuple[dict[str, int], di
         + (index < workload.messages % workload.publishers)
         for index, node_id in enumerate(publishers)
     }
-    return counts, {publisher: math.ceil(count * WARM_SHARE) for publisher, count in counts.items()}
+    return counts, {
+        publisher: math.ceil(count * WARMUP_FRACTION) for publisher, count in counts.items()
+    }
 
 
-async def _until_share(survivors: list[WorkerProcess], expected: int, fraction: float) -> None:
+async def _wait_for_fraction(
+    survivors: list[WorkerProcess], expected: int, fraction: float
+) -> None:
     deadline = time.monotonic() + STALL_TIMEOUT_S
     while time.monotonic() < deadline:
         if sum(worker.delivered for worker in survivors) >= expected * fraction:
@@ -363,7 +371,9 @@ async def _until_share(survivors: list[WorkerProcess], expected: int, fraction: 
         await asyncio.sleep(0.02)
 
 
-async def _until_done(survivors: list[WorkerProcess], expected: int, progress: Progress) -> None:
+async def _wait_until_done(
+    survivors: list[WorkerProcess], expected: int, progress: Progress
+) -> None:
     previous_delivered = previous_copies = 0
     last_progress_at = time.monotonic()
     while True:
@@ -382,12 +392,14 @@ async def _until_done(survivors: list[WorkerProcess], expected: int, progress: P
             return
         for worker in waiting:
             if worker.process.returncode is not None:
-                raise PlumtreeError(f"node process {worker.name} exited: {await worker.why()}")
+                raise PlumtreeError(
+                    f"node process {worker.name} exited: {await worker.exit_reason()}"
+                )
         await asyncio.sleep(0.05)
 
 
-def sum_up(
-    workload: Run, nodes: int, elapsed_s: float, reports: Sequence[Mapping[str, Any]]
+def aggregate(
+    workload: Workload, nodes: int, elapsed_s: float, reports: Sequence[Mapping[str, Any]]
 ) -> dict[str, Any]:
     """Aggregate the nodes' reports (see `Tally.report`).
 
@@ -431,7 +443,7 @@ def sum_up(
     }
 
 
-def merged(lines: Iterable[str]) -> dict[str, Any]:
+def merge_reports(lines: Iterable[str]) -> dict[str, Any]:
     """Aggregate the `cluster-member` reports found in `lines`, ignoring log lines.
 
     The result has the same keys as for a local run, plus `clock_error_ms`, the error bound of the
@@ -442,7 +454,7 @@ def merged(lines: Iterable[str]) -> dict[str, Any]:
     """
     reports: dict[str, dict[str, Any]] = {}
     for line in lines:
-        if not line.startswith(REPORT_START):
+        if not line.startswith(REPORT_PREFIX):
             continue
         try:
             report = json.loads(line)
@@ -457,14 +469,14 @@ def merged(lines: Iterable[str]) -> dict[str, Any]:
             "no report to merge: pass files that contain the output of cluster-member"
         )
     try:
-        return _sum_of(reports)
+        return _aggregate_members(reports)
     except ConfigError:
         raise
     except (ArithmeticError, AttributeError, LookupError, TypeError, ValueError) as error:
         raise ConfigError(f"a report is malformed ({ascii(error)[:200]}); fetch it again")
 
 
-def _sum_of(reports: Mapping[str, dict[str, Any]]) -> dict[str, Any]:
+def _aggregate_members(reports: Mapping[str, dict[str, Any]]) -> dict[str, Any]:
     first, *others = reports.values()
     if any(other["run"] != first["run"] or other["nodes"] != first["nodes"] for other in others):
         raise ConfigError("the reports come from runs with different options: use a single run")
@@ -474,7 +486,7 @@ def _sum_of(reports: Mapping[str, dict[str, Any]]) -> dict[str, Any]:
             f"{', '.join(sorted(reports))}"
         )
     elapsed_s = max(report["elapsed_s"] for report in reports.values())
-    result = sum_up(Run(**first["run"]), first["nodes"], elapsed_s, [*reports.values()])
+    result = aggregate(Workload(**first["run"]), first["nodes"], elapsed_s, [*reports.values()])
     result["clock_error_ms"] = max(report["clock_error_ms"] for report in reports.values())
     result["startup_s"] = max(report["startup_s"] for report in reports.values())
     return result
@@ -487,7 +499,7 @@ def percentile_ms(latencies: Counter[int], quantile: float, max_latency_s: float
     for bucket in sorted(latencies):
         cumulative += latencies[bucket]
         if cumulative >= quantile * total:
-            return round(min(value_of(bucket), max_latency_s) * 1000, 3)
+            return round(min(latency_of(bucket), max_latency_s) * 1000, 3)
     return 0.0
 
 
@@ -495,7 +507,7 @@ def percentile_ms(latencies: Counter[int], quantile: float, max_latency_s: float
 @click.option(
     "--nodes", type=click.IntRange(2, 64), default=5, show_default=True, help="Number of nodes."
 )
-@run_flags
+@workload_flags
 @click.option(
     "--kill",
     type=click.IntRange(min=0),
@@ -538,7 +550,7 @@ def cluster(
     if reports and not merge:
         raise ConfigError(f"{reports[0].name}: FILE arguments require --merge")
     if merge:
-        _tell(merged(line for report in reports for line in report), as_json)
+        _print_result(merge_reports(line for report in reports for line in report), as_json)
         return
     if publishers > nodes - kill:
         raise ConfigError(
@@ -549,7 +561,7 @@ def cluster(
         raise ConfigError("--restart requires --kill K")
     if kill and nodes - kill < 2:
         raise ConfigError(f"--kill {kill} with --nodes {nodes}: at least two nodes must survive")
-    workload = Run(
+    workload = Workload(
         messages=messages,
         size=size,
         publishers=publishers,
@@ -557,33 +569,33 @@ def cluster(
         kill=kill,
         restart=restart,
     )
-    _tell(asyncio.run(_cluster(nodes, workload, preset)), as_json)
+    _print_result(asyncio.run(_run_benchmark(nodes, workload, preset)), as_json)
 
 
-def _tell(result: dict[str, Any], as_json: bool) -> None:
+def _print_result(result: dict[str, Any], as_json: bool) -> None:
     """Print the result, and exit with 1 unless every node got every message exactly once."""
     if as_json:
         click.echo(json.dumps(result))
     else:
-        show(Console(), result)
+        print_summary(Console(), result)
     if result["lost"] or result["duplicates"]:
         sys.exit(1)
 
 
-async def _cluster(nodes: int, workload: Run, preset: str) -> dict[str, Any]:
+async def _run_benchmark(nodes: int, workload: Workload, preset: str) -> dict[str, Any]:
     console = Console(stderr=True)
     started_at = time.monotonic()
-    async with swarm(preset) as cluster:
+    async with local_cluster(preset) as cluster:
         console.print(f"starting {nodes} node processes ...")
         await cluster.start(nodes)
         startup_s = time.monotonic() - started_at
         console.print(f"{nodes} nodes, every link mutually authenticated, {startup_s:.1f} s")
-        result = await measure(cluster, workload, progress_on(console))
+        result = await measure(cluster, workload, progress_printer(console))
         result["startup_s"] = round(startup_s, 3)
         return result
 
 
-def progress_on(console: Console) -> Progress:
+def progress_printer(console: Console) -> Progress:
     """Return a callback that prints a progress bar at most twice per second, and at completion."""
     printed_at = 0.0
 
@@ -603,7 +615,7 @@ def progress_on(console: Console) -> Progress:
     return print_progress
 
 
-def show(console: Console, result: dict[str, Any]) -> None:
+def print_summary(console: Console, result: dict[str, Any]) -> None:
     """Print the summary of one run as a table."""
     table = Table("metric", "value", title="encrypted cluster")
     fraction = result["delivered"] / result["expected"] if result["expected"] else 1.0

@@ -13,13 +13,13 @@ from pathlib import Path
 from rich.console import Console
 
 from plumtree_quic.cli.bench.cluster import (
-    Run,
-    Swarm,
+    LocalCluster,
     WorkerProcess,
+    Workload,
+    local_cluster,
     measure,
-    progress_on,
-    show,
-    swarm,
+    print_summary,
+    progress_printer,
 )
 from plumtree_quic.errors import PlumtreeError
 from plumtree_quic.security.certs import DevCa
@@ -46,7 +46,7 @@ def main() -> int:
 
 
 async def _demo(console: Console) -> int:
-    async with swarm() as cluster:
+    async with local_cluster() as cluster:
         _title(console, f"1. {NODES} node processes, each with its own certificate")
         started_at = time.monotonic()
         await cluster.start(NODES)
@@ -56,15 +56,15 @@ async def _demo(console: Console) -> int:
         )
 
         _title(console, f"2. {MESSAGES:,} messages of 1 KiB, {RATE_PER_S:.0f} per second")
-        workload = Run(messages=MESSAGES, size=SIZE_BYTES, rate=RATE_PER_S)
-        result = await measure(cluster, workload, progress_on(console))
-        show(console, result)
+        workload = Workload(messages=MESSAGES, size=SIZE_BYTES, rate=RATE_PER_S)
+        result = await measure(cluster, workload, progress_printer(console))
+        print_summary(console, result)
 
         _title(console, "3. a node with a certificate from an untrusted CA tries to join")
-        rejected = await _foreign(cluster, console)
+        rejected = await _try_untrusted_node(cluster, console)
 
         _title(console, "4. one node is killed (SIGKILL) mid-stream; the tree heals")
-        healed = await _heal(cluster, console)
+        healed = await _kill_one_node(cluster, console)
 
     is_complete = result["lost"] == 0 and result["duplicates"] == 0
     is_efficient = result["rmr"] <= RMR_MAX
@@ -80,7 +80,7 @@ async def _demo(console: Console) -> int:
     return 0 if is_complete and is_efficient and rejected and healed else 1
 
 
-async def _foreign(cluster: Swarm, console: Console) -> bool:
+async def _try_untrusted_node(cluster: LocalCluster, console: Console) -> bool:
     directory = Path(cluster.directory) / "untrusted"
     directory.mkdir()
     # Only the CA's key differs. All names and the trust domain are the same.
@@ -92,15 +92,15 @@ async def _foreign(cluster: Swarm, console: Console) -> bool:
     )
     intruder = await cluster.spawn("intruder", issuer=untrusted_ca, ca=str(trusted))
     try:
-        intruder.tell("join", seeds=[cluster.workers[0].address], timeout=3.0)
+        intruder.send("join", seeds=[cluster.workers[0].address], timeout=3.0)
         event = await intruder.wait("joined", "join_failed")
         if event["event"] == "joined":
             console.print("   the node was accepted!", style="red")
             return False
         console.print(f"   rejected: {event['error']}", markup=False)
         first = cluster.workers[0]
-        first.forget("status")
-        first.tell("status")
+        first.clear_events("status")
+        first.send("status")
         known = (await first.wait("status"))["members"]
         return intruder.node_id not in known and len(known) == NODES
     finally:
@@ -108,13 +108,13 @@ async def _foreign(cluster: Swarm, console: Console) -> bool:
         cluster.workers.remove(intruder)
 
 
-async def _heal(cluster: Swarm, console: Console) -> bool:
+async def _kill_one_node(cluster: LocalCluster, console: Console) -> bool:
     victim, observer = cluster.workers[-1], cluster.workers[0]
-    report_task = asyncio.create_task(_narrate(observer, victim, console))
-    workload = Run(messages=HEALING_MESSAGES, size=SIZE_BYTES, rate=HEALING_RATE_PER_S, kill=1)
+    report_task = asyncio.create_task(_report_detection(observer, victim, console))
+    workload = Workload(messages=HEALING_MESSAGES, size=SIZE_BYTES, rate=HEALING_RATE_PER_S, kill=1)
     try:
         result = await measure(
-            cluster, workload, progress_on(console), {observer.node_id: MESSAGES}
+            cluster, workload, progress_printer(console), {observer.node_id: MESSAGES}
         )
         with contextlib.suppress(TimeoutError):
             async with asyncio.timeout(10.0):
@@ -131,7 +131,9 @@ async def _heal(cluster: Swarm, console: Console) -> bool:
     return not result["lost"] and not result["duplicates"]
 
 
-async def _narrate(observer: WorkerProcess, victim: WorkerProcess, console: Console) -> None:
+async def _report_detection(
+    observer: WorkerProcess, victim: WorkerProcess, console: Console
+) -> None:
     while not victim.killed:
         await asyncio.sleep(0.02)
     killed_at = time.monotonic()

@@ -18,9 +18,9 @@ import click
 from plumtree_quic.cli.bench.cluster import (
     FULL_MESH_MEMBERS_MAX,
     STALL_TIMEOUT_S,
-    Run,
-    run_flags,
-    shares,
+    Workload,
+    split_messages,
+    workload_flags,
 )
 from plumtree_quic.cli.bench.worker import Tally, publish
 from plumtree_quic.cli.flags import read_settings, settings_flags
@@ -32,11 +32,11 @@ from plumtree_quic.node import Delegate, Node, Subscription
 
 # Benchmark stages. A member replies to every request with its stage and its monotonic clock.
 _STARTING, _COUNTING, _DONE = range(3)
-_ASK_AGAIN_S = 0.25
+_POLL_INTERVAL_S = 0.25
 # The sample with the shortest round trip gives the best estimate of the clock offset.
-_CLOCK_QUESTIONS = 20
+_CLOCK_SAMPLES = 20
 # Settings that only `plumtree-quic node` supports.
-_NOT_SERVED = (
+_UNSUPPORTED_SETTINGS = (
     "log_format",
     "log_level",
     "tracing",
@@ -48,11 +48,11 @@ _NOT_SERVED = (
 
 
 @click.command("cluster-member")
-@partial(settings_flags, without=_NOT_SERVED)
+@partial(settings_flags, without=_UNSUPPORTED_SETTINGS)
 @click.option(
     "--nodes", type=click.IntRange(2, 256), required=True, help="Total number of members."
 )
-@run_flags
+@workload_flags
 def member(
     nodes: int, messages: int, size: int, rate: float | None, publishers: int, **flags: Any
 ) -> None:
@@ -67,33 +67,33 @@ def member(
     """
     if publishers > nodes:
         raise ConfigError(f"--publishers {publishers} exceeds --nodes {nodes}")
-    workload = Run(messages=messages, size=size, publishers=publishers, rate=rate)
+    workload = Workload(messages=messages, size=size, publishers=publishers, rate=rate)
     asyncio.run(_run(nodes, workload, read_settings(flags)))
 
 
-async def _run(nodes: int, workload: Run, settings: Settings) -> None:
+async def _run(nodes: int, workload: Workload, settings: Settings) -> None:
     task = asyncio.current_task()
     assert task is not None
     # PID 1 in a container ignores signals that have no handler.
     asyncio.get_running_loop().add_signal_handler(signal.SIGTERM, task.cancel)
     try:
-        await _Member(nodes, workload, settings).take_part()
+        await _BenchMember(nodes, workload, settings).run_benchmark()
     except asyncio.CancelledError:
         sys.exit(128 + signal.SIGTERM)
 
 
 @attrs.frozen
-class _Clock:
+class _ClockOffset:
     """How far another member's clock is ahead of ours, and the error bound of that estimate."""
 
     ahead_ns: int
     error_ns: int
 
 
-class _Member(Delegate):
-    def __init__(self, nodes: int, workload: Run, settings: Settings) -> None:
+class _BenchMember(Delegate):
+    def __init__(self, nodes: int, workload: Workload, settings: Settings) -> None:
         self.nodes = nodes
-        self.run = workload
+        self.workload = workload
         self.stage = _STARTING
         self.seeds = settings.node.seeds
         self.node = Node.from_settings(settings, delegate=self)
@@ -101,20 +101,22 @@ class _Member(Delegate):
     def on_request(self, sender: NodeId, payload: bytes) -> bytes:  # noqa: ARG002  (Delegate's signature)
         return json.dumps([self.stage, time.monotonic_ns()]).encode()
 
-    async def take_part(self) -> None:
+    async def run_benchmark(self) -> None:
         """Join the cluster, run the benchmark and print the report."""
         started_at = time.monotonic()
         async with self.node as node:
-            _say(f"{node.id} listens on {node.address} and is waiting for {self.nodes} members")
+            _print_status(
+                f"{node.id} listens on {node.address} and is waiting for {self.nodes} members"
+            )
             join_task = asyncio.create_task(self._join())
             try:
                 await self._converge()
             finally:
                 join_task.cancel()
-            publishers = self._everybody()[: self.run.publishers]
-            counts, warmup = shares(self.run, publishers)
+            publishers = self._live_members()[: self.workload.publishers]
+            counts, warmup = split_messages(self.workload, publishers)
             clocks = {
-                publisher: await self._clock_of(publisher)
+                publisher: await self._measure_clock(publisher)
                 for publisher in publishers
                 if publisher != node.id
             }
@@ -123,22 +125,24 @@ class _Member(Delegate):
             }
             tally = Tally(counts, {}, warmup, ahead_ns)
             read_task = asyncio.create_task(self._read(node.subscribe(), tally))
-            tally.begin(node)
+            tally.start(node)
             self.stage = _COUNTING
-            await self._until_others(_COUNTING)
+            await self._wait_for_stage(_COUNTING)
             startup_s = time.monotonic() - started_at
-            _say(f"all {self.nodes} members joined after {startup_s:.1f} s")
-            rate = self.run.rate / self.run.publishers if self.run.rate else None
+            _print_status(f"all {self.nodes} members joined after {startup_s:.1f} s")
+            rate = self.workload.rate / self.workload.publishers if self.workload.rate else None
             publish_task = asyncio.create_task(
-                publish(node, counts.get(node.id, 0), self.run.size, rate)
+                publish(node, counts.get(node.id, 0), self.workload.size, rate)
             )
             try:
-                await self._until_complete(tally)
+                await self._wait_for_deliveries(tally)
                 await publish_task
                 # Sample the clocks again while the publishers are still waiting for us.
-                final_clocks = {publisher: await self._clock_of(publisher) for publisher in clocks}
+                final_clocks = {
+                    publisher: await self._measure_clock(publisher) for publisher in clocks
+                }
                 self.stage = _DONE
-                await self._until_others(_DONE)
+                await self._wait_for_stage(_DONE)
             finally:
                 publish_task.cancel()
                 read_task.cancel()
@@ -152,9 +156,9 @@ class _Member(Delegate):
                 "event": "member",  # must come first: `cluster --merge` matches on it
                 "node_id": node.id,
                 "nodes": self.nodes,
-                "run": attrs.asdict(self.run),
+                "run": attrs.asdict(self.workload),
                 "startup_s": round(startup_s, 3),
-                "elapsed_s": max(0.0, tally.last_at - tally.first_sent_at),
+                "elapsed_s": max(0.0, tally.last_delivery_at - tally.first_sent_at),
                 "clock_error_ms": round(max(errors, default=0) / 1e6, 3),
                 **tally.report(),
             }
@@ -166,7 +170,7 @@ class _Member(Delegate):
             try:
                 await self.node.join(self.seeds)
             except JoinError as error:
-                _say(f"warning: {error}")
+                _print_status(f"warning: {error}")
             else:
                 return
 
@@ -174,14 +178,14 @@ class _Member(Delegate):
         is_full_mesh = self.nodes <= FULL_MESH_MEMBERS_MAX
         links = self.nodes - 1 if is_full_mesh else min(self.nodes - 1, 8)
         while self.node.peer_count() < self.nodes - 1 or len(self.node.peers()) < links:
-            await asyncio.sleep(_ASK_AGAIN_S)
+            await asyncio.sleep(_POLL_INTERVAL_S)
         if self.node.peer_count() >= self.nodes:
             raise ConfigError(
                 f"found {self.node.peer_count() + 1} members, but --nodes is {self.nodes}: "
                 "use a separate cluster name for each run (PLUMTREE_CLUSTER)"
             )
 
-    def _everybody(self) -> list[NodeId]:
+    def _live_members(self) -> list[NodeId]:
         """Return the live members, sorted so that every node gets the same order."""
         live_states = (MemberState.ALIVE, MemberState.SUSPECT)
         return sorted(
@@ -193,31 +197,33 @@ class _Member(Delegate):
             async for message in messages:
                 tally.count(message)
 
-    async def _until_complete(self, tally: Tally) -> None:
+    async def _wait_for_deliveries(self, tally: Tally) -> None:
         """Wait until all messages have arrived or delivery stalls."""
         delivered, last_progress_at = 0, time.monotonic()
-        while tally.delivered < tally.due:
+        while tally.delivered < tally.expected_total:
             if tally.delivered > delivered:
                 delivered, last_progress_at = tally.delivered, time.monotonic()
             elif time.monotonic() - last_progress_at > STALL_TIMEOUT_S:
-                _say(f"warning: {tally.due - delivered} messages did not arrive")
+                _print_status(
+                    f"warning: {tally.expected_total - delivered} messages did not arrive"
+                )
                 return
             await asyncio.sleep(0.05)
 
-    async def _until_others(self, stage: int) -> None:
+    async def _wait_for_stage(self, stage: int) -> None:
         """Wait until all other members reach `stage`. A member that has left counts as done."""
-        for peer in self._everybody():
+        for peer in self._live_members():
             while peer != self.node.id:
-                progress = await self._ask(peer)
+                progress = await self._query_progress(peer)
                 if progress is None and stage != _DONE:
                     raise PlumtreeError(f"{peer} disappeared before the run started")
                 if progress is None or progress[0] >= stage:
                     break
-                await asyncio.sleep(_ASK_AGAIN_S)
+                await asyncio.sleep(_POLL_INTERVAL_S)
 
-    async def _ask(self, peer: NodeId) -> tuple[int, int] | None:
+    async def _query_progress(self, peer: NodeId) -> tuple[int, int] | None:
         """Return the stage and clock (ns) of `peer`, or None if it is no longer a member."""
-        while peer in self._everybody():
+        while peer in self._live_members():
             try:
                 stage, clock_ns = json.loads(await self.node.request(peer, b""))
             except (TimeoutError, LinkError):
@@ -225,20 +231,20 @@ class _Member(Delegate):
             return int(stage), int(clock_ns)
         return None
 
-    async def _clock_of(self, peer: NodeId) -> _Clock:
+    async def _measure_clock(self, peer: NodeId) -> _ClockOffset:
         """Estimate the clock offset of `peer`, assuming that it replied halfway through the RTT."""
-        best = _Clock(0, 1 << 62)
-        for _ in range(_CLOCK_QUESTIONS):
+        best = _ClockOffset(0, 1 << 62)
+        for _ in range(_CLOCK_SAMPLES):
             sent_ns = time.monotonic_ns()
-            progress = await self._ask(peer)
+            progress = await self._query_progress(peer)
             received_ns = time.monotonic_ns()
             if progress is None:
                 raise PlumtreeError(f"publisher {peer} disappeared before the run finished")
             error_ns = (received_ns - sent_ns) // 2
             if error_ns < best.error_ns:
-                best = _Clock(progress[1] - sent_ns - error_ns, error_ns)
+                best = _ClockOffset(progress[1] - sent_ns - error_ns, error_ns)
         return best
 
 
-def _say(text: str) -> None:
+def _print_status(text: str) -> None:
     click.echo(text, err=True)

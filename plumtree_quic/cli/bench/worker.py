@@ -27,8 +27,8 @@ from plumtree_quic.node import Delegate, Message, Node, Subscription
 from plumtree_quic.node.node import driver_of
 from plumtree_quic.security.credentials import QuicConfig
 
-STAMP_BYTES = 8
-PROGRESS_S = 0.25
+TIMESTAMP_BYTES = 8
+PROGRESS_INTERVAL_S = 0.25
 # Latency buckets grow by 1% each, which bounds the error of the percentiles.
 _GROWTH = math.log(1.01)
 
@@ -38,7 +38,7 @@ def bucket_of(seconds: float) -> int:
     return round(math.log(max(seconds, 1e-6)) / _GROWTH)
 
 
-def value_of(bucket: int) -> float:
+def latency_of(bucket: int) -> float:
     """Return the latency in seconds that `bucket` represents."""
     return math.exp(bucket * _GROWTH)
 
@@ -61,33 +61,33 @@ class Tally:
 
     expected: dict[str, int]
     base: dict[str, int]
-    warm: dict[str, int]
+    warmup: dict[str, int]
     ahead_ns: dict[str, int] = attrs.field(factory=dict)
     seen: dict[str, bytearray] = attrs.field(factory=dict)
-    due: int = 0
-    due_warm: int = 0
+    expected_total: int = 0
+    expected_after_warmup: int = 0
     delivered: int = 0
     duplicates: int = 0
-    foreign: int = 0
+    unexpected: int = 0
     copies: int = 0
-    copies_warm: int = 0
+    copies_after_warmup: int = 0
     latencies: Counter[int] = attrs.field(factory=Counter)
     latency_max_s: float = 0.0
     first_sent_at: float = math.inf
-    last_at: float = 0.0
+    last_delivery_at: float = 0.0
     cpu_at_start: float = 0.0
 
-    def begin(self, node: Node) -> None:
+    def start(self, node: Node) -> None:
         """Start counting what `node` receives. Its subscriber must call `count`."""
         for origin, count in self.expected.items():
             if origin != node.id:
                 self.seen[origin] = bytearray(count)
-                self.due += count
-                self.due_warm += count - self.warm[origin]
+                self.expected_total += count
+                self.expected_after_warmup += count - self.warmup[origin]
         driver = driver_of(node)
         assert driver is not None
         name_of = driver.core.node_id_of
-        driver.admission.trace_copy = lambda bundle: self.copy(name_of(bundle.origin), bundle)
+        driver.admission.trace_copy = lambda bundle: self.count_copy(name_of(bundle.origin), bundle)
         self.cpu_at_start = time.process_time()
 
     def count(self, message: Message) -> None:
@@ -95,22 +95,22 @@ class Tally:
         flags = self.seen.get(message.origin)
         index = message.seq - self.base.get(message.origin, 0) - 1
         if flags is None or not 0 <= index < len(flags):
-            self.foreign += 1
+            self.unexpected += 1
             return
         if flags[index]:
             self.duplicates += 1
             return
         flags[index] = 1
         self.delivered += 1
-        self.last_at = time.monotonic()
-        sent_ns = int.from_bytes(message.payload[:STAMP_BYTES], "big")
+        self.last_delivery_at = time.monotonic()
+        sent_ns = int.from_bytes(message.payload[:TIMESTAMP_BYTES], "big")
         sent_ns -= self.ahead_ns.get(message.origin, 0)
         self.first_sent_at = min(self.first_sent_at, sent_ns / 1e9)
         latency = max(0.0, (time.monotonic_ns() - sent_ns) / 1e9)
         self.latencies[bucket_of(latency)] += 1
         self.latency_max_s = max(self.latency_max_s, latency)
 
-    def copy(self, origin: NodeId | None, bundle: Bundle) -> None:
+    def count_copy(self, origin: NodeId | None, bundle: Bundle) -> None:
         """Count a copy of a bundle received from a link, including duplicates."""
         if origin is None or origin not in self.expected:
             return
@@ -119,20 +119,20 @@ class Tally:
         if last < 1:
             return
         self.copies += last - max(first, 1) + 1
-        warmup_end = self.warm[origin]
+        warmup_end = self.warmup[origin]
         if last > warmup_end:
-            self.copies_warm += last - max(first, warmup_end + 1) + 1
+            self.copies_after_warmup += last - max(first, warmup_end + 1) + 1
 
     def report(self) -> dict[str, Any]:
         """Return the counts and this process's CPU and memory usage."""
         return {
-            "due": self.due,
-            "due_warm": self.due_warm,
+            "due": self.expected_total,
+            "due_warm": self.expected_after_warmup,
             "delivered": self.delivered,
             "duplicates": self.duplicates,
-            "foreign": self.foreign,
+            "foreign": self.unexpected,
             "copies": self.copies,
-            "copies_warm": self.copies_warm,
+            "copies_warm": self.copies_after_warmup,
             "latencies": {str(bucket): count for bucket, count in self.latencies.items()},
             "latency_max_s": self.latency_max_s,
             "cpu_s": time.process_time() - self.cpu_at_start,
@@ -143,7 +143,7 @@ class Tally:
 
 async def publish(node: Node, count: int, size: int, rate: float | None) -> int:
     """Broadcast `count` messages at `rate` per second and return the last sequence number."""
-    padding = bytes(max(0, size - STAMP_BYTES))
+    padding = bytes(max(0, size - TIMESTAMP_BYTES))
     started_at = time.monotonic()
     last = None
     for index in range(count):
@@ -151,7 +151,7 @@ async def publish(node: Node, count: int, size: int, rate: float | None) -> int:
             pause = started_at + index / rate - time.monotonic()
             if pause > 0:
                 await asyncio.sleep(pause)
-        stamp = time.monotonic_ns().to_bytes(STAMP_BYTES, "big")
+        stamp = time.monotonic_ns().to_bytes(TIMESTAMP_BYTES, "big")
         last = await node.broadcast(stamp + padding)
     return last.id.seq if last else 0
 
@@ -175,24 +175,24 @@ class _Worker(Delegate):
         self.tally: Tally | None = None
         self.tasks: list[asyncio.Task[None]] = []
         self.stuck: list[Subscription] = []
-        self.done_told = False
+        self.done_emitted = False
 
-    def tell(self, event: str, **fields: Any) -> None:
+    def emit(self, event: str, **fields: Any) -> None:
         sys.stdout.write(json.dumps({"event": event, **fields}) + "\n")
         sys.stdout.flush()
 
     def on_member_suspected(self, node_id: NodeId) -> None:
-        self.tell("suspected", node_id=node_id, at=time.monotonic())
+        self.emit("suspected", node_id=node_id, at=time.monotonic())
 
     def on_member_failed(self, node_id: NodeId) -> None:
-        self.tell("failed", node_id=node_id, at=time.monotonic())
+        self.emit("failed", node_id=node_id, at=time.monotonic())
 
     def on_member_joined(self, node_id: NodeId) -> None:
-        self.tell("member", node_id=node_id, at=time.monotonic())
+        self.emit("member", node_id=node_id, at=time.monotonic())
 
     def on_security_event(self, kind: str, fields: Mapping[str, object]) -> None:
         if kind == "credentials.rotated":
-            self.tell("rotated", at=time.monotonic(), leaf_sha256=fields["leaf_sha256"])
+            self.emit("rotated", at=time.monotonic(), leaf_sha256=fields["leaf_sha256"])
 
     async def run(self) -> None:
         reader = asyncio.StreamReader(limit=1 << 22)
@@ -203,21 +203,21 @@ class _Worker(Delegate):
         # Use the same GC setup as `plumtree-quic node`.
         gc.freeze()
         self.tasks.append(asyncio.create_task(self._consume()))
-        self.tell("ready", address=self.node.address, node_id=self.node.id)
+        self.emit("ready", address=self.node.address, node_id=self.node.id)
         try:
             while line := await reader.readline():
                 request = json.loads(line)
                 if request["op"] == "stop":
                     await self.node.leave()
                     break
-                await self._obey(request)
+                await self._handle_command(request)
         finally:
             for task in self.tasks:
                 task.cancel()
             await asyncio.gather(*self.tasks, return_exceptions=True)
             await self.node.shutdown()
 
-    async def _obey(self, request: dict[str, Any]) -> None:
+    async def _handle_command(self, request: dict[str, Any]) -> None:
         node = self.node
         match request["op"]:
             case "join":
@@ -226,37 +226,37 @@ class _Worker(Delegate):
                         request["seeds"], timeout=request.get("timeout", 30.0)
                     )
                 except PlumtreeError as error:
-                    self.tell("join_failed", error=str(error))
+                    self.emit("join_failed", error=str(error))
                 else:
-                    self.tell("joined", answered=seed_count)
+                    self.emit("joined", answered=seed_count)
             case "converge":
                 self.tasks.append(asyncio.create_task(self._converge(request)))
             case "expect":
                 self.tally = Tally(request["expected"], request["base"], request["warm"])
-                self.tally.begin(node)
-                self.done_told = False
-                self.tell("expecting")
-                self._tell_when_done()
+                self.tally.start(node)
+                self.done_emitted = False
+                self.emit("expecting")
+                self._emit_if_done()
             case "publish":
                 self.tasks.append(asyncio.create_task(self._publish(request)))
             case "stick":
                 # Simulate an application that subscribes but never reads.
                 stuck = node.subscribe(buffer=request["buffer"], when_full=request["when_full"])
                 self.stuck.append(stuck)
-                self.tell("stuck")
+                self.emit("stuck")
             case "report":
                 self._report()
             case "received":
                 assert self.tally is not None
-                self.tell(
+                self.emit(
                     "received",
                     ranges={origin: ranges_of(flags) for origin, flags in self.tally.seen.items()},
                     duplicates=self.tally.duplicates,
-                    foreign=self.tally.foreign,
+                    foreign=self.tally.unexpected,
                 )
             case "status":
                 health = node.health()
-                self.tell(
+                self.emit(
                     "status",
                     stats=node.stats(),
                     health=health.status.value,
@@ -265,19 +265,19 @@ class _Worker(Delegate):
                     members={member.node_id: member.state.name for member in node.members()},
                 )
             case other:
-                self.tell("error", error=f"unknown op {other!r}")
+                self.emit("error", error=f"unknown op {other!r}")
 
     async def _converge(self, request: dict[str, Any]) -> None:
         while (
             self.node.peer_count() < request["members"] or len(self.node.peers()) < request["links"]
         ):
             await asyncio.sleep(0.02)
-        self.tell("converged")
+        self.emit("converged")
 
     async def _publish(self, request: dict[str, Any]) -> None:
         count = request["count"]
         last_seq = await publish(self.node, count, request["size"], request.get("rate"))
-        self.tell("published", count=count, last_seq=last_seq)
+        self.emit("published", count=count, last_seq=last_seq)
 
     async def _consume(self) -> None:
         progress_at = 0.0
@@ -288,23 +288,25 @@ class _Worker(Delegate):
                     continue
                 tally.count(message)
                 # Copies are counted per bundle on arrival, so report only between bundles.
-                if not messages.pending and time.monotonic() - progress_at > PROGRESS_S:
+                if not messages.pending and time.monotonic() - progress_at > PROGRESS_INTERVAL_S:
                     progress_at = time.monotonic()
-                    self.tell("progress", delivered=tally.delivered, copies=tally.copies)
-                if not self.done_told:
-                    self._tell_when_done()
+                    self.emit("progress", delivered=tally.delivered, copies=tally.copies)
+                if not self.done_emitted:
+                    self._emit_if_done()
 
-    def _tell_when_done(self) -> None:
+    def _emit_if_done(self) -> None:
         tally = self.tally
         assert tally is not None
-        if tally.delivered >= tally.due:
-            self.done_told = True
-            self.tell("done", delivered=tally.delivered, at=tally.last_at)
+        if tally.delivered >= tally.expected_total:
+            self.done_emitted = True
+            self.emit("done", delivered=tally.delivered, at=tally.last_delivery_at)
 
     def _report(self) -> None:
         assert self.tally is not None
         tally = self.tally
-        self.tell("report", **tally.report(), last_at=tally.last_at, stats=self.node.stats())
+        self.emit(
+            "report", **tally.report(), last_at=tally.last_delivery_at, stats=self.node.stats()
+        )
 
 
 def main() -> int:

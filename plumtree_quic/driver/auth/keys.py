@@ -10,22 +10,22 @@ from cryptography import x509
 from plumtree_quic.driver.clocks import wall_ms
 from plumtree_quic.ids import NodeId, member_key
 from plumtree_quic.messages import Bundle, SignatureAlgorithm
-from plumtree_quic.security.cert_cache import KeyRing
+from plumtree_quic.security.cert_cache import CertificateCache
 from plumtree_quic.security.credentials import QuicConfig
 from plumtree_quic.security.identity import CheckFailed, parse_certificates
 from plumtree_quic.security.issuers import complete_path
 from plumtree_quic.security.policy import Policy
-from plumtree_quic.security.revocation import Result, Status
-from plumtree_quic.security.signatures import Kind, Signer, key_id_of
-from plumtree_quic.security.verifier import Unsigned, Verifier
+from plumtree_quic.security.revocation import RevocationResult, RevocationStatus
+from plumtree_quic.security.signatures import SignatureKind, Signer, key_id_of
+from plumtree_quic.security.verifier import SignatureChecker, UnsignedChecker
 
 # Size limits of caches that are cleared when the CRLs, CAs or policy change.
-UNKNOWN_MAX = 256
-STORED_MAX = 4_096
-_GOOD = Result(Status.GOOD)
+UNKNOWN_REASONS_MAX = 256
+STORED_RESULTS_MAX = 4_096
+_GOOD = RevocationResult(RevocationStatus.GOOD)
 
 
-class SignerFace(Protocol):
+class SignerProtocol(Protocol):
     """The interface of `Signer`: signs with the key of one certificate."""
 
     @property
@@ -40,7 +40,7 @@ class SignerFace(Protocol):
     def chain(self) -> tuple[bytes, ...]:
         """The certificate and its intermediates."""
 
-    def sign(self, kind: Kind) -> Callable[[bytes, bytes], bytes]:
+    def sign(self, kind: SignatureKind) -> Callable[[bytes, bytes], bytes]:
         """Return the `sign` callback for `wire.build_*`."""
 
 
@@ -55,27 +55,29 @@ class Keys:
         unknown_reasons: why the revocation status of some certificates could not be determined.
     """
 
-    def __init__(self, node_id: NodeId, signer: SignerFace | None, verifier: Verifier) -> None:
+    def __init__(
+        self, node_id: NodeId, signer: SignerProtocol | None, verifier: SignatureChecker
+    ) -> None:
         self.node_id = node_id
         self.key = member_key(node_id)
         self.signer = signer
         self.verifier = verifier
         self.retired_chains: dict[bytes, tuple[bytes, ...]] = {}
-        self.unknown: dict[str, None] = {}
+        self.unknown_reasons: dict[str, None] = {}
 
-    def take_instance(self, instance: str) -> None:
+    def set_instance(self, instance: str) -> None:
         """Add an instance name to the node's ID. Call this before anything is signed."""
         self.node_id = self.node_id.with_instance(instance)
         self.key = member_key(self.node_id)
 
-    def use_policy(self, policy: Policy) -> None:
+    def set_policy(self, policy: Policy) -> None:
         """Set the policy whose deny rules apply to certificates."""
 
-    def use_credentials(self) -> bool:
+    def reload_credentials(self) -> bool:
         """Switch to the reloaded credentials. Return whether the signing key changed."""
         return False
 
-    def judge_again(self) -> None:
+    def revalidate(self) -> None:
         """Discard cached results after the trust anchors, CRLs or clock changed."""
 
     def expire(self, now: float, in_use: Collection[bytes]) -> None:
@@ -85,11 +87,11 @@ class Keys:
         """Return whether a certificate in `path` is revoked, or denied for `node_id`."""
         return False
 
-    def check_stored(self, bundle: Bundle, origin: NodeId) -> Result:  # noqa: ARG002
+    def check_stored(self, bundle: Bundle, origin: NodeId) -> RevocationResult:  # noqa: ARG002
         """Check whether the signer of a previously accepted bundle is still trusted."""
         return _GOOD
 
-    def why_own_refused(self) -> str:
+    def own_rejection_reason(self) -> str:
         """Return why this node's own certificate is rejected and how to fix it, or "" if valid."""
         return ""
 
@@ -98,7 +100,7 @@ class Keys:
         return {}
 
 
-class CertifiedKeys(Keys):
+class CertificateKeys(Keys):
     """The keys of a real node, backed by its current certificate files.
 
     Args:
@@ -110,10 +112,10 @@ class CertifiedKeys(Keys):
     def __init__(self, quic: QuicConfig, *, signs: bool, retention_s: float) -> None:
         self._quic = quic
         self._policy = Policy.default(quic.node_id)
-        self._ring: KeyRing | None = None
-        self._stored: dict[tuple[bytes, NodeId], Result] = {}
+        self._cache: CertificateCache | None = None
+        self._stored_results: dict[tuple[bytes, NodeId], RevocationResult] = {}
         if signs:
-            self._ring = KeyRing(
+            self._cache = CertificateCache(
                 quic.credentials,
                 wall_ms=wall_ms,
                 retention_s=retention_s,
@@ -122,51 +124,53 @@ class CertifiedKeys(Keys):
         super().__init__(
             quic.node_id,
             Signer(quic.credentials) if signs else None,
-            self._ring if self._ring is not None else Unsigned(),
+            self._cache if self._cache is not None else UnsignedChecker(),
         )
 
-    def use_policy(self, policy: Policy) -> None:
+    def set_policy(self, policy: Policy) -> None:
         """Set the policy whose deny rules apply to certificates."""
         self._policy = policy
 
-    def use_credentials(self) -> bool:
+    def reload_credentials(self) -> bool:
         """Switch to the reloaded credentials. Return whether the signing key changed."""
         credentials = self._quic.credentials
-        if self._ring is not None:
-            self._ring.use(credentials)
-        self.judge_again()
+        if self._cache is not None:
+            self._cache.set_credentials(credentials)
+        self.revalidate()
         if self.signer is None or self.signer.key_id == key_id_of(credentials.leaf_der):
             return False
         self.signer = Signer(credentials)
         return True
 
-    def judge_again(self) -> None:
+    def revalidate(self) -> None:
         """Discard cached revocation and verification results."""
-        self.unknown.clear()
-        self._stored.clear()
-        if self._ring is not None:
-            self._ring.judge_again()
+        self.unknown_reasons.clear()
+        self._stored_results.clear()
+        if self._cache is not None:
+            self._cache.invalidate_revocation()
 
     def expire(self, now: float, in_use: Collection[bytes]) -> None:
         """Evict unused certificates from the cache."""
-        if self._ring is not None:
-            self._ring.expire(now, in_use)
+        if self._cache is not None:
+            self._cache.expire(now, in_use)
 
     def is_revoked(self, path: Sequence[x509.Certificate], node_id: NodeId) -> bool:
         """Check `path` against the CRLs and the policy's deny rules."""
         return self._check(path, node_id).is_rejected
 
-    def check_stored(self, bundle: Bundle, origin: NodeId) -> Result:
+    def check_stored(self, bundle: Bundle, origin: NodeId) -> RevocationResult:
         """Check whether a stored bundle's signer is still trusted. The result is cached."""
-        result = self._stored.get((bundle.key_id, origin))
+        result = self._stored_results.get((bundle.key_id, origin))
         if result is None:
-            if len(self._stored) >= STORED_MAX:
-                self._stored.clear()
-            result = self._stored[bundle.key_id, origin] = self._check_stored(bundle.key_id, origin)
+            if len(self._stored_results) >= STORED_RESULTS_MAX:
+                self._stored_results.clear()
+            result = self._stored_results[bundle.key_id, origin] = self._check_stored(
+                bundle.key_id, origin
+            )
         return result
 
-    def _check_stored(self, key_id: bytes, origin: NodeId) -> Result:
-        path = self._ring.path_of(key_id) if self._ring is not None else ()
+    def _check_stored(self, key_id: bytes, origin: NodeId) -> RevocationResult:
+        path = self._cache.path_of(key_id) if self._cache is not None else ()
         if path:
             result = self._check(path, origin)
         else:
@@ -174,14 +178,16 @@ class CertifiedKeys(Keys):
             chain = self.verifier.chain(key_id) or self.retired_chains.get(key_id, ())
             result = self._check_retired(chain, origin)
         policy = self._policy
-        if result.status is Status.REVOKED or policy.may_join(origin):
+        if result.status is RevocationStatus.REVOKED or policy.may_join(origin):
             return result
         # A missing allow rule may be a typo, so unlike a deny rule it is not final.
         is_final = any(rule.concerns(origin, "join", None) for rule in policy.deny)
-        status = Status.REVOKED if is_final else Status.GOOD
-        return Result(status, f"{policy.name} does not allow it to join", is_rejected=True)
+        status = RevocationStatus.REVOKED if is_final else RevocationStatus.GOOD
+        return RevocationResult(
+            status, f"{policy.name} does not allow it to join", is_rejected=True
+        )
 
-    def _check_retired(self, chain: Sequence[bytes], origin: NodeId) -> Result:
+    def _check_retired(self, chain: Sequence[bytes], origin: NodeId) -> RevocationResult:
         try:
             certificates = parse_certificates(chain)
         except CheckFailed:
@@ -192,29 +198,34 @@ class CertifiedKeys(Keys):
             return _GOOD
         now = datetime.datetime.now(datetime.UTC)
         result = self._quic.credentials.revocation.check(certificates, now)
-        return result if result.status is Status.REVOKED else _GOOD
+        return result if result.status is RevocationStatus.REVOKED else _GOOD
 
-    def _denied(self) -> Result:
-        return Result(
-            Status.REVOKED, f"{self._policy.name} denies it; issue a new certificate", True
+    def _denied(self) -> RevocationResult:
+        return RevocationResult(
+            RevocationStatus.REVOKED,
+            f"{self._policy.name} denies it; issue a new certificate",
+            True,
         )
 
-    def why_own_refused(self) -> str:
+    def own_rejection_reason(self) -> str:
         """Return why this node's own certificate is rejected, or "" if it is valid."""
         result = self._check(self._quic.credentials.path, self.node_id)
-        if result.is_rejected and result.status is Status.UNKNOWN:
+        if result.is_rejected and result.status is RevocationStatus.UNKNOWN:
             return f"crl_on_stale is 'closed', and its status is unknown: {result.reason}"
         return result.reason if result.is_rejected else ""
 
-    def _check(self, path: Sequence[x509.Certificate], node_id: NodeId) -> Result:
+    def _check(self, path: Sequence[x509.Certificate], node_id: NodeId) -> RevocationResult:
         credentials = self._quic.credentials
         if self._policy.denies(complete_path(path, credentials.anchors), node_id):
             return self._denied()
         result = credentials.revocation.check(path, datetime.datetime.now(datetime.UTC))
-        if result.status is Status.UNKNOWN and len(self.unknown) < UNKNOWN_MAX:
-            self.unknown[result.reason] = None
+        if (
+            result.status is RevocationStatus.UNKNOWN
+            and len(self.unknown_reasons) < UNKNOWN_REASONS_MAX
+        ):
+            self.unknown_reasons[result.reason] = None
         return result
 
     def counters(self) -> dict[str, int]:
         """Return the certificate cache's counters."""
-        return attrs.asdict(self._ring.counters) if self._ring is not None else {}
+        return attrs.asdict(self._cache.counters) if self._cache is not None else {}

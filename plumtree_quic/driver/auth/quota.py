@@ -26,43 +26,43 @@ from plumtree_quic.messages import (
     Behind,
     BucketHashes,
     Certificates,
-    CertificatesWanted,
+    CertificatesRequest,
     Chunk,
-    Coverage,
-    CoverageWanted,
+    CoverageQuery,
+    CoverageReply,
     Digest,
     DigestHashes,
     Direct,
-    Facts,
+    Frame,
     Goodbye,
     Gossip,
     Graft,
     GraftRefused,
     IHave,
     Lane,
-    Message,
+    LinkWanted,
+    MemberEntries,
     Piece,
     Ping,
     Prune,
     Records,
-    RecordsWanted,
+    RecordsRequest,
     Repair,
-    Rows,
+    StateUpdates,
     Undialable,
-    Wanted,
 )
 from plumtree_quic.net.lanes import WINDOW_BYTES_MAX
 from plumtree_quic.rates import TokenBucket
 
 DEMOTE_AFTER_S = 5.0
-CUT_AFTER_S = 15.0
+DISCONNECT_AFTER_S = 15.0
 # Escalation resets once a peer has stayed within its limits this long.
-FORGIVEN_AFTER_S = 2.0
+RESET_AFTER_S = 2.0
 # How long a disconnected peer is banned. It still receives broadcasts through other nodes.
-CUT_FOR_S = 30.0
+BAN_DURATION_S = 30.0
 STRIKES_MAX = 3
 # How long an account outlives its link. By then, all its token buckets have refilled.
-REMEMBERED_S = 60.0
+ACCOUNT_TTL_S = 60.0
 
 # Measured at full load with 8 nodes, each link carries 600 bundles, 200 announcements, 60 grafts
 # and 40 state update frames per second. The other limits are estimates: ten times what 1,000 nodes
@@ -77,26 +77,26 @@ LIMITS: dict[type, tuple[float, float]] = {
     Graft: (1_000.0, 4_000.0),
     GraftRefused: (4_000.0, 16_000.0),
     Prune: (2_000.0, 16_000.0),
-    Facts: (500.0, 4_000.0),
+    StateUpdates: (500.0, 4_000.0),
     DigestHashes: (20.0, 200.0),
-    CoverageWanted: (50.0, 200.0),
-    Coverage: (200.0, 2_000.0),
+    CoverageQuery: (50.0, 200.0),
+    CoverageReply: (200.0, 2_000.0),
     Behind: (50.0, 500.0),
     Digest: (100.0, 2_000.0),
     BucketHashes: (20.0, 200.0),
-    Rows: (100.0, 1_000.0),
-    RecordsWanted: (100.0, 1_000.0),
+    MemberEntries: (100.0, 1_000.0),
+    RecordsRequest: (100.0, 1_000.0),
     Records: (200.0, 2_000.0),
-    CertificatesWanted: (64.0, 512.0),
+    CertificatesRequest: (64.0, 512.0),
     Certificates: (64.0, 512.0),
-    Wanted: (20.0, 200.0),
+    LinkWanted: (20.0, 200.0),
     Goodbye: (1.0, 10.0),
     Undialable: (1.0, 10.0),
     Ping: (1_000.0, 4_000.0),
     Ack: (1_000.0, 4_000.0),
 }
 """(frames per second, burst) by frame type. Hello is sent only once, and links handle Credit."""
-ANNOUNCED_PER_S = (200_000.0, 1_000_000.0)
+ANNOUNCEMENTS_PER_S = (200_000.0, 1_000_000.0)
 """Announcements across all IHAVE frames. An estimate: 1,000 origins at 200 messages per second."""
 BYTES_PER_S = (256.0 * (1 << 20), 1024.0 * (1 << 20))
 """Bytes on each of the gossip, sync, bulk and direct lanes: four times the best rate measured on
@@ -111,23 +111,23 @@ PAUSED_FRAMES_MAX = 2 * WINDOW_BYTES_MAX // 4
 filled with 4-byte frames. Only a peer that reconnects to get fresh credit can exceed this.
 """
 
-_PAUSED = (Direct, Piece)
+_PAUSABLE = (Direct, Piece)
 _BUNDLES = (Gossip, Chunk, Repair)
 # Frames that carry signatures.
-_SIGNED = frozenset((Gossip, Chunk, Repair, Facts, Records, Ping, Ack, Certificates))
+_SIGNED = frozenset((Gossip, Chunk, Repair, StateUpdates, Records, Ping, Ack, Certificates))
 
 
-class Step(Enum):
+class QuotaAction(Enum):
     """What to do with a frame and its sender."""
 
-    LOOK = "accept"
+    ACCEPT = "accept"
     PAUSE = "pause"
     """Accept the frame, and withhold credit on its lane until `PeerQuota.paused_until`."""
     THROTTLE = "throttle"
     """Drop the frame."""
     DEMOTE = "demote"
     """Drop the frame, and stop using this peer as a parent for any origin. Returned once."""
-    CUT = "disconnect"
+    DISCONNECT = "disconnect"
     """Drop the frame and close the link. Returned once."""
 
 
@@ -140,102 +140,102 @@ class PeerQuota:
         logged_at: when throttling was last written to the security log.
     """
 
-    above: str = ""
-    refused: int = 0
-    told_at: float = float("-inf")
+    exceeded: str = ""
+    dropped: int = 0
+    logged_at: float = float("-inf")
     paused_until: float = 0.0
     _buckets: dict[type, TokenBucket] = attrs.field(factory=dict)
-    _announced: TokenBucket = attrs.field(factory=lambda: TokenBucket(*ANNOUNCED_PER_S))
+    _announcements: TokenBucket = attrs.field(factory=lambda: TokenBucket(*ANNOUNCEMENTS_PER_S))
     _bytes: dict[Lane, TokenBucket] = attrs.field(
         factory=lambda: defaultdict(lambda: TokenBucket(*BYTES_PER_S))
     )
     _signatures: TokenBucket = attrs.field(factory=lambda: TokenBucket(*SIGNATURES_PER_S))
     _in_debt: bool = False
-    _since: float | None = None
-    _last: float = 0.0
+    _exceeding_since: float | None = None
+    _last_exceeded_at: float = 0.0
     _demoted: bool = False
-    _cut: bool = False
+    _disconnected: bool = False
 
-    def begin_link(self) -> None:
+    def on_new_link(self) -> None:
         """Reset escalation for a new link. Spent tokens are not refunded."""
-        self._demoted = self._cut = False
+        self._demoted = self._disconnected = False
 
-    def charge(self, message: Message, now: float) -> Step:
+    def charge(self, message: Frame, now: float) -> QuotaAction:
         """Charge one frame to the quota, and return the action to take."""
         kind = type(message)
         bucket = self._buckets.get(kind)
         if bucket is None:
             limit = LIMITS.get(kind)
             if limit is None:
-                return Step.LOOK
+                return QuotaAction.ACCEPT
             bucket = self._buckets[kind] = TokenBucket(*limit)
-        if isinstance(message, _PAUSED):
+        if isinstance(message, _PAUSABLE):
             return self._charge_direct(message, bucket, now)
         if not bucket.take(now):
-            return self._refuse(f"{kind.__name__} frames", now)
+            return self._escalate(f"{kind.__name__} frames", now)
         if isinstance(message, _BUNDLES):
             lane = LANE_OF[kind]
             byte_bucket = self._bytes[lane]
             byte_bucket.refill(now)
             if byte_bucket.level <= 0:
-                return self._refuse(f"bytes on {lane.name.lower()}", now)
+                return self._escalate(f"bytes on {lane.name.lower()}", now)
             byte_bucket.level -= len(message.bundle.raw)
         if kind in _SIGNED:
             if self._in_debt:
                 self._signatures.refill(now)
                 if self._signatures.level <= 0:
-                    return self._refuse("signature checks", now)
+                    return self._escalate("signature checks", now)
                 self._in_debt = False
         elif isinstance(message, IHave):
-            self._announced.refill(now)
-            if self._announced.level <= 0:
-                return self._refuse("announcements", now)
-            self._announced.level -= len(message.announcements)
-        return Step.LOOK
+            self._announcements.refill(now)
+            if self._announcements.level <= 0:
+                return self._escalate("announcements", now)
+            self._announcements.level -= len(message.announcements)
+        return QuotaAction.ACCEPT
 
     def _charge_direct(
         self, message: Direct | Piece, frame_bucket: TokenBucket, now: float
-    ) -> Step:
+    ) -> QuotaAction:
         byte_bucket = self._bytes[LANE_OF[type(message)]]
         frame_bucket.refill(now)
         byte_bucket.refill(now)
         if frame_bucket.level < -PAUSED_FRAMES_MAX:
-            return self._refuse(f"{type(message).__name__} frames", now)
+            return self._escalate(f"{type(message).__name__} frames", now)
         frame_bucket.level -= 1
         byte_bucket.level -= len(message.payload)
         if frame_bucket.level >= 0 and byte_bucket.level >= 0:
-            return Step.LOOK
+            return QuotaAction.ACCEPT
         self.paused_until = now - min(
             frame_bucket.level / frame_bucket.rate, byte_bucket.level / byte_bucket.rate
         )
-        return Step.PAUSE
+        return QuotaAction.PAUSE
 
-    def note_signatures(self, count: int, now: float) -> None:
+    def charge_signatures(self, count: int, now: float) -> None:
         """Charge signature checks. Signed frames are dropped while the peer is in debt."""
         self._signatures.spend(count, now)
         self._in_debt = self._signatures.level <= 0
 
-    def _refuse(self, limit: str, now: float) -> Step:
-        self.refused += 1
-        self.above = limit
-        if self._since is None or now - self._last > FORGIVEN_AFTER_S:
-            self._since, self._demoted, self._cut = now, False, False
-        self._last = now
-        if now - self._since >= CUT_AFTER_S and not self._cut:
-            self._cut = True
-            return Step.CUT
-        if now - self._since >= DEMOTE_AFTER_S and not self._demoted:
+    def _escalate(self, limit: str, now: float) -> QuotaAction:
+        self.dropped += 1
+        self.exceeded = limit
+        if self._exceeding_since is None or now - self._last_exceeded_at > RESET_AFTER_S:
+            self._exceeding_since, self._demoted, self._disconnected = now, False, False
+        self._last_exceeded_at = now
+        if now - self._exceeding_since >= DISCONNECT_AFTER_S and not self._disconnected:
+            self._disconnected = True
+            return QuotaAction.DISCONNECT
+        if now - self._exceeding_since >= DEMOTE_AFTER_S and not self._demoted:
             self._demoted = True
-            return Step.DEMOTE
-        return Step.THROTTLE
+            return QuotaAction.DEMOTE
+        return QuotaAction.THROTTLE
 
 
-Culprit = NodeId | bytes
+Offender = NodeId | bytes
 """The subject of strikes and bans: the node ID, or the key ID if the peer has an instance name."""
 
 
 @attrs.define
-class _Record:
+class _StrikeRecord:
     """An offender's strikes. New links are refused until `banned_until`."""
 
     strikes: int = 0
@@ -246,13 +246,13 @@ class _Record:
 class _Account:
     """One member's quota. `idle_since` is when its last link closed, or None while connected."""
 
-    culprit: Culprit
+    offender: Offender
     quota: PeerQuota = attrs.field(factory=PeerQuota)
-    is_cut: bool = False
+    is_banned: bool = False
     idle_since: float | None = None
 
 
-class Accounts:
+class PeerAccounts:
     """The accounts of connected and recently connected peers. Times are monotonic seconds.
 
     A process chooses its own instance name, so strikes and bans apply to its certificate. If
@@ -262,7 +262,7 @@ class Accounts:
 
     def __init__(self) -> None:
         self._accounts: dict[NodeId, _Account] = {}
-        self._records: dict[Culprit, _Record] = {}
+        self._records: dict[Offender, _StrikeRecord] = {}
 
     def quota(self, peer: NodeId) -> PeerQuota | None:
         """Return the peer's quota, or None if it has no account."""
@@ -273,10 +273,10 @@ class Accounts:
         """Record a new link to `peer`, which authenticated with the certificate `key_id`."""
         offender = key_id if peer.instance else peer
         account = self._accounts.setdefault(peer, _Account(offender))
-        account.culprit = offender
+        account.offender = offender
         if account.idle_since is not None:
-            account.idle_since, account.is_cut = None, False
-            account.quota.begin_link()
+            account.idle_since, account.is_banned = None, False
+            account.quota.on_new_link()
 
     def link_down(self, peer: NodeId, now: float) -> None:
         """Record that the last link to `peer` closed."""
@@ -284,30 +284,30 @@ class Accounts:
         if account is None:
             return
         account.idle_since = now
-        if account.is_cut:
+        if account.is_banned:
             # The ban is the penalty, so the peer starts over with a fresh quota.
             account.quota = PeerQuota()
 
     def strike(self, peer: NodeId, now: float) -> bool:
         """Record a protocol violation. Return True if it gets the peer banned."""
         account = self._accounts.get(peer)
-        if account is None or account.is_cut:
+        if account is None or account.is_banned:
             return False
-        record = self._records.setdefault(account.culprit, _Record())
+        record = self._records.setdefault(account.offender, _StrikeRecord())
         record.strikes += 1
         if record.strikes < STRIKES_MAX:
             return False
-        self.cut(peer, now)
+        self.ban(peer, now)
         return True
 
-    def cut(self, peer: NodeId, now: float) -> None:
+    def ban(self, peer: NodeId, now: float) -> None:
         """Refuse new links with `peer` for BAN_DURATION_S, under any instance name."""
         account = self._accounts.get(peer)
         if account is not None:
-            account.is_cut = True
-            self._records[account.culprit] = _Record(banned_until=now + CUT_FOR_S)
+            account.is_banned = True
+            self._records[account.offender] = _StrikeRecord(banned_until=now + BAN_DURATION_S)
 
-    def may_link(self, peer: NodeId, key_id: bytes, now: float) -> bool:
+    def may_connect(self, peer: NodeId, key_id: bytes, now: float) -> bool:
         """Return whether a process with this certificate may connect.
 
         `peer` is its node ID, or only its certificate identity while the instance is still unknown.
@@ -315,7 +315,7 @@ class Accounts:
         account = self._accounts.get(peer) if peer.instance else None
         if account is not None and account.idle_since is None:
             # Banning another process with the same certificate does not close existing links.
-            return not account.is_cut
+            return not account.is_banned
         records = self._records
         return not records or not any(
             offender in records and records[offender].banned_until > now
@@ -326,9 +326,9 @@ class Accounts:
         """Evict the accounts of departed peers, along with their strikes and expired bans."""
         for peer, account in tuple(self._accounts.items()):
             since = account.idle_since
-            if since is not None and since + REMEMBERED_S <= now:
+            if since is not None and since + ACCOUNT_TTL_S <= now:
                 del self._accounts[peer]
-        present = {account.culprit for account in self._accounts.values()}
+        present = {account.offender for account in self._accounts.values()}
         for offender, record in tuple(self._records.items()):
             if offender not in present and record.banned_until <= now:
                 del self._records[offender]

@@ -7,11 +7,11 @@ import attrs
 
 from plumtree_quic import wire
 from plumtree_quic.config import PlumtreeConfig
-from plumtree_quic.driver.auth.keys import Keys, SignerFace
+from plumtree_quic.driver.auth.keys import Keys, SignerProtocol
 from plumtree_quic.errors import ConfigError
 from plumtree_quic.ids import MemberKey
-from plumtree_quic.messages import WHOLE, Bundle, Fact, MemberState, Range, Record
-from plumtree_quic.security.signatures import Kind, fact_kind
+from plumtree_quic.messages import UNCHUNKED, Bundle, MemberState, Range, Record, StateUpdate
+from plumtree_quic.security.signatures import SignatureKind, update_kind
 from plumtree_quic.store.contract import Recovered
 
 logger = logging.getLogger("plumtree_quic")
@@ -23,14 +23,14 @@ INSTANCE_VALID_MS = 3600 * 1000
 
 
 @attrs.frozen
-class Said:
+class AppData:
     """The application-defined part of a node's record: its metadata and RPC handler names."""
 
     meta: bytes = b""
     handlers: tuple[str, ...] = ()
 
 
-class Author:
+class MessageSigner:
     """Builds signed messages with the node's identity and current epoch.
 
     Args:
@@ -54,7 +54,7 @@ class Author:
     ) -> None:
         self.epoch = epoch
         self.address = ""
-        self.said = Said()
+        self.app_data = AppData()
         self.policy_digest = b""
         self._keys = keys
         self._zone = config.zone
@@ -64,11 +64,11 @@ class Author:
         self._wall_ms = wall_ms
 
     @property
-    def start(self) -> tuple[int, tuple[str, ...]]:
+    def run_id(self) -> tuple[int, tuple[str, ...]]:
         """The epoch and address, which distinguish this run of the node from others."""
         return self.epoch, (self.address,)
 
-    def is_past(self, record: Record) -> bool:
+    def is_superseded_by(self, record: Record) -> bool:
         """Whether a peer's record of this node comes from another run and supersedes this one.
 
         A record with the same epoch is normally this run's own: the peer received it in a Hello on
@@ -79,7 +79,9 @@ class Author:
             return record.addresses != (self.address,)
         return record.epoch > self.epoch
 
-    def sign(self, kind: Kind, signer: SignerFace | None = None) -> wire.Signed:
+    def signing_args(
+        self, kind: SignatureKind, signer: SignerProtocol | None = None
+    ) -> wire.SigningArgs:
         """Return the keyword arguments that make `wire.build_*` sign a message of this `kind`.
 
         `signer` overrides the node's current signer.
@@ -95,25 +97,25 @@ class Author:
             "sign": signer.sign(kind),
         }
 
-    def record(self, incarnation: int) -> Record:
+    def build_record(self, incarnation: int) -> Record:
         """Build the node's membership record.
 
         The application data is omitted if a longer certificate chain leaves no space for it.
         """
         try:
-            return self.record_with(self.said, incarnation)
+            return self.build_record_with(self.app_data, incarnation)
         except ConfigError as error:
-            if self.said == Said():
+            if self.app_data == AppData():
                 raise
             logger.warning(
                 "this node's member data and handlers are not advertised to peers: %s",
                 error,
                 extra={"event": "node.unsaid"},
             )
-            return self.record_with(Said(), incarnation)
+            return self.build_record_with(AppData(), incarnation)
 
-    def record_with(
-        self, app_data: Said, incarnation: int = 0, signer: SignerFace | None = None
+    def build_record_with(
+        self, app_data: AppData, incarnation: int = 0, signer: SignerProtocol | None = None
     ) -> Record:
         """Build a record that includes all of `app_data`, optionally with another `signer`.
 
@@ -134,19 +136,21 @@ class Author:
             valid_until=self._wall_ms() + valid_ms,
             minor=wire.MINOR,
             chain=signer.chain if signer is not None else (),
-            **self.sign(Kind.RECORD, signer),
+            **self.signing_args(SignatureKind.RECORD, signer),
         )
 
-    def fact(self, subject: MemberKey, epoch: int, incarnation: int, state: MemberState) -> Fact:
+    def build_update(
+        self, subject: MemberKey, epoch: int, incarnation: int, state: MemberState
+    ) -> StateUpdate:
         """Build a signed update of a member's state."""
-        return wire.build_fact(
+        return wire.build_update(
             subject=subject,
             epoch=epoch,
             incarnation=incarnation,
             state=state,
             signer=self._keys.key,
             instance=self._keys.node_id.instance,
-            **self.sign(fact_kind(state)),
+            **self.signing_args(update_kind(state)),
         )
 
     def _previous(self) -> Range | None:
@@ -154,13 +158,13 @@ class Author:
         earlier = tuple(stream for stream in self._recovered.streams if stream.key[1] < self.epoch)
         return Recovered(earlier).last_of(self._keys.key)
 
-    def bundle(
+    def build_bundle(
         self,
         first: int,
         messages: Sequence[tuple[str, bytes]],
         traces: Sequence[tuple[int, bytes]] = (),
         headers: Sequence[wire.HeaderRun] = (),
-        chunk: tuple[int, int, int] = WHOLE,
+        chunk: tuple[int, int, int] = UNCHUNKED,
     ) -> Bundle:
         """Build a signed bundle that starts at sequence number `first`. See `wire.build_bundle`."""
         return wire.build_bundle(
@@ -175,5 +179,5 @@ class Author:
             chunk=chunk,
             traces=traces,
             headers=headers,
-            **self.sign(Kind.BUNDLE),
+            **self.signing_args(SignatureKind.BUNDLE),
         )

@@ -13,24 +13,24 @@ from plumtree_quic.concurrency.waiters import Waiters
 from plumtree_quic.driver.publish.batch import check_message
 from plumtree_quic.ids import NodeId
 from plumtree_quic.messages import Direct, DirectKind, Lane
-from plumtree_quic.net.interface import EndpointFace
+from plumtree_quic.net.interface import EndpointProtocol
 from plumtree_quic.proto.core import Core
 
 
 @attrs.define(eq=False)
-class DirectLane:
+class DirectChannel:
     """Sends frames on the direct lane of a node's links. `waiting` holds the blocked senders."""
 
-    _endpoint: EndpointFace
-    _ask_for_turn: Callable[[], None]
+    _endpoint: EndpointProtocol
+    _schedule_turn: Callable[[], None]
     waiting: dict[NodeId, Waiters] = attrs.field(factory=dict)
     _closed: bool = False
 
-    async def wait(self, peer: NodeId) -> None:
+    async def wait_writable(self, peer: NodeId) -> None:
         """Wait until the lane to `peer` is writable. Returns at once if there is no link."""
         while not self._closed:
             link = self._endpoint.link(peer)
-            if link is None or link.room(Lane.DIRECT) > 0:
+            if link is None or link.send_capacity(Lane.DIRECT) > 0:
                 return
             await self.waiting.setdefault(peer, Waiters()).wait()
 
@@ -48,7 +48,7 @@ class DirectLane:
         if link is None:
             return False
         link.send(message)
-        self._ask_for_turn()
+        self._schedule_turn()
         return True
 
     def wake(self, peer: NodeId) -> None:
@@ -69,7 +69,7 @@ LINGER_S = 10.0
 
 
 @attrs.define
-class _Use:
+class _Lease:
     """The number of pending requests on a link, and when the last one ended (monotonic seconds)."""
 
     requests: int = 0
@@ -77,41 +77,41 @@ class _Use:
 
 
 @attrs.define(eq=False)
-class KeptLinks:
+class LinkLeases:
     """Keeps links open while requests are using them, even if the overlay does not need them."""
 
     _core: Callable[[], Core]
-    _endpoint: EndpointFace
-    _ask_for_turn: Callable[[], None]
-    _uses: dict[NodeId, _Use] = attrs.field(factory=dict)
+    _endpoint: EndpointProtocol
+    _schedule_turn: Callable[[], None]
+    _leases: dict[NodeId, _Lease] = attrs.field(factory=dict)
 
-    def begin(self, peer: NodeId, now: float) -> None:
+    def acquire(self, peer: NodeId, now: float) -> None:
         """Lease the link to `peer` for one request."""
-        lease = self._uses.get(peer)
+        lease = self._leases.get(peer)
         if lease is None:
-            lease = self._uses[peer] = _Use()
+            lease = self._leases[peer] = _Lease()
             link = self._endpoint.link(peer)
             if link is not None and not self._core().overlay.wants(peer):
-                self._endpoint.want(peer, (link.address,), now)
-                self._ask_for_turn()
+                self._endpoint.maintain_link(peer, (link.address,), now)
+                self._schedule_turn()
         lease.requests += 1
 
-    def end(self, peer: NodeId, now: float) -> None:
+    def release(self, peer: NodeId, now: float) -> None:
         """Release the lease of a finished request."""
-        lease = self._uses[peer]
+        lease = self._leases[peer]
         lease.requests -= 1
         lease.ended_at = now
 
-    def unlink(self, peer: NodeId, now: float) -> None:
+    def disconnect_if_idle(self, peer: NodeId, now: float) -> None:
         """Drop a link that the overlay no longer needs, unless it is leased."""
-        if peer not in self._uses:
-            self._endpoint.unwant(peer, now)
+        if peer not in self._leases:
+            self._endpoint.release_link(peer, now)
 
-    def look(self, now: float) -> None:
+    def expire(self, now: float) -> None:
         """Drop leases that have been idle for LINGER_S. Call this once a second."""
-        for peer, lease in tuple(self._uses.items()):
+        for peer, lease in tuple(self._leases.items()):
             if not lease.requests and lease.ended_at + LINGER_S <= now:
-                del self._uses[peer]
+                del self._leases[peer]
                 if not self._core().overlay.wants(peer):
-                    self._endpoint.unwant(peer, now)
-                    self._ask_for_turn()
+                    self._endpoint.release_link(peer, now)
+                    self._schedule_turn()

@@ -17,7 +17,7 @@ from plumtree_quic.driver.counters import Counters
 from plumtree_quic.ids import NodeId
 from plumtree_quic.messages import LINK_MESSAGES_MAX, NODE_MESSAGES_MAX, Piece
 
-STALLED_S = 10.0
+STALL_TIMEOUT_S = 10.0
 """Abort a peer's transfers if no piece arrives for this long. An estimate: 40 times BLOCKED_S."""
 
 _Key = tuple[NodeId, bool, int]
@@ -25,7 +25,7 @@ _Key = tuple[NodeId, bool, int]
 
 
 @attrs.define(eq=False)
-class Collecting:
+class IncomingTransfer:
     """A large call or reply that is being received.
 
     Args:
@@ -43,7 +43,7 @@ class Collecting:
     seq: int
     size: int
     payload: asyncio.Future[bytes | None]
-    has_room: bool = False
+    is_reserved: bool = False
     pieces: dict[int, bytes] = attrs.field(factory=dict)
 
     @property
@@ -52,7 +52,7 @@ class Collecting:
         return self.peer, self.is_reply, self.seq
 
     @property
-    def owner(self) -> tuple[NodeId, bool]:
+    def budget_key(self) -> tuple[NodeId, bool]:
         """The key of the per-peer budget that this transfer is charged to."""
         return self.peer, self.is_reply
 
@@ -61,22 +61,22 @@ class Collecting:
         """The total number of pieces."""
         return -(-self.size // wire.PIECE_BYTES)
 
-    def fits(self, piece: Piece) -> bool:
+    def is_valid(self, piece: Piece) -> bool:
         """Return whether `piece` has a valid index and the expected length."""
         remaining = self.size - piece.index * wire.PIECE_BYTES
         return len(piece.payload) == min(remaining, wire.PIECE_BYTES)
 
 
 @attrs.define
-class _Share:
+class _Usage:
     """The bytes reserved for one peer's calls or replies, and when they last made progress."""
 
     bytes: int = 0
-    touched_at: float = 0.0
+    progress_at: float = 0.0
 
 
 @attrs.define(eq=False)
-class PieceCollector:
+class PieceReceiver:
     """Receives a node's large calls and replies.
 
     Args:
@@ -88,49 +88,49 @@ class PieceCollector:
     """
 
     _bytes_max: int
-    _ask: Callable[[Collecting], None]
+    _request_pieces: Callable[[IncomingTransfer], None]
     _counters: Counters
     due: float = float("inf")
     # Transfers with a reservation, and those waiting for one.
-    _arriving: dict[_Key, Collecting] = attrs.field(factory=dict)
-    _waiting: dict[_Key, Collecting] = attrs.field(factory=dict)
+    _active: dict[_Key, IncomingTransfer] = attrs.field(factory=dict)
+    _waiting: dict[_Key, IncomingTransfer] = attrs.field(factory=dict)
     # Reserved bytes, keyed by `is_reply`: in total, and per peer.
     _bytes: dict[bool, int] = attrs.field(factory=lambda: {False: 0, True: 0})
-    _shares: dict[tuple[NodeId, bool], _Share] = attrs.field(factory=dict)
+    _usage: dict[tuple[NodeId, bool], _Usage] = attrs.field(factory=dict)
 
     def __contains__(self, key: _Key) -> bool:
         """Return whether this transfer is active or waiting."""
-        return key in self._arriving or key in self._waiting
+        return key in self._active or key in self._waiting
 
-    def begin(self, transfer: Collecting, now: float) -> None:
+    def start(self, transfer: IncomingTransfer, now: float) -> None:
         """Request the pieces as soon as memory can be reserved.
 
         Call `release` once the payload has been consumed or is no longer needed.
         """
         self._waiting[transfer.key] = transfer
-        self._ask_for_next(now)
+        self._start_waiting(now)
 
-    def end(self, transfer: Collecting, now: float) -> None:
+    def release(self, transfer: IncomingTransfer, now: float) -> None:
         """Discard any buffered pieces, and free the reservation for other transfers."""
         key = transfer.key
         self._waiting.pop(key, None)
-        self._arriving.pop(key, None)
+        self._active.pop(key, None)
         transfer.pieces.clear()
-        if not transfer.has_room:
+        if not transfer.is_reserved:
             return
-        transfer.has_room = False
-        usage = self._shares[transfer.owner]
+        transfer.is_reserved = False
+        usage = self._usage[transfer.budget_key]
         usage.bytes -= transfer.size
         self._bytes[transfer.is_reply] -= transfer.size
         if not usage.bytes:
-            del self._shares[transfer.owner]
-        self._ask_for_next(now)
+            del self._usage[transfer.budget_key]
+        self._start_waiting(now)
 
-    def _ask_for_next(self, now: float) -> None:
+    def _start_waiting(self, now: float) -> None:
         is_full = {False: False, True: False}
         for key, transfer in tuple(self._waiting.items()):
             is_reply, size = transfer.is_reply, transfer.size
-            usage = self._shares.get(transfer.owner) or _Share()
+            usage = self._usage.get(transfer.budget_key) or _Usage()
             if is_full[is_reply] or usage.bytes + size > LINK_MESSAGES_MAX * self._bytes_max:
                 # A peer that is over its budget does not block other peers.
                 continue
@@ -139,31 +139,31 @@ class PieceCollector:
                 is_full[is_reply] = True
                 continue
             del self._waiting[key]
-            self._arriving[key] = transfer
-            transfer.has_room = True
-            self._shares[transfer.owner] = usage
+            self._active[key] = transfer
+            transfer.is_reserved = True
+            self._usage[transfer.budget_key] = usage
             usage.bytes += size
-            usage.touched_at = now
+            usage.progress_at = now
             self._bytes[is_reply] += size
-            self.due = min(self.due, now + STALLED_S)
-            self._ask(transfer)
+            self.due = min(self.due, now + STALL_TIMEOUT_S)
+            self._request_pieces(transfer)
 
-    def take(self, peer: NodeId, piece: Piece, now: float) -> bool:
+    def receive(self, peer: NodeId, piece: Piece, now: float) -> bool:
         """Accept a piece. Return False if it violates the protocol."""
-        transfer = self._arriving.get((peer, piece.is_reply, piece.seq))
+        transfer = self._active.get((peer, piece.is_reply, piece.seq))
         if transfer is None or piece.index in transfer.pieces:
             # The transfer was canceled, or the piece was resent on a new link.
             self._counters.pieces_dropped += 1
             return True
-        if not transfer.fits(piece):
+        if not transfer.is_valid(piece):
             self._counters.pieces_dropped += 1
             return False
         self._counters.pieces_received += 1
-        self._shares[transfer.owner].touched_at = now
+        self._usage[transfer.budget_key].progress_at = now
         transfer.pieces[piece.index] = piece.payload
         if len(transfer.pieces) == transfer.count:
             # The reservation is held until `release`.
-            del self._arriving[transfer.key]
+            del self._active[transfer.key]
             pieces = transfer.pieces
             payload = b"".join(pieces[index] for index in range(transfer.count))
             pieces.clear()
@@ -172,20 +172,20 @@ class PieceCollector:
 
     def advance(self, now: float) -> None:
         """Abort stalled transfers."""
-        usage = self._shares
+        usage = self._usage
         stalled = [
             active
-            for active in self._arriving.values()
-            if usage[active.owner].touched_at + STALLED_S <= now
+            for active in self._active.values()
+            if usage[active.budget_key].progress_at + STALL_TIMEOUT_S <= now
         ]
         for transfer in stalled:
             self._counters.pieces_dropped += len(transfer.pieces)
             self._counters.pieces_stalled += 1
-            self.end(transfer, now)
+            self.release(transfer, now)
             transfer.payload.set_result(None)
-        progress_times = (usage[active.owner].touched_at for active in self._arriving.values())
-        self.due = min(progress_times, default=float("inf")) + STALLED_S
+        progress_times = (usage[active.budget_key].progress_at for active in self._active.values())
+        self.due = min(progress_times, default=float("inf")) + STALL_TIMEOUT_S
 
-    def held_bytes(self) -> int:
+    def reserved_bytes(self) -> int:
         """Return the total number of reserved bytes."""
         return sum(self._bytes.values())

@@ -12,18 +12,18 @@ import attrs
 from plumtree_quic import wire
 from plumtree_quic.driver.counters import Counters
 from plumtree_quic.driver.publish.backpressure import BLOCKED_S
-from plumtree_quic.driver.publish.pacing import Pace
+from plumtree_quic.driver.publish.pacing import Pacer
 from plumtree_quic.ids import NodeId
 from plumtree_quic.messages import Lane, Piece
-from plumtree_quic.net.interface import EndpointFace, LinkFace
+from plumtree_quic.net.interface import EndpointProtocol, LinkProtocol
 
 # Leave this much of the lane free for chunks of large broadcasts. If a chunk filled the lane, the
 # remaining chunks would be announced instead of pushed.
-ROOM_LEFT_BYTES = 2 * wire.PIECE_BYTES
+HEADROOM_BYTES = 2 * wire.PIECE_BYTES
 
 
 @attrs.define(eq=False)
-class Sending:
+class OutgoingTransfer:
     """A large call or reply that is being sent to `peer`.
 
     `is_reply` and `seq` identify the transfer, as in `Piece`. `sent` is the offset of the next
@@ -38,23 +38,23 @@ class Sending:
     sent: int = 0
 
     @property
-    def has_left(self) -> bool:
+    def is_complete(self) -> bool:
         """Whether all pieces have been sent."""
         return self.sent >= len(self.payload)
 
-    def take_piece(self) -> Piece:
+    def next_piece(self) -> Piece:
         """Return the next piece."""
         offset, self.sent = self.sent, self.sent + wire.PIECE_BYTES
         part = self.payload[offset : self.sent]
         return Piece(self.is_reply, self.seq, offset // wire.PIECE_BYTES, part)
 
-    def end(self) -> None:
+    def finish(self) -> None:
         """Report that the last piece was sent."""
         self._on_sent()
 
 
 @attrs.define(eq=False)
-class _Turns:
+class _PeerQueue:
     """The transfers that one peer has requested.
 
     Attributes:
@@ -62,100 +62,100 @@ class _Turns:
         burst_end: the link that carried the last burst, and the lane offset at which it ends.
     """
 
-    waiting: deque[Sending] = attrs.field(factory=deque)
-    pace: Pace = attrs.field(factory=lambda: Pace(BLOCKED_S))
-    underway: tuple[LinkFace, int] | None = None
+    waiting: deque[OutgoingTransfer] = attrs.field(factory=deque)
+    pacer: Pacer = attrs.field(factory=lambda: Pacer(BLOCKED_S))
+    burst_end: tuple[LinkProtocol, int] | None = None
 
-    def may_send(self, link: LinkFace, now: float) -> bool:
+    def may_send(self, link: LinkProtocol, now: float) -> bool:
         """Return whether a piece may be sent on `link` now."""
-        return link.room(Lane.BULK) > ROOM_LEFT_BYTES and self.pace.may_send(
-            now, lambda: self._has_arrived(link), lambda: link.path().rtt_s
+        return link.send_capacity(Lane.BULK) > HEADROOM_BYTES and self.pacer.may_send(
+            now, lambda: self._is_burst_acked(link), lambda: link.path().rtt_s
         )
 
-    def awaits(self, link: LinkFace, now: float) -> bool:
+    def poll_in_flight(self, link: LinkProtocol, now: float) -> bool:
         """Return whether the last burst is still in flight."""
-        return self.pace.awaits(now, lambda: self._has_arrived(link))
+        return self.pacer.poll_in_flight(now, lambda: self._is_burst_acked(link))
 
-    def _has_arrived(self, link: LinkFace) -> bool:
-        if self.underway is None or self.underway[0] is not link:
+    def _is_burst_acked(self, link: LinkProtocol) -> bool:
+        if self.burst_end is None or self.burst_end[0] is not link:
             return True
-        return link.acknowledged(Lane.BULK) >= self.underway[1]
+        return link.acknowledged(Lane.BULK) >= self.burst_end[1]
 
 
 @attrs.define(eq=False)
 class PieceSender:
     """Sends a node's large calls and replies. `busy` holds the peers with active transfers."""
 
-    _endpoint: EndpointFace
-    _ask_for_turn: Callable[[], None]
+    _endpoint: EndpointProtocol
+    _schedule_turn: Callable[[], None]
     _counters: Counters
-    busy: dict[NodeId, _Turns] = attrs.field(factory=dict)
+    busy: dict[NodeId, _PeerQueue] = attrs.field(factory=dict)
     # Empty queues, retained so that a peer's next transfer continues with the same pacer.
-    _resting: dict[NodeId, _Turns] = attrs.field(factory=dict)
+    _idle: dict[NodeId, _PeerQueue] = attrs.field(factory=dict)
     # The idle queues whose last burst may still be in flight.
-    arriving: dict[NodeId, _Turns] = attrs.field(factory=dict)
+    in_flight: dict[NodeId, _PeerQueue] = attrs.field(factory=dict)
     # Transfers that the receiver has not requested yet.
-    _offered: dict[tuple[NodeId, bool, int], Sending] = attrs.field(factory=dict)
+    _offered: dict[tuple[NodeId, bool, int], OutgoingTransfer] = attrs.field(factory=dict)
 
-    def offer(self, transfer: Sending) -> None:
+    def offer(self, transfer: OutgoingTransfer) -> None:
         """Hold a transfer until the receiver requests it. Call `cancel` if it is abandoned."""
         self._offered[transfer.peer, transfer.is_reply, transfer.seq] = transfer
 
-    def want(self, peer: NodeId, is_reply: bool, seq: int) -> None:
+    def on_requested(self, peer: NodeId, is_reply: bool, seq: int) -> None:
         """Start a transfer that the receiver has requested."""
         transfer = self._offered.pop((peer, is_reply, seq), None)
         if transfer is None:
             return
         if peer not in self.busy:
-            self.busy[peer] = self._resting.pop(peer) if peer in self._resting else _Turns()
+            self.busy[peer] = self._idle.pop(peer) if peer in self._idle else _PeerQueue()
         self.busy[peer].waiting.append(transfer)
-        self._ask_for_turn()
+        self._schedule_turn()
 
-    def drop(self, transfer: Sending) -> None:
+    def cancel(self, transfer: OutgoingTransfer) -> None:
         """Stop sending a transfer."""
         self._offered.pop((transfer.peer, transfer.is_reply, transfer.seq), None)
         queue = self.busy.get(transfer.peer)
         if queue is not None and transfer in queue.waiting:
             queue.waiting.remove(transfer)
-            self._rest(transfer.peer, queue)
+            self._retire_if_empty(transfer.peer, queue)
 
     def link_down(self, peer: NodeId) -> None:
         """Discard the peer's idle pacing state."""
-        self._resting.pop(peer, None)
+        self._idle.pop(peer, None)
 
-    def _rest(self, peer: NodeId, queue: _Turns) -> None:
+    def _retire_if_empty(self, peer: NodeId, queue: _PeerQueue) -> None:
         if not queue.waiting:
             del self.busy[peer]
             if self._endpoint.link(peer) is not None:
-                self._resting[peer] = self.arriving[peer] = queue
+                self._idle[peer] = self.in_flight[peer] = queue
 
     def advance(self, now: float) -> None:
         """Send one piece to each eligible peer. Further pieces wait for the next turn."""
-        for peer, queue in tuple(self.arriving.items()):
+        for peer, queue in tuple(self.in_flight.items()):
             link = self._endpoint.link(peer)
-            if link is None or not queue.awaits(link, now):
-                del self.arriving[peer]
+            if link is None or not queue.poll_in_flight(link, now):
+                del self.in_flight[peer]
         for peer, queue in tuple(self.busy.items()):
             link = self._endpoint.link(peer)
             if link is not None and queue.may_send(link, now):
                 self._send_piece(link, queue)
 
-    def _send_piece(self, link: LinkFace, queue: _Turns) -> None:
+    def _send_piece(self, link: LinkProtocol, queue: _PeerQueue) -> None:
         transfer = queue.waiting.popleft()
-        link.send(transfer.take_piece())
+        link.send(transfer.next_piece())
         self._counters.pieces_sent += 1
-        if queue.pace.sent():
-            queue.underway = (link, link.written(Lane.BULK))
-        self._ask_for_turn()
-        if transfer.has_left:
-            self._rest(transfer.peer, queue)
-            transfer.end()
+        if queue.pacer.on_sent():
+            queue.burst_end = (link, link.written(Lane.BULK))
+        self._schedule_turn()
+        if transfer.is_complete:
+            self._retire_if_empty(transfer.peer, queue)
+            transfer.finish()
         else:
             queue.waiting.append(transfer)
 
     def next_deadline(self, now: float) -> float:
         """Return when `advance` must next be called."""
-        deadlines = (queue.pace.next_deadline(now) for queue in self.busy.values())
+        deadlines = (queue.pacer.next_deadline(now) for queue in self.busy.values())
         return min(
             (deadline for deadline in deadlines if deadline is not None), default=float("inf")
         )

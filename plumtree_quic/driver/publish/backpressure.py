@@ -13,16 +13,16 @@ import attrs
 from plumtree_quic.driver.counters import Counters
 from plumtree_quic.ids import NodeId
 from plumtree_quic.messages import Lane
-from plumtree_quic.net.interface import EndpointFace, LinkFace
+from plumtree_quic.net.interface import EndpointProtocol, LinkProtocol
 
 # How long a full link may block others. Without a limit, nodes whose trees cross could deadlock.
 BLOCKED_S = 0.25
 # The same limit for a full link that is still making progress. An estimate.
 BLOCKED_S_MAX = 1.0
 
-_LaneTo = tuple[NodeId, Lane]
+_PeerLane = tuple[NodeId, Lane]
 """One lane of the link to a peer."""
-_PUSHED = (Lane.GOSSIP, Lane.BULK)
+_PUSH_LANES = (Lane.GOSSIP, Lane.BULK)
 
 
 @attrs.frozen
@@ -30,12 +30,12 @@ class _Blocked:
     """A full lane: when it filled up, when it was last checked, and its progress at that check."""
 
     since: float
-    judged_at: float
+    checked_at: float
     progress: int
 
 
 @attrs.define(eq=False, slots=False)
-class Pressure:
+class Backpressure:
     """Tracks a node's full links and withholds credit accordingly.
 
     Attributes:
@@ -43,21 +43,21 @@ class Pressure:
         due: when `advance` must next be called. Infinity while no lane is full or paused.
     """
 
-    _endpoint: EndpointFace
+    _endpoint: EndpointProtocol
     _counters: Counters
     is_disk_full: bool = False
     due: float = float("inf")
     # Ordered by the time of the last check, oldest first.
-    _blocked: dict[_LaneTo, _Blocked] = attrs.field(factory=dict)
+    _blocked: dict[_PeerLane, _Blocked] = attrs.field(factory=dict)
     # For each full lane, the peers whose bundles are queued on it.
-    _sources: dict[_LaneTo, dict[NodeId, None]] = attrs.field(factory=dict)
+    _sources: dict[_PeerLane, dict[NodeId, None]] = attrs.field(factory=dict)
     # The incoming lanes whose credit is withheld because they feed a full lane.
-    _held: set[_LaneTo] = attrs.field(factory=set)
-    _congested: set[_LaneTo] = attrs.field(factory=set)
+    _held: set[_PeerLane] = attrs.field(factory=set)
+    _congested: set[_PeerLane] = attrs.field(factory=set)
     # The lanes that exceeded their quota, and when each pause ends.
-    _paused: dict[_LaneTo, float] = attrs.field(factory=dict)
+    _paused: dict[_PeerLane, float] = attrs.field(factory=dict)
 
-    def has_room(self, lane: Lane) -> bool:
+    def is_writable(self, lane: Lane) -> bool:
         """Return whether no link is full on `lane`, and at most half of the links are congested."""
         if not (self._blocked or self._congested):
             # Fast path: the publisher calls this for every message.
@@ -75,7 +75,7 @@ class Pressure:
         """Return whether the link to `peer` has been full on `lane` for too long."""
         return (peer, lane) in self._congested
 
-    def note_full(self, link: LinkFace, lane: Lane, source: NodeId | None, now: float) -> None:
+    def on_full(self, link: LinkProtocol, lane: Lane, source: NodeId | None, now: float) -> None:
         """Record that a bundle filled `link`. `source` is its sender, or None if local."""
         key = (link.peer, lane)
         if key not in self._blocked:
@@ -86,7 +86,7 @@ class Pressure:
             self._sources.setdefault(key, {})[source] = None
             self._hold((source, lane), True)
 
-    def note_room(self, peer: NodeId, lane: Lane) -> bool:
+    def on_writable(self, peer: NodeId, lane: Lane) -> bool:
         """Record that a lane is writable again, and return whether it was congested."""
         key = (peer, lane)
         self._unblock(key)
@@ -105,11 +105,11 @@ class Pressure:
 
     def link_down(self, peer: NodeId) -> None:
         """Release everything that the link to `peer` was blocking."""
-        for lane in _PUSHED:
+        for lane in _PUSH_LANES:
             self._held.discard((peer, lane))
-            self.note_room(peer, lane)
+            self.on_writable(peer, lane)
 
-    def judge(self, now: float) -> list[_LaneTo]:
+    def advance(self, now: float) -> list[_PeerLane]:
         """End expired pauses, and return the lanes that have just become congested."""
         for key, until in tuple(self._paused.items()):
             if until <= now:
@@ -117,7 +117,7 @@ class Pressure:
                 self._apply_to(key[0])
         congested = []
         for key, state in tuple(self._blocked.items()):
-            if state.judged_at + BLOCKED_S > now:
+            if state.checked_at + BLOCKED_S > now:
                 break
             peer, lane = key
             link = self._endpoint.link(peer)
@@ -132,26 +132,26 @@ class Pressure:
             self._counters.congested += 1
             congested.append(key)
         oldest = next(iter(self._blocked.values()), None)
-        due = oldest.judged_at + BLOCKED_S if oldest is not None else float("inf")
+        due = oldest.checked_at + BLOCKED_S if oldest is not None else float("inf")
         self.due = min((due, *self._paused.values()))
         return congested
 
-    def hold_all(self, is_disk_full: bool) -> None:
+    def set_disk_full(self, is_disk_full: bool) -> None:
         """Hold or release all peers, depending on whether the store's write backlog is full."""
         self.is_disk_full = is_disk_full
         self._counters.store_full += is_disk_full
         for link in self._endpoint.links():
             self.apply(link)
 
-    def apply(self, link: LinkFace) -> None:
+    def apply(self, link: LinkProtocol) -> None:
         """Withhold or grant credit on each lane of `link` according to the current state."""
-        for lane in _PUSHED:
+        for lane in _PUSH_LANES:
             is_held = (link.peer, lane) in self._held or (link.peer, lane) in self._paused
-            link.hold(lane, self.is_disk_full or is_held)
-        link.hold(Lane.SYNC, self.is_disk_full)
-        link.hold(Lane.DIRECT, (link.peer, Lane.DIRECT) in self._paused)
+            link.withhold_credit(lane, self.is_disk_full or is_held)
+        link.withhold_credit(Lane.SYNC, self.is_disk_full)
+        link.withhold_credit(Lane.DIRECT, (link.peer, Lane.DIRECT) in self._paused)
 
-    def _unblock(self, key: _LaneTo) -> None:
+    def _unblock(self, key: _PeerLane) -> None:
         self._blocked.pop(key, None)
         lane = key[1]
         for source in self._sources.pop(key, ()):
@@ -160,7 +160,7 @@ class Pressure:
             ):
                 self._hold((source, lane), False)
 
-    def _hold(self, source: _LaneTo, held: bool) -> None:
+    def _hold(self, source: _PeerLane, held: bool) -> None:
         if held == (source in self._held):
             return
         (self._held.add if held else self._held.discard)(source)

@@ -34,7 +34,7 @@ def check_message(topic: str, payload: bytes, trace: bytes, bytes_max: int) -> N
         raise ConfigError("a trace must be packed with wire.pack_trace")
 
 
-class Outbox:
+class Batch:
     """Collects messages until the bundle is full or the linger time ends at `due`.
 
     Args:
@@ -75,7 +75,7 @@ class Outbox:
         if not is_known or trace or type(payload) is not bytes or len(payload) > _PAYLOAD_BYTES_MAX:
             check_message(topic, payload, trace, _PAYLOAD_BYTES_MAX)
         size = len(payload) + len(trace) + _OVERHEAD_BYTES
-        is_shared = bool(headers) and self._has_last(headers)
+        is_shared = bool(headers) and self._matches_last_headers(headers)
         if headers and not is_shared:
             size += len(headers) + wire.RUN_BYTES
         if not messages:
@@ -99,7 +99,7 @@ class Outbox:
         """Whether the batch has reached its message or byte limit."""
         return len(self._messages) >= self._messages_max or self.size >= self._bytes_max
 
-    def _has_last(self, headers: bytes) -> bool:
+    def _matches_last_headers(self, headers: bytes) -> bool:
         """Whether the last message has these headers, so that the next one can share them."""
         return bool(self._headers) and self._headers[-1][1:] == (len(self._messages) - 1, headers)
 

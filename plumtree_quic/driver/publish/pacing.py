@@ -9,25 +9,25 @@ from collections.abc import Callable
 
 # A burst has one piece per this much RTT, clamped to BURST_PIECES. Otherwise a high-latency path
 # would be idle most of the time.
-PIECE_PER_ROUND_TRIP_S = 0.01
+RTT_PER_PIECE_S = 0.01
 BURST_PIECES = (1, 8)
-REST_SHARE = 1.0
+IDLE_RATIO = 1.0
 
 
-class Pace:
+class Pacer:
     """Alternates bursts of pieces with idle periods.
 
     `timeout_s` limits both the wait for a burst's acknowledgment and the idle period.
     """
 
     def __init__(self, timeout_s: float) -> None:
-        self._wait_s = timeout_s
+        self._timeout_s = timeout_s
         # The pieces remaining in this burst, and when it started.
-        self._left = 0
-        self._began_at = float("-inf")
+        self._remaining = 0
+        self._started_at = float("-inf")
         # The burst has been sent but not yet acknowledged.
-        self._is_underway = False
-        self._rests_until = float("-inf")
+        self._is_in_flight = False
+        self._idle_until = float("-inf")
 
     def may_send(
         self, now: float, is_acked: Callable[[], bool], slowest_rtt_s: Callable[[], float]
@@ -39,33 +39,33 @@ class Pace:
             is_acked: returns whether the receivers have acknowledged the last burst.
             slowest_rtt_s: returns the highest RTT among the receivers.
         """
-        if self._left:
+        if self._remaining:
             return True
-        if self.awaits(now, is_acked) or now < self._rests_until:
+        if self.poll_in_flight(now, is_acked) or now < self._idle_until:
             return False
         low, high = BURST_PIECES
-        self._left = min(max(low, int(slowest_rtt_s() / PIECE_PER_ROUND_TRIP_S)), high)
-        self._began_at = now
+        self._remaining = min(max(low, int(slowest_rtt_s() / RTT_PER_PIECE_S)), high)
+        self._started_at = now
         return True
 
-    def awaits(self, now: float, is_acked: Callable[[], bool]) -> bool:
+    def poll_in_flight(self, now: float, is_acked: Callable[[], bool]) -> bool:
         """Return whether the last burst is still in flight, and start the idle period if not.
 
         Call this even when there is nothing to send. Otherwise, idle time would count toward the
         duration of the burst.
         """
-        if self._is_underway and (now >= self._began_at + self._wait_s or is_acked()):
-            self._is_underway = False
-            self._rests_until = now + min(REST_SHARE * (now - self._began_at), self._wait_s)
-        return self._is_underway
+        if self._is_in_flight and (now >= self._started_at + self._timeout_s or is_acked()):
+            self._is_in_flight = False
+            self._idle_until = now + min(IDLE_RATIO * (now - self._started_at), self._timeout_s)
+        return self._is_in_flight
 
-    def sent(self) -> bool:
+    def on_sent(self) -> bool:
         """Record that a piece was sent, and return whether it completed the burst."""
-        self._left -= 1
-        self._is_underway = not self._left
-        return self._is_underway
+        self._remaining -= 1
+        self._is_in_flight = not self._remaining
+        return self._is_in_flight
 
     def next_deadline(self, now: float) -> float | None:
         """Return when the current timeout or idle period ends, or None if there is none."""
-        due = self._began_at + self._wait_s if self._is_underway else self._rests_until
+        due = self._started_at + self._timeout_s if self._is_in_flight else self._idle_until
         return due if due > now else None

@@ -10,17 +10,17 @@ import attrs
 from plumtree_quic import wire
 from plumtree_quic.concurrency.waiters import Waiters
 from plumtree_quic.config import PlumtreeConfig
-from plumtree_quic.driver.auth.signing import Author
+from plumtree_quic.driver.auth.signing import MessageSigner
 from plumtree_quic.driver.clocks import Loop
 from plumtree_quic.driver.counters import Counters
-from plumtree_quic.driver.publish.backpressure import BLOCKED_S, Pressure
-from plumtree_quic.driver.publish.batch import Outbox, check_message
-from plumtree_quic.driver.publish.pacing import Pace
+from plumtree_quic.driver.publish.backpressure import BLOCKED_S, Backpressure
+from plumtree_quic.driver.publish.batch import Batch, check_message
+from plumtree_quic.driver.publish.pacing import Pacer
 from plumtree_quic.messages import Bundle, Compression, Lane, chunk_span
-from plumtree_quic.net.interface import EndpointFace, LinkFace
+from plumtree_quic.net.interface import EndpointProtocol, LinkProtocol
 from plumtree_quic.observe.measures import Measures
-from plumtree_quic.observe.publish_stall import Bottleneck, Stall
-from plumtree_quic.proto.flow.controller import Flow
+from plumtree_quic.observe.publish_stall import Bottleneck, PublishStall
+from plumtree_quic.proto.flow.controller import FlowController
 
 # A message too large for one bundle is split into chunks of at most this size. Smaller chunks would
 # delay small messages less but cost more, because each chunk is signed.
@@ -28,15 +28,15 @@ CHUNK_BYTES = 32_768
 # A node's first bundle floods every link, and the resulting prunes form its broadcast tree. It
 # holds a single message, and the next bundle waits four round trips, clamped to these bounds. Both
 # values are estimates, tested with 16 busy processes.
-FORMING_S = (0.05, BLOCKED_S)
-FORMING_ROUND_TRIPS = 4
+TREE_FORMING_S = (0.05, BLOCKED_S)
+TREE_FORMING_ROUND_TRIPS = 4
 
 # A position among this process's messages: (number of epoch changes, sequence number).
-_Place = tuple[int, int]
+_Position = tuple[int, int]
 
 
 @attrs.define(eq=False)
-class _Large:
+class _LargeMessage:
     """A large message that is being sent in chunks, numbered `first` to `first + count - 1`.
 
     Attributes:
@@ -49,11 +49,11 @@ class _Large:
     payload: bytes
     first: int
     count: int
-    unsafe: int
+    uncommitted: int
     done: asyncio.Future[bool]
     trace: bytes
     headers: bytes = attrs.field(repr=False)
-    at: int = 0
+    next_index: int = 0
 
 
 @attrs.define(eq=False, slots=False)
@@ -71,71 +71,73 @@ class Publisher:
     """
 
     _config: PlumtreeConfig
-    _author: Author
-    flow: Flow
-    _pressure: Pressure
-    _endpoint: EndpointFace
+    _signer: MessageSigner
+    flow: FlowController
+    _backpressure: Backpressure
+    _endpoint: EndpointProtocol
     _loop: Loop
     _publish: Callable[[Bundle, Callable[[], None], float], None]
-    _ask_for_turn: Callable[[], None]
+    _schedule_turn: Callable[[], None]
     _counters: Counters
     _measures: Measures
-    stall: Stall = attrs.field(factory=Stall)
-    _outbox: Outbox = attrs.field(init=False)
+    stall: PublishStall = attrs.field(factory=PublishStall)
+    _batch: Batch = attrs.field(init=False)
     _next_seq: int = 1
     # Whether the first bundle was sent, and until when the next one waits for the tree to form.
-    _formed: bool = False
+    _sent_first: bool = False
     _forming_until: float = 0.0
     # Only one large message is sent at a time, so that receivers see a single gap.
-    _large: _Large | None = None
+    _large: _LargeMessage | None = None
     # Large messages with uncommitted chunks, including those that are fully sent.
-    _unsafe_large: set[_Large] = attrs.field(factory=set)
-    _pace: Pace = attrs.field(factory=lambda: Pace(BLOCKED_S))
+    _uncommitted_large: set[_LargeMessage] = attrs.field(factory=set)
+    _pacer: Pacer = attrs.field(factory=lambda: Pacer(BLOCKED_S))
     # For each link, the bulk lane offset at which the last burst ends.
-    _underway: dict[LinkFace, int] = attrs.field(factory=dict)
+    _burst_ends: dict[LinkProtocol, int] = attrs.field(factory=dict)
     # Messages are durable up to `_durable`. The waiters are blocked on later positions.
     _restarts: int = 0
-    _safe: _Place = (0, 0)
-    _safe_waiters: deque[tuple[_Place, asyncio.Future[None]]] = attrs.field(factory=deque)
-    _room_waiters: Waiters = attrs.field(factory=Waiters)
+    _durable: _Position = (0, 0)
+    _durable_waiters: deque[tuple[_Position, asyncio.Future[None]]] = attrs.field(factory=deque)
+    _writable_waiters: Waiters = attrs.field(factory=Waiters)
     _large_waiters: Waiters = attrs.field(factory=Waiters)
     _closed: bool = False
 
     def __attrs_post_init__(self) -> None:
-        self._outbox = Outbox(self._config, self._loop.time, self.flush)
+        self._batch = Batch(self._config, self._loop.time, self.flush)
 
-    def skip_forming(self) -> None:
+    def skip_tree_forming(self) -> None:
         """Do not wait for the tree to form after the first bundle. Only for zero-latency links."""
-        self._formed = True
+        self._sent_first = True
 
-    def restart(self, flow: Flow) -> None:
+    def restart(self, flow: FlowController) -> None:
         """Restart sequence numbers at 1 for a new epoch. Call `flush` before the epoch changes."""
         self.flow, self._next_seq = flow, 1
         self._restarts += 1
         if (large := self._large) is not None:
             # Chunks sent in the old epoch are useless, so resend them all.
-            large.unsafe += large.at
-            large.first, large.at = 1, 0
+            large.uncommitted += large.next_index
+            large.first, large.next_index = 1, 0
             self._next_seq += large.count
 
     # --- small messages -------------------------------------------------------------------------
 
     @property
-    def has_room(self) -> bool:
+    def is_writable(self) -> bool:
         """Whether the store, the members and the links can all accept another small message."""
         # Hot path: inlines `_must_wait` and part of `_is_forming` to save calls.
-        backpressure = self._pressure
+        backpressure = self._backpressure
         return (
             not backpressure.is_disk_full
-            and self.flow.has_room(more=self._outbox.size)
+            and self.flow.is_writable(queued_bytes=self._batch.size)
             and not (self._forming_until and self._is_forming())
-            and backpressure.has_room(Lane.GOSSIP)
+            and backpressure.is_writable(Lane.GOSSIP)
         )
 
     @property
     def _must_wait(self) -> bool:
         """Whether the store or the members have fallen too far behind."""
-        return self._pressure.is_disk_full or not self.flow.has_room(more=self._outbox.size)
+        return self._backpressure.is_disk_full or not self.flow.is_writable(
+            queued_bytes=self._batch.size
+        )
 
     def _is_forming(self) -> bool:
         if self._loop.time() < self._forming_until:
@@ -143,7 +145,7 @@ class Publisher:
         self._forming_until = 0.0
         return False
 
-    async def wait_for_room(self) -> None:
+    async def wait_writable(self) -> None:
         """Wait until `is_writable`.
 
         There is no time limit on waiting for the store or for slow members. A full link blocks
@@ -151,11 +153,13 @@ class Publisher:
         BLOCKED_S.
         """
         deadline = self._loop.time() + BLOCKED_S
-        while not self._closed and not self.has_room:
+        while not self._closed and not self.is_writable:
             remaining = deadline - self._loop.time()
-            if remaining <= 0 and not (self._must_wait or self._pressure.is_blocked(Lane.GOSSIP)):
+            if remaining <= 0 and not (
+                self._must_wait or self._backpressure.is_blocked(Lane.GOSSIP)
+            ):
                 return
-            await self._room_waiters.wait(remaining if remaining > 0 else BLOCKED_S)
+            await self._writable_waiters.wait(remaining if remaining > 0 else BLOCKED_S)
 
     def accept(
         self, topic: str, payloads: Sequence[bytes], trace: bytes = b"", headers: bytes = b""
@@ -170,10 +174,10 @@ class Publisher:
         Raises:
             ConfigError, MessageTooLarge: peers could not decode the message. Nothing was queued.
         """
-        batch, accepted = self._outbox, 1
+        batch, accepted = self._batch, 1
         full = batch.add(topic, payloads[0], trace, headers)
         # The first bundle forms the tree and holds a single message.
-        is_first = not self._formed and bool(self._endpoint.links())
+        is_first = not self._sent_first and bool(self._endpoint.links())
         if len(payloads) > 1 and not full and not is_first:
             accepted += batch.add_more(payloads[1:], trace)
             full = accepted < len(payloads) or batch.is_full
@@ -182,23 +186,23 @@ class Publisher:
         seq = self._next_seq + queued - 1
         if full or is_first:
             self.flush()
-            self._ask_for_turn()
+            self._schedule_turn()
         elif queued == accepted:
             # The first message of a batch sets its deadline, so a turn must rearm the timer.
-            self._ask_for_turn()
+            self._schedule_turn()
         return seq, accepted, full
 
     def flush(self) -> None:
         """Send the current batch now."""
-        if not self._outbox:
+        if not self._batch:
             return
-        messages, traces, headers = self._outbox.contents()
+        messages, traces, headers = self._batch.contents()
         for size, count in Counter([len(payload) for _, payload in messages]).items():
             self._measures.message_size.observe(size, count)
-        bundle = self._author.bundle(self._next_seq, messages, traces, headers)
-        self._outbox.clear()
+        bundle = self._signer.build_bundle(self._next_seq, messages, traces, headers)
+        self._batch.clear()
         self._next_seq += len(messages)
-        self._send(bundle, partial(self._on_safe, (self._restarts, bundle.last)))
+        self._send(bundle, partial(self._on_durable, (self._restarts, bundle.last)))
 
     def _send(self, bundle: Bundle, on_durable: Callable[[], None]) -> None:
         counters, now = self._counters, self._loop.time()
@@ -207,12 +211,12 @@ class Publisher:
         if bundle.compression is not Compression.NONE:
             counters.packed_messages += bundle.count
             counters.packed_bytes_in += bundle.body_bytes
-            counters.packed_bytes_saved += bundle.body_bytes - len(bundle.raw) + bundle.body_at
+            counters.packed_bytes_saved += bundle.body_bytes - len(bundle.raw) + bundle.body_offset
         links = self._endpoint.links()
-        if links and not self._formed:
-            self._formed = True
-            shortest, longest = FORMING_S
-            wait_s = FORMING_ROUND_TRIPS * _slowest_rtt_s(links)
+        if links and not self._sent_first:
+            self._sent_first = True
+            shortest, longest = TREE_FORMING_S
+            wait_s = TREE_FORMING_ROUND_TRIPS * _slowest_rtt_s(links)
             self._forming_until = now + min(max(wait_s, shortest), longest)
         self._publish(bundle, on_durable, now)
 
@@ -244,126 +248,128 @@ class Publisher:
         count = -(-len(payload) // CHUNK_BYTES)
         first, self._next_seq = self._next_seq, self._next_seq + count
         done: asyncio.Future[bool] = self._loop.create_future()
-        self._large = _Large(topic, payload, first, count, count, done, trace, headers)
-        self._unsafe_large.add(self._large)
+        self._large = _LargeMessage(topic, payload, first, count, count, done, trace, headers)
+        self._uncommitted_large.add(self._large)
         self._counters.messages_accepted += 1
-        self._ask_for_turn()
+        self._schedule_turn()
         return first, self._next_seq - 1, done
 
-    def _may_send_piece(self, now: float) -> bool:
+    def _may_send_chunk(self, now: float) -> bool:
         return (
-            self.has_room
-            and self.flow.has_room(Lane.BULK)
-            and self._pressure.has_room(Lane.BULK)
-            and self._pace.may_send(
-                now, self._have_arrived, lambda: _slowest_rtt_s(self._endpoint.links())
+            self.is_writable
+            and self.flow.is_writable(Lane.BULK)
+            and self._backpressure.is_writable(Lane.BULK)
+            and self._pacer.may_send(
+                now, self._is_burst_acked, lambda: _slowest_rtt_s(self._endpoint.links())
             )
         )
 
-    def _have_arrived(self) -> bool:
+    def _is_burst_acked(self) -> bool:
         links = self._endpoint.links()
         return all(
             link.acknowledged(Lane.BULK) >= written or link not in links
-            for link, written in self._underway.items()
-            if not self._pressure.is_congested(link.peer, Lane.BULK)
+            for link, written in self._burst_ends.items()
+            if not self._backpressure.is_congested(link.peer, Lane.BULK)
         )
 
-    def _send_piece(self, large: _Large) -> None:
+    def _send_chunk(self, large: _LargeMessage) -> None:
         """Send one chunk. The next waits for another turn, so small messages can go in between."""
-        index, total = large.at, len(large.payload)
+        index, total = large.next_index, len(large.payload)
         span = chunk_span(index, large.count, total)
         assert span is not None
-        bundle = self._author.bundle(
+        bundle = self._signer.build_bundle(
             large.first + index,
             [(large.topic, large.payload[span[0] : span[1]])],
             [(0, large.trace)] if large.trace and index == 0 else (),
             [(0, 0, large.headers)] if large.headers and index == 0 else (),
             (index, large.count, total),
         )
-        large.at += 1
+        large.next_index += 1
         self._counters.chunks_sent += 1
-        if large.at == large.count:
+        if large.next_index == large.count:
             self._large = None
             self._large_waiters.wake()
-        self._send(bundle, lambda: self._on_piece_safe(large))
-        if self._pace.sent():
-            self._underway = {link: link.written(Lane.BULK) for link in self._endpoint.links()}
-        self._ask_for_turn()
+        self._send(bundle, lambda: self._on_chunk_durable(large))
+        if self._pacer.on_sent():
+            self._burst_ends = {link: link.written(Lane.BULK) for link in self._endpoint.links()}
+        self._schedule_turn()
 
     # --- durability -------------------------------------------------------------------------------
 
-    def _on_safe(self, position: _Place) -> None:
-        self._safe = position
-        while self._safe_waiters and self._safe_waiters[0][0] <= position:
-            waiter = self._safe_waiters.popleft()[1]
+    def _on_durable(self, position: _Position) -> None:
+        self._durable = position
+        while self._durable_waiters and self._durable_waiters[0][0] <= position:
+            waiter = self._durable_waiters.popleft()[1]
             if not waiter.done():
                 waiter.set_result(None)
 
-    def _on_piece_safe(self, large: _Large) -> None:
-        large.unsafe -= 1
-        if not large.unsafe:
-            self._finish_large(large, is_safe=True)
+    def _on_chunk_durable(self, large: _LargeMessage) -> None:
+        large.uncommitted -= 1
+        if not large.uncommitted:
+            self._finish_large(large, is_durable=True)
 
-    def _finish_large(self, large: _Large, *, is_safe: bool) -> None:
-        self._unsafe_large.discard(large)
+    def _finish_large(self, large: _LargeMessage, *, is_durable: bool) -> None:
+        self._uncommitted_large.discard(large)
         if not large.done.done():
-            large.done.set_result(is_safe)
+            large.done.set_result(is_durable)
 
-    def is_safe(self, last: int) -> bool:
+    def is_durable(self, last: int) -> bool:
         """Whether the message ending at sequence number `last` is known to be sent and stored.
 
         A large message counts only once a later small message is durable too.
         """
-        if any(large.first <= last < large.first + large.count for large in self._unsafe_large):
+        if any(
+            large.first <= last < large.first + large.count for large in self._uncommitted_large
+        ):
             return False
-        return (self._restarts, last) <= self._safe
+        return (self._restarts, last) <= self._durable
 
-    async def wait_until_safe(self, seq: int) -> bool:
+    async def wait_durable(self, seq: int) -> bool:
         """Wait until message `seq` is stored. Return False if the node closes first."""
         # A number above `last_seq` was assigned just before an epoch change.
         position = (self._restarts - (seq > self.last_seq), seq)
-        if position > self._safe and not self._closed:
+        if position > self._durable and not self._closed:
             waiter = self._loop.create_future()
-            self._safe_waiters.append((position, waiter))
+            self._durable_waiters.append((position, waiter))
             await waiter
-        return position <= self._safe
+        return position <= self._durable
 
     # --- timers -----------------------------------------------------------------------------------
 
     def advance(self, now: float) -> None:
         """Send the batch and the next chunk, if they are due."""
-        if self._outbox.due <= now:
+        if self._batch.due <= now:
             self.flush()
         if self._large is None:
-            self._pace.awaits(now, self._have_arrived)
-        elif self._may_send_piece(now):
-            self._send_piece(self._large)
+            self._pacer.poll_in_flight(now, self._is_burst_acked)
+        elif self._may_send_chunk(now):
+            self._send_chunk(self._large)
 
     def next_deadline(self, now: float) -> float:
         """Return when `advance` must next be called."""
-        deadline = self._outbox.due
+        deadline = self._batch.due
         if now < self._forming_until < deadline:
             deadline = self._forming_until
         if self._large is not None:
-            chunk_at = self._pace.next_deadline(now)
+            chunk_at = self._pacer.next_deadline(now)
             if chunk_at is not None and chunk_at < deadline:
                 deadline = chunk_at
         return deadline
 
     def wake(self) -> None:
         """Wake blocked callers if the publisher is writable again."""
-        if self._room_waiters.futures and self.has_room:
-            self._room_waiters.wake()
+        if self._writable_waiters.futures and self.is_writable:
+            self._writable_waiters.wake()
 
     # --- status -----------------------------------------------------------------------------------
 
     @property
     def last_seq(self) -> int:
         """The sequence number of the newest message, or 0 if there is none."""
-        return self._next_seq - 1 + len(self._outbox)
+        return self._next_seq - 1 + len(self._batch)
 
     @property
-    def has_begun(self) -> bool:
+    def has_published(self) -> bool:
         """Whether any sequence number has been assigned in this epoch."""
         return self.last_seq > 0
 
@@ -373,34 +379,34 @@ class Publisher:
         return self._large is not None
 
     @property
-    def is_pressed(self) -> bool:
+    def has_waiters(self) -> bool:
         """Whether a caller or a large message is waiting for send capacity."""
-        return self._large is not None or bool(self._room_waiters.futures)
+        return self._large is not None or bool(self._writable_waiters.futures)
 
     def bottleneck(self) -> Bottleneck:
         """Return what currently limits the publish rate."""
-        if self._pressure.is_disk_full:
+        if self._backpressure.is_disk_full:
             return "store"
-        return "members" if self._must_wait or not self.flow.has_room(Lane.BULK) else "links"
+        return "members" if self._must_wait or not self.flow.is_writable(Lane.BULK) else "links"
 
-    def unsent(self) -> int:
+    def unsent_bytes(self) -> int:
         """Return the number of bytes accepted but not yet bundled."""
-        large, size = self._large, self._outbox.size
+        large, size = self._large, self._batch.size
         if large is not None:
-            size += len(large.payload) * (large.count - large.at) // large.count
+            size += len(large.payload) * (large.count - large.next_index) // large.count
         return size
 
     def close(self) -> None:
         """Stop publishing and wake all waiters."""
         self._closed = True
-        for _, waiter in self._safe_waiters:
+        for _, waiter in self._durable_waiters:
             if not waiter.done():
                 waiter.set_result(None)
-        for large in tuple(self._unsafe_large):
-            self._finish_large(large, is_safe=False)
-        self._room_waiters.wake()
+        for large in tuple(self._uncommitted_large):
+            self._finish_large(large, is_durable=False)
+        self._writable_waiters.wake()
         self._large_waiters.wake()
 
 
-def _slowest_rtt_s(links: Collection[LinkFace]) -> float:
+def _slowest_rtt_s(links: Collection[LinkProtocol]) -> float:
     return max((link.path().rtt_s for link in links), default=0.0)

@@ -11,7 +11,7 @@ from collections.abc import Callable
 import attrs
 
 from plumtree_quic.config.addresses import Address
-from plumtree_quic.net.accept.filter import Verdict
+from plumtree_quic.net.accept.filter import DatagramHeader
 from plumtree_quic.net.accept.retry import RetryTokens
 from plumtree_quic.net.engine import CONNECTION_ID_BYTES
 from plumtree_quic.net.interface import Counters
@@ -20,8 +20,8 @@ from plumtree_quic.net.settings import NetSettings
 from plumtree_quic.rates import TokenBucket
 
 RETRIES_PER_S = 5_000.0
-ADDRESS_PER_S, ADDRESS_BURST = 20.0, 100.0
-SOCKET_PER_S, SOCKET_BURST = 200.0, 400.0
+ADDRESS_HANDSHAKES_PER_S, ADDRESS_BURST = 20.0, 100.0
+SOCKET_HANDSHAKES_PER_S, SOCKET_BURST = 200.0, 400.0
 ADDRESSES_MAX = 4_096
 
 
@@ -33,7 +33,7 @@ class AcceptBudget:
 
     def __init__(self) -> None:
         self._retries = TokenBucket(RETRIES_PER_S, RETRIES_PER_S)
-        self._socket = TokenBucket(SOCKET_PER_S, SOCKET_BURST)
+        self._socket = TokenBucket(SOCKET_HANDSHAKES_PER_S, SOCKET_BURST)
         self._addresses: OrderedDict[str, TokenBucket] = OrderedDict()
 
     def may_retry(self, now: float) -> bool:
@@ -44,7 +44,7 @@ class AcceptBudget:
         """Whether `host`, whose address has been validated, may start another handshake."""
         bucket = self._addresses.get(host)
         if bucket is None:
-            bucket = self._addresses[host] = TokenBucket(ADDRESS_PER_S, ADDRESS_BURST)
+            bucket = self._addresses[host] = TokenBucket(ADDRESS_HANDSHAKES_PER_S, ADDRESS_BURST)
             if len(self._addresses) > ADDRESSES_MAX:
                 self._addresses.popitem(last=False)
         else:
@@ -53,7 +53,7 @@ class AcceptBudget:
 
 
 @attrs.define(eq=False)
-class Strangers:
+class Acceptor:
     """Admits incoming connections within the limits, and tracks the half-open ones.
 
     `on_limit` is called with the address, the name of the limit it hit, and the current time.
@@ -61,7 +61,7 @@ class Strangers:
 
     _settings: NetSettings
     _counters: Counters
-    _tell_limit: Callable[[Address, str, float], None]
+    _on_limit: Callable[[Address, str, float], None]
     # The key is rotated on first use.
     _tokens: RetryTokens = attrs.field(factory=lambda: RetryTokens(0.0))
     _budget: AcceptBudget = attrs.field(factory=AcceptBudget)
@@ -70,7 +70,7 @@ class Strangers:
     _per_host: dict[str, int] = attrs.field(factory=dict)
 
     def make_retry(
-        self, header: Verdict, address: Address, packet_bytes: int, now: float
+        self, header: DatagramHeader, address: Address, packet_bytes: int, now: float
     ) -> bytes | None:
         """Return the Retry for an Initial packet without a token, or None if rate limited."""
         if not self._budget.may_retry(now):
@@ -86,7 +86,7 @@ class Strangers:
         )
 
     def admit(
-        self, header: Verdict, address: Address, links: int, now: float
+        self, header: DatagramHeader, address: Address, links: int, now: float
     ) -> tuple[bytes, float, int] | None:
         """Decide whether to accept an Initial packet that carries a token.
 
@@ -104,10 +104,10 @@ class Strangers:
         limit = self._find_limit(address, links, now)
         if limit is not None:
             self._counters.over_budget += 1
-            self._tell_limit(address, limit, now)
+            self._on_limit(address, limit, now)
             return None
         tokens.spend(header.token, now)
-        return original_cid, tokens.trip_s, tokens.packet_bytes
+        return original_cid, tokens.rtt_s, tokens.packet_bytes
 
     def _find_limit(self, address: Address, links: int, now: float) -> str | None:
         """Return the name of the limit that another connection from `address` would exceed."""
@@ -117,7 +117,7 @@ class Strangers:
         if len(self._half_open) >= settings.half_open_max:
             return "half-open connections"
         if not loopback:
-            from_host = sum(link.first_host == address[0] for link in self._half_open)
+            from_host = sum(link.initial_host == address[0] for link in self._half_open)
             if from_host >= settings.half_open_max // 2:
                 # Reserve the other half for other hosts.
                 return "half-open connections per address"
@@ -134,16 +134,16 @@ class Strangers:
     def add(self, link: Link) -> None:
         """Track a newly accepted connection."""
         self._half_open[link] = None
-        self._per_host[link.first_host] = self._per_host.get(link.first_host, 0) + 1
+        self._per_host[link.initial_host] = self._per_host.get(link.initial_host, 0) + 1
 
-    def note_greeted(self, link: Link) -> None:
+    def clear_half_open(self, link: Link) -> None:
         """Stop counting `link` as half-open, because it is established or has ended."""
         self._half_open.pop(link, None)
 
     def remove(self, link: Link) -> None:
         """Stop tracking an accepted connection."""
         self._half_open.pop(link, None)
-        host = link.first_host
+        host = link.initial_host
         self._per_host[host] -= 1
         if not self._per_host[host]:
             del self._per_host[host]

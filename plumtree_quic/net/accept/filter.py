@@ -22,12 +22,12 @@ COALESCED_MAX = 4
 # The header protection sample is 16 bytes long and starts 4 bytes after the packet number offset
 # (RFC 9001, section 5.4.2).
 AFTER_PACKET_NUMBER_BYTES_MIN = 20
-OUR_CID_BYTES = 8
-SHORT_BYTES_MIN = 1 + OUR_CID_BYTES + AFTER_PACKET_NUMBER_BYTES_MIN
+LOCAL_CID_BYTES = 8
+SHORT_BYTES_MIN = 1 + LOCAL_CID_BYTES + AFTER_PACKET_NUMBER_BYTES_MIN
 VERSION_1 = b"\x00\x00\x00\x01"
 
 
-class Shape(Enum):
+class DatagramType(Enum):
     """The type of a datagram's first packet.
 
     Only INITIAL can open a connection. An Initial packet in an undersized datagram counts as LONG.
@@ -41,19 +41,19 @@ class Shape(Enum):
 
 
 @attrs.frozen
-class Verdict:
+class DatagramHeader:
     """The type, connection IDs and (for an Initial) token of a datagram's first packet."""
 
-    shape: Shape
+    kind: DatagramType
     destination_cid: bytes = b""
     source_cid: bytes = b""
     token: bytes = b""
 
 
-_DROP = Verdict(Shape.DROP)
+_DROP = DatagramHeader(DatagramType.DROP)
 
 
-def look(data: bytes, datagram_bytes_max: int) -> Verdict:
+def classify(data: bytes, datagram_bytes_max: int) -> DatagramHeader:
     """Classify one UDP payload. Anything larger than `datagram_bytes_max` is dropped."""
     size = len(data)
     if size < DATAGRAM_BYTES_MIN or size > datagram_bytes_max:
@@ -62,24 +62,24 @@ def look(data: bytes, datagram_bytes_max: int) -> Verdict:
     if not first & 0x80:
         if not first & 0x40 or size < SHORT_BYTES_MIN:
             return _DROP
-        return Verdict(Shape.SHORT, data[1 : 1 + OUR_CID_BYTES])
+        return DatagramHeader(DatagramType.SHORT, data[1 : 1 + LOCAL_CID_BYTES])
     if size > LONG_DATAGRAM_BYTES_MAX:
         return _DROP
     try:
-        return _look_long(data, size)
+        return _classify_long(data, size)
     except (IndexError, WireError):
         return _DROP
 
 
-def _look_long(data: bytes, size: int) -> Verdict:
-    header: Verdict | None = None
+def _classify_long(data: bytes, size: int) -> DatagramHeader:
+    header: DatagramHeader | None = None
     offset = 0
     for index in range(COALESCED_MAX + 1):
         if offset >= size:
             break
         first = data[offset]
         if not first & 0x80:
-            if not _ends_well(data, offset, index, header):
+            if not _is_valid_tail(data, offset, index, header):
                 return _DROP
             break
         if index == COALESCED_MAX or not first & 0x40 or data[offset + 1 : offset + 5] != VERSION_1:
@@ -95,7 +95,7 @@ def _look_long(data: bytes, size: int) -> Verdict:
             # A Retry is never coalesced. Its token lies between the header and the 16-byte tag.
             if index or not 16 < size - source_end <= TOKEN_BYTES_MAX + 16:
                 return _DROP
-            return Verdict(Shape.RETRY, destination_cid, source_cid)
+            return DatagramHeader(DatagramType.RETRY, destination_cid, source_cid)
         if packet_type == 1:
             return _DROP  # 0-RTT, which this node never offers
         cursor = source_end
@@ -114,18 +114,18 @@ def _look_long(data: bytes, size: int) -> Verdict:
                 return _DROP
             # A server does not pad an Initial that only acknowledges part of the ClientHello.
             datagram_type = (
-                Shape.INITIAL
+                DatagramType.INITIAL
                 if packet_type == 0 and size >= INITIAL_DATAGRAM_BYTES_MIN
-                else Shape.LONG
+                else DatagramType.LONG
             )
-            header = Verdict(datagram_type, destination_cid, source_cid, token)
+            header = DatagramHeader(datagram_type, destination_cid, source_cid, token)
         elif destination_cid != header.destination_cid:
             return _DROP
         offset = cursor + length
     return header if header is not None else _DROP
 
 
-def _ends_well(data: bytes, offset: int, index: int, header: Verdict | None) -> bool:
+def _is_valid_tail(data: bytes, offset: int, index: int, header: DatagramHeader | None) -> bool:
     """Whether the rest is padding or one short header packet (RFC 9000, section 12.2)."""
     if header is None:
         return False
@@ -135,5 +135,5 @@ def _ends_well(data: bytes, offset: int, index: int, header: Verdict | None) -> 
         bool(data[offset] & 0x40)
         and index < COALESCED_MAX
         and len(data) - offset >= SHORT_BYTES_MIN
-        and data[offset + 1 : offset + 1 + OUR_CID_BYTES] == header.destination_cid
+        and data[offset + 1 : offset + 1 + LOCAL_CID_BYTES] == header.destination_cid
     )

@@ -12,14 +12,14 @@ from aioquic.quic.packet import encode_quic_retry
 from cryptography.exceptions import InvalidTag
 from cryptography.hazmat.primitives.ciphers.aead import AESGCM
 
-TOKEN_LIFE_S = 10.0
+TOKEN_LIFETIME_S = 10.0
 SPENT_MAX = 16_384
 """Limit on remembered tokens; more than a node can accept within one token lifetime."""
-KEY_LIFE_S = 60.0
+KEY_LIFETIME_S = 60.0
 _VERSION_1 = 1
 _NONCE_BYTES = 12
 # The token's creation time, and the size of the datagram that triggered the Retry.
-HEAD = struct.Struct(">dH")
+TOKEN_HEADER = struct.Struct(">dH")
 
 
 class RetryTokens:
@@ -31,11 +31,11 @@ class RetryTokens:
     """
 
     def __init__(self, now: float) -> None:
-        self.trip_s = 0.0
+        self.rtt_s = 0.0
         self.packet_bytes = 0
         self._key = AESGCM(os.urandom(16))
-        self._older: AESGCM | None = None
-        self._turned_at = now
+        self._previous_key: AESGCM | None = None
+        self._rotated_at = now
         # When each token was spent, by nonce, oldest first.
         self._spent: dict[bytes, float] = {}
 
@@ -54,10 +54,10 @@ class RetryTokens:
         `destination_cid` and `source_cid` come from the Initial. `retry_cid` is the connection ID
         that the client must use next; the token is valid only with that ID.
         """
-        self._turn(now)
+        self._rotate_key(now)
         nonce = os.urandom(_NONCE_BYTES)
-        plaintext = HEAD.pack(now, packet_bytes) + destination_cid
-        token = nonce + self._key.encrypt(nonce, plaintext, _bound_to(address, retry_cid))
+        plaintext = TOKEN_HEADER.pack(now, packet_bytes) + destination_cid
+        token = nonce + self._key.encrypt(nonce, plaintext, _associated_data(address, retry_cid))
         return encode_quic_retry(
             version=_VERSION_1,
             source_cid=retry_cid,
@@ -70,25 +70,25 @@ class RetryTokens:
         self, token: bytes, address: tuple[str, int], retry_cid: bytes, now: float
     ) -> bytes | None:
         """Return the original Destination Connection ID, or None if the token is invalid."""
-        self._turn(now)
-        if len(token) < _NONCE_BYTES + 16 + HEAD.size:
+        self._rotate_key(now)
+        if len(token) < _NONCE_BYTES + 16 + TOKEN_HEADER.size:
             return None
         nonce, ciphertext = token[:_NONCE_BYTES], token[_NONCE_BYTES:]
         if nonce in self._spent:
             return None
-        associated_data = _bound_to(address, retry_cid)
-        for key in (self._key, self._older):
+        associated_data = _associated_data(address, retry_cid)
+        for key in (self._key, self._previous_key):
             if key is None:
                 continue
             try:
                 plaintext = key.decrypt(nonce, ciphertext, associated_data)
             except InvalidTag:
                 continue
-            issued_at, packet_bytes = HEAD.unpack_from(plaintext)
-            if not 0 <= now - issued_at <= TOKEN_LIFE_S:
+            issued_at, packet_bytes = TOKEN_HEADER.unpack_from(plaintext)
+            if not 0 <= now - issued_at <= TOKEN_LIFETIME_S:
                 return None
-            self.trip_s, self.packet_bytes = now - issued_at, packet_bytes
-            return plaintext[HEAD.size :]
+            self.rtt_s, self.packet_bytes = now - issued_at, packet_bytes
+            return plaintext[TOKEN_HEADER.size :]
         return None
 
     def spend(self, token: bytes, now: float) -> None:
@@ -96,18 +96,18 @@ class RetryTokens:
         spent = self._spent
         while spent:
             nonce, spent_at = next(iter(spent.items()))
-            if now - spent_at <= TOKEN_LIFE_S and len(spent) < SPENT_MAX:
+            if now - spent_at <= TOKEN_LIFETIME_S and len(spent) < SPENT_MAX:
                 break
             del spent[nonce]
         spent[token[:_NONCE_BYTES]] = now
 
-    def _turn(self, now: float) -> None:
-        if now - self._turned_at >= KEY_LIFE_S:
+    def _rotate_key(self, now: float) -> None:
+        if now - self._rotated_at >= KEY_LIFETIME_S:
             # After a long idle period, the current key is too old to keep as well.
-            self._older = self._key if now - self._turned_at < 2 * KEY_LIFE_S else None
+            self._previous_key = self._key if now - self._rotated_at < 2 * KEY_LIFETIME_S else None
             self._key = AESGCM(os.urandom(16))
-            self._turned_at = now
+            self._rotated_at = now
 
 
-def _bound_to(address: tuple[str, int], retry_cid: bytes) -> bytes:
+def _associated_data(address: tuple[str, int], retry_cid: bytes) -> bytes:
     return f"{address[0]}\n{address[1]}\n".encode() + retry_cid

@@ -66,7 +66,7 @@ class EngineSettings:
     link_window_bytes: int = 1024 * 1024
     streams_max: int = 16
     initial_rtt_s: float = 0.1
-    only_looks: bool = False
+    inspect_only: bool = False
     key_exchanges: tuple[str, ...] = ("X25519MLKEM768", "X25519", "SECP256R1")
 
 
@@ -88,7 +88,7 @@ class PathStats:
     window_bytes: int
     sent: int
     lost: int
-    fresh_at: float
+    last_ack_at: float
 
 
 @attrs.frozen
@@ -101,7 +101,7 @@ class StepResult:
 
 
 @attrs.frozen
-class Carriage:
+class PathSettings:
     """The engine and packet sizes selected for one link.
 
     Attributes:
@@ -115,7 +115,7 @@ class Carriage:
     packet_bytes_max: int = HANDSHAKE_PACKET_BYTES
 
 
-Choose = Callable[[NodeId, float, int, bool], Carriage]
+SelectEngine = Callable[[NodeId, float, int, bool], PathSettings]
 """Selects the engine and packet sizes for a link.
 
 The arguments are the peer, the RTT in seconds (0 if unknown), the largest packet size known to get
@@ -151,8 +151,8 @@ class HandshakePolicy:
     expected: NodeId | None = None
     admit: Callable[[NodeId, bytes], bool] | None = None
     is_revoked: IsRevoked | None = None
-    wall: Callable[[], datetime.datetime] = utc_now
-    meets_self: bool = False
+    wall_clock: Callable[[], datetime.datetime] = utc_now
+    allow_own_identity: bool = False
 
 
 # --- events ---------------------------------------------------------------------------------------
@@ -226,7 +226,7 @@ class Engine(Protocol):
     def receive_datagram(self, data: bytes, addr: Address, now: float) -> None:
         """Process one datagram received from `addr`."""
 
-    def receive_run(self, batch: bytes, size: int, now: float) -> bool:
+    def receive_batch(self, batch: bytes, size: int, now: float) -> bool:
         """Process a GRO batch of short header packets, `size` bytes each, from the peer's address.
 
         Returns False if some were not processed; the caller must then pass them in one by one.
@@ -276,7 +276,7 @@ class Engine(Protocol):
         """Return the path statistics."""
 
     @property
-    def fresh_at(self) -> float:
+    def last_ack_at(self) -> float:
         """A cheap accessor for `PathStats.last_ack_at`, which a link reads after every packet."""
 
     def set_packet_size(self, size: int) -> None:
@@ -290,7 +290,7 @@ class Engine(Protocol):
         """The number of packets over 1,200 bytes lost since such a packet was last acknowledged."""
 
     @property
-    def is_stuck(self) -> bool:
+    def is_black_holed(self) -> bool:
         """Whether the path seems to drop packets of the current size, which cannot be lowered."""
 
     def probe(self) -> None:
@@ -314,11 +314,11 @@ class Engine(Protocol):
         """The peer's authenticated identity, once the handshake is complete."""
 
     @property
-    def reads_names(self) -> bool:
+    def speaks_wire_1_2(self) -> bool:
         """Whether the peer supports wire version 1.2, and can therefore parse every node ID."""
 
     @property
-    def dialler_is_first(self) -> bool:
+    def dialer_hello_first(self) -> bool:
         """Whether the dialer sends its Hello before the acceptor does."""
 
     @property
@@ -364,7 +364,7 @@ class Engine(Protocol):
         """Whether the connection is closing, draining or terminated."""
 
     @property
-    def close_is_due(self) -> bool:
+    def close_pending(self) -> bool:
         """Whether our CONNECTION_CLOSE has yet to be sent."""
 
     def release(self) -> None:
@@ -425,10 +425,10 @@ class Handover:
 class EngineModule(Protocol):
     """The functions that an engine's module must provide."""
 
-    def shortcoming(self) -> str:
+    def unavailable_reason(self) -> str:
         """Return why this engine cannot be used in this process, or an empty string if it can."""
 
-    def take_over(self, handover: Handover, path_settings: Carriage, now: float) -> Engine:
+    def take_over(self, handover: Handover, path_settings: PathSettings, now: float) -> Engine:
         """Return the engine that handles the connection from now on."""
 
 

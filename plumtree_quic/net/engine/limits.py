@@ -12,14 +12,14 @@ KEY_UPDATE_S = 3_600.0
 # Send an ACK immediately after this many packets or bytes, otherwise after ACK_DELAY_S. This saves
 # wakeups at low rates and keeps the congestion window open at high rates (RFC 9000, section
 # 13.2.2). The byte threshold is below the initial window on loopback, which is two packets.
-ACK_EVERY_PACKETS = 8
-ACK_EVERY_BYTES = 24_000
+ACK_THRESHOLD_PACKETS = 8
+ACK_THRESHOLD_BYTES = 24_000
 # The delay stays below the advertised max_ack_delay of 25 ms. An ACK that is due within ACK_EARLY_S
 # is sent when the next packet arrives, which saves a separate wakeup.
 ACK_DELAY_S = 0.02
 ACK_EARLY_S = 0.0125
 
 
-def plain(text: str) -> str:
+def sanitize_reason(text: str) -> str:
     """Truncate a close reason and restrict it to printable ASCII, so it is safe to send and log."""
     return "".join(char if " " <= char <= "~" else "?" for char in text[:REASON_BYTES_MAX])

@@ -4,14 +4,14 @@ import attrs
 
 from plumtree_quic.errors import ConfigError
 from plumtree_quic.ids import NodeId
-from plumtree_quic.net.engine import ENGINES, HANDSHAKE_PACKET_BYTES, Carriage, engine_module
+from plumtree_quic.net.engine import ENGINES, HANDSHAKE_PACKET_BYTES, PathSettings, engine_module
 
 # Above this RTT, "auto" uses aioquic: qh3 treats every packet loss as congestion, which makes it
 # slow on long paths.
-ROUND_TRIP_S_MAX = 0.02
+RTT_S_MAX = 0.02
 # How long links to a peer use small packets after an MTU black hole, and how many such peers are
 # remembered.
-SMALL_PATH_S, SMALL_PATHS_MAX = 3_600.0, 1_024
+BLACK_HOLE_TTL_S, BLACK_HOLES_MAX = 3_600.0, 1_024
 
 
 @attrs.frozen
@@ -29,7 +29,7 @@ def choose_engine(requested: str) -> Choice:
         ConfigError: the requested engine is not installed or does not work.
     """
     if requested != "auto":
-        problem = engine_module(requested).shortcoming()
+        problem = engine_module(requested).unavailable_reason()
         if problem:
             raise ConfigError(
                 f"engine is {requested!r}, but {problem}; use engine='auto' to fall back to aioquic"
@@ -38,13 +38,13 @@ def choose_engine(requested: str) -> Choice:
     problem = ""
     for name in ENGINES:
         reason = problem or "installed and working"
-        problem = engine_module(name).shortcoming()
+        problem = engine_module(name).unavailable_reason()
         if not problem:
             return Choice(name, reason)
     raise ConfigError(problem)
 
 
-class Carriers:
+class EngineSelector:
     """Selects the engine and packet size of each link when its handshake completes.
 
     Args:
@@ -55,43 +55,43 @@ class Carriers:
 
     def __init__(self, requested: str, *, loopback: bool, packet_bytes: int) -> None:
         self._engine = choose_engine(requested).name
-        self._by_name = requested != "auto"
+        self._is_explicit = requested != "auto"
         self._loopback = loopback
         self._packet_bytes = packet_bytes
-        self._small_paths: dict[NodeId, float] = {}
+        self._black_holes: dict[NodeId, float] = {}
 
     def choose(
         self,
         peer: NodeId,
         *,
-        trip_s: float,
-        passes: int = HANDSHAKE_PACKET_BYTES,
-        is_near: bool,
-        is_small: bool,
-        is_new: bool = True,
+        rtt_s: float,
+        confirmed_bytes: int = HANDSHAKE_PACKET_BYTES,
+        same_zone: bool,
+        small_packets: bool,
+        speaks_wire_1_2: bool = True,
         now: float,
-    ) -> Carriage:
+    ) -> PathSettings:
         """Select the engine and packet sizes for a link to `peer`.
 
         `rtt_s` is 0 if unknown. `confirmed_bytes` is the largest packet size known to get through,
         and `small_packets` means that the path seems to drop large ones.
         """
-        is_small = is_small or now < self._small_paths.get(peer, now)
-        if self._loopback and not is_small:
+        small_packets = small_packets or now < self._black_holes.get(peer, now)
+        if self._loopback and not small_packets:
             # A 0.1.0 node listening on all addresses accepts only Ethernet-sized packets.
-            initial_bytes = self._packet_bytes if is_new else passes
-            return Carriage(self._engine, initial_bytes, self._packet_bytes)
-        if self._by_name:
+            initial_bytes = self._packet_bytes if speaks_wire_1_2 else confirmed_bytes
+            return PathSettings(self._engine, initial_bytes, self._packet_bytes)
+        if self._is_explicit:
             # An explicitly configured engine is used for every link.
-            if is_small:
-                return Carriage(self._engine)
-        elif is_small or not is_near or trip_s > ROUND_TRIP_S_MAX:
-            return Carriage("aioquic")
-        return Carriage(self._engine, passes, self._packet_bytes)
+            if small_packets:
+                return PathSettings(self._engine)
+        elif small_packets or not same_zone or rtt_s > RTT_S_MAX:
+            return PathSettings("aioquic")
+        return PathSettings(self._engine, confirmed_bytes, self._packet_bytes)
 
-    def note_small_path(self, peer: NodeId, now: float) -> None:
+    def record_black_hole(self, peer: NodeId, now: float) -> None:
         """Record an MTU black hole on the path to `peer`."""
-        self._small_paths.pop(peer, None)
-        self._small_paths[peer] = now + SMALL_PATH_S
-        if len(self._small_paths) > SMALL_PATHS_MAX:
-            del self._small_paths[next(iter(self._small_paths))]
+        self._black_holes.pop(peer, None)
+        self._black_holes[peer] = now + BLACK_HOLE_TTL_S
+        if len(self._black_holes) > BLACK_HOLES_MAX:
+            del self._black_holes[next(iter(self._black_holes))]

@@ -30,12 +30,12 @@ from plumtree_quic.net.engine.aioquic.tls import ALPN
 from plumtree_quic.security.certs import key_usage
 from plumtree_quic.security.credentials import Credentials
 
-_DIALLER, _ACCEPTOR = ("192.0.2.1", 1), ("192.0.2.2", 2)
+_DIALER, _ACCEPTOR = ("192.0.2.1", 1), ("192.0.2.2", 2)
 _DOMAIN = "selftest"
 _ROUNDS_MAX = 20
 _VERSION_MIN, _VERSION_END = (1, 9, 3), (1, 10, 0)
 # Acceptor settings. A dialer sends a P-256 key share only after a HelloRetryRequest.
-_PATHS = {
+_VARIANTS = {
     "": EngineSettings(),
     " after a HelloRetryRequest": EngineSettings(key_exchanges=("SECP256R1",)),
 }
@@ -91,7 +91,7 @@ def run() -> None:
     _expect("an unexpected identity", False, lambda: _dial(a, other), b)
 
 
-def throwaway(*names: str) -> list[Credentials]:
+def temporary_credentials(*names: str) -> list[Credentials]:
     """Return temporary credentials for each name, all issued by one in-memory CA."""
     authority = _Authority()
     return [authority.issue(name) for name in names]
@@ -103,9 +103,9 @@ def _expect(
     make_dialer: Callable[[], QuicConnection],
     acceptor: Credentials,
 ) -> None:
-    for variant, settings in _PATHS.items():
+    for variant, settings in _VARIANTS.items():
         dialer = make_dialer()
-        accepted = _shake(dialer, acceptor, settings)
+        accepted = _run_handshake(dialer, acceptor, settings)
         connected = accepted is not None and accepted.peer_id is not None
         if isinstance(dialer, AioquicEngine):
             # The dialer completes the handshake before the acceptor has verified its certificate.
@@ -119,7 +119,7 @@ def _expect(
             )
 
 
-def _shake(
+def _run_handshake(
     dialer: QuicConnection, acceptor: Credentials, settings: EngineSettings
 ) -> AioquicEngine | None:
     accepted: AioquicEngine | None = None
@@ -137,7 +137,7 @@ def _shake(
                     original_destination_cid=header.destination_cid,
                     retry_source_cid=None,
                 )
-            accepted.receive_datagram(data, _DIALLER, now)
+            accepted.receive_datagram(data, _DIALER, now)
         to_dialer = accepted.datagrams_to_send(now) if accepted is not None else []
         for data, _address in to_dialer:
             dialer.receive_datagram(data, _ACCEPTOR, now)

@@ -9,9 +9,9 @@ import attrs
 
 from plumtree_quic.ids import NodeId
 from plumtree_quic.proto.effects import (
+    BaselineSet,
     Effect,
     FellBehind,
-    Greeted,
     MemberFailed,
     MemberJoined,
     MemberLeft,
@@ -21,58 +21,58 @@ from plumtree_quic.proto.effects import (
 
 # Peers cache every message for 15 s (REPAIR_WINDOW_S in proto/broadcast/plumtree.py). Suspecting an
 # unresponsive member takes up to 5 s of that.
-AWAY_S = 10.0
+ABSENCE_THRESHOLD_S = 10.0
 # Maximum number of suspected members, and of failed ones, to track. When a larger partition heals,
 # one of the tracked members will return along with the rest.
-SILENT_MAX = 1_024
+TRACKED_MEMBERS_MAX = 1_024
 
 
 @attrs.define(eq=False)
-class Away:
+class AbsenceDetector:
     """Infers this node's absences from membership events.
 
     Args:
         threshold_s: the shortest absence that can lose messages.
     """
 
-    _away_s: float = AWAY_S
+    _threshold_s: float = ABSENCE_THRESHOLD_S
     _has_joined: bool = False
     _failed: set[NodeId] = attrs.field(factory=set)
     # When each member was first suspected.
-    _suspected: dict[NodeId, float] = attrs.field(factory=dict)
+    _suspected_at: dict[NodeId, float] = attrs.field(factory=dict)
 
-    def note(self, effect: Effect, now: float, *, is_greeted: bool) -> bool:
+    def on_event(self, effect: Effect, now: float, *, has_baseline: bool) -> bool:
         """Handle a protocol event, and return whether messages may have been missed.
 
         `has_baseline` is true once this node receives every new broadcast.
         """
         match effect:
-            case Greeted() | FellBehind():
+            case BaselineSet() | FellBehind():
                 self._has_joined = True
                 return True
             case MemberSuspected(node_id):
-                if len(self._suspected) < SILENT_MAX:
-                    self._suspected.setdefault(node_id, now)
+                if len(self._suspected_at) < TRACKED_MEMBERS_MAX:
+                    self._suspected_at.setdefault(node_id, now)
             case MemberUpdated(record):
                 # The partition healed before the member was declared dead.
-                suspected_at = self._suspected.pop(record.node_id, now)
-                return now - suspected_at >= self._away_s
+                suspected_at = self._suspected_at.pop(record.node_id, now)
+                return now - suspected_at >= self._threshold_s
             case MemberFailed(node_id):
-                self._suspected.pop(node_id, None)
-                if len(self._failed) < SILENT_MAX:
+                self._suspected_at.pop(node_id, None)
+                if len(self._failed) < TRACKED_MEMBERS_MAX:
                     self._failed.add(node_id)
             case MemberLeft(node_id):
-                self._suspected.pop(node_id, None)
+                self._suspected_at.pop(node_id, None)
                 self._failed.discard(node_id)
             case MemberJoined(record):
                 # A node that restarts from its store has a baseline already: no BaselineSet fires.
-                is_first_join = is_greeted and not self._has_joined
+                is_first_join = has_baseline and not self._has_joined
                 if record.node_id in self._failed or is_first_join:
                     self._failed.discard(record.node_id)
                     self._has_joined = True
                     return True
         return False
 
-    def is_long(self, seconds: float) -> bool:
+    def exceeds_threshold(self, seconds: float) -> bool:
         """Return whether a stall of this length may have lost messages."""
-        return seconds >= self._away_s
+        return seconds >= self._threshold_s

@@ -9,7 +9,7 @@ import contextlib
 from plumtree_quic.errors import StoreError
 from plumtree_quic.store.contract import MessageStore
 
-NAME = "plumtree-quic:shutdown"
+BOOKMARK_NAME = "plumtree-quic:shutdown"
 """The bookmark is stored as a durable subscription with this name."""
 
 
@@ -17,14 +17,14 @@ def set_bookmark(store: MessageStore, offset: int) -> None:
     """Save `offset` if the store has messages at or after it."""
     if offset < store.head:
         with contextlib.suppress(StoreError):  # too many durable subscriptions
-            store.reader(NAME, offset)
+            store.reader(BOOKMARK_NAME, offset)
 
 
-def take_bookmark(store: MessageStore) -> int | None:
+def pop_bookmark(store: MessageStore) -> int | None:
     """Delete and return the last shutdown's bookmark, or return None if there is none."""
     try:
-        state = store.reader(NAME)
+        state = store.reader(BOOKMARK_NAME)
     except StoreError:
         return None
-    store.forget_reader(NAME)
+    store.forget_reader(BOOKMARK_NAME)
     return None if state.is_new else state.start

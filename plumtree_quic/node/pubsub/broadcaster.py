@@ -10,12 +10,12 @@ from typing import TYPE_CHECKING, NoReturn, TypeVar
 import attrs
 
 from plumtree_quic import wire
-from plumtree_quic.config.arguments import check_text_type, check_timeout, check_topic
+from plumtree_quic.config.arguments import check_string, check_timeout, check_topic
 from plumtree_quic.driver.driver import Driver
 from plumtree_quic.errors import MessageTooLarge, NodeClosed, NotAllowed, StoreError, TimedOut
 from plumtree_quic.ids import NodeId
-from plumtree_quic.node.pubsub.join_buffer import Early
-from plumtree_quic.node.pubsub.receipt import Receipt, receipt_of
+from plumtree_quic.node.pubsub.join_buffer import JoinBuffer
+from plumtree_quic.node.pubsub.receipt import Receipt, make_receipt
 from plumtree_quic.observe.publish_stall import Bottleneck
 from plumtree_quic.security.policy import Policy
 from plumtree_quic.store.contract import MessageStore
@@ -24,11 +24,11 @@ if TYPE_CHECKING:
     from plumtree_quic.node.tracing import Spans
 
 _T = TypeVar("_T")
-Numbered = Callable[[int, int], None]
+OnSequenced = Callable[[int, int], None]
 """Called with the first and last sequence numbers assigned to a batch of messages."""
 
 # Size of the cache of validated topics.
-TOPICS_KEPT_MAX = 1_024
+TOPIC_CACHE_SIZE = 1_024
 
 
 @attrs.define(eq=False)
@@ -52,14 +52,14 @@ class Broadcaster:
     me: NodeId
     _message_bytes_max: int
     _spans: "Spans | None"
-    _accepting: Callable[[], Driver]
-    _running: Callable[[], Driver]
+    _accepting_driver: Callable[[], Driver]
+    _running_driver: Callable[[], Driver]
     store: MessageStore | None = None
-    early: Early | None = None
-    settle: Callable[[], Awaitable[None]] | None = None
-    why_refused: str = ""
+    join_buffer: JoinBuffer | None = None
+    after_send: Callable[[], Awaitable[None]] | None = None
+    reject_reason: str = ""
     # Validated topics that `_policy` allows this node to publish to.
-    _topics: set[str] = attrs.field(factory=set)
+    _allowed_topics: set[str] = attrs.field(factory=set)
     _policy: Policy | None = None
 
     def broadcast(
@@ -69,16 +69,16 @@ class Broadcaster:
         timeout: object,
         trace: str | None,
         headers: object,
-        on_sequenced: Numbered | None = None,
+        on_sequenced: OnSequenced | None = None,
     ) -> Awaitable[Receipt]:
         """Validate the arguments of `Node.broadcast`, and return an awaitable that sends.
 
         `on_sequenced` is called for each batch before any subscription receives it.
         """
-        if type(topic) is not str or topic not in self._topics:
+        if type(topic) is not str or topic not in self._allowed_topics:
             topic = check_topic(topic)
         timeout_s = check_timeout(timeout)
-        context = wire.pack_trace(check_text_type("trace", trace)) if trace else b""
+        context = wire.pack_trace(check_string("trace", trace)) if trace else b""
         packed = wire.pack_headers(headers) if headers is not None else b""
         send = self._send if self._spans is None else self._send_traced
         return send(payloads, topic, context, packed, timeout_s, on_sequenced)
@@ -90,7 +90,7 @@ class Broadcaster:
         trace: bytes,
         headers: bytes,
         timeout_s: float | None,
-        on_sequenced: Numbered | None,
+        on_sequenced: OnSequenced | None,
     ) -> Receipt:
         """Like `_send`, but inside a span if the trace is sampled."""
         assert self._spans is not None
@@ -102,7 +102,7 @@ class Broadcaster:
                 payloads, topic, published.context, headers, timeout_s, on_sequenced
             )
             receipt = await sending
-            published.note(receipt.id)
+            published.set_message_id(receipt.id)
             return receipt
 
     async def _send(
@@ -112,25 +112,27 @@ class Broadcaster:
         trace: bytes,
         headers: bytes,
         timeout_s: float | None,
-        on_sequenced: Numbered | None,
+        on_sequenced: OnSequenced | None,
     ) -> Receipt:
-        driver = self._accepting()
+        driver = self._accepting_driver()
         self._check_sendable(driver, payloads, topic)
         deadline = None if timeout_s is None else time.monotonic() + timeout_s
-        if self.early is not None:
+        if self.join_buffer is not None:
             is_durable = self.store is not None and self.store.durable
-            receipt = None if is_durable else self.early.keep(payloads, topic, trace, headers)
+            receipt = None if is_durable else self.join_buffer.add(payloads, topic, trace, headers)
             if receipt is not None:
                 if on_sequenced is not None:
                     on_sequenced(receipt.id.seq, receipt.id.seq + len(payloads) - 1)
                 return receipt
             error_text = "no seed has responded yet; nothing was sent"
-            await _in_time(driver, self.early.is_over.wait(), deadline, error_text, "seeds")
-            self._accepting()
+            await _wait_with_deadline(
+                driver, self.join_buffer.done.wait(), deadline, error_text, "seeds"
+            )
+            self._accepting_driver()
         index = first = last = last_accepted = 0
         while index < len(payloads):
             if len(payloads[index]) > wire.PAYLOAD_BYTES_MAX:
-                progress = _others(index, len(payloads))
+                progress = _describe_progress(index, len(payloads))
                 sending = self._send_large(
                     payloads[index], topic, trace, headers, deadline, progress, on_sequenced
                 )
@@ -138,12 +140,14 @@ class Broadcaster:
                 first = first or seq
                 index += 1
                 continue
-            if not driver.publisher.has_room:
+            if not driver.publisher.is_writable:
                 error_text = "the send buffer stayed full" + (
-                    _others(index, len(payloads)) or "; nothing was sent"
+                    _describe_progress(index, len(payloads)) or "; nothing was sent"
                 )
-                await _in_time(driver, driver.publisher.wait_for_room(), deadline, error_text)
-                self._accepting()
+                await _wait_with_deadline(
+                    driver, driver.publisher.wait_writable(), deadline, error_text
+                )
+                self._accepting_driver()
             batch = payloads[index : index + wire.BUNDLE_MESSAGES_MAX]
             last, count, is_full = driver.publisher.accept(topic, batch, trace, headers)
             first, last_accepted = first or last - count + 1, last
@@ -153,18 +157,18 @@ class Broadcaster:
             if is_full:
                 await asyncio.sleep(0)
                 if index < len(payloads):
-                    self._accepting()
+                    self._accepting_driver()
         if last_accepted and self.store is not None and self.store.durable:
             error_text = f"message {last} is being sent but is not yet stored"
             if first != last:
                 error_text = f"messages {first} to {last} are being sent but are not all stored yet"
-            stored = driver.publisher.wait_until_safe(last_accepted)
-            if not await _in_time(driver, stored, deadline, error_text, "store"):
-                self._raise_ended("the node was shut down before the broadcast was stored")
+            stored = driver.publisher.wait_durable(last_accepted)
+            if not await _wait_with_deadline(driver, stored, deadline, error_text, "store"):
+                self._raise_closed("the node was shut down before the broadcast was stored")
         driver.publisher.stall.since = math.inf
-        if self.settle is not None:
-            await self.settle()
-        return receipt_of(self.me, driver.author.epoch, first, last, self._running)
+        if self.after_send is not None:
+            await self.after_send()
+        return make_receipt(self.me, driver.signer.epoch, first, last, self._running_driver)
 
     async def _send_large(
         self,
@@ -174,43 +178,43 @@ class Broadcaster:
         headers: bytes,
         deadline: float | None,
         progress: str,
-        on_sequenced: Numbered | None,
+        on_sequenced: OnSequenced | None,
     ) -> tuple[int, int]:
         """Send a chunked message, and return its first and last sequence numbers."""
-        driver = self._accepting()
+        driver = self._accepting_driver()
         error_text = f"another large message is still being sent; this one was not sent{progress}"
-        await _in_time(driver, driver.publisher.wait_for_large(), deadline, error_text)
-        driver = self._accepting()
+        await _wait_with_deadline(driver, driver.publisher.wait_for_large(), deadline, error_text)
+        driver = self._accepting_driver()
         driver.measures.message_size.observe(len(payload))
         seq, last, done = driver.publisher.accept_large(topic, payload, trace, headers)
         if on_sequenced is not None:
             on_sequenced(seq, last)
         error_text = f"message {seq} is still being sent{progress}"
         # The message already has sequence numbers, so it is sent even if this call is canceled.
-        if not await _in_time(driver, asyncio.shield(done), deadline, error_text):
-            self._raise_ended("the node was shut down before the broadcast was fully sent")
+        if not await _wait_with_deadline(driver, asyncio.shield(done), deadline, error_text):
+            self._raise_closed("the node was shut down before the broadcast was fully sent")
         return seq, last
 
     def _check_sendable(self, driver: Driver, payloads: Sequence[bytes], topic: str) -> None:
         """Raise if the certificate, store, policy or size limit rules out this broadcast."""
-        if self.why_refused:
-            raise NotAllowed(self.why_refused)
+        if self.reject_reason:
+            raise NotAllowed(self.reject_reason)
         if self.store is not None and self.store.failing:
             raise StoreError(
                 f"publishing is disabled: cannot write to the store: {self.store.failing}"
             )
         policy = driver.admission.policy
         if policy is not self._policy:
-            self._topics, self._policy = set(), policy
-        if topic not in self._topics:
+            self._allowed_topics, self._policy = set(), policy
+        if topic not in self._allowed_topics:
             if not policy.may_publish(self.me, (topic,)):
                 raise NotAllowed(
                     f"{policy.name} does not allow {self.me} to publish to topic {topic!r}; "
                     "peers would reject the message"
                 )
-            if len(self._topics) >= TOPICS_KEPT_MAX:
-                self._topics.clear()
-            self._topics.add(topic)
+            if len(self._allowed_topics) >= TOPIC_CACHE_SIZE:
+                self._allowed_topics.clear()
+            self._allowed_topics.add(topic)
         size = len(payloads[0]) if len(payloads) == 1 else max(map(len, payloads))
         if size > self._message_bytes_max:
             is_at_maximum = self._message_bytes_max >= wire.MESSAGE_BYTES_MAX
@@ -220,14 +224,14 @@ class Broadcaster:
                 f"({self._message_bytes_max}); {hint}"
             )
 
-    def _raise_ended(self, text: str) -> NoReturn:
+    def _raise_closed(self, text: str) -> NoReturn:
         """Raise the IdentityConflict that stopped the node, if any, or else NodeClosed."""
         with contextlib.suppress(NodeClosed):
-            self._running()
+            self._running_driver()
         raise NodeClosed(text)
 
 
-async def _in_time(
+async def _wait_with_deadline(
     driver: Driver,
     awaitable: Awaitable[_T],
     deadline: float | None,
@@ -237,7 +241,7 @@ async def _in_time(
     """Await `awaitable`, raising TimedOut with `error_text` at the monotonic `deadline`."""
     publisher, now = driver.publisher, time.monotonic()
     remaining_s = None if deadline is None else deadline - now
-    publisher.stall.begin_wait(cause or publisher.bottleneck(), now)
+    publisher.stall.start_wait(cause or publisher.bottleneck(), now)
     try:
         async with asyncio.timeout(remaining_s):
             return await awaitable
@@ -247,7 +251,7 @@ async def _in_time(
         publisher.stall.end_wait(time.monotonic())
 
 
-def _others(sent: int, count: int) -> str:
+def _describe_progress(sent: int, count: int) -> str:
     """Describe how far `broadcast_many` got, as a suffix for an error message."""
     return (
         f"; the first {sent} of {count} messages were sent, and no later ones" if count > 1 else ""

@@ -13,24 +13,24 @@ import attrs
 from plumtree_quic.api.message import Message, with_ack
 from plumtree_quic.ids import MemberKey, NodeId
 from plumtree_quic.intervals import Intervals
-from plumtree_quic.node.pubsub.chunks import Chunks, Reason
+from plumtree_quic.node.pubsub.chunks import ChunkBuffer, DropReason
 from plumtree_quic.node.pubsub.stored_signers import StoredSigners
-from plumtree_quic.node.pubsub.subscription import Reader
+from plumtree_quic.node.pubsub.subscription import AnySubscription
 from plumtree_quic.store.contract import ACKED_RUNS_MAX, Kept, MessageStore, Page
 
 # How much to read from the store at a time.
 PAGE_BYTES = 256 << 10
 # A subscription that is reading but has lagged this long may never catch up. A rough estimate.
-SLOW_S = 10.0
-_NOTHING = Page((), more=False)
+LAG_THRESHOLD_S = 10.0
+_EMPTY_PAGE = Page((), more=False)
 
 
-def _weakly(subscription: Reader) -> weakref.ref[Reader]:
+def _weak_ref(subscription: AnySubscription) -> weakref.ref[AnySubscription]:
     return weakref.ref(subscription)
 
 
 @attrs.frozen
-class Place:
+class Cursor:
     """Where a subscription starts in the store, and which messages it skips.
 
     Attributes:
@@ -44,13 +44,13 @@ class Place:
         delivered_below: unacknowledged messages below this offset were definitely delivered before.
     """
 
-    next_at: int
+    next_offset: int
     since_ms: int | None = None
-    new_at: int = 1
+    new_from: int = 1
     name: str = ""
     acked: Intervals = attrs.field(factory=Intervals)
     redelivered_below: int = 0
-    had_below: int = 1
+    delivered_below: int = 1
 
 
 @attrs.define(eq=False)
@@ -78,65 +78,65 @@ class CatchUp:
     """
 
     _store: MessageStore
-    _reader: weakref.ref[Reader] = attrs.field(converter=_weakly)
-    _place: Place
+    _subscription_ref: weakref.ref[AnySubscription] = attrs.field(converter=_weak_ref)
+    _cursor: Cursor
     _me: NodeId
-    _handed_at: Callable[[], int]
-    _read: Callable[[Kept], list[Message]]
+    _live_offset: Callable[[], int]
+    _decode: Callable[[Kept], list[Message]]
     _clock: Callable[[], float]
-    _when_safe: Callable[[int], Awaitable[None]]
-    _check: Callable[[], object] = lambda: None
-    _taken: Callable[[], None] = lambda: None
-    _join: Callable[[Sequence[Kept]], list[Message]] = lambda _chunks: []
-    chunks: Chunks[Kept] = attrs.field(factory=lambda: Chunks(0, 0.0))
-    _fetch: Callable[[Kept, Callable[[Kept], None]], None] = lambda _stored, _on_chunk: None
+    _wait_durable: Callable[[int], Awaitable[None]]
+    _check_running: Callable[[], object] = lambda: None
+    _on_delivered: Callable[[], None] = lambda: None
+    _assemble: Callable[[Sequence[Kept]], list[Message]] = lambda _chunks: []
+    chunks: ChunkBuffer[Kept] = attrs.field(factory=lambda: ChunkBuffer(0, 0.0))
+    _fetch_chunks: Callable[[Kept, Callable[[Kept], None]], None] = lambda _stored, _on_chunk: None
     _signers: StoredSigners = attrs.field(kw_only=True)
-    next_at: int = attrs.field(init=False)
-    _begun: bool = attrs.field(init=False)
+    next_offset: int = attrs.field(init=False)
+    _has_started: bool = attrs.field(init=False)
     # The offset of the last bundle consumed.
-    _had_at: int = 0
+    _last_offset: int = 0
     _reading: bool = False
     # When the subscription became blocked, and when it started to lag as a result.
-    _held_up_at: float = math.inf
-    _behind_at: float = math.inf
+    _blocked_since: float = math.inf
+    _lagging_since: float = math.inf
 
     def __attrs_post_init__(self) -> None:
-        cursor = self._place
-        self.next_at = cursor.next_at
+        cursor = self._cursor
+        self.next_offset = cursor.next_offset
         # If all history was requested, offsets missing before the first message are not a loss.
-        self._begun = cursor.since_ms is None or cursor.next_at >= cursor.new_at
-        self.reader.on_room = self.pull
+        self._has_started = cursor.since_ms is None or cursor.next_offset >= cursor.new_from
+        self.subscription.on_capacity = self.pull
 
     @property
-    def reader(self) -> Reader:
+    def subscription(self) -> AnySubscription:
         """The subscription. Use this only where it cannot have been garbage collected."""
-        subscription = self._reader()
+        subscription = self._subscription_ref()
         assert subscription is not None
         return subscription
 
     @property
     def name(self) -> str:
         """The durable subscription's name, or ""."""
-        return self._place.name
+        return self._cursor.name
 
     @property
     def is_live(self) -> bool:
         """Whether the subscription has caught up with the node."""
-        return not self._reading and self.next_at >= self._handed_at()
+        return not self._reading and self.next_offset >= self._live_offset()
 
-    def nears_loss(self, since: float) -> float:
+    def loss_risk(self, since: float) -> float:
         """Return how close the store is to evicting unread messages, from 0 to 1.
 
         Returns 0 unless, at monotonic time `since`, the subscription was already blocked or had
         been lagging for LAG_THRESHOLD_S.
         """
-        is_blocked = self._held_up_at < since
-        if not is_blocked and self._behind_at >= since - SLOW_S:
+        is_blocked = self._blocked_since < since
+        if not is_blocked and self._lagging_since >= since - LAG_THRESHOLD_S:
             return 0.0
-        store, lag = self._store, self._handed_at() - self.next_at
+        store, lag = self._store, self._live_offset() - self.next_offset
         ratios = [0.0]
         if is_blocked:
-            ratios.append((self._clock() - self._held_up_at) / max(store.retention_s, 1.0))
+            ratios.append((self._clock() - self._blocked_since) / max(store.retention_s, 1.0))
         # A custom store may not define these limits.
         if messages_max := getattr(store, "messages_max", 0):
             ratios.append(lag / messages_max)
@@ -148,59 +148,63 @@ class CatchUp:
 
     def offer(self, stored: Kept) -> None:
         """Pass a newly delivered bundle to the subscription, or catch up if it is lagging."""
-        subscription = self._reader()
+        subscription = self._subscription_ref()
         if subscription is None:
             return
-        if stored.at == self.next_at and not self._reading and self._has_room(stored):
-            self._behind_at = math.inf
-            self._take(stored)
+        if stored.at == self.next_offset and not self._reading and self._has_capacity(stored):
+            self._lagging_since = math.inf
+            self._consume(stored)
         else:
             self.pull()
 
     def pull(self) -> None:
         """Read from the store until the subscription is current or its buffer is full."""
-        if (subscription := self._reader()) is None:
+        if (subscription := self._subscription_ref()) is None:
             return
-        while not self._reading and self.next_at < self._handed_at() and subscription.is_open:
-            if not subscription.has_room(1):
-                self._hold_up()
+        while not self._reading and self.next_offset < self._live_offset() and subscription.is_open:
+            if not subscription.has_capacity(1):
+                self._mark_blocked()
                 return
             self._reading = True
-            before = self.next_at
-            self._store.read_from(self.next_at, PAGE_BYTES, self._on_page)
-            if self._reading or self.next_at == before:
+            before = self.next_offset
+            self._store.read_from(self.next_offset, PAGE_BYTES, self._on_page)
+            if self._reading or self.next_offset == before:
                 # The read is asynchronous, or the next bundle does not fit in the buffer.
                 return
 
     def _on_page(self, page: Page) -> None:
-        until = page.kept[0].at if page.kept else self._handed_at()
-        if self._had_at and self.next_at < until <= self._place.new_at:
+        until = page.kept[0].at if page.kept else self._live_offset()
+        if self._last_offset and self.next_offset < until <= self._cursor.new_from:
             # Offsets are missing. Check whether the last bundle consumed is still stored.
-            self._store.read_from(self._had_at, 1, partial(self._take_page, page))
+            self._store.read_from(self._last_offset, 1, partial(self._consume_page, page))
         else:
-            self._take_page(page, _NOTHING)
+            self._consume_page(page, _EMPTY_PAGE)
 
-    def _take_page(self, page: Page, probe: Page) -> None:
+    def _consume_page(self, page: Page, probe: Page) -> None:
         """Consume `page`. `probe` starts with the last bundle consumed if that is still stored."""
-        if (subscription := self._reader()) is None:
+        if (subscription := self._subscription_ref()) is None:
             return
         self._reading = False
-        before = self.next_at
-        has_last = bool(probe.kept) and probe.kept[0].at == self._had_at
+        before = self.next_offset
+        has_last = bool(probe.kept) and probe.kept[0].at == self._last_offset
         for stored in page.kept:
-            if not subscription.is_open or not self._has_room(stored) or self._must_wait(stored):
-                self._hold_up()
+            if (
+                not subscription.is_open
+                or not self._has_capacity(stored)
+                or self._must_wait(stored)
+            ):
+                self._mark_blocked()
                 break
-            if stored.at > self.next_at:
-                self._pass_over(stored.at, has_last=has_last)
-            if stored.next_at > self.next_at and subscription.is_open:
-                self._take(stored)
+            if stored.at > self.next_offset:
+                self._skip_to(stored.at, has_last=has_last)
+            if stored.next_at > self.next_offset and subscription.is_open:
+                self._consume(stored)
                 has_last = True
-        if not page.kept and not page.more and self.next_at < self._handed_at():
-            self._pass_over(self._handed_at(), has_last=has_last)
+        if not page.kept and not page.more and self.next_offset < self._live_offset():
+            self._skip_to(self._live_offset(), has_last=has_last)
         if self.is_live:
-            self._behind_at = math.inf
-        if self._store.durable and self.next_at != before:
+            self._lagging_since = math.inf
+        if self._store.durable and self.next_offset != before:
             # A durable store calls back asynchronously, after `pull` has returned.
             self.pull()
 
@@ -208,118 +212,121 @@ class CatchUp:
         """Return whether delivery must wait until the signer's revocation status is known."""
         must_wait = (
             self._signers.is_undecided(stored)
-            and self._is_meant(stored)
-            and any(map(self.reader.wants, stored.bundle.topics))
-            and not self._place.acked.covers(stored.at, stored.next_at - 1)
+            and self._is_eligible(stored)
+            and any(map(self.subscription.matches, stored.bundle.topics))
+            and not self._cursor.acked.covers(stored.at, stored.next_at - 1)
         )
-        if must_wait and self._held_up_at == math.inf:
-            self._signers.note_waiting(stored)
+        if must_wait and self._blocked_since == math.inf:
+            self._signers.report_waiting(stored)
         return must_wait
 
-    def _hold_up(self) -> None:
+    def _mark_blocked(self) -> None:
         now = self._clock()
-        self._held_up_at = min(self._held_up_at, now)
-        self._behind_at = min(self._behind_at, now)
+        self._blocked_since = min(self._blocked_since, now)
+        self._lagging_since = min(self._lagging_since, now)
 
-    def _has_room(self, stored: Kept) -> bool:
+    def _has_capacity(self, stored: Kept) -> bool:
         bundle = stored.bundle
         # A chunk may complete its message, so there must be capacity for the whole message.
-        return self.reader.has_room(bundle.count, bundle.chunk_bytes or bundle.body_bytes)
+        return self.subscription.has_capacity(bundle.count, bundle.chunk_bytes or bundle.body_bytes)
 
-    def _pass_over(self, until: int, *, has_last: bool) -> None:
+    def _skip_to(self, until: int, *, has_last: bool) -> None:
         """Skip offsets that are missing from the store; fail the subscription if it lost messages.
 
         `has_last` means that the last bundle consumed is still stored. Since the store evicts
         oldest first, the missing messages must be corrupt or from an expired epoch; the
         subscription was not too slow.
         """
-        first, self.next_at = self.next_at, until
-        if self._place.acked.covers(first, until - 1):
+        first, self.next_offset = self.next_offset, until
+        if self._cursor.acked.covers(first, until - 1):
             return
         if self.name:
             self._store.acknowledge(self.name, first, until - 1)
-        if not self._begun or (has_last and until <= self._place.new_at):
+        if not self._has_started or (has_last and until <= self._cursor.new_from):
             return
-        self.reader.fail(
+        self.subscription.fail(
             f"the store evicted up to {until - first} messages before this subscription read "
             "them; read faster, or raise the store's limits (storage.max_messages, "
             "storage.max_bytes, storage.retention). Subscribe again to resume after the gap"
         )
 
-    def _take(self, stored: Kept) -> None:
-        self.next_at, self._had_at = stored.next_at, stored.at
-        self._held_up_at = math.inf
-        self._begun = True
-        if not self._is_meant(stored):
+    def _consume(self, stored: Kept) -> None:
+        self.next_offset, self._last_offset = stored.next_at, stored.at
+        self._blocked_since = math.inf
+        self._has_started = True
+        if not self._is_eligible(stored):
             if self.name:
                 self._store.acknowledge(self.name, stored.at, stored.next_at - 1)
             return
         if stored.bundle.is_chunk:
-            self._take_piece(stored)
+            self._consume_chunk(stored)
             return
         if len(self.chunks):
-            self.chunks.note(stored.bundle)
-            self._tell_dropped()
-        messages = self._read(stored)
+            self.chunks.check_overlap(stored.bundle)
+            self._report_dropped()
+        messages = self._decode(stored)
         if self.name:
             messages = self._with_acks(stored, messages)
         if self._signers.is_rejected(stored):
-            count, messages = sum(self.reader.wants(message.topic) for message in messages), []
+            count, messages = (
+                sum(self.subscription.matches(message.topic) for message in messages),
+                [],
+            )
             if self._signers.withhold(stored, count) and self.name:
                 self._store.acknowledge(self.name, stored.at, stored.next_at - 1)
-        self.reader.take(stored, messages, self._clock())
-        self._taken()
+        self.subscription.deliver(stored, messages, self._clock())
+        self._on_delivered()
 
-    def begin_with(self, chunks: Sequence[Kept]) -> None:
+    def preload_chunks(self, chunks: Sequence[Kept]) -> None:
         """Add the chunks of incomplete messages that arrived before the subscription started."""
         for stored in chunks:
-            if stored.at < self.next_at and self._is_meant(stored):
-                self._take_piece(stored)
+            if stored.at < self.next_offset and self._is_eligible(stored):
+                self._consume_chunk(stored)
 
-    def _take_piece(self, stored: Kept) -> None:
+    def _consume_chunk(self, stored: Kept) -> None:
         """Buffer a chunk, and deliver its message if it is now complete."""
-        bundle, now, cursor = stored.bundle, self._clock(), self._place
-        if (subscription := self._reader()) is None:
+        bundle, now, cursor = stored.bundle, self._clock(), self._cursor
+        if (subscription := self._subscription_ref()) is None:
             return
         if cursor.acked.covers(stored.at, stored.at):
             return
-        is_match = subscription.wants(bundle.topics[0])
+        is_match = subscription.matches(bundle.topics[0])
         if not is_match or bundle.chunk_bytes > self.chunks.message_bytes_max:
-            self._done_with([stored])
-            subscription.take(stored, [], now)
+            self._release_chunks([stored])
+            subscription.deliver(stored, [], now)
             return
         before = len(self.chunks)
         complete = self.chunks.put(bundle, stored, now)
         if len(self.chunks) > before:
-            self._fetch(stored, self._take_piece)
-        subscription.note_progress(stored, now)
-        self._tell_dropped()
+            self._fetch_chunks(stored, self._consume_chunk)
+        subscription.on_chunk(stored, now)
+        self._report_dropped()
         if complete is None:
-            self._taken()
+            self._on_delivered()
             return
-        messages = self._join(complete.pieces)
-        if rejected := next(filter(self._signers.is_rejected, complete.pieces), None):
+        messages = self._assemble(complete.chunks)
+        if rejected := next(filter(self._signers.is_rejected, complete.chunks), None):
             if self._signers.withhold(rejected, len(messages)):
-                self._done_with(complete.pieces)
+                self._release_chunks(complete.chunks)
             messages = []
         elif not messages:
-            self._done_with(complete.pieces)
+            self._release_chunks(complete.chunks)
         elif self.name:
-            redelivered = max(chunk.at for chunk in complete.pieces) < cursor.redelivered_below
-            acknowledge = partial(self._acknowledge_all, complete.pieces)
+            redelivered = max(chunk.at for chunk in complete.chunks) < cursor.redelivered_below
+            acknowledge = partial(self._acknowledge_all, complete.chunks)
             messages = [
                 with_ack(message, acknowledge, redelivered=redelivered) for message in messages
             ]
-        subscription.take(complete.pieces[0], messages, now, complete.last)
-        self._taken()
+        subscription.deliver(complete.chunks[0], messages, now, complete.last)
+        self._on_delivered()
 
     def _acknowledge_all(self, chunks: Sequence[Kept]) -> Awaitable[None]:
-        self._check()
-        return self._done_with(chunks)
+        self._check_running()
+        return self._release_chunks(chunks)
 
-    def _done_with(self, chunks: Sequence[Kept]) -> Awaitable[None]:
+    def _release_chunks(self, chunks: Sequence[Kept]) -> Awaitable[None]:
         """Acknowledge a message's chunks. Once the last ack is durable, all of them are."""
-        ticket, acked = 0, self._place.acked
+        ticket, acked = 0, self._cursor.acked
         if self.name:
             for stored in chunks:
                 # Only chunks are looked up again, and only while their message is incomplete.
@@ -327,44 +334,48 @@ class CatchUp:
                 if len(acked) > ACKED_RUNS_MAX and acked.end_of(acked.lowest) < stored.at:
                     acked.remove(acked.lowest, acked.end_of(acked.lowest))
                 ticket = self._store.acknowledge(self.name, stored.at, stored.at)
-        return self._when_safe(ticket)
+        return self._wait_durable(ticket)
 
-    def settle_chunks(self, seen: Callable[[MemberKey, int, int], int], now: float) -> None:
+    def expire_chunks(self, seen: Callable[[MemberKey, int, int], int], now: float) -> None:
         """Drop large messages that can no longer complete. Call this periodically."""
-        subscription = self._reader()
+        subscription = self._subscription_ref()
         if subscription is None:
             return
         if self.is_live:
-            self.chunks.settle(seen)
+            self.chunks.drop_unavailable(seen)
         self.chunks.expire(now)
-        self._tell_dropped()
+        self._report_dropped()
 
-    def _tell_dropped(self) -> None:
-        for dropped in self.chunks.take_dropped():
-            if dropped.reason is not Reason.MEMORY:
+    def _report_dropped(self) -> None:
+        for dropped in self.chunks.pop_dropped():
+            if dropped.reason is not DropReason.MEMORY:
                 # Messages dropped for lack of memory are not acknowledged, so they are redelivered.
-                self._done_with(dropped.pieces)
-            if dropped.pieces:
-                self.reader.lose(dropped.pieces[0].origin, dropped, self._clock())
+                self._release_chunks(dropped.chunks)
+            if dropped.chunks:
+                self.subscription.on_message_dropped(
+                    dropped.chunks[0].origin, dropped, self._clock()
+                )
 
-    def _is_meant(self, stored: Kept) -> bool:
-        return self._is_in_time(stored) and (stored.origin != self._me or self.reader.own)
+    def _is_eligible(self, stored: Kept) -> bool:
+        return self._passes_time_filter(stored) and (
+            stored.origin != self._me or self.subscription.own
+        )
 
-    def _is_in_time(self, stored: Kept) -> bool:
-        cursor = self._place
-        if stored.at < cursor.had_below:
+    def _passes_time_filter(self, stored: Kept) -> bool:
+        cursor = self._cursor
+        if stored.at < cursor.delivered_below:
             return True
         # Anything that may have been delivered before is redelivered, regardless of its timestamp.
         is_included = not stored.history or stored.at < cursor.redelivered_below
         if cursor.since_ms is None:
             return is_included
         return stored.bundle.signed_at >= cursor.since_ms or (
-            stored.at >= cursor.new_at and is_included
+            stored.at >= cursor.new_from and is_included
         )
 
     def _with_acks(self, stored: Kept, messages: list[Message]) -> list[Message]:
         """Attach acks to unacknowledged messages that match, and acknowledge the rest."""
-        cursor = self._place
+        cursor = self._cursor
         result: list[Message] = []
         skipped = Intervals()
         skipped.add(stored.at, stored.next_at - 1)
@@ -372,7 +383,7 @@ class CatchUp:
             offset = stored.at + message.seq - stored.bundle.first
             if cursor.acked.covers(offset, offset):
                 continue
-            if self.reader.wants(message.topic):
+            if self.subscription.matches(message.topic):
                 skipped.remove(offset, offset)
                 redelivered = offset < cursor.redelivered_below
                 result.append(
@@ -384,5 +395,5 @@ class CatchUp:
         return result
 
     def _acknowledge(self, offset: int) -> Awaitable[None]:
-        self._check()
-        return self._when_safe(self._store.acknowledge(self.name, offset, offset))
+        self._check_running()
+        return self._wait_durable(self._store.acknowledge(self.name, offset, offset))

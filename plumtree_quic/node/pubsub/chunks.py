@@ -25,53 +25,53 @@ from plumtree_quic.messages import LINK_MESSAGES_MAX, NODE_MESSAGES_MAX, Bundle
 ORIGIN_MESSAGES_MAX = 2
 # The minimum buffer size when `max_message_size` is small; one origin may use a quarter of it.
 # After a partition heals, the chunks of several messages arrive at once.
-ROOM_BYTES = 64 << 20
+MIN_CAPACITY_BYTES = 64 << 20
 # Memory overhead per chunk.
-ENTRY_BYTES = 600
+CHUNK_OVERHEAD_BYTES = 600
 # How many dropped messages to remember so that their late chunks are ignored. A rough estimate.
-GIVEN_UP_MAX = 1_024
+TOMBSTONES_MAX = 1_024
 
 _T = TypeVar("_T")
-RunKey = tuple[MemberKey, int, int]
+MessageKey = tuple[MemberKey, int, int]
 """(origin, epoch, sequence number of the first chunk)."""
 
 
-class Reason(Enum):
+class DropReason(Enum):
     """Why an incomplete message was dropped. The values appear in counter names."""
 
     MEMORY = "memory"
     """A memory limit was exceeded."""
-    TIME = "time"
+    TIMEOUT = "time"
     """No chunk has arrived for so long that no member still has the missing ones."""
-    PAST = "past"
+    UNAVAILABLE = "past"
     """The missing chunks predate this node, were rejected, or were evicted."""
-    LIE = "lie"
+    CONFLICT = "lie"
     """The chunks conflict with each other."""
 
 
 @attrs.frozen
-class Whole(Generic[_T]):
+class CompleteMessage(Generic[_T]):
     """A complete message. `chunks` has the values passed to `ChunkBuffer.put`, in order."""
 
     first: int
     last: int
-    pieces: tuple[_T, ...]
+    chunks: tuple[_T, ...]
 
 
 @attrs.frozen
-class Dropped(Generic[_T]):
+class DroppedMessage(Generic[_T]):
     """A dropped message's sequence range, and the chunks that had arrived."""
 
     origin: MemberKey
     epoch: int
     first: int
     last: int
-    reason: Reason
-    pieces: tuple[_T, ...]
+    reason: DropReason
+    chunks: tuple[_T, ...]
 
 
 @attrs.define
-class ChunksCounters:
+class ChunkCounters:
     """Cumulative counts of reassembled messages, and of dropped messages by reason."""
 
     chunks_joined: int = 0
@@ -82,15 +82,15 @@ class ChunksCounters:
 
 
 @attrs.define(eq=False)
-class _Run(Generic[_T]):
+class _PartialMessage(Generic[_T]):
     """An incomplete message. `by_link` counts the bytes received over each link."""
 
-    key: RunKey
+    key: MessageKey
     count: int
-    total: int
+    total_bytes: int
     topic: str
-    touched_at: float
-    pieces: dict[int, _T] = attrs.field(factory=dict)
+    updated_at: float
+    chunks: dict[int, _T] = attrs.field(factory=dict)
     bytes: int = 0
     by_link: dict[NodeId, int] = attrs.field(factory=dict)
 
@@ -98,12 +98,12 @@ class _Run(Generic[_T]):
     def last(self) -> int:
         return self.key[2] + self.count - 1
 
-    def dropped(self, reason: Reason) -> Dropped[_T]:
-        return Dropped(*self.key, self.last, reason, tuple(self.pieces.values()))
+    def as_dropped(self, reason: DropReason) -> DroppedMessage[_T]:
+        return DroppedMessage(*self.key, self.last, reason, tuple(self.chunks.values()))
 
 
 @attrs.define(eq=False)
-class Chunks(Generic[_T]):
+class ChunkBuffer(Generic[_T]):
     """A bounded buffer of incomplete messages.
 
     Args:
@@ -118,107 +118,109 @@ class Chunks(Generic[_T]):
     """
 
     message_bytes_max: int
-    _hold_s: float
-    counters: ChunksCounters = attrs.field(factory=ChunksCounters)
-    _room_bytes: int = 0
+    _timeout_s: float
+    counters: ChunkCounters = attrs.field(factory=ChunkCounters)
+    _min_capacity_bytes: int = 0
     # Oldest first.
-    _runs: OrderedDict[RunKey, _Run[_T]] = attrs.field(factory=OrderedDict)
-    _of_stream: dict[tuple[MemberKey, int], dict[int, _Run[_T]]] = attrs.field(factory=dict)
-    _by_origin: dict[MemberKey, int] = attrs.field(factory=dict)
-    _by_link: dict[NodeId, int] = attrs.field(factory=dict)
-    _given_up: OrderedDict[RunKey, None] = attrs.field(factory=OrderedDict)
-    _dropped: list[Dropped[_T]] = attrs.field(factory=list)
+    _partials: OrderedDict[MessageKey, _PartialMessage[_T]] = attrs.field(factory=OrderedDict)
+    _by_stream: dict[tuple[MemberKey, int], dict[int, _PartialMessage[_T]]] = attrs.field(
+        factory=dict
+    )
+    _bytes_by_origin: dict[MemberKey, int] = attrs.field(factory=dict)
+    _bytes_by_link: dict[NodeId, int] = attrs.field(factory=dict)
+    _tombstones: OrderedDict[MessageKey, None] = attrs.field(factory=OrderedDict)
+    _dropped: list[DroppedMessage[_T]] = attrs.field(factory=list)
     bytes: int = 0
 
     def __len__(self) -> int:
         """Return the number of incomplete messages."""
-        return len(self._runs)
+        return len(self._partials)
 
     def put(
         self, bundle: Bundle, chunk: _T, now: float, link: NodeId | None = None
-    ) -> Whole[_T] | None:
+    ) -> CompleteMessage[_T] | None:
         """Add a new, verified chunk, and return its message if it is now complete.
 
         `chunk` is the value to store for `bundle`. Call `pop_dropped` afterward, because adding a
         chunk can drop other messages.
         """
-        first, last = bundle.run
+        first, last = bundle.chunk_range
         key = (bundle.origin, bundle.epoch, first)
-        if key in self._given_up:
+        if key in self._tombstones:
             return None
-        partial = self._runs.get(key)
+        partial = self._partials.get(key)
         if partial is None:
-            if self._contradicts(bundle.origin, bundle.epoch, first, last):
-                self._give_up_key(key)
+            if self._drop_overlapping(bundle.origin, bundle.epoch, first, last):
+                self._add_tombstone(key)
                 return None
-            partial = self._open(key, bundle, now)
-        elif (partial.count, partial.total, partial.topic) != (
+            partial = self._add_partial(key, bundle, now)
+        elif (partial.count, partial.total_bytes, partial.topic) != (
             bundle.chunk_count,
             bundle.chunk_bytes,
             bundle.topics[0],
         ):
             # Sequence numbers are never reused, so no valid chunk can replace this one.
-            self._drop(partial, Reason.LIE)
+            self._drop(partial, DropReason.CONFLICT)
             return None
-        if bundle.chunk_index in partial.pieces:
+        if bundle.chunk_index in partial.chunks:
             return None
-        partial.touched_at = now
-        partial.pieces[bundle.chunk_index] = chunk
-        self._charge(partial, len(bundle.raw) + ENTRY_BYTES, link)
-        if len(partial.pieces) == partial.count:
-            self._close(partial)
+        partial.updated_at = now
+        partial.chunks[bundle.chunk_index] = chunk
+        self._charge(partial, len(bundle.raw) + CHUNK_OVERHEAD_BYTES, link)
+        if len(partial.chunks) == partial.count:
+            self._remove_partial(partial)
             self.counters.chunks_joined += 1
-            return Whole(
-                first, partial.last, tuple(partial.pieces[index] for index in range(partial.count))
+            return CompleteMessage(
+                first, partial.last, tuple(partial.chunks[index] for index in range(partial.count))
             )
-        self._shrink(partial, link)
+        self._enforce_limits(partial, link)
         return None
 
-    def note(self, bundle: Bundle) -> None:
+    def check_overlap(self, bundle: Bundle) -> None:
         """Drop incomplete messages whose sequence numbers overlap this unchunked bundle."""
-        stream = self._of_stream.get((bundle.origin, bundle.epoch))
+        stream = self._by_stream.get((bundle.origin, bundle.epoch))
         if stream is not None:
-            self._contradicts(bundle.origin, bundle.epoch, bundle.first, bundle.last)
+            self._drop_overlapping(bundle.origin, bundle.epoch, bundle.first, bundle.last)
 
     def expire(self, now: float) -> None:
         """Drop messages that have had no new chunk for `timeout_s`. Call this periodically."""
         for partial in [
-            other for other in self._runs.values() if other.touched_at + self._hold_s <= now
+            other for other in self._partials.values() if other.updated_at + self._timeout_s <= now
         ]:
-            self._drop(partial, Reason.TIME)
+            self._drop(partial, DropReason.TIMEOUT)
 
-    def settle(self, seen: Callable[[MemberKey, int, int], int]) -> None:
+    def drop_unavailable(self, seen: Callable[[MemberKey, int, int], int]) -> None:
         """Drop messages whose missing chunks will never arrive.
 
         Call this only after every delivered chunk has been added. `seen` is a `fifo.SeenThrough`.
         """
-        for partial in list(self._runs.values()):
+        for partial in list(self._partials.values()):
             if seen(*partial.key) >= partial.last:
-                self._drop(partial, Reason.PAST)
+                self._drop(partial, DropReason.UNAVAILABLE)
 
-    def take_dropped(self) -> list[Dropped[_T]]:
+    def pop_dropped(self) -> list[DroppedMessage[_T]]:
         """Return the messages dropped since the last call."""
         dropped, self._dropped = self._dropped, []
         return dropped
 
-    def pieces(self) -> list[_T]:
+    def all_chunks(self) -> list[_T]:
         """Return all buffered chunks, to initialize a new subscription."""
-        return [chunk for partial in self._runs.values() for chunk in partial.pieces.values()]
+        return [chunk for partial in self._partials.values() for chunk in partial.chunks.values()]
 
-    def begin(self, origin: MemberKey, epoch: int, seq: int) -> int:
+    def start_seq(self, origin: MemberKey, epoch: int, seq: int) -> int:
         """Return `seq`, or the start of the incomplete message that contains `seq` - 1."""
-        for partial in self._of_stream.get((origin, epoch), {}).values():
+        for partial in self._by_stream.get((origin, epoch), {}).values():
             if partial.key[2] < seq <= partial.last + 1:
                 return partial.key[2]
         return seq
 
-    def has(self, origin: MemberKey, epoch: int) -> bool:
+    def has_incomplete(self, origin: MemberKey, epoch: int) -> bool:
         """Return whether this stream has an incomplete message."""
-        return (origin, epoch) in self._of_stream
+        return (origin, epoch) in self._by_stream
 
     def clip(self, origin: MemberKey, epoch: int, seq: int, end: int) -> int:
         """Return `end`, lowered so that `seq` through `end` overlaps no incomplete message."""
-        stream = self._of_stream.get((origin, epoch))
+        stream = self._by_stream.get((origin, epoch))
         if stream is None:
             return end
         for partial in stream.values():
@@ -228,9 +230,9 @@ class Chunks(Generic[_T]):
 
     # --- internals --------------------------------------------------------------------------------
 
-    def _contradicts(self, origin: MemberKey, epoch: int, first: int, last: int) -> bool:
+    def _drop_overlapping(self, origin: MemberKey, epoch: int, first: int, last: int) -> bool:
         """Drop messages that overlap `first` to `last`, and return whether there were any."""
-        stream = self._of_stream.get((origin, epoch))
+        stream = self._by_stream.get((origin, epoch))
         if stream is None:
             return False
         overlapping = [
@@ -239,73 +241,75 @@ class Chunks(Generic[_T]):
             if partial.key[2] <= last and partial.last >= first
         ]
         for partial in overlapping:
-            self._drop(partial, Reason.LIE)
+            self._drop(partial, DropReason.CONFLICT)
         return bool(overlapping)
 
-    def _open(self, key: RunKey, bundle: Bundle, now: float) -> _Run[_T]:
-        partial: _Run[_T] = _Run(
-            key, bundle.chunk_count, bundle.chunk_bytes, bundle.topics[0], touched_at=now
+    def _add_partial(self, key: MessageKey, bundle: Bundle, now: float) -> _PartialMessage[_T]:
+        partial: _PartialMessage[_T] = _PartialMessage(
+            key, bundle.chunk_count, bundle.chunk_bytes, bundle.topics[0], updated_at=now
         )
-        self._runs[key] = partial
-        self._of_stream.setdefault(key[:2], {})[key[2]] = partial
+        self._partials[key] = partial
+        self._by_stream.setdefault(key[:2], {})[key[2]] = partial
         return partial
 
-    def _charge(self, partial: _Run[_T], size: int, link: NodeId | None) -> None:
+    def _charge(self, partial: _PartialMessage[_T], size: int, link: NodeId | None) -> None:
         partial.bytes += size
         self.bytes += size
-        self._by_origin[partial.key[0]] = self._by_origin.get(partial.key[0], 0) + size
+        self._bytes_by_origin[partial.key[0]] = self._bytes_by_origin.get(partial.key[0], 0) + size
         if link is not None:
             partial.by_link[link] = partial.by_link.get(link, 0) + size
-            self._by_link[link] = self._by_link.get(link, 0) + size
+            self._bytes_by_link[link] = self._bytes_by_link.get(link, 0) + size
 
-    def _shrink(self, partial: _Run[_T], link: NodeId | None) -> None:
+    def _enforce_limits(self, partial: _PartialMessage[_T], link: NodeId | None) -> None:
         """Evict the oldest messages until the origin, link and node are within their limits."""
         unit, origin = self.message_bytes_max, partial.key[0]
-        link_bytes_max = max(LINK_MESSAGES_MAX * unit, self._room_bytes)
-        node_bytes_max = max(NODE_MESSAGES_MAX * unit, self._room_bytes)
-        origin_bytes_max = max(ORIGIN_MESSAGES_MAX * unit, self._room_bytes // 4)
-        while self._by_origin.get(origin, 0) > origin_bytes_max:
+        link_bytes_max = max(LINK_MESSAGES_MAX * unit, self._min_capacity_bytes)
+        node_bytes_max = max(NODE_MESSAGES_MAX * unit, self._min_capacity_bytes)
+        origin_bytes_max = max(ORIGIN_MESSAGES_MAX * unit, self._min_capacity_bytes // 4)
+        while self._bytes_by_origin.get(origin, 0) > origin_bytes_max:
             self._drop_oldest_of(origin)
-        while link is not None and self._by_link.get(link, 0) > link_bytes_max:
+        while link is not None and self._bytes_by_link.get(link, 0) > link_bytes_max:
             self._drop(
-                next(other for other in self._runs.values() if link in other.by_link), Reason.MEMORY
+                next(other for other in self._partials.values() if link in other.by_link),
+                DropReason.MEMORY,
             )
         while self.bytes > node_bytes_max:
-            self._drop_oldest_of(max(self._by_origin, key=self._by_origin.__getitem__))
+            self._drop_oldest_of(max(self._bytes_by_origin, key=self._bytes_by_origin.__getitem__))
 
     def _drop_oldest_of(self, origin: MemberKey) -> None:
         self._drop(
-            next(other for other in self._runs.values() if other.key[0] == origin), Reason.MEMORY
+            next(other for other in self._partials.values() if other.key[0] == origin),
+            DropReason.MEMORY,
         )
 
-    def _drop(self, partial: _Run[_T], reason: Reason) -> None:
-        self._close(partial)
-        self._give_up_key(partial.key)
-        self._dropped.append(partial.dropped(reason))
+    def _drop(self, partial: _PartialMessage[_T], reason: DropReason) -> None:
+        self._remove_partial(partial)
+        self._add_tombstone(partial.key)
+        self._dropped.append(partial.as_dropped(reason))
         name = f"chunks_dropped_{reason.value}"
         setattr(self.counters, name, getattr(self.counters, name) + 1)
 
-    def _give_up_key(self, key: RunKey) -> None:
-        self._given_up[key] = None
-        if len(self._given_up) > GIVEN_UP_MAX:
-            self._given_up.popitem(last=False)
+    def _add_tombstone(self, key: MessageKey) -> None:
+        self._tombstones[key] = None
+        if len(self._tombstones) > TOMBSTONES_MAX:
+            self._tombstones.popitem(last=False)
 
-    def _close(self, partial: _Run[_T]) -> None:
-        del self._runs[partial.key]
-        stream = self._of_stream[partial.key[:2]]
+    def _remove_partial(self, partial: _PartialMessage[_T]) -> None:
+        del self._partials[partial.key]
+        stream = self._by_stream[partial.key[:2]]
         del stream[partial.key[2]]
         if not stream:
-            del self._of_stream[partial.key[:2]]
+            del self._by_stream[partial.key[:2]]
         self.bytes -= partial.bytes
-        _less(self._by_origin, partial.key[0], partial.bytes)
+        _decrement(self._bytes_by_origin, partial.key[0], partial.bytes)
         for link, size in partial.by_link.items():
-            _less(self._by_link, link, size)
+            _decrement(self._bytes_by_link, link, size)
 
 
 _K = TypeVar("_K")
 
 
-def _less(counts: dict[_K, int], key: _K, size: int) -> None:
+def _decrement(counts: dict[_K, int], key: _K, size: int) -> None:
     counts[key] -= size
     if not counts[key]:
         del counts[key]

@@ -11,7 +11,7 @@ from collections.abc import Callable
 import attrs
 
 from plumtree_quic.api.message import Message, open_messages
-from plumtree_quic.api.subscribe import Wanted, check_store
+from plumtree_quic.api.subscribe import SubscribeOptions, check_store
 from plumtree_quic.config import PlumtreeConfig
 from plumtree_quic.driver.driver import Driver
 from plumtree_quic.errors import (
@@ -24,21 +24,25 @@ from plumtree_quic.errors import (
 from plumtree_quic.ids import MemberKey, NodeId
 from plumtree_quic.intervals import Intervals
 from plumtree_quic.node.callbacks import Callbacks
-from plumtree_quic.node.pubsub.bookmark import take_bookmark
-from plumtree_quic.node.pubsub.catchup import CatchUp, Place
-from plumtree_quic.node.pubsub.chunks import Chunks
-from plumtree_quic.node.pubsub.reassembly import Assembly
-from plumtree_quic.node.pubsub.registry import Readers
+from plumtree_quic.node.pubsub.bookmark import pop_bookmark
+from plumtree_quic.node.pubsub.catchup import CatchUp, Cursor
+from plumtree_quic.node.pubsub.chunks import ChunkBuffer
+from plumtree_quic.node.pubsub.reassembly import Reassembler
+from plumtree_quic.node.pubsub.registry import SubscriptionRegistry
 from plumtree_quic.node.pubsub.stored_signers import StoredSigners
-from plumtree_quic.node.pubsub.subscription import OrderedSubscription, Reader, Subscription
-from plumtree_quic.observe.clock_skew import Timestamps
+from plumtree_quic.node.pubsub.subscription import (
+    AnySubscription,
+    OrderedSubscription,
+    Subscription,
+)
+from plumtree_quic.observe.clock_skew import ClockSkewDetector
 from plumtree_quic.observe.windows import WINDOW_S
 from plumtree_quic.store.contract import Kept, MessageStore, Recovered
 from plumtree_quic.store.names import key_of
 
 # How often ordered subscriptions recheck whether a missing message can still arrive. Much shorter
 # than their timeouts, and much longer than an event loop iteration.
-SETTLE_EVERY_S = 0.05
+RELEASE_INTERVAL_S = 0.05
 
 
 class Delivery:
@@ -74,32 +78,32 @@ class Delivery:
         self._callbacks = callbacks
         self._driver = driver
         self._store = store
-        self._check = check_running
+        self._check_running = check_running
         self._started_at = time.monotonic()
         # Store offsets: the first one written since startup, and the next one to deliver.
-        self._head = self._next_at = store.head if store is not None else 1
-        self.readers = Readers(asyncio.get_running_loop())
+        self._head = self._next_offset = store.head if store is not None else 1
+        self.subscriptions = SubscriptionRegistry(asyncio.get_running_loop())
         # Peers can retransmit missing chunks for as long as they retain bundles.
         chunk_timeout_s = max(
             config.message_cache_ttl, store.retention_s if store is not None else 0.0
         )
-        self._large = Assembly(
+        self._reassembler = Reassembler(
             me,
             config.max_message_size,
             chunk_timeout_s,
-            self.readers,
+            self.subscriptions,
             callbacks,
             driver,
-            self._settle_soon,
+            self._schedule_release,
         )
         if store is not None:
             streams = frozenset(stream.key for stream in recovered.streams)
-            self._large.recover(store, streams, self._head)
-        self._bookmark = take_bookmark(store) if store is not None and store.head > 1 else None
-        self._signers = StoredSigners(driver.keys.check_stored, driver.offences)
+            self._reassembler.recover(store, streams, self._head)
+        self._bookmark = pop_bookmark(store) if store is not None and store.head > 1 else None
+        self._signers = StoredSigners(driver.keys.check_stored, driver.penalties)
         self.delivered = self._oversized = 0
-        self.timestamps = Timestamps(WINDOW_S)
-        self._settling: asyncio.TimerHandle | None = None
+        self.timestamps = ClockSkewDetector(WINDOW_S)
+        self._release_timer: asyncio.TimerHandle | None = None
 
     # --- messages -------------------------------------------------------------------------------
 
@@ -107,41 +111,41 @@ class Delivery:
         """Deliver a bundle's messages. Raises WireError if it is malformed."""
         bundle = stored.bundle
         if stored.at:
-            self._next_at = stored.next_at
+            self._next_offset = stored.next_at
         is_own = stored.origin == self._me
         # The reassembler counts large messages, except for history, which bypasses it.
         if not is_own and (not bundle.is_chunk or (stored.history and bundle.chunk_index == 0)):
             self.delivered += bundle.count
-        for catch_up in self.readers.catching:
+        for catch_up in self.subscriptions.catch_ups:
             catch_up.offer(stored)
         if stored.history:
             # Only store-backed subscriptions receive history.
             return
         if bundle.is_chunk:
-            before = self._large.delivered
-            self._large.take(stored)
-            self._measure(stored, self._large.delivered - before)
+            before = self._reassembler.delivered
+            self._reassembler.add_chunk(stored)
+            self._measure(stored, self._reassembler.delivered - before)
             return
         if not is_own:
             self._measure(stored, bundle.count)
-        self._large.note(bundle)
-        subscriptions = self.readers.live(bundle.topics, is_own)
-        notify_delegate = self._callbacks.hears and not is_own
+        self._reassembler.check_overlap(bundle)
+        subscriptions = self.subscriptions.match_live(bundle.topics, is_own)
+        notify_delegate = self._callbacks.has_on_deliver and not is_own
         # Oversized messages are counted here, even if only store-backed subscriptions read them.
         may_be_oversized = bundle.body_bytes > self._config.max_message_size
         if not (subscriptions or notify_delegate or may_be_oversized):
             return
-        messages = self._open(stored)
+        messages = self._decode(stored)
         if not is_own:
             self._oversized += bundle.count - len(messages)
             self.delivered -= bundle.count - len(messages)
         now = time.monotonic()
         for subscription in subscriptions:
-            subscription.take(stored, messages, now)
+            subscription.deliver(stored, messages, now)
         if notify_delegate:
             for message in messages:
                 self._callbacks.call("on_deliver", message)
-        self._settle_soon()
+        self._schedule_release()
 
     def _measure(self, stored: Kept, count: int) -> None:
         """Record the delivery latency and hop count of `count` messages."""
@@ -149,14 +153,14 @@ class Delivery:
             return
         latency_s = time.time() - stored.bundle.signed_at / 1000
         now = time.monotonic()
-        self.timestamps.arrive(stored.origin, latency_s, now)
+        self.timestamps.on_message(stored.origin, latency_s, now)
         # Signature timestamps have millisecond resolution.
         if latency_s <= now - self._started_at + 0.001:
             measures = self._driver.measures
             measures.delivery_latency.observe(latency_s if latency_s > 0.0 else 0.0, count)
             measures.message_hops.observe(stored.hop, count)
 
-    def _open(self, stored: Kept) -> list[Message]:
+    def _decode(self, stored: Kept) -> list[Message]:
         """Decode a bundle, omitting messages larger than `max_message_size`."""
         messages = open_messages(stored.bundle, stored.origin, stored.hop, time.monotonic())
         limit = self._config.max_message_size
@@ -164,29 +168,31 @@ class Delivery:
             messages = [message for message in messages if len(message.payload) <= limit]
         return messages
 
-    def _open_stored(self, stored: Kept) -> list[Message]:
+    def _decode_stored(self, stored: Kept) -> list[Message]:
         """Like `_decode`, but report a malformed bundle and return no messages."""
         try:
-            return self._open(stored)
+            return self._decode(stored)
         except WireError as error:
-            self._driver.offences.malformed(stored.bundle.origin, str(error), time.monotonic())
+            self._driver.penalties.on_malformed(stored.bundle.origin, str(error), time.monotonic())
             return []
 
     # --- subscriptions --------------------------------------------------------------------------
 
-    def resume(self, options: Wanted) -> Reader:
+    def resume(self, options: SubscribeOptions) -> AnySubscription:
         """Open a subscriber's subscription at startup, resuming from the shutdown bookmark."""
         if self._bookmark is None or options.is_stored:
             return self.subscribe(options)
         store_backed = attrs.evolve(options, is_stored=True, when_full="wait")
         return self.subscribe(store_backed, self._bookmark)
 
-    def position(self, subscription: Reader) -> int:
+    def position(self, subscription: AnySubscription) -> int:
         """Return the offset of the first message that `subscription` has not received."""
-        catch_up = self.readers.feeding(subscription)
-        return self._next_at if catch_up is None else catch_up.next_at
+        catch_up = self.subscriptions.catch_up_for(subscription)
+        return self._next_offset if catch_up is None else catch_up.next_offset
 
-    def subscribe(self, options: Wanted, start_offset: int | None = None) -> Reader:
+    def subscribe(
+        self, options: SubscribeOptions, start_offset: int | None = None
+    ) -> AnySubscription:
         """Open a subscription. A store-backed one can start at an earlier `start_offset`.
 
         Raises:
@@ -196,29 +202,31 @@ class Delivery:
         key = ""
         if self._store is not None and options.name:
             key = key_of(self._store, options.name, options.uid)
-        if key and self.readers.has_name(key):
+        if key and self.subscriptions.has_name(key):
             raise LocalProtocolError(
                 f"a subscription named {options.name!r} is already open; close it or use another "
                 "name"
             )
-        subscription: Reader
+        subscription: AnySubscription
         if options.is_ordered:
             subscription = self._new_ordered(options)
         else:
             topic, own, buffer = options.topic, options.own, options.buffer
             when_full, buffer_bytes = options.when_full, options.buffer_bytes
-            on_close = self.readers.end
+            on_close = self.subscriptions.remove
             subscription = Subscription(on_close, topic, own, buffer, when_full, buffer_bytes)
             subscription.on_gap = options.on_gap
-        self.readers.add(subscription, options.uid)
+        self.subscriptions.add(subscription, options.uid)
         if self._store is not None and options.is_stored:
-            self._catch_up(self._store, subscription, options, key, start_offset or self._next_at)
+            self._start_catch_up(
+                self._store, subscription, options, key, start_offset or self._next_offset
+            )
         return subscription
 
-    def _new_ordered(self, options: Wanted) -> OrderedSubscription:
+    def _new_ordered(self, options: SubscribeOptions) -> OrderedSubscription:
         config, timeout_s = self._config, options.gap_timeout_s
         ordered = OrderedSubscription(
-            self.readers.end,
+            self.subscriptions.remove,
             options.topic,
             options.own,
             options.buffer,
@@ -231,35 +239,37 @@ class Delivery:
         if options.is_stored:
             # A newer epoch's bundle may be stored ahead of an older epoch's last one.
             for key, epoch in streams.oldest_epochs():
-                ordered.begin(key, epoch, None, now)
+                ordered.start_at(key, epoch, None, now)
         else:
             for key, epoch, next_seq in streams.frontiers():
-                ordered.begin(key, epoch, self._large.chunks.begin(key, epoch, next_seq), now)
+                ordered.start_at(
+                    key, epoch, self._reassembler.chunks.start_seq(key, epoch, next_seq), now
+                )
         return ordered
 
-    def _catch_up(
+    def _start_catch_up(
         self,
         store: MessageStore,
-        subscription: Reader,
-        options: Wanted,
+        subscription: AnySubscription,
+        options: SubscribeOptions,
         name: str,
         start_offset: int,
     ) -> None:
         """Attach a `CatchUp`. `name` is a durable subscription's key in the store, or ""."""
         since_ms = options.since_ms
-        cursor = Place(start_offset if since_ms is None else 1, since_ms, self._next_at)
+        cursor = Cursor(start_offset if since_ms is None else 1, since_ms, self._next_offset)
         if name:
             try:
                 state = store.reader(name, None if since_ms is None else 1)
             except StoreError:
                 subscription.close()
                 raise
-            delivered_below = self.readers.handed_to.get(name, 1)
-            cursor = Place(
+            delivered_below = self.subscriptions.delivered_offsets.get(name, 1)
+            cursor = Cursor(
                 state.start,
                 since_ms,
                 # `since` never skips a message that was delivered but not acknowledged.
-                self._next_at if state.is_new else state.start,
+                self._next_offset if state.is_new else state.start,
                 name,
                 Intervals.of(state.acked),
                 max(self._head, delivered_below),
@@ -270,25 +280,25 @@ class Delivery:
             subscription,
             cursor,
             me=self._me,
-            handed_at=lambda: self._next_at,
-            read=self._open_stored,
-            join=self._large.message_of,
-            chunks=self._large.new_chunks(),
-            fetch=self._large.fetch,
+            live_offset=lambda: self._next_offset,
+            decode=self._decode_stored,
+            assemble=self._reassembler.assemble,
+            chunks=self._reassembler.new_buffer(),
+            fetch_chunks=self._reassembler.fetch_chunks,
             clock=time.monotonic,
-            when_safe=self._driver.ledger.when_safe,
-            check=self._check,
-            taken=self._settle_soon,
+            wait_durable=self._driver.persistence.when_durable,
+            check_running=self._check_running,
+            on_delivered=self._schedule_release,
             signers=self._signers,
         )
-        self.readers.feed(subscription, catch_up)
+        self.subscriptions.attach_catch_up(subscription, catch_up)
         if since_ms is not None:
-            self._driver.want_past()
+            self._driver.fetch_history()
         else:
-            catch_up.begin_with(self._large.chunks.pieces())
+            catch_up.preload_chunks(self._reassembler.chunks.all_chunks())
         catch_up.pull()
 
-    def forget(self, name: str, uid: int | None) -> None:
+    def delete_durable(self, name: str, uid: int | None) -> None:
         """Delete a durable subscription's state from the store.
 
         Raises:
@@ -297,48 +307,50 @@ class Delivery:
         if self._store is None:
             raise ConfigError("this node has no store, so it has no durable subscriptions")
         key = key_of(self._store, name, uid)
-        if self.readers.has_name(key):
+        if self.subscriptions.has_name(key):
             raise LocalProtocolError(f"a subscription named {name!r} is open; close it first")
         self._store.forget_reader(key)
-        self.readers.handed_to.pop(key, None)
+        self.subscriptions.delivered_offsets.pop(key, None)
 
-    def _settle_soon(self) -> None:
+    def _schedule_release(self) -> None:
         """Schedule `release_ordered` if an ordered subscription is waiting for a message.
 
         The check is delayed because the message may already be on its way to the subscription.
         """
-        if self._settling is None and any(
-            subscription.is_waiting for subscription in self.readers.ordered()
+        if self._release_timer is None and any(
+            subscription.is_waiting for subscription in self.subscriptions.ordered()
         ):
             loop = asyncio.get_running_loop()
-            self._settling = loop.call_later(SETTLE_EVERY_S, self.settle)
+            self._release_timer = loop.call_later(RELEASE_INTERVAL_S, self.release_ordered)
 
-    def settle(self) -> None:
+    def release_ordered(self) -> None:
         """Release held-back messages that no longer need to wait."""
-        self._settling, now = None, time.monotonic()
-        for subscription in self.readers.ordered():
-            catch_up = self.readers.feeding(subscription)
+        self._release_timer, now = None, time.monotonic()
+        for subscription in self.subscriptions.ordered():
+            catch_up = self.subscriptions.catch_up_for(subscription)
             if catch_up is None or catch_up.is_live:
-                settle_order(self._driver, subscription, (catch_up or self._large).chunks, now)
-        self._settle_soon()
+                release_held(
+                    self._driver, subscription, (catch_up or self._reassembler).chunks, now
+                )
+        self._schedule_release()
 
     # --- periodic work and shutdown ---------------------------------------------------------------
 
     def pull(self) -> None:
         """Retry store reads, in case the disk has recovered from a failure."""
-        self._settle_soon()  # restarts the timer if `release_ordered` raised
-        for catch_up in self.readers.catching:
+        self._schedule_release()  # restarts the timer if `release_ordered` raised
+        for catch_up in self.subscriptions.catch_ups:
             catch_up.pull()
 
-    def give_up_large(self) -> None:
+    def expire_chunks(self) -> None:
         """Drop large messages that can no longer complete."""
-        self._large.give_up()
+        self._reassembler.expire()
 
-    def end(self, error: PlumtreeError | None) -> None:
+    def close(self, error: PlumtreeError | None) -> None:
         """Close all subscriptions, or fail them with `error`. Buffered messages stay readable."""
-        if self._settling is not None:
-            self._settling.cancel()
-        for subscription in self.readers:
+        if self._release_timer is not None:
+            self._release_timer.cancel()
+        for subscription in self.subscriptions:
             if error is not None:
                 subscription.fail(error)
             else:
@@ -347,18 +359,18 @@ class Delivery:
     def stats(self) -> dict[str, int]:
         """Return cumulative counters."""
         return {
-            "messages_delivered": self.delivered + self._large.delivered,
-            "messages_oversized": self._oversized + self._large.oversized,
-            **self._large.stats(),
-            **self.readers.stats(),
+            "messages_delivered": self.delivered + self._reassembler.delivered,
+            "messages_oversized": self._oversized + self._reassembler.oversized,
+            **self._reassembler.stats(),
+            **self.subscriptions.stats(),
         }
 
 
-def settle_order(
-    driver: Driver, subscription: OrderedSubscription, chunks: Chunks[Kept], now: float
+def release_held(
+    driver: Driver, subscription: OrderedSubscription, chunks: ChunkBuffer[Kept], now: float
 ) -> None:
     """Release the held-back messages of one ordered subscription that no longer need to wait."""
-    persistence, baseline = driver.ledger, driver.core.broadcasts.arrival
+    persistence, baseline = driver.persistence, driver.core.broadcasts.baseline
 
     def seen(origin: MemberKey, epoch: int, seq: int) -> int:
         return chunks.clip(origin, epoch, seq, persistence.seen_through(origin, epoch, seq))
@@ -366,8 +378,8 @@ def settle_order(
     def awaited(origin: MemberKey, epoch: int, before: int | None) -> bool:
         return (
             persistence.is_pending((origin, epoch))
-            or chunks.has(origin, epoch)
-            or baseline.awaits(origin, epoch, before, now)
+            or chunks.has_incomplete(origin, epoch)
+            or baseline.expects_more(origin, epoch, before, now)
         )
 
-    subscription.settle(seen, awaited, now, whole=baseline.is_over)
+    subscription.release_ready(seen, awaited, now, has_baseline=baseline.is_set)

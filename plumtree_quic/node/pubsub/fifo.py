@@ -33,7 +33,7 @@ IsAwaited = Callable[[MemberKey, int, int | None], bool]
 
 
 @attrs.frozen
-class Hole:
+class MissingRange:
     """Messages `first` through `last` of a stream did not arrive in time."""
 
     origin: MemberKey
@@ -43,13 +43,13 @@ class Hole:
 
 
 @attrs.frozen
-class _Moment:
+class _ReleaseContext:
     """The arguments of one `HoldBackQueue.release_ready` call."""
 
     seen: SeenThrough
     awaited: IsAwaited
     now: float
-    whole: bool
+    has_baseline: bool
 
 
 @attrs.define(eq=False)
@@ -66,12 +66,12 @@ class _Stream(Generic[_T]):
         previous: the previous epoch and its last sequence number, if the first bundle stated them.
     """
 
-    touched_at: float
+    updated_at: float
     next_seq: int | None = None
     held: dict[int, tuple[int, Sequence[_T]]] = attrs.field(factory=dict)
-    firsts: list[int] = attrs.field(factory=list)
+    starts: list[int] = attrs.field(factory=list)
     blocked_at: float = 0.0
-    told: Intervals = attrs.field(factory=Intervals)
+    reported: Intervals = attrs.field(factory=Intervals)
     previous: Range | None = None
 
 
@@ -88,15 +88,15 @@ class _Origin(Generic[_T]):
     """
 
     current: int
-    begun: bool = False
+    has_started: bool = False
     epochs: dict[int, _Stream[_T]] = attrs.field(factory=dict)
-    load: int = 0
+    entries: int = 0
     bytes: int = 0
     is_gone: bool = False
 
 
 @attrs.define(eq=False)
-class HoldBack(Generic[_T]):
+class HoldBackQueue(Generic[_T]):
     """Holds back out-of-order messages until they can be delivered in order.
 
     Args:
@@ -116,26 +116,26 @@ class HoldBack(Generic[_T]):
         removed: the origins removed since the caller last emptied this list.
     """
 
-    _hold_s: float
+    _gap_timeout_s: float
     _quiet_s: float
     _items_max: int
     _bytes_max: int = 1 << 62
-    _weigh: Callable[[_T], int] = lambda _: 0
+    _size_of: Callable[[_T], int] = lambda _: 0
     _origins: dict[MemberKey, _Origin[_T]] = attrs.field(factory=dict)
     # The origins that have held-back ranges.
     _waiting: dict[MemberKey, None] = attrs.field(factory=dict)
-    _load: int = 0
+    _entries: int = 0
     _bytes: int = 0
     held: int = 0
     late: int = 0
-    forgotten: list[MemberKey] = attrs.field(factory=list)
+    removed: list[MemberKey] = attrs.field(factory=list)
 
     @property
     def is_waiting(self) -> bool:
         """Whether any bundle is held back, even one with no items for this subscription."""
         return bool(self._waiting)
 
-    def begin(self, origin: MemberKey, epoch: int, next_seq: int | None, now: float) -> None:
+    def start_at(self, origin: MemberKey, epoch: int, next_seq: int | None, now: float) -> None:
         """Start an origin at `next_seq` of `epoch` (None if unknown), ignoring anything older."""
         stream: _Stream[_T] = _Stream(now, next_seq)
         self._origins[origin] = _Origin(epoch, next_seq is not None, {epoch: stream})
@@ -149,7 +149,7 @@ class HoldBack(Generic[_T]):
         items: Sequence[_T],
         now: float,
         previous: Range | None = None,
-    ) -> list[_T | Hole]:
+    ) -> list[_T | MissingRange]:
         """Add messages `first` through `last`, and return the items that are now deliverable.
 
         `items` are the messages that match the subscription. `previous` is the previous epoch and
@@ -159,26 +159,30 @@ class HoldBack(Generic[_T]):
         if state is None:
             state = self._origins[origin] = _Origin(epoch)
         state.is_gone = False
-        if epoch < state.current and not state.begun:
+        if epoch < state.current and not state.has_started:
             state.current = epoch
         if epoch < state.current:
             self.late += last - first + 1
-            return [Hole(origin, epoch, first, last)]
+            return [MissingRange(origin, epoch, first, last)]
         stream = state.epochs.get(epoch)
         if stream is None:
             stream = state.epochs[epoch] = _Stream(now)
-        stream.touched_at = now
+        stream.updated_at = now
         if stream.next_seq is not None and first < stream.next_seq:
             self.late += last - first + 1
             # No gap has been reported yet if the range was assumed to predate this node.
-            return [] if stream.told.covers(first, last) else [Hole(origin, epoch, first, last)]
+            return (
+                []
+                if stream.reported.covers(first, last)
+                else [MissingRange(origin, epoch, first, last)]
+            )
         if first == 1:
             stream.next_seq = 1
-            self._note_previous(state, epoch, stream, previous, now)
-        out: list[_T | Hole] = []
-        if epoch == state.current and stream.next_seq == first and not stream.firsts:
+            self._record_previous(state, epoch, stream, previous, now)
+        out: list[_T | MissingRange] = []
+        if epoch == state.current and stream.next_seq == first and not stream.starts:
             stream.next_seq = last + 1
-            state.begun = True
+            state.has_started = True
             out += items
         else:
             if not self._hold(state, stream, first, last, items, now):
@@ -186,15 +190,15 @@ class HoldBack(Generic[_T]):
             self._waiting[origin] = None
             if epoch == state.current:
                 self._release(state, stream, now, out)
-        while self._may_follow(state):
-            self._next_epoch(origin, state, now, out)
-        self._tidy(origin)
-        while self._load > self._items_max:
-            largest = max(self._waiting, key=lambda key: self._origins[key].load)
-            out += self._give_up(largest, now)
+        while self._is_epoch_complete(state):
+            self._advance_epoch(origin, state, now, out)
+        self._clean_up(origin)
+        while self._entries > self._items_max:
+            largest = max(self._waiting, key=lambda key: self._origins[key].entries)
+            out += self._skip_first_gap(largest, now)
         while self._bytes > self._bytes_max:
             largest = max(self._waiting, key=lambda key: self._origins[key].bytes)
-            out += self._give_up(largest, now)
+            out += self._skip_first_gap(largest, now)
         return out
 
     def _hold(
@@ -207,87 +211,91 @@ class HoldBack(Generic[_T]):
         now: float,
     ) -> bool:
         """Hold back a range. Return False if it overlaps one that is already held."""
-        index = bisect_left(stream.firsts, first)
-        if (index and stream.held[stream.firsts[index - 1]][0] >= first) or (
-            index < len(stream.firsts) and stream.firsts[index] <= last
+        index = bisect_left(stream.starts, first)
+        if (index and stream.held[stream.starts[index - 1]][0] >= first) or (
+            index < len(stream.starts) and stream.starts[index] <= last
         ):
             self.late += last - first + 1
             return False
-        if not stream.firsts:
+        if not stream.starts:
             stream.blocked_at = now
         stream.held[first] = (last, items)
-        stream.firsts.insert(index, first)
-        self._count(state, items, 1)
+        stream.starts.insert(index, first)
+        self._update_totals(state, items, 1)
         return True
 
-    def _count(self, state: _Origin[_T], items: Sequence[_T], sign: int) -> None:
+    def _update_totals(self, state: _Origin[_T], items: Sequence[_T], sign: int) -> None:
         """Update the totals for a range that is added (`sign` 1) or released (-1)."""
-        entries, size = sign * (len(items) + 1), sign * sum(map(self._weigh, items))
+        entries, size = sign * (len(items) + 1), sign * sum(map(self._size_of, items))
         self.held += sign * len(items)
-        self._load += entries
-        state.load += entries
+        self._entries += entries
+        state.entries += entries
         self._bytes += size
         state.bytes += size
 
-    def note_progress(self, origin: MemberKey, epoch: int, first: int, now: float) -> None:
+    def on_chunk(self, origin: MemberKey, epoch: int, first: int, now: float) -> None:
         """Restart the gap timeout because a chunk of the message starting at `first` arrived."""
         state = self._origins.get(origin)
         stream = state.epochs.get(epoch) if state is not None else None
         if stream is not None and stream.next_seq in (None, first):
             stream.blocked_at = now
 
-    def settle(
-        self, seen: SeenThrough, awaited: IsAwaited, now: float, *, whole: bool = False
-    ) -> list[_T | Hole]:
+    def release_ready(
+        self, seen: SeenThrough, awaited: IsAwaited, now: float, *, has_baseline: bool = False
+    ) -> list[_T | MissingRange]:
         """Return the items that no longer need to wait.
 
         Call this periodically while `is_waiting`, but only after every delivered bundle has been
         added. `has_baseline` means that messages predating this node count as seen, so every stream
         starts at 1.
         """
-        out: list[_T | Hole] = []
-        context = _Moment(seen, awaited, now, whole)
+        out: list[_T | MissingRange] = []
+        context = _ReleaseContext(seen, awaited, now, has_baseline)
         for origin in tuple(self._waiting):
             state = self._origins[origin]
             while self._step(origin, state, context, out):
                 pass
-            self._tidy(origin)
+            self._clean_up(origin)
         return out
 
-    def forget(self, origin: MemberKey) -> None:
+    def remove_origin(self, origin: MemberKey) -> None:
         """Remove a departed origin as soon as it has nothing held back."""
         state = self._origins.get(origin)
         if state is not None:
             state.is_gone = True
-            self._tidy(origin)
+            self._clean_up(origin)
 
-    def flush(self, now: float) -> list[_T | Hole]:
+    def flush(self, now: float) -> list[_T | MissingRange]:
         """Release everything that is held back, with a `MissingRange` for each gap."""
-        out: list[_T | Hole] = []
+        out: list[_T | MissingRange] = []
         while self._waiting:
-            out += self._give_up(next(iter(self._waiting)), now)
+            out += self._skip_first_gap(next(iter(self._waiting)), now)
         return out
 
     # --- one origin -----------------------------------------------------------------------------
 
     def _step(
-        self, origin: MemberKey, state: _Origin[_T], context: _Moment, out: list[_T | Hole]
+        self,
+        origin: MemberKey,
+        state: _Origin[_T],
+        context: _ReleaseContext,
+        out: list[_T | MissingRange],
     ) -> bool:
         """Advance toward the first held-back range. Return False if it is still blocked."""
         epoch = state.current
         stream = state.epochs[epoch]
-        if not stream.firsts:
+        if not stream.starts:
             return self._step_to_next_epoch(origin, state, context, out)
-        lowest = stream.firsts[0]
+        lowest = stream.starts[0]
         blocked_s = context.now - stream.blocked_at
         if stream.next_seq is None:
             end = context.seen(origin, epoch, 1)
-            if end >= 1 or context.whole:
+            if end >= 1 or context.has_baseline:
                 stream.next_seq = min(end + 1, lowest)
             elif blocked_s >= self._quiet_s and not context.awaited(origin, epoch, lowest):
                 # No peer has announced earlier messages, so the stream begins here.
                 stream.next_seq = lowest
-            elif blocked_s >= self._hold_s:
+            elif blocked_s >= self._gap_timeout_s:
                 self._skip(origin, epoch, stream, 1, out)
             else:
                 return False
@@ -296,7 +304,7 @@ class HoldBack(Generic[_T]):
             if end >= stream.next_seq:
                 # These messages were rejected, or predate this node.
                 stream.next_seq = min(end + 1, lowest)
-            elif blocked_s >= self._hold_s:
+            elif blocked_s >= self._gap_timeout_s:
                 self._skip(origin, epoch, stream, stream.next_seq, out)
             else:
                 return False
@@ -304,32 +312,43 @@ class HoldBack(Generic[_T]):
         return True
 
     def _step_to_next_epoch(
-        self, origin: MemberKey, state: _Origin[_T], context: _Moment, out: list[_T | Hole]
+        self,
+        origin: MemberKey,
+        state: _Origin[_T],
+        context: _ReleaseContext,
+        out: list[_T | MissingRange],
     ) -> bool:
         """Move to the next epoch if the current one, which has nothing held back, is complete."""
-        newer = _newer(state)
+        newer = _following_epoch(state)
         if newer is None:
             return False
         epoch, stream, next_stream = state.current, state.epochs[state.current], state.epochs[newer]
-        if not self._may_follow(state) and context.now - next_stream.blocked_at < self._hold_s:
+        if (
+            not self._is_epoch_complete(state)
+            and context.now - next_stream.blocked_at < self._gap_timeout_s
+        ):
             next_seq = stream.next_seq or 1
             end = context.seen(origin, epoch, next_seq)
             if end >= next_seq:
                 # These messages were rejected, or predate this node.
                 stream.next_seq = end + 1
                 return True
-            if next_stream.previous is not None or not next_stream.firsts:
+            if next_stream.previous is not None or not next_stream.starts:
                 return False
-            if context.whole and next_stream.firsts[0] > 1 and context.seen(origin, newer, 1) == 0:
+            if (
+                context.has_baseline
+                and next_stream.starts[0] > 1
+                and context.seen(origin, newer, 1) == 0
+            ):
                 # The new epoch's first bundle has yet to arrive, and may state where this one ends.
                 return False
-            if context.now - stream.touched_at < self._quiet_s or context.awaited(
+            if context.now - stream.updated_at < self._quiet_s or context.awaited(
                 origin, epoch, None
             ):
                 return False
-        return self._next_epoch(origin, state, context.now, out)
+        return self._advance_epoch(origin, state, context.now, out)
 
-    def _note_previous(
+    def _record_previous(
         self,
         state: _Origin[_T],
         epoch: int,
@@ -341,84 +360,89 @@ class HoldBack(Generic[_T]):
         stream.previous = previous
         if previous is None or previous[0] in state.epochs or previous[0] >= epoch:
             return
-        if previous[0] > state.current or not state.begun:
+        if previous[0] > state.current or not state.has_started:
             state.epochs[previous[0]] = _Stream(now, blocked_at=now)
             state.current = min(state.current, previous[0])
 
-    def _may_follow(self, state: _Origin[_T]) -> bool:
+    def _is_epoch_complete(self, state: _Origin[_T]) -> bool:
         """Return whether the next epoch's first bundle shows that the current one is complete."""
-        newer = _newer(state)
+        newer = _following_epoch(state)
         stream = state.epochs.get(state.current)
-        if newer is None or stream is None or stream.firsts:
+        if newer is None or stream is None or stream.starts:
             return False
         previous = state.epochs[newer].previous
         if previous is None or previous[0] > state.current:
             return False
         return previous[0] < state.current or (stream.next_seq or 1) > previous[1]
 
-    def _next_epoch(
-        self, origin: MemberKey, state: _Origin[_T], now: float, out: list[_T | Hole]
+    def _advance_epoch(
+        self, origin: MemberKey, state: _Origin[_T], now: float, out: list[_T | MissingRange]
     ) -> bool:
-        newer = _newer(state)
+        newer = _following_epoch(state)
         if newer is None:
             return False
         finished = state.epochs.pop(state.current)
         previous = state.epochs[newer].previous
         next_seq = finished.next_seq or 1
         if previous is not None and previous[0] == state.current and next_seq <= previous[1]:
-            out.append(Hole(origin, state.current, next_seq, previous[1]))
+            out.append(MissingRange(origin, state.current, next_seq, previous[1]))
         state.current = newer
-        state.begun = True
+        state.has_started = True
         stream = state.epochs[state.current]
         stream.blocked_at = now
         self._release(state, stream, now, out)
         return True
 
     def _skip(
-        self, origin: MemberKey, epoch: int, stream: _Stream[_T], first: int, out: list[_T | Hole]
+        self,
+        origin: MemberKey,
+        epoch: int,
+        stream: _Stream[_T],
+        first: int,
+        out: list[_T | MissingRange],
     ) -> None:
-        lowest = stream.firsts[0]
-        out.append(Hole(origin, epoch, first, lowest - 1))
-        stream.told.add(first, lowest - 1)
+        lowest = stream.starts[0]
+        out.append(MissingRange(origin, epoch, first, lowest - 1))
+        stream.reported.add(first, lowest - 1)
         stream.next_seq = lowest
 
     def _release(
-        self, state: _Origin[_T], stream: _Stream[_T], now: float, out: list[_T | Hole]
+        self, state: _Origin[_T], stream: _Stream[_T], now: float, out: list[_T | MissingRange]
     ) -> None:
         """Move the contiguous ranges starting at `next_seq` to `out`."""
-        while stream.firsts and stream.firsts[0] == stream.next_seq:
-            last, items = stream.held.pop(stream.firsts.pop(0))
-            state.begun = True
+        while stream.starts and stream.starts[0] == stream.next_seq:
+            last, items = stream.held.pop(stream.starts.pop(0))
+            state.has_started = True
             stream.next_seq = last + 1
             stream.blocked_at = now
-            self._count(state, items, -1)
+            self._update_totals(state, items, -1)
             out += items
 
-    def _give_up(self, origin: MemberKey, now: float) -> list[_T | Hole]:
+    def _skip_first_gap(self, origin: MemberKey, now: float) -> list[_T | MissingRange]:
         """Skip the first gap of `origin`, and return the items that it was blocking."""
-        out: list[_T | Hole] = []
+        out: list[_T | MissingRange] = []
         state = self._origins[origin]
-        while not state.epochs[state.current].firsts:
-            if not self._next_epoch(origin, state, now, out):
+        while not state.epochs[state.current].starts:
+            if not self._advance_epoch(origin, state, now, out):
                 break
         stream = state.epochs[state.current]
-        if stream.firsts:
+        if stream.starts:
             first = stream.next_seq if stream.next_seq is not None else 1
-            if first < stream.firsts[0]:
+            if first < stream.starts[0]:
                 self._skip(origin, state.current, stream, first, out)
             self._release(state, stream, now, out)
-        self._tidy(origin)
+        self._clean_up(origin)
         return out
 
-    def _tidy(self, origin: MemberKey) -> None:
+    def _clean_up(self, origin: MemberKey) -> None:
         state = self._origins[origin]
-        if not any(stream.firsts for stream in state.epochs.values()):
+        if not any(stream.starts for stream in state.epochs.values()):
             self._waiting.pop(origin, None)
             if state.is_gone:
                 del self._origins[origin]
-                self.forgotten.append(origin)
+                self.removed.append(origin)
 
 
-def _newer(state: _Origin[_T]) -> int | None:
+def _following_epoch(state: _Origin[_T]) -> int | None:
     """Return the first known epoch after the current one, or None."""
     return min((epoch for epoch in state.epochs if epoch > state.current), default=None)

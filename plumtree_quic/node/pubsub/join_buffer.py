@@ -9,11 +9,11 @@ import attrs
 from plumtree_quic import wire
 from plumtree_quic.driver.driver import Driver
 from plumtree_quic.ids import NodeId
-from plumtree_quic.node.pubsub.receipt import Receipt, receipt_of, renumber
+from plumtree_quic.node.pubsub.receipt import Receipt, make_receipt, update_epoch
 
 
 @attrs.frozen
-class _Kept:
+class _BufferedBroadcast:
     payloads: Sequence[bytes]
     topic: str
     trace: bytes
@@ -22,7 +22,7 @@ class _Kept:
 
 
 @attrs.define(eq=False)
-class Early:
+class JoinBuffer:
     """Holds the broadcasts that a node accepts before it has joined.
 
     If they were sent right away, members discovered later could treat them as history and never
@@ -39,13 +39,13 @@ class Early:
 
     _me: NodeId
     _messages_max: int
-    _running: Callable[[], Driver]
-    is_over: asyncio.Event = attrs.field(factory=asyncio.Event)
-    _kept: deque[_Kept] = attrs.field(factory=deque)
+    _running_driver: Callable[[], Driver]
+    done: asyncio.Event = attrs.field(factory=asyncio.Event)
+    _entries: deque[_BufferedBroadcast] = attrs.field(factory=deque)
     _count: int = 0
-    _is_sending: bool = False
+    _is_flushing: bool = False
 
-    def keep(
+    def add(
         self, payloads: Sequence[bytes], topic: str, trace: bytes, headers: bytes
     ) -> Receipt | None:
         """Buffer messages and return their receipt, or None if the caller must wait for `done`.
@@ -54,38 +54,38 @@ class Early:
         """
         first, last = self._count + 1, self._count + len(payloads)
         if (
-            self._is_sending
+            self._is_flushing
             or last > self._messages_max
             or max(map(len, payloads)) > wire.PAYLOAD_BYTES_MAX
         ):
             return None
         self._count = last
-        epoch = self._running().author.epoch
+        epoch = self._running_driver().signer.epoch
         # Sequence numbers start at 1, and nothing is sent ahead of the buffered messages.
-        receipt = receipt_of(self._me, epoch, first, last, self._running)
-        self._kept.append(_Kept(payloads, topic, trace, headers, receipt))
+        receipt = make_receipt(self._me, epoch, first, last, self._running_driver)
+        self._entries.append(_BufferedBroadcast(payloads, topic, trace, headers, receipt))
         return receipt
 
     @property
-    def waiting(self) -> int:
+    def pending(self) -> int:
         """The number of buffered messages."""
-        return sum(len(entry.payloads) for entry in self._kept)
+        return sum(len(entry.payloads) for entry in self._entries)
 
-    async def send(self) -> None:
+    async def flush(self) -> None:
         """Send all buffered messages in order."""
-        self._is_sending = True
-        while self._kept:
-            await self._send(self._kept[0])
-            self._kept.popleft()
+        self._is_flushing = True
+        while self._entries:
+            await self._send(self._entries[0])
+            self._entries.popleft()
 
-    async def _send(self, entry: _Kept) -> None:
-        driver, index = self._running(), 0
+    async def _send(self, entry: _BufferedBroadcast) -> None:
+        driver, index = self._running_driver(), 0
         # The epoch may have increased if a member remembered an earlier run of this node.
-        renumber(entry.receipt, driver.author.epoch)
+        update_epoch(entry.receipt, driver.signer.epoch)
         while index < len(entry.payloads):
-            if not driver.publisher.has_room:
-                await driver.publisher.wait_for_room()
-                self._running()
+            if not driver.publisher.is_writable:
+                await driver.publisher.wait_writable()
+                self._running_driver()
             batch = entry.payloads[index : index + wire.BUNDLE_MESSAGES_MAX]
             _, count, is_full = driver.publisher.accept(
                 entry.topic, batch, entry.trace, entry.headers

@@ -18,13 +18,18 @@ from plumtree_quic.ids import MemberKey, NodeId
 from plumtree_quic.messages import Bundle
 from plumtree_quic.node.callbacks import Callbacks
 from plumtree_quic.node.pubsub.catchup import PAGE_BYTES
-from plumtree_quic.node.pubsub.chunks import ROOM_BYTES, Chunks, ChunksCounters, Reason
-from plumtree_quic.node.pubsub.registry import Readers
+from plumtree_quic.node.pubsub.chunks import (
+    MIN_CAPACITY_BYTES,
+    ChunkBuffer,
+    ChunkCounters,
+    DropReason,
+)
+from plumtree_quic.node.pubsub.registry import SubscriptionRegistry
 from plumtree_quic.store.contract import Kept, MessageStore, Page, StreamKey
 
 
 @attrs.define(eq=False)
-class Assembly:
+class Reassembler:
     """Reassembles and delivers one node's large messages.
 
     Args:
@@ -44,27 +49,27 @@ class Assembly:
 
     _me: NodeId
     _message_bytes_max: int
-    _hold_s: float
-    _readers: Readers
+    _timeout_s: float
+    _subscriptions: SubscriptionRegistry
     _callbacks: Callbacks
     _driver: Driver
-    _taken: Callable[[], None]
+    _on_delivered: Callable[[], None]
     # Shared by all chunk buffers.
-    _counters: ChunksCounters = attrs.field(factory=ChunksCounters)
-    chunks: Chunks[Kept] = attrs.field(init=False)
+    _counters: ChunkCounters = attrs.field(factory=ChunkCounters)
+    chunks: ChunkBuffer[Kept] = attrs.field(init=False)
     delivered: int = 0
     oversized: int = 0
     # Messages rejected by the application.
-    _refused: int = 0
+    _rejected: int = 0
     # Set by `recover`.
     _store: MessageStore | None = None
-    _former: frozenset[StreamKey] = frozenset()
+    _recovered_streams: frozenset[StreamKey] = frozenset()
     _head: int = 1
     # The number of store reads in progress for each message.
     _fetching: Counter[tuple[MemberKey, int, int]] = attrs.field(factory=Counter)
 
     def __attrs_post_init__(self) -> None:
-        self.chunks = self.new_chunks()
+        self.chunks = self.new_buffer()
 
     def recover(self, store: MessageStore, streams: frozenset[StreamKey], head: int) -> None:
         """Enable loading chunks that were stored before the last restart.
@@ -72,74 +77,76 @@ class Assembly:
         `streams` are the streams that may have such chunks, and `head` is the first offset written
         since the restart.
         """
-        self._store, self._former, self._head = store, streams, head
+        self._store, self._recovered_streams, self._head = store, streams, head
 
-    def new_chunks(self) -> Chunks[Kept]:
+    def new_buffer(self) -> ChunkBuffer[Kept]:
         """Return an empty chunk buffer for a store-backed subscription."""
-        return Chunks(self._message_bytes_max, self._hold_s, self._counters, ROOM_BYTES)
+        return ChunkBuffer(
+            self._message_bytes_max, self._timeout_s, self._counters, MIN_CAPACITY_BYTES
+        )
 
     # --- inputs ---------------------------------------------------------------------------------
 
-    def note(self, bundle: Bundle) -> None:
+    def check_overlap(self, bundle: Bundle) -> None:
         """Drop incomplete messages whose sequence numbers overlap this unchunked bundle."""
         if len(self.chunks):
-            self.chunks.note(bundle)
-            self._tell_dropped()
+            self.chunks.check_overlap(bundle)
+            self._report_dropped()
 
-    def take(self, stored: Kept) -> None:
+    def add_chunk(self, stored: Kept) -> None:
         """Buffer a chunk, and deliver its message if it is now complete."""
         bundle, now = stored.bundle, time.monotonic()
         is_own = stored.origin == self._me
-        subscriptions = self._readers.live(bundle.topics, is_own)
+        subscriptions = self._subscriptions.match_live(bundle.topics, is_own)
         if bundle.chunk_bytes > self._message_bytes_max:
             self.oversized += not is_own and bundle.chunk_index == 0
             for subscription in subscriptions:
-                subscription.take(stored, [], now)
+                subscription.deliver(stored, [], now)
             return
         if is_own and not subscriptions:
             return
         before = len(self.chunks)
         complete = self.chunks.put(bundle, stored, now, stored.link)
         if len(self.chunks) > before:
-            self.fetch(stored, self.take)
+            self.fetch_chunks(stored, self.add_chunk)
         for subscription in subscriptions:
-            subscription.note_progress(stored, now)
-        self._tell_dropped()
+            subscription.on_chunk(stored, now)
+        self._report_dropped()
         if complete is not None:
-            messages = self.message_of(complete.pieces)
+            messages = self.assemble(complete.chunks)
             for subscription in subscriptions:
-                subscription.take(complete.pieces[0], messages, now, complete.last)
+                subscription.deliver(complete.chunks[0], messages, now, complete.last)
             if not is_own:
                 self.delivered += len(messages)
                 for message in messages:
                     self._callbacks.call("on_deliver", message)
-        self._taken()
+        self._on_delivered()
 
-    def give_up(self) -> None:
+    def expire(self) -> None:
         """Drop messages that can no longer complete. Call this once a second."""
         now = time.monotonic()
 
         def seen(origin: MemberKey, epoch: int, seq: int) -> int:
             if self._fetching[origin, epoch, seq]:
                 return seq - 1
-            return self._driver.ledger.seen_through(origin, epoch, seq)
+            return self._driver.persistence.seen_through(origin, epoch, seq)
 
-        self.chunks.settle(seen)
+        self.chunks.drop_unavailable(seen)
         self.chunks.expire(now)
-        self._tell_dropped()
-        for catch_up in self._readers.catching:
-            catch_up.settle_chunks(seen, now)
+        self._report_dropped()
+        for catch_up in self._subscriptions.catch_ups:
+            catch_up.expire_chunks(seen, now)
 
-    def fetch(self, stored: Kept, on_chunk: Callable[[Kept], None]) -> None:
+    def fetch_chunks(self, stored: Kept, on_chunk: Callable[[Kept], None]) -> None:
         """Load a message's chunks from before the last restart, and pass each to `on_chunk`.
 
         `stored` is the first chunk of that message to reach the subscription.
         """
         store, bundle = self._store, stored.bundle
         key = (bundle.origin, bundle.epoch)
-        if store is None or key not in self._former or stored.at < self._head:
+        if store is None or key not in self._recovered_streams or stored.at < self._head:
             return
-        first, last = bundle.run
+        first, last = bundle.chunk_range
 
         def on_page(page: Page) -> None:
             last_read = last
@@ -159,22 +166,22 @@ class Assembly:
 
     # --- outputs --------------------------------------------------------------------------------
 
-    def message_of(self, chunks: Sequence[Kept]) -> list[Message]:
+    def assemble(self, chunks: Sequence[Kept]) -> list[Message]:
         """Return `[message]`, or an empty list if the message is malformed or rejected."""
         first, origin = chunks[0].bundle, chunks[0].origin
         try:
-            payload = b"".join(wire.open_piece(chunk.bundle) for chunk in chunks)
+            payload = b"".join(wire.open_chunk(chunk.bundle) for chunk in chunks)
         except WireError as error:
-            self._driver.offences.malformed(first.origin, str(error), time.monotonic())
+            self._driver.penalties.on_malformed(first.origin, str(error), time.monotonic())
             return []
         hops, received_at = max(chunk.hop for chunk in chunks), time.monotonic()
         message = Message(
             origin, first.epoch, first.first, first.topics[0], payload, hops, received_at
         )
         annotate([message], first)
-        must_validate = self._callbacks.judges and origin != self._me
+        must_validate = self._callbacks.has_validate and origin != self._me
         if must_validate and not self._callbacks.accepts(message):
-            self._refused += 1
+            self._rejected += 1
             return []
         return [message]
 
@@ -184,19 +191,19 @@ class Assembly:
             **attrs.asdict(self._counters),
             "chunks_held": len(self.chunks),
             "chunks_held_bytes": self.chunks.bytes,
-            "chunks_refused": self._refused,
+            "chunks_refused": self._rejected,
         }
 
     # --- internals --------------------------------------------------------------------------------
 
-    def _tell_dropped(self) -> None:
+    def _report_dropped(self) -> None:
         """Report dropped messages to ordered subscriptions, and penalize conflicting chunks."""
-        for dropped in self.chunks.take_dropped():
-            if not dropped.pieces:
+        for dropped in self.chunks.pop_dropped():
+            if not dropped.chunks:
                 continue
-            origin, topics = dropped.pieces[0].origin, dropped.pieces[0].bundle.topics
-            if dropped.reason is Reason.LIE:
+            origin, topics = dropped.chunks[0].origin, dropped.chunks[0].bundle.topics
+            if dropped.reason is DropReason.CONFLICT:
                 violation = "conflicting chunks of a message"
-                self._driver.admission.lied(origin, violation, time.monotonic())
-            for subscription in self._readers.live(topics, origin == self._me):
-                subscription.lose(origin, dropped, time.monotonic())
+                self._driver.admission.on_contradiction(origin, violation, time.monotonic())
+            for subscription in self._subscriptions.match_live(topics, origin == self._me):
+                subscription.on_message_dropped(origin, dropped, time.monotonic())

@@ -14,7 +14,7 @@ import attrs
 
 from plumtree_quic.api.results import Coverage
 from plumtree_quic.concurrency.fork import NotPicklable
-from plumtree_quic.config.arguments import check_number, check_timeout, refuse
+from plumtree_quic.config.arguments import check_number, check_timeout, invalid_argument
 from plumtree_quic.errors import NotCovered
 from plumtree_quic.frozen import Draft
 from plumtree_quic.ids import MessageId, NodeId, member_key
@@ -24,8 +24,8 @@ if TYPE_CHECKING:
     from plumtree_quic.driver.driver import Driver
 
 # The timeout for one round of coverage queries, and the delay between rounds.
-ROUND_S = 2.0
-PAUSE_S = 0.1
+ROUND_TIMEOUT_S = 2.0
+ROUND_DELAY_S = 0.1
 
 
 @attrs.frozen
@@ -74,9 +74,9 @@ class Receipt(NotPicklable):
 
     async def _covered(self, last: int, enough: int | float, timeout: float) -> Coverage:  # noqa: ASYNC109
         """Wait for coverage of the messages from this one through sequence number `last`."""
-        from plumtree_quic.proto.flow.coverage import ASKED_IDS_MAX, KEY_BYTES
+        from plumtree_quic.proto.flow.coverage import KEY_PREFIX_BYTES, QUERY_IDS_MAX
 
-        count, fraction = _split(enough)
+        count, fraction = _parse_enough(enough)
         timeout_s = check_timeout(timeout)
         self._running()
         message_id = self.id
@@ -84,14 +84,14 @@ class Receipt(NotPicklable):
         # One query covers a limited range. Maps the start of each range to the key prefixes of the
         # members that confirmed it.
         confirmed_by: dict[int, set[bytes]] = {
-            first: set() for first in range(message_id.seq, last + 1, ASKED_IDS_MAX)
+            first: set() for first in range(message_id.seq, last + 1, QUERY_IDS_MAX)
         }
-        range_ends = {first: min(first + ASKED_IDS_MAX - 1, last) for first in confirmed_by}
+        range_ends = {first: min(first + QUERY_IDS_MAX - 1, last) for first in confirmed_by}
         # The key prefixes of all other members; None until the first round completes.
         others: set[bytes] | None = None
         wide = False
         while True:
-            round_s = max(0.001, min(deadline - time.monotonic(), ROUND_S))
+            round_s = max(0.001, min(deadline - time.monotonic(), ROUND_TIMEOUT_S))
             unconfirmed = [
                 first
                 for first, prefixes in confirmed_by.items()
@@ -99,7 +99,7 @@ class Receipt(NotPicklable):
             ]
             await asyncio.gather(
                 *(
-                    self._ask(start, range_ends[start], confirmed_by[start], round_s, wide=wide)
+                    self._query(start, range_ends[start], confirmed_by[start], round_s, wide=wide)
                     for start in unconfirmed
                 )
             )
@@ -109,9 +109,11 @@ class Receipt(NotPicklable):
                 if state in (MemberState.ALIVE, MemberState.SUSPECT)
                 and record.node_id != message_id.origin
             ]
-            others = {member_key(peer)[:KEY_BYTES] for peer in alive}
+            others = {member_key(peer)[:KEY_PREFIX_BYTES] for peer in alive}
             confirmed = set.intersection(*confirmed_by.values())
-            missing = tuple(peer for peer in alive if member_key(peer)[:KEY_BYTES] not in confirmed)
+            missing = tuple(
+                peer for peer in alive if member_key(peer)[:KEY_PREFIX_BYTES] not in confirmed
+            )
             coverage = Coverage(len(alive) - len(missing), missing)
             # The messages may still be in the join buffer.
             is_sent = last <= self._running().publisher.last_seq
@@ -130,15 +132,15 @@ class Receipt(NotPicklable):
                 )
             # A member that got the message through repair may be off the tree, so query all links.
             wide = True
-            await asyncio.sleep(min(PAUSE_S, max(0.0, deadline - time.monotonic())))
+            await asyncio.sleep(min(ROUND_DELAY_S, max(0.0, deadline - time.monotonic())))
 
-    async def _ask(
+    async def _query(
         self, first: int, last: int, prefixes: set[bytes], timeout_s: float, *, wide: bool
     ) -> None:
         """Add to `prefixes` the members that have messages `first` through `last`."""
         driver = self._running()
         prefixes.update(
-            await driver.farewell.ask_who_has(self.id.epoch, first, last, timeout_s, wide=wide)
+            await driver.drain.query_coverage(self.id.epoch, first, last, timeout_s, wide=wide)
         )
 
 
@@ -146,11 +148,11 @@ class _DraftId(Draft, MessageId):
     __slots__ = ()
 
 
-class _Draft(Draft, Receipt):
+class _DraftReceipt(Draft, Receipt):
     __slots__ = ()
 
 
-def receipt_of(
+def make_receipt(
     origin: NodeId, epoch: int, first: int, last: int, running_driver: "Callable[[], Driver]"
 ) -> Receipt:
     """Return a receipt for messages `first` through `last`."""
@@ -159,7 +161,7 @@ def receipt_of(
     message_id.epoch = epoch
     message_id.seq = first
     message_id.__class__ = MessageId
-    draft: Any = _Draft()
+    draft: Any = _DraftReceipt()
     draft.id = message_id
     draft._last = last
     draft._running = running_driver
@@ -168,7 +170,7 @@ def receipt_of(
     return receipt
 
 
-def _split(enough: object) -> tuple[int, float]:
+def _parse_enough(enough: object) -> tuple[int, float]:
     """Parse `enough` into (member count, fraction of members), one of which is 0."""
     expected = "a positive integer, or a fraction above 0.0 and up to 1.0"
     number = check_number("enough", enough, expected)
@@ -177,10 +179,10 @@ def _split(enough: object) -> tuple[int, float]:
             return int(number), 0.0
     elif 0.0 < number <= 1.0:
         return 0, number
-    raise refuse("enough", enough, expected)
+    raise invalid_argument("enough", enough, expected)
 
 
-def renumber(receipt: Receipt, epoch: int) -> None:
+def update_epoch(receipt: Receipt, epoch: int) -> None:
     """Update a receipt to the epoch in which its messages are actually sent.
 
     The ID is replaced rather than mutated, because the caller may be using it as a dict key.

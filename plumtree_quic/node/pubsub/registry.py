@@ -22,7 +22,11 @@ from plumtree_quic.config.patterns import (
 )
 from plumtree_quic.errors import ConfigError
 from plumtree_quic.node.pubsub.catchup import CatchUp
-from plumtree_quic.node.pubsub.subscription import OrderedSubscription, Reader, Subscription
+from plumtree_quic.node.pubsub.subscription import (
+    AnySubscription,
+    OrderedSubscription,
+    Subscription,
+)
 
 
 @attrs.define(eq=False)
@@ -34,13 +38,13 @@ class _Entry:
     application holds no reference to the task.
     """
 
-    reader: weakref.ref[Reader]
+    subscription_ref: weakref.ref[AnySubscription]
     waiters: Waiters
     uid: int | None
-    catching: CatchUp | None = None
+    catch_up: CatchUp | None = None
 
 
-def told_topics(topic: str | tuple[str, ...] | None) -> str:
+def describe_topics(topic: str | tuple[str, ...] | None) -> str:
     """Describe a subscription's topics for a log message."""
     if topic is None:
         return "all topics"
@@ -50,7 +54,7 @@ def told_topics(topic: str | tuple[str, ...] | None) -> str:
     return f"topics {', '.join(repr(str(name)) for name in topic[:5])}{more}"
 
 
-class Readers:
+class SubscriptionRegistry:
     """A node's open subscriptions, indexed by topic.
 
     Attributes:
@@ -69,18 +73,18 @@ class Readers:
         # The total number of pattern segments per local user. None is the node's owner.
         self._segments: Counter[int | None] = Counter()
         # Garbage-collected subscriptions waiting to be closed on the event loop's thread.
-        self._unheld: deque[Reader] = deque()
-        self.catching: list[CatchUp] = []
-        self.handed_to: dict[str, int] = {}
+        self._collected: deque[AnySubscription] = deque()
+        self.catch_ups: list[CatchUp] = []
+        self.delivered_offsets: dict[str, int] = {}
         # Totals from closed subscriptions.
         self._dropped = self._overflows = self._gaps = self._late = 0
 
-    def __iter__(self) -> Iterator[Reader]:
+    def __iter__(self) -> Iterator[AnySubscription]:
         """Iterate over the open subscriptions. Thread-safe."""
-        subscriptions = [entry.reader() for entry in list(self._entries.values())]
+        subscriptions = [entry.subscription_ref() for entry in list(self._entries.values())]
         return iter([subscription for subscription in subscriptions if subscription is not None])
 
-    def add(self, subscription: Reader, uid: int | None = None) -> None:
+    def add(self, subscription: AnySubscription, uid: int | None = None) -> None:
         """Register a subscription. Raises ConfigError if it exceeds the limit on patterns.
 
         `uid` identifies a local user other than the node's owner. Each such user has a separate
@@ -94,7 +98,7 @@ class Readers:
                 f"subscriptions of a {scope}; close some, or use wildcards"
             )
         self._segments[uid] += segments
-        waiters = subscription.attach(self._end_soon)
+        waiters = subscription.attach(self._on_collected)
         entry = self._entries[id(subscription)] = _Entry(weakref.ref(subscription), waiters, uid)
         if isinstance(subscription, OrderedSubscription):
             self._ordered[entry] = None
@@ -102,17 +106,17 @@ class Readers:
             for pattern in subscription.patterns:
                 self._by_topic.add(pattern, entry)
 
-    def feed(self, subscription: Reader, catch_up: CatchUp) -> None:
+    def attach_catch_up(self, subscription: AnySubscription, catch_up: CatchUp) -> None:
         """Make a subscription store-backed."""
-        self._entries[id(subscription)].catching = catch_up
-        self.catching = [*self.catching, catch_up]
+        self._entries[id(subscription)].catch_up = catch_up
+        self.catch_ups = [*self.catch_ups, catch_up]
 
-    def end(self, subscription: object) -> None:
+    def remove(self, subscription: object) -> None:
         """Remove a closed subscription, keeping its counters."""
         entry = self._entries.pop(id(subscription), None)
         if entry is None:
             return
-        if isinstance(subscription, Reader):
+        if isinstance(subscription, AnySubscription):
             self._segments[entry.uid] -= count_segments(subscription.patterns)
             self._dropped += subscription.dropped
             self._overflows += subscription.overflowed
@@ -120,38 +124,38 @@ class Readers:
             self._gaps += subscription.gaps
             self._late += subscription.late
             del self._ordered[entry]
-        elif isinstance(subscription, Reader):
+        elif isinstance(subscription, AnySubscription):
             for pattern in subscription.patterns:
                 self._by_topic.remove(pattern, entry)
-        catch_up = entry.catching
+        catch_up = entry.catch_up
         if catch_up is not None:
-            self.catching = [other for other in self.catching if other is not catch_up]
+            self.catch_ups = [other for other in self.catch_ups if other is not catch_up]
             if catch_up.name:
-                before = self.handed_to.get(catch_up.name, 1)
-                self.handed_to[catch_up.name] = max(before, catch_up.next_at)
+                before = self.delivered_offsets.get(catch_up.name, 1)
+                self.delivered_offsets[catch_up.name] = max(before, catch_up.next_offset)
 
-    def _end_soon(self, subscription: object) -> None:
+    def _on_collected(self, subscription: object) -> None:
         """Close a garbage-collected subscription on the event loop. Called from any thread."""
-        if isinstance(subscription, Reader):
-            self._unheld.append(subscription)
+        if isinstance(subscription, AnySubscription):
+            self._collected.append(subscription)
             with contextlib.suppress(RuntimeError):  # the loop is closed
-                self._loop.call_soon_threadsafe(self._close_unheld)
+                self._loop.call_soon_threadsafe(self._close_collected)
 
-    def _close_unheld(self) -> None:
-        while self._unheld:
-            self._unheld.popleft().close()
+    def _close_collected(self) -> None:
+        while self._collected:
+            self._collected.popleft().close()
 
-    def feeding(self, subscription: Reader) -> CatchUp | None:
+    def catch_up_for(self, subscription: AnySubscription) -> CatchUp | None:
         """Return a subscription's `CatchUp`, or None if it is not store-backed."""
         entry = self._entries.get(id(subscription))
-        return entry.catching if entry is not None else None
+        return entry.catch_up if entry is not None else None
 
     def has_name(self, name: str) -> bool:
         """Return whether a durable subscription with this name is open."""
-        self._close_unheld()
-        return any(catch_up.name == name for catch_up in self.catching)
+        self._close_collected()
+        return any(catch_up.name == name for catch_up in self.catch_ups)
 
-    def live(self, topics: Sequence[str], is_own: bool) -> list[Reader]:
+    def match_live(self, topics: Sequence[str], is_own: bool) -> list[AnySubscription]:
         """Return the live (not store-backed) subscriptions that receive a bundle with `topics`.
 
         If the bundle is this node's own, only subscriptions with own=True receive it.
@@ -159,41 +163,41 @@ class Readers:
         entries = self._by_topic.find(topics[0])
         if len(topics) > 1:
             entries = tuple(dict.fromkeys(chain.from_iterable(map(self._by_topic.find, topics))))
-        subscriptions = [entry.reader() for entry in (*entries, *self._ordered)]
+        subscriptions = [entry.subscription_ref() for entry in (*entries, *self._ordered)]
         return [
             subscription
             for subscription in subscriptions
             if subscription is not None
             and (subscription.own or not is_own)
-            and not subscription.is_fed
+            and not subscription.is_store_backed
         ]
 
-    def miss(self) -> None:
+    def signal_gap(self) -> None:
         """Queue a gap notification in every subscription that has an `on_gap` callback."""
         for subscription in self:
             if isinstance(subscription, Subscription):
-                subscription.miss()
+                subscription.signal_gap()
 
     def ordered(self) -> list[OrderedSubscription]:
         """Return the subscriptions with order="fifo"."""
-        subscriptions = [entry.reader() for entry in list(self._ordered)]
+        subscriptions = [entry.subscription_ref() for entry in list(self._ordered)]
         return [
             subscription
             for subscription in subscriptions
             if isinstance(subscription, OrderedSubscription)
         ]
 
-    def unread(self, since: float) -> tuple[tuple[str, float], ...]:
+    def lagging(self, since: float) -> tuple[tuple[str, float], ...]:
         """Return (topics, loss risk from 0 to 1) for each lagging subscription.
 
         A subscription is lagging if its oldest message arrived before monotonic time `since`.
         """
         lagging = []
         for subscription in self:
-            catch_up = self.feeding(subscription)
-            risk = subscription.unread(since) if catch_up is None else catch_up.nears_loss(since)
+            catch_up = self.catch_up_for(subscription)
+            risk = subscription.loss_risk(since) if catch_up is None else catch_up.loss_risk(since)
             if risk:
-                lagging.append((told_topics(subscription.topic), risk))
+                lagging.append((describe_topics(subscription.topic), risk))
         return tuple(lagging)
 
     def stats(self) -> dict[str, int]:

@@ -4,10 +4,10 @@ from collections.abc import Callable
 
 import attrs
 
-from plumtree_quic.driver.auth.penalties import Offences
+from plumtree_quic.driver.auth.penalties import Penalties
 from plumtree_quic.ids import NodeId
 from plumtree_quic.messages import Bundle
-from plumtree_quic.security.revocation import Result, Status
+from plumtree_quic.security.revocation import RevocationResult, RevocationStatus
 from plumtree_quic.store.contract import Kept
 
 
@@ -20,21 +20,21 @@ class StoredSigners:
         penalties: counts and logs withheld messages.
     """
 
-    _check: Callable[[Bundle, NodeId], Result]
-    _offences: Offences
+    _check: Callable[[Bundle, NodeId], RevocationResult]
+    _penalties: Penalties
 
     def is_undecided(self, stored: Kept) -> bool:
         """Return whether the signer is rejected only because no current CRL is available yet."""
         result = self._check(stored.bundle, stored.origin)
-        return result.is_rejected and result.status is Status.UNKNOWN
+        return result.is_rejected and result.status is RevocationStatus.UNKNOWN
 
     def is_rejected(self, stored: Kept) -> bool:
         """Return whether the bundle's messages must be withheld."""
         return self._check(stored.bundle, stored.origin).is_rejected
 
-    def note_waiting(self, stored: Kept) -> None:
+    def report_waiting(self, stored: Kept) -> None:
         """Report that a subscription is blocked on this bundle."""
-        self._offences.stored_waiting(
+        self._penalties.on_stored_waiting(
             stored.origin, self._check(stored.bundle, stored.origin).reason
         )
 
@@ -45,5 +45,7 @@ class StoredSigners:
         """
         result = self._check(stored.bundle, stored.origin)
         if count:
-            self._offences.stored_revoked(stored.origin, count, result.reason.partition("; ")[0])
-        return result.status is Status.REVOKED
+            self._penalties.on_stored_revoked(
+                stored.origin, count, result.reason.partition("; ")[0]
+            )
+        return result.status is RevocationStatus.REVOKED

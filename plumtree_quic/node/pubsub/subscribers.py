@@ -17,13 +17,13 @@ from typing import cast
 import attrs
 
 from plumtree_quic.api.message import AlreadyDone, Gap, Message
-from plumtree_quic.api.subscribe import OnGap, Wanted
+from plumtree_quic.api.subscribe import OnGap, SubscribeOptions
 from plumtree_quic.concurrency.loop_thread import running_loop
-from plumtree_quic.concurrency.stepping import Steps
-from plumtree_quic.concurrency.threads import Workers
+from plumtree_quic.concurrency.stepping import Stepper
+from plumtree_quic.concurrency.threads import DaemonThreadPool
 from plumtree_quic.concurrency.user_code import (
-    Call,
-    Outcome,
+    CallOutcome,
+    UserCall,
     call,
     check_function,
     current_call,
@@ -33,24 +33,24 @@ from plumtree_quic.concurrency.user_code import (
 )
 from plumtree_quic.errors import IdentityConflict, NodeClosed, PlumtreeError
 from plumtree_quic.node.callbacks import Callbacks
-from plumtree_quic.node.pubsub.absence import Away
-from plumtree_quic.node.pubsub.registry import told_topics
-from plumtree_quic.node.pubsub.subscription import Reader, close_durable
-from plumtree_quic.node.supervisor import Supervised
-from plumtree_quic.observe.callback_health import Trouble, Work
+from plumtree_quic.node.pubsub.absence import AbsenceDetector
+from plumtree_quic.node.pubsub.registry import describe_topics
+from plumtree_quic.node.pubsub.subscription import AnySubscription, close_durable
+from plumtree_quic.node.supervisor import SupervisedTask
+from plumtree_quic.observe.callback_health import CallbackIssue, CallbackMonitor
 from plumtree_quic.observe.losses import Loss
 from plumtree_quic.proto.effects import Effect
 
 logger = logging.getLogger("plumtree_quic")
 
 # Yield to the event loop at least this often if a subscriber never awaits.
-TURN_S = 0.01
+YIELD_INTERVAL_S = 0.01
 # Messages go to a thread in batches, because a thread switch costs as much as many short calls.
 BATCH_MAX = 256
 # The delay between attempts to reopen a subscription.
-AGAIN_S = 1.0
+RETRY_DELAY_S = 1.0
 # Node-wide losses. A loss that affects a single subscription fails it with an error instead.
-MISSED = frozenset(
+GAP_REASONS = frozenset(
     {
         "tree_ids_lost",
         "tree_ids_missed",
@@ -60,7 +60,7 @@ MISSED = frozenset(
     }
 )
 
-Function = Callable[[Message], object]
+SubscriberFunction = Callable[[Message], object]
 """A subscriber callback, either `def` or `async def`."""
 
 
@@ -83,27 +83,27 @@ class _Subscriber:
         is_stopped: whether new calls are blocked. Also read from `thread`.
     """
 
-    said: str
-    wanted: Wanted
-    function: Function
+    label: str
+    options: SubscribeOptions
+    function: SubscriberFunction
     on_gap: OnGap | None
-    thread: Workers | None
-    lately: Work
-    turn: asyncio.Lock = attrs.field(factory=asyncio.Lock)
-    missed: asyncio.Event = attrs.field(factory=asyncio.Event)
-    reader: Reader | None = None
+    thread: DaemonThreadPool | None
+    health: CallbackMonitor
+    lock: asyncio.Lock = attrs.field(factory=asyncio.Lock)
+    gap_pending: asyncio.Event = attrs.field(factory=asyncio.Event)
+    subscription: AnySubscription | None = None
     batch: deque[Message | Gap] = attrs.field(factory=deque)
     context: Context | None = None
-    tasks: list[Supervised] = attrs.field(factory=list)
+    tasks: list[SupervisedTask] = attrs.field(factory=list)
     is_stopped: bool = False
 
     @property
     def backlog(self) -> int:
         """The number of messages waiting to be processed."""
-        return len(self.batch) + (0 if self.reader is None else self.reader.pending)
+        return len(self.batch) + (0 if self.subscription is None else self.subscription.pending)
 
     @property
-    def call(self) -> Call | None:
+    def call(self) -> UserCall | None:
         """The call in progress, if any."""
         context = self.context
         return None if context is None else context[current_call]
@@ -111,9 +111,9 @@ class _Subscriber:
     @property
     def is_busy(self) -> bool:
         """Whether a call is in progress or due."""
-        if self.turn.locked() or self.context is not None:
+        if self.lock.locked() or self.context is not None:
             return True
-        is_gap_due = self.on_gap is not None and self.missed.is_set()
+        is_gap_due = self.on_gap is not None and self.gap_pending.is_set()
         return not self.is_stopped and (self.backlog > 0 or is_gap_due)
 
 
@@ -128,105 +128,111 @@ class Subscribers:
         absence: detects when the node has been offline for too long.
     """
 
-    _subscribe: Callable[[Wanted], Reader]
+    _subscribe: Callable[[SubscribeOptions], AnySubscription]
     _callbacks: Callbacks
-    _miss_others: Callable[[], None] = lambda: None
-    _away: Away = attrs.field(factory=Away)
-    _all: list[_Subscriber] = attrs.field(factory=list)
+    _on_gap: Callable[[], None] = lambda: None
+    _absence: AbsenceDetector = attrs.field(factory=AbsenceDetector)
+    _subscribers: list[_Subscriber] = attrs.field(factory=list)
     _is_open: bool = False
 
     def __len__(self) -> int:
-        return len(self._all)
+        return len(self._subscribers)
 
-    def add(self, options: Wanted, function: Function, on_gap: OnGap | None) -> None:
+    def add(
+        self, options: SubscribeOptions, function: SubscriberFunction, on_gap: OnGap | None
+    ) -> None:
         """Register a subscriber. Raises ConfigError; see `Node.subscriber`."""
         is_async = check_function("subscriber", function, "message")
         if on_gap is not None:
             check_function("on_gap", on_gap)
         name = name_of(function)
-        label = f"{name} ({told_topics(options.topic)})"
-        thread = None if is_async else Workers(1, f"subscriber {name}")
+        label = f"{name} ({describe_topics(options.topic)})"
+        thread = None if is_async else DaemonThreadPool(1, f"subscriber {name}")
         subscriber = _Subscriber(
-            label, options, function, on_gap, thread, Work(f"subscriber {label}")
+            label, options, function, on_gap, thread, CallbackMonitor(f"subscriber {label}")
         )
         if self._is_open:
-            self._begin(subscriber, self._subscribe)
-        self._all.append(subscriber)
+            self._start_one(subscriber, self._subscribe)
+        self._subscribers.append(subscriber)
 
     def busy(self) -> list[str]:
         """Return the labels of the subscribers that still have work to do."""
-        return [subscriber.said for subscriber in self._all if subscriber.is_busy]
+        return [subscriber.label for subscriber in self._subscribers if subscriber.is_busy]
 
-    def troubles(self, now: float) -> list[Trouble]:
+    def health_issues(self, now: float) -> list[CallbackIssue]:
         """Return the subscribers' health issues for `Node.health`. Thread-safe."""
         issues = []
-        for subscriber in list(self._all):
-            issues.append(subscriber.lately.look(now, others_wait=subscriber.backlog > 0))
-            issues += [task.trouble(now) for task in subscriber.tasks]
+        for subscriber in list(self._subscribers):
+            issues.append(subscriber.health.check(now, has_backlog=subscriber.backlog > 0))
+            issues += [task.health_issue(now) for task in subscriber.tasks]
         return [issue for issue in issues if issue is not None]
 
-    def begin(self, resume: Callable[[Wanted], Reader] | None = None) -> None:
+    def start(self, resume: Callable[[SubscribeOptions], AnySubscription] | None = None) -> None:
         """Open every subscriber's subscription at startup, using `resume` if it is given."""
         self._is_open = True
-        for subscriber in self._all:
-            self._begin(subscriber, resume or self._subscribe)
+        for subscriber in self._subscribers:
+            self._start_one(subscriber, resume or self._subscribe)
 
-    def _begin(self, subscriber: _Subscriber, subscribe: Callable[[Wanted], Reader]) -> None:
-        subscriber.reader = subscribe(subscriber.wanted)
-        name, context = f"subscriber {subscriber.said}", self._callbacks.context
-        subscriber.tasks.append(Supervised(name, partial(self._read, subscriber), context))
+    def _start_one(
+        self, subscriber: _Subscriber, subscribe: Callable[[SubscribeOptions], AnySubscription]
+    ) -> None:
+        subscriber.subscription = subscribe(subscriber.options)
+        name, context = f"subscriber {subscriber.label}", self._callbacks.context
+        subscriber.tasks.append(SupervisedTask(name, partial(self._run, subscriber), context))
         if subscriber.on_gap is not None:
-            subscriber.tasks.append(Supervised(name, partial(self._watch, subscriber), context))
+            subscriber.tasks.append(
+                SupervisedTask(name, partial(self._watch_gaps, subscriber), context)
+            )
 
     # --- shutdown (see shutdown.py for the sequence) ----------------------------------------------
 
-    def hurry(self) -> None:
+    def prepare_shutdown(self) -> None:
         """Prepare for shutdown by restarting tasks that a stopping event loop has canceled."""
-        for subscriber in self._all:
+        for subscriber in self._subscribers:
             for task in subscriber.tasks:
-                task.hurry()
+                task.skip_restart_delay()
 
-    def transient(self) -> list[Reader]:
+    def non_durable(self) -> list[AnySubscription]:
         """Return the non-durable subscriptions."""
         return [
-            subscriber.reader
-            for subscriber in self._all
-            if subscriber.reader and not subscriber.wanted.name
+            subscriber.subscription
+            for subscriber in self._subscribers
+            if subscriber.subscription and not subscriber.options.name
         ]
 
     def close(self) -> None:
         """Stop queuing messages."""
         self._is_open = False
-        for subscriber in self._all:
-            if subscriber.reader is not None:
+        for subscriber in self._subscribers:
+            if subscriber.subscription is not None:
                 close_durable(
-                    subscriber.reader
-                ) if subscriber.wanted.name else subscriber.reader.close()
+                    subscriber.subscription
+                ) if subscriber.options.name else subscriber.subscription.close()
 
-    def calls(self) -> Iterator[Call | None]:
+    def calls(self) -> Iterator[UserCall | None]:
         """Yield each busy subscriber's current call, or None if it is between calls."""
-        return (subscriber.call for subscriber in self._all if subscriber.is_busy)
+        return (subscriber.call for subscriber in self._subscribers if subscriber.is_busy)
 
     def stop(self) -> None:
         """Stop making new calls."""
         self.close()
-        for subscriber in self._all:
+        for subscriber in self._subscribers:
             if subscriber.backlog and not subscriber.is_stopped:
                 logger.warning(
                     "the node is stopping, and subscriber %s has not processed %d queued "
                     "messages; %s",
-                    subscriber.said,
+                    subscriber.label,
                     subscriber.backlog,
-                    "they stay in the store" if subscriber.wanted.name else "they are dropped",
+                    "they stay in the store" if subscriber.options.name else "they are dropped",
                     extra={"event": "subscriber.unfinished"},
                 )
             subscriber.is_stopped = True
 
-    def cancel(self, spared: Collection[Call] = ()) -> None:
+    def cancel(self, spared: Collection[UserCall] = ()) -> None:
         """Cancel all running calls except `spared`, and stop the tasks and threads."""
         self.stop()
-        for subscriber in self._all:
-            subscriber.missed.set()  # lets `_watch_gaps` exit
+        for subscriber in self._subscribers:
+            subscriber.gap_pending.set()  # lets `_watch_gaps` exit
             if subscriber.thread is not None:
                 subscriber.thread.shutdown()
             if (call := subscriber.call) in spared:
@@ -236,48 +242,48 @@ class Subscribers:
             if call is not None:
                 logger.warning(
                     "subscriber %s had not finished when the node closed",
-                    subscriber.said,
+                    subscriber.label,
                     extra={"event": "subscriber.unfinished"},
                 )
 
     # --- messages -------------------------------------------------------------------------------
 
-    async def _read(self, subscriber: _Subscriber) -> None:
+    async def _run(self, subscriber: _Subscriber) -> None:
         """Process messages until the node stops, reopening the subscription if it fails."""
         with contextlib.suppress(NodeClosed, IdentityConflict):
             while True:
                 try:
-                    await self._read_one(subscriber)
+                    await self._consume(subscriber)
                     return
                 except IdentityConflict:
                     raise
                 except PlumtreeError as error:
                     logger.warning(
                         "subscriber %s has missed messages; continuing: %s",
-                        subscriber.said,
+                        subscriber.label,
                         error,
                         extra={"event": "subscriber.behind"},
                     )
                 # The history requested with `since` has been either read or lost.
-                subscriber.wanted = attrs.evolve(subscriber.wanted, since_ms=None)
-                subscriber.reader = await self._reopen(subscriber.wanted)
-                subscriber.missed.set()
+                subscriber.options = attrs.evolve(subscriber.options, since_ms=None)
+                subscriber.subscription = await self._reopen(subscriber.options)
+                subscriber.gap_pending.set()
 
-    async def _reopen(self, options: Wanted) -> Reader:
+    async def _reopen(self, options: SubscribeOptions) -> AnySubscription:
         while self._is_open:
             try:
                 return self._subscribe(options)
             except (NodeClosed, IdentityConflict):
                 raise
             except PlumtreeError:
-                await asyncio.sleep(AGAIN_S)
+                await asyncio.sleep(RETRY_DELAY_S)
         raise NodeClosed("the node is stopping")
 
-    async def _read_one(self, subscriber: _Subscriber) -> None:
+    async def _consume(self, subscriber: _Subscriber) -> None:
         """Process messages until the subscription ends."""
-        subscription, batch = subscriber.reader, subscriber.batch
+        subscription, batch = subscriber.subscription, subscriber.batch
         assert subscription is not None
-        yield_at = time.monotonic() + TURN_S
+        yield_at = time.monotonic() + YIELD_INTERVAL_S
         while not subscriber.is_stopped:
             if not batch:
                 try:
@@ -290,26 +296,26 @@ class Subscribers:
                     and len(batch) < BATCH_MAX
                 ):
                     batch.append(await anext(subscription))
-            await self._take(subscriber)
+            await self._dispatch(subscriber)
             if time.monotonic() >= yield_at:
                 await asyncio.sleep(0)
-                yield_at = time.monotonic() + TURN_S
+                yield_at = time.monotonic() + YIELD_INTERVAL_S
 
-    async def _take(self, subscriber: _Subscriber) -> None:
+    async def _dispatch(self, subscriber: _Subscriber) -> None:
         """Process the next item, or a batch of items if the subscriber runs in a thread."""
         first = subscriber.batch[0]
         if isinstance(first, Gap):
             subscriber.batch.popleft()
-            subscriber.missed.set()
-        if isinstance(first, Gap) or subscriber.missed.is_set():
-            await self._tell_gap(subscriber)
+            subscriber.gap_pending.set()
+        if isinstance(first, Gap) or subscriber.gap_pending.is_set():
+            await self._call_on_gap(subscriber)
             return
-        async with subscriber.turn:
+        async with subscriber.lock:
             if subscriber.is_stopped:
                 return
             if subscriber.thread is None:
                 subscriber.batch.popleft()
-                subscriber.lately.began_at = time.monotonic()
+                subscriber.health.started_at = time.monotonic()
                 outcome, last = (
                     _call(subscriber, self._callbacks.context, subscriber.function, first),
                     first,
@@ -317,12 +323,12 @@ class Subscribers:
             else:
                 loop, context = asyncio.get_running_loop(), self._callbacks.context
                 outcome, last = await loop.run_in_executor(
-                    subscriber.thread, _work, subscriber, context, first, loop
+                    subscriber.thread, _process_batch, subscriber, context, first, loop
                 )
-            await self._note(subscriber, outcome, last)
+            await self._finish_call(subscriber, outcome, last)
 
-    async def _note(
-        self, subscriber: _Subscriber, outcome: Outcome, message: Message | None
+    async def _finish_call(
+        self, subscriber: _Subscriber, outcome: CallOutcome, message: Message | None
     ) -> None:
         """Await a call's result if it is awaitable, and log any error.
 
@@ -330,100 +336,100 @@ class Subscribers:
         """
         result, error = outcome
         if subscriber.context is not None and is_awaitable(result):
-            on_blocked = partial(self._note_blocked, subscriber)
-            _, error = await Steps(
+            on_blocked = partial(self._report_blocking, subscriber)
+            _, error = await Stepper(
                 cast("Awaitable[object]", result), subscriber.context, on_blocked
             )
-        subscriber.context = subscriber.lately.began_at = None
+        subscriber.context = subscriber.health.started_at = None
         task = asyncio.current_task()
         if task is not None and task.cancelling():
             if isinstance(error, asyncio.CancelledError):
                 if not subscriber.is_stopped:
                     logger.warning(
                         "a call to subscriber %s was canceled by code outside the node",
-                        subscriber.said,
+                        subscriber.label,
                         extra={"event": "subscriber.unfinished"},
                     )
                 raise error
             await _uncancel(task)
         if error is None:
             if message is not None:
-                subscriber.lately.note_success()
+                subscriber.health.record_success()
             return
         self._callbacks.errors += 1
-        subscriber.lately.note_error(error, time.monotonic())
+        subscriber.health.record_error(error, time.monotonic())
         logger.error(
             "subscriber %s raised on %s; continuing",
-            subscriber.said,
+            subscriber.label,
             f"a message with topic {message.topic!r}" if message is not None else "a gap",
             exc_info=error,
             extra={"event": "subscriber.error"},
         )
 
-    def _note_blocked(self, subscriber: _Subscriber, duration_s: float) -> None:
-        subscriber.lately.note_blocked(duration_s, time.monotonic())
+    def _report_blocking(self, subscriber: _Subscriber, duration_s: float) -> None:
+        subscriber.health.record_blocked(duration_s, time.monotonic())
         logger.warning(
             "subscriber %s blocked the event loop, and the whole node, for %.1f s; define it "
             "with `def` so that it runs in a thread",
-            subscriber.said,
+            subscriber.label,
             duration_s,
             extra={"event": "subscriber.blocking"},
         )
 
     # --- gaps -----------------------------------------------------------------------------------
 
-    async def _watch(self, subscriber: _Subscriber) -> None:
+    async def _watch_gaps(self, subscriber: _Subscriber) -> None:
         """Call `on_gap` even when no messages are arriving."""
         while not subscriber.is_stopped:
-            await subscriber.missed.wait()
-            await self._tell_gap(subscriber)
+            await subscriber.gap_pending.wait()
+            await self._call_on_gap(subscriber)
 
-    async def _tell_gap(self, subscriber: _Subscriber) -> None:
-        async with subscriber.turn:
-            if subscriber.is_stopped or not subscriber.missed.is_set():
+    async def _call_on_gap(self, subscriber: _Subscriber) -> None:
+        async with subscriber.lock:
+            if subscriber.is_stopped or not subscriber.gap_pending.is_set():
                 return
             if subscriber.on_gap is None:
-                subscriber.missed.clear()
+                subscriber.gap_pending.clear()
                 return
             call_on_gap = partial(_call, subscriber, self._callbacks.context, subscriber.on_gap)
             if subscriber.thread is None:
-                subscriber.missed.clear()
+                subscriber.gap_pending.clear()
                 outcome = call_on_gap()
             else:
                 # This raises if the thread cannot start, in which case the gap stays pending.
                 future = asyncio.get_running_loop().run_in_executor(subscriber.thread, call_on_gap)
-                subscriber.missed.clear()
+                subscriber.gap_pending.clear()
                 outcome = await future
-            await self._note(subscriber, outcome, None)
+            await self._finish_call(subscriber, outcome, None)
 
-    def _miss(self) -> None:
+    def _signal_gap(self) -> None:
         """Signal a possible gap to every subscriber and subscription."""
-        for subscriber in self._all:
-            subscriber.missed.set()
-        self._miss_others()
+        for subscriber in self._subscribers:
+            subscriber.gap_pending.set()
+        self._on_gap()
 
-    def note_losses(self, losses: Collection[Loss]) -> None:
+    def on_losses(self, losses: Collection[Loss]) -> None:
         """Signal a gap if any of these losses affects the whole node."""
-        if any(loss.reason in MISSED for loss in losses):
-            self._miss()
+        if any(loss.reason in GAP_REASONS for loss in losses):
+            self._signal_gap()
 
-    def note(self, effect: Effect, *, is_greeted: bool) -> None:
+    def on_event(self, effect: Effect, *, has_baseline: bool) -> None:
         """Signal a gap if this protocol event means that messages may have been missed.
 
         `has_baseline` is true once this node receives every new broadcast.
         """
-        if self._away.note(effect, time.monotonic(), is_greeted=is_greeted):
-            self._miss()
+        if self._absence.on_event(effect, time.monotonic(), has_baseline=has_baseline):
+            self._signal_gap()
 
-    def note_pause(self, seconds: float) -> None:
+    def on_stall(self, seconds: float) -> None:
         """Signal a gap if the process was stalled or isolated long enough to miss messages."""
-        if self._away.is_long(seconds):
-            self._miss()
+        if self._absence.exceeds_threshold(seconds):
+            self._signal_gap()
 
 
 def _call(
     subscriber: _Subscriber, context: Context, function: Callable[..., object], *arguments: object
-) -> Outcome:
+) -> CallOutcome:
     """Call `function`. If it returns an awaitable, leave `subscriber.context` set to run it."""
     subscriber.context = isolate(context)
     outcome = call(subscriber.context, function, *arguments)
@@ -432,27 +438,27 @@ def _call(
     return outcome
 
 
-def _work(
+def _process_batch(
     subscriber: _Subscriber, context: Context, message: Message, loop: asyncio.AbstractEventLoop
-) -> tuple[Outcome, Message]:
+) -> tuple[CallOutcome, Message]:
     """Process the batch in the subscriber's thread; return the last outcome and its message.
 
     Stops early at a gap, or at an outcome that the event loop must handle.
     """
-    outcome: Outcome = (None, None)
+    outcome: CallOutcome = (None, None)
     batch = subscriber.batch
     while (
         batch
         and isinstance(batch[0], Message)
-        and not (subscriber.missed.is_set() or subscriber.is_stopped)
+        and not (subscriber.gap_pending.is_set() or subscriber.is_stopped)
     ):
         message = cast(Message, batch.popleft())
-        subscriber.lately.began_at = time.monotonic()
-        argument = _for_thread(message, loop) if subscriber.wanted.name else message
+        subscriber.health.started_at = time.monotonic()
+        argument = _with_threadsafe_ack(message, loop) if subscriber.options.name else message
         outcome = _call(subscriber, context, subscriber.function, argument)
         if outcome[1] is not None or subscriber.context is not None:
             break
-        subscriber.lately.note_success()
+        subscriber.health.record_success()
     return outcome, message
 
 
@@ -464,7 +470,7 @@ async def _uncancel(task: asyncio.Task[object]) -> None:
         pass
 
 
-def _for_thread(message: Message, loop: asyncio.AbstractEventLoop) -> Message:
+def _with_threadsafe_ack(message: Message, loop: asyncio.AbstractEventLoop) -> Message:
     """Return a copy of `message` that can be acknowledged from a worker thread."""
 
     def acknowledge(ack: Callable[[], Awaitable[None]]) -> Awaitable[None]:

@@ -22,8 +22,8 @@ from plumtree_quic.concurrency.waiters import Waiters
 from plumtree_quic.config.patterns import PatternTree
 from plumtree_quic.errors import LocalProtocolError, PlumtreeError
 from plumtree_quic.ids import MemberKey, NodeId
-from plumtree_quic.node.pubsub.chunks import Dropped
-from plumtree_quic.node.pubsub.fifo import HoldBack, Hole, IsAwaited, SeenThrough
+from plumtree_quic.node.pubsub.chunks import DroppedMessage
+from plumtree_quic.node.pubsub.fifo import HoldBackQueue, IsAwaited, MissingRange, SeenThrough
 from plumtree_quic.store.contract import Kept
 
 logger = logging.getLogger("plumtree_quic")
@@ -31,16 +31,16 @@ logger = logging.getLogger("plumtree_quic")
 _T = TypeVar("_T")
 
 
-class AtGap(Exception):
+class GapReached(Exception):
     """Messages may have been missed at this point in a subscription."""
 
 
-def raise_at_gap() -> None:
+def raise_on_gap() -> None:
     """An `on_gap` callback that raises in the reading task, for code that forwards messages."""
-    raise AtGap
+    raise GapReached
 
 
-def _weight(item: object) -> int:
+def _size_of(item: object) -> int:
     """Return how many bytes `item` counts against the buffer limit."""
     return len(item.payload) if isinstance(item, Message) else 0
 
@@ -61,7 +61,7 @@ class _Reader(NotPicklable, Generic[_T]):
         when_full: WhenFull = "disconnect",
         buffer_bytes: int = SUBSCRIPTION_BYTES_MAX,
     ) -> None:
-        self._end = end
+        self._on_close = end
         self._buffer = buffer
         self._buffer_bytes = buffer_bytes
         self._when_full = when_full
@@ -74,9 +74,9 @@ class _Reader(NotPicklable, Generic[_T]):
         self._overflowed = False
         self._closed = False
         self._error: str | PlumtreeError = ""
-        self._on_dropped: Callable[[object], None] | None = None
+        self._on_collected: Callable[[object], None] | None = None
         # Set only for store-backed subscriptions. Called when the buffer is at most half full.
-        self.on_room: Callable[[], None] | None = None
+        self.on_capacity: Callable[[], None] | None = None
         self.topic = topic
         self.own = own
 
@@ -93,15 +93,15 @@ class _Reader(NotPicklable, Generic[_T]):
             self.close()
 
     def __del__(self) -> None:
-        if self._on_dropped is not None and self.is_open:
-            self._on_dropped(self)
+        if self._on_collected is not None and self.is_open:
+            self._on_collected(self)
 
     def attach(self, on_collected: Callable[[object], None]) -> Waiters:
         """Set the finalizer, and return the waiting tasks for the node to keep alive.
 
         `on_collected` is called, from any thread, when the subscription is garbage collected.
         """
-        self._on_dropped = on_collected
+        self._on_collected = on_collected
         return self._waiters
 
     @property
@@ -109,7 +109,7 @@ class _Reader(NotPicklable, Generic[_T]):
         """The number of messages and gaps in the buffer."""
         return len(self._queue)
 
-    def unread(self, since: float) -> float:
+    def loss_risk(self, since: float) -> float:
         """Return how full the buffer is, from 0 to 1, if the subscription is lagging.
 
         Returns 0 unless the oldest message arrived before monotonic time `since`. Also returns 0
@@ -126,7 +126,7 @@ class _Reader(NotPicklable, Generic[_T]):
 
     def _stop(self) -> None:
         self._closed = True
-        self._end(self)
+        self._on_close(self)
         self._waiters.wake()
 
     def __aiter__(self) -> Self:
@@ -152,24 +152,24 @@ class _Reader(NotPicklable, Generic[_T]):
             # Inlines `_size_of` to save a call per message.
             self._bytes -= len(item.payload)
         elif item is None:
-            await self._tell_gap()
+            await self._handle_gap()
             return await anext(self)
         if (
-            self.on_room is not None
+            self.on_capacity is not None
             and len(self._queue) * 2 <= self._buffer
             and self._bytes * 2 <= self._buffer_bytes
         ):
-            self.on_room()
+            self.on_capacity()
         return item
 
-    async def _tell_gap(self) -> None:
+    async def _handle_gap(self) -> None:
         """Handle a gap marker. Only `Subscription` queues them."""
 
     def _push(self, item: _T) -> None:
         self._queue.append(item)
-        self._bytes += _weight(item)
+        self._bytes += _size_of(item)
 
-    def has_room(self, count: int, size: int = 0) -> bool:
+    def has_capacity(self, count: int, size: int = 0) -> bool:
         """Return whether `count` messages totaling `size` bytes fit. Always true when empty."""
         pending = self.pending
         return not pending or (
@@ -177,9 +177,9 @@ class _Reader(NotPicklable, Generic[_T]):
         )
 
     @property
-    def is_fed(self) -> bool:
+    def is_store_backed(self) -> bool:
         """Whether this subscription is fed by a `CatchUp` instead of live delivery."""
-        return self.on_room is not None
+        return self.on_capacity is not None
 
     @property
     def is_waiting(self) -> bool:
@@ -195,7 +195,7 @@ class _Reader(NotPicklable, Generic[_T]):
         """Close the subscription, and raise `error` once the buffered messages have been read."""
         if self.is_open:
             self._error = error
-            self._end(self)
+            self._on_close(self)
             self._waiters.wake()
 
     @property
@@ -212,11 +212,11 @@ class _Reader(NotPicklable, Generic[_T]):
             tree.add(pattern, True)
         return tree
 
-    def wants(self, topic: str) -> bool:
+    def matches(self, topic: str) -> bool:
         """Return whether `topic` matches this subscription."""
         return self.topic is None or bool(self._tree.find(topic))
 
-    def _wanted(self, messages: Sequence[Message]) -> Sequence[Message]:
+    def _filter(self, messages: Sequence[Message]) -> Sequence[Message]:
         if self.topic is None:
             return messages
         find = self._tree.find
@@ -231,7 +231,7 @@ class _Reader(NotPicklable, Generic[_T]):
         """Queue an item, applying the `when_full` policy if the buffer is full."""
         if not self.is_open:
             return
-        if self._when_full == "wait" or self.has_room(1, _weight(item)):
+        if self._when_full == "wait" or self.has_capacity(1, _size_of(item)):
             self._push(item)
         else:
             self._on_full(item)
@@ -254,7 +254,7 @@ class _Reader(NotPicklable, Generic[_T]):
     def _on_full(self, item: _T) -> None:
         if self._when_full == "disconnect":
             self._overflowed = True
-            self._end(self)
+            self._on_close(self)
             logger.error(
                 "a subscription fell %d messages behind and was closed",
                 len(self._queue),
@@ -262,15 +262,15 @@ class _Reader(NotPicklable, Generic[_T]):
             )
             return
         if self._when_full == "drop_oldest":
-            while not self.has_room(1, _weight(item)):
-                self._drop_first()
+            while not self.has_capacity(1, _size_of(item)):
+                self._drop_oldest()
             self._push(item)
         else:
             self.dropped += 1
-        self._drops.tell(len(self._queue), self.dropped)
+        self._drops.warn(len(self._queue), self.dropped)
 
-    def _drop_first(self) -> None:
-        self._bytes -= _weight(self._queue.popleft())
+    def _drop_oldest(self) -> None:
+        self._bytes -= _size_of(self._queue.popleft())
         self.dropped += 1
 
 
@@ -299,7 +299,7 @@ class Subscription(_Reader[Message]):
         """The number of messages in the buffer."""
         return len(self._queue) - self._gaps
 
-    def miss(self) -> None:
+    def signal_gap(self) -> None:
         """Queue a gap marker after the buffered messages."""
         if (
             self.on_gap is not None
@@ -313,7 +313,7 @@ class Subscription(_Reader[Message]):
         self._gaps += 1
         self._waiters.wake()
 
-    async def _tell_gap(self) -> None:
+    async def _handle_gap(self) -> None:
         self._gaps -= 1
         assert self.on_gap is not None
         try:
@@ -325,12 +325,12 @@ class Subscription(_Reader[Message]):
             self._add_gap(self._queue.appendleft)
             raise
 
-    def _drop_first(self) -> None:
+    def _drop_oldest(self) -> None:
         if self._queue[0] is None:
             self._queue.popleft()
             self._gaps -= 1
         else:
-            super()._drop_first()
+            super()._drop_oldest()
 
     def _on_full(self, item: Message) -> None:
         if self.on_gap is None:
@@ -338,18 +338,18 @@ class Subscription(_Reader[Message]):
         elif self._when_full == "disconnect":
             # The application reloads its state in `on_gap`, so the buffered messages are obsolete.
             while self._queue:
-                self._drop_first()
+                self._drop_oldest()
             self.dropped += 1
-            self.miss()
-            self._drops.tell(len(self._queue), self.dropped)
+            self.signal_gap()
+            self._drops.warn(len(self._queue), self.dropped)
         else:
             super()._on_full(item)
             if self._when_full == "drop_newest":
-                self.miss()
+                self.signal_gap()
             elif self._queue[0] is not None:
                 self._add_gap(self._queue.appendleft)
 
-    def take(
+    def deliver(
         self,
         stored: Kept,  # noqa: ARG002
         messages: Sequence[Message],
@@ -357,12 +357,12 @@ class Subscription(_Reader[Message]):
         last: int = 0,  # noqa: ARG002
     ) -> None:
         """Queue the matching messages of a bundle."""
-        self.put_all(self._wanted(messages))
+        self.put_all(self._filter(messages))
 
-    def note_progress(self, stored: Kept, now: float) -> None:
+    def on_chunk(self, stored: Kept, now: float) -> None:
         """Do nothing: only ordered subscriptions track chunks."""
 
-    def lose(self, origin: NodeId, dropped: Dropped[Kept], now: float) -> None:
+    def on_message_dropped(self, origin: NodeId, dropped: DroppedMessage[Kept], now: float) -> None:
         """Do nothing: only ordered subscriptions report a dropped large message."""
 
 
@@ -403,21 +403,21 @@ class OrderedSubscription(_Reader[Message | Gap]):
             # buffer it would always become a gap.
             buffer = max(buffer, SUBSCRIPTION_MESSAGES_MAX)
             buffer_bytes = max(buffer_bytes, SUBSCRIPTION_BYTES_MAX)
-        self._held: HoldBack[Message | Hole] = HoldBack(
-            hold_s=gap_timeout_s,
+        self._hold_back: HoldBackQueue[Message | MissingRange] = HoldBackQueue(
+            gap_timeout_s=gap_timeout_s,
             quiet_s=quiet_s,
             items_max=buffer,
             bytes_max=buffer_bytes,
-            weigh=_weight,
+            size_of=_size_of,
         )
-        self._names: dict[MemberKey, NodeId] = {}
+        self._node_ids: dict[MemberKey, NodeId] = {}
         self.gaps = 0
         self._now = 0.0
 
     @property
     def held(self) -> int:
         """The number of out-of-order messages being held back."""
-        return self._held.held
+        return self._hold_back.held
 
     @property
     def late(self) -> int:
@@ -425,27 +425,27 @@ class OrderedSubscription(_Reader[Message | Gap]):
 
         A large message counts once per chunk.
         """
-        return self._held.late
+        return self._hold_back.late
 
     @property
     def is_waiting(self) -> bool:
         """Whether `release_ready` may have work to do."""
-        return self._held.is_waiting
+        return self._hold_back.is_waiting
 
-    def begin(self, key: MemberKey, epoch: int, next_seq: int | None, now: float) -> None:
+    def start_at(self, key: MemberKey, epoch: int, next_seq: int | None, now: float) -> None:
         """Start an origin at `next_seq` of `epoch`; see `HoldBackQueue.start_at`."""
-        self._held.begin(key, epoch, next_seq, now)
+        self._hold_back.start_at(key, epoch, next_seq, now)
 
-    def take(self, stored: Kept, messages: Sequence[Message], now: float, last: int = 0) -> None:
+    def deliver(self, stored: Kept, messages: Sequence[Message], now: float, last: int = 0) -> None:
         """Add a bundle's messages, and queue those that are now in order.
 
         For a large message, `stored` is its first chunk and `last` is its last sequence number.
         """
         bundle = stored.bundle
         self._now = now
-        self._names[bundle.origin] = stored.origin
-        matching = self._wanted(messages)
-        out = self._held.put(
+        self._node_ids[bundle.origin] = stored.origin
+        matching = self._filter(messages)
+        out = self._hold_back.put(
             bundle.origin,
             bundle.epoch,
             bundle.first,
@@ -454,30 +454,32 @@ class OrderedSubscription(_Reader[Message | Gap]):
             now,
             bundle.previous,
         )
-        self._hand_over(out)
+        self._enqueue(out)
 
-    def note_progress(self, stored: Kept, now: float) -> None:
+    def on_chunk(self, stored: Kept, now: float) -> None:
         """Restart the gap timeout because a chunk of a large message arrived."""
         bundle = stored.bundle
-        self._held.note_progress(bundle.origin, bundle.epoch, bundle.run[0], now)
+        self._hold_back.on_chunk(bundle.origin, bundle.epoch, bundle.chunk_range[0], now)
 
-    def lose(self, origin: NodeId, dropped: Dropped[Kept], now: float) -> None:
+    def on_message_dropped(self, origin: NodeId, dropped: DroppedMessage[Kept], now: float) -> None:
         """Queue a gap in place of a large message that was dropped."""
         self._now = now
         key, epoch, first, last = dropped.origin, dropped.epoch, dropped.first, dropped.last
-        self._names[key] = origin
-        missing: Sequence[Message | Hole] = [Hole(key, epoch, first, last)]
-        self._hand_over(self._held.put(key, epoch, first, last, missing, now))
+        self._node_ids[key] = origin
+        missing: Sequence[Message | MissingRange] = [MissingRange(key, epoch, first, last)]
+        self._enqueue(self._hold_back.put(key, epoch, first, last, missing, now))
 
-    def forget(self, origin: MemberKey) -> None:
+    def remove_origin(self, origin: MemberKey) -> None:
         """Remove a departed origin as soon as it has nothing held back."""
-        self._held.forget(origin)
-        self._hand_over(())
+        self._hold_back.remove_origin(origin)
+        self._enqueue(())
 
-    def settle(self, seen: SeenThrough, awaited: IsAwaited, now: float, *, whole: bool) -> None:
+    def release_ready(
+        self, seen: SeenThrough, awaited: IsAwaited, now: float, *, has_baseline: bool
+    ) -> None:
         """Queue the messages that no longer need to wait; see `HoldBackQueue.release_ready`."""
         self._now = now
-        self._hand_over(self._held.settle(seen, awaited, now, whole=whole))
+        self._enqueue(self._hold_back.release_ready(seen, awaited, now, has_baseline=has_baseline))
 
     def close(self) -> None:
         """Stop receiving messages.
@@ -485,33 +487,35 @@ class OrderedSubscription(_Reader[Message | Gap]):
         Buffered messages can still be read, as can held-back ones unless the buffer has overflowed.
         """
         if not self._closed:
-            self._hand_over_rest()
+            self._flush_held()
         super().close()
 
     def fail(self, error: str | PlumtreeError) -> None:
         """Close, and raise `error` once the buffered and held-back messages have been read."""
         if self.is_open:
-            self._hand_over_rest()
+            self._flush_held()
         super().fail(error)
 
-    def _hand_over_rest(self) -> None:
+    def _flush_held(self) -> None:
         """Queue everything held back. This uses no extra memory, so the limits do not apply."""
         self._when_full = "wait"
-        self._hand_over(self._held.flush(self._now))
+        self._enqueue(self._hold_back.flush(self._now))
 
-    def _hand_over(self, items: Iterable[Message | Hole]) -> None:
-        self.put_all([self._gap_of(item) if isinstance(item, Hole) else item for item in items])
-        while self._held.forgotten:
-            self._names.pop(self._held.forgotten.pop(), None)
+    def _enqueue(self, items: Iterable[Message | MissingRange]) -> None:
+        self.put_all(
+            [self._make_gap(item) if isinstance(item, MissingRange) else item for item in items]
+        )
+        while self._hold_back.removed:
+            self._node_ids.pop(self._hold_back.removed.pop(), None)
 
-    def _gap_of(self, missing: Hole) -> Gap:
+    def _make_gap(self, missing: MissingRange) -> Gap:
         self.gaps += 1
-        return Gap(self._names[missing.origin], missing.epoch, missing.first, missing.last)
+        return Gap(self._node_ids[missing.origin], missing.epoch, missing.first, missing.last)
 
 
-Reader = Subscription | OrderedSubscription
+AnySubscription = Subscription | OrderedSubscription
 
 
-def close_durable(subscription: Reader) -> None:
+def close_durable(subscription: AnySubscription) -> None:
     """Close a durable subscription, leaving its held-back messages in the store."""
     subscription._stop()

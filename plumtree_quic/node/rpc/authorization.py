@@ -10,9 +10,9 @@ import attrs
 
 from plumtree_quic.errors import NotAllowed
 from plumtree_quic.ids import NodeId
-from plumtree_quic.messages import Feature, Refusal
-from plumtree_quic.node.reload import Renewal
-from plumtree_quic.node.rpc.transport import Post
+from plumtree_quic.messages import Feature, RejectReason
+from plumtree_quic.node.reload import Reloader
+from plumtree_quic.node.rpc.transport import RpcTransport
 
 DELEGATE = ""
 """The handler name that the policy uses for `Node.send` and for requests to a delegate."""
@@ -28,17 +28,17 @@ class Authorization:
         report: emits a security event.
     """
 
-    _renewal: Renewal
-    _post: Post
+    _reloader: Reloader
+    _transport: RpcTransport
     _report: Callable[[str, dict[str, object]], None]
 
     def may_serve(self, member: NodeId, handler: str) -> bool:
         """Return whether this node may send requests for `handler` to `member`."""
-        return self._renewal.policy.may_serve(member, handler)
+        return self._reloader.policy.may_serve(member, handler)
 
     def check_server(self, member: NodeId, handler: str) -> None:
         """Raise NotAllowed unless `may_serve`."""
-        policy = self._renewal.policy
+        policy = self._reloader.policy
         if policy.private_handlers and not policy.may_serve(member, handler):
             subject = (
                 f"handler {handler!r}" if handler else "direct messages (the empty handler name)"
@@ -47,23 +47,23 @@ class Authorization:
                 f"{policy.name} does not allow {member} to serve {subject}; nothing was sent"
             )
 
-    def note_on(self, handler: str) -> str:
+    def no_handler_hint(self, handler: str) -> str:
         """Return a suffix for a NoHandler message that mentions the policy, if it is relevant."""
-        policy = self._renewal.policy
+        policy = self._reloader.policy
         return f" that {policy.name} allows it to serve" if policy.is_private(handler) else ""
 
-    def refusal(self, caller: NodeId, handler: str) -> Refusal | None:
+    def reject_reason(self, caller: NodeId, handler: str) -> RejectReason | None:
         """Return why this node rejects a request from `caller`, or None if it is authorized."""
-        policy = self._renewal.policy
+        policy = self._reloader.policy
         if not policy.private_handlers:
             return None
         if not policy.may_call(caller, handler):
             reason = "the caller may not call it"
-        elif not policy.may_serve(self._post.me, handler):
+        elif not policy.may_serve(self._transport.me, handler):
             reason = "this node may not serve it"
         else:
             return None
         self._report("call.refused", {"peer": caller, "handler": handler, "reason": reason})
         # Older nodes treat an unknown reason as "draining" and retry.
-        is_supported = self._post.has_feature(caller, Feature.AUTHORIZATION)
-        return Refusal.NOT_ALLOWED if is_supported else Refusal.NO_HANDLER
+        is_supported = self._transport.has_feature(caller, Feature.AUTHORIZATION)
+        return RejectReason.NOT_ALLOWED if is_supported else RejectReason.NO_HANDLER

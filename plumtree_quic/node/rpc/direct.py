@@ -16,15 +16,15 @@ from plumtree_quic.errors import (
     ReplyLost,
 )
 from plumtree_quic.ids import NodeId
-from plumtree_quic.messages import Direct, DirectKind, Refusal
+from plumtree_quic.messages import Direct, DirectKind, RejectReason
 from plumtree_quic.node.callbacks import Callbacks
 from plumtree_quic.node.rpc.authorization import DELEGATE, Authorization
-from plumtree_quic.node.rpc.transport import Post
+from plumtree_quic.node.rpc.transport import RpcTransport
 
 logger = logging.getLogger("plumtree_quic")
 
 
-class Unanswered(NoHandler, TimeoutError):
+class NoRequestCallback(NoHandler, TimeoutError):
     """The member has no `Delegate.on_request`. Also a TimeoutError, as in version 0.1."""
 
 
@@ -49,10 +49,10 @@ class DirectMessages:
 
     _message_bytes_max: int
     _callbacks: Callbacks
-    _post: Post
+    _transport: RpcTransport
     _authorization: Authorization
     # Pending requests, keyed by (target, sequence number).
-    _requests: dict[tuple[NodeId, int], asyncio.Future[bytes]] = attrs.field(factory=dict)
+    _pending: dict[tuple[NodeId, int], asyncio.Future[bytes]] = attrs.field(factory=dict)
 
     # --- outgoing ---------------------------------------------------------------------------------
 
@@ -62,35 +62,35 @@ class DirectMessages:
         Raises:
             LinkError, LocalProtocolError, MessageTooLarge, NodeClosed, NotAllowed: see `Node.send`.
         """
-        self._post.check_running()
+        self._transport.check_running()
         check_size(payload, self._message_bytes_max)
-        if target == self._post.me:
+        if target == self._transport.me:
             raise LocalProtocolError("a node cannot send a direct message to itself")
         self._authorization.check_server(target, DELEGATE)
-        await self._post.reach(target)
+        await self._transport.connect(target)
         # The policy may have changed while waiting.
         self._authorization.check_server(target, DELEGATE)
-        return self._post.send(target, kind, payload)
+        return self._transport.send(target, kind, payload)
 
     async def request(self, target: NodeId, payload: bytes) -> bytes:
         """Send a request and return its reply. See `Node.request` for errors."""
         seq = await self.send(target, DirectKind.REQUEST, payload)
         reply: asyncio.Future[bytes] = asyncio.get_running_loop().create_future()
-        self._requests[target, seq] = reply
+        self._pending[target, seq] = reply
         try:
             return await reply
         finally:
-            del self._requests[target, seq]
+            del self._pending[target, seq]
 
     def member_gone(self, peer: NodeId) -> None:
         """Fail the pending requests to a member that has failed or disconnected."""
-        for (target, _), reply in self._requests.items():
+        for (target, _), reply in self._pending.items():
             if target == peer and not reply.done():
                 reply.set_exception(ReplyLost(f"{peer} disconnected before replying"))
 
-    def fail(self, error: PlumtreeError) -> None:
+    def fail_all(self, error: PlumtreeError) -> None:
         """Fail all pending requests with `error`, because the node has stopped."""
-        for reply in self._requests.values():
+        for reply in self._pending.values():
             if not reply.done():
                 reply.set_exception(error)
 
@@ -99,7 +99,7 @@ class DirectMessages:
     def receive(self, peer: NodeId, message: Direct) -> None:
         """Handle a message that `peer` sent to this node."""
         if message.kind is DirectKind.MESSAGE:
-            if self._authorization.refusal(peer, DELEGATE) is None:
+            if self._authorization.reject_reason(peer, DELEGATE) is None:
                 self._callbacks.call("on_direct", peer, message.payload)
         elif message.kind is DirectKind.REQUEST:
             self._on_request(peer, message)
@@ -107,13 +107,15 @@ class DirectMessages:
             self._on_reply(peer, message)
 
     def _on_request(self, peer: NodeId, request: Direct) -> None:
-        reason = self._authorization.refusal(peer, DELEGATE)
-        if reason is None and self._callbacks.answers:
-            kind, payload = self._callbacks.answer(peer, request.payload, self._message_bytes_max)
+        reason = self._authorization.reject_reason(peer, DELEGATE)
+        if reason is None and self._callbacks.has_on_request:
+            kind, payload = self._callbacks.handle_request(
+                peer, request.payload, self._message_bytes_max
+            )
         else:
-            kind, payload = DirectKind.REFUSAL, wire.pack_refusal(reason or Refusal.NO_HANDLER)
-        if self._post.speaks(peer, kind):
-            self._post.answer(peer, Direct(kind, request.seq, payload))
+            kind, payload = DirectKind.REFUSAL, wire.pack_refusal(reason or RejectReason.NO_HANDLER)
+        if self._transport.supports(peer, kind):
+            self._transport.try_send(peer, Direct(kind, request.seq, payload))
         else:
             logger.warning(
                 "cannot send an error reply to %s, which runs an older version; it will time out",
@@ -122,7 +124,7 @@ class DirectMessages:
             )
 
     def _on_reply(self, peer: NodeId, reply: Direct) -> None:
-        future = self._requests.get((peer, reply.seq))
+        future = self._pending.get((peer, reply.seq))
         if future is None or future.done():
             return
         if reply.kind is DirectKind.REPLY:
@@ -130,8 +132,10 @@ class DirectMessages:
         elif reply.kind is DirectKind.REFUSAL:
             future.set_exception(
                 NotAllowed(f"the policy of {peer} does not allow this node to call its delegate")
-                if wire.read_refusal(reply.payload) is Refusal.NOT_ALLOWED
-                else Unanswered(f"{peer} does not accept requests: it has no Delegate.on_request")
+                if wire.read_refusal(reply.payload) is RejectReason.NOT_ALLOWED
+                else NoRequestCallback(
+                    f"{peer} does not accept requests: it has no Delegate.on_request"
+                )
             )
         else:
             future.set_exception(RemoteError(peer, *wire.read_failure(reply.payload)))

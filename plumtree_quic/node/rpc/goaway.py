@@ -12,7 +12,7 @@ import attrs
 from plumtree_quic.driver.driver import Driver
 from plumtree_quic.ids import NodeId, member_key
 from plumtree_quic.messages import Direct, DirectKind, Feature, Lane, MemberState
-from plumtree_quic.net.interface import LinkFace
+from plumtree_quic.net.interface import LinkProtocol
 
 KINDS = (DirectKind.GOAWAY, DirectKind.GOAWAY_ACK)
 """The direct message kinds that `GoAway.receive` handles."""
@@ -27,9 +27,9 @@ class GoAway:
     """
 
     _running: Callable[[], Driver]
-    _sent: dict[NodeId, LinkFace] = attrs.field(factory=dict)
-    _confirmed: dict[NodeId, LinkFace] = attrs.field(factory=dict)
-    _draining: dict[NodeId, LinkFace] = attrs.field(factory=dict)
+    _sent: dict[NodeId, LinkProtocol] = attrs.field(factory=dict)
+    _confirmed: dict[NodeId, LinkProtocol] = attrs.field(factory=dict)
+    _draining: dict[NodeId, LinkProtocol] = attrs.field(factory=dict)
 
     def announce(self) -> None:
         """Send GOAWAY on every link that has not received one yet."""
@@ -52,12 +52,12 @@ class GoAway:
     def receive(self, peer: NodeId, message: Direct) -> None:
         """Handle a GOAWAY or a GOAWAY_ACK."""
         if message.kind is DirectKind.GOAWAY:
-            self.note_draining(peer)
+            self.mark_draining(peer)
             self._running().direct.send(peer, Direct(DirectKind.GOAWAY_ACK, 0, b""))
         elif peer in self._sent:
             self._confirmed[peer] = self._sent[peer]
 
-    def note_draining(self, peer: NodeId) -> None:
+    def mark_draining(self, peer: NodeId) -> None:
         """Mark `peer` as draining, so that no more calls are sent to it."""
         if (link := self._running().endpoint.link(peer)) is not None:
             self._draining[peer] = link

@@ -20,10 +20,10 @@ import attrs
 
 from plumtree_quic import wire
 from plumtree_quic.concurrency.stepping import call_async
-from plumtree_quic.concurrency.threads import Workers
+from plumtree_quic.concurrency.threads import DaemonThreadPool
 from plumtree_quic.concurrency.user_code import (
-    Call,
-    Outcome,
+    CallOutcome,
+    UserCall,
     call,
     check_function,
     current_call,
@@ -35,18 +35,18 @@ from plumtree_quic.concurrency.user_code import (
 from plumtree_quic.config.arguments import check_count
 from plumtree_quic.errors import ConfigError, MessageTooLarge, PlumtreeError
 from plumtree_quic.ids import NodeId
-from plumtree_quic.messages import Direct, DirectKind, Feature, Refusal
-from plumtree_quic.node.callbacks import check_reply, failure_of
-from plumtree_quic.observe.callback_health import CROWDED_S, Trouble, Work
+from plumtree_quic.messages import Direct, DirectKind, Feature, RejectReason
+from plumtree_quic.node.callbacks import check_reply, encode_failure
+from plumtree_quic.observe.callback_health import SATURATED_S, CallbackIssue, CallbackMonitor
 
 if TYPE_CHECKING:
-    from plumtree_quic.driver.direct.piece_receiver import Collecting
+    from plumtree_quic.driver.direct.piece_receiver import IncomingTransfer
     from plumtree_quic.node.rpc.authorization import Authorization
-    from plumtree_quic.node.rpc.transport import Post
+    from plumtree_quic.node.rpc.transport import RpcTransport
 
 logger = logging.getLogger("plumtree_quic")
 
-CONCURRENCY = 100
+DEFAULT_CONCURRENCY = 100
 WAITING_MAX = 1_000
 """The maximum number of queued requests per handler."""
 OVERDUE_S = 5.0
@@ -60,12 +60,12 @@ KINDS = (
 )
 """The direct message kinds that `Handlers.receive` handles."""
 
-Function = Callable[["Request"], bytes] | Callable[["Request"], Awaitable[bytes]]
+HandlerFunction = Callable[["Request"], bytes] | Callable[["Request"], Awaitable[bytes]]
 """A handler function, either a `def` or an `async def`."""
 
 
 @attrs.define(eq=False)
-class _Asker:
+class _Caller:
     """Tracks whether the caller is still waiting. Also read from handler threads."""
 
     is_gone: bool = False
@@ -99,7 +99,7 @@ class Request:
     handler: str = ""
     headers: Mapping[str, str] = attrs.field(factory=dict, hash=False, repr=False)
     deadline: float = math.inf
-    _asker: _Asker = attrs.field(factory=_Asker, repr=False, eq=False)
+    _asker: _Caller = attrs.field(factory=_Caller, repr=False, eq=False)
 
     @property
     def time_left(self) -> float:
@@ -125,16 +125,16 @@ class _Handler:
         queued_since: the monotonic time at which `waiting` became non-empty.
     """
 
-    said: str
+    label: str
     function: Callable[[Request], object]
     concurrency: int
-    threads: Workers | None
-    lately: Work
+    threads: DaemonThreadPool | None
+    health: CallbackMonitor
     running: set["_Job"] = attrs.field(factory=set)
     waiting: deque["_Job"] = attrs.field(factory=deque)
     arriving: set["_Job"] = attrs.field(factory=set)
     overdue: set["_Job"] = attrs.field(factory=set)
-    crowded_at: float = 0.0
+    queued_since: float = 0.0
 
     @property
     def is_full(self) -> bool:
@@ -142,20 +142,20 @@ class _Handler:
         return len(self.running) >= self.concurrency
 
     @property
-    def is_crowded(self) -> bool:
+    def is_queue_full(self) -> bool:
         """Whether the queue has reached its limit."""
         return len(self.waiting) + len(self.arriving) >= WAITING_MAX
 
-    def trouble(self, now: float) -> Trouble | None:
+    def health_issue(self, now: float) -> CallbackIssue | None:
         """Return the handler's current health issue, or None."""
-        issue = self.lately.look(now, is_overdue=bool(self.overdue))
+        issue = self.health.check(now, is_overdue=bool(self.overdue))
         waiting = len(self.waiting)
-        if waiting and now - self.crowded_at > CROWDED_S:
-            issue = issue or Trouble(self.lately.said)
-            issue = attrs.evolve(issue, places=self.concurrency, waiting=waiting)
+        if waiting and now - self.queued_since > SATURATED_S:
+            issue = issue or CallbackIssue(self.health.label)
+            issue = attrs.evolve(issue, concurrency=self.concurrency, waiting=waiting)
         return issue
 
-    def call(self, context: Context, request: Request) -> asyncio.Future[Outcome]:
+    def call(self, context: Context, request: Request) -> asyncio.Future[CallOutcome]:
         """Start the function. Raises RuntimeError if no thread can be started."""
         if self.threads is None:
             return self.call_async(context, self.function, request)
@@ -164,17 +164,17 @@ class _Handler:
 
     def call_async(
         self, context: Context, function: Callable[..., Any], *args: object
-    ) -> asyncio.Task[Outcome]:
+    ) -> asyncio.Task[CallOutcome]:
         """Await the result of `function` in a task."""
-        coro = call_async(context, self._note_blocked, function, *args)
+        coro = call_async(context, self._on_blocked, function, *args)
         return asyncio.get_running_loop().create_task(coro)
 
-    def _note_blocked(self, elapsed_s: float) -> None:
-        self.lately.note_blocked(elapsed_s, time.monotonic())
+    def _on_blocked(self, elapsed_s: float) -> None:
+        self.health.record_blocked(elapsed_s, time.monotonic())
         logger.warning(
             "handler %s blocked the event loop, and the whole node, for %.1f s: make it a plain "
             "`def`, which runs in a thread",
-            self.said,
+            self.label,
             elapsed_s,
             extra={"event": "handler.blocking"},
         )
@@ -194,11 +194,11 @@ class _Job:
     handler: _Handler
     seq: int
     request: Request
-    asker: _Asker
+    caller: _Caller
     timer: asyncio.TimerHandle
-    work: asyncio.Future[Outcome] | asyncio.Task[None] | None = None
-    call: Call | None = None
-    collecting: "Collecting | None" = None
+    future: asyncio.Future[CallOutcome] | asyncio.Task[None] | None = None
+    call: UserCall | None = None
+    transfer: "IncomingTransfer | None" = None
 
 
 @attrs.define
@@ -224,9 +224,9 @@ class Handlers:
     """
 
     _bytes_max: int
-    _post: "Post"
+    _transport: "RpcTransport"
     _authorization: "Authorization"
-    _tell: Callable[[tuple[str, ...]], None]
+    _advertise: Callable[[tuple[str, ...]], None]
     context: Context = attrs.field(factory=Context)
     _is_leaving: bool = False
     _is_closed: bool = False
@@ -240,14 +240,14 @@ class Handlers:
         """The handler names, in registration order."""
         return tuple(self._handlers)
 
-    def add(self, name: str, function: Function, concurrency: int) -> None:
+    def add(self, name: str, function: HandlerFunction, concurrency: int) -> None:
         """Register a handler. See `Node.handler` for errors."""
         name = wire.check_handler_name(name)
         concurrency = check_count("concurrency", concurrency, 1, "concurrent request")
         is_async = check_function(f"handler {name!r}", function, "request")
         if name in self._handlers:
             raise ConfigError(
-                f"handler {name!r} is already registered: {self._handlers[name].said}"
+                f"handler {name!r} is already registered: {self._handlers[name].label}"
             )
         if len(" ".join((*self._handlers, name))) > wire.HANDLERS_BYTES_MAX:
             raise ConfigError(
@@ -256,11 +256,11 @@ class Handlers:
                 "dispatches on request.headers"
             )
         if not self._is_leaving:
-            self._tell((*self._handlers, name))
-        threads = None if is_async else Workers(concurrency, f"handler {name}")
+            self._advertise((*self._handlers, name))
+        threads = None if is_async else DaemonThreadPool(concurrency, f"handler {name}")
         label = f"{name!r} ({name_of(function)})"
         self._handlers[name] = _Handler(
-            label, function, concurrency, threads, Work(f"handler {label}")
+            label, function, concurrency, threads, CallbackMonitor(f"handler {label}")
         )
 
     def stats(self) -> dict[str, int]:
@@ -272,10 +272,12 @@ class Handlers:
             "handlers_waiting": sum(len(handler.waiting) for handler in handlers),
         }
 
-    def troubles(self, now: float) -> list[Trouble]:
+    def health_issues(self, now: float) -> list[CallbackIssue]:
         """Return the handlers' health issues, for `Node.health`. Thread-safe."""
         return [
-            issue for handler in list(self._handlers.values()) if (issue := handler.trouble(now))
+            issue
+            for handler in list(self._handlers.values())
+            if (issue := handler.health_issue(now))
         ]
 
     # --- requests -------------------------------------------------------------------------------
@@ -287,7 +289,7 @@ class Handlers:
             if job is not None:
                 if kind is DirectKind.REPLY_REFUSED:
                     text = f"the reply exceeds max_message_size of {peer}"
-                    self._note_error(job, MessageTooLarge(text))
+                    self._record_error(job, MessageTooLarge(text))
                 self._abandon(job)
             return
         if job is not None:
@@ -297,205 +299,213 @@ class Handlers:
             size, packed = wire.read_large(packed)
         call = wire.read_call(packed)
         handler = self._handlers.get(call.name)
-        if (reason := self._authorization.refusal(peer, call.name)) is not None:
-            self._refuse(peer, message.seq, reason)
-        elif self._is_leaving and not self._is_part_of_running_work(peer):
-            self._refuse(peer, message.seq, Refusal.LEAVING)
+        if (reason := self._authorization.reject_reason(peer, call.name)) is not None:
+            self._send_rejection(peer, message.seq, reason)
+        elif self._is_leaving and not self._is_nested_call(peer):
+            self._send_rejection(peer, message.seq, RejectReason.LEAVING)
         elif handler is None:
-            self._refuse(peer, message.seq, Refusal.NO_HANDLER)
+            self._send_rejection(peer, message.seq, RejectReason.NO_HANDLER)
         elif max(size, len(call.payload)) > self._bytes_max:
-            self._refuse(peer, message.seq, Refusal.TOO_LARGE)
-        elif (handler.is_full or size) and handler.is_crowded:
-            self._refuse(peer, message.seq, Refusal.BUSY)
+            self._send_rejection(peer, message.seq, RejectReason.TOO_LARGE)
+        elif (handler.is_full or size) and handler.is_queue_full:
+            self._send_rejection(peer, message.seq, RejectReason.BUSY)
         else:
-            self._take(handler, peer, message.seq, call, size)
+            self._accept(handler, peer, message.seq, call, size)
 
-    def _is_part_of_running_work(self, peer: NodeId) -> bool:
+    def _is_nested_call(self, peer: NodeId) -> bool:
         """Return whether the request comes from one of this node's own handlers or subscribers."""
-        return not self._is_closed and peer == self._post.me and current_call.get() is not None
+        return not self._is_closed and peer == self._transport.me and current_call.get() is not None
 
     def link_down(self, peer: NodeId) -> None:
         """Abandon the requests from a disconnected peer, since no response can reach it."""
         for job in [job for (caller, _), job in self._jobs.items() if caller == peer]:
             self._abandon(job)
 
-    def _refuse(self, peer: NodeId, seq: int, reason: Refusal) -> None:
+    def _send_rejection(self, peer: NodeId, seq: int, reason: RejectReason) -> None:
         self._counters.requests_refused += 1
-        self._post.answer(peer, Direct(DirectKind.REFUSAL, seq, wire.pack_refusal(reason)))
+        self._transport.try_send(peer, Direct(DirectKind.REFUSAL, seq, wire.pack_refusal(reason)))
 
-    def _take(self, handler: _Handler, peer: NodeId, seq: int, call: wire.Call, size: int) -> None:
-        caller, headers = _Asker(), wire.read_headers(call.headers)
-        deadline = time.monotonic() + call.left_s
+    def _accept(
+        self, handler: _Handler, peer: NodeId, seq: int, call: wire.CallPayload, size: int
+    ) -> None:
+        caller, headers = _Caller(), wire.read_headers(call.headers)
+        deadline = time.monotonic() + call.timeout_s
         request = Request(call.payload, peer, call.name, headers, deadline, caller)
-        timer = asyncio.get_running_loop().call_later(call.left_s, self._end_late, peer, seq)
+        timer = asyncio.get_running_loop().call_later(call.timeout_s, self._on_deadline, peer, seq)
         job = self._jobs[peer, seq] = _Job(handler, seq, request, caller, timer)
         if size:
-            self._collect(job, size)
+            self._receive_pieces(job, size)
         else:
-            self._place(job)
+            self._start_or_queue(job)
 
-    def _place(self, job: _Job) -> None:
+    def _start_or_queue(self, job: _Job) -> None:
         if job.handler.is_full:
             if not job.handler.waiting:
-                job.handler.crowded_at = time.monotonic()
+                job.handler.queued_since = time.monotonic()
             job.handler.waiting.append(job)
         else:
-            self._begin(job)
+            self._start(job)
 
-    def _collect(self, job: _Job, size: int) -> None:
-        job.collecting = transfer = self._post.collect(job.request.origin, False, job.seq, size)
+    def _receive_pieces(self, job: _Job, size: int) -> None:
+        job.transfer = transfer = self._transport.receive_large(
+            job.request.origin, False, job.seq, size
+        )
         assert transfer is not None  # `receive` has already ruled out a duplicate.
         job.handler.arriving.add(job)
         transfer.payload.add_done_callback(lambda payload: self._on_payload(job, payload))
 
     def _on_payload(self, job: _Job, future: asyncio.Future[bytes | None]) -> None:
         payload = future.result()
-        if job.asker.is_gone:
+        if job.caller.is_gone:
             return
         job.handler.arriving.remove(job)
         if payload is None:
-            self._reject(job, Refusal.BUSY)
+            self._reject(job, RejectReason.BUSY)
             return
         job.request = attrs.evolve(job.request, payload=payload)
-        self._place(job)
+        self._start_or_queue(job)
 
-    def _release(self, job: _Job) -> None:
-        if job.collecting is not None:
-            self._post.release(job.collecting)
-            job.collecting = None
+    def _release_memory(self, job: _Job) -> None:
+        if job.transfer is not None:
+            self._transport.release(job.transfer)
+            job.transfer = None
 
-    def _begin(self, job: _Job) -> None:
-        if job.collecting is not None:
-            self._release(job)
+    def _start(self, job: _Job) -> None:
+        if job.transfer is not None:
+            self._release_memory(job)
         context = isolate(self.context)
         try:
             future = job.handler.call(context, job.request)
         except RuntimeError as error:
             # The function has not run, so the caller can retry or fail over.
-            self._note_error(job, error)
-            self._reject(job, Refusal.BUSY)
+            self._record_error(job, error)
+            self._reject(job, RejectReason.BUSY)
             return
         job.handler.running.add(job)
-        job.work, job.call = future, context[current_call]
+        job.future, job.call = future, context[current_call]
         future.add_done_callback(partial(self._on_outcome, job, context))
 
-    def _reject(self, job: _Job, reason: Refusal) -> None:
-        self._forget(job)
-        job.asker.is_gone = True
-        self._release(job)
-        self._refuse(job.request.origin, job.seq, reason)
+    def _reject(self, job: _Job, reason: RejectReason) -> None:
+        self._remove(job)
+        job.caller.is_gone = True
+        self._release_memory(job)
+        self._send_rejection(job.request.origin, job.seq, reason)
 
-    def _on_outcome(self, job: _Job, context: Context, future: asyncio.Future[Outcome]) -> None:
+    def _on_outcome(self, job: _Job, context: Context, future: asyncio.Future[CallOutcome]) -> None:
         result, error = (None, asyncio.CancelledError()) if future.cancelled() else future.result()
         if is_awaitable(result):
-            if not (job.asker.is_gone or isinstance(future, asyncio.Task)):
-                job.work = task = job.handler.call_async(context, lambda: result)
+            if not (job.caller.is_gone or isinstance(future, asyncio.Task)):
+                job.future = task = job.handler.call_async(context, lambda: result)
                 task.add_done_callback(partial(self._on_outcome, job, context))
                 # Close the coroutine in case the task is cancelled before it starts.
                 task.add_done_callback(lambda _: discard(result))
                 return
             discard(result)
-        if job.asker.is_gone:
+        if job.caller.is_gone:
             if error is not None and not isinstance(error, asyncio.CancelledError):
-                self._note_error(job, error)
-            self._free(job)
+                self._record_error(job, error)
+            self._release_slot(job)
             return
         kind, payload, is_large = DirectKind.REPLY, b"", False
         try:
             if error is not None:
                 raise error
             payload = check_reply(result, self._bytes_max)
-            is_large = len(payload) > wire.PAYLOAD_BYTES_MAX and self._is_remote(job, len(payload))
-            job.handler.lately.note_success()
+            is_large = len(payload) > wire.PAYLOAD_BYTES_MAX and self._needs_pieces(
+                job, len(payload)
+            )
+            job.handler.health.record_success()
         except BaseException as failure:
             # Includes SystemExit: a remote caller must not be able to stop the node.
-            self._note_error(job, failure)
-            kind, payload = DirectKind.FAILURE, failure_of(failure)
+            self._record_error(job, failure)
+            kind, payload = DirectKind.FAILURE, encode_failure(failure)
         response = Direct(kind, job.seq, payload)
-        if not is_large and self._post.has_room(job.request.origin):
-            self._answer(job, response)
-            self._free(job)
+        if not is_large and self._transport.is_writable(job.request.origin):
+            self._respond(job, response)
+            self._release_slot(job)
         else:
             # Hold the slot until the response is sent, to bound the pending responses.
-            job.work = asyncio.get_running_loop().create_task(
-                self._answer_later(job, response, is_large=is_large)
+            job.future = asyncio.get_running_loop().create_task(
+                self._respond_later(job, response, is_large=is_large)
             )
-            job.work.add_done_callback(lambda _: self._free(job))
+            job.future.add_done_callback(lambda _: self._release_slot(job))
 
-    async def _answer_later(self, job: _Job, response: Direct, *, is_large: bool) -> None:
+    async def _respond_later(self, job: _Job, response: Direct, *, is_large: bool) -> None:
         with contextlib.suppress(PlumtreeError):
-            await self._post.wait_for_room(job.request.origin)
+            await self._transport.wait_writable(job.request.origin)
             if is_large:
-                await self._post.send_reply(job.request.origin, job.seq, response.payload)
-                self._note_answered(job)
+                await self._transport.send_large_reply(
+                    job.request.origin, job.seq, response.payload
+                )
+                self._record_response(job)
             else:
-                self._answer(job, response)
+                self._respond(job, response)
 
-    def _is_remote(self, job: _Job, size: int) -> bool:
+    def _needs_pieces(self, job: _Job, size: int) -> bool:
         """Return whether to send a large reply in pieces. Raises if the caller lacks support."""
         caller = job.request.origin
-        if not self._post.has_feature(caller, Feature.PIECES):
+        if not self._transport.has_feature(caller, Feature.PIECES):
             raise MessageTooLarge(
                 f"the reply has {size} bytes, and {caller} runs an older version, which takes at "
                 f"most {wire.PAYLOAD_BYTES_MAX}"
             )
-        return caller != self._post.me
+        return caller != self._transport.me
 
-    def _answer(self, job: _Job, response: Direct) -> None:
-        self._note_answered(job)
-        self._post.answer(job.request.origin, response)
+    def _respond(self, job: _Job, response: Direct) -> None:
+        self._record_response(job)
+        self._transport.try_send(job.request.origin, response)
 
-    def _note_answered(self, job: _Job) -> None:
-        self._forget(job)
+    def _record_response(self, job: _Job) -> None:
+        self._remove(job)
         self._counters.requests_answered += 1
 
-    def _note_error(self, job: _Job, error: BaseException) -> None:
+    def _record_error(self, job: _Job, error: BaseException) -> None:
         self._counters.handler_errors += 1
-        job.handler.lately.note_error(error, time.monotonic())
+        job.handler.health.record_error(error, time.monotonic())
         logger.error(
             "handler %s failed; continuing",
-            job.handler.said,
+            job.handler.label,
             exc_info=error,
             extra={"event": "handler.error", "peer": job.request.origin},
         )
 
-    def _free(self, job: _Job) -> None:
+    def _release_slot(self, job: _Job) -> None:
         job.timer.cancel()
         job.handler.running.remove(job)
         job.handler.overdue.discard(job)
         while job.handler.waiting and not job.handler.is_full:
-            self._begin(job.handler.waiting.popleft())
+            self._start(job.handler.waiting.popleft())
 
     # --- abandoned requests -----------------------------------------------------------------------
 
-    def _end_late(self, peer: NodeId, seq: int) -> None:
+    def _on_deadline(self, peer: NodeId, seq: int) -> None:
         job = self._jobs[peer, seq]
         if job not in job.handler.arriving:
             logger.info(
                 "handler %s exceeded the caller's deadline",
-                job.handler.said,
+                job.handler.label,
                 extra={"event": "handler.late", "peer": peer},
             )
         self._abandon(job)
 
     def _abandon(self, job: _Job, *, cancel: bool = True) -> None:
         """Drop a request whose caller stopped waiting, and cancel its handler if possible."""
-        self._forget(job)
+        self._remove(job)
         self._counters.requests_abandoned += 1
-        job.asker.is_gone = True
-        self._release(job)
+        job.caller.is_gone = True
+        self._release_memory(job)
         if job in job.handler.arriving:
             job.handler.arriving.remove(job)
             return
-        if job.work is None:
+        if job.future is None:
             job.handler.waiting.remove(job)
             return
         loop = asyncio.get_running_loop()
         job.timer = loop.call_later(OVERDUE_S, self._report_overdue, job)
-        if cancel and isinstance(job.work, asyncio.Task):
-            job.work.cancel()
+        if cancel and isinstance(job.future, asyncio.Task):
+            job.future.cancel()
 
-    def _forget(self, job: _Job) -> None:
+    def _remove(self, job: _Job) -> None:
         job.timer.cancel()
         del self._jobs[job.request.origin, job.seq]
 
@@ -506,7 +516,7 @@ class Handlers:
         logger.warning(
             "handler %s is still running %.0f s after its caller stopped waiting, and holds one of "
             "its %d slots: add timeouts to its blocking calls, or check request.time_left",
-            handler.said,
+            handler.label,
             OVERDUE_S,
             handler.concurrency,
             extra={"event": "handler.overdue"},
@@ -518,9 +528,9 @@ class Handlers:
         """Reject new requests, and stop advertising the handlers."""
         self._is_leaving = True
         if self._handlers:
-            self._tell(())
+            self._advertise(())
 
-    def calls(self) -> Iterator[Call | None]:
+    def calls(self) -> Iterator[UserCall | None]:
         """Yield the unfinished calls, and None for each request that is still arriving.
 
         Queued requests are omitted, because they only exist while other calls are running.
@@ -536,9 +546,9 @@ class Handlers:
             handler.waiting.clear()
             handler.arriving.clear()
             for job in jobs:
-                self._reject(job, Refusal.LEAVING)
+                self._reject(job, RejectReason.LEAVING)
 
-    def close(self, exempt: Collection[Call] = ()) -> None:
+    def close(self, exempt: Collection[UserCall] = ()) -> None:
         """End all requests and cancel their calls, except those in `exempt`."""
         self.reject_waiting()
         for job in tuple(self._jobs.values()):
@@ -547,9 +557,9 @@ class Handlers:
             if handler.threads is not None:
                 handler.threads.shutdown()
 
-    def log_unanswered(self, include: Callable[[Call | None], bool]) -> None:
+    def log_unanswered(self, include: Callable[[UserCall | None], bool]) -> None:
         """Log the handlers whose callers are still waiting."""
-        if pending := [job.handler.said for job in self._jobs.values() if include(job.call)]:
+        if pending := [job.handler.label for job in self._jobs.values() if include(job.call)]:
             logger.warning(
                 "the node is stopping, and %d requests are still pending in handler %s",
                 len(pending),
@@ -557,13 +567,13 @@ class Handlers:
                 extra={"event": "handler.unanswered"},
             )
 
-    def log_unfinished(self, include: Callable[[Call | None], bool]) -> None:
+    def log_unfinished(self, include: Callable[[UserCall | None], bool]) -> None:
         """Log the handlers that are still running after the node has closed."""
         for handler in self._handlers.values():
             if any(include(job.call) for job in handler.running):
                 logger.warning(
                     "handler %s had not returned when the node closed; the process may exit "
                     "without it",
-                    handler.said,
+                    handler.label,
                     extra={"event": "handler.unfinished"},
                 )

@@ -15,15 +15,15 @@ from plumtree_quic.ids import NodeId
 # Latency estimates decay with this half-life, so that a once-slow member is tried again.
 HALF_LIFE_S = 10.0
 # The weight of the newest sample in the moving average.
-NEWEST = 0.3
+EWMA_WEIGHT = 0.3
 # How long a member's round-trip time is cached.
-RTT_KNOWN_FOR_S = 1.0
+RTT_CACHE_S = 1.0
 # The minimum latency recorded for a failed request. Otherwise, failing fast would attract traffic.
-FAILED_S = 1.0
+FAILURE_PENALTY_S = 1.0
 
 
 @attrs.define
-class _Record:
+class _MemberStats:
     """Load statistics for one handler on one member.
 
     Attributes:
@@ -32,15 +32,15 @@ class _Record:
         rtt_s: the round-trip time, cached until `rtt_until`.
     """
 
-    asked: int = 0
-    took_s: float = 0.0
-    at: float = 0.0
+    in_flight: int = 0
+    latency_s: float = 0.0
+    updated_at: float = 0.0
     rtt_s: float = 0.0
     rtt_until: float = 0.0
 
 
 @attrs.define(eq=False)
-class Balance:
+class Balancer:
     """Tracks the latency and load of the members that a node calls. Times are monotonic seconds.
 
     Args:
@@ -49,14 +49,14 @@ class Balance:
 
     _rtt_s: Callable[[NodeId], float]
     _rng: Random
-    _records: dict[tuple[NodeId, str], _Record] = attrs.field(factory=dict)
+    _stats: dict[tuple[NodeId, str], _MemberStats] = attrs.field(factory=dict)
 
     def choose(self, members: Sequence[NodeId], handler: str, now: float) -> NodeId:
         """Return the candidate with the lower expected latency, out of two picked at random."""
         if len(members) == 1:
             return members[0]
         candidates = self._rng.sample(members, 2)
-        latencies_s = [self._took_s(member, handler, now) for member in candidates]
+        latencies_s = [self._latency_s(member, handler, now) for member in candidates]
         # Assume that a member without samples is as fast as the other candidate. It wins ties, so
         # that it gets measured.
         default_s = max(latencies_s)
@@ -66,38 +66,40 @@ class Balance:
         ]
         return candidates[expected.index(min(expected))]
 
-    def _took_s(self, member: NodeId, handler: str, now: float) -> float:
+    def _latency_s(self, member: NodeId, handler: str, now: float) -> float:
         """Return the decayed latency estimate, or 0 if there are no samples."""
-        stats = self._records.get((member, handler))
-        return 0.0 if stats is None else stats.took_s * exp2((stats.at - now) / HALF_LIFE_S)
+        stats = self._stats.get((member, handler))
+        return (
+            0.0 if stats is None else stats.latency_s * exp2((stats.updated_at - now) / HALF_LIFE_S)
+        )
 
     def _expected_s(self, member: NodeId, handler: str, latency_s: float, now: float) -> float:
-        stats = self._records.get((member, handler))
+        stats = self._stats.get((member, handler))
         if stats is None:
             return max(latency_s, self._rtt_s(member))
         if now >= stats.rtt_until:
-            stats.rtt_s, stats.rtt_until = self._rtt_s(member), now + RTT_KNOWN_FOR_S
-        return max(latency_s, stats.rtt_s) * (1 + stats.asked)
+            stats.rtt_s, stats.rtt_until = self._rtt_s(member), now + RTT_CACHE_S
+        return max(latency_s, stats.rtt_s) * (1 + stats.in_flight)
 
-    def begin(self, member: NodeId, handler: str) -> None:
+    def on_request_start(self, member: NodeId, handler: str) -> None:
         """Record the start of a request to `member`."""
-        self._records.setdefault((member, handler), _Record()).asked += 1
+        self._stats.setdefault((member, handler), _MemberStats()).in_flight += 1
 
-    def end(
+    def on_request_end(
         self, member: NodeId, handler: str, latency_s: float | None, now: float, *, failed: bool
     ) -> None:
         """Record the end of a request. `latency_s` is None if there is no useful sample."""
-        stats = self._records.get((member, handler))
+        stats = self._stats.get((member, handler))
         if stats is None:
             return  # The member was removed while the request was in flight.
-        stats.asked = max(0, stats.asked - 1)
+        stats.in_flight = max(0, stats.in_flight - 1)
         if latency_s is not None:
-            latency_s = max(latency_s, FAILED_S) if failed else latency_s
-            weight = NEWEST if stats.at else 1.0
-            stats.took_s += weight * (latency_s - stats.took_s)
-            stats.at = now
+            latency_s = max(latency_s, FAILURE_PENALTY_S) if failed else latency_s
+            weight = EWMA_WEIGHT if stats.updated_at else 1.0
+            stats.latency_s += weight * (latency_s - stats.latency_s)
+            stats.updated_at = now
 
-    def forget(self, member: NodeId) -> None:
+    def remove(self, member: NodeId) -> None:
         """Discard the statistics for a disconnected member."""
-        for key in [key for key in self._records if key[0] == member]:
-            del self._records[key]
+        for key in [key for key in self._stats if key[0] == member]:
+            del self._stats[key]

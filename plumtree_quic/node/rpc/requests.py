@@ -5,7 +5,12 @@ import asyncio
 import attrs
 
 from plumtree_quic import wire
-from plumtree_quic.config.arguments import TimeIsUp, check_bytes, check_timeout, refuse
+from plumtree_quic.config.arguments import (
+    NegativeTimeout,
+    check_bytes,
+    check_timeout,
+    invalid_argument,
+)
 from plumtree_quic.errors import (
     HandlerBusy,
     LinkError,
@@ -18,16 +23,16 @@ from plumtree_quic.errors import (
     TimedOut,
 )
 from plumtree_quic.ids import NodeId
-from plumtree_quic.messages import Direct, DirectKind, Feature, Refusal
+from plumtree_quic.messages import Direct, DirectKind, Feature, RejectReason
 from plumtree_quic.node.rpc.authorization import Authorization
 from plumtree_quic.node.rpc.goaway import GoAway
-from plumtree_quic.node.rpc.transport import Post
+from plumtree_quic.node.rpc.transport import RpcTransport
 
-_LEAVING = wire.pack_refusal(Refusal.LEAVING)
+_LEAVING = wire.pack_refusal(RejectReason.LEAVING)
 
 
 @attrs.frozen
-class Question:
+class OutgoingRequest:
     """A validated request, with its headers already encoded."""
 
     handler: str
@@ -46,13 +51,15 @@ class Requests:
     """
 
     _payload_bytes_max: int
-    _post: Post
+    _transport: RpcTransport
     _authorization: Authorization
     _goaway: GoAway
     # Pending requests, keyed by (target, sequence number).
-    _waiting: dict[tuple[NodeId, int], asyncio.Future[Direct]] = attrs.field(factory=dict)
+    _pending: dict[tuple[NodeId, int], asyncio.Future[Direct]] = attrs.field(factory=dict)
 
-    def read(self, payload: object, handler: object, headers: object, timeout: object) -> Question:
+    def prepare(
+        self, payload: object, handler: object, headers: object, timeout: object
+    ) -> OutgoingRequest:
         """Validate the arguments of a request.
 
         Raises:
@@ -61,16 +68,16 @@ class Requests:
         expected = f"seconds above 0, at most {wire.CALL_SECONDS_MAX}"
         timeout_s = check_timeout(timeout)
         if timeout_s is None or timeout_s > wire.CALL_SECONDS_MAX:
-            raise refuse("timeout", timeout, expected)
+            raise invalid_argument("timeout", timeout, expected)
         if not timeout_s:
-            raise TimeIsUp(f"timeout={timeout}: must be {expected}")
-        request = Question(
+            raise NegativeTimeout(f"timeout={timeout}: must be {expected}")
+        request = OutgoingRequest(
             wire.check_handler_name(handler),
             check_bytes("payload", payload),
             wire.pack_headers(headers),
             timeout_s,
         )
-        self._post.check_running()
+        self._transport.check_running()
         if len(request.payload) > self._payload_bytes_max:
             raise MessageTooLarge(
                 f"payload of {len(request.payload)} bytes exceeds max_message_size "
@@ -78,44 +85,44 @@ class Requests:
             )
         return request
 
-    async def request(self, target: NodeId, request: Question) -> bytes:
+    async def request(self, target: NodeId, request: OutgoingRequest) -> bytes:
         """Call one member and return its reply. See `Node.request` for errors."""
         deadline = asyncio.get_running_loop().time() + request.timeout_s
-        return await self.ask(target, request, deadline, deadline)
+        return await self.call(target, request, deadline, deadline)
 
-    async def ask(
-        self, target: NodeId, request: Question, deadline: float, connect_deadline: float
+    async def call(
+        self, target: NodeId, request: OutgoingRequest, deadline: float, connect_deadline: float
     ) -> bytes:
         """Like `request`, but with explicit deadlines (in loop time) to connect and to finish."""
         loop = asyncio.get_running_loop()
         label = f"handler {request.handler!r} of {target}"
         self._authorization.check_server(target, request.handler)
-        if not self._post.reaches(target):
+        if not self._transport.is_ready(target):
             try:
                 async with asyncio.timeout_at(connect_deadline):
-                    await self._post.reach(target)
+                    await self._transport.connect(target)
             except TimeoutError:
                 raise LinkError(f"{label} was not called: timed out waiting for a writable link")
             # The policy may have changed while waiting.
             self._authorization.check_server(target, request.handler)
-        if not self._post.speaks(target, DirectKind.CALL):
-            if not self._post.has_link(target):
+        if not self._transport.supports(target, DirectKind.CALL):
+            if not self._transport.has_link(target):
                 raise LinkError(f"{label} was not called: the link closed")
             raise NoHandler(f"{target} runs an older version, which does not support handlers")
         if self._goaway.is_draining(target):
-            raise _refused(Refusal.LEAVING, label, 0)
+            raise _rejection_error(RejectReason.LEAVING, label, 0)
         remaining_s = deadline - loop.time()
         if remaining_s <= 0:
             raise LinkError(f"{label} was not called: the deadline has passed")
-        call = wire.Call(request.handler, remaining_s, request.headers, request.payload)
+        call = wire.CallPayload(request.handler, remaining_s, request.headers, request.payload)
         timeout_error = TimedOut(
             f"{label} did not reply within {request.timeout_s:g} s; it may have run"
         )
-        if len(call.payload) > wire.PAYLOAD_BYTES_MAX and target != self._post.me:
-            response = await self._ask_large(target, call, deadline, timeout_error)
+        if len(call.payload) > wire.PAYLOAD_BYTES_MAX and target != self._transport.me:
+            response = await self._call_large(target, call, deadline, timeout_error)
         else:
-            seq = self._post.send(target, DirectKind.CALL, wire.pack_call(call))
-            response = await self._answer(target, seq, deadline, timeout_error)
+            seq = self._transport.send(target, DirectKind.CALL, wire.pack_call(call))
+            response = await self._wait_for_response(target, seq, deadline, timeout_error)
         size = len(response.payload)
         if response.kind is DirectKind.REPLY and size <= self._payload_bytes_max:
             return response.payload
@@ -126,72 +133,74 @@ class Requests:
                 size, _ = wire.read_large(response.payload)
             text = f"the reply of {size} bytes exceeds the caller's max_message_size"
             raise RemoteError(target, MessageTooLarge.__name__, text, request.handler)
-        raise _refused(wire.read_refusal(response.payload), label, len(call.payload))
+        raise _rejection_error(wire.read_refusal(response.payload), label, len(call.payload))
 
-    async def _ask_large(
-        self, target: NodeId, call: wire.Call, deadline: float, timeout_error: TimedOut
+    async def _call_large(
+        self, target: NodeId, call: wire.CallPayload, deadline: float, timeout_error: TimedOut
     ) -> Direct:
-        if not self._post.has_feature(target, Feature.PIECES):
+        if not self._transport.has_feature(target, Feature.PIECES):
             raise MessageTooLarge(
                 f"payload of {len(call.payload)} bytes: {target} runs an older version, which "
                 f"accepts at most {wire.PAYLOAD_BYTES_MAX}"
             )
-        transfer = self._post.offer_call(target, call)
+        transfer = self._transport.offer_call(target, call)
         try:
-            return await self._answer(target, transfer.seq, deadline, timeout_error)
+            return await self._wait_for_response(target, transfer.seq, deadline, timeout_error)
         except TimedOut:
-            if transfer.has_left:
+            if transfer.is_complete:
                 raise
             raise LinkError(
                 f"handler {call.name!r} of {target} did not run: only {transfer.sent} of "
                 f"{len(call.payload)} bytes were sent"
             )
         finally:
-            self._post.stop(transfer)
+            self._transport.stop_sending(transfer)
 
-    async def _answer(
+    async def _wait_for_response(
         self, target: NodeId, seq: int, deadline: float, timeout_error: TimedOut
     ) -> Direct:
         """Wait for the response to a request. Cancellation is propagated to the remote handler."""
         loop = asyncio.get_running_loop()
         response: asyncio.Future[Direct] = loop.create_future()
         timer = loop.call_at(deadline, _fail, response, timeout_error)
-        self._waiting[target, seq] = response
-        self._post.keep_link(target)
+        self._pending[target, seq] = response
+        self._transport.lease_link(target)
         try:
             return await response
         except asyncio.CancelledError:
-            self._post.answer(target, Direct(DirectKind.CANCEL, seq, b""))
+            self._transport.try_send(target, Direct(DirectKind.CANCEL, seq, b""))
             raise
         finally:
             timer.cancel()
-            self._post.release_link(target)
-            del self._waiting[target, seq]
+            self._transport.release_link(target)
+            del self._pending[target, seq]
 
     # --- responses --------------------------------------------------------------------------------
 
-    def take(self, peer: NodeId, response: Direct) -> bool:
+    def on_response(self, peer: NodeId, response: Direct) -> bool:
         """Handle a response, and return whether it belongs to a pending request."""
-        future = self._waiting.get((peer, response.seq))
+        future = self._pending.get((peer, response.seq))
         if future is None:
             return False
         if response.kind is DirectKind.REFUSAL and response.payload == _LEAVING:
-            self._goaway.note_draining(peer)  # Older releases send no GOAWAY.
+            self._goaway.mark_draining(peer)  # Older releases send no GOAWAY.
         if future.done():
             return True
         if response.kind is DirectKind.LARGE_REPLY:
-            self._collect(peer, response, future)
+            self._receive_pieces(peer, response, future)
         else:
             future.set_result(response)
         return True
 
-    def _collect(self, peer: NodeId, response: Direct, future: "asyncio.Future[Direct]") -> None:
+    def _receive_pieces(
+        self, peer: NodeId, response: Direct, future: "asyncio.Future[Direct]"
+    ) -> None:
         seq, (size, _) = response.seq, wire.read_large(response.payload)
         if size > self._payload_bytes_max:
-            self._post.answer(peer, Direct(DirectKind.REPLY_REFUSED, seq, b""))
+            self._transport.try_send(peer, Direct(DirectKind.REPLY_REFUSED, seq, b""))
             future.set_result(response)
             return
-        transfer = self._post.collect(peer, True, seq, size)
+        transfer = self._transport.receive_large(peer, True, seq, size)
         if transfer is None:
             return
 
@@ -203,18 +212,18 @@ class Requests:
                 future.set_result(Direct(DirectKind.REPLY, seq, payload))
 
         transfer.payload.add_done_callback(finish)
-        future.add_done_callback(lambda _: self._post.release(transfer))
+        future.add_done_callback(lambda _: self._transport.release(transfer))
 
     def member_gone(self, peer: NodeId) -> None:
         """Fail the pending requests to a member that has failed or disconnected."""
-        for (target, _), response in self._waiting.items():
+        for (target, _), response in self._pending.items():
             if target == peer:
                 text = f"{peer} disconnected before replying; its handler may have run"
                 _fail(response, ReplyLost(text))
 
-    def fail(self, error: PlumtreeError) -> None:
+    def fail_all(self, error: PlumtreeError) -> None:
         """Fail all pending requests with `error`, because the node has stopped."""
-        for response in self._waiting.values():
+        for response in self._pending.values():
             _fail(response, error)
 
 
@@ -223,14 +232,14 @@ def _fail(response: "asyncio.Future[Direct]", error: PlumtreeError) -> None:
         response.set_exception(error)
 
 
-def _refused(reason: Refusal, label: str, size: int) -> PlumtreeError:
-    if reason is Refusal.NO_HANDLER:
+def _rejection_error(reason: RejectReason, label: str, size: int) -> PlumtreeError:
+    if reason is RejectReason.NO_HANDLER:
         return NoHandler(f"{label} does not exist")
-    if reason is Refusal.NOT_ALLOWED:
+    if reason is RejectReason.NOT_ALLOWED:
         return NotAllowed(f"{label} rejected the request: its policy does not allow this caller")
-    if reason is Refusal.BUSY:
+    if reason is RejectReason.BUSY:
         return HandlerBusy(f"{label} is busy (queue full): retry later or call another member")
-    if reason is Refusal.TOO_LARGE:
+    if reason is RejectReason.TOO_LARGE:
         return MessageTooLarge(
             f"payload of {size} bytes exceeds the remote max_message_size: {label}"
         )

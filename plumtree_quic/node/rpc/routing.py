@@ -21,28 +21,28 @@ from plumtree_quic.errors import (
 from plumtree_quic.ids import NodeId
 from plumtree_quic.messages import MemberState, Record
 from plumtree_quic.node.rpc.authorization import Authorization
-from plumtree_quic.node.rpc.load_balancer import Balance
-from plumtree_quic.node.rpc.requests import Question, Requests
-from plumtree_quic.node.rpc.transport import Post
+from plumtree_quic.node.rpc.load_balancer import Balancer
+from plumtree_quic.node.rpc.requests import OutgoingRequest, Requests
+from plumtree_quic.node.rpc.transport import RpcTransport
 
 # Exponential backoff between retry rounds when all members are busy or unreachable.
-FIRST_PAUSE_S = 0.02
-PAUSE_S_MAX = 1.0
+BACKOFF_INITIAL_S = 0.02
+BACKOFF_S_MAX = 1.0
 # A new handler propagates within a second, so poll for one this long before raising NoHandler.
 NO_HANDLER_WAIT_S = 1.5
 NO_HANDLER_POLL_S = 0.05
 # Fail over to another member if connecting takes longer than this.
-LINK_WITHIN_S = 2.0
+CONNECT_TIMEOUT_S = 2.0
 # Scanning 1,000 members takes about a millisecond, so cache the result.
-KNOWN_FOR_S = 0.1
+CACHE_TTL_S = 0.1
 # Errors for which retrying the same member is pointless.
-_FINAL = (NoHandler, MessageTooLarge, NotAllowed)
+_NOT_RETRYABLE = (NoHandler, MessageTooLarge, NotAllowed)
 
-Who = Iterable[NodeId | str | Member]
+Targets = Iterable[NodeId | str | Member]
 
 
 @attrs.define(eq=False)
-class Anybody:
+class Router:
     """Selects the members for `request_any` and `request_all`.
 
     Args:
@@ -52,36 +52,36 @@ class Anybody:
     """
 
     _requests: Requests
-    _post: Post
+    _transport: RpcTransport
     _authorization: Authorization
     _members: Callable[[], Iterable[tuple[Record, MemberState]]]
     _own_handlers: Callable[[], Sequence[str]]
-    _meet: Callable[[Callable[[], bool]], Awaitable[None]]
+    _wait_for_join: Callable[[Callable[[], bool]], Awaitable[None]]
     rng: Random = attrs.field(factory=Random)
-    _balance: Balance = attrs.field(init=False)
+    _balancer: Balancer = attrs.field(init=False)
     # Maps a handler name to the members that serve it and the entry's expiry time.
-    _known: dict[str, tuple[Sequence[NodeId], float]] = attrs.field(factory=dict)
+    _cache: dict[str, tuple[Sequence[NodeId], float]] = attrs.field(factory=dict)
 
     def __attrs_post_init__(self) -> None:
-        self._balance = Balance(self._post.rtt_s, self.rng)
+        self._balancer = Balancer(self._transport.rtt_s, self.rng)
 
-    async def one(
-        self, request: Question, among: tuple[NodeId, ...] | None, *, own: bool
+    async def request_any(
+        self, request: OutgoingRequest, among: tuple[NodeId, ...] | None, *, own: bool
     ) -> tuple[NodeId, bytes]:
         """See `Node.request_any`. Return the member that replied, and its reply."""
         loop = asyncio.get_running_loop()
-        deadline, backoff_s = loop.time() + request.timeout_s, FIRST_PAUSE_S
+        deadline, backoff_s = loop.time() + request.timeout_s, BACKOFF_INITIAL_S
         errors: dict[NodeId, LinkError | MessageTooLarge | NotAllowed] = {}
         await self._wait_for_members(request, among, deadline, own=own)
         give_up_at = inf
         while True:
-            members = self._having(request.handler, among, own=own)
+            members = self._servers_of(request.handler, among, own=own)
             candidates = [node for node in members if node not in errors] if errors else members
             if candidates:
-                target = self._balance.choose(candidates, request.handler, loop.time())
-                connect_deadline = min(deadline, loop.time() + LINK_WITHIN_S)
+                target = self._balancer.choose(candidates, request.handler, loop.time())
+                connect_deadline = min(deadline, loop.time() + CONNECT_TIMEOUT_S)
                 try:
-                    return target, await self._ask(target, request, deadline, connect_deadline)
+                    return target, await self._call(target, request, deadline, connect_deadline)
                 except (LinkError, MessageTooLarge, NotAllowed) as error:
                     errors[target] = error
                     continue
@@ -92,19 +92,21 @@ class Anybody:
                     errors.clear()
                     continue
                 subject = "no live member" if among is None else "none of these members"
-                hint = self._authorization.note_on(request.handler)
+                hint = self._authorization.no_handler_hint(request.handler)
                 raise NoHandler(f"{subject} has a handler {request.handler!r}{hint}")
-            retryable = [error for error in errors.values() if not isinstance(error, _FINAL)]
+            retryable = [
+                error for error in errors.values() if not isinstance(error, _NOT_RETRYABLE)
+            ]
             if not retryable:
                 raise next(error for error in errors.values() if not isinstance(error, NoHandler))
             if loop.time() + backoff_s >= deadline:
                 raise retryable[0]
             await asyncio.sleep(backoff_s * self.rng.uniform(0.5, 1.0))
-            backoff_s = min(2 * backoff_s, PAUSE_S_MAX)
+            backoff_s = min(2 * backoff_s, BACKOFF_S_MAX)
             errors.clear()
 
-    async def all(
-        self, request: Question, among: tuple[NodeId, ...] | None, *, own: bool
+    async def request_all(
+        self, request: OutgoingRequest, among: tuple[NodeId, ...] | None, *, own: bool
     ) -> AsyncIterator[Reply]:
         """See `Node.request_all`."""
         deadline = asyncio.get_running_loop().time() + request.timeout_s
@@ -112,11 +114,14 @@ class Anybody:
         if targets is None:
             await self._wait(lambda: False, deadline)
             # The cache may date from when only some members were known.
-            self._known.pop(request.handler, None)
-            targets = tuple(self._having(request.handler, None, own=own))
+            self._cache.pop(request.handler, None)
+            targets = tuple(self._servers_of(request.handler, None, own=own))
         else:
             await self._wait_for_members(request, targets, deadline, own=own)
-        tasks = [asyncio.create_task(self._reply(target, request, deadline)) for target in targets]
+        tasks = [
+            asyncio.create_task(self._call_for_reply(target, request, deadline))
+            for target in targets
+        ]
         try:
             for reply in asyncio.as_completed(tasks):
                 yield await reply
@@ -124,21 +129,23 @@ class Anybody:
             for task in tasks:
                 task.cancel()
 
-    async def _reply(self, target: NodeId, request: Question, deadline: float) -> Reply:
+    async def _call_for_reply(
+        self, target: NodeId, request: OutgoingRequest, deadline: float
+    ) -> Reply:
         try:
-            return Reply(target, None, await self._ask(target, request, deadline, deadline))
+            return Reply(target, None, await self._call(target, request, deadline, deadline))
         except (LinkError, MessageTooLarge, NotAllowed, RemoteError, TimedOut) as error:
             return Reply(target, error)
 
-    async def _ask(
-        self, target: NodeId, request: Question, deadline: float, connect_deadline: float
+    async def _call(
+        self, target: NodeId, request: OutgoingRequest, deadline: float, connect_deadline: float
     ) -> bytes:
         loop = asyncio.get_running_loop()
         started_at = loop.time()
         latency_s, has_failed = None, False
-        self._balance.begin(target, request.handler)
+        self._balancer.on_request_start(target, request.handler)
         try:
-            reply = await self._requests.ask(target, request, deadline, connect_deadline)
+            reply = await self._requests.call(target, request, deadline, connect_deadline)
             latency_s = loop.time() - started_at
             return reply
         except (LinkError, RemoteError, TimedOut):
@@ -146,20 +153,24 @@ class Anybody:
             raise
         finally:
             now = loop.time()
-            self._balance.end(target, request.handler, latency_s, now, failed=has_failed)
+            self._balancer.on_request_end(
+                target, request.handler, latency_s, now, failed=has_failed
+            )
 
-    def forget(self, member: NodeId) -> None:
+    def link_down(self, member: NodeId) -> None:
         """Discard the cached state for a disconnected member."""
-        self._known.clear()
-        self._balance.forget(member)
+        self._cache.clear()
+        self._balancer.remove(member)
 
-    def _having(self, handler: str, among: tuple[NodeId, ...] | None, *, own: bool) -> list[NodeId]:
+    def _servers_of(
+        self, handler: str, among: tuple[NodeId, ...] | None, *, own: bool
+    ) -> list[NodeId]:
         """Return the live members that have this handler and are authorized to serve it."""
         now = asyncio.get_running_loop().time()
-        servers, expires_at = self._known.get(handler, ((), 0.0))
-        eligible = self._allowed(servers, among, own=own) if now < expires_at else []
+        servers, expires_at = self._cache.get(handler, ((), 0.0))
+        eligible = self._filter(servers, among, own=own) if now < expires_at else []
         if not eligible:
-            me = self._post.me
+            me = self._transport.me
             servers = [
                 record.node_id
                 for record, state in self._members()
@@ -167,28 +178,35 @@ class Anybody:
                 and state in (MemberState.ALIVE, MemberState.SUSPECT)
                 and self._authorization.may_serve(record.node_id, handler)
             ]
-            eligible = self._allowed(servers, among, own=own)
+            eligible = self._filter(servers, among, own=own)
             if servers:
-                self._known[handler] = (servers, now + KNOWN_FOR_S)
+                self._cache[handler] = (servers, now + CACHE_TTL_S)
         return eligible
 
-    def _allowed(
+    def _filter(
         self, members: Iterable[NodeId], among: tuple[NodeId, ...] | None, *, own: bool
     ) -> list[NodeId]:
         return [
             member
             for member in members
-            if (among is None or member in among) and (own or member != self._post.me)
+            if (among is None or member in among) and (own or member != self._transport.me)
         ]
 
     async def _wait_for_members(
-        self, request: Question, among: tuple[NodeId, ...] | None, deadline: float, *, own: bool
+        self,
+        request: OutgoingRequest,
+        among: tuple[NodeId, ...] | None,
+        deadline: float,
+        *,
+        own: bool,
     ) -> None:
-        if not self._having(request.handler, among, own=own):
-            await self._wait(lambda: bool(self._having(request.handler, among, own=own)), deadline)
+        if not self._servers_of(request.handler, among, own=own):
+            await self._wait(
+                lambda: bool(self._servers_of(request.handler, among, own=own)), deadline
+            )
 
     async def _wait(self, condition: Callable[[], bool], deadline: float) -> None:
         """Wait for `condition` while the node is joining and its member list is incomplete."""
         with contextlib.suppress(TimeoutError):
             async with asyncio.timeout_at(deadline):
-                await self._meet(condition)
+                await self._wait_for_join(condition)

@@ -13,23 +13,23 @@ import attrs
 
 from plumtree_quic import wire
 from plumtree_quic.concurrency.waiters import Waiters
-from plumtree_quic.driver.direct.piece_receiver import Collecting
-from plumtree_quic.driver.direct.piece_sender import Sending
+from plumtree_quic.driver.direct.piece_receiver import IncomingTransfer
+from plumtree_quic.driver.direct.piece_sender import OutgoingTransfer
 from plumtree_quic.driver.driver import Driver
 from plumtree_quic.errors import LinkError, PlumtreeError
 from plumtree_quic.ids import NodeId, member_key
-from plumtree_quic.messages import SINCE, Direct, DirectKind, Feature, Lane, MemberState
-from plumtree_quic.net.interface import LinkFace
+from plumtree_quic.messages import MIN_VERSION, Direct, DirectKind, Feature, Lane, MemberState
+from plumtree_quic.net.interface import LinkProtocol
 
-LINK_WITHIN_S = 10.0
-OWN_RTT_S = 0.000_1
+CONNECT_TIMEOUT_S = 10.0
+LOOPBACK_RTT_S = 0.000_1
 # The estimated round-trip time to a member without a link, including the handshake.
 UNLINKED_RTT_S = 0.1
 _GONE = {MemberState.DEAD: "failed", MemberState.LEFT: "left"}
 
 
 @attrs.define(eq=False)
-class Post:
+class RpcTransport:
     """Sends a node's direct messages.
 
     Args:
@@ -42,7 +42,7 @@ class Post:
     me: NodeId
     _running: Callable[[], Driver]
     _links: Waiters
-    _meet: Callable[[Callable[[], bool]], Awaitable[None]]
+    _wait_for_join: Callable[[Callable[[], bool]], Awaitable[None]]
     _receive: Callable[[NodeId, Direct], None]
     _last_seq: int = 0
 
@@ -50,7 +50,7 @@ class Post:
         """Raise NodeClosed, or the error that stopped the node, if it is not running."""
         self._running()
 
-    def reaches(self, target: NodeId) -> bool:
+    def is_ready(self, target: NodeId) -> bool:
         """Return whether `connect` would return immediately, so callers can skip its timeout."""
         if target == self.me:
             return True
@@ -58,9 +58,9 @@ class Post:
         if driver.core.table.state_of(member_key(target)) in _GONE:
             return False
         link = driver.endpoint.link(target)
-        return link is not None and link.room(Lane.DIRECT) > 0
+        return link is not None and link.send_capacity(Lane.DIRECT) > 0
 
-    async def reach(self, target: NodeId) -> None:
+    async def connect(self, target: NodeId) -> None:
         """Wait until there is a writable link to `target`, dialing it if necessary.
 
         Raises:
@@ -68,43 +68,43 @@ class Post:
             NodeClosed: the node is not running.
         """
         driver = self._running()
-        self._check_present(target)
+        self._check_not_gone(target)
         if target != self.me and driver.endpoint.link(target) is None:
-            await self._link_to(driver, target)
-        await self.wait_for_room(target)
+            await self._dial(driver, target)
+        await self.wait_writable(target)
 
-    def _check_present(self, target: NodeId) -> None:
+    def _check_not_gone(self, target: NodeId) -> None:
         state = self._running().core.table.state_of(member_key(target))
         if state in _GONE and target != self.me:
             raise LinkError(f"{target} has {_GONE[state]}, so nothing was sent")
 
-    async def wait_for_room(self, target: NodeId) -> None:
+    async def wait_writable(self, target: NodeId) -> None:
         """Wait while the link to `target` is full. Returns immediately if there is no link."""
-        await self._running().direct.wait(target)
+        await self._running().direct.wait_writable(target)
         self._running()
 
-    async def _link_to(self, driver: Driver, target: NodeId) -> None:
-        await self._meet(lambda: driver.core.yours(target) is not None)
-        if not driver.dialler.dial_member(target):
+    async def _dial(self, driver: Driver, target: NodeId) -> None:
+        await self._wait_for_join(lambda: driver.core.record_of(target) is not None)
+        if not driver.dialer.dial_member(target):
             raise LinkError(f"{target} is not a known member; join its cluster first")
         try:
-            async with asyncio.timeout(LINK_WITHIN_S):
+            async with asyncio.timeout(CONNECT_TIMEOUT_S):
                 while driver.endpoint.link(target) is None:
                     await self._links.wait()
-                    self._check_present(target)
+                    self._check_not_gone(target)
         except TimeoutError:
-            raise LinkError(f"could not connect to {target} within {LINK_WITHIN_S:.0f} s")
+            raise LinkError(f"could not connect to {target} within {CONNECT_TIMEOUT_S:.0f} s")
 
     def has_link(self, target: NodeId) -> bool:
         """Return whether a link to `target` is up."""
         return self._link(target) is not None
 
-    def speaks(self, target: NodeId, kind: DirectKind) -> bool:
+    def supports(self, target: NodeId, kind: DirectKind) -> bool:
         """Return whether `target` is connected and its wire version supports this message kind."""
         if target == self.me:
             return True
         link = self._link(target)
-        return link is not None and link.version >= SINCE.get(kind, (0, 0))
+        return link is not None and link.version >= MIN_VERSION.get(kind, (0, 0))
 
     def has_feature(self, target: NodeId, feature: Feature) -> bool:
         """Return whether `target` is connected and supports `feature`."""
@@ -116,25 +116,25 @@ class Post:
     def rtt_s(self, target: NodeId) -> float:
         """Return the round-trip time to `target`, or an estimate if there is no link yet."""
         if target == self.me:
-            return OWN_RTT_S
+            return LOOPBACK_RTT_S
         link = self._link(target)
         return UNLINKED_RTT_S if link is None else link.path().rtt_s
 
-    def keep_link(self, target: NodeId) -> None:
+    def lease_link(self, target: NodeId) -> None:
         """Keep the link to `target` open for a pending reply, until `release_link` is called."""
         if target != self.me:
-            self._running().kept_links.begin(target, time.monotonic())
+            self._running().leases.acquire(target, time.monotonic())
 
     def release_link(self, target: NodeId) -> None:
         """Release the lease taken by `lease_link`."""
         if target != self.me:
             with contextlib.suppress(PlumtreeError):
-                self._running().kept_links.end(target, time.monotonic())
+                self._running().leases.release(target, time.monotonic())
 
-    def has_room(self, target: NodeId) -> bool:
+    def is_writable(self, target: NodeId) -> bool:
         """Return whether `wait_writable` would return immediately."""
         link = self._link(target)
-        return link is None or link.room(Lane.DIRECT) > 0
+        return link is None or link.send_capacity(Lane.DIRECT) > 0
 
     def send(self, target: NodeId, kind: DirectKind, payload: bytes) -> int:
         """Send a message with a new sequence number, and return that number.
@@ -145,11 +145,11 @@ class Post:
         """
         self._running()
         self._last_seq += 1
-        if not self.answer(target, Direct(kind, self._last_seq, payload)):
+        if not self.try_send(target, Direct(kind, self._last_seq, payload)):
             raise LinkError(f"the link to {target} went down before the message was sent")
         return self._last_seq
 
-    def answer(self, target: NodeId, message: Direct) -> bool:
+    def try_send(self, target: NodeId, message: Direct) -> bool:
         """Send a message that already has a sequence number, such as a reply or a CANCEL.
 
         Returns False if there is no link or the node has stopped.
@@ -165,7 +165,7 @@ class Post:
 
     # --- large calls and replies ----------------------------------------------------------------
 
-    def offer_call(self, target: NodeId, call: wire.Call) -> Sending:
+    def offer_call(self, target: NodeId, call: wire.CallPayload) -> OutgoingTransfer:
         """Offer a large call. `target` can then pull its payload, until `stop_sending` is called.
 
         Raises the same errors as `send`.
@@ -173,46 +173,50 @@ class Post:
         head = wire.pack_call(attrs.evolve(call, payload=b""))
         offer = wire.pack_large(len(call.payload), head)
         seq = self.send(target, DirectKind.LARGE_CALL, offer)
-        transfer = Sending(target, False, seq, call.payload, lambda: None)
+        transfer = OutgoingTransfer(target, False, seq, call.payload, lambda: None)
         self._running().piece_sender.offer(transfer)
         return transfer
 
-    def stop(self, transfer: Sending) -> None:
+    def stop_sending(self, transfer: OutgoingTransfer) -> None:
         """Stop sending a large call or reply."""
         with contextlib.suppress(PlumtreeError):
-            self._running().piece_sender.drop(transfer)
+            self._running().piece_sender.cancel(transfer)
 
-    async def send_reply(self, target: NodeId, seq: int, payload: bytes) -> None:
+    async def send_large_reply(self, target: NodeId, seq: int, payload: bytes) -> None:
         """Offer a large reply, and wait until `target` has pulled all of it."""
         sent = asyncio.Event()
-        transfer = Sending(target, True, seq, payload, sent.set)
+        transfer = OutgoingTransfer(target, True, seq, payload, sent.set)
         self._running().piece_sender.offer(transfer)
         try:
-            self.answer(target, Direct(DirectKind.LARGE_REPLY, seq, wire.pack_large(len(payload))))
+            self.try_send(
+                target, Direct(DirectKind.LARGE_REPLY, seq, wire.pack_large(len(payload)))
+            )
             await sent.wait()
         finally:
-            self.stop(transfer)
+            self.stop_sending(transfer)
 
-    def collect(self, peer: NodeId, is_reply: bool, seq: int, size: int) -> Collecting | None:
+    def receive_large(
+        self, peer: NodeId, is_reply: bool, seq: int, size: int
+    ) -> IncomingTransfer | None:
         """Pull a large call or reply offered by `peer`, as soon as memory is available.
 
         Returns None if the transfer is already in progress. Call `release` once the payload has
         been consumed or is no longer needed.
         """
-        receiver, loop = self._running().piece_collector, asyncio.get_running_loop()
+        receiver, loop = self._running().piece_receiver, asyncio.get_running_loop()
         if (peer, is_reply, seq) in receiver:
             return None
-        transfer = Collecting(peer, is_reply, seq, size, loop.create_future())
-        receiver.begin(transfer, loop.time())
+        transfer = IncomingTransfer(peer, is_reply, seq, size, loop.create_future())
+        receiver.start(transfer, loop.time())
         return transfer
 
-    def release(self, transfer: Collecting) -> None:
+    def release(self, transfer: IncomingTransfer) -> None:
         """Release a transfer's memory reservation and discard any pieces received."""
         with contextlib.suppress(PlumtreeError):
             now = asyncio.get_running_loop().time()
-            self._running().piece_collector.end(transfer, now)
+            self._running().piece_receiver.release(transfer, now)
 
-    def _link(self, target: NodeId) -> LinkFace | None:
+    def _link(self, target: NodeId) -> LinkProtocol | None:
         try:
             return self._running().endpoint.link(target)
         except PlumtreeError:

@@ -9,17 +9,17 @@ from math import inf
 import attrs
 
 from plumtree_quic.ids import NodeId
-from plumtree_quic.intervals import Shelf
+from plumtree_quic.intervals import BundleIndex
 
 # Enough for the 50,000 messages of `large_cluster` at 1 KiB each.
 CACHE_BYTES_MAX = 96 << 20
 # Per-bundle overhead: `CachedBundle`, list and deque slots, and heap fragmentation. Measured with
 # benchmarks/memory.py.
-ENTRY_BYTES = 250
+ENTRY_OVERHEAD_BYTES = 250
 
 
 @attrs.frozen(eq=False, weakref_slot=False)
-class Held:
+class CachedBundle:
     """A bundle in encoded form, which uses about 10% less memory for small messages.
 
     It is decoded only for repairs, which are rare. `peer` is the neighbor that pushed it, or None
@@ -30,7 +30,7 @@ class Held:
     first: int
     count: int
     hop: int
-    at: float
+    received_at: float
     peer: NodeId | None
 
     @property
@@ -62,9 +62,9 @@ class Cache:
         self._repair_s = repair_s
         self._bytes_max = bytes_max
         # Parallel deques, because a tuple per bundle would use 5% more memory.
-        self._order: deque[Held] = deque()
-        self._shelves: deque[Shelf[Held]] = deque()
-        self._asked_at = -inf
+        self._order: deque[CachedBundle] = deque()
+        self._indexes: deque[BundleIndex[CachedBundle]] = deque()
+        self._last_graft_at = -inf
         self.messages = 0
         self.bytes = 0
         self.evicted = 0
@@ -73,27 +73,27 @@ class Cache:
         """Return the number of bundles."""
         return len(self._order)
 
-    def put(self, index: Shelf[Held], entry: Held) -> None:
+    def put(self, index: BundleIndex[CachedBundle], entry: CachedBundle) -> None:
         """Add `entry`, which must not overlap anything in `index`, and enforce the limits."""
         index.put(entry)
         self._order.append(entry)
-        self._shelves.append(index)
+        self._indexes.append(index)
         self.messages += entry.count
-        self.bytes += len(entry.raw) + ENTRY_BYTES
+        self.bytes += len(entry.raw) + ENTRY_OVERHEAD_BYTES
         if self.messages > self._messages_max or self.bytes > self._bytes_max:
-            self._shrink(entry.at)
+            self._shrink(entry.received_at)
 
-    def asked(self, now: float) -> None:
+    def on_graft(self, now: float) -> None:
         """Record a graft, which suspends `messages_max` for `repair_s`."""
-        self._asked_at = now
+        self._last_graft_at = now
 
     def oldest_expires_at(self) -> float | None:
         """Return when the oldest bundle expires, or None if the cache is empty."""
-        return self._order[0].at + self._ttl_s if self._order else None
+        return self._order[0].received_at + self._ttl_s if self._order else None
 
     def expire(self, now: float) -> None:
         """Evict bundles older than `ttl_s`, and enforce the limits."""
-        while self._order and self._order[0].at + self._ttl_s <= now:
+        while self._order and self._order[0].received_at + self._ttl_s <= now:
             self._evict_oldest()
         self._shrink(now)
 
@@ -103,15 +103,15 @@ class Cache:
             self.bytes > self._bytes_max
             or (
                 self.messages > self._messages_max
-                and self._order[0].at <= cutoff
-                and self._asked_at <= cutoff
+                and self._order[0].received_at <= cutoff
+                and self._last_graft_at <= cutoff
             )
         ):
             self._evict_oldest()
 
     def _evict_oldest(self) -> None:
         entry = self._order.popleft()
-        self._shelves.popleft().drop(entry)
+        self._indexes.popleft().drop(entry)
         self.messages -= entry.count
-        self.bytes -= len(entry.raw) + ENTRY_BYTES
+        self.bytes -= len(entry.raw) + ENTRY_OVERHEAD_BYTES
         self.evicted += 1

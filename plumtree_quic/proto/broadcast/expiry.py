@@ -22,22 +22,22 @@ import attrs
 from plumtree_quic.ids import MemberKey, NodeId, member_key
 from plumtree_quic.proto.broadcast.plumtree import Plumtree
 from plumtree_quic.proto.broadcast.streams import FLOOR_KEY, IDENTITY_EPOCH, Origin
-from plumtree_quic.proto.broadcast.sync.anti_entropy import full_minutes
-from plumtree_quic.proto.effects import Effect, FloorMoved, OriginForgotten
+from plumtree_quic.proto.broadcast.sync.anti_entropy import floor_to_minute
+from plumtree_quic.proto.effects import Effect, FloorMoved, OriginExpired
 
-LOOK_EVERY_S = 60.0
+CHECK_INTERVAL_S = 60.0
 # Tolerated clock skew between nodes.
-CLOCK_ERROR_S = 60.0
+CLOCK_SKEW_S = 60.0
 # Nodes check at different times, so anti-entropy excludes an origin this long before it expires.
-LATER_S = 3 * LOOK_EVERY_S
+EXPIRY_GRACE_S = 3 * CHECK_INTERVAL_S
 # When an identity reaches DEPARTED_MAX departed or dead instances, the oldest are expired down to
 # DEPARTED_TARGET. The margin avoids a full scan for each new instance. Not tuned.
-GONE_MAX = 1_000
-GONE_KEPT = 900
+DEPARTED_MAX = 1_000
+DEPARTED_TARGET = 900
 
 
 @attrs.define(eq=False)
-class Forgetting:
+class OriginExpiry:
     """Expires departed origins once a minute.
 
     Args:
@@ -47,101 +47,103 @@ class Forgetting:
         max_age_s: maximum age of the bundles that this node accepts.
     """
 
-    _broadcasts: Plumtree
+    _plumtree: Plumtree
     _is_gone: Callable[[MemberKey], bool]
-    _lives: Callable[[MemberKey], bool]
+    _is_alive: Callable[[MemberKey], bool]
     _wall_ms: Callable[[], int]
-    _keeps_s: float
-    look_at: float = 0.0
+    _max_age_s: float
+    check_at: float = 0.0
     """When to call `check` next."""
     # New instances that each identity may add before its departed ones are recounted.
-    _rooms: dict[MemberKey, int] = attrs.field(factory=dict, init=False)
+    _allowances: dict[MemberKey, int] = attrs.field(factory=dict, init=False)
 
-    def make_room(self, key: MemberKey, node_id: NodeId, effects: list[Effect]) -> None:
+    def register(self, key: MemberKey, node_id: NodeId, effects: list[Effect]) -> None:
         """Register a bundle's origin, expiring old instances if its identity is at the limit.
 
         `key` is the member key of `node_id`.
         """
-        streams = self._broadcasts.streams
+        streams = self._plumtree.streams
         origin = streams.origins.get(key)
         if origin is not None and origin.identity is not None:
             return
         identity = member_key(node_id.identity)
         if key != identity:
-            allowance = self._rooms.get(identity, GONE_MAX)
+            allowance = self._allowances.get(identity, DEPARTED_MAX)
             if not allowance:
                 instances = [
                     instance
                     for instance in streams.origins.values()
                     if instance.identity == identity
                 ]
-                departed = [instance for instance in instances if self._is_gone_instance(instance)]
-                allowance = self._thin_out(identity, departed, effects)
-            self._rooms[identity] = allowance - 1
+                departed = [
+                    instance for instance in instances if self._is_departed_instance(instance)
+                ]
+                allowance = self._trim(identity, departed, effects)
+            self._allowances[identity] = allowance - 1
         streams.set_identity(key, identity)
 
-    def look(self, now: float) -> list[Effect]:
+    def check(self, now: float) -> list[Effect]:
         """Expire the origins that departed long enough ago."""
-        self.look_at = now + LOOK_EVERY_S
-        age_s = self._keeps_s + CLOCK_ERROR_S
+        self.check_at = now + CHECK_INTERVAL_S
+        age_s = self._max_age_s + CLOCK_SKEW_S
         oldest_ms = self._wall_ms() - int(age_s * 1000)
         departed, is_uncertain = [], False
         instances: dict[MemberKey, list[Origin]] = {}
-        expiry_ms = oldest_ms - int(LATER_S * 1000)
-        for origin in self._broadcasts.streams.origins.values():
-            if not origin.signed_ms and origin.told_at == -inf:
+        expiry_ms = oldest_ms - int(EXPIRY_GRACE_S * 1000)
+        for origin in self._plumtree.streams.origins.values():
+            if not origin.signed_ms and origin.baseline_at == -inf:
                 # Recovered from a 0.1.0 store, which does not record signing times.
-                origin.told_at = now
+                origin.baseline_at = now
             if origin.signed_ms < oldest_ms:
-                if origin.told_at > now - age_s:
+                if origin.baseline_at > now - age_s:
                     # Peers may still hold messages that predate this node's join.
                     is_uncertain = True
                 elif origin.signed_ms < expiry_ms and self._is_gone(origin.key):
                     departed.append(origin)
                     continue
-            if origin.identity is not None and self._is_gone_instance(origin):
+            if origin.identity is not None and self._is_departed_instance(origin):
                 instances.setdefault(origin.identity, []).append(origin)
-        self._broadcasts.sync.oldest_ms = 0 if is_uncertain else full_minutes(oldest_ms)
+        self._plumtree.sync.oldest_ms = 0 if is_uncertain else floor_to_minute(oldest_ms)
         effects: list[Effect] = []
         if departed:
             self._raise_floor(max(origin.signed_ms for origin in departed), effects)
-            self._forget(departed, effects)
-        self._rooms = {
-            identity: self._thin_out(identity, origins, effects)
+            self._expire(departed, effects)
+        self._allowances = {
+            identity: self._trim(identity, origins, effects)
             for identity, origins in instances.items()
         }
         return effects
 
-    def _is_gone_instance(self, origin: Origin) -> bool:
-        return origin.identity != origin.key and not self._lives(origin.key)
+    def _is_departed_instance(self, origin: Origin) -> bool:
+        return origin.identity != origin.key and not self._is_alive(origin.key)
 
     def _raise_floor(self, floor_ms: int, effects: list[Effect]) -> None:
-        streams = self._broadcasts.streams
+        streams = self._plumtree.streams
         if floor_ms <= streams.floor_ms:
             return
         streams.floor_ms = floor_ms
         # The store writes in order, so the floor is durable before any origin is removed.
         effects.append(FloorMoved(*FLOOR_KEY, ((1, floor_ms),)))
-        for identity in [key for key, ms in streams.floors_ms.items() if ms <= floor_ms]:
-            del streams.floors_ms[identity]
+        for identity in [key for key, ms in streams.identity_floors_ms.items() if ms <= floor_ms]:
+            del streams.identity_floors_ms[identity]
             effects.append(FloorMoved(identity, IDENTITY_EPOCH, ()))
 
-    def _thin_out(self, identity: MemberKey, departed: list[Origin], effects: list[Effect]) -> int:
+    def _trim(self, identity: MemberKey, departed: list[Origin], effects: list[Effect]) -> int:
         """Expire the oldest instances if at the limit, and return the remaining allowance."""
-        if len(departed) < GONE_MAX:
-            return GONE_MAX - len(departed)
+        if len(departed) < DEPARTED_MAX:
+            return DEPARTED_MAX - len(departed)
         departed.sort(key=lambda origin: (origin.signed_ms, origin.key))
-        oldest = departed[:-GONE_KEPT]
+        oldest = departed[:-DEPARTED_TARGET]
         floor_ms = oldest[-1].signed_ms
-        streams = self._broadcasts.streams
-        if floor_ms > max(streams.floor_ms, streams.floors_ms.get(identity, 0)):
-            streams.floors_ms[identity] = floor_ms
+        streams = self._plumtree.streams
+        if floor_ms > max(streams.floor_ms, streams.identity_floors_ms.get(identity, 0)):
+            streams.identity_floors_ms[identity] = floor_ms
             effects.append(FloorMoved(identity, IDENTITY_EPOCH, ((1, floor_ms),)))
-        self._forget(oldest, effects)
-        return GONE_MAX - GONE_KEPT
+        self._expire(oldest, effects)
+        return DEPARTED_MAX - DEPARTED_TARGET
 
-    def _forget(self, origins: list[Origin], effects: list[Effect]) -> None:
+    def _expire(self, origins: list[Origin], effects: list[Effect]) -> None:
         for origin in origins:
-            self._broadcasts.trees.forget(origin, effects)
-            self._broadcasts.streams.forget(origin, effects)
-            effects.append(OriginForgotten(origin.key))
+            self._plumtree.trees.clear_eager(origin, effects)
+            self._plumtree.streams.remove_origin(origin, effects)
+            effects.append(OriginExpired(origin.key))

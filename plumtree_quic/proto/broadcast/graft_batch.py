@@ -11,7 +11,7 @@ from plumtree_quic.proto.effects import Effect, GraftSent, Send
 GRAFT_RANGES_MAX = 64
 
 
-class Asks:
+class GraftBatch:
     """Pending graft requests, grouped by peer and stream."""
 
     def __init__(self, counters: Counters) -> None:

@@ -11,15 +11,15 @@ import attrs
 from plumtree_quic.messages import Announcement
 from plumtree_quic.proto.broadcast.missing import StreamKey
 
-Frames = dict[int, tuple[Announcement, ...]]
+IHavesByLink = dict[int, tuple[Announcement, ...]]
 """Announcements keyed by link bit."""
 
 # Limit on how far partial overlaps may fragment one stream's entries.
-PIECES_MAX = 64
+FRAGMENTS_MAX = 64
 
 
 @attrs.define(eq=False)
-class Owed:
+class PendingIHave:
     """A range of messages, received after `hop` hops, to announce on the links in `mask`.
 
     `queued_at` is the delivery time of the first bundle, plus any deferral. `siblings` is the
@@ -31,19 +31,19 @@ class Owed:
     last: int
     hop: int
     mask: int
-    at: float
-    own: "list[Owed]"
-    is_put_off: bool = False
+    queued_at: float
+    siblings: "list[PendingIHave]"
+    is_deferred: bool = False
 
 
-class OwedAnnouncements:
+class IHaveQueue:
     """All pending IHAVEs, in delivery order.
 
     Each stream also keeps a list of its own entries, which callers pass in to avoid a search.
     """
 
     def __init__(self) -> None:
-        self._entries: list[Owed] = []
+        self._entries: list[PendingIHave] = []
 
     def __len__(self) -> int:
         """Return the number of entries, each covering a range of bundles."""
@@ -51,7 +51,7 @@ class OwedAnnouncements:
 
     def add(
         self,
-        pending: list[Owed],
+        pending: list[PendingIHave],
         key: StreamKey,
         first: int,
         last: int,
@@ -59,7 +59,7 @@ class OwedAnnouncements:
         mask: int,
         queued_at: float,
         *,
-        is_put_off: bool = False,
+        is_deferred: bool = False,
     ) -> bool:
         """Queue a range. Return True for a new entry, or False if it extends the last one."""
         if pending:
@@ -68,22 +68,22 @@ class OwedAnnouncements:
                 entry.last + 1 == first
                 and entry.mask == mask
                 and entry.hop == hop
-                and entry.at <= queued_at
+                and entry.queued_at <= queued_at
             ):
                 entry.last = last
                 return False
-        entry = Owed(key, first, last, hop, mask, queued_at, pending, is_put_off)
+        entry = PendingIHave(key, first, last, hop, mask, queued_at, pending, is_deferred)
         pending.append(entry)
         self._entries.append(entry)
         return True
 
-    def settle(self, pending: list[Owed], bit: int, first: int, last: int) -> None:
+    def cancel(self, pending: list[PendingIHave], bit: int, first: int, last: int) -> None:
         """Cancel the IHAVE for a range that the peer on link `bit` already has."""
         for entry in tuple(pending):
             if not entry.mask & bit or entry.first > last or entry.last < first:
                 continue
             needs_split = entry.first < first or entry.last > last
-            if needs_split and len(pending) >= PIECES_MAX:
+            if needs_split and len(pending) >= FRAGMENTS_MAX:
                 # A redundant IHAVE is harmless; an unbounded list is not.
                 continue
             if entry.first < first:
@@ -92,59 +92,66 @@ class OwedAnnouncements:
                 self._split(entry, bit, last + 1, entry.last)
             entry.mask &= ~bit
 
-    def _split(self, entry: Owed, bit: int, first: int, last: int) -> None:
+    def _split(self, entry: PendingIHave, bit: int, first: int, last: int) -> None:
         remainder = attrs.evolve(entry, first=first, last=last, mask=bit)
         # Insert at the front, because `add` tries to extend the last entry.
-        entry.own.insert(0, remainder)
+        entry.siblings.insert(0, remainder)
         self._entries.append(remainder)
 
-    def put_off(
-        self, pending: list[Owed], first: int, last: int, delay_s: float, next_at: float | None
+    def defer(
+        self,
+        pending: list[PendingIHave],
+        first: int,
+        last: int,
+        delay_s: float,
+        next_at: float | None,
     ) -> None:
         """Defer a range by `delay_s`, unless it has been deferred before.
 
         `next_at` is the delivery time of the following bundle, if known.
         """
         for entry in tuple(pending):
-            if entry.is_put_off or entry.last < first or entry.first > last:
+            if entry.is_deferred or entry.last < first or entry.first > last:
                 continue
-            if len(pending) >= PIECES_MAX:
+            if len(pending) >= FRAGMENTS_MAX:
                 return
             if entry.first < first:
                 self._split(entry, entry.mask, entry.first, first - 1)
                 entry.first = first
             if entry.last > last:
-                remainder = attrs.evolve(entry, first=last + 1, at=next_at or entry.at)
+                remainder = attrs.evolve(
+                    entry, first=last + 1, queued_at=next_at or entry.queued_at
+                )
                 # Insert after `entry`, so that the next bundle can extend it.
                 pending.insert(pending.index(entry) + 1, remainder)
                 self._entries.append(remainder)
                 entry.last = last
-            entry.at += delay_s
-            entry.is_put_off = True
+            entry.queued_at += delay_s
+            entry.is_deferred = True
 
-    def forget_link(self, bit: int) -> None:
+    def remove_link(self, bit: int) -> None:
         """Clear the bit of a closed link, so that it can be reused."""
         for entry in self._entries:
             entry.mask &= ~bit
 
-    def forget(self, pending: list[Owed]) -> None:
+    def remove_stream(self, pending: list[PendingIHave]) -> None:
         """Cancel all entries of a closed stream."""
         for entry in pending:
             entry.mask = 0
 
-    def waiting_since(self, cutoff: float) -> int:
+    def links_queued_before(self, cutoff: float) -> int:
         """Return the bitmask of links with an entry queued at or before `cutoff`."""
         links = 0
         for entry in self._entries:
-            if entry.at <= cutoff:
+            if entry.queued_at <= cutoff:
                 links |= entry.mask
         return links
 
     def oldest(self) -> float | None:
         """Return the earliest `queued_at` among pending entries."""
-        return min((entry.at for entry in self._entries if entry.mask), default=None)
+        return min((entry.queued_at for entry in self._entries if entry.mask), default=None)
 
-    def take(self, links: int) -> Frames:
+    def pop(self, links: int) -> IHavesByLink:
         """Remove and return all announcements for the links in a bitmask."""
         selected = [entry for entry in self._entries if entry.mask & links]
         # Splitting can leave fragments out of order.
@@ -156,7 +163,7 @@ class OwedAnnouncements:
         union &= links
         # Most links need the same announcements, so build those once.
         shared = _announcements(selected) if common else ()
-        result: Frames = {}
+        result: IHavesByLink = {}
         while union:
             bit = union & -union
             union ^= bit
@@ -175,19 +182,19 @@ class OwedAnnouncements:
             return
         if not remaining:
             for entry in self._entries:
-                entry.own.clear()
+                entry.siblings.clear()
         else:
             for entry in self._entries:
                 if not entry.mask:
-                    entry.own.remove(entry)
+                    entry.siblings.remove(entry)
         self._entries = remaining
 
 
-def _first(entry: Owed) -> int:
+def _first(entry: PendingIHave) -> int:
     return entry.first
 
 
-def _announcements(entries: Sequence[Owed]) -> tuple[Announcement, ...]:
+def _announcements(entries: Sequence[PendingIHave]) -> tuple[Announcement, ...]:
     """Merge adjacent entries with equal hop counts into announcements."""
     ranges: list[tuple[StreamKey, int, int, int]] = []
     # Index of each stream's latest range.

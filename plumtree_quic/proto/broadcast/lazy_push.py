@@ -21,22 +21,22 @@ from math import inf
 from random import Random
 
 from plumtree_quic.config import PlumtreeConfig
-from plumtree_quic.proto.broadcast.ihave_queue import Frames, Owed, OwedAnnouncements
+from plumtree_quic.proto.broadcast.ihave_queue import IHaveQueue, IHavesByLink, PendingIHave
 from plumtree_quic.proto.broadcast.missing import StreamKey
 
 # Batch delay, as a (min, max) fraction of the interval. Both ends of a link get a bundle within
 # milliseconds; with jitter, the first IHAVE usually suppresses the other. The late interval is
 # longer, so a narrower range gives the same spread.
-SOON_SHARES, LATE_SHARES = (0.5, 1.0), (0.7, 0.95)
+URGENT_JITTER, LATE_JITTER = (0.5, 1.0), (0.7, 0.95)
 # Late batch delay in a full mesh, for nodes without and with children.
-LEAF_SHARES, RELAY_SHARES = (0.5, 0.65), (0.65, 0.8)
+LEAF_JITTER, RELAY_JITTER = (0.5, 0.65), (0.65, 0.8)
 # The late interval as a multiple of `ihave_interval`. Not tuned.
 LATE_INTERVALS = 4
 # Late intervals by which to defer an IHAVE that another member has already sent. Not tuned.
-PUT_OFF_WAITS = 10
+DEFER_INTERVALS = 10
 
 
-def late_within_s(config: PlumtreeConfig) -> float:
+def late_interval_s(config: PlumtreeConfig) -> float:
     """Return the maximum delay before a bundle is announced to the members that need it.
 
     It is capped at `ihave_interval + graft_timeout`, beyond which repair time would double.
@@ -45,9 +45,9 @@ def late_within_s(config: PlumtreeConfig) -> float:
     return min(late_s, config.ihave_interval + config.graft_timeout)
 
 
-def announced_within_s(config: PlumtreeConfig) -> float:
+def max_ihave_delay_s(config: PlumtreeConfig) -> float:
     """Return the maximum delay of any IHAVE, including a deferred one."""
-    return (PUT_OFF_WAITS + 2) * late_within_s(config)
+    return (DEFER_INTERVALS + 2) * late_interval_s(config)
 
 
 class Announcer:
@@ -60,42 +60,42 @@ class Announcer:
 
     def __init__(self, config: PlumtreeConfig, rng: Random) -> None:
         self._rng = rng
-        self._soon_s = config.ihave_interval
-        self._late_s = late_within_s(config)
+        self._urgent_s = config.ihave_interval
+        self._late_s = late_interval_s(config)
         self._batch_size = config.ihave_batch_size
-        self._owed = OwedAnnouncements()
-        self.soon_links = 0
+        self._queue = IHaveQueue()
+        self.urgent_links = 0
         self.is_mesh = False
         # Whether any queued bundle was also pushed to a child.
         self._relays = False
         # The links to flush at `_urgent_at`, and the entries queued since the last such flush.
-        self._soon_batch = 0
-        self._soon_entries = 0
-        self._soon_at = inf
+        self._urgent_batch = 0
+        self._urgent_entries = 0
+        self._urgent_at = inf
         self._late_at = inf
 
     def __len__(self) -> int:
         """Return the number of queued entries, each covering a range of bundles."""
-        return len(self._owed)
+        return len(self._queue)
 
     # --- links ----------------------------------------------------------------------------------
 
-    def forget_link(self, bit: int) -> None:
+    def remove_link(self, bit: int) -> None:
         """Drop the IHAVEs queued for a closed link."""
-        self._owed.forget_link(bit)
-        self._soon_batch &= ~bit
+        self._queue.remove_link(bit)
+        self._urgent_batch &= ~bit
 
     # --- bundles --------------------------------------------------------------------------------
 
     def add(
         self,
-        pending: list[Owed],
+        pending: list[PendingIHave],
         key: StreamKey,
         first: int,
         last: int,
         hop: int,
         links: int,
-        soon: int,
+        urgent: int,
         now: float,
         *,
         is_pushed: bool = False,
@@ -109,83 +109,87 @@ class Announcer:
             is_announced: whether a peer has already announced it.
         """
         is_deferred = is_announced and self.is_mesh
-        queued_at = now + PUT_OFF_WAITS * self._late_s if is_deferred else now
-        if self._owed.add(pending, key, first, last, hop, links, queued_at, is_put_off=is_deferred):
-            self._soon_entries += 1
-        soon |= links & self.soon_links
-        if soon:
-            self._let_soon(soon, now)
+        queued_at = now + DEFER_INTERVALS * self._late_s if is_deferred else now
+        if self._queue.add(
+            pending, key, first, last, hop, links, queued_at, is_deferred=is_deferred
+        ):
+            self._urgent_entries += 1
+        urgent |= links & self.urgent_links
+        if urgent:
+            self._schedule_urgent(urgent, now)
         self._relays |= is_pushed
-        if links != soon and self._late_at > queued_at + self._late_s:
-            self._late_at = queued_at + self._draw_late()
-        return soon != 0 and self._soon_entries >= self._batch_size
+        if links != urgent and self._late_at > queued_at + self._late_s:
+            self._late_at = queued_at + self._late_delay_s()
+        return urgent != 0 and self._urgent_entries >= self._batch_size
 
-    def _let_soon(self, links: int, now: float) -> None:
-        self._soon_batch |= links
-        if self._soon_at == inf:
-            self._soon_at = now + self._rng.uniform(*SOON_SHARES) * self._soon_s
+    def _schedule_urgent(self, links: int, now: float) -> None:
+        self._urgent_batch |= links
+        if self._urgent_at == inf:
+            self._urgent_at = now + self._rng.uniform(*URGENT_JITTER) * self._urgent_s
 
-    def _draw_late(self) -> float:
-        jitter = LATE_SHARES
+    def _late_delay_s(self) -> float:
+        jitter = LATE_JITTER
         if self.is_mesh:
-            jitter = RELAY_SHARES if self._relays else LEAF_SHARES
+            jitter = RELAY_JITTER if self._relays else LEAF_JITTER
         return self._rng.uniform(*jitter) * self._late_s
 
-    def _plan_late(self) -> None:
-        oldest_at = self._owed.oldest()
-        self._late_at = inf if oldest_at is None else oldest_at + self._draw_late()
+    def _schedule_late(self) -> None:
+        oldest_at = self._queue.oldest()
+        self._late_at = inf if oldest_at is None else oldest_at + self._late_delay_s()
 
-    def settle(self, pending: list[Owed], bit: int, first: int, last: int) -> None:
+    def cancel(self, pending: list[PendingIHave], bit: int, first: int, last: int) -> None:
         """Cancel the IHAVE for a range that the peer on link `bit` already has."""
-        self._owed.settle(pending, bit, first, last)
+        self._queue.cancel(pending, bit, first, last)
 
-    def put_off(self, pending: list[Owed], first: int, last: int, next_at: float | None) -> None:
+    def defer(
+        self, pending: list[PendingIHave], first: int, last: int, next_at: float | None
+    ) -> None:
         """Defer the IHAVE for a range that another member of the mesh has announced.
 
         `next_at` is the delivery time of the following bundle, if known.
         """
-        self._owed.put_off(pending, first, last, PUT_OFF_WAITS * self._late_s, next_at)
-        self._plan_late()
+        self._queue.defer(pending, first, last, DEFER_INTERVALS * self._late_s, next_at)
+        self._schedule_late()
 
-    def forget(self, pending: list[Owed]) -> None:
+    def remove_stream(self, pending: list[PendingIHave]) -> None:
         """Drop the IHAVEs queued for a closed stream."""
-        self._owed.forget(pending)
+        self._queue.remove_stream(pending)
 
     # --- timers ---------------------------------------------------------------------------------
 
     def next_deadline(self) -> float:
         """Return when `pop_due` should next be called, or inf if idle."""
-        return self._soon_at if self._soon_at < self._late_at else self._late_at
+        return self._urgent_at if self._urgent_at < self._late_at else self._late_at
 
-    def hurry(self, now: float) -> None:
+    def expedite(self, now: float) -> None:
         """Move all queued IHAVEs into the urgent batch, after a suspected failure."""
-        links = self._owed.waiting_since(inf)
+        links = self._queue.links_queued_before(inf)
         if links:
-            self._let_soon(links, now)
+            self._schedule_urgent(links, now)
 
-    def take_due(self, now: float) -> Frames:
+    def pop_due(self, now: float) -> IHavesByLink:
         """Remove and return the IHAVEs that are due."""
-        links = self._close_soon_batch() if self._soon_at <= now else 0
+        links = self._close_urgent_batch() if self._urgent_at <= now else 0
         if self._late_at > now:
-            return self._owed.take(links)
+            return self._queue.pop(links)
         # Skip links with only recent entries. Their peers announced the older bundles first, and
         # may do so again.
-        shortest, _ = LEAF_SHARES if self.is_mesh else LATE_SHARES
-        links |= self._owed.waiting_since(now - shortest * self._late_s)
-        frames = self._owed.take(links)
+        shortest, _ = LEAF_JITTER if self.is_mesh else LATE_JITTER
+        links |= self._queue.links_queued_before(now - shortest * self._late_s)
+        frames = self._queue.pop(links)
         self._relays = False
-        self._plan_late()
+        self._schedule_late()
         return frames
 
-    def take_soon(self) -> Frames:
+    def pop_urgent(self) -> IHavesByLink:
         """Remove and return the urgent batch, due or not."""
-        return self._owed.take(self._close_soon_batch())
+        return self._queue.pop(self._close_urgent_batch())
 
-    def _close_soon_batch(self) -> int:
-        links, self._soon_batch = self._soon_batch, 0
-        self._soon_entries, self._soon_at = 0, inf
+    def _close_urgent_batch(self) -> int:
+        links, self._urgent_batch = self._urgent_batch, 0
+        self._urgent_entries, self._urgent_at = 0, inf
         return links
 
-    def take(self, bit: int) -> Frames:
+    def pop_link(self, bit: int) -> IHavesByLink:
         """Remove and return all IHAVEs for link `bit`, due or not."""
-        return self._owed.take(bit)
+        return self._queue.pop(bit)

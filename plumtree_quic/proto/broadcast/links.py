@@ -16,7 +16,7 @@ from plumtree_quic.rates import TokenBucket
 
 
 @attrs.define(eq=False)
-class Link:
+class TreeLink:
     """A link to a neighbor, as seen by Plumtree.
 
     Attributes:
@@ -36,11 +36,11 @@ class Link:
     peer: NodeId
     bit: int
     zone: str
-    far: bool
-    heard_at: float
-    grafts: TokenBucket
+    cross_zone: bool
+    last_active_at: float
+    graft_bucket: TokenBucket
     rtt_s: float = 0.0
-    crossing_s: float = 0.0
+    latency_s: float = 0.0
     silent_after_s: float = inf
     origins_pushed: int = 0
     failures: int = 0
@@ -49,8 +49,8 @@ class Link:
     lag_deviation_s: float = 0.0
     lag_at: float = -inf
     pushed_at: float = -inf
-    served_to: tuple[StreamKey, int] | None = None
-    spoke_at: float = -inf
+    repair_cursor: tuple[StreamKey, int] | None = None
+    last_frame_at: float = -inf
 
     @property
     def is_eager(self) -> bool:
@@ -58,7 +58,7 @@ class Link:
         return self.origins_pushed > 0
 
 
-class Links:
+class TreeLinks:
     """The links that are currently up.
 
     Attributes:
@@ -73,9 +73,9 @@ class Links:
     def __init__(self, config: PlumtreeConfig) -> None:
         self._config = config
         self._free_bits: list[int] = []
-        self.by_peer: dict[NodeId, Link] = {}
+        self.by_peer: dict[NodeId, TreeLink] = {}
         self.all = 0
-        self.far = 0
+        self.cross_zone = 0
         self.congested = 0
         self.bulk_congested = 0
         self.protected: tuple[NodeId, ...] = ()
@@ -83,42 +83,46 @@ class Links:
         self.zone_members = 1
 
     @property
-    def near(self) -> int:
+    def same_zone(self) -> int:
         """Bitmask of the links within the local zone."""
-        return self.all & ~self.far
+        return self.all & ~self.cross_zone
 
-    def add(self, peer: NodeId, zone: str, now: float) -> Link:
+    def add(self, peer: NodeId, zone: str, now: float) -> TreeLink:
         """Register a new link and assign it a bit."""
         config = self._config
         graft_bucket = TokenBucket(
             config.graft_rate_limit_per_second, float(config.graft_rate_limit_burst)
         )
         bit = self._free_bits.pop() if self._free_bits else 1 << len(self.by_peer)
-        link = self.by_peer[peer] = Link(peer, bit, zone, zone != config.zone, now, graft_bucket)
+        link = self.by_peer[peer] = TreeLink(
+            peer, bit, zone, zone != config.zone, now, graft_bucket
+        )
         self.all |= bit
-        self.far |= bit if link.far else 0
+        self.cross_zone |= bit if link.cross_zone else 0
         return link
 
-    def remove(self, peer: NodeId) -> Link | None:
+    def remove(self, peer: NodeId) -> TreeLink | None:
         """Remove and return the link to `peer`, if any. Its bit will be reused."""
         link = self.by_peer.pop(peer, None)
         if link is not None:
             keep = ~link.bit
             self.all &= keep
-            self.far &= keep
+            self.cross_zone &= keep
             self.congested &= keep
             self.bulk_congested &= keep
             self._free_bits.append(link.bit)
         return link
 
-    def move(self, peer: NodeId, zone: str) -> None:
+    def set_zone(self, peer: NodeId, zone: str) -> None:
         """Update the zone of `peer` from its latest record."""
         link = self.by_peer.get(peer)
         if link is not None and link.zone != zone:
-            link.zone, link.far = zone, zone != self._config.zone
-            self.far = self.far | link.bit if link.far else self.far & ~link.bit
+            link.zone, link.cross_zone = zone, zone != self._config.zone
+            self.cross_zone = (
+                self.cross_zone | link.bit if link.cross_zone else self.cross_zone & ~link.bit
+            )
 
-    def heard(
+    def on_activity(
         self,
         peer: NodeId,
         now: float,
@@ -129,12 +133,12 @@ class Links:
         """Record a liveness signal from `peer`. `latency_s` defaults to half the RTT."""
         link = self.by_peer.get(peer)
         if link is not None:
-            link.heard_at = now
+            link.last_active_at = now
             link.rtt_s = rtt_s
-            link.crossing_s = rtt_s / 2 if latency_s is None else latency_s
+            link.latency_s = rtt_s / 2 if latency_s is None else latency_s
             link.silent_after_s = silent_after_s
 
-    def mark_full(self, peer: NodeId, lane: Lane = Lane.GOSSIP) -> None:
+    def mark_congested(self, peer: NodeId, lane: Lane = Lane.GOSSIP) -> None:
         """Mark a lane as congested, so that the link gets IHAVEs instead of pushes.
 
         Chunks are pushed only if neither the bulk nor the gossip lane is congested.
@@ -153,10 +157,10 @@ class Links:
         elif link is not None:
             self.congested &= ~link.bit
 
-    def longest_round_trip_s(self) -> float:
+    def max_rtt_s(self) -> float:
         """Return the highest RTT to any neighbor, or 0 if none is known."""
         return max((link.rtt_s for link in self.by_peer.values()), default=0.0)
 
-    def in_set(self, mask: int) -> Sequence[Link]:
+    def select(self, mask: int) -> Sequence[TreeLink]:
         """Return the links in a bitmask."""
         return [link for link in self.by_peer.values() if link.bit & mask]

@@ -20,11 +20,11 @@ class _Stream(Protocol):
     def seen(self) -> Intervals: ...
 
     @property
-    def past(self) -> Intervals: ...
+    def history(self) -> Intervals: ...
 
 
 @attrs.define(eq=False)
-class Holes:
+class LostMessages:
     """Scans all streams every `interval_s` while messages arrive, and once more afterward.
 
     Attributes:
@@ -34,30 +34,30 @@ class Holes:
             join either predate this node or are shared by its peers.
     """
 
-    after_s: float
-    look_at: float = inf
-    joins: bool = True
+    interval_s: float
+    check_at: float = inf
+    is_joining: bool = True
     _joined_at: float = inf
     # For each stream with gaps: (highest sequence number, messages counted) at the last scan.
-    _known: dict[StreamKey, tuple[int, int]] = attrs.field(factory=dict)
-    _growing: set[StreamKey] = attrs.field(factory=set)
+    _last_scan: dict[StreamKey, tuple[int, int]] = attrs.field(factory=dict)
+    _chunking: set[StreamKey] = attrs.field(factory=set)
 
-    def note_joined(self, now: float) -> None:
+    def on_joined(self, now: float) -> None:
         """Record when the join baseline was set."""
         self._joined_at = now
 
-    def wake(self, now: float) -> None:
+    def schedule(self, now: float) -> None:
         """Schedule a scan. Called after the join, and `interval_s` after a message arrives."""
-        if self.look_at == inf:
+        if self.check_at == inf:
             # If the first message arrives long after the join, the gaps before it are real losses.
-            self.joins = self.joins and now - self._joined_at < 2 * self.after_s
-            self.look_at = now + self.after_s
+            self.is_joining = self.is_joining and now - self._joined_at < 2 * self.interval_s
+            self.check_at = now + self.interval_s
 
-    def note_piece(self, key: StreamKey) -> None:
+    def on_chunk(self, key: StreamKey) -> None:
         """Record a chunk. Origins number all chunks before sending them, so gaps are expected."""
-        self._growing.add(key)
+        self._chunking.add(key)
 
-    def look(
+    def check(
         self,
         streams: Mapping[StreamKey, _Stream],
         may_be_repaired: Callable[[StreamKey], bool],
@@ -65,30 +65,30 @@ class Holes:
     ) -> int:
         """Return the number of newly lost messages, skipping streams that may be repaired."""
         scanned: dict[StreamKey, tuple[int, int]] = {}
-        chunking, self._growing = self._growing, set()
+        chunking, self._chunking = self._chunking, set()
         missed, is_stable = 0, True
         for key, stream in streams.items():
             if not stream.seen.gaps:
                 continue
-            highest, counted = self._known.get(key, (0, 0))
-            if self.joins:
-                counted = _count(stream, stream.seen.highest)
+            highest, counted = self._last_scan.get(key, (0, 0))
+            if self.is_joining:
+                counted = _count_missing(stream, stream.seen.highest)
             elif key in chunking or may_be_repaired(key):
                 is_stable = False
             else:
-                total = _count(stream, highest)
+                total = _count_missing(stream, highest)
                 missed += max(0, total - counted)
                 counted = total
             is_stable = is_stable and highest == stream.seen.highest
             scanned[key] = (stream.seen.highest, counted)
-        self._known, self.joins = scanned, False
-        self.look_at = inf if is_stable else now + self.after_s
+        self._last_scan, self.is_joining = scanned, False
+        self.check_at = inf if is_stable else now + self.interval_s
         return missed
 
 
-def _count(stream: _Stream, highest: int) -> int:
+def _count_missing(stream: _Stream, highest: int) -> int:
     """Count the missing messages up to `highest`, excluding history."""
     return sum(
-        last - first + 1 - sum(high - low + 1 for low, high in stream.past.within(first, last))
+        last - first + 1 - sum(high - low + 1 for low, high in stream.history.within(first, last))
         for first, last in stream.seen.missing(1, highest)
     )

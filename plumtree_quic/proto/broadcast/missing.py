@@ -19,14 +19,14 @@ ANNOUNCED_IDS_MAX = 1_000
 # Sentinel hop count for a range learned from a digest.
 DIGEST = -1
 # Cap on the retry backoff (not tuned), so that retries end before peers evict the message.
-WAIT_S_MAX = 4.0
+BACKOFF_S_MAX = 4.0
 # BUSY rejections arrive one by one. Waiting a few event loop iterations lets their ranges be
 # retried in a single graft. Not tuned.
-BUSY_PAUSE_S = 0.02
+BUSY_DELAY_S = 0.02
 
 
 @attrs.define(eq=False)
-class Gap:
+class MissingRange:
     """A range of missing messages that share the same announcers and retry state.
 
     Attributes:
@@ -43,23 +43,23 @@ class Gap:
     since: float
     due: float
     announcers: dict[NodeId, int]
-    asked_times: dict[NodeId, int]
-    asked: NodeId | None = None
-    asked_at: float = 0.0
-    tries: int = 0
-    patient: bool = True
-    open: bool = True
+    graft_counts: dict[NodeId, int]
+    grafted_peer: NodeId | None = None
+    grafted_at: float = 0.0
+    retries: int = 0
+    awaiting_push: bool = True
+    is_open: bool = True
 
 
-def _last_of(gap: Gap) -> int:
+def _last_of(gap: MissingRange) -> int:
     return gap.last
 
 
-def _first_of(gap: Gap) -> int:
+def _first_of(gap: MissingRange) -> int:
     return gap.first
 
 
-class Missing:
+class MissingRanges:
     """All missing ranges, indexed by stream and by deadline.
 
     Args:
@@ -71,38 +71,38 @@ class Missing:
 
     def __init__(self, graft_timeout_s: float) -> None:
         self._graft_timeout_s = graft_timeout_s
-        self.by_stream: dict[StreamKey, list[Gap]] = {}
-        self._heap: list[tuple[float, int, Gap]] = []
+        self.by_stream: dict[StreamKey, list[MissingRange]] = {}
+        self._heap: list[tuple[float, int, MissingRange]] = []
         self._order = 0
-        self._announced: dict[NodeId, int] = {}
-        self._from_digest: dict[NodeId, int] = {}
+        self._announced_ids: dict[NodeId, int] = {}
+        self._digest_ranges: dict[NodeId, int] = {}
         self._digest_ids: dict[NodeId, int] = {}
 
     def __len__(self) -> int:
         """Return the number of ranges."""
         return sum(len(gaps) for gaps in self.by_stream.values())
 
-    def gaps(self, key: StreamKey) -> list[Gap]:
+    def gaps(self, key: StreamKey) -> list[MissingRange]:
         """Return the missing ranges of one stream, in ascending order."""
         return list(self.by_stream.get(key, ()))
 
-    def asked(self) -> int:
+    def grafted_count(self) -> int:
         """Return the number of ranges that are no longer waiting for a push."""
-        return sum(1 for gaps in self.by_stream.values() for gap in gaps if not gap.patient)
+        return sum(1 for gaps in self.by_stream.values() for gap in gaps if not gap.awaiting_push)
 
     def announced_ids(self, peer: NodeId) -> int:
         """Return the number of missing messages announced in IHAVEs from `peer`."""
-        return self._announced.get(peer, 0)
+        return self._announced_ids.get(peer, 0)
 
     def digest_ranges(self, peer: NodeId) -> int:
         """Return the number of missing ranges listed in digests from `peer`."""
-        return self._from_digest.get(peer, 0)
+        return self._digest_ranges.get(peer, 0)
 
     def digest_ids(self, peer: NodeId) -> int:
         """Return the number of missing messages listed in digests from `peer`."""
         return self._digest_ids.get(peer, 0)
 
-    def without(self, key: StreamKey, first: int, last: int) -> list[Range]:
+    def untracked(self, key: StreamKey, first: int, last: int) -> list[Range]:
         """Return the parts of a range that are not tracked as missing."""
         result: list[Range] = []
         for gap in self.by_stream.get(key, ()):
@@ -119,7 +119,7 @@ class Missing:
 
     # --- updates --------------------------------------------------------------------------------
 
-    def announce(
+    def add(
         self, key: StreamKey, span: Range, peer: NodeId, *, hop: int, due: float, now: float
     ) -> bool:
         """Record that `peer` has the unseen range `span`, to be grafted at `due`.
@@ -129,7 +129,7 @@ class Missing:
         first, last = span
         budget = last - first + 1
         if hop != DIGEST:
-            budget = min(budget, ANNOUNCED_IDS_MAX - self._announced.get(peer, 0))
+            budget = min(budget, ANNOUNCED_IDS_MAX - self._announced_ids.get(peer, 0))
             if budget <= 0:
                 return False
         gaps = self.by_stream.get(key)
@@ -142,7 +142,7 @@ class Missing:
                 end = min(last, first + budget - 1)
                 if gap is not None:
                     end = min(end, gap.first - 1)
-                gap = Gap(key, first, end, now, due, {}, {}, patient=due > now)
+                gap = MissingRange(key, first, end, now, due, {}, {}, awaiting_push=due > now)
                 gaps.insert(index, gap)
                 self._push(gap)
                 self._add_announcer(gap, peer, hop)
@@ -155,15 +155,15 @@ class Missing:
                 if end < gap.last:
                     self._split(gaps, gap, end + 1)
                 self._add_announcer(gap, peer, hop)
-                if gap.asked is None and due < gap.due:
-                    gap.patient = gap.patient and due > now
+                if gap.grafted_peer is None and due < gap.due:
+                    gap.awaiting_push = gap.awaiting_push and due > now
                     self.schedule(gap, due)
                 budget -= end - first + 1
             first = gap.last + 1
             index += 1
         return first > last
 
-    def since(self, key: StreamKey, seq: int) -> float | None:
+    def announced_at(self, key: StreamKey, seq: int) -> float | None:
         """Return when `seq` was first announced, or None if it is not missing."""
         gaps = self.by_stream.get(key)
         if gaps is None:
@@ -208,11 +208,11 @@ class Missing:
             high += 1
         if gaps[low].first < first:
             self._split(gaps, gaps[low], first)
-            self._progress(gaps[low], now, served_by)
+            self._record_progress(gaps[low], now, served_by)
             low += 1
             high += 1
         if gaps[high - 1].last > last:
-            self._progress(self._split(gaps, gaps[high - 1], last + 1), now, served_by)
+            self._record_progress(self._split(gaps, gaps[high - 1], last + 1), now, served_by)
         for gap in gaps[low:high]:
             self._close(gap)
         del gaps[low:high]
@@ -220,63 +220,65 @@ class Missing:
             del self.by_stream[key]
         return tuple(common) if common is not None and covered == last - first + 1 else ()
 
-    def ask(self, gap: Gap, peer: NodeId, now: float) -> None:
+    def record_graft(self, gap: MissingRange, peer: NodeId, now: float) -> None:
         """Record a graft sent to `peer`. The caller schedules the timeout."""
-        gap.asked = peer
-        gap.asked_at = now
-        gap.patient = False
-        gap.asked_times[peer] = gap.asked_times.get(peer, 0) + 1
+        gap.grafted_peer = peer
+        gap.grafted_at = now
+        gap.awaiting_push = False
+        gap.graft_counts[peer] = gap.graft_counts.get(peer, 0) + 1
 
-    def wait_s(self, gap: Gap) -> float:
+    def timeout_s(self, gap: MissingRange) -> float:
         """Return the graft timeout for `gap`, with exponential backoff."""
-        return min(self._graft_timeout_s * (1 << min(gap.tries, 16)), WAIT_S_MAX)
+        return min(self._graft_timeout_s * (1 << min(gap.retries, 16)), BACKOFF_S_MAX)
 
-    def busy(self, key: StreamKey, first: int, last: int, peer: NodeId, now: float) -> bool:
+    def on_busy(self, key: StreamKey, first: int, last: int, peer: NodeId, now: float) -> bool:
         """Handle a BUSY rejection: try another announcer next, or retry `peer` after a backoff.
 
         Returns whether the range came from a digest of `peer`.
         """
         from_digest = False
-        for gap in self._cut(key, first, last, peer):
-            if gap.asked != peer:
+        for gap in self._slice(key, first, last, peer):
+            if gap.grafted_peer != peer:
                 continue
             from_digest = from_digest or gap.announcers[peer] == DIGEST
-            gap.asked = None
-            if all(other in gap.asked_times for other in gap.announcers):
-                self.schedule(gap, now + self.wait_s(gap))
-                gap.tries += 1
+            gap.grafted_peer = None
+            if all(other in gap.graft_counts for other in gap.announcers):
+                self.schedule(gap, now + self.timeout_s(gap))
+                gap.retries += 1
             else:
-                self.schedule(gap, now + BUSY_PAUSE_S)
+                self.schedule(gap, now + BUSY_DELAY_S)
         return from_digest
 
-    def gone(self, key: StreamKey, first: int, last: int, peer: NodeId, now: float) -> list[Range]:
+    def on_gone(
+        self, key: StreamKey, first: int, last: int, peer: NodeId, now: float
+    ) -> list[Range]:
         """Handle a GONE rejection, and return the parts that came from a digest of `peer`."""
         from_digest: list[Range] = []
-        for gap in self._cut(key, first, last, peer):
+        for gap in self._slice(key, first, last, peer):
             if gap.announcers[peer] == DIGEST:
                 from_digest.append((gap.first, gap.last))
-            self._lose(gap, peer, now)
+            self._fail_over(gap, peer, now)
         return from_digest
 
-    def disbelieve(self, peer: NodeId, now: float, key: StreamKey | None = None) -> None:
+    def discard_digest(self, peer: NodeId, now: float, key: StreamKey | None = None) -> None:
         """Discard the ranges offered in digests from `peer`, for one stream or for all."""
         streams = self.by_stream.values() if key is None else (self.by_stream.get(key, ()),)
         for gaps in streams:
             for gap in gaps:
                 if gap.announcers.get(peer) == DIGEST:
-                    self._lose(gap, peer, now)
+                    self._fail_over(gap, peer, now)
 
     def link_down(self, peer: NodeId, now: float) -> None:
         """Remove `peer` as an announcer, and make its outstanding grafts due immediately."""
         for gaps in self.by_stream.values():
             for gap in gaps:
                 if peer in gap.announcers:
-                    self._lose(gap, peer, now)
-        self._announced.pop(peer, None)
-        self._from_digest.pop(peer, None)
+                    self._fail_over(gap, peer, now)
+        self._announced_ids.pop(peer, None)
+        self._digest_ranges.pop(peer, None)
         self._digest_ids.pop(peer, None)
 
-    def drop(self, gap: Gap) -> None:
+    def drop(self, gap: MissingRange) -> None:
         """Give up on a range. A later digest can add it again."""
         gaps = self.by_stream[gap.key]
         gaps.remove(gap)
@@ -284,14 +286,14 @@ class Missing:
             del self.by_stream[gap.key]
         self._close(gap)
 
-    def forget(self, key: StreamKey) -> None:
+    def remove_stream(self, key: StreamKey) -> None:
         """Drop all ranges of a closed stream."""
         for gap in self.by_stream.pop(key, ()):
             self._close(gap)
 
     # --- timers ---------------------------------------------------------------------------------
 
-    def schedule(self, gap: Gap, due: float) -> None:
+    def schedule(self, gap: MissingRange, due: float) -> None:
         """Set the timer of `gap`, replacing any earlier setting."""
         gap.due = due
         self._push(gap)
@@ -299,17 +301,17 @@ class Missing:
     def next_deadline(self) -> float | None:
         """Return the earliest timer, or None if there is none."""
         heap = self._heap
-        while heap and (not heap[0][2].open or heap[0][2].due != heap[0][0]):
+        while heap and (not heap[0][2].is_open or heap[0][2].due != heap[0][0]):
             heappop(heap)
         return heap[0][0] if heap else None
 
-    def due(self, now: float) -> list[Gap]:
+    def pop_due(self, now: float) -> list[MissingRange]:
         """Pop the ranges that are due. The caller must reschedule or drop each one."""
-        expired: list[Gap] = []
+        expired: list[MissingRange] = []
         heap = self._heap
         while heap and heap[0][0] <= now:
             deadline, _, gap = heappop(heap)
-            if gap.open and gap.due == deadline:
+            if gap.is_open and gap.due == deadline:
                 # Invalidate any duplicate heap entry with the same deadline.
                 gap.due = -1.0
                 expired.append(gap)
@@ -317,68 +319,68 @@ class Missing:
 
     # --- internals ------------------------------------------------------------------------------
 
-    def _push(self, gap: Gap) -> None:
+    def _push(self, gap: MissingRange) -> None:
         self._order += 1
         heappush(self._heap, (gap.due, self._order, gap))
 
-    def _add_announcer(self, gap: Gap, peer: NodeId, hop: int) -> None:
+    def _add_announcer(self, gap: MissingRange, peer: NodeId, hop: int) -> None:
         gap.announcers[peer] = hop
         if hop == DIGEST:
-            self._from_digest[peer] = self._from_digest.get(peer, 0) + 1
+            self._digest_ranges[peer] = self._digest_ranges.get(peer, 0) + 1
             self._digest_ids[peer] = self._digest_ids.get(peer, 0) + gap.last - gap.first + 1
         else:
-            self._announced[peer] = self._announced.get(peer, 0) + gap.last - gap.first + 1
+            self._announced_ids[peer] = self._announced_ids.get(peer, 0) + gap.last - gap.first + 1
 
-    def _drop_announcer(self, gap: Gap, peer: NodeId) -> None:
+    def _drop_announcer(self, gap: MissingRange, peer: NodeId) -> None:
         hop = gap.announcers.pop(peer, None)
         if hop == DIGEST:
-            self._from_digest[peer] -= 1
+            self._digest_ranges[peer] -= 1
             self._digest_ids[peer] -= gap.last - gap.first + 1
         elif hop is not None:
-            self._announced[peer] -= gap.last - gap.first + 1
+            self._announced_ids[peer] -= gap.last - gap.first + 1
 
-    def _lose(self, gap: Gap, peer: NodeId, now: float) -> None:
+    def _fail_over(self, gap: MissingRange, peer: NodeId, now: float) -> None:
         self._drop_announcer(gap, peer)
-        if gap.asked == peer:
-            gap.asked = None
+        if gap.grafted_peer == peer:
+            gap.grafted_peer = None
             self.schedule(gap, now)
         elif not gap.announcers:
             self.schedule(gap, now)
 
-    def _close(self, gap: Gap) -> None:
+    def _close(self, gap: MissingRange) -> None:
         for peer in list(gap.announcers):
             self._drop_announcer(gap, peer)
-        gap.open = False
+        gap.is_open = False
 
-    def _split(self, gaps: list[Gap], gap: Gap, seq: int) -> Gap:
+    def _split(self, gaps: list[MissingRange], gap: MissingRange, seq: int) -> MissingRange:
         """Split `gap` before `seq`, and return the right part with a copy of its state."""
         right = attrs.evolve(
             gap,
             first=seq,
             announcers=dict(gap.announcers),
-            asked_times=dict(gap.asked_times),
+            graft_counts=dict(gap.graft_counts),
         )
         gap.last = seq - 1
         insort(gaps, right, key=_first_of)
         for peer, hop in right.announcers.items():
             if hop == DIGEST:
-                self._from_digest[peer] += 1
+                self._digest_ranges[peer] += 1
         self._push(right)
         return right
 
-    def _progress(self, gap: Gap, now: float, served_by: NodeId | None) -> None:
+    def _record_progress(self, gap: MissingRange, now: float, served_by: NodeId | None) -> None:
         # Partial progress shows that the peer is responding, so reset the retry count.
-        gap.tries = 0
-        if gap.asked is not None and gap.asked == served_by:
-            self.schedule(gap, max(gap.due, now + self.wait_s(gap)))
+        gap.retries = 0
+        if gap.grafted_peer is not None and gap.grafted_peer == served_by:
+            self.schedule(gap, max(gap.due, now + self.timeout_s(gap)))
 
-    def _cut(self, key: StreamKey, first: int, last: int, peer: NodeId) -> list[Gap]:
+    def _slice(self, key: StreamKey, first: int, last: int, peer: NodeId) -> list[MissingRange]:
         """Return the gaps that `peer` announced within a range, split at its boundaries."""
         gaps = self.by_stream.get(key)
         if gaps is None:
             return []
         index = bisect_left(gaps, first, key=_last_of)
-        result: list[Gap] = []
+        result: list[MissingRange] = []
         while index < len(gaps) and gaps[index].first <= last:
             gap = gaps[index]
             if peer in gap.announcers:

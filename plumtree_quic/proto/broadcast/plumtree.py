@@ -31,21 +31,21 @@ from plumtree_quic.messages import (
     Prune,
     Repair,
 )
-from plumtree_quic.proto.broadcast.cache import CACHE_BYTES_MAX, Cache, Held
+from plumtree_quic.proto.broadcast.cache import CACHE_BYTES_MAX, Cache, CachedBundle
 from plumtree_quic.proto.broadcast.counters import Counters
-from plumtree_quic.proto.broadcast.grafting import Grafting
-from plumtree_quic.proto.broadcast.ihave_queue import Frames
-from plumtree_quic.proto.broadcast.join.baseline import Arrival
-from plumtree_quic.proto.broadcast.join.restart import Absences
+from plumtree_quic.proto.broadcast.grafting import Grafter
+from plumtree_quic.proto.broadcast.ihave_queue import IHavesByLink
+from plumtree_quic.proto.broadcast.join.baseline import JoinBaseline
+from plumtree_quic.proto.broadcast.join.restart import RestartRecovery
 from plumtree_quic.proto.broadcast.lazy_push import Announcer
-from plumtree_quic.proto.broadcast.links import Link, Links
-from plumtree_quic.proto.broadcast.lost import Holes
-from plumtree_quic.proto.broadcast.missing import Missing, StreamKey
-from plumtree_quic.proto.broadcast.repair import Serving, to_push
+from plumtree_quic.proto.broadcast.links import TreeLink, TreeLinks
+from plumtree_quic.proto.broadcast.lost import LostMessages
+from plumtree_quic.proto.broadcast.missing import MissingRanges, StreamKey
+from plumtree_quic.proto.broadcast.repair import RepairServer, make_push_frame
 from plumtree_quic.proto.broadcast.streams import GAPS_MAX, Origin, Stream, Streams
-from plumtree_quic.proto.broadcast.sync.anti_entropy import Sync
+from plumtree_quic.proto.broadcast.sync.anti_entropy import AntiEntropy
 from plumtree_quic.proto.broadcast.sync.hashes import SeenHashes
-from plumtree_quic.proto.broadcast.sync.pull import AHEAD_IDS_MAX, Wants
+from plumtree_quic.proto.broadcast.sync.pull import AHEAD_IDS_MAX, Puller
 from plumtree_quic.proto.broadcast.trees import Trees
 from plumtree_quic.proto.effects import Deliver, Effect, Equivocated, Push, Send, Skipped
 
@@ -54,10 +54,10 @@ IHAVE_ENTRIES_MAX = 1_024
 # Minimum time a bundle stays cached, regardless of the message count limit. It covers all graft
 # retries, a sync round and all retries again, even if event loops lag by seconds (measured: 3 s is
 # too short for 8 busy nodes on 2 cores).
-REPAIR_S = 15.0
+REPAIR_WINDOW_S = 15.0
 # A neighbor normally starts a sync round within SYNC_DELAY_S (anti_entropy.py) of the previous one.
-INVITED_WITHIN_S = 1.5
-CACHE_SWEEP_S = 1.0
+SYNC_GRACE_S = 1.5
+CACHE_SWEEP_INTERVAL_S = 1.0
 
 
 class Plumtree:
@@ -78,27 +78,29 @@ class Plumtree:
         ttl_s = config.message_cache_ttl
         by_key: dict[StreamKey, Stream] = {}
         counters = self.counters = Counters()
-        links = self.links = Links(config)
-        missing = self._missing = Missing(config.graft_timeout)
+        links = self.links = TreeLinks(config)
+        missing = self._missing = MissingRanges(config.graft_timeout)
         hashes = self._hashes = SeenHashes(by_key)
-        sync = self.sync = Sync(config.sync, rng, by_key, hashes, missing, counters)
-        puller = self.wants = Wants((me, epoch), config, by_key, missing, sync, counters)
-        cache = self._cache = Cache(ttl_s, config.message_cache_max_size, min(REPAIR_S, ttl_s))
+        sync = self.sync = AntiEntropy(config.sync, rng, by_key, hashes, missing, counters)
+        puller = self.puller = Puller((me, epoch), config, by_key, missing, sync, counters)
+        cache = self._cache = Cache(
+            ttl_s, config.message_cache_max_size, min(REPAIR_WINDOW_S, ttl_s)
+        )
         announcer = self._announcer = Announcer(config, rng)
         streams = self.streams = Streams(
             (me, epoch), by_key, links, decode, hashes, missing, announcer
         )
         trees = self.trees = Trees(me, config, rng, links, streams.origins, counters)
-        grafter = self._grafting = Grafting(
+        grafter = self._grafter = Grafter(
             me, config, rng, links, streams, trees, missing, sync, puller, counters
         )
-        self._serving = Serving(
-            config, decode, links, streams, trees, cache, announcer, self._announce, counters
+        self._repair_server = RepairServer(
+            config, decode, links, streams, trees, cache, announcer, self._send_ihaves, counters
         )
-        lost = self._holes = Holes(ttl_s)
-        pull = grafter.ask_for_rows
-        recovery = Absences(ttl_s, 3 * config.probe_interval + 2 * config.probe_timeout)
-        self.arrival = Arrival(
+        lost = self._lost = LostMessages(ttl_s)
+        pull = grafter.pull
+        recovery = RestartRecovery(ttl_s, 3 * config.probe_interval + 2 * config.probe_timeout)
+        self.baseline = JoinBaseline(
             recovery, lost, links, streams, hashes, missing, sync, puller, pull, counters
         )
         # Time of the next cache sweep; inf while the cache is empty.
@@ -114,35 +116,35 @@ class Plumtree:
 
         A neighbor that knows of the outage requests a sync within about a second.
         """
-        if now - self.arrival.ended_at < INVITED_WITHIN_S or self.sync.is_greeting(now):
+        if now - self.baseline.set_at < SYNC_GRACE_S or self.sync.is_first_sync_pending(now):
             return True
         # Only count pulls after a recent link-up: in a busy cluster, syncs always find differences.
         retention_s = max(self._config.message_cache_ttl, self._config.storage.retention)
-        return now - self.sync.up_since() < retention_s and (
-            bool(self.wants.waiting())
+        return now - self.sync.last_link_up_at() < retention_s and (
+            bool(self.puller.pending_peers())
             or any(self._missing.digest_ranges(peer) for peer in self.links.by_peer)
         )
 
     # --- links ----------------------------------------------------------------------------------
 
     def link_up(
-        self, peer: NodeId, now: float, *, zone: str = "", knows_oldest: bool = False
+        self, peer: NodeId, now: float, *, zone: str = "", supports_cutoff: bool = False
     ) -> list[Effect]:
         """Add a link and start its first sync. See also `AntiEntropy.link_up`."""
         effects: list[Effect] = self.link_down(peer, now) if peer in self.links.by_peer else []
         link = self.links.add(peer, zone, now)
-        self._choose_soon_links()
-        local_origin = self.streams.own.origin
-        has_restarted = peer in self.arrival.absences
+        self._update_urgent_links()
+        local_origin = self.streams.local.origin
+        has_restarted = peer in self.baseline.recovery
         if (
             local_origin.started
             and has_restarted
-            and not link.far
+            and not link.cross_zone
             and self.trees.may_push(local_origin, link)
         ):
             # A recently restarted neighbor becomes an eager peer right away.
-            self.trees.set_push(local_origin, link, True, effects)
-        self.arrival.link_up(peer, now, effects, knows_oldest=knows_oldest)
+            self.trees.set_eager(local_origin, link, True, effects)
+        self.baseline.link_up(peer, now, effects, supports_cutoff=supports_cutoff)
         return effects
 
     def link_down(self, peer: NodeId, now: float, *, joined: bool = True) -> list[Effect]:
@@ -154,21 +156,21 @@ class Plumtree:
         if link is None:
             return []
         effects: list[Effect] = []
-        self._announcer.forget_link(link.bit)
-        self._choose_soon_links()
+        self._announcer.remove_link(link.bit)
+        self._update_urgent_links()
         self.sync.link_down(peer)
-        self.wants.link_down(peer)
-        local_origin = self.streams.own.origin
-        was_bridge = link.far and bool(local_origin.pushes & link.bit)
-        orphans = self.trees.forget_link(link)
+        self.puller.link_down(peer)
+        local_origin = self.streams.local.origin
+        was_bridge = link.cross_zone and bool(local_origin.eager_links & link.bit)
+        orphans = self.trees.remove_link(link)
         self._missing.link_down(peer, now)
         if was_bridge:
             others = [other for other in self.links.by_peer.values() if other.zone == link.zone]
             self.trees.build_bridges(local_origin, others, effects)
-        self._grafting.adopt(orphans, link, now, effects)
+        self._grafter.reparent(orphans, link, now, effects)
         # The peer may have died mid-push, leaving others without the bundle.
-        self._announcer.hurry(now)
-        self.arrival.link_down(peer, now, effects, joined=joined or bool(self.links.by_peer))
+        self._announcer.expedite(now)
+        self.baseline.link_down(peer, now, effects, joined=joined or bool(self.links.by_peer))
         return effects
 
     def demote(self, peer: NodeId, now: float) -> list[Effect]:
@@ -181,7 +183,7 @@ class Plumtree:
         orphans = self.trees.drop_parent(link)
         for origin in orphans:
             self.trees.prune(origin, link, now, effects)
-        self._grafting.adopt(orphans, link, now, effects)
+        self._grafter.reparent(orphans, link, now, effects)
         return effects
 
     def set_overlay(
@@ -194,7 +196,7 @@ class Plumtree:
         self.links.protected = tuple(protected)
         self.links.is_mesh = mesh
         self.links.zone_members = zone_members
-        self._choose_soon_links()
+        self._update_urgent_links()
 
     def set_relaying(self, relays: bool) -> list[Effect]:
         """Start or stop forwarding other origins' bundles. A node that does not relay is a leaf."""
@@ -202,28 +204,28 @@ class Plumtree:
         self.trees.set_relaying(relays, effects)
         return effects
 
-    def peer_moved(self, peer: NodeId, zone: str) -> None:
+    def set_peer_zone(self, peer: NodeId, zone: str) -> None:
         """Update the zone of `peer` from its latest record."""
-        self.links.move(peer, zone)
-        self._choose_soon_links()
+        self.links.set_zone(peer, zone)
+        self._update_urgent_links()
 
-    def _choose_soon_links(self) -> None:
-        self._announcer.soon_links = 0 if self.links.is_mesh else self.links.near
+    def _update_urgent_links(self) -> None:
+        self._announcer.urgent_links = 0 if self.links.is_mesh else self.links.same_zone
         self._announcer.is_mesh = self.links.is_mesh
 
     # --- inputs ---------------------------------------------------------------------------------
 
     def broadcast(self, bundle: Bundle, now: float) -> list[Effect]:
         """Broadcast a locally published bundle."""
-        stream = self.streams.own
+        stream = self.streams.local
         if stream.key != (bundle.origin, bundle.epoch):
             raise AssertionError("bundle is not from the local stream")
         if stream.seen.overlaps(bundle.first, bundle.last):
             raise AssertionError("local sequence number reused")
         effects: list[Effect] = []
-        self._take(stream, bundle, now)
+        self._mark_seen(stream, bundle, now)
         self.trees.restart_if_idle(stream.origin, now, effects)
-        self._spread(stream, bundle, 0, None, 0, now, effects)
+        self._forward(stream, bundle, 0, None, 0, now, effects)
         return effects
 
     def receive(
@@ -238,7 +240,7 @@ class Plumtree:
         link = self.links.by_peer.get(peer)
         if link is None:
             return []
-        link.heard_at = link.spoke_at = now
+        link.last_active_at = link.last_frame_at = now
         effects: list[Effect] = []
         match frame:
             case IHave():
@@ -248,24 +250,24 @@ class Plumtree:
             case Repair():
                 self._on_repair(link, frame, now, effects)
             case Graft():
-                self._serving.on_graft(link, frame, now, effects)
+                self._repair_server.on_graft(link, frame, now, effects)
             case Prune():
                 self.trees.on_prune(link, frame, effects)
             case GraftRefused():
-                self._grafting.on_refused(link, frame, now, effects)
+                self._grafter.on_rejected(link, frame, now, effects)
             case DigestHashes():
-                self.arrival.on_hashes(link, frame, now, effects)
+                self.baseline.on_hashes(link, frame, now, effects)
             case Digest():
-                self.arrival.on_digest(link, frame, now, effects)
+                self.baseline.on_digest(link, frame, now, effects)
         return effects
 
-    def refuse(
+    def reject(
         self,
         peer: NodeId,
         frame: Gossip | Chunk | Repair,
         now: float,
         *,
-        is_forgotten: bool = False,
+        is_expired: bool = False,
     ) -> list[Effect]:
         """Mark a bundle as seen without delivering or forwarding it.
 
@@ -278,29 +280,29 @@ class Plumtree:
         stream = self.streams.open(bundle.origin, bundle.epoch, effects)
         if link is None or stream is None:
             return effects
-        link.heard_at = link.spoke_at = now
+        link.last_active_at = link.last_frame_at = now
         if self._is_new(stream, bundle, link, effects, pushed=not isinstance(frame, Repair)):
-            self.counters.tree_refused += not is_forgotten
-            self.counters.tree_forgotten += is_forgotten
-            self._take(stream, bundle, now)
+            self.counters.tree_refused += not is_expired
+            self.counters.tree_forgotten += is_expired
+            self._mark_seen(stream, bundle, now)
             effects.append(Skipped(*stream.key, bundle.first, bundle.last))
             if not isinstance(frame, Repair):
-                self.trees.note_first(stream.origin, link, now, effects)
+                self.trees.on_new_push(stream.origin, link, now, effects)
             else:
-                self.wants.taken(peer, stream.key, bundle.count, len(bundle.raw), now)
+                self.puller.on_accepted(peer, stream.key, bundle.count, len(bundle.raw), now)
         elif not isinstance(frame, Repair):
             self._on_duplicate(stream, link, frame, now, effects)
         return effects
 
-    def put_off(self, peer: NodeId, bundle: Bundle, now: float) -> None:
+    def defer(self, peer: NodeId, bundle: Bundle, now: float) -> None:
         """Skip a bundle that cannot be accepted yet, and sync with `peer` soon to refetch it."""
         if peer in self.links.by_peer:
-            self.wants.put_off(peer, (bundle.origin, bundle.epoch), now)
+            self.puller.on_deferred(peer, (bundle.origin, bundle.epoch), now)
 
     # --- bundles --------------------------------------------------------------------------------
 
     def _on_gossip(
-        self, link: Link, frame: Gossip | Chunk, now: float, effects: list[Effect]
+        self, link: TreeLink, frame: Gossip | Chunk, now: float, effects: list[Effect]
     ) -> None:
         bundle = frame.bundle
         stream = self.streams.by_key.get((bundle.origin, bundle.epoch)) or self.streams.open(
@@ -312,62 +314,64 @@ class Plumtree:
         if not self._is_new(stream, bundle, link, effects, pushed=True):
             self._on_duplicate(stream, link, frame, now, effects)
             return
-        if not self._has_room(stream, bundle, link, now, effects):
+        if not self._check_gap_limit(stream, bundle, link, now, effects):
             return
         origin = stream.origin
-        effects.append(self._delivery(stream, frame, link))
+        effects.append(self._make_delivery(stream, frame, link))
         lead: tuple[NodeId, float] | None = None
         if link is origin.parent and self._missing.by_stream:
-            since = self._missing.since(stream.key, bundle.first)
-            self._grafting.note_lag(link, since, now)
+            since = self._missing.announced_at(stream.key, bundle.first)
+            self._grafter.record_lag(link, since, now)
             announcer = self._missing.first_announcer(stream.key, bundle.first)
             if announcer is not None and since is not None:
                 lead = (announcer, now - since)
-        known = self._take(stream, bundle, now)
+        known = self._mark_seen(stream, bundle, now)
         self.trees.restart_if_idle(origin, now, effects)
-        self.trees.note_first(origin, link, now, effects)
-        if lead is not None and origin.settling and not self.links.is_mesh:
-            self.trees.note_earlier(stream, *lead, now, effects)
-        self._spread(stream, bundle, frame.hop, link, known, now, effects)
+        self.trees.on_new_push(origin, link, now, effects)
+        if lead is not None and origin.fast_ihaves_left and not self.links.is_mesh:
+            self.trees.on_early_ihave(stream, *lead, now, effects)
+        self._forward(stream, bundle, frame.hop, link, known, now, effects)
 
-    def _on_repair(self, link: Link, frame: Repair, now: float, effects: list[Effect]) -> None:
+    def _on_repair(self, link: TreeLink, frame: Repair, now: float, effects: list[Effect]) -> None:
         bundle = frame.bundle
         link.failures = 0
-        self.wants.came(link.peer, now)
+        self.puller.on_reply(link.peer, now)
         stream = self.streams.open(bundle.origin, bundle.epoch, effects)
         if stream is None:
             self.counters.tree_stale += 1
         elif self._is_new(stream, bundle, link, effects, pushed=False):
-            if self._has_room(stream, bundle, link, now, effects):
-                self._take_repair(stream, link, frame, now, effects)
+            if self._check_gap_limit(stream, bundle, link, now, effects):
+                self._accept_repair(stream, link, frame, now, effects)
         else:
             self.counters.tree_repairs_late += 1
-            self._announcer.settle(stream.owed, link.bit, bundle.first, bundle.last)
-        if self.wants.has_any(link.peer):
-            self._grafting.ask_for_rows(link, now, effects)
+            self._announcer.cancel(stream.pending_ihaves, link.bit, bundle.first, bundle.last)
+        if self.puller.has_pending(link.peer):
+            self._grafter.pull(link, now, effects)
 
-    def _take_repair(
-        self, stream: Stream, link: Link, frame: Repair, now: float, effects: list[Effect]
+    def _accept_repair(
+        self, stream: Stream, link: TreeLink, frame: Repair, now: float, effects: list[Effect]
     ) -> None:
         bundle = frame.bundle
         self.counters.tree_repaired += 1
-        delivery = self._delivery(stream, frame, link)
+        delivery = self._make_delivery(stream, frame, link)
         effects.append(delivery)
-        self._grafting.note_repaired(stream.key, bundle.first)
-        self.wants.taken(link.peer, stream.key, bundle.count, len(bundle.raw), now)
-        known = self._take(stream, bundle, now, by=link.peer)
+        self._grafter.on_repaired(stream.key, bundle.first)
+        self.puller.on_accepted(link.peer, stream.key, bundle.count, len(bundle.raw), now)
+        known = self._mark_seen(stream, bundle, now, served_by=link.peer)
         self.trees.restart_if_idle(stream.origin, now, effects)
         if not delivery.history:
             # Peers already treat history as old; any that want it will find it in our digest.
-            self._spread(stream, bundle, frame.hop, link, known, now, effects, repair=True)
+            self._forward(stream, bundle, frame.hop, link, known, now, effects, repair=True)
 
-    def _delivery(self, stream: Stream, frame: Gossip | Chunk | Repair, link: Link) -> Deliver:
+    def _make_delivery(
+        self, stream: Stream, frame: Gossip | Chunk | Repair, link: TreeLink
+    ) -> Deliver:
         bundle = frame.bundle
-        history = bool(stream.past) and stream.take_past(bundle)
+        history = bool(stream.history) and stream.consume_history(bundle)
         return Deliver(bundle, frame.hop, link.peer, history)
 
     def _is_new(
-        self, stream: Stream, bundle: Bundle, link: Link, effects: list[Effect], *, pushed: bool
+        self, stream: Stream, bundle: Bundle, link: TreeLink, effects: list[Effect], *, pushed: bool
     ) -> bool:
         """Return whether `bundle` is entirely unseen, and report a conflict as equivocation.
 
@@ -375,34 +379,34 @@ class Plumtree:
         """
         first, last = bundle.first, bundle.last
         seen = stream.seen
-        if stream is self.streams.own and not seen.covers(first, last):
+        if stream is self.streams.local and not seen.covers(first, last):
             # This process never sent it, so another node is using our key.
-            self._note_equivocation(bundle, None, effects)
+            self._report_equivocation(bundle, None, effects)
             return False
         if not seen.overlaps(first, last):
             return True
-        if stream.claimed and stream.is_only_claimed(first, last):
+        if stream.baseline and stream.overlaps_only_baseline(first, last):
             # Trust a push over the baseline, even from the peer that supplied the baseline: its
             # digest may have overtaken the push in transit.
-            return pushed or not self.arrival.claimed(stream, link.peer, first, last)
-        cached = stream.shelf.find(first)
+            return pushed or not self.baseline.was_supplied_by(stream, link.peer, first, last)
+        cached = stream.cached.find(first)
         if seen.covers(first, last) and (
             cached is None or not self.streams.contradicts(cached, bundle)
         ):
             return False
-        cached = cached or next(stream.shelf.between(first, last), None)
-        self._note_equivocation(bundle, cached, effects)
+        cached = cached or next(stream.cached.between(first, last), None)
+        self._report_equivocation(bundle, cached, effects)
         return False
 
-    def _note_equivocation(
-        self, bundle: Bundle, cached: Held | None, effects: list[Effect]
+    def _report_equivocation(
+        self, bundle: Bundle, cached: CachedBundle | None, effects: list[Effect]
     ) -> None:
         self.counters.tree_equivocations += 1
         other = self._decode(cached.raw) if cached is not None else None
         effects.append(Equivocated(bundle, other))
 
-    def _has_room(
-        self, stream: Stream, bundle: Bundle, link: Link, now: float, effects: list[Effect]
+    def _check_gap_limit(
+        self, stream: Stream, bundle: Bundle, link: TreeLink, now: float, effects: list[Effect]
     ) -> bool:
         """Return whether `bundle` fits within GAPS_MAX gaps, abandoning the lowest if needed."""
         seen = stream.seen
@@ -411,7 +415,7 @@ class Plumtree:
         if seen.gaps < GAPS_MAX:
             return True
         gap = seen.lowest_gap()
-        if gap is not None and self._missing.without(stream.key, *gap) == [gap]:
+        if gap is not None and self._missing.untracked(stream.key, *gap) == [gap]:
             # No peer offers this range anymore.
             self.counters.tree_ids_lost += gap[1] - gap[0] + 1
             seen.add(*gap)
@@ -419,10 +423,12 @@ class Plumtree:
             effects.append(Skipped(*stream.key, *gap))
             return True
         self.counters.tree_over_gaps += 1
-        self.sync.ask(link.peer, now, self._config.graft_timeout)
+        self.sync.schedule(link.peer, now, self._config.graft_timeout)
         return False
 
-    def _take(self, stream: Stream, bundle: Bundle, now: float, by: NodeId | None = None) -> int:
+    def _mark_seen(
+        self, stream: Stream, bundle: Bundle, now: float, served_by: NodeId | None = None
+    ) -> int:
         """Mark `bundle` as seen, and return the bitmask of links that announced it.
 
         For a repair, `served_by` is the peer that sent it.
@@ -431,22 +437,22 @@ class Plumtree:
         self._hashes.touch(stream.key)
         origin = stream.origin
         origin.signed_ms = max(origin.signed_ms, bundle.signed_at)
-        if stream.claimed:
-            stream.claimed.remove(bundle.first, bundle.last)
+        if stream.baseline:
+            stream.baseline.remove(bundle.first, bundle.last)
         known = 0
         if self._missing.by_stream:
-            for peer in self._missing.fill(stream.key, bundle.first, bundle.last, now, by):
+            for peer in self._missing.fill(stream.key, bundle.first, bundle.last, now, served_by):
                 known |= self.links.by_peer[peer].bit
-        if origin.heard_at is inf:
-            origin.heard_at = now
+        if origin.active_at is inf:
+            origin.active_at = now
         return known
 
-    def _spread(
+    def _forward(
         self,
         stream: Stream,
         bundle: Bundle,
         hop: int,
-        link: Link | None,
+        link: TreeLink | None,
         known: int,
         now: float,
         effects: list[Effect],
@@ -458,18 +464,18 @@ class Plumtree:
         `link` is its source (None if local), and `known` is the bitmask of links that have it.
         """
         origin, links = stream.origin, self.links
-        is_converging = origin.settling > 0 and not links.is_mesh
+        is_converging = origin.fast_ihaves_left > 0 and not links.is_mesh
         announce_now = is_converging and origin.started
         relays = link is None or self.trees.relays
         if relays and not origin.started:
             self.trees.start(origin, link, known, effects, repair=repair)
-        origin.heard_at = origin.came_at = now
+        origin.active_at = origin.received_at = now
         origin.hops = hop
         self.counters.tree_delivered += 1
         pushed_by = link.peer if link is not None and not repair else None
         is_announced = known != 0 and not repair
         self._cache.put(
-            stream.shelf, Held(bundle.raw, bundle.first, bundle.count, hop, now, pushed_by)
+            stream.cached, CachedBundle(bundle.raw, bundle.first, bundle.count, hop, now, pushed_by)
         )
         if self._sweep_at == inf:
             self._sweep_at = now + self._config.message_cache_ttl
@@ -478,20 +484,26 @@ class Plumtree:
         congested = links.congested
         if bundle.chunk_count > 1:
             congested |= links.bulk_congested
-            self._holes.note_piece(stream.key)
-        pushed = origin.pushes & ~(known | congested)
+            self._lost.on_chunk(stream.key)
+        pushed = origin.eager_links & ~(known | congested)
         if pushed:
-            peers = origin.targets if pushed == origin.targets_mask else self._aim(origin, pushed)
+            peers = (
+                origin.targets
+                if pushed == origin.targets_mask
+                else self._update_targets(origin, pushed)
+            )
             self.counters.tree_pushed += len(peers)
-            effects.append(Push(peers, to_push(hop, bundle)))
+            effects.append(Push(peers, make_push_frame(hop, bundle)))
         lazy = links.all & ~(known | pushed)
         if not lazy:
             return
         # An IHAVE is urgent if the tree is still converging, no other node has the bundle, or a
         # push was skipped because of congestion.
-        urgent = lazy if is_converging or (link is None and not pushed) else lazy & origin.pushes
+        urgent = (
+            lazy if is_converging or (link is None and not pushed) else lazy & origin.eager_links
+        )
         is_full = self._announcer.add(
-            stream.owed,
+            stream.pending_ihaves,
             stream.key,
             bundle.first,
             bundle.last,
@@ -502,40 +514,40 @@ class Plumtree:
             is_pushed=pushed != 0,
             is_announced=is_announced,
         )
-        if (announce_now and self._settle(origin, now)) or is_full:
-            self._announce(self._announcer.take_soon(), effects)
+        if (announce_now and self._allow_immediate_ihave(origin, now)) or is_full:
+            self._send_ihaves(self._announcer.pop_urgent(), effects)
 
-    def _settle(self, origin: Origin, now: float) -> bool:
+    def _allow_immediate_ihave(self, origin: Origin, now: float) -> bool:
         """Allow a converging tree one immediate IHAVE per `ihave_interval`."""
-        if now - origin.settled_at < self._config.ihave_interval:
+        if now - origin.fast_ihave_at < self._config.ihave_interval:
             return False
-        origin.settling -= 1
-        origin.settled_at = now
+        origin.fast_ihaves_left -= 1
+        origin.fast_ihave_at = now
         return True
 
-    def _aim(self, origin: Origin, mask: int) -> tuple[NodeId, ...]:
-        origin.targets = tuple(link.peer for link in self.links.in_set(mask))
+    def _update_targets(self, origin: Origin, mask: int) -> tuple[NodeId, ...]:
+        origin.targets = tuple(link.peer for link in self.links.select(mask))
         origin.targets_mask = mask
         return origin.targets
 
     def _on_duplicate(
         self,
         stream: Stream,
-        link: Link,
+        link: TreeLink,
         frame: Gossip | Chunk,
         now: float,
         effects: list[Effect],
     ) -> None:
         bundle = frame.bundle
         self.counters.tree_duplicates += 1
-        self._grafting.note_duplicate(link, stream.key, bundle.first, now)
-        if stream.owed:
-            self._announcer.settle(stream.owed, link.bit, bundle.first, bundle.last)
-        self.trees.note_second(stream, link, frame.hop - 1, bundle.last, now, effects)
+        self._grafter.on_duplicate(link, stream.key, bundle.first, now)
+        if stream.pending_ihaves:
+            self._announcer.cancel(stream.pending_ihaves, link.bit, bundle.first, bundle.last)
+        self.trees.on_duplicate_push(stream, link, frame.hop - 1, bundle.last, now, effects)
 
     # --- lazy push ------------------------------------------------------------------------------
 
-    def _announce(self, ihaves: Frames, effects: list[Effect]) -> None:
+    def _send_ihaves(self, ihaves: IHavesByLink, effects: list[Effect]) -> None:
         """Send each link its announcements in as few IHAVE frames as possible."""
         if not ihaves:
             return
@@ -546,7 +558,7 @@ class Plumtree:
                 batch = announcements[offset : offset + IHAVE_ENTRIES_MAX]
                 effects.append(Send(link.peer, IHave(batch)))
 
-    def _on_ihave(self, link: Link, frame: IHave, now: float, effects: list[Effect]) -> None:
+    def _on_ihave(self, link: TreeLink, frame: IHave, now: float, effects: list[Effect]) -> None:
         self.counters.announcements_received += len(frame.announcements)
         for entry in frame.announcements:
             key = (entry.origin, entry.epoch)
@@ -558,50 +570,48 @@ class Plumtree:
                     continue
                 unseen = [(first, last)]
             else:
-                if stream.owed:
-                    self._announcer.settle(stream.owed, link.bit, first, last)
+                if stream.pending_ihaves:
+                    self._announcer.cancel(stream.pending_ihaves, link.bit, first, last)
                     if self.links.is_mesh:
-                        following = stream.shelf.find(last + 1)
-                        next_at = None if following is None else following.at
-                        self._announcer.put_off(stream.owed, first, last, next_at)
-                if stream.claimed:
-                    self.arrival.doubt(stream, link, first, last, effects)
+                        following = stream.cached.find(last + 1)
+                        next_at = None if following is None else following.received_at
+                        self._announcer.defer(stream.pending_ihaves, first, last, next_at)
+                if stream.baseline:
+                    self.baseline.on_announced(stream, link, first, last, effects)
                 if stream.seen.covers(first, last):
-                    self.trees.shorten(stream, link, entry, now, effects)
+                    self.trees.optimize_path(stream, link, entry, now, effects)
                     continue
                 unseen = stream.seen.missing(first, last)
                 end = stream.seen.highest + AHEAD_IDS_MAX
                 if stream.seen and last > end:
                     unseen = [(low, min(high, end)) for low, high in unseen if low <= end]
-                    self._clip(link, now)
+                    self._on_ihave_truncated(link, now)
             for span in unseen:
-                if key == self.streams.own.key:
+                if key == self.streams.local.key:
                     break
-                due = self._grafting.wait_until(entry.origin, link.peer, now, now)
-                if not self._missing.announce(
-                    key, span, link.peer, hop=entry.hop, due=due, now=now
-                ):
-                    self._clip(link, now)
+                due = self._grafter.graft_at(entry.origin, link.peer, now, now)
+                if not self._missing.add(key, span, link.peer, hop=entry.hop, due=due, now=now):
+                    self._on_ihave_truncated(link, now)
                     break
         if self._missing.by_stream:
-            self._grafting.ask_due(now, effects)
+            self._grafter.send_due(now, effects)
 
-    def _clip(self, link: Link, now: float) -> None:
+    def _on_ihave_truncated(self, link: TreeLink, now: float) -> None:
         """Record a truncated IHAVE, and schedule a sync to discover the remainder."""
         self.counters.announcements_clipped += 1
-        self.sync.ask(link.peer, now, self._config.graft_timeout)
+        self.sync.schedule(link.peer, now, self._config.graft_timeout)
 
     # --- timers ---------------------------------------------------------------------------------
 
     def next_deadline(self) -> float | None:
         """Return when `advance` should next be called, or None if idle."""
         deadline = min(
-            self.arrival.ends_at,
+            self.baseline.deadline,
             self._sweep_at,
-            self._holes.look_at,
+            self._lost.check_at,
             self._announcer.next_deadline(),
             self.sync.next_deadline(),
-            self.wants.draw_at,
+            self.puller.pull_at,
         )
         if self._missing.by_stream:
             graft_at = self._missing.next_deadline()
@@ -613,30 +623,30 @@ class Plumtree:
         """Run the timers that are due at `now`."""
         effects: list[Effect] = []
         if self._announcer.next_deadline() <= now:
-            self._announce(self._announcer.take_due(now), effects)
-        if self.arrival.ends_at <= now:
-            self.arrival.end(now, effects)
+            self._send_ihaves(self._announcer.pop_due(now), effects)
+        if self.baseline.deadline <= now:
+            self.baseline.finish(now, effects)
         if self._missing.by_stream:
-            self._grafting.ask_due(now, effects)
-        for peer in self.wants.waiting():
-            self._grafting.ask_for_rows(self.links.by_peer[peer], now, effects)
-        if self.wants.draw_at <= now:
-            self.wants.draw_at = inf
+            self._grafter.send_due(now, effects)
+        for peer in self.puller.pending_peers():
+            self._grafter.pull(self.links.by_peer[peer], now, effects)
+        if self.puller.pull_at <= now:
+            self.puller.pull_at = inf
         if self.sync.next_deadline() <= now:
             self.sync.advance(now, self._config.graft_timeout, effects)
         if self._sweep_at <= now:
             self._cache.expire(now)
             oldest = self._cache.oldest_expires_at()
-            self._sweep_at = inf if oldest is None else max(oldest, now + CACHE_SWEEP_S)
-            self._holes.wake(now)
-        if self._holes.look_at <= now:
-            missed = self._holes.look(self.streams.by_key, self._awaited(), now)
+            self._sweep_at = inf if oldest is None else max(oldest, now + CACHE_SWEEP_INTERVAL_S)
+            self._lost.schedule(now)
+        if self._lost.check_at <= now:
+            missed = self._lost.check(self.streams.by_key, self._repair_predicate(), now)
             self.counters.tree_ids_missed += missed
         return effects
 
-    def _awaited(self) -> Callable[[StreamKey], bool]:
+    def _repair_predicate(self) -> Callable[[StreamKey], bool]:
         """Return a predicate for streams that may still be repaired; always true if unknown."""
-        pending = self.wants.streams()
+        pending = self.puller.pending_streams()
         if pending is None or not self.links.by_peer:
             return lambda _key: True
         return (pending | self._missing.by_stream.keys()).__contains__
@@ -645,9 +655,9 @@ class Plumtree:
 
     def missing_count(self) -> int:
         """Return the number of missing ranges that have been grafted."""
-        return self._missing.asked()
+        return self._missing.grafted_count()
 
-    def ranges_awaited(self) -> int:
+    def pending_range_count(self) -> int:
         """Return the number of missing ranges, grafted or not."""
         return len(self._missing)
 
@@ -655,7 +665,7 @@ class Plumtree:
         """Return the number of cached messages."""
         return self._cache.messages
 
-    def cache_bytes_share(self) -> float:
+    def cache_usage(self) -> float:
         """Return cache usage as a fraction of its byte limit."""
         return self._cache.bytes / CACHE_BYTES_MAX
 

@@ -18,83 +18,83 @@ from plumtree_quic.messages import (
     Graft,
     GraftEntry,
     GraftRefused,
+    GraftRefusedReason,
     Range,
-    RefusedReason,
     Repair,
 )
 from plumtree_quic.proto.broadcast.cache import Cache
 from plumtree_quic.proto.broadcast.counters import Counters
 from plumtree_quic.proto.broadcast.graft_batch import GRAFT_RANGES_MAX
-from plumtree_quic.proto.broadcast.ihave_queue import Frames
+from plumtree_quic.proto.broadcast.ihave_queue import IHavesByLink
 from plumtree_quic.proto.broadcast.lazy_push import Announcer
-from plumtree_quic.proto.broadcast.links import Link, Links
+from plumtree_quic.proto.broadcast.links import TreeLink, TreeLinks
 from plumtree_quic.proto.broadcast.streams import Origin, Stream, Streams
 from plumtree_quic.proto.broadcast.trees import Trees
-from plumtree_quic.proto.effects import Effect, Push, Send, Serve
+from plumtree_quic.proto.effects import Effect, Push, RepairFromStore, Send
 
 HOP_MAX = 255
 # Byte budget for the repairs sent in response to one Graft frame.
-GRAFT_ANSWER_BYTES_MAX = 1 << 20
+GRAFT_REPLY_BYTES_MAX = 1 << 20
 # A graft that yields at least this many bytes is charged only its fraction of the byte budget, so a
 # peer that pulls small pages gets the same throughput as one that requests everything at once.
 GRAFT_PAGE_BYTES_MIN = 16_384
 
 
-def to_push(hop: int, bundle: Bundle) -> Gossip | Chunk:
+def make_push_frame(hop: int, bundle: Bundle) -> Gossip | Chunk:
     """Build the frame that forwards a bundle received after `hop` hops."""
     kind = Chunk if bundle.chunk_count > 1 else Gossip
     return kind(hop + 1 if hop < HOP_MAX else HOP_MAX, bundle)
 
 
 @attrs.define(eq=False)
-class Serving:
+class RepairServer:
     """Serves grafts from the cache or the store."""
 
     _config: PlumtreeConfig
     _decode: Decode
-    _links: Links
+    _links: TreeLinks
     _streams: Streams
     _trees: Trees
     _cache: Cache
     _announcer: Announcer
-    _announce: Callable[[Frames, list[Effect]], None]
+    _send_ihaves: Callable[[IHavesByLink, list[Effect]], None]
     _counters: Counters
 
-    def on_graft(self, link: Link, frame: Graft, now: float, effects: list[Effect]) -> None:
+    def on_graft(self, link: TreeLink, frame: Graft, now: float, effects: list[Effect]) -> None:
         """Handle a graft, which requests repairs, eager push or both."""
         self._counters.grafts_received += 1
         if any(entry.ranges for entry in frame.entries):
-            self._cache.asked(now)
-        if link.bit & self._links.congested or not link.grafts.take(now):
+            self._cache.on_graft(now)
+        if link.bit & self._links.congested or not link.graft_bucket.take(now):
             self._counters.grafts_over_rate += 1
             for entry in frame.entries:
-                _refuse(link, entry, entry.ranges, RefusedReason.BUSY, effects)
+                _reject(link, entry, entry.ranges, GraftRefusedReason.BUSY, effects)
             return
-        budget = GRAFT_ANSWER_BYTES_MAX
+        budget = GRAFT_REPLY_BYTES_MAX
         for entry in frame.entries:
             if not self._trees.serves(entry.origin):
                 if entry.promote:
-                    _refuse(link, entry, (), RefusedReason.FULL, effects)
+                    _reject(link, entry, (), GraftRefusedReason.FULL, effects)
                 if entry.ranges:
-                    _refuse(link, entry, entry.ranges, RefusedReason.GONE, effects)
+                    _reject(link, entry, entry.ranges, GraftRefusedReason.GONE, effects)
                 continue
             origin = self._streams.origins.get(entry.origin)
             if entry.promote and origin is not None:
                 if self._trees.may_push(origin, link):
-                    self._begin_to_push(origin, link, now, effects)
+                    self._promote(origin, link, now, effects)
                 else:
-                    _refuse(link, entry, entry.ranges, RefusedReason.FULL, effects)
+                    _reject(link, entry, entry.ranges, GraftRefusedReason.FULL, effects)
             stream = self._streams.by_key.get((entry.origin, entry.epoch))
             if stream is None:
                 if entry.ranges:
-                    _refuse(link, entry, entry.ranges, RefusedReason.GONE, effects)
+                    _reject(link, entry, entry.ranges, GraftRefusedReason.GONE, effects)
                 continue
             budget = self._serve(link, entry, stream, budget, effects)
-        served = GRAFT_ANSWER_BYTES_MAX - budget
+        served = GRAFT_REPLY_BYTES_MAX - budget
         if served >= GRAFT_PAGE_BYTES_MIN:
-            link.grafts.level += max(0.0, 1.0 - served / GRAFT_ANSWER_BYTES_MAX)
+            link.graft_bucket.level += max(0.0, 1.0 - served / GRAFT_REPLY_BYTES_MAX)
 
-    def _begin_to_push(self, origin: Origin, link: Link, now: float, effects: list[Effect]) -> None:
+    def _promote(self, origin: Origin, link: TreeLink, now: float, effects: list[Effect]) -> None:
         """Make `link` eager for `origin`, and flush the IHAVEs queued for it.
 
         Bundles from the last `ihave_interval` are pushed instead. Older ones are only announced,
@@ -103,35 +103,39 @@ class Serving:
         if origin.parent is link:
             # Our parent is looking for a source itself, so it cannot remain the parent.
             origin.parent = None
-        self._trees.set_push(origin, link, True, effects)
+        self._trees.set_eager(origin, link, True, effects)
         since = now - self._config.ihave_interval
         has_older = False
         for stream in origin.epochs.values():
             ranges = [
-                (pending.first, pending.last) for pending in stream.owed if pending.mask & link.bit
+                (pending.first, pending.last)
+                for pending in stream.pending_ihaves
+                if pending.mask & link.bit
             ]
-            unannounced = [cached for span in ranges for cached in stream.shelf.between(*span)]
-            recent = [cached for cached in unannounced if cached.at >= since]
+            unannounced = [cached for span in ranges for cached in stream.cached.between(*span)]
+            recent = [cached for cached in unannounced if cached.received_at >= since]
             has_older = has_older or len(recent) < len(unannounced)
             for span in Intervals.of((cached.first, cached.last) for cached in recent).ranges():
-                self._announcer.settle(stream.owed, link.bit, *span)
+                self._announcer.cancel(stream.pending_ihaves, link.bit, *span)
             for cached in recent:
                 self._counters.tree_pushed += 1
-                effects.append(Push((link.peer,), to_push(cached.hop, self._decode(cached.raw))))
+                effects.append(
+                    Push((link.peer,), make_push_frame(cached.hop, self._decode(cached.raw)))
+                )
         if has_older:
-            self._announce(self._announcer.take(link.bit), effects)
+            self._send_ihaves(self._announcer.pop_link(link.bit), effects)
 
     def _serve(
-        self, link: Link, entry: GraftEntry, stream: Stream, budget: int, effects: list[Effect]
+        self, link: TreeLink, entry: GraftEntry, stream: Stream, budget: int, effects: list[Effect]
     ) -> int:
         """Serve one graft entry, and return the frame's remaining byte budget."""
         gone: list[Range] = []
         busy: list[Range] = []
         stored: list[Range] = []
-        index = stream.shelf
+        index = stream.cached
         for first, last in entry.ranges:
             end = last
-            is_continuation = link.served_to == (stream.key, first - 1)
+            is_continuation = link.repair_cursor == (stream.key, first - 1)
             for cached in index.between(first, last):
                 if is_continuation and cached.first < first:
                     # This bundle straddles two pages and was sent with the previous one.
@@ -144,27 +148,27 @@ class Serving:
                 self._counters.repairs_sent += 1
                 hop = min(cached.hop + 1, HOP_MAX)
                 effects.append(Send(link.peer, Repair(hop, self._decode(cached.raw))))
-            link.served_to = (stream.key, end)
+            link.repair_cursor = (stream.key, end)
             if end >= first and len(gone) + len(stored) < GRAFT_RANGES_MAX:
                 for span in index.held.missing(first, end):
-                    gone += stream.kept.missing(*span)
-                    stored += stream.kept.within(*span)
+                    gone += stream.stored.missing(*span)
+                    stored += stream.stored.within(*span)
         if stored:
             batch = tuple(stored[:GRAFT_RANGES_MAX])
             self._counters.ranges_from_store += len(batch)
-            effects.append(Serve(link.peer, *stream.key, batch))
+            effects.append(RepairFromStore(link.peer, *stream.key, batch))
         if gone:
-            _refuse(link, entry, tuple(gone[:GRAFT_RANGES_MAX]), RefusedReason.GONE, effects)
+            _reject(link, entry, tuple(gone[:GRAFT_RANGES_MAX]), GraftRefusedReason.GONE, effects)
         if busy:
-            _refuse(link, entry, tuple(busy), RefusedReason.BUSY, effects)
+            _reject(link, entry, tuple(busy), GraftRefusedReason.BUSY, effects)
         return budget
 
 
-def _refuse(
-    link: Link,
+def _reject(
+    link: TreeLink,
     entry: GraftEntry,
     ranges: tuple[Range, ...],
-    reason: RefusedReason,
+    reason: GraftRefusedReason,
     effects: list[Effect],
 ) -> None:
     effects.append(Send(link.peer, GraftRefused(entry.origin, entry.epoch, ranges, reason)))

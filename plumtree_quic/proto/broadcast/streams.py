@@ -10,15 +10,15 @@ from math import inf
 import attrs
 
 from plumtree_quic.ids import MemberKey, NodeId
-from plumtree_quic.intervals import Intervals, Shelf
+from plumtree_quic.intervals import BundleIndex, Intervals
 from plumtree_quic.messages import Bundle, Decode, Range
-from plumtree_quic.proto.broadcast.cache import Held
-from plumtree_quic.proto.broadcast.ihave_queue import Owed
+from plumtree_quic.proto.broadcast.cache import CachedBundle
+from plumtree_quic.proto.broadcast.ihave_queue import PendingIHave
 from plumtree_quic.proto.broadcast.lazy_push import Announcer
-from plumtree_quic.proto.broadcast.links import Link, Links
-from plumtree_quic.proto.broadcast.missing import Missing, StreamKey
+from plumtree_quic.proto.broadcast.links import TreeLink, TreeLinks
+from plumtree_quic.proto.broadcast.missing import MissingRanges, StreamKey
 from plumtree_quic.proto.broadcast.sync.hashes import SeenHashes
-from plumtree_quic.proto.effects import Effect, FloorMoved, Forgotten, OriginForgotten
+from plumtree_quic.proto.effects import Effect, EpochExpired, FloorMoved, OriginExpired
 
 EPOCHS_MAX = 8
 # Higher limit for an origin whose older epochs are still in the store, so that frequent restarts do
@@ -28,14 +28,14 @@ EPOCHS_STORED_MAX = 1_024
 GAPS_MAX = 1_024
 # A new tree announces this many bundles immediately (at most one per ihave_interval), so that each
 # node can find its fastest link. Measured: a 1,000-node tree converges after 6 to 10.
-SETTLING_BUNDLES = 16
+CONVERGENCE_BUNDLES = 16
 # Timestamps are persisted as the floors of reserved stream keys. `Streams.floor_ms` and
 # `Streams.newest_ms` use an origin that no member can have. A per-identity floor uses the
 # identity's key with an impossible epoch (epochs are start times, and this one is in 1970).
-NOBODY = MemberKey(bytes(16))
+RESERVED_ORIGIN = MemberKey(bytes(16))
 IDENTITY_EPOCH = 100
-FLOOR_KEY: StreamKey = (NOBODY, 1)
-NEWEST_KEY: StreamKey = (NOBODY, 2)
+FLOOR_KEY: StreamKey = (RESERVED_ORIGIN, 1)
+NEWEST_KEY: StreamKey = (RESERVED_ORIGIN, 2)
 # `newest_ms` is written this far ahead, because each write costs a commit.
 NEWEST_AHEAD_MS = 60_000
 
@@ -64,27 +64,27 @@ class Origin:
 
     key: MemberKey
     identity: MemberKey | None = None
-    pushes: int = 0
-    full: int = 0
+    eager_links: int = 0
+    full_links: int = 0
     full_at: float = -inf
     started: bool = False
-    parent: Link | None = None
-    challenger: Link | None = None
+    parent: TreeLink | None = None
+    challenger: TreeLink | None = None
     streak: int = 0
-    heard_at: float = inf
+    active_at: float = inf
     pushed_at: float = -inf
     promoted_at: float = -inf
-    settling: int = SETTLING_BUNDLES
-    settled_at: float = -inf
+    fast_ihaves_left: int = CONVERGENCE_BUNDLES
+    fast_ihave_at: float = -inf
     hops: int = 0
-    came_at: float = -inf
+    received_at: float = -inf
     pruned_at: dict[NodeId, float] = attrs.field(factory=dict)
     epochs: dict[int, "Stream"] = attrs.field(factory=dict)
     targets_mask: int = 0
     targets: tuple[NodeId, ...] = ()
     signed_ms: int = 0
     floor_ms: int = 0
-    told_at: float = -inf
+    baseline_at: float = -inf
 
 
 @attrs.define(eq=False)
@@ -101,44 +101,46 @@ class Stream:
     key: StreamKey
     origin: Origin
     seen: Intervals = attrs.field(factory=Intervals)
-    shelf: Shelf[Held] = attrs.field(factory=Shelf)
-    kept: Intervals = attrs.field(factory=Intervals)
-    owed: list[Owed] = attrs.field(factory=list)
-    claimed: Intervals = attrs.field(factory=Intervals)
-    past: Intervals = attrs.field(factory=Intervals)
+    cached: BundleIndex[CachedBundle] = attrs.field(factory=BundleIndex)
+    stored: Intervals = attrs.field(factory=Intervals)
+    pending_ihaves: list[PendingIHave] = attrs.field(factory=list)
+    baseline: Intervals = attrs.field(factory=Intervals)
+    history: Intervals = attrs.field(factory=Intervals)
 
-    def is_only_claimed(self, first: int, last: int) -> bool:
+    def overlaps_only_baseline(self, first: int, last: int) -> bool:
         """Return whether the range overlaps the baseline but no other seen message."""
-        others = self.claimed.missing(first, last)
+        others = self.baseline.missing(first, last)
         return others != [(first, last)] and not any(self.seen.overlaps(*span) for span in others)
 
-    def take_past(self, bundle: Bundle) -> bool:
+    def consume_history(self, bundle: Bundle) -> bool:
         """Return whether a new bundle is history, and remove it from `history`.
 
         A chunked message is history only if all of its chunks are. Live subscriptions never receive
         history, so they could not reassemble a mixed message.
         """
         if not bundle.is_chunk:
-            is_history = self.past.overlaps(bundle.first, bundle.last)
-            self.past.remove(bundle.first, bundle.last)
+            is_history = self.history.overlaps(bundle.first, bundle.last)
+            self.history.remove(bundle.first, bundle.last)
             return is_history
-        is_history = self.past.covers(*bundle.run)
-        if not is_history or self.seen.missing(*bundle.run) == [(bundle.first, bundle.last)]:
-            self.past.remove(*bundle.run)
+        is_history = self.history.covers(*bundle.chunk_range)
+        if not is_history or self.seen.missing(*bundle.chunk_range) == [
+            (bundle.first, bundle.last)
+        ]:
+            self.history.remove(*bundle.chunk_range)
         return is_history
 
-    def held_runs(self) -> list[Range]:
+    def available_ranges(self) -> list[Range]:
         """Return the ranges available from the cache or the store, in ascending order."""
-        ranges = self.shelf.held.ranges()
-        return Intervals.of(ranges + self.kept.ranges()).ranges() if self.kept else ranges
+        ranges = self.cached.held.ranges()
+        return Intervals.of(ranges + self.stored.ranges()).ranges() if self.stored else ranges
 
-    def held_since(self, since: float) -> list[Range]:
+    def cached_since(self, since: float) -> list[Range]:
         """Return the cached ranges received at or after `since`, in ascending order."""
-        if not self.shelf.held:
+        if not self.cached.held:
             return []
-        entries = self.shelf.between(1, self.shelf.held.highest)
+        entries = self.cached.between(1, self.cached.held.highest)
         return Intervals.of(
-            (entry.first, entry.last) for entry in entries if entry.at >= since
+            (entry.first, entry.last) for entry in entries if entry.received_at >= since
         ).ranges()
 
 
@@ -155,22 +157,24 @@ class Streams:
         newest_ms: upper bound on the signing times of all delivered messages.
     """
 
-    _own_key: StreamKey
+    _local_key: StreamKey
     by_key: dict[StreamKey, Stream]
-    _links: Links
+    _links: TreeLinks
     _decode: Decode
     _hashes: SeenHashes
-    _missing: Missing
+    _missing: MissingRanges
     _announcer: Announcer
     origins: dict[MemberKey, Origin] = attrs.field(factory=dict, init=False)
-    hoped: dict[MemberKey, tuple[float, NodeId]] = attrs.field(factory=dict, init=False)
-    own: Stream = attrs.field(init=False)
+    pending_parents: dict[MemberKey, tuple[float, NodeId]] = attrs.field(factory=dict, init=False)
+    local: Stream = attrs.field(init=False)
     floor_ms: int = attrs.field(default=0, init=False)
-    floors_ms: dict[MemberKey, int] = attrs.field(factory=dict, init=False)
+    identity_floors_ms: dict[MemberKey, int] = attrs.field(factory=dict, init=False)
     newest_ms: int = attrs.field(default=0, init=False)
 
     def __attrs_post_init__(self) -> None:
-        self.own = self._make(self._origin(self._own_key[0]), self._own_key[1])
+        self.local = self._create_stream(
+            self._ensure_origin(self._local_key[0]), self._local_key[1]
+        )
 
     # --- opening and closing --------------------------------------------------------------------
 
@@ -179,63 +183,63 @@ class Streams:
         stream = self.by_key.get((key, epoch))
         if stream is not None:
             return stream
-        if key == NOBODY or epoch == IDENTITY_EPOCH:
+        if key == RESERVED_ORIGIN or epoch == IDENTITY_EPOCH:
             return None
-        origin = self._origin(key)
+        origin = self._ensure_origin(key)
         while len(origin.epochs) >= EPOCHS_MAX:
-            oldest = min(old for old in origin.epochs if origin.epochs[old] is not self.own)
+            oldest = min(old for old in origin.epochs if origin.epochs[old] is not self.local)
             if epoch < oldest:
                 return None
-            if origin.epochs[oldest].kept and len(origin.epochs) < EPOCHS_STORED_MAX:
+            if origin.epochs[oldest].stored and len(origin.epochs) < EPOCHS_STORED_MAX:
                 break
             self._close(origin.epochs.pop(oldest), effects)
-        return self._make(origin, epoch)
+        return self._create_stream(origin, epoch)
 
     def set_identity(self, key: MemberKey, identity: MemberKey) -> None:
         """Associate an origin with its identity, and apply that identity's floor."""
-        origin = self._origin(key)
+        origin = self._ensure_origin(key)
         origin.identity = identity
-        origin.floor_ms = max(origin.floor_ms, self.floors_ms.get(identity, 0))
+        origin.floor_ms = max(origin.floor_ms, self.identity_floors_ms.get(identity, 0))
 
-    def _origin(self, key: MemberKey) -> Origin:
+    def _ensure_origin(self, key: MemberKey) -> Origin:
         origin = self.origins.get(key)
         if origin is None:
             origin = self.origins[key] = Origin(key, floor_ms=self.floor_ms)
-            pending = self.hoped.pop(key, None)
+            pending = self.pending_parents.pop(key, None)
             if pending is not None:
                 origin.promoted_at = pending[0]
                 origin.parent = self._links.by_peer.get(pending[1])
         return origin
 
-    def _make(self, origin: Origin, epoch: int) -> Stream:
+    def _create_stream(self, origin: Origin, epoch: int) -> Stream:
         stream = Stream((origin.key, epoch), origin)
         self.by_key[stream.key] = origin.epochs[epoch] = stream
         self._hashes.open(stream.key)
         return stream
 
     def _close(self, stream: Stream, effects: list[Effect]) -> None:
-        effects.append(Forgotten(*stream.key))
+        effects.append(EpochExpired(*stream.key))
         del self.by_key[stream.key]
         self._hashes.close(stream.key)
-        self._missing.forget(stream.key)
-        self._announcer.forget(stream.owed)
+        self._missing.remove_stream(stream.key)
+        self._announcer.remove_stream(stream.pending_ihaves)
 
-    def forget(self, origin: Origin, effects: list[Effect]) -> None:
+    def remove_origin(self, origin: Origin, effects: list[Effect]) -> None:
         """Close all streams of an origin and discard its state."""
         for stream in origin.epochs.values():
             self._close(stream, effects)
         del self.origins[origin.key]
 
-    def forget_after(self, latest: int, *, own_only: bool) -> list[Effect]:
+    def drop_future_epochs(self, latest: int, *, local_only: bool) -> list[Effect]:
         """Close streams with an epoch above `latest`, which indicates a wrong clock.
 
         Call before the first link is up, or peers will repeatedly reject their messages.
         """
         effects: list[Effect] = []
-        for origin in [self.own.origin] if own_only else self.origins.values():
+        for origin in [self.local.origin] if local_only else self.origins.values():
             for epoch in [candidate for candidate in origin.epochs if candidate > latest]:
                 self._close(origin.epochs.pop(epoch), effects)
-                effects.append(OriginForgotten(origin.key))
+                effects.append(OriginExpired(origin.key))
         return effects
 
     def is_below_floor(self, bundle: Bundle) -> bool:
@@ -244,7 +248,7 @@ class Streams:
         floor_ms = self.floor_ms if origin is None else origin.floor_ms
         return floor_ms > 0 and bundle.signed_at <= floor_ms
 
-    def note_signed(self, signed_ms: int) -> FloorMoved:
+    def raise_newest(self, signed_ms: int) -> FloorMoved:
         """Raise `newest_ms` past `signed_ms`. Persist the returned effect before the bundle.
 
         The clock may be set back across a restart, so this is the only reliable bound on the
@@ -276,37 +280,37 @@ class Streams:
 
         `floor` lists the messages that predate the join, and `held` those still in the store.
         """
-        if key[0] == NOBODY:
+        if key[0] == RESERVED_ORIGIN:
             self._recover_times(key, floor[-1][1])
             return []
         if key[1] == IDENTITY_EPOCH:
-            self.floors_ms[key[0]] = floor[-1][1]
+            self.identity_floors_ms[key[0]] = floor[-1][1]
             return []
         effects: list[Effect] = []
         stream = self.open(*key, effects)
         if stream is None:
-            return [*effects, Forgotten(*key)]
+            return [*effects, EpochExpired(*key)]
         stream.origin.signed_ms = self.newest_ms
         for span in seen:
             stream.seen.add(*span)
         for span in floor:
             stream.seen.add(*span)
-            stream.claimed.add(*span)
+            stream.baseline.add(*span)
         for span in held:
-            stream.kept.add(*span)
+            stream.stored.add(*span)
         self._hashes.touch(key)
         return effects
 
-    def take_over(self, previous: "Streams") -> list[Effect]:
+    def inherit(self, previous: "Streams") -> list[Effect]:
         """Like `recover`, but from the previous epoch's in-memory state."""
-        self.floor_ms, self.floors_ms = previous.floor_ms, previous.floors_ms
+        self.floor_ms, self.identity_floors_ms = previous.floor_ms, previous.identity_floors_ms
         self.newest_ms = previous.newest_ms
         effects: list[Effect] = []
         for key in sorted(previous.by_key, key=lambda stream_key: stream_key[1]):
             old = previous.by_key[key]
             if old.seen:
                 effects += self.recover(
-                    key, old.seen.ranges(), old.claimed.ranges(), old.kept.ranges()
+                    key, old.seen.ranges(), old.baseline.ranges(), old.stored.ranges()
                 )
         return effects
 
@@ -318,27 +322,27 @@ class Streams:
         for origin in self.origins.values():
             origin.floor_ms, origin.signed_ms = self.floor_ms, self.newest_ms
 
-    def stored(self, key: StreamKey, first: int, last: int) -> None:
+    def on_stored(self, key: StreamKey, first: int, last: int) -> None:
         """Record that the store now holds this range."""
         stream = self.by_key.get(key)
         if stream is not None:
-            stream.kept.add(first, last)
+            stream.stored.add(first, last)
 
-    def evicted(self, key: StreamKey, first: int, last: int) -> None:
+    def on_evicted(self, key: StreamKey, first: int, last: int) -> None:
         """Record that the store has evicted this range."""
         stream = self.by_key.get(key)
         if stream is not None:
-            stream.kept.remove(first, last)
+            stream.stored.remove(first, last)
 
     # --- queries --------------------------------------------------------------------------------
 
-    def is_settled(self, bundle: Bundle) -> bool:
+    def is_duplicate(self, bundle: Bundle) -> bool:
         """Return whether any further copy of `bundle`, from any link, would be a duplicate."""
         stream = self.by_key.get((bundle.origin, bundle.epoch))
         return (
             stream is not None
             and stream.seen.covers(bundle.first, bundle.last)
-            and not (stream.claimed and stream.claimed.overlaps(bundle.first, bundle.last))
+            and not (stream.baseline and stream.baseline.overlaps(bundle.first, bundle.last))
         )
 
     def has(self, origin: MemberKey, epoch: int, first: int, last: int) -> bool:
@@ -347,22 +351,22 @@ class Streams:
         return (
             stream is not None
             and stream.seen.covers(first, last)
-            and not stream.claimed.overlaps(first, last)
+            and not stream.baseline.overlaps(first, last)
         )
 
-    def differs(self, bundle: Bundle) -> bool:
+    def conflicts_with_cache(self, bundle: Bundle) -> bool:
         """Return whether a different bundle is cached under the same first sequence number."""
         stream = self.by_key.get((bundle.origin, bundle.epoch))
-        cached = stream.shelf.find(bundle.first) if stream is not None else None
+        cached = stream.cached.find(bundle.first) if stream is not None else None
         return cached is not None and self.contradicts(cached, bundle)
 
-    def contradicts(self, cached: Held, bundle: Bundle) -> bool:
+    def contradicts(self, cached: CachedBundle, bundle: Bundle) -> bool:
         """Return whether two bundles with the same sequence numbers differ in content."""
-        return cached.raw != bundle.raw and not self._decode(cached.raw).says_the_same(bundle)
+        return cached.raw != bundle.raw and not self._decode(cached.raw).has_same_content(bundle)
 
-    def own_cached(self, first: int) -> Range | None:
+    def local_cached_range(self, first: int) -> Range | None:
         """Return the first cached range of local messages at or above `first`."""
-        held = self.own.shelf.held
+        held = self.local.cached.held
         return next(iter(held.within(first, held.highest)), None)
 
     def seen_through(self, origin: MemberKey, epoch: int, seq: int) -> int:

@@ -16,19 +16,19 @@ from plumtree_quic.config import PlumtreeConfig
 from plumtree_quic.ids import MemberKey, NodeId, member_key
 from plumtree_quic.messages import Announcement, Prune
 from plumtree_quic.proto.broadcast.counters import Counters
-from plumtree_quic.proto.broadcast.graft_batch import Asks
-from plumtree_quic.proto.broadcast.links import Link, Links
-from plumtree_quic.proto.broadcast.streams import SETTLING_BUNDLES, Origin, Stream
+from plumtree_quic.proto.broadcast.graft_batch import GraftBatch
+from plumtree_quic.proto.broadcast.links import TreeLink, TreeLinks
+from plumtree_quic.proto.broadcast.streams import CONVERGENCE_BUNDLES, Origin, Stream
 from plumtree_quic.proto.effects import Effect, PeerDemoted, PeerPromoted, PruneSent, Send
 
 # After this much silence a tree is rebuilt, because the origin's links may have changed.
 ORIGIN_IDLE_S = 600.0
 # How long an origin counts as publishing, and a lag sample stays valid. Not tuned.
-FRESH_S = 10.0
+RECENT_S = 10.0
 # Consecutive bundles that a link must deliver first to become the parent.
 PARENT_STREAK = 3
 # Minimum lead of an IHAVE over the parent's push to trigger a swap, as a fraction of the RTT.
-LEAD_ROUND_TRIPS = 1 / 8
+LEAD_RTT_FRACTION = 1 / 8
 
 
 @attrs.frozen
@@ -42,7 +42,7 @@ class Tree:
     parent: NodeId | None
     children: tuple[NodeId, ...]
     hops: int
-    came_at: float
+    received_at: float
 
 
 @attrs.define(eq=False)
@@ -56,7 +56,7 @@ class Trees:
     _me: MemberKey
     _config: PlumtreeConfig
     _rng: Random
-    _links: Links
+    _links: TreeLinks
     _origins: dict[MemberKey, Origin]
     _counters: Counters
     relays: bool = True
@@ -68,18 +68,18 @@ class Trees:
         self.relays = relays
         for origin in self._origins.values():
             if not relays and origin.key != self._me:
-                self.forget(origin, effects)
+                self.clear_eager(origin, effects)
                 origin.started = False
 
     def serves(self, origin: MemberKey) -> bool:
         """Return whether this node pushes and repairs the bundles of `origin`."""
         return self.relays or origin == self._me
 
-    def set_push(self, origin: Origin, link: Link, eager: bool, effects: list[Effect]) -> None:
+    def set_eager(self, origin: Origin, link: TreeLink, eager: bool, effects: list[Effect]) -> None:
         """Make `link` eager or lazy for `origin`, and report promotions and demotions."""
-        if bool(origin.pushes & link.bit) is eager:
+        if bool(origin.eager_links & link.bit) is eager:
             return
-        origin.pushes ^= link.bit
+        origin.eager_links ^= link.bit
         if eager:
             link.origins_pushed += 1
             if link.origins_pushed == 1:
@@ -89,7 +89,7 @@ class Trees:
             if link.origins_pushed == 0:
                 effects.append(PeerDemoted(link.peer))
 
-    def may_push(self, origin: Origin, link: Link) -> bool:
+    def may_push(self, origin: Origin, link: TreeLink) -> bool:
         """Return whether `max_eager_peers` allows `link` as a child.
 
         Ring neighbors and the only bridge to a zone are exempt from the limit.
@@ -97,16 +97,16 @@ class Trees:
         limit = self._config.max_eager_peers
         return (
             limit is None
-            or bool(origin.pushes & link.bit)
+            or bool(origin.eager_links & link.bit)
             or link.peer in self._links.protected
-            or origin.pushes.bit_count() < limit
-            or (link.far and not self._has_bridge(origin, link.zone))
+            or origin.eager_links.bit_count() < limit
+            or (link.cross_zone and not self._has_bridge(origin, link.zone))
         )
 
     def start(
         self,
         origin: Origin,
-        source: Link | None,
+        source: TreeLink | None,
         known: int,
         effects: list[Effect],
         *,
@@ -119,7 +119,7 @@ class Trees:
             known: bitmask of links that announced that bundle, and would only prune us.
             repair: whether the bundle arrived as a repair.
         """
-        if repair and source is not None and not source.far:
+        if repair and source is not None and not source.cross_zone:
             # A peer in this zone announced it, so the tree already exists here and peers will graft
             # us if needed. After a cross-zone repair, it still has to be built.
             origin.started = True
@@ -135,47 +135,51 @@ class Trees:
         candidates = [link for link in candidates if not link.bit & known]
         if source is None:
             self.build_bridges(origin, candidates, effects)
-        candidates = [link for link in candidates if not link.far]
+        candidates = [link for link in candidates if not link.cross_zone]
         if not self._links.is_mesh:
             count = min(self._config.eager_fanout, len(candidates))
             candidates = self._rng.sample(candidates, count)
         for link in candidates:
             if self.may_push(origin, link):
-                self.set_push(origin, link, True, effects)
+                self.set_eager(origin, link, True, effects)
 
-    def build_bridges(self, origin: Origin, candidates: list[Link], effects: list[Effect]) -> None:
+    def build_bridges(
+        self, origin: Origin, candidates: list[TreeLink], effects: list[Effect]
+    ) -> None:
         """Pick a bridge for the local origin in each other zone that lacks one."""
-        zones: dict[str, list[Link]] = {}
+        zones: dict[str, list[TreeLink]] = {}
         for link in candidates:
-            if link.far and not link.demoted and not self._has_bridge(origin, link.zone):
+            if link.cross_zone and not link.demoted and not self._has_bridge(origin, link.zone):
                 zones.setdefault(link.zone, []).append(link)
         for links in zones.values():
-            self.set_push(origin, self._rng.choice(links), True, effects)
+            self.set_eager(origin, self._rng.choice(links), True, effects)
 
     def _has_bridge(self, origin: Origin, zone: str) -> bool:
-        bridges = self._links.in_set(origin.pushes & self._links.far)
+        bridges = self._links.select(origin.eager_links & self._links.cross_zone)
         return any(link.zone == zone for link in bridges)
 
     def restart_if_idle(self, origin: Origin, now: float, effects: list[Effect]) -> None:
         """Reset the tree of an origin that has been idle for ORIGIN_IDLE_S."""
-        if now - origin.heard_at <= ORIGIN_IDLE_S:
+        if now - origin.active_at <= ORIGIN_IDLE_S:
             return
         for link in self._links.by_peer.values():
-            self.set_push(origin, link, False, effects)
+            self.set_eager(origin, link, False, effects)
         origin.started = False
         origin.parent = origin.challenger = None
-        origin.full = 0
-        origin.settling = SETTLING_BUNDLES
+        origin.full_links = 0
+        origin.fast_ihaves_left = CONVERGENCE_BUNDLES
         origin.pruned_at.clear()
 
     def rebalance(self) -> None:
         """Rebuild every tree on its origin's next bundle."""
         for origin in self._origins.values():
-            origin.heard_at = -inf
+            origin.active_at = -inf
 
     # --- parent selection -----------------------------------------------------------------------
 
-    def note_first(self, origin: Origin, link: Link, now: float, effects: list[Effect]) -> None:
+    def on_new_push(
+        self, origin: Origin, link: TreeLink, now: float, effects: list[Effect]
+    ) -> None:
         """Update the parent or the challenger after `link` pushed a new bundle."""
         if origin.parent is link:
             origin.pushed_at = link.pushed_at = now
@@ -195,18 +199,18 @@ class Trees:
                 origin.streak = 0
             origin.streak += 1
             # A same-zone link replaces a cross-zone parent immediately.
-            is_closer = origin.parent.far and not link.far
+            is_closer = origin.parent.cross_zone and not link.cross_zone
             if origin.streak < PARENT_STREAK and (
-                not is_closer or self._was_pruned(origin, link, now)
+                not is_closer or self._was_recently_pruned(origin, link, now)
             ):
                 return
-        self.become_child(origin, link, effects)
+        self.set_parent(origin, link, effects)
         origin.pushed_at = now
 
-    def note_second(
+    def on_duplicate_push(
         self,
         stream: Stream,
-        link: Link,
+        link: TreeLink,
         hop: int,
         last: int,
         now: float,
@@ -217,14 +221,14 @@ class Trees:
         `last` is the bundle's last sequence number, and `hop` is its hop count at the peer.
         """
         origin = stream.origin
-        if origin.parent is link or self._was_pruned(origin, link, now):
+        if origin.parent is link or self._was_recently_pruned(origin, link, now):
             return
-        if self._is_nearer(stream, link, hop, last):
-            self._move_inside(origin, link, now, effects)
+        if self._is_better_local_parent(stream, link, hop, last):
+            self._switch_to_local_parent(origin, link, now, effects)
         else:
             self.prune(origin, link, now, effects)
 
-    def note_earlier(
+    def on_early_ihave(
         self, stream: Stream, peer: NodeId, lead_s: float, now: float, effects: list[Effect]
     ) -> None:
         """Make `peer` the parent if its IHAVE beat the parent's push by a sufficient `lead_s`.
@@ -238,17 +242,17 @@ class Trees:
         if parent is None or link is None or link is parent:
             return
         if (
-            lead_s > LEAD_ROUND_TRIPS * link.rtt_s
+            lead_s > LEAD_RTT_FRACTION * link.rtt_s
             and not link.demoted
             and not link.failures
-            and not origin.full & link.bit
+            and not origin.full_links & link.bit
             # Never add a cross-zone copy, however fast that path is.
-            and (parent.far or not link.far)
+            and (parent.cross_zone or not link.cross_zone)
         ):
             self._swap_parent(stream, parent, link, now, effects)
 
-    def shorten(
-        self, stream: Stream, link: Link, entry: Announcement, now: float, effects: list[Effect]
+    def optimize_path(
+        self, stream: Stream, link: TreeLink, entry: Announcement, now: float, effects: list[Effect]
     ) -> None:
         """Make `link` the parent if its path has fewer hops (section 3.8 of the Plumtree paper).
 
@@ -257,30 +261,30 @@ class Trees:
         """
         origin = stream.origin
         parent = origin.parent
-        if parent is None or parent is link or link.demoted or origin.pushes & link.bit:
+        if parent is None or parent is link or link.demoted or origin.eager_links & link.bit:
             return
-        if link.far and not parent.far:
+        if link.cross_zone and not parent.cross_zone:
             return
-        if parent.far and self._is_nearer(stream, link, entry.hop, entry.last):
+        if parent.cross_zone and self._is_better_local_parent(stream, link, entry.hop, entry.last):
             ready = now - origin.promoted_at >= self._config.graft_timeout
-            if ready and not origin.full & link.bit:
+            if ready and not origin.full_links & link.bit:
                 origin.promoted_at = now
-                self._ask_to_push(stream, link, effects)
-                self._move_inside(origin, link, now, effects)
+                self._send_graft(stream, link, effects)
+                self._switch_to_local_parent(origin, link, now, effects)
             return
-        cached = stream.shelf.find(entry.last)
+        cached = stream.cached.find(entry.last)
         if cached is None or cached.peer != parent.peer:
             return
         gain = cached.hop - (entry.hop + 1)
         if (
             gain > self._config.optimization_threshold
-            and now - cached.at <= link.rtt_s
+            and now - cached.received_at <= link.rtt_s
             and now - origin.promoted_at >= self._config.graft_timeout
-            and not origin.full & link.bit
+            and not origin.full_links & link.bit
         ):
             self._swap_parent(stream, parent, link, now, effects)
 
-    def _is_nearer(self, stream: Stream, link: Link, hop: int, seq: int) -> bool:
+    def _is_better_local_parent(self, stream: Stream, link: TreeLink, hop: int, seq: int) -> bool:
         """Return whether same-zone `link` can replace a cross-zone parent.
 
         The peer received `seq` after `hop` hops. If that is no more than our own count, its copy
@@ -288,37 +292,39 @@ class Trees:
         other.
         """
         parent = stream.origin.parent
-        if parent is None or not parent.far or link.far or link.demoted:
+        if parent is None or not parent.cross_zone or link.cross_zone or link.demoted:
             return False
-        cached = stream.shelf.find(seq)
+        cached = stream.cached.find(seq)
         return (
             cached is not None
             and cached.peer == parent.peer
             and (hop, member_key(link.peer)) < (cached.hop, self._me)
         )
 
-    def _move_inside(self, origin: Origin, link: Link, now: float, effects: list[Effect]) -> None:
+    def _switch_to_local_parent(
+        self, origin: Origin, link: TreeLink, now: float, effects: list[Effect]
+    ) -> None:
         parent = origin.parent
-        self.become_child(origin, link, effects)
+        self.set_parent(origin, link, effects)
         if parent is not None:
             self.prune(origin, parent, now, effects)
 
     def _swap_parent(
-        self, stream: Stream, parent: Link, link: Link, now: float, effects: list[Effect]
+        self, stream: Stream, parent: TreeLink, link: TreeLink, now: float, effects: list[Effect]
     ) -> None:
         origin = stream.origin
         self._counters.paths_shortened += 1
         origin.promoted_at = now
-        self.become_child(origin, link, effects)
-        self._ask_to_push(stream, link, effects)
+        self.set_parent(origin, link, effects)
+        self._send_graft(stream, link, effects)
         self.prune(origin, parent, now, effects)
 
-    def _ask_to_push(self, stream: Stream, link: Link, effects: list[Effect]) -> None:
-        batch = Asks(self._counters)
+    def _send_graft(self, stream: Stream, link: TreeLink, effects: list[Effect]) -> None:
+        batch = GraftBatch(self._counters)
         batch.add(link.peer, stream.key, None, push=True)
         batch.send(effects)
 
-    def become_child(self, origin: Origin, link: Link, effects: list[Effect]) -> None:
+    def set_parent(self, origin: Origin, link: TreeLink, effects: list[Effect]) -> None:
         """Make `link` the parent, and stop pushing to it."""
         if origin.key == self._me:
             return
@@ -328,14 +334,14 @@ class Trees:
         origin.challenger = None
         origin.streak = 0
         origin.pruned_at.pop(link.peer, None)
-        self.set_push(origin, link, False, effects)
+        self.set_eager(origin, link, False, effects)
 
-    def forget(self, origin: Origin, effects: list[Effect]) -> None:
+    def clear_eager(self, origin: Origin, effects: list[Effect]) -> None:
         """Stop pushing `origin` on all links."""
-        for link in self._links.in_set(origin.pushes):
-            self.set_push(origin, link, False, effects)
+        for link in self._links.select(origin.eager_links):
+            self.set_eager(origin, link, False, effects)
 
-    def drop_parent(self, link: Link) -> list[Origin]:
+    def drop_parent(self, link: TreeLink) -> list[Origin]:
         """Remove `link` as a parent from all trees, and return the orphaned origins."""
         orphans: list[Origin] = []
         for origin in self._origins.values():
@@ -346,15 +352,15 @@ class Trees:
                 orphans.append(origin)
         return orphans
 
-    def forget_link(self, link: Link) -> list[Origin]:
+    def remove_link(self, link: TreeLink) -> list[Origin]:
         """Remove a closed link from all trees, and return the orphaned origins.
 
         No PeerDemoted is emitted, because that event applies only to live links.
         """
         keep = ~link.bit
         for origin in self._origins.values():
-            origin.pushes &= keep
-            origin.full &= keep
+            origin.eager_links &= keep
+            origin.full_links &= keep
             origin.targets_mask = 0
             origin.targets = ()
             origin.pruned_at.pop(link.peer, None)
@@ -362,34 +368,34 @@ class Trees:
 
     # --- pruning --------------------------------------------------------------------------------
 
-    def prune(self, origin: Origin, link: Link, now: float, effects: list[Effect]) -> None:
+    def prune(self, origin: Origin, link: TreeLink, now: float, effects: list[Effect]) -> None:
         """Send a Prune for `origin` on `link`."""
         origin.pruned_at[link.peer] = now
         self._counters.prunes_sent += 1
         effects.append(Send(link.peer, Prune((origin.key,))))
         effects.append(PruneSent(link.peer, origin.key))
 
-    def _was_pruned(self, origin: Origin, link: Link, now: float) -> bool:
+    def _was_recently_pruned(self, origin: Origin, link: TreeLink, now: float) -> bool:
         """Return whether pushes sent before our last Prune may still be in flight."""
         grace_s = max(self._config.graft_timeout, 4 * link.rtt_s)
         return now - origin.pruned_at.get(link.peer, -inf) < grace_s
 
-    def on_prune(self, link: Link, frame: Prune, effects: list[Effect]) -> None:
+    def on_prune(self, link: TreeLink, frame: Prune, effects: list[Effect]) -> None:
         """Handle a Prune by making `link` lazy for the listed origins."""
         self._counters.prunes_received += 1
         for key in frame.origins:
             origin = self._origins.get(key)
             if origin is not None:
-                self.set_push(origin, link, False, effects)
+                self.set_eager(origin, link, False, effects)
 
     # --- queries --------------------------------------------------------------------------------
 
-    def pushes(self, origin: MemberKey) -> tuple[NodeId, ...]:
+    def eager_peers(self, origin: MemberKey) -> tuple[NodeId, ...]:
         """Return this node's eager peers for `origin`."""
         tree = self._origins.get(origin)
         if tree is None:
             return ()
-        return tuple(link.peer for link in self._links.in_set(tree.pushes))
+        return tuple(link.peer for link in self._links.select(tree.eager_links))
 
     def parent(self, origin: MemberKey) -> NodeId | None:
         """Return this node's parent in the tree of `origin`."""
@@ -402,20 +408,20 @@ class Trees:
             Tree(
                 key,
                 origin.parent.peer if origin.parent is not None else None,
-                self.pushes(key),
+                self.eager_peers(key),
                 origin.hops,
-                origin.came_at,
+                origin.received_at,
             )
             for key, origin in self._origins.items()
-            if origin.came_at > -inf
+            if origin.received_at > -inf
         ]
-        trees.sort(key=lambda tree: tree.came_at, reverse=True)
+        trees.sort(key=lambda tree: tree.received_at, reverse=True)
         return trees
 
-    def publishers(self, now: float) -> int:
+    def count_publishers(self, now: float) -> int:
         """Count the origins, including this node, that published in the last RECENT_S seconds.
 
         This scans every origin, so call it about once a second rather than per message.
         """
-        since = now - FRESH_S
-        return sum(origin.came_at >= since for origin in self._origins.values())
+        since = now - RECENT_S
+        return sum(origin.received_at >= since for origin in self._origins.values())

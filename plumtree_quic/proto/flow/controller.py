@@ -16,26 +16,26 @@ import attrs
 
 from plumtree_quic.ids import MemberKey
 from plumtree_quic.messages import Lane
-from plumtree_quic.proto.effects import CaughtUp, Effect, LeftBehind
-from plumtree_quic.proto.flow.coverage import KEY_BYTES
-from plumtree_quic.proto.flow.receivers import LOOKS, Audience, Living
-from plumtree_quic.proto.flow.window import ASKED_IDS_MAX, Run, Window
+from plumtree_quic.proto.effects import CaughtUp, Effect, MemberLagging
+from plumtree_quic.proto.flow.coverage import KEY_PREFIX_BYTES
+from plumtree_quic.proto.flow.receivers import PROBES_MIN, LiveMember, Receivers
+from plumtree_quic.proto.flow.window import FLOW_QUERY_IDS_MAX, SendWindow, SentRange
 
-ASK_S = 2.0
+QUERY_TIMEOUT_S = 2.0
 # Combined query rate of all publishers on a link, keyed by `is_v1_2`. Wire version 1.1 serves 10
 # queries a second and 1.2 serves 50; both throttle a peer above 50 (driver/auth/quota.py).
-QUESTIONS_PER_S = {False: 8.0, True: 20.0}
+QUERIES_PER_S = {False: 8.0, True: 20.0}
 # Minimum interval after an incomplete query. If a member is unreachable, the others reply at once,
 # and the query would otherwise be repeated in a tight loop.
-ASK_AGAIN_S = 0.5
+RETRY_INTERVAL_S = 0.5
 # How long to use wide (flooded) queries after the tree failed to reach a member.
-WIDE_S = 10.0
+WIDE_DURATION_S = 10.0
 # A member that stays below this rate for half of message_cache_ttl is also marked as lagging.
-SLOWEST_BYTES_PER_S = 16_000
+BYTES_PER_S_MIN = 16_000
 
 
 @attrs.define(eq=False)
-class Question:
+class FlowQuery:
     """A coverage query for the bundles in `span`, which collects its own replies.
 
     Attributes:
@@ -44,47 +44,47 @@ class Question:
         is_full_size: false if the range was reduced after an incomplete query.
     """
 
-    flow: "Flow"
+    flow: "FlowController"
     lane: Lane | None
-    run: Run
-    asked_at: float
-    within_s: float
+    span: SentRange
+    sent_at: float
+    timeout_s: float
     required: set[bytes]
     wide: bool = False
-    is_whole: bool = True
-    took_s: dict[bytes, float] = attrs.field(factory=dict)
+    is_full_size: bool = True
+    elapsed_s: dict[bytes, float] = attrs.field(factory=dict)
 
     @property
-    def is_answered(self) -> bool:
+    def is_complete(self) -> bool:
         """Whether every required member has confirmed."""
-        return self.required <= self.took_s.keys()
+        return self.required <= self.elapsed_s.keys()
 
-    def heard(self, prefixes: Iterable[bytes], now: float) -> None:
+    def on_reply(self, prefixes: Iterable[bytes], now: float) -> None:
         """Record the response time of the members that confirmed."""
         for prefix in prefixes:
-            self.took_s.setdefault(prefix, now - self.asked_at)
+            self.elapsed_s.setdefault(prefix, now - self.sent_at)
 
-    def ended(self, now: float) -> list[Effect]:
+    def on_finished(self, now: float) -> list[Effect]:
         """Report the result to the controller."""
-        return self.flow.ended(self, now)
+        return self.flow.on_query_finished(self, now)
 
 
 @attrs.define(eq=False)
-class _Asking:
+class _LaneState:
     """Query state for one lane's window.
 
     `ids_max` limits the next query, and halves after an incomplete one. `stalled_since` is when
     throughput fell below BYTES_PER_S_MIN.
     """
 
-    window: Window
-    question: Question | None = None
-    ids_max: int = ASKED_IDS_MAX
+    window: SendWindow
+    query: FlowQuery | None = None
+    ids_max: int = FLOW_QUERY_IDS_MAX
     wide_until: float = -inf
-    crawls_since: float = inf
+    stalled_since: float = inf
 
 
-class Flow:
+class FlowController:
     """Tracks unconfirmed local messages, and decides when the publisher must wait.
 
     Args:
@@ -102,166 +102,174 @@ class Flow:
 
     def __init__(
         self,
-        members: Callable[[], Iterable[Living]],
+        members: Callable[[], Iterable[LiveMember]],
         publishers: Callable[[float], int],
         cache_ttl_s: float,
         round_trip_s: Callable[[], float],
     ) -> None:
         self._round_trip_s = round_trip_s
-        self.audience = Audience(members, cache_ttl_s)
+        self.receivers = Receivers(members, cache_ttl_s)
         self._publishers = publishers
         # Chunks have their own sequence ranges, lane and window.
-        self._asking = {lane: _Asking(Window(cache_ttl_s)) for lane in (Lane.GOSSIP, Lane.BULK)}
-        self._ask_at = -inf
+        self._lanes = {
+            lane: _LaneState(SendWindow(cache_ttl_s)) for lane in (Lane.GOSSIP, Lane.BULK)
+        }
+        self._query_at = -inf
         # The latest confirmed range, used to probe lagging members.
-        self._newest: Run | None = None
-        self.lacked = 0
-        self._look_at = inf
-        self._looking = False
-        self.is_quick = True
+        self._last_confirmed: SentRange | None = None
+        self.lagging_seq = 0
+        self._probe_at = inf
+        self._is_probing = False
+        self.is_v1_2 = True
         self.slowest: set[bytes] = set()
-        self.questions = 0
-        self.left_behind = 0
+        self.queries_sent = 0
+        self.lagging_total = 0
 
     # --- publishing -----------------------------------------------------------------------------
 
-    def sent(self, lane: Lane, first: int, last: int, size: int, now: float) -> None:
+    def on_sent(self, lane: Lane, first: int, last: int, size: int, now: float) -> None:
         """Record a local bundle pushed on `lane`."""
-        window = self._asking[lane].window
+        window = self._lanes[lane].window
         if window.is_new:
             window.start(self._round_trip_s())
-        window.sent(first, last, size, now)
+        window.on_sent(first, last, size, now)
 
-    def has_room(self, lane: Lane = Lane.GOSSIP, more: int = 0) -> bool:
+    def is_writable(self, lane: Lane = Lane.GOSSIP, queued_bytes: int = 0) -> bool:
         """Return whether the window is open, counting `queued_bytes` not yet pushed."""
-        return self._asking[lane].window.has_room(more)
+        return self._lanes[lane].window.is_writable(queued_bytes)
 
-    def window(self, lane: Lane = Lane.GOSSIP) -> Window:
+    def window(self, lane: Lane = Lane.GOSSIP) -> SendWindow:
         """Return the send window of `lane`."""
-        return self._asking[lane].window
+        return self._lanes[lane].window
 
-    def under_way(self) -> tuple[int, int] | None:
+    def in_flight(self) -> tuple[int, int] | None:
         """Return the first and last unconfirmed sequence numbers, or None if there are none."""
-        bounds = [state.window.numbers for state in self._asking.values()]
+        bounds = [state.window.in_flight for state in self._lanes.values()]
         spans = [span for span in bounds if span is not None]
         return (min(span[0] for span in spans), max(span[1] for span in spans)) if spans else None
 
     # --- members --------------------------------------------------------------------------------
 
-    def vanished(self, key: MemberKey) -> bool:
+    def on_member_unavailable(self, key: MemberKey) -> bool:
         """Stop waiting for a suspect, dead or departed member.
 
         Returns whether an open query is now complete.
         """
-        open_queries = [
-            state.question for state in self._asking.values() if state.question is not None
-        ]
+        open_queries = [state.query for state in self._lanes.values() if state.query is not None]
         for query in open_queries:
-            query.required.discard(key[:KEY_BYTES])
-        return any(query.is_answered for query in open_queries)
+            query.required.discard(key[:KEY_PREFIX_BYTES])
+        return any(query.is_complete for query in open_queries)
 
     # --- queries --------------------------------------------------------------------------------
 
     def next_deadline(self) -> float:
         """Return when `due_queries` should next be called, or inf if idle."""
-        deadline = inf if self._looking else self._look_at
-        for state in self._asking.values():
-            if state.question is None:
-                deadline = min(deadline, max(self._ask_at, state.window.ask_at()))
+        deadline = inf if self._is_probing else self._probe_at
+        for state in self._lanes.values():
+            if state.query is None:
+                deadline = min(deadline, max(self._query_at, state.window.query_at()))
         return deadline
 
-    def due(self, now: float) -> list[Question]:
+    def due_queries(self, now: float) -> list[FlowQuery]:
         """Return the queries to send now."""
-        queries: list[Question] = []
-        for lane, state in self._asking.items():
-            if state.question is None and max(self._ask_at, state.window.ask_at()) <= now:
-                state.question = self._about(lane, state, now)
-                queries.append(state.question)
-        if self._look_at <= now and not self._looking:
-            self._looking = True
-            assert self._newest is not None
-            lagging = set(self.audience.behind)
-            queries.append(Question(self, None, self._newest, now, ASK_S, lagging, wide=True))
-        self.questions += len(queries)
+        queries: list[FlowQuery] = []
+        for lane, state in self._lanes.items():
+            if state.query is None and max(self._query_at, state.window.query_at()) <= now:
+                state.query = self._make_query(lane, state, now)
+                queries.append(state.query)
+        if self._probe_at <= now and not self._is_probing:
+            self._is_probing = True
+            assert self._last_confirmed is not None
+            lagging = set(self.receivers.lagging)
+            queries.append(
+                FlowQuery(
+                    self, None, self._last_confirmed, now, QUERY_TIMEOUT_S, lagging, wide=True
+                )
+            )
+        self.queries_sent += len(queries)
         return queries
 
-    def _about(self, lane: Lane, state: _Asking, now: float) -> Question:
+    def _make_query(self, lane: Lane, state: _LaneState, now: float) -> FlowQuery:
         window = state.window
         publishers = max(1, self._publishers(now))
-        self._ask_at = now + publishers / QUESTIONS_PER_S[self.is_quick]
-        window.share(publishers)
-        return Question(
+        self._query_at = now + publishers / QUERIES_PER_S[self.is_v1_2]
+        window.set_publisher_count(publishers)
+        return FlowQuery(
             self,
             lane,
             window.oldest(state.ids_max),
             now,
-            ASK_S,
-            self.audience.required(window.oldest_at or now),
+            QUERY_TIMEOUT_S,
+            self.receivers.required(window.oldest_at or now),
             wide=now < state.wide_until,
-            is_whole=state.ids_max == ASKED_IDS_MAX,
+            is_full_size=state.ids_max == FLOW_QUERY_IDS_MAX,
         )
 
-    def ended(self, query: Question, now: float) -> list[Effect]:
+    def on_query_finished(self, query: FlowQuery, now: float) -> list[Effect]:
         """Update the window and the lagging members after a query completes or times out."""
         if query.lane is None:
-            return self._looked(query, now)
-        state = self._asking[query.lane]
-        state.question = None
+            return self._on_probe_finished(query, now)
+        state = self._lanes[query.lane]
+        state.query = None
         window = state.window
-        missing = query.required - query.took_s.keys()
-        elapsed_s = query.took_s
+        missing = query.required - query.elapsed_s.keys()
+        elapsed_s = query.elapsed_s
         self.slowest = set(missing or sorted(elapsed_s, key=elapsed_s.__getitem__)[-1:])
         was_blocked = window.was_full
         lagging = self._too_slow(query, missing, now) if was_blocked else set()
         oldest_at = window.oldest_at
-        max_lag_s = self.audience.patience_s
+        max_lag_s = self.receivers.max_lag_s
         if missing and query.wide and oldest_at is not None and now - oldest_at > max_lag_s:
             lagging |= missing
-        if now - state.crawls_since > max_lag_s and query.took_s:
-            state.crawls_since = inf
-            lagging |= missing or {max(query.took_s, key=query.took_s.__getitem__)}
-        effects = self._leave_behind(lagging, query.run, now)
+        if now - state.stalled_since > max_lag_s and query.elapsed_s:
+            state.stalled_since = inf
+            lagging |= missing or {max(query.elapsed_s, key=query.elapsed_s.__getitem__)}
+        effects = self._mark_lagging(lagging, query.span, now)
         missing -= lagging
         if lagging:
             # Queries were reduced only because of these members.
-            state.ids_max = ASKED_IDS_MAX
+            state.ids_max = FLOW_QUERY_IDS_MAX
         if missing:
             # Retry with half the range, and on all links in case the tree misses these members.
-            state.wide_until = now + WIDE_S
-            self._ask_at = max(self._ask_at, query.asked_at + ASK_AGAIN_S)
-            state.ids_max = max(1, (query.run.last - query.run.first + 1) // 2)
+            state.wide_until = now + WIDE_DURATION_S
+            self._query_at = max(self._query_at, query.sent_at + RETRY_INTERVAL_S)
+            state.ids_max = max(1, (query.span.last - query.span.first + 1) // 2)
             window.shrink()
             return effects
-        state.ids_max = min(ASKED_IDS_MAX, 2 * state.ids_max)
-        window.confirm(query.run.last, query.asked_at, now)
-        self._newest = query.run
-        if window.rate >= SLOWEST_BYTES_PER_S or not was_blocked:
-            state.crawls_since = inf
+        state.ids_max = min(FLOW_QUERY_IDS_MAX, 2 * state.ids_max)
+        window.confirm(query.span.last, query.sent_at, now)
+        self._last_confirmed = query.span
+        if window.rate >= BYTES_PER_S_MIN or not was_blocked:
+            state.stalled_since = inf
         else:
-            state.crawls_since = min(state.crawls_since, now)
+            state.stalled_since = min(state.stalled_since, now)
         return effects
 
     # --- lagging members ------------------------------------------------------------------------
 
-    def _too_slow(self, query: Question, missing: set[bytes], now: float) -> set[bytes]:
+    def _too_slow(self, query: FlowQuery, missing: set[bytes], now: float) -> set[bytes]:
         """Return the members that have been slower than their zone for too long."""
-        slow = self.audience.slower(query.took_s, query.required)
-        if not self.is_quick:
+        slow = self.receivers.outliers(query.elapsed_s, query.required)
+        if not self.is_v1_2:
             # A 1.1 relay replies only after its subtree has, so it looks as slow as its subtree.
             slow &= missing
-        return self.audience.note_slow(slow, query.asked_at, now, others_are_quick=query.is_whole)
+        return self.receivers.record_outliers(
+            slow, query.sent_at, now, reset_others=query.is_full_size
+        )
 
-    def _leave_behind(self, prefixes: set[bytes], span: Run, now: float) -> list[Effect]:
-        node_ids = self.audience.leave_behind(prefixes)
+    def _mark_lagging(self, prefixes: set[bytes], span: SentRange, now: float) -> list[Effect]:
+        node_ids = self.receivers.mark_lagging(prefixes)
         if node_ids:
-            self.left_behind += len(node_ids)
-            self.lacked = span.last
-            self._newest = self._newest or span
-            self._look_at = now + self.audience.patience_s / LOOKS
-        return [LeftBehind(node_id) for node_id in node_ids]
+            self.lagging_total += len(node_ids)
+            self.lagging_seq = span.last
+            self._last_confirmed = self._last_confirmed or span
+            self._probe_at = now + self.receivers.max_lag_s / PROBES_MIN
+        return [MemberLagging(node_id) for node_id in node_ids]
 
-    def _looked(self, query: Question, now: float) -> list[Effect]:
-        self._looking = False
-        caught_up = self.audience.looked(query.took_s)
-        self._look_at = now + self.audience.patience_s / LOOKS if self.audience.behind else inf
+    def _on_probe_finished(self, query: FlowQuery, now: float) -> list[Effect]:
+        self._is_probing = False
+        caught_up = self.receivers.record_probe(query.elapsed_s)
+        self._probe_at = (
+            now + self.receivers.max_lag_s / PROBES_MIN if self.receivers.lagging else inf
+        )
         return [CaughtUp(node_id) for node_id in caught_up]

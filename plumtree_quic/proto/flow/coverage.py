@@ -18,51 +18,51 @@ from typing import Protocol
 import attrs
 
 from plumtree_quic.ids import MemberKey, NodeId
-from plumtree_quic.messages import Coverage, CoverageWanted, Range
+from plumtree_quic.messages import CoverageQuery, CoverageReply, Range
 from plumtree_quic.proto.effects import Covered, Effect, Send
 from plumtree_quic.rates import TokenBucket
 
 # Replies identify nodes by a key prefix of this length. With 10,000 members, the chance of a
 # collision is 1 in 400 billion.
-KEY_BYTES = 8
+KEY_PREFIX_BYTES = 8
 # Maximum messages per query: the number of chunks in the largest message.
-ASKED_IDS_MAX = 4_096
+QUERY_IDS_MAX = 4_096
 # Maximum key prefixes per frame.
 COVERAGE_KEYS_MAX = 4_096
 # Limits on open queries and on each link's query rate. A query can cost a frame on every link.
-OPEN_MAX = 256
-ASKED_PER_S = 50.0
-ASKED_BURST = 100.0
+OPEN_QUERIES_MAX = 256
+QUERIES_PER_S = 50.0
+QUERIES_BURST = 100.0
 # Limits on stored prefixes, per query and in total (about 12 MB), so that a child cannot exhaust
 # memory. Both exceed the largest known clusters.
-KEYS_OF_ONE_MAX = 16_384
+KEYS_PER_QUERY_MAX = 16_384
 KEYS_MAX = 131_072
 # Finished queries to remember. A slow link can deliver a duplicate seconds later, and forwarding it
 # again would make it circulate forever.
-ENDED_MAX = 4_096
+FINISHED_MAX = 4_096
 # Fraction of the timeout passed on to children, so that their replies arrive in time.
-CHILDS_SHARE = 0.75
+CHILD_TIMEOUT_FRACTION = 0.75
 # Polling interval while this node is still waiting for the message itself.
-LOOK_EVERY_S = 0.02
+POLL_INTERVAL_S = 0.02
 # After this fraction of its timeout, a relay sends a partial reply and then forwards replies as
 # they arrive, so that one silent member does not hide the others.
-PAGE_SHARE = 1 / 8
+FLUSH_FRACTION = 1 / 8
 
-_Name = tuple[MemberKey, int, int, int]
+_QueryId = tuple[MemberKey, int, int, int]
 """(origin, epoch, seq, round)."""
 
 
-class Tally(Protocol):
+class ReplyCollector(Protocol):
     """Receives the replies to a local query as they arrive."""
 
     @property
-    def is_answered(self) -> bool:
+    def is_complete(self) -> bool:
         """Whether the query can finish early."""
 
-    def heard(self, prefixes: Iterable[bytes], now: float) -> None:
+    def on_reply(self, prefixes: Iterable[bytes], now: float) -> None:
         """Record the members that have the messages."""
 
-    def ended(self, now: float) -> list[Effect]:
+    def on_finished(self, now: float) -> list[Effect]:
         """Handle the end of the query, and return the resulting effects."""
 
 
@@ -74,25 +74,25 @@ class Poll:
     """
 
     missing: set[bytes]
-    is_over: bool = False
+    is_done: bool = False
 
     @property
-    def is_answered(self) -> bool:
+    def is_complete(self) -> bool:
         """Whether every required member has confirmed."""
         return not self.missing
 
-    def heard(self, prefixes: Iterable[bytes], now: float) -> None:  # noqa: ARG002
+    def on_reply(self, prefixes: Iterable[bytes], now: float) -> None:  # noqa: ARG002
         """Record the members that have the messages."""
         self.missing.difference_update(prefixes)
 
-    def ended(self, now: float) -> list[Effect]:  # noqa: ARG002
+    def on_finished(self, now: float) -> list[Effect]:  # noqa: ARG002
         """Mark the poll as finished."""
-        self.is_over = True
+        self.is_done = True
         return []
 
 
 @attrs.define(eq=False)
-class _Count:
+class _Query:
     """An open query.
 
     Attributes:
@@ -103,20 +103,20 @@ class _Count:
         forwarded: the number of `keys` already sent to the requester.
     """
 
-    asker: NodeId | None
+    requester: NodeId | None
     first: int
     last: int
-    past: bool
-    page_at: float
-    until: float
-    look_at: float
-    waiting: dict[NodeId, None]
+    include_baseline: bool
+    flush_at: float
+    deadline: float
+    check_at: float
+    pending: dict[NodeId, None]
     keys: dict[bytes, None] = attrs.field(factory=dict)
-    told: int = 0
-    tally: Tally | None = None
+    forwarded: int = 0
+    collector: ReplyCollector | None = None
 
 
-class Counting:
+class CoverageQueries:
     """Starts, relays and replies to coverage queries.
 
     Args:
@@ -134,15 +134,15 @@ class Counting:
         self._me = me
         self._has = has
         self._links = links
-        self._counts: dict[_Name, _Count] = {}
-        self._ended: dict[_Name, None] = {}
+        self._queries: dict[_QueryId, _Query] = {}
+        self._finished: dict[_QueryId, None] = {}
         self._rates: dict[NodeId, TokenBucket] = {}
         self._round = 0
-        self._keys = 0
+        self._key_count = 0
 
     # --- inputs ---------------------------------------------------------------------------------
 
-    def ask(
+    def query_message(
         self, epoch: int, seq: int, last: int, timeout_s: float, now: float, *, wide: bool
     ) -> tuple[int, list[Effect]]:
         """Query which members have a local message, including all of its chunks.
@@ -152,187 +152,203 @@ class Counting:
         self._round += 1
         query_id = (self._me, epoch, seq, self._round)
         effects: list[Effect] = []
-        frame = CoverageWanted(*query_id, wide=wide, within_s=timeout_s, last=last)
-        self._begin(query_id, None, frame, now, effects)
+        frame = CoverageQuery(*query_id, wide=wide, timeout_s=timeout_s, last=last)
+        self._start(query_id, None, frame, now, effects)
         return self._round, effects
 
-    def ask_for(
-        self, collector: Tally, epoch: int, span: Range, timeout_s: float, now: float, *, wide: bool
+    def query_range(
+        self,
+        collector: ReplyCollector,
+        epoch: int,
+        span: Range,
+        timeout_s: float,
+        now: float,
+        *,
+        wide: bool,
     ) -> list[Effect]:
         """Query which members have all of `span`, and stream the replies to `collector`."""
         self._round += 1
         first, last = span
         # Members on wire version 1.1 check only `seq` through `last`.
-        query_id = (self._me, epoch, max(first, last - ASKED_IDS_MAX + 1), self._round)
+        query_id = (self._me, epoch, max(first, last - QUERY_IDS_MAX + 1), self._round)
         effects: list[Effect] = []
-        frame = CoverageWanted(*query_id, wide=wide, within_s=timeout_s, last=last, since=first)
-        self._begin(query_id, None, frame, now, effects, collector)
+        frame = CoverageQuery(*query_id, wide=wide, timeout_s=timeout_s, last=last, since=first)
+        self._start(query_id, None, frame, now, effects, collector)
         return effects
 
-    def look_again(self, now: float) -> list[Effect]:
+    def recheck(self, now: float) -> list[Effect]:
         """Finish any local queries that were waiting only for a departed member."""
         effects: list[Effect] = []
-        for query_id, query in list(self._counts.items()):
-            if query.tally is not None:
-                self._look(query_id, query, now, effects)
+        for query_id, query in list(self._queries.items()):
+            if query.collector is not None:
+                self._check(query_id, query, now, effects)
         return effects
 
-    def on_wanted(self, peer: NodeId, frame: CoverageWanted, now: float) -> list[Effect]:
+    def on_query(self, peer: NodeId, frame: CoverageQuery, now: float) -> list[Effect]:
         """Forward a peer's query, and reply once the children have."""
         query_id = (frame.origin, frame.epoch, frame.seq, frame.round)
         effects: list[Effect] = []
-        is_known = frame.origin == self._me or query_id in self._counts or query_id in self._ended
-        if is_known or not self._may_ask(peer, now):
+        is_known = (
+            frame.origin == self._me or query_id in self._queries or query_id in self._finished
+        )
+        if is_known or not self._admit_query(peer, now):
             # Only the first requester gets this node's real reply.
-            effects.append(Send(peer, Coverage(*query_id, b"", last=True)))
+            effects.append(Send(peer, CoverageReply(*query_id, b"", last=True)))
         else:
-            self._begin(query_id, peer, frame, now, effects)
+            self._start(query_id, peer, frame, now, effects)
         return effects
 
-    def on_answer(self, peer: NodeId, frame: Coverage, now: float) -> list[Effect]:
+    def on_reply(self, peer: NodeId, frame: CoverageReply, now: float) -> list[Effect]:
         """Merge a child's reply into its query."""
         query_id = (frame.origin, frame.epoch, frame.seq, frame.round)
-        query = self._counts.get(query_id)
-        if query is None or peer not in query.waiting:
+        query = self._queries.get(query_id)
+        if query is None or peer not in query.pending:
             return []
         prefixes = [
-            frame.keys[offset : offset + KEY_BYTES]
-            for offset in range(0, len(frame.keys), KEY_BYTES)
+            frame.keys[offset : offset + KEY_PREFIX_BYTES]
+            for offset in range(0, len(frame.keys), KEY_PREFIX_BYTES)
         ]
-        if query.tally is not None:
-            query.tally.heard(prefixes, now)
+        if query.collector is not None:
+            query.collector.on_reply(prefixes, now)
         for prefix in prefixes:
-            if len(query.keys) >= KEYS_OF_ONE_MAX or self._keys >= KEYS_MAX:
+            if len(query.keys) >= KEYS_PER_QUERY_MAX or self._key_count >= KEYS_MAX:
                 break
             before = len(query.keys)
             query.keys[prefix] = None
-            self._keys += len(query.keys) - before
+            self._key_count += len(query.keys) - before
         effects: list[Effect] = []
         if frame.last:
-            del query.waiting[peer]
-        if frame.last or query.tally is not None or now >= query.page_at:
-            self._look(query_id, query, now, effects)
+            del query.pending[peer]
+        if frame.last or query.collector is not None or now >= query.flush_at:
+            self._check(query_id, query, now, effects)
         return effects
 
     def link_down(self, peer: NodeId, now: float) -> list[Effect]:
         """Drop the queries from `peer`, and stop waiting for its replies."""
         self._rates.pop(peer, None)
         effects: list[Effect] = []
-        for query_id, query in list(self._counts.items()):
-            if query.asker == peer:
-                self._end(query_id)
-            elif peer in query.waiting:
-                del query.waiting[peer]
-                self._look(query_id, query, now, effects)
+        for query_id, query in list(self._queries.items()):
+            if query.requester == peer:
+                self._finish(query_id)
+            elif peer in query.pending:
+                del query.pending[peer]
+                self._check(query_id, query, now, effects)
         return effects
 
     @property
-    def is_counting(self) -> bool:
+    def has_open_queries(self) -> bool:
         """Whether any query is open."""
-        return bool(self._counts)
+        return bool(self._queries)
 
     def next_deadline(self) -> float | None:
         """Return when `advance` should next be called, or None if idle."""
-        return min((query.look_at for query in self._counts.values()), default=None)
+        return min((query.check_at for query in self._queries.values()), default=None)
 
     def advance(self, now: float) -> list[Effect]:
         """Check the queries whose timers are due."""
         effects: list[Effect] = []
-        for query_id, query in list(self._counts.items()):
-            if query.look_at <= now:
-                self._look(query_id, query, now, effects)
+        for query_id, query in list(self._queries.items()):
+            if query.check_at <= now:
+                self._check(query_id, query, now, effects)
         return effects
 
     # --- internals ------------------------------------------------------------------------------
 
-    def _may_ask(self, peer: NodeId, now: float) -> bool:
-        rate = self._rates.setdefault(peer, TokenBucket(ASKED_PER_S, ASKED_BURST))
-        return len(self._counts) < OPEN_MAX and rate.take(now)
+    def _admit_query(self, peer: NodeId, now: float) -> bool:
+        rate = self._rates.setdefault(peer, TokenBucket(QUERIES_PER_S, QUERIES_BURST))
+        return len(self._queries) < OPEN_QUERIES_MAX and rate.take(now)
 
-    def _begin(
+    def _start(
         self,
-        query_id: _Name,
+        query_id: _QueryId,
         requester: NodeId | None,
-        frame: CoverageWanted,
+        frame: CoverageQuery,
         now: float,
         effects: list[Effect],
-        collector: Tally | None = None,
+        collector: ReplyCollector | None = None,
     ) -> None:
         children = [peer for peer in self._links(query_id[0], frame.wide) if peer != requester]
-        deadline = now + frame.within_s
+        deadline = now + frame.timeout_s
         scope = (frame.first, frame.last, frame.since > 0)
-        flush_at = now + PAGE_SHARE * frame.within_s
-        query = _Count(
+        flush_at = now + FLUSH_FRACTION * frame.timeout_s
+        query = _Query(
             requester,
             *scope,
             flush_at,
             deadline,
             deadline,
             dict.fromkeys(children),
-            tally=collector,
+            collector=collector,
         )
-        self._counts[query_id] = query
-        child_frame = attrs.evolve(frame, within_s=frame.within_s * CHILDS_SHARE)
+        self._queries[query_id] = query
+        child_frame = attrs.evolve(frame, timeout_s=frame.timeout_s * CHILD_TIMEOUT_FRACTION)
         effects += [Send(child, child_frame) for child in children]
-        self._look(query_id, query, now, effects)
+        self._check(query_id, query, now, effects)
 
-    def _look(self, query_id: _Name, query: _Count, now: float, effects: list[Effect]) -> None:
+    def _check(self, query_id: _QueryId, query: _Query, now: float, effects: list[Effect]) -> None:
         """Finish the query if it is complete or has timed out; otherwise keep waiting."""
         origin, epoch, seq, round_number = query_id
         has_message = origin == self._me or self._has(
-            origin, epoch, query.first, query.last, query.past
+            origin, epoch, query.first, query.last, query.include_baseline
         )
-        collector = query.tally
-        is_done = now >= query.until or (collector is not None and collector.is_answered)
-        if not is_done and (query.waiting or not has_message):
+        collector = query.collector
+        is_done = now >= query.deadline or (collector is not None and collector.is_complete)
+        if not is_done and (query.pending or not has_message):
             self._wait(query_id, query, has_message, now, effects)
             return
-        if query.asker is not None:
-            self._pass_on(query_id, query, has_message, effects, is_last=True)
-        self._end(query_id)
+        if query.requester is not None:
+            self._reply(query_id, query, has_message, effects, is_last=True)
+        self._finish(query_id)
         if collector is not None:
-            effects += collector.ended(now)
+            effects += collector.on_finished(now)
         elif origin == self._me:
             effects.append(Covered(epoch, seq, round_number, tuple(query.keys)))
 
     def _wait(
-        self, query_id: _Name, query: _Count, has_message: bool, now: float, effects: list[Effect]
+        self,
+        query_id: _QueryId,
+        query: _Query,
+        has_message: bool,
+        now: float,
+        effects: list[Effect],
     ) -> None:
         """Send a partial reply if one is due, and schedule the next check."""
-        is_relay = query.asker is not None
-        if is_relay and now >= query.page_at:
-            self._pass_on(query_id, query, has_message, effects, is_last=False)
+        is_relay = query.requester is not None
+        if is_relay and now >= query.flush_at:
+            self._reply(query_id, query, has_message, effects, is_last=False)
         # Replies trigger `_check`, but the message's arrival has to be polled.
-        wait_s = LOOK_EVERY_S if not has_message else inf
-        if query.waiting and (now < query.page_at or not is_relay):
+        wait_s = POLL_INTERVAL_S if not has_message else inf
+        if query.pending and (now < query.flush_at or not is_relay):
             wait_s = inf
-        flush_at = query.page_at if is_relay and now < query.page_at else inf
-        query.look_at = min(query.until, now + wait_s, flush_at)
+        flush_at = query.flush_at if is_relay and now < query.flush_at else inf
+        query.check_at = min(query.deadline, now + wait_s, flush_at)
 
-    def _pass_on(
+    def _reply(
         self,
-        query_id: _Name,
-        query: _Count,
+        query_id: _QueryId,
+        query: _Query,
         has_message: bool,
         effects: list[Effect],
         *,
         is_last: bool,
     ) -> None:
         """Send the requester the key prefixes that it has not received yet."""
-        local_prefix = self._me[:KEY_BYTES]
+        local_prefix = self._me[:KEY_PREFIX_BYTES]
         if has_message and local_prefix not in query.keys:
             query.keys[local_prefix] = None
-            self._keys += 1
-        keys = list(query.keys)[query.told :]
-        query.told += len(keys)
-        assert query.asker is not None
+            self._key_count += 1
+        keys = list(query.keys)[query.forwarded :]
+        query.forwarded += len(keys)
+        assert query.requester is not None
         for offset in range(0, max(len(keys), is_last), COVERAGE_KEYS_MAX):
             packed = b"".join(keys[offset : offset + COVERAGE_KEYS_MAX])
             is_final_frame = is_last and offset + COVERAGE_KEYS_MAX >= len(keys)
-            effects.append(Send(query.asker, Coverage(*query_id, packed, last=is_final_frame)))
+            effects.append(
+                Send(query.requester, CoverageReply(*query_id, packed, last=is_final_frame))
+            )
 
-    def _end(self, query_id: _Name) -> None:
-        self._keys -= len(self._counts.pop(query_id).keys)
-        if len(self._ended) >= ENDED_MAX:
-            del self._ended[next(iter(self._ended))]
-        self._ended[query_id] = None
+    def _finish(self, query_id: _QueryId) -> None:
+        self._key_count -= len(self._queries.pop(query_id).keys)
+        if len(self._finished) >= FINISHED_MAX:
+            del self._finished[next(iter(self._finished))]
+        self._finished[query_id] = None

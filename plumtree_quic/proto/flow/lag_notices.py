@@ -9,13 +9,13 @@ from collections.abc import Callable, Sequence
 from plumtree_quic.ids import MemberKey, NodeId, member_key
 from plumtree_quic.messages import Behind
 from plumtree_quic.proto.effects import Effect, Send
-from plumtree_quic.proto.flow.coverage import KEY_BYTES
+from plumtree_quic.proto.flow.coverage import KEY_PREFIX_BYTES
 
 # Number of publishers whose latest notice is remembered for deduplication.
 ORIGINS_MAX = 1_024
 
 
-class Notices:
+class LagNotices:
     """Sends and relays lag notices (Behind frames).
 
     Args:
@@ -29,11 +29,11 @@ class Notices:
         self._round = 0
         self._newest: dict[MemberKey, tuple[int, int]] = {}
 
-    def tell(self, epoch: int, seq: int, members: Sequence[NodeId]) -> list[Effect]:
+    def notify(self, epoch: int, seq: int, members: Sequence[NodeId]) -> list[Effect]:
         """Notify `members` that they are lagging and lack messages up to `seq`."""
         self._round += 1
-        keys = b"".join(member_key(member)[:KEY_BYTES] for member in members)
-        return self._spread(Behind(self._me, epoch, seq, self._round, keys), None)
+        keys = b"".join(member_key(member)[:KEY_PREFIX_BYTES] for member in members)
+        return self._forward(Behind(self._me, epoch, seq, self._round, keys), None)
 
     def on_behind(self, peer: NodeId, frame: Behind) -> tuple[bool, list[Effect]]:
         """Relay a notice. Return whether it lists this node, and the frames to send."""
@@ -44,12 +44,12 @@ class Notices:
         if len(self._newest) >= ORIGINS_MAX:
             del self._newest[next(iter(self._newest))]
         self._newest[frame.origin] = version
-        return self._me[:KEY_BYTES] in _begins(frame), self._spread(frame, peer)
+        return self._me[:KEY_PREFIX_BYTES] in _key_prefixes(frame), self._forward(frame, peer)
 
-    def _spread(self, frame: Behind, source: NodeId | None) -> list[Effect]:
-        lagging = _begins(frame) - {self._me[:KEY_BYTES]}
+    def _forward(self, frame: Behind, source: NodeId | None) -> list[Effect]:
+        lagging = _key_prefixes(frame) - {self._me[:KEY_PREFIX_BYTES]}
         others = [peer for peer in self._links(frame.origin, True) if peer != source]
-        targets = [peer for peer in others if member_key(peer)[:KEY_BYTES] in lagging]
+        targets = [peer for peer in others if member_key(peer)[:KEY_PREFIX_BYTES] in lagging]
         if len(targets) < len(lagging):
             targets += [
                 peer
@@ -59,6 +59,8 @@ class Notices:
         return [Send(peer, frame) for peer in targets]
 
 
-def _begins(frame: Behind) -> set[bytes]:
+def _key_prefixes(frame: Behind) -> set[bytes]:
     keys = frame.keys
-    return {keys[offset : offset + KEY_BYTES] for offset in range(0, len(keys), KEY_BYTES)}
+    return {
+        keys[offset : offset + KEY_PREFIX_BYTES] for offset in range(0, len(keys), KEY_PREFIX_BYTES)
+    }

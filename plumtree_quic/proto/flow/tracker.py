@@ -9,16 +9,16 @@ from collections.abc import Callable, Sequence
 
 from plumtree_quic.config import PlumtreeConfig
 from plumtree_quic.ids import MemberKey, NodeId, member_key
-from plumtree_quic.messages import Behind, Bundle, Coverage, CoverageWanted, Lane, Range
+from plumtree_quic.messages import Behind, Bundle, CoverageQuery, CoverageReply, Lane, Range
 from plumtree_quic.proto.broadcast.plumtree import Plumtree
-from plumtree_quic.proto.effects import Effect, FellBehind, LeftBehind, Push
-from plumtree_quic.proto.flow.controller import Flow
-from plumtree_quic.proto.flow.coverage import ASKED_IDS_MAX, Counting, Poll
-from plumtree_quic.proto.flow.lag_notices import Notices
-from plumtree_quic.proto.flow.receivers import Living
+from plumtree_quic.proto.effects import Effect, FellBehind, MemberLagging, Push
+from plumtree_quic.proto.flow.controller import FlowController
+from plumtree_quic.proto.flow.coverage import QUERY_IDS_MAX, CoverageQueries, Poll
+from plumtree_quic.proto.flow.lag_notices import LagNotices
+from plumtree_quic.proto.flow.receivers import LiveMember
 
 
-class Published:
+class PublishTracker:
     """Connects flow control, coverage queries and lag notices to Plumtree.
 
     Args:
@@ -38,157 +38,159 @@ class Published:
         config: PlumtreeConfig,
         plumtree: Plumtree,
         *,
-        members: Callable[[], list[Living]],
-        others: Callable[[], int],
-        name_of: Callable[[MemberKey], NodeId | None],
-        is_safe: Callable[[MemberKey, int, int, int], bool],
+        members: Callable[[], list[LiveMember]],
+        peer_count: Callable[[], int],
+        node_id_of: Callable[[MemberKey], NodeId | None],
+        is_durable: Callable[[MemberKey, int, int, int], bool],
     ) -> None:
         self._epoch = epoch
-        self._broadcasts = plumtree
-        self._others = others
-        self._name_of = name_of
-        self._is_safe = is_safe
-        self._counting = Counting(me, self._has, self._links)
-        self._notices = Notices(me, self._links)
-        self.flow = Flow(
+        self._plumtree = plumtree
+        self._peer_count = peer_count
+        self._node_id_of = node_id_of
+        self._is_durable = is_durable
+        self._coverage = CoverageQueries(me, self._has, self._links)
+        self._notices = LagNotices(me, self._links)
+        self.flow = FlowController(
             members,
-            plumtree.trees.publishers,
+            plumtree.trees.count_publishers,
             config.message_cache_ttl,
-            plumtree.links.longest_round_trip_s,
+            plumtree.links.max_rtt_s,
         )
         # When a local message last went unpushed or may have been lost with a link, and the
         # sequence number up to which some other member is known to have everything.
-        self._doubted_at: float | None = None
-        self._sure_through = 0
+        self._at_risk_since: float | None = None
+        self._replicated_through = 0
 
     def _has(
         self, origin: MemberKey, epoch: int, first: int, last: int, include_baseline: bool
     ) -> bool:
         """Return whether a range is received and durable, optionally counting the join baseline."""
-        streams = self._broadcasts.streams
+        streams = self._plumtree.streams
         is_received = (
             streams.seen_through(origin, epoch, first) >= last
             if include_baseline
             else streams.has(origin, epoch, first, last)
         )
-        return is_received and self._is_safe(origin, epoch, first, last)
+        return is_received and self._is_durable(origin, epoch, first, last)
 
     def _links(self, origin: MemberKey, wide: bool) -> Sequence[NodeId]:
         """Return the peers to forward a query to: all if `wide`, else the origin's eager peers."""
         if wide:
-            return list(self._broadcasts.links.by_peer)
-        return self._broadcasts.trees.pushes(origin)
+            return list(self._plumtree.links.by_peer)
+        return self._plumtree.trees.eager_peers(origin)
 
     # --- unreplicated messages ------------------------------------------------------------------
 
-    def sent(self, bundle: Bundle, effects: list[Effect], now: float) -> None:
+    def on_sent(self, bundle: Bundle, effects: list[Effect], now: float) -> None:
         """Record a published bundle, given the effects of broadcasting it."""
-        if not any(type(effect) is Push for effect in effects) and self._others():
-            self._doubted_at = now
+        if not any(type(effect) is Push for effect in effects) and self._peer_count():
+            self._at_risk_since = now
         lane = Lane.BULK if bundle.is_chunk else Lane.GOSSIP
-        self.flow.sent(lane, bundle.first, bundle.last, len(bundle.raw), now)
+        self.flow.on_sent(lane, bundle.first, bundle.last, len(bundle.raw), now)
 
-    def doubt(self, now: float) -> None:
+    def mark_at_risk(self, now: float) -> None:
         """Record the loss of a link that may have been carrying local messages."""
-        self._doubted_at = now
+        self._at_risk_since = now
 
-    def unsure(self) -> Range | None:
+    def unreplicated(self) -> Range | None:
         """Return a range of local messages that may exist on no other member.
 
         These were only announced because all links were congested, or were lost with a link. The
         range fits in one query. Returns None if there are none, or if all other members joined
         later and so treat them as old.
         """
-        at_risk_since = self._doubted_at
+        at_risk_since = self._at_risk_since
         if at_risk_since is None:
             return None
-        if self._others() <= self._broadcasts.sync.joined_since(at_risk_since):
+        if self._peer_count() <= self._plumtree.sync.joined_since(at_risk_since):
             return None
-        span = self._broadcasts.streams.own_cached(self._sure_through + 1)
-        return span and (span[0], min(span[1], span[0] + ASKED_IDS_MAX - 1))
+        span = self._plumtree.streams.local_cached_range(self._replicated_through + 1)
+        return span and (span[0], min(span[1], span[0] + QUERY_IDS_MAX - 1))
 
-    def sure(self, last: int) -> None:
+    def mark_replicated(self, last: int) -> None:
         """Record that some member has the `unreplicated` messages up to `last`."""
-        self._sure_through = last
+        self._replicated_through = last
 
     # --- queries --------------------------------------------------------------------------------
 
-    def ask(
+    def query_message(
         self, epoch: int, seq: int, last: int, timeout_s: float, now: float, *, wide: bool
     ) -> tuple[int, list[Effect]]:
         """Query which members have a local message, including all of its chunks.
 
         Returns the round number that `Covered` will carry, and the effects.
         """
-        return self._counting.ask(epoch, seq, last, timeout_s, now, wide=wide)
+        return self._coverage.query_message(epoch, seq, last, timeout_s, now, wide=wide)
 
-    def ask_everybody(self, timeout_s: float, now: float) -> tuple[Poll, list[Effect]]:
+    def query_all(self, timeout_s: float, now: float) -> tuple[Poll, list[Effect]]:
         """Query whether every required member has all published messages.
 
         A member that just restarted also needs the messages confirmed during its outage, which may
         remain only in this node's cache.
         """
-        span = self.flow.under_way()
-        required = self.flow.audience.required(now)
+        span = self.flow.in_flight()
+        required = self.flow.receivers.required(now)
         # Nodes on wire version 1.1 never confirm messages that predate their join.
-        recovering = self._broadcasts.arrival.absences.lacking(now) if self.flow.is_quick else []
-        restarted = self.flow.audience.among(map(member_key, recovering))
-        if restarted and (cached := self._broadcasts.streams.own_cached(1)):
-            span = (cached[0], self._broadcasts.streams.own.seen.highest)
+        recovering = (
+            self._plumtree.baseline.recovery.recovering_peers(now) if self.flow.is_v1_2 else []
+        )
+        restarted = self.flow.receivers.filter_required(map(member_key, recovering))
+        if restarted and (cached := self._plumtree.streams.local_cached_range(1)):
+            span = (cached[0], self._plumtree.streams.local.seen.highest)
         if span is None:
-            return Poll(set(), is_over=True), []
+            return Poll(set(), is_done=True), []
         poll = Poll(required | restarted)
-        return poll, self._counting.ask_for(poll, self._epoch, span, timeout_s, now, wide=True)
+        return poll, self._coverage.query_range(poll, self._epoch, span, timeout_s, now, wide=True)
 
-    def _ask_flow(self, now: float) -> list[Effect]:
+    def _send_flow_queries(self, now: float) -> list[Effect]:
         effects: list[Effect] = []
-        for query in self.flow.due(now):
-            span = (query.run.first, query.run.last)
-            effects += self._counting.ask_for(
-                query, self._epoch, span, query.within_s, now, wide=query.wide
+        for query in self.flow.due_queries(now):
+            span = (query.span.first, query.span.last)
+            effects += self._coverage.query_range(
+                query, self._epoch, span, query.timeout_s, now, wide=query.wide
             )
         return effects
 
     def receive(
-        self, peer: NodeId, frame: CoverageWanted | Coverage | Behind, now: float
+        self, peer: NodeId, frame: CoverageQuery | CoverageReply | Behind, now: float
     ) -> list[Effect]:
         """Handle a coverage query, a coverage reply or a lag notice."""
         match frame:
-            case CoverageWanted():
-                return self._counting.on_wanted(peer, frame, now)
-            case Coverage():
-                return self._tell_left(self._counting.on_answer(peer, frame, now))
+            case CoverageQuery():
+                return self._coverage.on_query(peer, frame, now)
+            case CoverageReply():
+                return self._notify_lagging(self._coverage.on_reply(peer, frame, now))
             case Behind():
                 return self._on_behind(peer, frame)
 
     # --- members --------------------------------------------------------------------------------
 
-    def left_behind(self) -> list[NodeId]:
+    def lagging_members(self) -> list[NodeId]:
         """Return the members that this node no longer waits for."""
-        return list(self.flow.audience.behind.values())
+        return list(self.flow.receivers.lagging.values())
 
-    def vanished(self, key: MemberKey, now: float) -> list[Effect]:
+    def on_member_unavailable(self, key: MemberKey, now: float) -> list[Effect]:
         """Stop waiting for a suspect, dead or departed member."""
-        if not self.flow.vanished(key):
+        if not self.flow.on_member_unavailable(key):
             return []
-        return self._tell_left(self._counting.look_again(now))
+        return self._notify_lagging(self._coverage.recheck(now))
 
     def link_down(self, peer: NodeId, now: float) -> list[Effect]:
         """Stop waiting for replies from `peer`."""
-        return self._tell_left(self._counting.link_down(peer, now))
+        return self._notify_lagging(self._coverage.link_down(peer, now))
 
-    def _tell_left(self, effects: list[Effect]) -> list[Effect]:
+    def _notify_lagging(self, effects: list[Effect]) -> list[Effect]:
         """Append lag notices for any MemberLagging events in `effects`."""
-        lagging = [effect.node_id for effect in effects if type(effect) is LeftBehind]
+        lagging = [effect.node_id for effect in effects if type(effect) is MemberLagging]
         if not lagging:
             return effects
-        return effects + self._notices.tell(self._epoch, self.flow.lacked, lagging)
+        return effects + self._notices.notify(self._epoch, self.flow.lagging_seq, lagging)
 
     def _on_behind(self, peer: NodeId, frame: Behind) -> list[Effect]:
         is_listed, effects = self._notices.on_behind(peer, frame)
-        origin = self._name_of(frame.origin)
+        origin = self._node_id_of(frame.origin)
         # Ignore the notice if this node already has all the messages.
-        seen_through = self._broadcasts.streams.seen_through(frame.origin, frame.epoch, 1)
+        seen_through = self._plumtree.streams.seen_through(frame.origin, frame.epoch, 1)
         if is_listed and origin is not None and seen_through < frame.seq:
             effects.append(FellBehind(origin))
         return effects
@@ -198,15 +200,15 @@ class Published:
     def next_deadline(self) -> float:
         """Return when `advance` should next be called, or inf if idle."""
         deadline = self.flow.next_deadline()
-        check_at = self._counting.next_deadline() if self._counting.is_counting else None
+        check_at = self._coverage.next_deadline() if self._coverage.has_open_queries else None
         return deadline if check_at is None else min(deadline, check_at)
 
     def advance(self, now: float) -> list[Effect]:
         """Run the timers that are due at `now`."""
         effects: list[Effect] = []
-        check_at = self._counting.next_deadline()
+        check_at = self._coverage.next_deadline()
         if check_at is not None and check_at <= now:
-            effects += self._tell_left(self._counting.advance(now))
+            effects += self._notify_lagging(self._coverage.advance(now))
         if self.flow.next_deadline() <= now:
-            effects += self._tell_left(self._ask_flow(now))
+            effects += self._notify_lagging(self._send_flow_queries(now))
         return effects

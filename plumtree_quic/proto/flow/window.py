@@ -12,28 +12,28 @@ import attrs
 
 # The initial window is what a new QUIC connection carries in a second, at one initial congestion
 # window per RTT (RFC 9002, section 7.2). That is 256 KiB at 100 ms, and more on faster paths.
-START_BYTES = 256 << 10
-START_BYTES_MAX = 4 << 20
-START_BYTES_PER_ROUND_TRIP = 26_000
+INITIAL_BYTES = 256 << 10
+INITIAL_BYTES_MAX = 4 << 20
+INITIAL_BYTES_PER_RTT = 26_000
 # Query even a mostly empty window if it has this many bytes in flight and the oldest has reached
 # this fraction of the cache TTL.
-ASKED_BYTES_MIN = 128 << 10
-ASK_AFTER = 1 / 4
+QUERY_BYTES_MIN = 128 << 10
+QUERY_TTL_FRACTION = 1 / 4
 # Always fits one full bundle.
-LEAST_BYTES = 64 << 10
+WINDOW_BYTES_MIN = 64 << 10
 # Shared by all publishers: half of the cache that members use for repairs.
-MOST_BYTES = 48 << 20
+WINDOW_BYTES_MAX = 48 << 20
 # Per-bundle cache overhead (see proto/broadcast/cache.py).
-ENTRY_BYTES = 250
+ENTRY_OVERHEAD_BYTES = 250
 # The limit in seconds of throughput. Not tuned: longer than a query takes on a loaded machine, but
 # short enough to be an acceptable wait behind a slow member.
-AHEAD_S = 1.0
+WINDOW_S = 1.0
 # Maximum messages per query: 20 s at the highest measured publish rate.
-ASKED_IDS_MAX = 1 << 20
+FLOW_QUERY_IDS_MAX = 1 << 20
 
 
 @attrs.frozen
-class Run:
+class SentRange:
     """The sequence range of consecutive bundles, and when the last one was sent."""
 
     first: int
@@ -42,14 +42,14 @@ class Run:
 
 
 @attrs.frozen(eq=False)
-class _Sent:
+class _SentBundle:
     first: int
     last: int
     size: int
-    at: float
+    sent_at: float
 
 
-class Window:
+class SendWindow:
     """The in-flight bundles of one lane. Times are monotonic seconds.
 
     Attributes:
@@ -60,39 +60,39 @@ class Window:
     """
 
     def __init__(self, cache_ttl_s: float) -> None:
-        self._keep_s = cache_ttl_s
-        self._sent: deque[_Sent] = deque()
+        self._cache_ttl_s = cache_ttl_s
+        self._sent: deque[_SentBundle] = deque()
         self._confirmed_at = -inf
         # Whether the window has filled up since the last confirmation.
         self.was_full = False
         self.is_new = True
-        self._most = MOST_BYTES
+        self._max_limit = WINDOW_BYTES_MAX
         self.unconfirmed = 0
-        self.limit = START_BYTES
+        self.limit = INITIAL_BYTES
         self.rate = 0.0
 
     def start(self, round_trip_s: float) -> None:
         """Size the initial window from the highest neighbor RTT (0 if unknown)."""
         self.is_new = False
         if round_trip_s:
-            initial = int(START_BYTES_PER_ROUND_TRIP / round_trip_s * AHEAD_S)
-            self.limit = min(max(initial, START_BYTES), START_BYTES_MAX)
+            initial = int(INITIAL_BYTES_PER_RTT / round_trip_s * WINDOW_S)
+            self.limit = min(max(initial, INITIAL_BYTES), INITIAL_BYTES_MAX)
 
-    def sent(self, first: int, last: int, size: int, now: float) -> None:
+    def on_sent(self, first: int, last: int, size: int, now: float) -> None:
         """Record a pushed bundle of `size` bytes. Sequence numbers must increase."""
-        while self._sent and self._sent[0].at < now - self._keep_s:
+        while self._sent and self._sent[0].sent_at < now - self._cache_ttl_s:
             # It outlived the cache TTL without the window ever filling, so stop tracking it.
             self.unconfirmed -= self._sent.popleft().size
-        size += ENTRY_BYTES
-        self._sent.append(_Sent(first, last, size, now))
+        size += ENTRY_OVERHEAD_BYTES
+        self._sent.append(_SentBundle(first, last, size, now))
         self.unconfirmed += size
         self.was_full = self.was_full or self.unconfirmed >= self.limit
 
-    def has_room(self, more: int = 0) -> bool:
+    def is_writable(self, queued_bytes: int = 0) -> bool:
         """Return whether the window is open, counting `queued_bytes` not yet pushed."""
-        return self.unconfirmed + more < self.limit
+        return self.unconfirmed + queued_bytes < self.limit
 
-    def ask_at(self) -> float:
+    def query_at(self) -> float:
         """Return when to query the oldest bundles: -inf for now, inf for never.
 
         Light traffic needs no query, because caches hold it for longer than a member may lag.
@@ -101,20 +101,20 @@ class Window:
             return inf
         if 2 * self.unconfirmed >= self.limit:
             return -inf
-        is_light = self.unconfirmed < ASKED_BYTES_MIN
-        return inf if is_light else self._sent[0].at + ASK_AFTER * self._keep_s
+        is_light = self.unconfirmed < QUERY_BYTES_MIN
+        return inf if is_light else self._sent[0].sent_at + QUERY_TTL_FRACTION * self._cache_ttl_s
 
     @property
-    def numbers(self) -> tuple[int, int] | None:
+    def in_flight(self) -> tuple[int, int] | None:
         """The first and last sequence numbers in flight."""
         return (self._sent[0].first, self._sent[-1].last) if self._sent else None
 
     @property
     def oldest_at(self) -> float | None:
         """When the oldest in-flight bundle was sent."""
-        return self._sent[0].at if self._sent else None
+        return self._sent[0].sent_at if self._sent else None
 
-    def oldest(self, ids_max: int) -> Run:
+    def oldest(self, ids_max: int) -> SentRange:
         """Return the older half of the window; the rest keeps the links busy during the query.
 
         The result covers at most `ids_max` messages, but always at least one bundle.
@@ -129,7 +129,7 @@ class Window:
                 break
             end = bundle
             size += bundle.size
-        return Run(start.first, end.last, end.at)
+        return SentRange(start.first, end.last, end.sent_at)
 
     def confirm(self, last: int, queried_at: float, now: float) -> None:
         """Release the bundles up to `last`, which all members have, and adapt the limit."""
@@ -137,29 +137,31 @@ class Window:
         size = 0
         while self._sent and self._sent[0].last <= last:
             bundle = self._sent.popleft()
-            oldest_at, newest_at = min(oldest_at, bundle.at), bundle.at
+            oldest_at, newest_at = min(oldest_at, bundle.sent_at), bundle.sent_at
             size += bundle.size
         self.unconfirmed -= size
         elapsed_s = max(now - max(self._confirmed_at, oldest_at), 0.001)
         self._confirmed_at = now
         self.rate = (self.rate + size / elapsed_s) / 2 if self.rate else size / elapsed_s
-        target = int(self.rate * AHEAD_S)
+        target = int(self.rate * WINDOW_S)
         # If the window never filled, the query came long after delivery, so measure from the query.
-        if now - (newest_at if self.was_full else max(newest_at, queried_at)) > AHEAD_S:
+        if now - (newest_at if self.was_full else max(newest_at, queried_at)) > WINDOW_S:
             # An application-limited publisher has not tested the members' capacity.
-            self.limit = min(self.limit, max(target, LEAST_BYTES if self.was_full else START_BYTES))
+            self.limit = min(
+                self.limit, max(target, WINDOW_BYTES_MIN if self.was_full else INITIAL_BYTES)
+            )
         else:
-            minimum = 0 if self.was_full else START_BYTES
-            self.limit = max(self.limit, min(max(target, minimum), 2 * self.limit, self._most))
+            minimum = 0 if self.was_full else INITIAL_BYTES
+            self.limit = max(self.limit, min(max(target, minimum), 2 * self.limit, self._max_limit))
         self.was_full = self.unconfirmed >= self.limit
 
     def shrink(self) -> None:
         """Halve the limit, down to INITIAL_BYTES, after an incomplete query."""
-        self.limit = max(min(self.limit, START_BYTES), self.limit // 2)
-        self.was_full = self.was_full or not self.has_room()
+        self.limit = max(min(self.limit, INITIAL_BYTES), self.limit // 2)
+        self.was_full = self.was_full or not self.is_writable()
 
-    def share(self, publishers: int) -> None:
+    def set_publisher_count(self, publishers: int) -> None:
         """Cap the limit at an equal share of cache space among `publishers`."""
-        self._most = max(START_BYTES, MOST_BYTES // max(1, publishers))
-        self.limit = min(self.limit, self._most)
-        self.was_full = self.was_full or not self.has_room()
+        self._max_limit = max(INITIAL_BYTES, WINDOW_BYTES_MAX // max(1, publishers))
+        self.limit = min(self.limit, self._max_limit)
+        self.was_full = self.was_full or not self.is_writable()

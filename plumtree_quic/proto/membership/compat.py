@@ -11,12 +11,12 @@ import attrs
 from plumtree_quic.ids import MemberKey, NodeId, member_key
 from plumtree_quic.messages import Record
 
-_READS_NAMES = 2
+_FULL_ID_MINOR = 2
 """The first minor version of wire version 1 that supports all node IDs."""
 
 
 @attrs.define(eq=False)
-class Hearing:
+class LegacyVisibility:
     """The legacy members, and the members that are invisible to them.
 
     Args:
@@ -28,37 +28,37 @@ class Hearing:
         incompatible: live members that legacy nodes cannot see, possibly including this node.
     """
 
-    _own: Record
+    _local_record: Record
     _is_monitor: Callable[[NodeId, NodeId], bool]
-    deaf: dict[MemberKey, NodeId] = attrs.field(factory=dict)
-    _old: set[NodeId] = attrs.field(factory=set)
-    unread: set[NodeId] = attrs.field(factory=set)
+    unaware: dict[MemberKey, NodeId] = attrs.field(factory=dict)
+    _legacy: set[NodeId] = attrs.field(factory=set)
+    incompatible: set[NodeId] = attrs.field(factory=set)
 
     def __attrs_post_init__(self) -> None:
-        if not self._own.is_plain:
-            self.unread.add(self._own.node_id)
+        if not self._local_record.is_legacy_compatible:
+            self.incompatible.add(self._local_record.node_id)
 
-    def appeared(self, record: Record) -> bool:
+    def member_alive(self, record: Record) -> bool:
         """Track a live member, and return whether this node can link to it."""
         node_id = record.node_id
-        self.gone(node_id)
-        if not record.is_plain:
-            self.unread.add(node_id)
-        if record.minor >= _READS_NAMES:
+        self.member_gone(node_id)
+        if not record.is_legacy_compatible:
+            self.incompatible.add(node_id)
+        if record.minor >= _FULL_ID_MINOR:
             return True
-        self._old.add(node_id)
-        if self._own.is_plain:
+        self._legacy.add(node_id)
+        if self._local_record.is_legacy_compatible:
             return True
-        self.deaf[member_key(node_id)] = node_id
+        self.unaware[member_key(node_id)] = node_id
         return False
 
-    def gone(self, node_id: NodeId) -> None:
+    def member_gone(self, node_id: NodeId) -> None:
         """Stop tracking a member that left or failed."""
-        self.deaf.pop(member_key(node_id), None)
-        self._old.discard(node_id)
-        self.unread.discard(node_id)
+        self.unaware.pop(member_key(node_id), None)
+        self._legacy.discard(node_id)
+        self.incompatible.discard(node_id)
 
-    def may_accuse(self, watcher: NodeId, watched: NodeId) -> bool:
+    def may_suspect(self, watcher: NodeId, watched: NodeId) -> bool:
         """Whether a SUSPECT vote by `watcher` against `watched` counts.
 
         Normally only monitors may vote. Most monitors of a legacy member may be unable to link to
@@ -66,4 +66,6 @@ class Hearing:
         """
         if self._is_monitor(watcher, watched):
             return True
-        return bool(self.unread) and watched in self._old and watcher not in self.unread
+        return (
+            bool(self.incompatible) and watched in self._legacy and watcher not in self.incompatible
+        )

@@ -6,7 +6,7 @@ import attrs
 
 from plumtree_quic.config import PlumtreeConfig
 from plumtree_quic.proto.membership.local_health import LocalHealth
-from plumtree_quic.proto.membership.members import Members
+from plumtree_quic.proto.membership.members import MemberTable
 
 RECHECKS_PER_S = 10
 
@@ -64,10 +64,10 @@ class Timer:
 
 
 @attrs.frozen
-class Shared:
+class SwimContext:
     """The dependencies common to all SWIM components."""
 
-    table: Members
+    table: MemberTable
     config: PlumtreeConfig
     rng: Random
     health: LocalHealth

@@ -15,12 +15,12 @@ from plumtree_quic.messages import BUCKETS, HASH_BYTES, MemberState, Record
 _HASH_KEY = b"plumtree-quic/1 member rows"
 
 
-def new_row_hash() -> "hashlib.blake2b":
+def new_bucket_hasher() -> "hashlib.blake2b":
     """Return a new bucket hasher. Entries must be added in key order."""
     return hashlib.blake2b(digest_size=HASH_BYTES, key=_HASH_KEY)
 
 
-def hash_row(key: MemberKey, epoch: int, incarnation: int, state: MemberState) -> bytes:
+def entry_bytes(key: MemberKey, epoch: int, incarnation: int, state: MemberState) -> bytes:
     """Return the bytes that one entry contributes to its bucket's hash."""
     return key + epoch.to_bytes(8, "big") + incarnation.to_bytes(8, "big") + bytes((state.value,))
 
@@ -54,7 +54,7 @@ def is_zoned(ring: int, rings: int) -> bool:
     return 1 <= ring <= max(2, rings // 2) and ring < rings
 
 
-Holders = dict[str, list[tuple[int, NodeId]]]
+RingMembers = dict[str, list[tuple[int, NodeId]]]
 """The sorted (position, NodeId) pairs of one ring, by zone. A global ring uses the zone ""."""
 
 
@@ -81,29 +81,29 @@ class Directory:
         self.instances = tuple(
             record for record in self.records.values() if record.node_id.instance
         )
-        self.served: dict[str, int] = {}
+        self.address_counts: dict[str, int] = {}
         for addresses in self.addresses.values():
             for address in addresses:
-                self.served[address] = self.served.get(address, 0) + 1
+                self.address_counts[address] = self.address_counts.get(address, 0) + 1
         buckets: list[list[MemberKey]] = [[] for _ in range(BUCKETS)]
         for key in sorted(self.records):
             buckets[key[0]].append(key)
         self.buckets = tuple(tuple(bucket) for bucket in buckets)
         self.hashes = tuple(self._hash(bucket) for bucket in self.buckets)
-        self._holders: dict[int, tuple[Holders, ...]] = {}
+        self._ring_members: dict[int, tuple[RingMembers, ...]] = {}
 
     def _hash(self, keys: tuple[MemberKey, ...]) -> bytes:
-        digest = new_row_hash()
+        digest = new_bucket_hasher()
         for key in keys:
             record = self.records[key]
-            digest.update(hash_row(key, record.epoch, record.incarnation, MemberState.ALIVE))
+            digest.update(entry_bytes(key, record.epoch, record.incarnation, MemberState.ALIVE))
         return digest.digest()
 
-    def holders(self, rings: int) -> tuple[Holders, ...]:
+    def ring_members(self, rings: int) -> tuple[RingMembers, ...]:
         """Return the members of each ring. The lists are shared: copy one before changing it."""
-        result = self._holders.get(rings)
+        result = self._ring_members.get(rings)
         if result is None:
-            result = self._holders[rings] = tuple({} for _ in range(rings))
+            result = self._ring_members[rings] = tuple({} for _ in range(rings))
             for node_id in self.addresses:
                 zone = self.zones.get(node_id, "")
                 for ring, position in enumerate(ring_positions(node_id, rings)):

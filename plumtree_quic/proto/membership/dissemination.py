@@ -13,112 +13,116 @@ from collections.abc import Callable, Iterable
 import attrs
 
 from plumtree_quic.ids import MemberKey, NodeId
-from plumtree_quic.messages import Fact, Facts, MemberState, Records
+from plumtree_quic.messages import MemberState, Records, StateUpdate, StateUpdates
 from plumtree_quic.proto.effects import Effect, Send
-from plumtree_quic.proto.membership.context import Shared
+from plumtree_quic.proto.membership.context import SwimContext
 
 # Updates are batched at this interval, except for urgent ones and the first after an idle period.
 # If half of 1,000 members fail, each survivor relays 2,000 SUSPECT votes within a second or two.
 # The value is a heuristic: even summed over all hops, it is small compared to a suspicion timeout.
-NEWS_EVERY_S = 0.05
+FLUSH_INTERVAL_S = 0.05
 # Update bytes per frame, within the control lane's frame size limit.
-FACTS_BYTES_MAX = 30_000
+BATCH_BYTES_MAX = 30_000
 
 # What remains of a 1,100-byte probe after the type, nonce and array header.
-RIDING_BYTES_MAX = 1_080
-FACTS_PER_PROBE_MAX = 32
+PIGGYBACK_BYTES_MAX = 1_080
+UPDATES_PER_PROBE_MAX = 32
 # The msgpack overhead of each update in an array.
-ITEM_BYTES = 3
+ITEM_OVERHEAD_BYTES = 3
 # The lambda in SWIM's lambda * log(n). Papers commonly use 3; memberlist's RetransmitMult is 4.
-RIDES_FACTOR = 3
-WAITING_MAX = 256
+RETRANSMIT_MULT = 3
+PIGGYBACK_ENTRIES_MAX = 256
 
-_FactId = tuple[MemberKey, int, int, MemberState, MemberKey]
+_UpdateId = tuple[MemberKey, int, int, MemberState, MemberKey]
 
 
-class News:
+class Disseminator:
     """Queues state updates for this node's neighbors."""
 
-    def __init__(self, context: Shared) -> None:
+    def __init__(self, context: SwimContext) -> None:
         self._table = context.table
         self._counters = context.counters
         self._timer = context.timer
         # Unsent updates, each with the peers it was received from.
-        self._waiting: dict[_FactId, tuple[Fact, dict[NodeId, None]]] = {}
-        self._offers: dict[MemberKey, Fact] = {}
+        self._pending: dict[_UpdateId, tuple[StateUpdate, dict[NodeId, None]]] = {}
+        self._offers: dict[MemberKey, StateUpdate] = {}
         self._is_urgent = False
-        self._next_at = float("-inf")
-        self._riding = Piggyback()
+        self._next_flush_at = float("-inf")
+        self._piggyback = Piggyback()
 
-    def is_waiting(self, update: Fact, peer: NodeId) -> bool:
+    def absorb_duplicate(self, update: StateUpdate, peer: NodeId) -> bool:
         """If `update` is already queued, exclude `peer` from its recipients and return True."""
-        pending = self._waiting.get(_fact_id(update))
+        pending = self._pending.get(_update_id(update))
         if pending is None:
             return False
         pending[1][peer] = None
         return True
 
-    def add(self, update: Fact, source: NodeId | None, now: float, *, urgent: bool = False) -> None:
+    def add(
+        self, update: StateUpdate, source: NodeId | None, now: float, *, urgent: bool = False
+    ) -> None:
         """Queue `update` for every peer except `source`, and for piggybacking.
 
         An `urgent` update, such as a refutation, flushes the queue at the end of this driver turn.
         """
         self._is_urgent = self._is_urgent or urgent
-        _, sources = self._waiting.setdefault(_fact_id(update), (update, {}))
+        _, sources = self._pending.setdefault(_update_id(update), (update, {}))
         if source is not None:
             sources[source] = None
-        self._riding.add(update)
-        self._timer.set(now if urgent else max(now, self._next_at))
+        self._piggyback.add(update)
+        self._timer.set(now if urgent else max(now, self._next_flush_at))
 
-    def offer(self, update: Fact, now: float) -> None:
+    def offer(self, update: StateUpdate, now: float) -> None:
         """Advertise to the neighbors that this node has a changed record for the subject."""
         self._offers[update.subject] = update
-        self._timer.set(max(now, self._next_at))
+        self._timer.set(max(now, self._next_flush_at))
 
     def send(self, peers: Callable[[], Iterable[NodeId]], now: float) -> list[Effect]:
         """Send the queued updates to `peers` if they are due, in as few frames as possible."""
-        if not (self._waiting or self._offers) or not (self._is_urgent or self._next_at <= now):
+        if not (self._pending or self._offers) or not (
+            self._is_urgent or self._next_flush_at <= now
+        ):
             return []
         self._is_urgent = False
-        self._next_at = now + NEWS_EVERY_S
-        pending = list(self._waiting.values())
-        self._waiting.clear()
-        offers = _pages(self._offers.values())
+        self._next_flush_at = now + FLUSH_INTERVAL_S
+        pending = list(self._pending.values())
+        self._pending.clear()
+        offers = _paginate(self._offers.values())
         self._offers.clear()
         effects: list[Effect] = []
         for peer in peers():
             updates = [update for update, sources in pending if peer not in sources]
             self._counters.facts_relayed += len(updates)
-            effects += fact_frames(peer, updates)
+            effects += update_frames(peer, updates)
             effects += [Send(peer, Records((), page)) for page in offers]
         return effects
 
-    def ride(self, receiver: MemberKey) -> tuple[Fact, ...]:
+    def piggyback(self, receiver: MemberKey) -> tuple[StateUpdate, ...]:
         """Return the updates to piggyback on one probe to `receiver`."""
-        return self._riding.take(self._table.alive_count(), receiver)
+        return self._piggyback.select(self._table.alive_count(), receiver)
 
     def deadlines(self) -> list[float]:
         """Return the times at which `send` has work to do."""
-        return [self._next_at] if self._waiting or self._offers else []
+        return [self._next_flush_at] if self._pending or self._offers else []
 
 
-def _fact_id(update: Fact) -> _FactId:
+def _update_id(update: StateUpdate) -> _UpdateId:
     return (update.subject, update.epoch, update.incarnation, update.state, update.signer)
 
 
-def fact_frames(peer: NodeId, updates: Iterable[Fact]) -> list[Effect]:
+def update_frames(peer: NodeId, updates: Iterable[StateUpdate]) -> list[Effect]:
     """Return the effects that send `updates` to `peer`, in as few frames as possible."""
-    return [Send(peer, Facts(page)) for page in _pages(updates)]
+    return [Send(peer, StateUpdates(page)) for page in _paginate(updates)]
 
 
-def _pages(updates: Iterable[Fact]) -> list[tuple[Fact, ...]]:
-    pages: list[list[Fact]] = []
+def _paginate(updates: Iterable[StateUpdate]) -> list[tuple[StateUpdate, ...]]:
+    pages: list[list[StateUpdate]] = []
     remaining = 0
     for update in updates:
-        size = len(update.raw) + ITEM_BYTES
+        size = len(update.raw) + ITEM_OVERHEAD_BYTES
         if not pages or size > remaining:
             pages.append([])
-            remaining = FACTS_BYTES_MAX
+            remaining = BATCH_BYTES_MAX
         pages[-1].append(update)
         remaining -= size
     return [tuple(page) for page in pages]
@@ -127,74 +131,74 @@ def _pages(updates: Iterable[Fact]) -> list[tuple[Fact, ...]]:
 # --- piggybacking ---------------------------------------------------------------------------------
 
 
-def rides_max(members: int) -> int:
+def retransmit_limit(members: int) -> int:
     """Return how often to piggyback an update in a cluster of n: 3 * ceil(log2(n + 1))."""
-    return RIDES_FACTOR * math.ceil(math.log2(members + 1))
+    return RETRANSMIT_MULT * math.ceil(math.log2(members + 1))
 
 
 @attrs.define
-class _Rider:
-    fact: Fact
-    rides: int = 0
+class _PiggybackEntry:
+    update: StateUpdate
+    transmits: int = 0
 
 
 class Piggyback:
     """The piggyback buffer, which holds the latest update per (subject, signer)."""
 
     def __init__(self) -> None:
-        self._riders: dict[tuple[MemberKey, MemberKey], _Rider] = {}
+        self._entries: dict[tuple[MemberKey, MemberKey], _PiggybackEntry] = {}
         # Signers indexed by subject, so that `add` need not scan the buffer. A mass join produces
         # thousands of updates.
         self._signers: dict[MemberKey, dict[MemberKey, None]] = {}
 
     def __len__(self) -> int:
-        return len(self._riders)
+        return len(self._entries)
 
-    def add(self, update: Fact) -> None:
+    def add(self, update: StateUpdate) -> None:
         """Add `update`, evicting the oldest one if the buffer is full."""
         subject, signer = update.subject, update.signer
         if signer == subject:
             # The subject's own update supersedes earlier votes against it.
             for other in self._signers.pop(subject, ()):
-                del self._riders[subject, other]
+                del self._entries[subject, other]
         else:
-            self._riders.pop((subject, signer), None)
-        self._riders[subject, signer] = _Rider(update)
+            self._entries.pop((subject, signer), None)
+        self._entries[subject, signer] = _PiggybackEntry(update)
         self._signers.setdefault(subject, {})[signer] = None
-        while len(self._riders) > WAITING_MAX:
-            self._drop(*next(iter(self._riders)))
+        while len(self._entries) > PIGGYBACK_ENTRIES_MAX:
+            self._drop(*next(iter(self._entries)))
 
     def _drop(self, subject: MemberKey, signer: MemberKey) -> None:
-        del self._riders[subject, signer]
+        del self._entries[subject, signer]
         signers = self._signers[subject]
         del signers[signer]
         if not signers:
             del self._signers[subject]
 
-    def take(self, members: int, receiver: MemberKey) -> tuple[Fact, ...]:
+    def select(self, members: int, receiver: MemberKey) -> tuple[StateUpdate, ...]:
         """Select the updates for one probe to `receiver`, in a cluster of size `members`.
 
         Updates about the receiver come first, because only it can refute them. The rest are ordered
         by fewest transmissions, then newest first.
         """
-        if not self._riders:
+        if not self._entries:
             return ()
-        limit = rides_max(members)
+        limit = retransmit_limit(members)
         order = sorted(
-            enumerate(self._riders.values()),
-            key=lambda item: (item[1].fact.subject != receiver, item[1].rides, -item[0]),
+            enumerate(self._entries.values()),
+            key=lambda item: (item[1].update.subject != receiver, item[1].transmits, -item[0]),
         )
-        updates: list[Fact] = []
-        remaining = RIDING_BYTES_MAX
+        updates: list[StateUpdate] = []
+        remaining = PIGGYBACK_BYTES_MAX
         for _, entry in order:
-            size = len(entry.fact.raw) + ITEM_BYTES
+            size = len(entry.update.raw) + ITEM_OVERHEAD_BYTES
             if size > remaining:
                 continue
             remaining -= size
-            entry.rides += 1
-            updates.append(entry.fact)
-            if entry.rides >= limit:
-                self._drop(entry.fact.subject, entry.fact.signer)
-            if len(updates) >= FACTS_PER_PROBE_MAX:
+            entry.transmits += 1
+            updates.append(entry.update)
+            if entry.transmits >= limit:
+                self._drop(entry.update.subject, entry.update.signer)
+            if len(updates) >= UPDATES_PER_PROBE_MAX:
                 break
         return tuple(updates)

@@ -16,11 +16,11 @@ class _Identity:
     """One identity's instances: `live` sorted by (epoch, key), `departed` in departure order."""
 
     name: NodeId
-    living: list[tuple[int, MemberKey]] = attrs.field(factory=list)
-    gone: dict[MemberKey, None] = attrs.field(factory=dict)
+    live: list[tuple[int, MemberKey]] = attrs.field(factory=list)
+    departed: dict[MemberKey, None] = attrs.field(factory=dict)
 
 
-class Instances:
+class InstanceLimiter:
     """Counts instances per identity. Members without an instance name are ignored.
 
     Args:
@@ -28,54 +28,54 @@ class Instances:
     """
 
     def __init__(self, limit: int) -> None:
-        self._most = limit
+        self._limit = limit
         self._identities: dict[NodeId, _Identity] = {}
         # Each instance's identity, and the epoch it is sorted under.
-        self._counted: dict[MemberKey, tuple[_Identity, int]] = {}
+        self._tracked: dict[MemberKey, tuple[_Identity, int]] = {}
 
-    def note(self, node_id: NodeId, key: MemberKey, epoch: int, *, lives: bool) -> None:
+    def update(self, node_id: NodeId, key: MemberKey, epoch: int, *, is_live: bool) -> None:
         """Track a new member, or a change in a member's epoch or liveness."""
         if not node_id.instance:
             return
-        self.forget(key)
+        self.remove(key)
         name = node_id.identity
         identity = self._identities.setdefault(name, _Identity(name))
-        self._counted[key] = (identity, epoch)
-        if lives:
-            insort(identity.living, (epoch, key))
+        self._tracked[key] = (identity, epoch)
+        if is_live:
+            insort(identity.live, (epoch, key))
         else:
-            identity.gone[key] = None
+            identity.departed[key] = None
 
-    def forget(self, key: MemberKey) -> None:
+    def remove(self, key: MemberKey) -> None:
         """Stop tracking a member."""
-        identity, epoch = self._counted.pop(key, (None, 0))
+        identity, epoch = self._tracked.pop(key, (None, 0))
         if identity is None:
             return
-        if key in identity.gone:
-            del identity.gone[key]
+        if key in identity.departed:
+            del identity.departed[key]
         else:
-            del identity.living[bisect_left(identity.living, (epoch, key))]
-        if not identity.living and not identity.gone:
+            del identity.live[bisect_left(identity.live, (epoch, key))]
+        if not identity.live and not identity.departed:
             del self._identities[identity.name]
 
-    def has_room(self, node_id: NodeId, key: MemberKey, epoch: int) -> bool:
+    def has_capacity(self, node_id: NodeId, key: MemberKey, epoch: int) -> bool:
         """Whether this member fits within the limit, possibly by displacing a newer instance."""
         identity = self._identities.get(node_id.identity) if node_id.instance else None
-        if identity is None or len(identity.living) < self._most:
+        if identity is None or len(identity.live) < self._limit:
             return True
-        is_counted = key in self._counted and key not in identity.gone
-        return is_counted or (epoch, key) < identity.living[-1]
+        is_counted = key in self._tracked and key not in identity.departed
+        return is_counted or (epoch, key) < identity.live[-1]
 
-    def latest_living(self, node_id: NodeId) -> MemberKey | None:
+    def excess_live(self, node_id: NodeId) -> MemberKey | None:
         """Return the newest live instance of this member's identity if it exceeds the limit."""
         identity = self._identities.get(node_id.identity) if node_id.instance else None
-        if identity is None or len(identity.living) <= self._most:
+        if identity is None or len(identity.live) <= self._limit:
             return None
-        return identity.living[-1][1]
+        return identity.live[-1][1]
 
-    def first_gone(self, node_id: NodeId) -> MemberKey | None:
+    def excess_departed(self, node_id: NodeId) -> MemberKey | None:
         """Return the earliest departed instance of this identity if it exceeds the limit."""
         identity = self._identities.get(node_id.identity) if node_id.instance else None
-        if identity is None or len(identity.gone) <= self._most:
+        if identity is None or len(identity.departed) <= self._limit:
             return None
-        return next(iter(identity.gone))
+        return next(iter(identity.departed))

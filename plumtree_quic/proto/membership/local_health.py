@@ -26,25 +26,25 @@ class LocalHealth:
         self.score = 0
         self._interval_s = probe_interval_s
         self._stall_s = probe_timeout_s / 2
-        self._better_at = float("-inf")
+        self._next_decay_at = float("-inf")
         self._refuted_at = float("-inf")
 
     @property
-    def stretch(self) -> int:
+    def multiplier(self) -> int:
         """The factor to apply to timeouts, from 1 to 9."""
         return 1 + self.score
 
-    def stalled(self, seconds: float, now: float) -> bool:
+    def on_stall(self, seconds: float, now: float) -> bool:
         """Record a local stall, and return whether it was long enough to count."""
         points = int(min(seconds / self._stall_s, SCORE_MAX))
-        self._worsen(points, now)
+        self._increase(points, now)
         return points > 0
 
-    def deaf(self, now: float) -> None:
+    def on_isolated(self, now: float) -> None:
         """Record a failed probe during which no other link received anything."""
-        self._worsen(1, now)
+        self._increase(1, now)
 
-    def refuted(self, now: float) -> None:
+    def on_refutation(self, now: float) -> None:
         """Record that this node had to refute a suspicion.
 
         This adds at most one point per probe interval, so that a malicious member cannot outweigh
@@ -52,15 +52,15 @@ class LocalHealth:
         """
         if now - self._refuted_at >= self._interval_s:
             self._refuted_at = now
-            self._worsen(1, now)
+            self._increase(1, now)
 
-    def heard(self, now: float) -> None:
+    def on_activity(self, now: float) -> None:
         """Record a liveness signal on any link."""
-        if self.score and now >= self._better_at:
+        if self.score and now >= self._next_decay_at:
             self.score -= 1
-            self._better_at = now + self._interval_s
+            self._next_decay_at = now + self._interval_s
 
-    def _worsen(self, points: int, now: float) -> None:
+    def _increase(self, points: int, now: float) -> None:
         if points:
             self.score = min(SCORE_MAX, self.score + points)
-            self._better_at = now + self._interval_s
+            self._next_decay_at = now + self._interval_s

@@ -12,26 +12,33 @@ from collections.abc import Callable, Iterator
 import attrs
 
 from plumtree_quic.ids import MemberKey, NodeId, member_key
-from plumtree_quic.messages import BUCKETS, HASH_BYTES, Fact, MemberState, Record, Row
-from plumtree_quic.proto.membership.directory import Directory, hash_row, new_row_hash
-from plumtree_quic.proto.membership.instances import Instances
+from plumtree_quic.messages import (
+    BUCKETS,
+    HASH_BYTES,
+    MemberEntry,
+    MemberState,
+    Record,
+    StateUpdate,
+)
+from plumtree_quic.proto.membership.directory import Directory, entry_bytes, new_bucket_hasher
+from plumtree_quic.proto.membership.instances import InstanceLimiter
 
 MEMBERS_MAX = 10_000
 # Records with an epoch further in the future than this are rejected.
-EPOCH_AHEAD_MS = 24 * 3600 * 1000
+EPOCH_SKEW_MAX_MS = 24 * 3600 * 1000
 # An honest member increments its incarnation by one, or jumps past one that a peer reports.
 INCARNATION_STEP_MAX = 1 << 16
 # Rejection reasons that can indicate a misbehaving peer.
-TWO_IDENTITIES = "two identities with one key"
-RAISED_TOO_FAR = "incarnation raised too far"
-_EMPTY = new_row_hash().digest()
+KEY_COLLISION = "two identities with one key"
+INCARNATION_JUMP = "incarnation raised too far"
+_EMPTY_HASH = new_bucket_hasher().digest()
 
 _ALIVE, _SUSPECT = MemberState.ALIVE, MemberState.SUSPECT
 _DEAD, _LEFT = MemberState.DEAD, MemberState.LEFT
 
 
 @attrs.define(eq=False)
-class Member:
+class MemberInfo:
     """What this node knows about one member. Only `MemberTable` changes rank, record and state.
 
     Attributes:
@@ -48,11 +55,11 @@ class Member:
     epoch: int
     incarnation: int
     state: MemberState
-    told: MemberState | None = None
-    spoken: Fact | None = None
+    reported: MemberState | None = None
+    self_update: StateUpdate | None = None
     relayed: tuple[int, int] = (0, -1)
-    is_changed: bool = False
-    accusations: dict[MemberKey, Fact] = attrs.field(factory=dict)
+    needs_offer: bool = False
+    votes: dict[MemberKey, StateUpdate] = attrs.field(factory=dict)
 
     @property
     def node_id(self) -> NodeId:
@@ -60,7 +67,7 @@ class Member:
         return self.record.node_id
 
     @property
-    def lives(self) -> bool:
+    def is_live(self) -> bool:
         """Whether the member is alive or suspect."""
         return self.state in (_ALIVE, _SUSPECT)
 
@@ -70,7 +77,7 @@ class Member:
         return (self.epoch, self.incarnation)
 
 
-class Members:
+class MemberTable:
     """All members known to a node, including itself.
 
     Args:
@@ -82,62 +89,69 @@ class Members:
 
     def __init__(
         self,
-        own: Record,
+        local_record: Record,
         wall_ms: Callable[[], int],
         directory: Directory | None = None,
         *,
         instances_max: int = MEMBERS_MAX,
     ) -> None:
         self._wall_ms = wall_ms
-        self.me = member_key(own.node_id)
-        self._rows: dict[MemberKey, Member] = {}
+        self.me = member_key(local_record.node_id)
+        self._members: dict[MemberKey, MemberInfo] = {}
         self._shared: dict[MemberKey, Record] = {}
         self._shared_buckets: tuple[tuple[MemberKey, ...], ...] = ((),) * BUCKETS
-        self._hashes: list[bytes | None] = [_EMPTY] * BUCKETS
-        self._instances = Instances(instances_max)
+        self._hashes: list[bytes | None] = [_EMPTY_HASH] * BUCKETS
+        self._instances = InstanceLimiter(instances_max)
         if directory is not None:
             self._shared = directory.records
             self._shared_buckets = directory.buckets
             self._hashes = list(directory.hashes)
             for record in directory.instances:
-                self._instances.note(
-                    record.node_id, member_key(record.node_id), record.epoch, lives=True
+                self._instances.update(
+                    record.node_id, member_key(record.node_id), record.epoch, is_live=True
                 )
-        self._joined: bytes | None = None
+        self._all_hashes: bytes | None = None
         # Directory members that have been removed from this table.
         self._dropped: dict[MemberKey, None] = {}
-        self._buckets: dict[int, dict[MemberKey, Member]] = {}
+        self._buckets: dict[int, dict[MemberKey, MemberInfo]] = {}
         self._count = self._alive = len(self._shared) - (self.me in self._shared)
         self._tombstones: dict[MemberKey, None] = {}
-        self._own = Member(self.me, own, own.epoch, own.incarnation, _ALIVE, told=_ALIVE)
-        self._insert(self._own)
+        self._local = MemberInfo(
+            self.me,
+            local_record,
+            local_record.epoch,
+            local_record.incarnation,
+            _ALIVE,
+            reported=_ALIVE,
+        )
+        self._insert(self._local)
 
     # --- queries --------------------------------------------------------------------------------
 
     @property
-    def own(self) -> Record:
+    def local_record(self) -> Record:
         """This node's latest record."""
-        return self._own.record
+        return self._local.record
 
     @property
-    def own_row(self) -> Member:
+    def local_member(self) -> MemberInfo:
         """This node's own entry."""
-        return self._own
+        return self._local
 
-    def get(self, key: MemberKey) -> Member | None:
+    def get(self, key: MemberKey) -> MemberInfo | None:
         """Return the member with this key, or None."""
-        member = self._rows.get(key)
+        member = self._members.get(key)
         if member is None and key in self._shared and key not in self._dropped:
-            member = self._rows[key] = _met(key, self._shared[key])
+            member = self._members[key] = _initial_member(key, self._shared[key])
             self._buckets.setdefault(key[0], {})[key] = member
         return member
 
-    def __iter__(self) -> Iterator[Member]:
+    def __iter__(self) -> Iterator[MemberInfo]:
         """Iterate over all members, for reading only."""
-        yield from self._rows.values()
+        yield from self._members.values()
         for key, record in self._shared.items():
-            if key not in self._rows and key not in self._dropped:
-                yield _met(key, record)
+            if key not in self._members and key not in self._dropped:
+                yield _initial_member(key, record)
 
     def members(self) -> list[tuple[Record, MemberState]]:
         """Return this node and all members reported to the application, sorted by node ID.
@@ -145,7 +159,7 @@ class Members:
         Each record is paired with the last reported state.
         """
         return sorted(
-            ((member.record, member.told) for member in self if member.told is not None),
+            ((member.record, member.reported) for member in self if member.reported is not None),
             key=lambda pair: pair[0].node_id,
         )
 
@@ -155,22 +169,22 @@ class Members:
 
     def known_count(self) -> int:
         """Return the number of alive, suspect and dead members, including this node."""
-        return self._alive + sum(self._rows[key].told is _DEAD for key in self._tombstones)
+        return self._alive + sum(self._members[key].reported is _DEAD for key in self._tombstones)
 
     def state_of(self, key: MemberKey) -> MemberState | None:
         """Return the member's state, or None if it is unknown."""
-        member = self._rows.get(key)
+        member = self._members.get(key)
         if member is not None:
             return member.state
         return _ALIVE if self._shared_record(key) is not None else None
 
-    def lives(self, key: MemberKey) -> bool:
+    def is_live(self, key: MemberKey) -> bool:
         """Whether `key` is an alive or suspect member."""
         return self.state_of(key) in (_ALIVE, _SUSPECT)
 
     def record_of(self, key: MemberKey) -> Record | None:
         """Return the member's latest record, or None if it is unknown."""
-        member = self._rows.get(key)
+        member = self._members.get(key)
         return member.record if member is not None else self._shared_record(key)
 
     def _shared_record(self, key: MemberKey) -> Record | None:
@@ -185,69 +199,69 @@ class Members:
         """Whether `record` is past its `valid_until`."""
         return record.valid_until <= self._wall_ms()
 
-    def is_ahead(self, epoch: int) -> bool:
+    def is_future_epoch(self, epoch: int) -> bool:
         """Whether `epoch` is too far in the future to be explained by clock skew."""
-        return epoch > self._wall_ms() + EPOCH_AHEAD_MS
+        return epoch > self._wall_ms() + EPOCH_SKEW_MAX_MS
 
-    def has_room(self, record: Record) -> bool:
+    def has_capacity(self, record: Record) -> bool:
         """Whether `record` fits within its identity's instance limit."""
         node_id = record.node_id
-        return self._instances.has_room(node_id, member_key(node_id), record.epoch)
+        return self._instances.has_capacity(node_id, member_key(node_id), record.epoch)
 
-    def surplus(self, node_id: NodeId) -> Member | None:
+    def excess_instance(self, node_id: NodeId) -> MemberInfo | None:
         """Return the live instance of this member's identity that exceeds the limit, if any."""
-        key = self._instances.latest_living(node_id)
+        key = self._instances.excess_live(node_id)
         return None if key is None else self.get(key)
 
-    def own_valid_s(self) -> float:
+    def local_record_ttl_s(self) -> float:
         """Return the seconds until this node's record expires."""
-        return (self._own.record.valid_until - self._wall_ms()) / 1000.0
+        return (self._local.record.valid_until - self._wall_ms()) / 1000.0
 
     # --- changes --------------------------------------------------------------------------------
 
-    def refusal(self, record: Record) -> str | None:
+    def rejection_reason(self, record: Record) -> str | None:
         """Return the reason to reject `record`, or None if it is acceptable."""
         if self.is_expired(record):
             return "record expired"
-        if self.is_ahead(record.epoch):
+        if self.is_future_epoch(record.epoch):
             return "epoch more than 24 h ahead"
-        if not self.has_room(record):
+        if not self.has_capacity(record):
             return "too many instances of its identity"
         member = self.get(member_key(record.node_id))
         if member is None:
             full = self._count >= MEMBERS_MAX and not self._tombstones
             return "table full" if full else None
         if member.record.node_id != record.node_id:
-            return TWO_IDENTITIES
+            return KEY_COLLISION
         step = record.incarnation - member.incarnation
         if member.epoch == record.epoch and step > INCARNATION_STEP_MAX:
-            return RAISED_TOO_FAR
+            return INCARNATION_JUMP
         return None
 
-    def enter(self, record: Record) -> Member:
+    def add(self, record: Record) -> MemberInfo:
         """Add a new member as alive. The record must have passed `rejection_reason`."""
         if self._count >= MEMBERS_MAX:
             # Evict the oldest tombstone.
-            self.forget(next(iter(self._tombstones)))
+            self.remove(next(iter(self._tombstones)))
         key = member_key(record.node_id)
-        member = Member(key, record, record.epoch, record.incarnation, _ALIVE)
+        member = MemberInfo(key, record, record.epoch, record.incarnation, _ALIVE)
         self._insert(member)
         return member
 
-    def renew(self, member: Member, record: Record) -> None:
+    def replace_record(self, member: MemberInfo, record: Record) -> None:
         """Replace a member's record with a newer one, raising its rank if necessary."""
         member.record = record
         if record.rank > member.rank:
-            self.rise(member, record.epoch, record.incarnation)
+            self.raise_rank(member, record.epoch, record.incarnation)
 
-    def rise(self, member: Member, epoch: int, incarnation: int) -> None:
+    def raise_rank(self, member: MemberInfo, epoch: int, incarnation: int) -> None:
         """Raise a member's rank, which invalidates all votes against it."""
         member.epoch, member.incarnation = epoch, incarnation
-        member.accusations.clear()
+        member.votes.clear()
         self._count_instance(member)
-        self._touch(member.key)
+        self._invalidate_hash(member.key)
 
-    def become(self, member: Member, state: MemberState) -> None:
+    def set_state(self, member: MemberInfo, state: MemberState) -> None:
         """Set a member's state."""
         previous, member.state = member.state, state
         self._alive += (state in (_ALIVE, _SUSPECT)) - (previous in (_ALIVE, _SUSPECT))
@@ -256,45 +270,47 @@ class Members:
         else:
             self._tombstones.pop(member.key, None)
         self._count_instance(member)
-        self._touch(member.key)
+        self._invalidate_hash(member.key)
 
-    def forget(self, key: MemberKey) -> None:
+    def remove(self, key: MemberKey) -> None:
         """Remove a tombstone."""
         del self._tombstones[key]
-        self._instances.forget(key)
-        del self._rows[key]
+        self._instances.remove(key)
+        del self._members[key]
         del self._buckets[key[0]][key]
         if key in self._shared:
             self._dropped[key] = None
         self._count -= 1
-        self._touch(key)
+        self._invalidate_hash(key)
 
     def expire(self) -> int:
         """Remove the tombstones whose record has expired, and return their number."""
         now_ms = self._wall_ms()
-        expired = [key for key in self._tombstones if self._rows[key].record.valid_until <= now_ms]
+        expired = [
+            key for key in self._tombstones if self._members[key].record.valid_until <= now_ms
+        ]
         for key in expired:
-            self.forget(key)
+            self.remove(key)
         return len(expired)
 
-    def _insert(self, member: Member) -> None:
-        self._rows[member.key] = member
+    def _insert(self, member: MemberInfo) -> None:
+        self._members[member.key] = member
         self._buckets.setdefault(member.key[0], {})[member.key] = member
         self._count += 1
         self._alive += 1
         self._count_instance(member)
-        self._touch(member.key)
+        self._invalidate_hash(member.key)
 
-    def _count_instance(self, member: Member) -> None:
+    def _count_instance(self, member: MemberInfo) -> None:
         # Epoch 0 sorts first, so a node never evicts itself.
-        epoch = 0 if member is self._own else member.epoch
-        self._instances.note(member.node_id, member.key, epoch, lives=member.lives)
-        excess = self._instances.first_gone(member.node_id)
+        epoch = 0 if member is self._local else member.epoch
+        self._instances.update(member.node_id, member.key, epoch, is_live=member.is_live)
+        excess = self._instances.excess_departed(member.node_id)
         if excess is not None:
-            self.forget(excess)
+            self.remove(excess)
 
-    def _touch(self, key: MemberKey) -> None:
-        self._hashes[key[0]] = self._joined = None
+    def _invalidate_hash(self, key: MemberKey) -> None:
+        self._hashes[key[0]] = self._all_hashes = None
 
     # --- push-pull --------------------------------------------------------------------------------
 
@@ -303,31 +319,35 @@ class Members:
 
         Tombstones are excluded because new nodes never learn about them.
         """
-        if self._joined is None:
-            self._joined = b"".join(
+        if self._all_hashes is None:
+            self._all_hashes = b"".join(
                 [
                     self._hash_of(bucket) if cached is None else cached
                     for bucket, cached in enumerate(self._hashes)
                 ]
             )
-        return self._joined
+        return self._all_hashes
 
     def _hash_of(self, bucket: int) -> bytes:
-        digest = new_row_hash()
+        digest = new_bucket_hasher()
         for member in self._bucket(bucket):
             if member.state in (_ALIVE, _SUSPECT):
-                digest.update(hash_row(member.key, member.epoch, member.incarnation, member.state))
+                digest.update(
+                    entry_bytes(member.key, member.epoch, member.incarnation, member.state)
+                )
         self._hashes[bucket] = result = digest.digest()
         return result
 
-    def _bucket(self, bucket: int) -> list[Member]:
+    def _bucket(self, bucket: int) -> list[MemberInfo]:
         """Return a bucket's members sorted by key, for reading only."""
         local = self._buckets.get(bucket, {})
         shared = self._shared_buckets[bucket]
         keys = sorted({*local, *(key for key in shared if key not in self._dropped)})
-        return [local[key] if key in local else _met(key, self._shared[key]) for key in keys]
+        return [
+            local[key] if key in local else _initial_member(key, self._shared[key]) for key in keys
+        ]
 
-    def differing(self, hashes: bytes) -> tuple[int, ...]:
+    def differing_buckets(self, hashes: bytes) -> tuple[int, ...]:
         """Return the buckets whose hash differs from the one in `hashes`."""
         local = self.bucket_hashes()
         if local == hashes:
@@ -339,13 +359,15 @@ class Members:
             != hashes[bucket * HASH_BYTES : (bucket + 1) * HASH_BYTES]
         )
 
-    def rows(self, bucket: int) -> list[Row]:
+    def entries(self, bucket: int) -> list[MemberEntry]:
         """Return a bucket's entries, including tombstones, sorted by key."""
-        return [Row(member.key, *member.rank, member.state) for member in self._bucket(bucket)]
+        return [
+            MemberEntry(member.key, *member.rank, member.state) for member in self._bucket(bucket)
+        ]
 
 
-def _met(key: MemberKey, record: Record) -> Member:
-    member = Member(key, record, record.epoch, record.incarnation, _ALIVE, told=_ALIVE)
+def _initial_member(key: MemberKey, record: Record) -> MemberInfo:
+    member = MemberInfo(key, record, record.epoch, record.incarnation, _ALIVE, reported=_ALIVE)
     # Every other node already knows this member.
     member.relayed = member.rank
     return member

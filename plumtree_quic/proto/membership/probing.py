@@ -15,32 +15,32 @@ import attrs
 
 from plumtree_quic.ids import MemberKey, NodeId
 from plumtree_quic.messages import Ack, MemberState, Ping
-from plumtree_quic.proto.effects import Effect, Relink, SendDatagram
-from plumtree_quic.proto.membership.context import Shared
-from plumtree_quic.proto.membership.dissemination import News
-from plumtree_quic.proto.membership.suspicion import Patience
+from plumtree_quic.proto.effects import Effect, Reconnect, SendDatagram
+from plumtree_quic.proto.membership.context import SwimContext
+from plumtree_quic.proto.membership.dissemination import Disseminator
+from plumtree_quic.proto.membership.suspicion import SuspicionBackoff
 from plumtree_quic.rates import TokenBucket
 
 # An idle link is probed after a random delay in this range, measured in probe intervals.
-PROBE_GAP_INTERVALS = (1.0, 2.0)
+IDLE_INTERVALS = (1.0, 2.0)
 # The two sides take turns: the one that was probed last uses the shorter delay. This avoids waking
 # up for a link that the peer has just probed.
-PROBED_GAP_INTERVALS, PROBER_GAP_INTERVALS = (1.0, 1.5), (1.5, 2.0)
+IDLE_INTERVALS_SHORT, IDLE_INTERVALS_LONG = (1.0, 1.5), (1.5, 2.0)
 # Pings are repeated because datagrams get lost, and a false suspicion costs more than a ping.
 PINGS_PER_TIMEOUT = 5
 NONCES_MAX = 8
 # Per-link rate limit on incoming pings. An honest peer sends at most PINGS_PER_TIMEOUT per probe
 # interval, and this is ten times the rate of the most aggressive preset.
-PINGS_ANSWERED_PER_S = 100.0
-PINGS_ANSWERED_BURST = 200.0
+PINGS_ACKED_PER_S = 100.0
+PINGS_ACKED_BURST = 200.0
 # Probe intervals that a member may go without an expected link.
 UNLINKED_INTERVALS = 3
 # If all links are silent for this many probe intervals, the fault is probably local.
-DEAF_INTERVALS = 2
+ISOLATED_INTERVALS = 2
 
 
 @attrs.define(eq=False)
-class Watched:
+class ProbeState:
     """The probe state of one link.
 
     Attributes:
@@ -56,26 +56,26 @@ class Watched:
 
     peer: NodeId
     key: MemberKey
-    fresh_at: float
+    active_at: float
     due: float
-    gap_s: float
+    idle_s: float
     silent_after_s: float = 0.0
     waiting_since: float | None = None
-    has_asked_others: bool = False
-    is_deaf: bool = False
+    has_probed_others: bool = False
+    is_isolated: bool = False
     has_failed: bool = False
     nonces: list[bytes] = attrs.field(factory=list)
-    pings: TokenBucket = attrs.field(
-        factory=lambda: TokenBucket(PINGS_ANSWERED_PER_S, PINGS_ANSWERED_BURST)
+    ping_budget: TokenBucket = attrs.field(
+        factory=lambda: TokenBucket(PINGS_ACKED_PER_S, PINGS_ACKED_BURST)
     )
 
-    def wait_from(self, now: float) -> None:
+    def start_timeout(self, now: float) -> None:
         """Start or restart the probe timeout."""
         self.waiting_since = now
-        self.has_asked_others = self.is_deaf = self.has_failed = False
+        self.has_probed_others = self.is_isolated = self.has_failed = False
 
 
-class Probing:
+class Prober:
     """Monitors a node's links, and the members whose expected link is missing.
 
     Args:
@@ -87,7 +87,9 @@ class Probing:
         grace_until: after a local stall, probe failures are deferred until this time.
     """
 
-    def __init__(self, context: Shared, backoff: Patience, disseminator: News) -> None:
+    def __init__(
+        self, context: SwimContext, backoff: SuspicionBackoff, disseminator: Disseminator
+    ) -> None:
         self._table = context.table
         self._rng = context.rng
         self._health = context.health
@@ -95,23 +97,23 @@ class Probing:
         self._timer = context.timer
         self._interval_s = context.config.probe_interval
         self._timeout_s = context.config.probe_timeout
-        self._patience = backoff
-        self._news = disseminator
-        self.links: dict[NodeId, Watched] = {}
+        self._backoff = backoff
+        self._disseminator = disseminator
+        self.links: dict[NodeId, ProbeState] = {}
         # Members whose expected link is missing, and when each becomes unresponsive.
         self._unlinked: dict[MemberKey, float] = {}
-        self.excused_until = float("-inf")
-        self._relinked_at = float("-inf")
+        self.grace_until = float("-inf")
+        self._reconnected_at = float("-inf")
 
     # --- links ----------------------------------------------------------------------------------
 
     def link_up(self, peer: NodeId, key: MemberKey, now: float) -> None:
         """Start monitoring a new link."""
-        idle_s = self._gap_s()
-        self.links[peer] = Watched(peer, key, now, self._timer.set(now + idle_s), idle_s)
+        idle_s = self._random_idle_s()
+        self.links[peer] = ProbeState(peer, key, now, self._timer.set(now + idle_s), idle_s)
         self._unlinked.pop(key, None)
 
-    def heard(self, peer: NodeId, now: float, silent_after_s: float) -> None:
+    def on_activity(self, peer: NodeId, now: float, silent_after_s: float) -> None:
         """Record a liveness signal from `peer`: a frame or a new QUIC acknowledgment.
 
         A probe on this link will wait at least `silent_after_s` (3 PTO) before it fails.
@@ -119,51 +121,53 @@ class Probing:
         link = self.links.get(peer)
         if link is not None:
             link.silent_after_s = silent_after_s
-            link.fresh_at = now
+            link.active_at = now
             if link.waiting_since is not None or self._health.score:
-                self.hear(link, now)
+                self.mark_active(link, now)
 
-    def hear(self, link: Watched, now: float) -> None:
+    def mark_active(self, link: ProbeState, now: float) -> None:
         """Complete any probe in progress. On an idle link, `due` is postponed lazily."""
-        link.fresh_at = now
-        self._health.heard(now)
+        link.active_at = now
+        self._health.on_activity(now)
         if link.waiting_since is not None:
             link.waiting_since = None
             link.nonces.clear()
             # After a failed probe the peer may be considered dead, and must find out soon.
             had_failed = link.has_failed
-            link.gap_s = self._gap_s(PROBED_GAP_INTERVALS if had_failed else PROBER_GAP_INTERVALS)
+            link.idle_s = self._random_idle_s(
+                IDLE_INTERVALS_SHORT if had_failed else IDLE_INTERVALS_LONG
+            )
             link.has_failed = False
-            link.due = self._timer.set(now + link.gap_s)
+            link.due = self._timer.set(now + link.idle_s)
             # Drop the wakeup for the next ping of this probe.
             self._timer.recheck_at = now
 
-    def has_heard(self, peer: NodeId, since: float) -> bool:
+    def is_active_since(self, peer: NodeId, since: float) -> bool:
         """Whether `peer` was active after `since` and has not failed a probe since then."""
         link = self.links.get(peer)
-        return link is not None and link.fresh_at > since and not link.has_failed
+        return link is not None and link.active_at > since and not link.has_failed
 
-    def wait_anew(self, peer: NodeId, key: MemberKey, now: float) -> None:
+    def restart_timeouts(self, peer: NodeId, key: MemberKey, now: float) -> None:
         """Restart the timeouts of a member that has announced, by any route, that it is alive.
 
         If the member restarted, the link belongs to its old process, whose silence is irrelevant.
         """
         link = self.links.get(peer)
         if link is not None and link.waiting_since is not None:
-            link.wait_from(now)
+            link.start_timeout(now)
         if self._unlinked.pop(key, None) is not None:
-            self.miss(key, now)
+            self.watch_unlinked(key, now)
 
     # --- members without a link -----------------------------------------------------------------
 
-    def has_others(self, peer: NodeId) -> bool:
+    def has_other_links(self, peer: NodeId) -> bool:
         """Whether this node has a link to any member other than `peer`."""
         return any(other != peer for other in self.links)
 
-    def miss(self, key: MemberKey, now: float) -> None:
+    def watch_unlinked(self, key: MemberKey, now: float) -> None:
         """Start the timeout for a live member whose expected link is missing."""
-        if key not in self._unlinked and self._table.lives(key):
-            self._unlinked[key] = self._timer.set(now + self._unlinked_s())
+        if key not in self._unlinked and self._table.is_live(key):
+            self._unlinked[key] = self._timer.set(now + self._unlinked_timeout_s())
 
     def unwatch(self, key: MemberKey) -> None:
         """Stop expecting a link to this member."""
@@ -173,38 +177,40 @@ class Probing:
         """Stop expecting any links."""
         self._unlinked.clear()
 
-    def take_unlinked(self, now: float) -> list[MemberKey]:
+    def pop_overdue_unlinked(self, now: float) -> list[MemberKey]:
         """Pop the members whose link has been missing too long. A failed dial re-adds them."""
         unresponsive: list[MemberKey] = []
         for key in [key for key, due in self._unlinked.items() if due <= now]:
-            if self._table.lives(key) and now < self.excused_until:
-                self._unlinked[key] = self.excused_until
+            if self._table.is_live(key) and now < self.grace_until:
+                self._unlinked[key] = self.grace_until
                 continue
             del self._unlinked[key]
-            if self._table.lives(key):
+            if self._table.is_live(key):
                 self._counters.probes_failed += 1
                 unresponsive.append(key)
         return unresponsive
 
-    def _unlinked_s(self) -> float:
-        return UNLINKED_INTERVALS * self._interval_s * self._health.stretch
+    def _unlinked_timeout_s(self) -> float:
+        return UNLINKED_INTERVALS * self._interval_s * self._health.multiplier
 
     # --- probes ---------------------------------------------------------------------------------
 
-    def probe_at_once(self, peer: NodeId, now: float) -> list[Effect]:
+    def probe_now(self, peer: NodeId, now: float) -> list[Effect]:
         """Probe `peer` immediately if it has a link and no probe is in progress."""
         link = self.links.get(peer)
-        return [] if link is None or link.waiting_since is not None else [self._probe(link, now)]
+        return (
+            [] if link is None or link.waiting_since is not None else [self._start_probe(link, now)]
+        )
 
-    def look(self, link: Watched, now: float) -> tuple[list[Effect], bool]:
+    def check(self, link: ProbeState, now: float) -> tuple[list[Effect], bool]:
         """Advance the probe of a due link. Return the effects and whether the probe has failed."""
         if link.waiting_since is None:
-            if link.fresh_at + link.gap_s > now:
-                link.due = link.fresh_at + link.gap_s
+            if link.active_at + link.idle_s > now:
+                link.due = link.active_at + link.idle_s
                 return [], False
-            return [self._probe(link, now)], False
-        timeout_s = self._timeout_s * self._health.stretch
-        deadline = max(link.waiting_since + max(timeout_s, link.silent_after_s), self.excused_until)
+            return [self._start_probe(link, now)], False
+        timeout_s = self._timeout_s * self._health.multiplier
+        deadline = max(link.waiting_since + max(timeout_s, link.silent_after_s), self.grace_until)
         if now < deadline:
             link.due = min(now + timeout_s / PINGS_PER_TIMEOUT, deadline)
             if link.due == deadline and deadline - now < timeout_s / 10:
@@ -213,19 +219,19 @@ class Probing:
             return [self.ping(link)], False
         effects: list[Effect] = []
         if not link.has_failed:
-            isolation_effects = self._ask_others(link, link.waiting_since, now)
+            isolation_effects = self._check_isolation(link, link.waiting_since, now)
             if isolation_effects is not None:
                 link.due = now + self._timeout_s / PINGS_PER_TIMEOUT
                 return [*isolation_effects, self.ping(link)], False
             link.has_failed = True
             self._counters.probes_failed += 1
-            if self._patience.may_relink(link.key, now):
+            if self._backoff.may_reconnect(link.key, now):
                 self._counters.links_failed += 1
-                effects.append(Relink(link.peer))
+                effects.append(Reconnect(link.peer))
         link.due = now + self._interval_s
         return effects, True
 
-    def look_at_gone(self, link: Watched, now: float) -> bool:
+    def check_dead(self, link: ProbeState, now: float) -> bool:
         """Whether a member that is considered dead has been active since the last check."""
         link.due = now + self._interval_s
         is_dead = self._table.state_of(link.key) is MemberState.DEAD
@@ -234,7 +240,7 @@ class Probing:
         link.waiting_since = now
         return True
 
-    def _ask_others(self, link: Watched, since: float, now: float) -> list[Effect] | None:
+    def _check_isolation(self, link: ProbeState, since: float, now: float) -> list[Effect] | None:
         """Rule out a local fault before failing a probe. Return None to let it fail.
 
         If no other link has been active after `since` either, this node may be isolated. It probes
@@ -244,68 +250,70 @@ class Probing:
         others = [
             other
             for other in self.links.values()
-            if other is not link and self._table.lives(other.key)
+            if other is not link and self._table.is_live(other.key)
         ]
         if not others:
             return None
-        newest = max(other.fresh_at for other in others)
+        newest = max(other.active_at for other in others)
         if newest >= since:
             return None
-        if not link.has_asked_others:
-            link.has_asked_others = True
-            return [self._probe(other, now) for other in others if other.waiting_since is None]
-        if not link.is_deaf:
-            link.is_deaf = True
-            self._health.deaf(now)
-        last_active_at = max(newest, link.fresh_at)
-        if now < last_active_at + DEAF_INTERVALS * self._interval_s:
+        if not link.has_probed_others:
+            link.has_probed_others = True
+            return [
+                self._start_probe(other, now) for other in others if other.waiting_since is None
+            ]
+        if not link.is_isolated:
+            link.is_isolated = True
+            self._health.on_isolated(now)
+        last_active_at = max(newest, link.active_at)
+        if now < last_active_at + ISOLATED_INTERVALS * self._interval_s:
             return []
         effects: list[Effect] = []
-        if self._relinked_at < last_active_at:
-            self._relinked_at = now
+        if self._reconnected_at < last_active_at:
+            self._reconnected_at = now
             self._counters.links_failed += 1 + len(others)
-            effects += (Relink(silent.peer) for silent in (link, *others))
-        return effects if now < self._relinked_at + self._unlinked_s() else None
+            effects += (Reconnect(silent.peer) for silent in (link, *others))
+        return effects if now < self._reconnected_at + self._unlinked_timeout_s() else None
 
-    def _probe(self, link: Watched, now: float) -> SendDatagram:
-        link.wait_from(now)
-        timeout_s = self._timeout_s * self._health.stretch
+    def _start_probe(self, link: ProbeState, now: float) -> SendDatagram:
+        link.start_timeout(now)
+        timeout_s = self._timeout_s * self._health.multiplier
         link.due = self._timer.set(now + timeout_s / PINGS_PER_TIMEOUT)
         return self.ping(link)
 
-    def ping(self, link: Watched) -> SendDatagram:
+    def ping(self, link: ProbeState) -> SendDatagram:
         """Return a ping with a new nonce and piggybacked updates."""
         nonce = self._rng.randbytes(8)
         link.nonces.append(nonce)
         del link.nonces[:-NONCES_MAX]
         self._counters.pings_sent += 1
-        return SendDatagram(link.peer, Ping(nonce, self._news.ride(link.key)))
+        return SendDatagram(link.peer, Ping(nonce, self._disseminator.piggyback(link.key)))
 
-    def admits_ping(self, link: Watched, now: float) -> bool:
+    def admit_ping(self, link: ProbeState, now: float) -> bool:
         """Apply the per-link rate limit to an incoming ping. Return False to drop it."""
         self._counters.pings_received += 1
-        if not link.pings.take(now):
+        if not link.ping_budget.take(now):
             self._counters.pings_dropped += 1
             return False
         if link.waiting_since is None:
-            link.gap_s = self._gap_s(PROBED_GAP_INTERVALS)
+            link.idle_s = self._random_idle_s(IDLE_INTERVALS_SHORT)
         return True
 
-    def echo(self, link: Watched, nonce: bytes) -> SendDatagram:
+    def ack(self, link: ProbeState, nonce: bytes) -> SendDatagram:
         """Return the Ack for a ping, with piggybacked updates."""
-        return SendDatagram(link.peer, Ack(nonce, self._news.ride(link.key)))
+        return SendDatagram(link.peer, Ack(nonce, self._disseminator.piggyback(link.key)))
 
-    def on_echo(self, link: Watched, nonce: bytes, now: float) -> None:
+    def on_ack(self, link: ProbeState, nonce: bytes, now: float) -> None:
         """Handle an Ack. Only an Ack for the current probe counts as a liveness signal."""
         if nonce in link.nonces:
-            self.hear(link, now)
+            self.mark_active(link, now)
 
-    def _gap_s(self, intervals: tuple[float, float] = PROBE_GAP_INTERVALS) -> float:
-        return self._interval_s * self._rng.uniform(*intervals) * self._health.stretch
+    def _random_idle_s(self, intervals: tuple[float, float] = IDLE_INTERVALS) -> float:
+        return self._interval_s * self._rng.uniform(*intervals) * self._health.multiplier
 
     # --- local stalls -----------------------------------------------------------------------------
 
-    def late(self, seconds: float) -> None:
+    def on_stall(self, seconds: float) -> None:
         """Extend all timeouts by the length of a local stall."""
         for link in self.links.values():
             if link.waiting_since is not None:
@@ -313,28 +321,28 @@ class Probing:
         for key in self._unlinked:
             self._unlinked[key] += seconds
 
-    def slept(self, now: float) -> None:
+    def on_suspend(self, now: float) -> None:
         """Restart all timeouts after a possible system suspend."""
         for link in self.links.values():
             if link.waiting_since is not None:
-                link.wait_from(now)
+                link.start_timeout(now)
         for key in self._unlinked:
-            self._unlinked[key] = now + self._unlinked_s()
+            self._unlinked[key] = now + self._unlinked_timeout_s()
 
-    def excuse(self, now: float) -> None:
+    def start_grace_period(self, now: float) -> None:
         """Defer probe failures for one probe timeout, since acks may be in the socket buffer.
 
         This is granted at most once per two timeouts, so that a node that stalls constantly still
         detects failures.
         """
-        if now >= self.excused_until + self._timeout_s:
-            self.excused_until = now + self._timeout_s
+        if now >= self.grace_until + self._timeout_s:
+            self.grace_until = now + self._timeout_s
 
     def deadlines(self) -> list[float]:
         """Return the times at which there is work to do."""
         times = list(self._unlinked.values())
         for link in self.links.values():
-            probe_at = link.fresh_at + link.gap_s
+            probe_at = link.active_at + link.idle_s
             is_postponed = link.waiting_since is None and link.due < probe_at
             times.append(probe_at if is_postponed else link.due)
         return times

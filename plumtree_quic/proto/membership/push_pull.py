@@ -11,29 +11,29 @@ from plumtree_quic.ids import MemberKey, NodeId, member_key
 from plumtree_quic.messages import (
     HASH_BYTES,
     BucketHashes,
-    Fact,
+    MemberEntries,
+    MemberEntry,
     MemberState,
     Record,
     Records,
-    Row,
-    Rows,
+    StateUpdate,
 )
 from plumtree_quic.proto.effects import Effect, Send
-from plumtree_quic.proto.membership.context import Shared
-from plumtree_quic.proto.membership.dissemination import fact_frames
-from plumtree_quic.proto.membership.members import Member
-from plumtree_quic.proto.membership.record_fetch import Fetching
-from plumtree_quic.proto.membership.refutation import OwnWord
-from plumtree_quic.proto.membership.state import Opinions
+from plumtree_quic.proto.membership.context import SwimContext
+from plumtree_quic.proto.membership.dissemination import update_frames
+from plumtree_quic.proto.membership.members import MemberInfo
+from plumtree_quic.proto.membership.record_fetch import RecordFetcher
+from plumtree_quic.proto.membership.refutation import LocalMember
+from plumtree_quic.proto.membership.state import StateMachine
 from plumtree_quic.rates import TokenBucket
 
 # If the expected initiator has not started a push-pull within this time, the other side does.
-COMPARE_PATIENCE_S = 1.0
+INITIATOR_TIMEOUT_S = 1.0
 # A new link to a known member skips its push-pull if another one started this recently.
-COMPARE_GAP_S = 0.5
+COOLDOWN_S = 0.5
 # Hashes that arrive on a link more often than this are ignored.
-COMPARE_INTERVAL_MIN_S = 0.1
-ROWS_PER_FRAME_MAX = 1_500
+REPLY_INTERVAL_MIN_S = 0.1
+ENTRIES_PER_FRAME_MAX = 1_500
 # Per-link rate limit, chosen heuristically: a full table at once, then a tenth of it per second.
 RECORDS_SERVED_PER_S = 1_000.0
 RECORDS_SERVED_BURST = 10_000.0
@@ -46,7 +46,7 @@ _DEAD, _LEFT = MemberState.DEAD, MemberState.LEFT
 
 
 @attrs.define(eq=False)
-class _Compared:
+class _Exchange:
     """The push-pull state of one link.
 
     Attributes:
@@ -56,14 +56,14 @@ class _Compared:
     """
 
     is_done: bool = False
-    begin_at: float | None = None
-    answered_at: float = float("-inf")
-    records: TokenBucket = attrs.field(
+    start_at: float | None = None
+    replied_at: float = float("-inf")
+    record_budget: TokenBucket = attrs.field(
         factory=lambda: TokenBucket(RECORDS_SERVED_PER_S, RECORDS_SERVED_BURST)
     )
 
 
-class Comparing:
+class PushPull:
     """Runs push-pull exchanges and serves record requests.
 
     Args:
@@ -73,32 +73,34 @@ class Comparing:
         local: handles entries about this node.
     """
 
-    def __init__(self, context: Shared, fetcher: Fetching, states: Opinions, own: OwnWord) -> None:
+    def __init__(
+        self, context: SwimContext, fetcher: RecordFetcher, states: StateMachine, local: LocalMember
+    ) -> None:
         self._table = context.table
         self._config = context.config
         self._rng = context.rng
         self._counters = context.counters
         self._timer = context.timer
-        self._fetching = fetcher
-        self._opinions = states
-        self._own = own
-        self._links: dict[NodeId, _Compared] = {}
-        self._began_at = float("-inf")
+        self._fetcher = fetcher
+        self._states = states
+        self._local = local
+        self._links: dict[NodeId, _Exchange] = {}
+        self._last_started_at = float("-inf")
         self._next_at: float | None = None
 
     def start(self, now: float) -> None:
         """Schedule a push-pull with a random neighbor every `maintenance_interval`."""
         if self._config.maintenance_interval > 0:
-            self._next_at = self._timer.set(now + self._gap_s())
+            self._next_at = self._timer.set(now + self._next_interval_s())
 
-    def _gap_s(self) -> float:
+    def _next_interval_s(self) -> float:
         config = self._config
         return config.maintenance_interval + self._rng.uniform(0, config.maintenance_jitter)
 
     # --- links ----------------------------------------------------------------------------------
 
     def link_up(
-        self, peer: NodeId, now: float, *, begin: bool | None, is_known: bool
+        self, peer: NodeId, now: float, *, initiate: bool | None, is_known: bool
     ) -> list[Effect]:
         """Start or schedule the push-pull on a new link. One exchange updates both sides.
 
@@ -106,49 +108,49 @@ class Comparing:
             initiate: whether this side initiates. If None, the side with the smaller ID does.
             is_known: the peer was a live member before the link came up.
         """
-        self._links[peer] = link = _Compared()
-        is_joining = self._fetching.is_joining
-        needs_reply = is_joining or bool(begin)
-        if begin is None:
-            is_recent = now < self._began_at + COMPARE_GAP_S
-            begin = not is_recent if is_joining else not (is_known and is_recent)
-            begin = begin and (is_joining or self._table.own.node_id < peer)
-        if begin and not self._own.has_left:
-            return [self._begin(peer, link, now, needs_answer=needs_reply)]
+        self._links[peer] = link = _Exchange()
+        is_joining = self._fetcher.is_joining
+        needs_reply = is_joining or bool(initiate)
+        if initiate is None:
+            is_recent = now < self._last_started_at + COOLDOWN_S
+            initiate = not is_recent if is_joining else not (is_known and is_recent)
+            initiate = initiate and (is_joining or self._table.local_record.node_id < peer)
+        if initiate and not self._local.has_left:
+            return [self._initiate(peer, link, now, needs_reply=needs_reply)]
         if is_joining or not is_known:
-            self._begin_later(link, now)
+            self._initiate_later(link, now)
         return []
 
     def link_down(self, peer: NodeId) -> None:
         """Discard the state of a closed link."""
         del self._links[peer]
-        if self._fetching.is_joining:
-            self._began_at = float("-inf")
+        if self._fetcher.is_joining:
+            self._last_started_at = float("-inf")
 
     def catch_up(self, peer: NodeId, now: float) -> None:
         """Schedule a push-pull on a former join link, which carried no updates until now."""
         link = self._links[peer]
-        if not link.is_done and link.begin_at is None:
-            self._begin_later(link, now)
+        if not link.is_done and link.start_at is None:
+            self._initiate_later(link, now)
 
-    def has_compared(self) -> bool:
+    def has_synced(self) -> bool:
         """Whether a push-pull has completed on any open link."""
         return any(link.is_done for link in self._links.values())
 
-    def has_compared_with(self, peer: NodeId) -> bool:
+    def has_synced_with(self, peer: NodeId) -> bool:
         """Whether a push-pull with `peer` has completed."""
         return peer in self._links and self._links[peer].is_done
 
-    def _begin_later(self, link: _Compared, now: float) -> None:
-        link.begin_at = self._timer.set(now + COMPARE_PATIENCE_S)
+    def _initiate_later(self, link: _Exchange, now: float) -> None:
+        link.start_at = self._timer.set(now + INITIATOR_TIMEOUT_S)
 
-    def _begin(
-        self, peer: NodeId, link: _Compared, now: float, *, needs_answer: bool = False
+    def _initiate(
+        self, peer: NodeId, link: _Exchange, now: float, *, needs_reply: bool = False
     ) -> Effect:
-        link.begin_at = None
-        self._began_at = now
+        link.start_at = None
+        self._last_started_at = now
         hashes = self._table.bucket_hashes()
-        if needs_answer:
+        if needs_reply:
             # Force a mismatch: equal hashes get no reply, and a joining node needs one to finish.
             hashes = bytes(HASH_BYTES) + hashes[HASH_BYTES:]
         return Send(peer, BucketHashes(hashes))
@@ -158,23 +160,23 @@ class Comparing:
     def advance(self, now: float) -> list[Effect]:
         """Start the exchanges that are due."""
         effects = [
-            self._begin(peer, link, now)
+            self._initiate(peer, link, now)
             for peer, link in self._links.items()
-            if link.begin_at is not None and link.begin_at <= now
+            if link.start_at is not None and link.start_at <= now
         ]
         if self._next_at is None or self._next_at > now:
             return effects
-        self._next_at = now + self._gap_s()
-        peers = [peer for peer in self._links if self._table.lives(member_key(peer))]
+        self._next_at = now + self._next_interval_s()
+        peers = [peer for peer in self._links if self._table.is_live(member_key(peer))]
         if peers:
             peer = self._rng.choice(peers)
-            self._fetching.fetch_old(peer, now)
-            effects.append(self._begin(peer, self._links[peer], now))
+            self._fetcher.fetch_stale(peer, now)
+            effects.append(self._initiate(peer, self._links[peer], now))
         return effects
 
     def deadlines(self) -> list[float]:
         """Return the times at which `advance` has work to do."""
-        start_times = [link.begin_at for link in self._links.values()]
+        start_times = [link.start_at for link in self._links.values()]
         return [when for when in (self._next_at, *start_times) if when is not None]
 
     # --- incoming frames --------------------------------------------------------------------------
@@ -182,57 +184,61 @@ class Comparing:
     def on_hashes(self, peer: NodeId, hashes: bytes, now: float) -> list[Effect]:
         """Reply to a peer's hashes with the entries of the buckets that differ."""
         link = self._links[peer]
-        if now - link.answered_at < COMPARE_INTERVAL_MIN_S:
+        if now - link.replied_at < REPLY_INTERVAL_MIN_S:
             return []
-        link.answered_at = now
-        link.begin_at = None
-        differing = self._table.differing(hashes)
+        link.replied_at = now
+        link.start_at = None
+        differing = self._table.differing_buckets(hashes)
         # If nothing differs, no entries will follow.
         link.is_done = link.is_done or not differing
-        return self._send_rows(peer, differing, answer=True)
+        return self._send_entries(peer, differing, answer=True)
 
-    def _send_rows(self, peer: NodeId, buckets: tuple[int, ...], *, answer: bool) -> list[Effect]:
+    def _send_entries(
+        self, peer: NodeId, buckets: tuple[int, ...], *, answer: bool
+    ) -> list[Effect]:
         effects: list[Effect] = []
         page: list[int] = []
-        entries: list[Row] = []
+        entries: list[MemberEntry] = []
         for bucket in buckets:
-            bucket_entries = self._table.rows(bucket)[:ROWS_PER_FRAME_MAX]
-            if page and len(entries) + len(bucket_entries) > ROWS_PER_FRAME_MAX:
-                effects.append(Send(peer, Rows(tuple(page), tuple(entries), answer)))
+            bucket_entries = self._table.entries(bucket)[:ENTRIES_PER_FRAME_MAX]
+            if page and len(entries) + len(bucket_entries) > ENTRIES_PER_FRAME_MAX:
+                effects.append(Send(peer, MemberEntries(tuple(page), tuple(entries), answer)))
                 page, entries = [], []
             page.append(bucket)
             entries += bucket_entries
         if page:
-            effects.append(Send(peer, Rows(tuple(page), tuple(entries), answer)))
+            effects.append(Send(peer, MemberEntries(tuple(page), tuple(entries), answer)))
         return effects
 
-    def on_rows(self, peer: NodeId, frame: Rows, now: float) -> list[Effect]:
+    def on_entries(self, peer: NodeId, frame: MemberEntries, now: float) -> list[Effect]:
         """Fetch newer records, send votes the peer lacks, and reply with entries if requested."""
         link = self._links[peer]
-        link.is_done, link.begin_at = True, None
-        votes: list[Fact] = []
-        offload = self._fetching.spares(peer, now)
-        for entry in frame.rows:
+        link.is_done, link.start_at = True, None
+        votes: list[StateUpdate] = []
+        offload = self._fetcher.should_offload(peer, now)
+        for entry in frame.entries:
             if entry.key == self._table.me:
-                if self._own.on_row(entry, now):
-                    self._fetching.want(peer, entry.key, now)
+                if self._local.on_entry(entry, now):
+                    self._fetcher.request(peer, entry.key, now)
                 continue
             member = self._table.get(entry.key)
             if member is not None:
-                votes += self._on_row(peer, member, entry, now)
+                votes += self._on_entry(peer, member, entry, now)
             elif entry.state in (_ALIVE, _SUSPECT):
                 # Unknown members that are dead or have left are not worth fetching.
-                self._fetching.meet_stranger(peer, entry.key, now, spared=offload)
+                self._fetcher.on_unknown_member(peer, entry.key, now, offload=offload)
         if offload:
-            self._fetching.fetch_neighbours(peer, now)
-        effects = fact_frames(peer, votes)
+            self._fetcher.fetch_neighbors(peer, now)
+        effects = update_frames(peer, votes)
         if frame.answer:
             # The peer may have repeated buckets.
             buckets = tuple(dict.fromkeys(frame.buckets))
-            effects += self._send_rows(peer, buckets, answer=False)
+            effects += self._send_entries(peer, buckets, answer=False)
         return effects
 
-    def _on_row(self, peer: NodeId, member: Member, entry: Row, now: float) -> list[Fact]:
+    def _on_entry(
+        self, peer: NodeId, member: MemberInfo, entry: MemberEntry, now: float
+    ) -> list[StateUpdate]:
         """Compare the peer's entry with the local one, and return the votes the peer lacks."""
         peer_rank = (entry.epoch, entry.incarnation)
         if member.state is _LEFT and entry.epoch <= member.epoch:
@@ -240,32 +246,32 @@ class Comparing:
         is_newer = peer_rank > member.rank or entry.state is _LEFT
         is_same_rank = peer_rank == member.rank
         if is_newer or (is_same_rank and member.state is _ALIVE and entry.state is _SUSPECT):
-            self._fetching.want(peer, entry.key, now)
+            self._fetcher.request(peer, entry.key, now)
         elif is_same_rank and member.state in (_SUSPECT, _DEAD) and entry.state is _ALIVE:
-            return self._opinions.evidence(member)
+            return self._states.evidence(member)
         return []
 
-    def on_records_wanted(
+    def on_records_request(
         self, peer: NodeId, keys: tuple[MemberKey, ...], now: float
     ) -> list[Effect]:
         """Send the requested records, along with the updates that justify each member's state."""
         link = self._links[peer]
         effects: list[Effect] = []
         records: list[Record] = []
-        updates: list[Fact] = []
+        updates: list[StateUpdate] = []
         size = 0
         # The peer may have repeated keys.
         for key in dict.fromkeys(keys[:RECORDS_PER_REQUEST_MAX]):
             member = self._table.get(key)
             if member is None or self._table.is_expired(member.record):
                 continue
-            if not link.records.take(now):
+            if not link.record_budget.take(now):
                 # The peer will retry.
                 self._counters.records_withheld += 1
                 continue
-            member_updates = [] if member.spoken is None else [member.spoken]
+            member_updates = [] if member.self_update is None else [member.self_update]
             if member.state in (_SUSPECT, _DEAD):
-                member_updates += self._opinions.evidence(member)
+                member_updates += self._states.evidence(member)
             added = len(member.record.raw) + sum(len(update.raw) for update in member_updates) + 8
             if records and (
                 size + added > RECORDS_BYTES_MAX or len(records) >= RECORDS_PER_FRAME_MAX

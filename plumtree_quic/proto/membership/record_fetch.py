@@ -11,31 +11,31 @@ from math import inf
 import attrs
 
 from plumtree_quic.ids import MemberKey, NodeId
-from plumtree_quic.messages import MemberState, RecordsWanted
+from plumtree_quic.messages import MemberState, RecordsRequest
 from plumtree_quic.proto.effects import Effect, Send
-from plumtree_quic.proto.membership.context import Shared
+from plumtree_quic.proto.membership.context import SwimContext
 
 # Outstanding keys per link. Further keys are queued.
-ASKED_MAX = 64
-ASK_TIMEOUT_S = 2.0
-ASK_QUEUE_MAX = 10_000
+OUTSTANDING_MAX = 64
+REQUEST_TIMEOUT_S = 2.0
+QUEUED_MAX = 10_000
 # A joining node requests this many unknown members per neighbor at a time, to spread the load.
-STRANGERS_PER_LINK = 8
+UNKNOWN_PER_LINK = 8
 # A shorter timeout for those requests, since a neighbor that just joined may not have the record.
-STRANGER_TIMEOUT_S = 0.5
+SPECULATIVE_TIMEOUT_S = 0.5
 # With no neighbor after this long, fall back to the peer that mentioned the member.
-STRANGERS_WAIT_S = 2.0
+NEIGHBOR_WAIT_S = 2.0
 # Keep diverting requests away from the seeds for this long after joining. In a mass join, a seed's
 # table keeps growing during the push-pull.
-JOINED_S = 10.0
+SEED_OFFLOAD_S = 10.0
 # Stale records (older than the member's latest update) to refresh per push-pull.
-OLD_RECORDS_MAX = 32
-OLD_MAX = 10_000
+STALE_BATCH_MAX = 32
+STALE_MAX = 10_000
 
 # A queued request is dropped once the local record reaches this (epoch, incarnation).
 _Rank = tuple[float, float]
 _ANY_RECORD: _Rank = (0, 0)
-_ALWAYS_ASK: _Rank = (inf, inf)
+_ALWAYS_REQUEST: _Rank = (inf, inf)
 
 
 @attrs.define(eq=False)
@@ -51,10 +51,10 @@ class _Source:
     peer: NodeId
     is_join_link: bool
     queue: dict[MemberKey, _Rank] = attrs.field(factory=dict)
-    asked: dict[MemberKey, float] = attrs.field(factory=dict)
+    outstanding: dict[MemberKey, float] = attrs.field(factory=dict)
 
 
-class Fetching:
+class RecordFetcher:
     """Queues, sends and retries record requests.
 
     Args:
@@ -65,32 +65,32 @@ class Fetching:
     """
 
     def __init__(
-        self, context: Shared, choose: Callable[[Sequence[MemberKey]], list[MemberKey]]
+        self, context: SwimContext, choose: Callable[[Sequence[MemberKey]], list[MemberKey]]
     ) -> None:
         self._table = context.table
         self._timer = context.timer
         self._choose = choose
         self._sources: dict[NodeId, _Source] = {}
         # The deadline of the outstanding request for each key.
-        self._asking: dict[MemberKey, float] = {}
+        self._in_flight: dict[MemberKey, float] = {}
         # Other peers to try if that request times out, each with the rank needed.
-        self._elsewhere: dict[MemberKey, dict[NodeId, _Rank]] = {}
+        self._fallbacks: dict[MemberKey, dict[NodeId, _Rank]] = {}
         # Members whose record is older than their latest update.
-        self._old: dict[MemberKey, None] = {}
+        self._stale: dict[MemberKey, None] = {}
         self.is_joining = False
         # Unknown members not yet requested, each with the peer that mentioned it.
-        self._strangers: dict[MemberKey, NodeId] = {}
-        self._strangers_at = float("-inf")
-        self._joined_until = float("-inf")
+        self._unknown: dict[MemberKey, NodeId] = {}
+        self._neighbor_deadline = float("-inf")
+        self._offload_until = float("-inf")
         # Unknown members requested from a neighbor that may not have them.
-        self._guesses: dict[MemberKey, None] = {}
+        self._speculative: dict[MemberKey, None] = {}
 
     # --- links ----------------------------------------------------------------------------------
 
     def link_up(self, peer: NodeId, now: float, *, joining: bool) -> None:
         """Add `peer` as a source of records."""
         self._sources[peer] = _Source(peer, joining)
-        self._ask_newcomer(joining, now)
+        self._wake_for_new_neighbor(joining, now)
 
     def set_joining(self, peer: NodeId, joining: bool, now: float) -> bool:
         """Mark or unmark a join link, and return whether that changed anything."""
@@ -98,75 +98,79 @@ class Fetching:
         if source is None or source.is_join_link == joining:
             return False
         source.is_join_link = joining
-        self._ask_newcomer(joining, now)
+        self._wake_for_new_neighbor(joining, now)
         return True
 
-    def _ask_newcomer(self, joining: bool, now: float) -> None:
-        if self._strangers and not joining:
+    def _wake_for_new_neighbor(self, joining: bool, now: float) -> None:
+        if self._unknown and not joining:
             self._timer.set(now)
 
     def link_down(self, peer: NodeId, now: float) -> None:
         """Redirect this peer's outstanding requests to other peers."""
         source = self._sources.pop(peer)
-        for key, deadline in source.asked.items():
-            self._give_up(key, deadline, now)
+        for key, deadline in source.outstanding.items():
+            self._fail_over(key, deadline, now)
         if self.is_joining:
             # Other peers will not mention these members again, so keep track of them.
-            for key in (*source.queue, *source.asked):
+            for key in (*source.queue, *source.outstanding):
                 if self._table.get(key) is None:
-                    self._strangers.setdefault(key, peer)
+                    self._unknown.setdefault(key, peer)
 
-    def news_peers(self, *, joiners: bool) -> list[NodeId]:
+    def dissemination_peers(self, *, include_join_links: bool) -> list[NodeId]:
         """Return the peers to send state updates to, optionally including join links."""
         return [
-            source.peer for source in self._sources.values() if joiners or not source.is_join_link
+            source.peer
+            for source in self._sources.values()
+            if include_join_links or not source.is_join_link
         ]
 
     # --- joining ----------------------------------------------------------------------------------
 
-    def begin_join(self) -> None:
+    def start_join(self) -> None:
         """Start joining: request only likely neighbors for now."""
         self.is_joining = True
 
-    def end_join(self, now: float) -> None:
+    def finish_join(self, now: float) -> None:
         """Finish joining: request the remaining members from neighbors as their links come up."""
         self.is_joining = False
-        self._strangers_at = self._timer.set(now + STRANGERS_WAIT_S)
-        self._joined_until = now + JOINED_S
+        self._neighbor_deadline = self._timer.set(now + NEIGHBOR_WAIT_S)
+        self._offload_until = now + SEED_OFFLOAD_S
         self._timer.set(now)
 
-    def unmet(self) -> int:
+    def unknown_count(self) -> int:
         """Return the number of members that have been mentioned but have no record here."""
         # A member may be in several queues, or known by now. Counting it twice would make a
         # 16-member cluster look too large to become a full mesh.
-        keys = dict.fromkeys(self._strangers)
+        keys = dict.fromkeys(self._unknown)
         for source in self._sources.values():
-            keys |= dict.fromkeys((*source.queue, *source.asked))
+            keys |= dict.fromkeys((*source.queue, *source.outstanding))
         return sum(self._table.record_of(key) is None for key in keys)
 
-    def spares(self, peer: NodeId, now: float) -> bool:
+    def should_offload(self, peer: NodeId, now: float) -> bool:
         """Whether records of unknown members should be requested from peers other than `peer`."""
-        is_seed = self._sources[peer].is_join_link and now < self._joined_until
+        is_seed = self._sources[peer].is_join_link and now < self._offload_until
         return self.is_joining or is_seed
 
-    def meet_stranger(self, peer: NodeId, key: MemberKey, now: float, *, spared: bool) -> None:
+    def on_unknown_member(self, peer: NodeId, key: MemberKey, now: float, *, offload: bool) -> None:
         """Handle an entry from `peer` for an unknown member. See `should_offload`."""
-        if not spared and key not in self._strangers:
-            self.want(peer, key, now)
-        elif len(self._strangers) < ASK_QUEUE_MAX and key not in self._asking:
-            self._strangers.setdefault(key, peer)
+        if not offload and key not in self._unknown:
+            self.request(peer, key, now)
+        elif len(self._unknown) < QUEUED_MAX and key not in self._in_flight:
+            self._unknown.setdefault(key, peer)
 
-    def fetch_neighbours(self, peer: NodeId, now: float) -> None:
+    def fetch_neighbors(self, peer: NodeId, now: float) -> None:
         """Request from `peer` the records of unknown members that are likely neighbors."""
-        if self._strangers:
-            for key in self._choose([*self._strangers, *self._asking]):
-                if self._strangers.pop(key, None) is not None:
-                    self.want(peer, key, now)
+        if self._unknown:
+            for key in self._choose([*self._unknown, *self._in_flight]):
+                if self._unknown.pop(key, None) is not None:
+                    self.request(peer, key, now)
             self._timer.set(now)
 
     # --- requests ---------------------------------------------------------------------------------
 
-    def want(self, peer: NodeId, key: MemberKey, now: float, rank: _Rank = _ALWAYS_ASK) -> bool:
+    def request(
+        self, peer: NodeId, key: MemberKey, now: float, rank: _Rank = _ALWAYS_REQUEST
+    ) -> bool:
         """Queue a request to `peer` for a record and its updates, sent at the end of this turn.
 
         The request is dropped if a record with at least `rank` arrives first. Return False if the
@@ -175,128 +179,134 @@ class Fetching:
         source = self._sources.get(peer)
         if source is None:
             return False
-        if key not in source.asked:
-            if len(source.queue) >= ASK_QUEUE_MAX:
+        if key not in source.outstanding:
+            if len(source.queue) >= QUEUED_MAX:
                 return False
             source.queue[key] = _ANY_RECORD if self._table.get(key) is None else rank
             self._timer.set(now)
         return True
 
-    def want_known(self, peer: NodeId, key: MemberKey, now: float) -> bool:
+    def request_from_holder(self, peer: NodeId, key: MemberKey, now: float) -> bool:
         """Like `request`, for a peer known to have the record. Overrides a speculative request."""
-        if key in self._guesses:
-            del self._guesses[key]
-            self._asking.pop(key, None)
-        return self.want(peer, key, now)
+        if key in self._speculative:
+            del self._speculative[key]
+            self._in_flight.pop(key, None)
+        return self.request(peer, key, now)
 
-    def awaits(self, peer: NodeId) -> bool:
+    def has_pending(self, peer: NodeId) -> bool:
         """Whether any request to `peer` is queued or outstanding."""
         source = self._sources[peer]
-        return bool(source.queue or source.asked)
+        return bool(source.queue or source.outstanding)
 
     @property
-    def awaits_any(self) -> bool:
+    def has_any_pending(self) -> bool:
         """Whether any record has yet to be fetched."""
-        return bool(self._strangers) or any(map(self.awaits, self._sources))
+        return bool(self._unknown) or any(map(self.has_pending, self._sources))
 
     # --- replies ----------------------------------------------------------------------------------
 
-    def answered(self, peer: NodeId, key: MemberKey, now: float) -> None:
+    def on_reply(self, peer: NodeId, key: MemberKey, now: float) -> None:
         """Handle a record sent by `peer`."""
-        if self._sources[peer].asked.pop(key, None) is not None:
-            self._asking.pop(key, None)
+        if self._sources[peer].outstanding.pop(key, None) is not None:
+            self._in_flight.pop(key, None)
             # A slot is free for the next request.
             self._timer.set(now)
 
-    def came(self, key: MemberKey, now: float) -> None:
+    def on_record(self, key: MemberKey, now: float) -> None:
         """Handle the arrival of a record from any source."""
-        self._strangers.pop(key, None)
-        self._guesses.pop(key, None)
-        if key in self._elsewhere:
+        self._unknown.pop(key, None)
+        self._speculative.pop(key, None)
+        if key in self._fallbacks:
             # Other peers may have a newer one.
-            self._ask_elsewhere(key, now)
+            self._try_fallbacks(key, now)
 
     # --- stale records ----------------------------------------------------------------------------
 
-    def note_old(self, key: MemberKey) -> None:
+    def mark_stale(self, key: MemberKey) -> None:
         """Mark a member's record as older than its latest update."""
-        self._old[key] = None
-        if len(self._old) > OLD_MAX:
-            del self._old[next(iter(self._old))]
+        self._stale[key] = None
+        if len(self._stale) > STALE_MAX:
+            del self._stale[next(iter(self._stale))]
 
-    def has_newest(self, key: MemberKey) -> None:
+    def clear_stale(self, key: MemberKey) -> None:
         """Mark a member's record as no longer needing a refresh."""
-        self._old.pop(key, None)
+        self._stale.pop(key, None)
 
-    def fetch_old(self, peer: NodeId, now: float) -> None:
+    def fetch_stale(self, peer: NodeId, now: float) -> None:
         """Request a batch of stale records from `peer`."""
-        for key in list(self._old)[:OLD_RECORDS_MAX]:
+        for key in list(self._stale)[:STALE_BATCH_MAX]:
             member = self._table.get(key)
             if (
                 member is None
                 or member.record.rank == member.rank
                 or member.state is MemberState.LEFT
             ):
-                del self._old[key]
+                del self._stale[key]
             else:
-                self.want(peer, key, now)
+                self.request(peer, key, now)
 
     # --- deadlines ------------------------------------------------------------------------------
 
-    def ask(self, now: float) -> list[Effect]:
+    def flush(self, now: float) -> list[Effect]:
         """Expire overdue requests, and send as many queued ones as the limits allow."""
         effects: list[Effect] = []
-        if self._strangers and not self.is_joining:
-            effects += self._spread_strangers(now)
-        waiting = [source for source in self._sources.values() if source.asked or source.queue]
+        if self._unknown and not self.is_joining:
+            effects += self._distribute_unknown(now)
+        waiting = [
+            source for source in self._sources.values() if source.outstanding or source.queue
+        ]
         if not waiting:
             return effects
         for source in waiting:
-            for key, deadline in [item for item in source.asked.items() if item[1] <= now]:
-                del source.asked[key]
-                self._give_up(key, deadline, now)
+            for key, deadline in [item for item in source.outstanding.items() if item[1] <= now]:
+                del source.outstanding[key]
+                self._fail_over(key, deadline, now)
         for source in self._sources.values():
             if source.queue:
-                effects += self._ask_source(source, now)
+                effects += self._flush_source(source, now)
         return effects
 
     def deadlines(self) -> list[float]:
         """Return the times at which `flush` has work to do."""
-        times = [min(source.asked.values()) for source in self._sources.values() if source.asked]
-        if self._strangers and not self.is_joining:
-            times.append(self._strangers_at)
+        times = [
+            min(source.outstanding.values())
+            for source in self._sources.values()
+            if source.outstanding
+        ]
+        if self._unknown and not self.is_joining:
+            times.append(self._neighbor_deadline)
         return times
 
-    def _ask_source(self, source: _Source, now: float) -> list[Effect]:
+    def _flush_source(self, source: _Source, now: float) -> list[Effect]:
         keys: list[MemberKey] = []
-        while source.queue and len(source.asked) < ASKED_MAX:
+        while source.queue and len(source.outstanding) < OUTSTANDING_MAX:
             key, rank = next(iter(source.queue.items()))
             del source.queue[key]
             record = self._table.record_of(key)
             if record is not None and record.rank >= rank:
                 # Another peer already supplied it.
                 continue
-            if self._asking.get(key, now) > now:
+            if self._in_flight.get(key, now) > now:
                 # Already requested from another peer. Keep this one as a fallback.
-                self._elsewhere.setdefault(key, {})[source.peer] = rank
+                self._fallbacks.setdefault(key, {})[source.peer] = rank
                 continue
-            source.asked[key] = self._asking[key] = now + ASK_TIMEOUT_S
+            source.outstanding[key] = self._in_flight[key] = now + REQUEST_TIMEOUT_S
             keys.append(key)
-        return [Send(source.peer, RecordsWanted(tuple(keys)))] if keys else []
+        return [Send(source.peer, RecordsRequest(tuple(keys)))] if keys else []
 
-    def _give_up(self, key: MemberKey, deadline: float, now: float) -> None:
+    def _fail_over(self, key: MemberKey, deadline: float, now: float) -> None:
         """Fail over after the request with this `deadline` timed out or lost its link."""
-        if self._asking.get(key, deadline) == deadline:
+        if self._in_flight.get(key, deadline) == deadline:
             # A different deadline would mean that it has already been retried.
-            self._ask_elsewhere(key, now)
+            self._try_fallbacks(key, now)
 
-    def _ask_elsewhere(self, key: MemberKey, now: float) -> None:
+    def _try_fallbacks(self, key: MemberKey, now: float) -> None:
         """Queue the request for the fallback peers, preferring neighbors over seeds."""
-        self._asking.pop(key, None)
-        self._guesses.pop(key, None)
+        self._in_flight.pop(key, None)
+        self._speculative.pop(key, None)
         fallbacks = [
             (self._sources[peer], rank)
-            for peer, rank in self._elsewhere.pop(key, {}).items()
+            for peer, rank in self._fallbacks.pop(key, {}).items()
             if peer in self._sources
         ]
         neighbors = [item for item in fallbacks if not item[0].is_join_link]
@@ -304,27 +314,27 @@ class Fetching:
             source.queue[key] = rank
             self._timer.set(now)
 
-    def _spread_strangers(self, now: float) -> list[Effect]:
+    def _distribute_unknown(self, now: float) -> list[Effect]:
         """Distribute the members discovered during the join across the neighbors."""
         effects: list[Effect] = []
         neighbors = [source for source in self._sources.values() if not source.is_join_link]
         for source in neighbors:
             keys: list[MemberKey] = []
-            while self._strangers and len(source.asked) < STRANGERS_PER_LINK:
-                key, mentioned_by = self._strangers.popitem()
-                if self._table.get(key) is None and self._asking.get(key, now) <= now:
-                    deadline = self._timer.set(now + STRANGER_TIMEOUT_S)
-                    source.asked[key] = self._asking[key] = deadline
-                    self._guesses[key] = None
-                    self._elsewhere.setdefault(key, {})[mentioned_by] = _ANY_RECORD
+            while self._unknown and len(source.outstanding) < UNKNOWN_PER_LINK:
+                key, mentioned_by = self._unknown.popitem()
+                if self._table.get(key) is None and self._in_flight.get(key, now) <= now:
+                    deadline = self._timer.set(now + SPECULATIVE_TIMEOUT_S)
+                    source.outstanding[key] = self._in_flight[key] = deadline
+                    self._speculative[key] = None
+                    self._fallbacks.setdefault(key, {})[mentioned_by] = _ANY_RECORD
                     keys.append(key)
             if keys:
-                effects.append(Send(source.peer, RecordsWanted(tuple(keys))))
-        if self._strangers and now >= self._strangers_at:
-            self._strangers_at = self._timer.set(now + STRANGERS_WAIT_S)
+                effects.append(Send(source.peer, RecordsRequest(tuple(keys))))
+        if self._unknown and now >= self._neighbor_deadline:
+            self._neighbor_deadline = self._timer.set(now + NEIGHBOR_WAIT_S)
             if not neighbors:
-                for key, peer in list(self._strangers.items()):
+                for key, peer in list(self._unknown.items()):
                     if peer in self._sources:
-                        del self._strangers[key]
-                        self.want(peer, key, now)
+                        del self._unknown[key]
+                        self.request(peer, key, now)
         return effects

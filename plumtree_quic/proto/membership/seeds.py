@@ -23,28 +23,28 @@ SEED_BACKOFF_MAX_S = 30.0
 SEED_BACKOFF_PER_MEMBER_S = 3.0
 SEED_BACKOFF_JOINED_MAX_S = 300.0
 # A dial with no reported result is retried after this long, which exceeds any handshake timeout.
-DIAL_LOST_S = 30.0
+DIAL_TIMEOUT_S = 30.0
 DEAD_BACKOFF_MIN_S = 5.0
 DEAD_BACKOFF_MAX_S = 300.0
 # Nodes that would not be neighbors of a dead member also dial it, because its would-be neighbors
 # may have joined later and not know it. There can be a thousand such nodes, so they dial rarely.
-DEAD_BACKOFF_FAR_S = 3_600.0
+DEAD_BACKOFF_NON_NEIGHBOR_S = 3_600.0
 # The minimum time between redials, across all seeds and dead members.
 DIAL_INTERVAL_S = 1.0
 # The lifetime of a record, after which every node has removed the member.
-DEAD_MEMORY_S = 24 * 3600.0
+DEAD_TTL_S = 24 * 3600.0
 # Same as the capacity of the member table, so that no member is evicted early.
 DEAD_MAX = 10_000
 # Dead instances to keep per identity. Most never return, and one is enough to heal a partition.
 # Eviction is random, so the cluster as a whole keeps more. The limit is a heuristic.
-INSTANCES_MAX = 8
+DEAD_INSTANCES_MAX = 8
 # Heuristic backoff and address limit for following an overloaded seed's redirects.
-REFERRED_S = (0.1, 0.4)
-REFERRED_MAX_S = 5.0
-REFERRED_FACTOR = 1.3
-REFERRED_MAX = 64
+REDIRECT_BACKOFF_S = (0.1, 0.4)
+REDIRECT_BACKOFF_MAX_S = 5.0
+REDIRECT_BACKOFF_FACTOR = 1.3
+REDIRECTS_MAX = 64
 # This many members from the previous run are dialed immediately, like seeds.
-REMEMBERED_AT_ONCE = 3
+KNOWN_PEERS_BURST = 3
 
 
 @attrs.define
@@ -59,24 +59,24 @@ class _Seed:
 
     due: float | None
     attempts: int = 0
-    answered: bool = False
-    served: bool = False
+    responded: bool = False
+    had_member: bool = False
     rejected: bool = False
 
 
 @attrs.define
-class _Dead:
+class _DeadMember:
     """A dead member, dialed at `due` by would-be neighbors and at `non_neighbor_due` by others."""
 
     addresses: tuple[str, ...]
     since: float
     due: float
-    far_due: float
+    non_neighbor_due: float
     attempts: int = 0
     dials: int = 0
 
 
-class _Referrals:
+class _Redirects:
     """The addresses that a joining node tries after being redirected by an overloaded seed.
 
     It alternates between addresses it already knew and ones that seeds suggested, so that a
@@ -88,43 +88,45 @@ class _Referrals:
         self._timer = timer
         # Both are ordered from least to most recently tried.
         self._known: dict[str, None] = {}
-        self._told: dict[str, None] = {}
+        self._suggested: dict[str, None] = {}
         self._tries = 0
         self.due: float | None = None
 
     def add(self, address: str, others: list[str], now: float) -> None:
         """Record that the node at `address` is overloaded and suggested `others`."""
-        if address not in self._told and len(self._known) < REFERRED_MAX:
+        if address not in self._suggested and len(self._known) < REDIRECTS_MAX:
             self._known[address] = None
         self._rng.shuffle(others)
         for other in others:
-            if other not in self._known and len(self._told) < REFERRED_MAX:
-                self._told[other] = None
+            if other not in self._known and len(self._suggested) < REDIRECTS_MAX:
+                self._suggested[other] = None
         if self.due is None:
-            self._try_later(now)
+            self._schedule(now)
 
     def clear(self) -> None:
         """Reset once the node has joined."""
         self._known.clear()
-        self._told.clear()
+        self._suggested.clear()
         self._tries = 0
         self.due = None
 
-    def _try_later(self, now: float) -> None:
-        wait_s = self._rng.uniform(*REFERRED_S) * REFERRED_FACTOR ** min(self._tries, 16)
+    def _schedule(self, now: float) -> None:
+        wait_s = self._rng.uniform(*REDIRECT_BACKOFF_S) * REDIRECT_BACKOFF_FACTOR ** min(
+            self._tries, 16
+        )
         self._tries += 1
-        self.due = self._timer.set(now + min(wait_s, REFERRED_MAX_S))
+        self.due = self._timer.set(now + min(wait_s, REDIRECT_BACKOFF_MAX_S))
 
     def advance(self, now: float) -> list[DialSeed]:
         """Dial the least recently tried address if an attempt is due."""
         if self.due is None or self.due > now:
             return []
-        use_suggested = bool(self._told) and (self._tries % 2 == 1 or not self._known)
-        addresses = self._told if use_suggested else self._known
+        use_suggested = bool(self._suggested) and (self._tries % 2 == 1 or not self._known)
+        addresses = self._suggested if use_suggested else self._known
         address = next(iter(addresses))
         del addresses[address]
         addresses[address] = None
-        self._try_later(now)
+        self._schedule(now)
         return [DialSeed(address)]
 
 
@@ -146,21 +148,21 @@ class Seeds:
         directory: Directory | None = None,
         is_neighbor: Callable[[NodeId], bool] = lambda _node_id: True,
     ) -> None:
-        self._own = frozenset(local_addresses)
+        self._local_addresses = frozenset(local_addresses)
         self._rng = rng
-        self._is_neighbour = is_neighbor
+        self._is_neighbor = is_neighbor
         self._timer = Timer()
         self._seeds: dict[str, _Seed] = {}
         # The addresses of each live member, and the number of live members at each address.
         self._alive: dict[NodeId, tuple[str, ...]] = {}
-        self._served: dict[str, int] = {}
-        self._shares = directory is not None
+        self._address_counts: dict[str, int] = {}
+        self._is_shared = directory is not None
         if directory is not None:
-            self._alive, self._served = directory.addresses, directory.served
-        self._dead: dict[NodeId, _Dead] = {}
+            self._alive, self._address_counts = directory.addresses, directory.address_counts
+        self._dead: dict[NodeId, _DeadMember] = {}
         # The dead members that have an instance name, by identity.
         self._instances: dict[NodeId, list[NodeId]] = {}
-        self._referrals = _Referrals(rng, self._timer)
+        self._redirects = _Redirects(rng, self._timer)
         # Rate limit: no redial before this time.
         self._next_dial_at = float("-inf")
 
@@ -170,15 +172,15 @@ class Seeds:
         """Dial these seeds now, except for local addresses, and retry until they respond."""
         effects: list[DialSeed] = []
         for address in addresses:
-            if address in self._own:
+            if address in self._local_addresses:
                 continue
             seed = self._seeds.setdefault(address, _Seed(due=now))
             seed.attempts = 0
             # The node that responded earlier may be gone.
-            seed.answered = seed.answered and address in self._served
-            seed.served = seed.served or address in self._served
+            seed.responded = seed.responded and address in self._address_counts
+            seed.had_member = seed.had_member or address in self._address_counts
             effects += self._dial(address, seed, now)
-            if seed.rejected and address in self._served:
+            if seed.rejected and address in self._address_counts:
                 # The cause may have been fixed.
                 effects.append(DialSeed(address))
         return effects
@@ -187,23 +189,23 @@ class Seeds:
         """Stop dialing a seed."""
         self._seeds.pop(address, None)
 
-    def answered(self, address: str, now: float) -> None:
+    def on_connected(self, address: str, now: float) -> None:
         """Record a completed Hello exchange with a seed."""
         seed = self._seeds.get(address)
         if seed is None:
             return
-        seed.answered = True
+        seed.responded = True
         seed.rejected = False
         seed.attempts = 0
         seed.due = None
-        if address not in self._served:
+        if address not in self._address_counts:
             # It may be a DNS name, whose other or future addresses can be across a partition.
             seed.due = self._timer.set(now + SEED_BACKOFF_JOINED_MAX_S * self._rng.uniform(0.5, 1))
 
-    def failed(self, address: str, now: float, min_wait_s: float = 0.0) -> None:
+    def on_failed(self, address: str, now: float, min_wait_s: float = 0.0) -> None:
         """Back off after a failed dial to a seed, by at least `min_wait_s`."""
         seed = self._seeds.get(address)
-        if seed is None or address in self._served:
+        if seed is None or address in self._address_counts:
             return
         max_s = max(SEED_BACKOFF_MAX_S, SEED_BACKOFF_PER_MEMBER_S * len(self._alive))
         max_s = min(max_s, SEED_BACKOFF_JOINED_MAX_S)
@@ -212,23 +214,25 @@ class Seeds:
         # Many nodes may have been rejected at the same time, so add jitter to the minimum too.
         seed.due = self._timer.set(now + (wait_s if wait_s > min_wait_s else min_wait_s + wait_s))
 
-    def rejected(self, address: str) -> None:
+    def on_rejected(self, address: str) -> None:
         """Record that a seed responded, but one side rejected the other."""
         if address in self._seeds:
             self._seeds[address].rejected = True
 
-    def turned_away(self, address: str, others: Sequence[str], now: float) -> None:
+    def on_shed(self, address: str, others: Sequence[str], now: float) -> None:
         """Handle a redirect from an overloaded seed: retry `address`, and try `others` as well."""
-        suggested = [other for other in dict.fromkeys(others) if other not in self._own]
-        self._referrals.add(address, suggested, now)
+        suggested = [other for other in dict.fromkeys(others) if other not in self._local_addresses]
+        self._redirects.add(address, suggested, now)
 
-    def joined(self) -> None:
+    def on_joined(self) -> None:
         """Stop following redirects now that this node has joined."""
-        self._referrals.clear()
+        self._redirects.clear()
 
     # --- members ----------------------------------------------------------------------------------
 
-    def remember(self, peers: Iterable[tuple[NodeId, Sequence[str]]], now: float) -> list[DialSeed]:
+    def add_known_peers(
+        self, peers: Iterable[tuple[NodeId, Sequence[str]]], now: float
+    ) -> list[DialSeed]:
         """Dial members known from a previous run, treating them as recently dead.
 
         A few are dialed immediately and the rest later, until each is known to be alive or to have
@@ -243,28 +247,28 @@ class Seeds:
         self._rng.shuffle(unknown)
         effects: list[DialSeed] = []
         for number, (node_id, addresses) in enumerate(unknown[: DEAD_MAX - len(self._dead)]):
-            delay_steps = max(0, number + 1 - REMEMBERED_AT_ONCE)
-            dead = self._bury(node_id, addresses, now, now + delay_steps * DIAL_INTERVAL_S)
+            delay_steps = max(0, number + 1 - KNOWN_PEERS_BURST)
+            dead = self._add_dead(node_id, addresses, now, now + delay_steps * DIAL_INTERVAL_S)
             if not delay_steps:
                 effects += self._dial_dead(dead, now)
         return effects
 
     def member_alive(self, node_id: NodeId, addresses: Sequence[str]) -> None:
         """Record a live member's addresses, and stop dialing any seeds among them."""
-        self._forget_dead(node_id)
+        self._remove_dead(node_id)
         if self._alive.get(node_id) == tuple(addresses):
             return
-        self._forget_alive(node_id)
+        self._remove_alive(node_id)
         self._alive[node_id] = tuple(addresses)
         for address in addresses:
-            self._served[address] = self._served.get(address, 0) + 1
+            self._address_counts[address] = self._address_counts.get(address, 0) + 1
             seed = self._seeds.get(address)
             if seed is not None:
                 seed.due = None
                 seed.attempts = 0
-                seed.served = True
+                seed.had_member = True
 
-    def linked(self, node_id: NodeId) -> None:
+    def link_up(self, node_id: NodeId) -> None:
         """Clear `rejected` for the seeds at a member's addresses once a link to it is up."""
         for address in self._alive.get(node_id, ()):
             if address in self._seeds:
@@ -273,40 +277,41 @@ class Seeds:
     def member_dead(self, node_id: NodeId, now: float) -> None:
         """Start redialing a dead member, which may come back at the same addresses."""
         addresses = self._alive.get(node_id, ())
-        self._forget_alive(node_id)
+        self._remove_alive(node_id)
         if addresses:
             if len(self._dead) >= DEAD_MAX:
-                self._forget_dead(next(iter(self._dead)))
+                self._remove_dead(next(iter(self._dead)))
             wait_s = self._rng.uniform(DEAD_BACKOFF_MIN_S / 2, DEAD_BACKOFF_MIN_S)
-            self._bury(node_id, addresses, now, now + wait_s)
-        self._wake_seeds(now)
+            self._add_dead(node_id, addresses, now, now + wait_s)
+        self._resume_seeds(now)
 
     def member_left(self, node_id: NodeId, now: float) -> None:
         """Stop tracking a member that left gracefully."""
-        self._forget_alive(node_id)
-        self._forget_dead(node_id)
-        self._wake_seeds(now)
+        self._remove_alive(node_id)
+        self._remove_dead(node_id)
+        self._resume_seeds(now)
 
     # --- queries --------------------------------------------------------------------------------
 
-    def reached(self, addresses: Iterable[str]) -> int:
+    def count_reached(self, addresses: Iterable[str]) -> int:
         """Count the addresses that have responded or belong to a live member."""
         return sum(
-            address in self._served or (address in self._seeds and self._seeds[address].answered)
+            address in self._address_counts
+            or (address in self._seeds and self._seeds[address].responded)
             for address in addresses
         )
 
-    def greeted(self, addresses: Iterable[str]) -> int:
+    def count_accepted(self, addresses: Iterable[str]) -> int:
         """Like `count_reached`, but excluding members whose last handshake was rejected."""
         seeds = [(address, self._seeds[address]) for address in addresses if address in self._seeds]
         return sum(
-            seed.answered or (address in self._served and not seed.rejected)
+            seed.responded or (address in self._address_counts and not seed.rejected)
             for address, seed in seeds
         )
 
-    def is_served(self, address: str) -> bool:
+    def has_member_at(self, address: str) -> bool:
         """Whether a live member has this address."""
-        return address in self._served
+        return address in self._address_counts
 
     # --- deadlines ------------------------------------------------------------------------------
 
@@ -319,18 +324,18 @@ class Seeds:
         """Dial the most overdue address, at most one per second."""
         if self.wake_at is None or self.wake_at > now:
             return []
-        effects = self._fire_due(now) if self._next_dial_at <= now else []
-        effects += self._referrals.advance(now)
+        effects = self._dial_due(now) if self._next_dial_at <= now else []
+        effects += self._redirects.advance(now)
         times = [seed.due for seed in self._seeds.values() if seed.due is not None]
         times += [dead.due for dead in self._dead.values()]
         self._timer.wake_at = max(min(times), self._next_dial_at) if times else None
-        if self._referrals.due is not None:
-            self._timer.set(self._referrals.due)
+        if self._redirects.due is not None:
+            self._timer.set(self._redirects.due)
         return effects
 
-    def _fire_due(self, now: float) -> list[DialSeed]:
-        for node_id in [n for n, d in self._dead.items() if now - d.since > DEAD_MEMORY_S]:
-            self._forget_dead(node_id)
+    def _dial_due(self, now: float) -> list[DialSeed]:
+        for node_id in [n for n, d in self._dead.items() if now - d.since > DEAD_TTL_S]:
+            self._remove_dead(node_id)
         due: list[tuple[float, str, bool]] = [
             (seed.due, address, False)
             for address, seed in self._seeds.items()
@@ -341,7 +346,7 @@ class Seeds:
         ]
         for _, key, is_dead in sorted(due):
             if is_dead:
-                effects = self._fire_dead(NodeId(key), now)
+                effects = self._on_dead_due(NodeId(key), now)
             else:
                 effects = self._dial(key, self._seeds[key], now)
             if effects:
@@ -350,62 +355,66 @@ class Seeds:
         return []
 
     def _dial(self, address: str, seed: _Seed, now: float) -> list[DialSeed]:
-        if address in self._served:
+        if address in self._address_counts:
             seed.due = None
             return []
         seed.attempts += 1
-        seed.due = self._timer.set(now + DIAL_LOST_S)
+        seed.due = self._timer.set(now + DIAL_TIMEOUT_S)
         return [DialSeed(address)]
 
-    def _bury(self, node_id: NodeId, addresses: tuple[str, ...], now: float, due: float) -> _Dead:
+    def _add_dead(
+        self, node_id: NodeId, addresses: tuple[str, ...], now: float, due: float
+    ) -> _DeadMember:
         if node_id.instance:
             siblings = self._instances.setdefault(node_id.identity, [])
-            if len(siblings) >= INSTANCES_MAX:
-                self._forget_dead(self._rng.choice(siblings))
+            if len(siblings) >= DEAD_INSTANCES_MAX:
+                self._remove_dead(self._rng.choice(siblings))
             siblings.append(node_id)
-        non_neighbor_due = now + self._rng.uniform(0.0, DEAD_BACKOFF_FAR_S)
-        dead = self._dead[node_id] = _Dead(addresses, now, self._timer.set(due), non_neighbor_due)
+        non_neighbor_due = now + self._rng.uniform(0.0, DEAD_BACKOFF_NON_NEIGHBOR_S)
+        dead = self._dead[node_id] = _DeadMember(
+            addresses, now, self._timer.set(due), non_neighbor_due
+        )
         return dead
 
-    def _forget_dead(self, node_id: NodeId) -> None:
+    def _remove_dead(self, node_id: NodeId) -> None:
         if self._dead.pop(node_id, None) is not None and node_id.instance:
             self._instances[node_id.identity].remove(node_id)
 
-    def _fire_dead(self, node_id: NodeId, now: float) -> list[DialSeed]:
+    def _on_dead_due(self, node_id: NodeId, now: float) -> list[DialSeed]:
         """Redial a dead member if this node is responsible for it; otherwise reschedule."""
         dead = self._dead[node_id]
-        if dead.far_due <= now:
-            dead.far_due = now + DEAD_BACKOFF_FAR_S * self._rng.uniform(0.5, 1.0)
-        elif not self._is_neighbour(node_id):
-            self._put_off(dead, now)
+        if dead.non_neighbor_due <= now:
+            dead.non_neighbor_due = now + DEAD_BACKOFF_NON_NEIGHBOR_S * self._rng.uniform(0.5, 1.0)
+        elif not self._is_neighbor(node_id):
+            self._back_off(dead, now)
             return []
         return self._dial_dead(dead, now)
 
-    def _dial_dead(self, dead: _Dead, now: float) -> list[DialSeed]:
+    def _dial_dead(self, dead: _DeadMember, now: float) -> list[DialSeed]:
         address = dead.addresses[dead.dials % len(dead.addresses)]
         dead.dials += 1
-        self._put_off(dead, now)
+        self._back_off(dead, now)
         # Skip an address that another member has taken over.
-        if address in self._served or address in self._own:
+        if address in self._address_counts or address in self._local_addresses:
             return []
         return [DialSeed(address)]
 
-    def _put_off(self, dead: _Dead, now: float) -> None:
+    def _back_off(self, dead: _DeadMember, now: float) -> None:
         dead.attempts += 1
         backoff_s = min(DEAD_BACKOFF_MAX_S, DEAD_BACKOFF_MIN_S * 2.0 ** min(dead.attempts, 16))
         dead.due = self._timer.set(now + self._rng.uniform(backoff_s / 2, backoff_s))
 
-    def _forget_alive(self, node_id: NodeId) -> None:
+    def _remove_alive(self, node_id: NodeId) -> None:
         """Remove a live member's addresses, first copying the tables if they are shared."""
-        if self._shares:
-            self._alive, self._served = self._alive.copy(), self._served.copy()
-            self._shares = False
+        if self._is_shared:
+            self._alive, self._address_counts = self._alive.copy(), self._address_counts.copy()
+            self._is_shared = False
         for address in self._alive.pop(node_id, ()):
-            self._served[address] -= 1
-            if not self._served[address]:
-                del self._served[address]
+            self._address_counts[address] -= 1
+            if not self._address_counts[address]:
+                del self._address_counts[address]
 
-    def _wake_seeds(self, now: float) -> None:
+    def _resume_seeds(self, now: float) -> None:
         """Resume dialing seeds whose address no longer belongs to a live member.
 
         A seed given as a DNS name never matches a member's address. Once it has responded, it is
@@ -413,9 +422,9 @@ class Seeds:
         redialed at its own address.
         """
         for address, seed in self._seeds.items():
-            if address in self._served:
+            if address in self._address_counts:
                 continue
-            if self._alive and (seed.due is not None or (seed.answered and not seed.served)):
+            if self._alive and (seed.due is not None or (seed.responded and not seed.had_member)):
                 continue
             soon = now + self._rng.uniform(1.0, 2.0) * SEED_BACKOFF_MIN_S
             if seed.due is None or seed.due > soon:

@@ -12,7 +12,7 @@ Each new update is applied and relayed once.
 from collections.abc import Callable, Iterable
 
 from plumtree_quic.ids import MemberKey, NodeId, member_key
-from plumtree_quic.messages import Fact, Facts, MemberState, Record
+from plumtree_quic.messages import MemberState, Record, StateUpdate, StateUpdates
 from plumtree_quic.proto.effects import (
     Effect,
     MemberFailed,
@@ -23,41 +23,41 @@ from plumtree_quic.proto.effects import (
     Send,
     Strike,
 )
-from plumtree_quic.proto.membership.context import Shared
-from plumtree_quic.proto.membership.dissemination import News
+from plumtree_quic.proto.membership.context import SwimContext
+from plumtree_quic.proto.membership.dissemination import Disseminator
 from plumtree_quic.proto.membership.members import (
+    INCARNATION_JUMP,
     INCARNATION_STEP_MAX,
-    RAISED_TOO_FAR,
-    TWO_IDENTITIES,
-    Member,
+    KEY_COLLISION,
+    MemberInfo,
 )
-from plumtree_quic.proto.membership.probing import UNLINKED_INTERVALS, Probing
-from plumtree_quic.proto.membership.record_fetch import Fetching
-from plumtree_quic.proto.membership.refutation import MakeFact, OwnWord
+from plumtree_quic.proto.membership.probing import UNLINKED_INTERVALS, Prober
+from plumtree_quic.proto.membership.record_fetch import RecordFetcher
+from plumtree_quic.proto.membership.refutation import LocalMember, UpdateFactory
 from plumtree_quic.proto.membership.suspicion import (
-    ACCUSERS_FULL,
-    Answers,
-    Patience,
+    VOTES_EXPECTED,
+    ReportDelay,
     Suspicion,
-    count_accusers,
-    suspicion_s,
+    SuspicionBackoff,
+    count_votes,
+    suspicion_timeout_s,
 )
 
 VOTES_MAX = 8
 # Only the first confirmations are relayed, since more would not shorten the timeout (Lifeguard,
 # section IV-B). The extra one is for unhealthy nodes, which do not count their own vote.
-VOTES_TOLD = ACCUSERS_FULL + 1
+VOTES_RELAYED_MAX = VOTES_EXPECTED + 1
 # A suspicion is extended by the length of a local stall, but to at most this many probe intervals
 # from now. That is enough to read buffered refutations or receive piggybacked ones.
-RESUMED_INTERVALS = 1
+STALL_GRACE_INTERVALS = 1
 # Limit on updates that are buffered until their subject's record arrives.
-EARLY_MAX = 4_096
+BUFFERED_UPDATES_MAX = 4_096
 
 _ALIVE, _SUSPECT = MemberState.ALIVE, MemberState.SUSPECT
 _DEAD, _LEFT = MemberState.DEAD, MemberState.LEFT
 
 
-class Opinions:
+class StateMachine:
     """Tracks the state of every other member.
 
     Args:
@@ -68,13 +68,13 @@ class Opinions:
 
     def __init__(
         self,
-        context: Shared,
-        prober: Probing,
-        fetcher: Fetching,
-        disseminator: News,
-        own: OwnWord,
-        backoff: Patience,
-        make_update: MakeFact,
+        context: SwimContext,
+        prober: Prober,
+        fetcher: RecordFetcher,
+        disseminator: Disseminator,
+        local: LocalMember,
+        backoff: SuspicionBackoff,
+        make_update: UpdateFactory,
         is_monitor: Callable[[NodeId, NodeId], bool],
     ) -> None:
         self._table = context.table
@@ -83,236 +83,248 @@ class Opinions:
         self._timer = context.timer
         self._interval_s = context.config.probe_interval
         self._suspicion_s = context.config.suspicion_timeout
-        self._probing = prober
-        self._fetching = fetcher
-        self._news = disseminator
-        self._own = own
-        self._patience = backoff
-        self._make_fact = make_update
+        self._prober = prober
+        self._fetcher = fetcher
+        self._disseminator = disseminator
+        self._local = local
+        self._backoff = backoff
+        self._make_update = make_update
         self._is_monitor = is_monitor
         self._suspicions: dict[MemberKey, Suspicion] = {}
-        self._answers = Answers(context.config.probe_timeout, self._suspicion_s)
+        self._report_delay = ReportDelay(context.config.probe_timeout, self._suspicion_s)
         # The latest update of each member whose record is pending, and the peer that sent it.
-        self._early: dict[MemberKey, tuple[Fact, NodeId]] = {}
+        self._buffered: dict[MemberKey, tuple[StateUpdate, NodeId]] = {}
 
     # --- state updates ----------------------------------------------------------------------------
 
-    def on_facts(self, peer: NodeId, updates: Iterable[Fact], now: float) -> list[Effect]:
+    def on_updates(self, peer: NodeId, updates: Iterable[StateUpdate], now: float) -> list[Effect]:
         """Apply updates from `peer`, and reply to stale ones with the current state."""
         effects: list[Effect] = []
-        newer: dict[MemberKey, Fact] = {}
+        newer: dict[MemberKey, StateUpdate] = {}
         for update in updates:
-            if self._news.is_waiting(update, peer):
+            if self._disseminator.absorb_duplicate(update, peer):
                 continue
-            if not may_state(update):
-                effects.append(self._refuse(peer))
+            if not is_authorized(update):
+                effects.append(self._reject(peer))
             elif update.subject == self._table.me:
-                effects += self._own.on_farewell(update)
-                refutation = self._own.on_fact(update, now)
+                effects += self._local.on_left(update)
+                refutation = self._local.on_update(update, now)
                 if refutation is not None:
                     newer[update.subject] = refutation
             else:
-                effects += self._on_fact(peer, update, newer, now)
+                effects += self._on_update(peer, update, newer, now)
         if newer:
-            effects.append(Send(peer, Facts(tuple(newer.values()))))
+            effects.append(Send(peer, StateUpdates(tuple(newer.values()))))
         return effects
 
-    def _refuse(self, peer: NodeId) -> Strike:
+    def _reject(self, peer: NodeId) -> Strike:
         self._counters.facts_refused += 1
         return Strike(peer, "unauthorized state update")
 
-    def _on_fact(
-        self, peer: NodeId, update: Fact, newer: dict[MemberKey, Fact], now: float
+    def _on_update(
+        self, peer: NodeId, update: StateUpdate, newer: dict[MemberKey, StateUpdate], now: float
     ) -> list[Effect]:
         member = self._table.get(update.subject)
         if member is None or update.epoch > member.epoch:
-            return self._on_early_fact(peer, member, update, now)
+            return self._on_update_without_record(peer, member, update, now)
         if member.state is _LEFT and update.state is _LEFT:
             return []
         is_stale = _rank(update) < member.rank and update.state is not _LEFT
         if update.epoch < member.epoch or member.state is _LEFT or is_stale:
-            if member.spoken is not None and member.spoken.epoch == member.epoch:
-                newer[member.key] = member.spoken
+            if member.self_update is not None and member.self_update.epoch == member.epoch:
+                newer[member.key] = member.self_update
             return []
-        return self._judge(peer, member, update, now) + self.tell(member)
+        return self._apply(peer, member, update, now) + self.report(member)
 
-    def _on_early_fact(
-        self, peer: NodeId, member: Member | None, update: Fact, now: float
+    def _on_update_without_record(
+        self, peer: NodeId, member: MemberInfo | None, update: StateUpdate, now: float
     ) -> list[Effect]:
         """Handle an update for an unknown member or a newer epoch, which needs a record first."""
         if update.state is _LEFT:
-            if member is None or self._table.is_ahead(update.epoch):
+            if member is None or self._table.is_future_epoch(update.epoch):
                 self._counters.facts_refused += member is not None
                 return []
             self._on_left(peer, member, update, now)
-            return self.tell(member)
-        if self._fetching.want_known(peer, update.subject, now) and update.state is _ALIVE:
-            self._early.pop(update.subject, None)
-            self._early[update.subject] = (update, peer)
-            if len(self._early) > EARLY_MAX:
-                del self._early[next(iter(self._early))]
+            return self.report(member)
+        if self._fetcher.request_from_holder(peer, update.subject, now) and update.state is _ALIVE:
+            self._buffered.pop(update.subject, None)
+            self._buffered[update.subject] = (update, peer)
+            if len(self._buffered) > BUFFERED_UPDATES_MAX:
+                del self._buffered[next(iter(self._buffered))]
         return []
 
-    def _judge(
-        self, peer: NodeId, member: Member, update: Fact, now: float, *, pulled: bool = False
+    def _apply(
+        self,
+        peer: NodeId,
+        member: MemberInfo,
+        update: StateUpdate,
+        now: float,
+        *,
+        pulled: bool = False,
     ) -> list[Effect]:
         """Apply an update that is not stale. `pulled` is set if this node requested it."""
         if update.state is _SUSPECT:
-            return self._on_accusation(peer, member, update, now)
+            return self._on_suspect(peer, member, update, now)
         if update.state is _LEFT:
             self._on_left(peer, member, update, now)
         else:
             self._on_alive(peer, member, update, now, pulled=pulled)
         return []
 
-    def _on_accusation(
-        self, peer: NodeId, member: Member, update: Fact, now: float
+    def _on_suspect(
+        self, peer: NodeId, member: MemberInfo, update: StateUpdate, now: float
     ) -> list[Effect]:
         if update.incarnation > member.incarnation:
             # Only the subject raises its incarnation. Its newer update is still in transit.
             return []
-        if update.signer in member.accusations:
+        if update.signer in member.votes:
             # A duplicate from another neighbor.
             return []
         signer = self._table.get(update.signer)
         if (
             signer is None
-            or not signer.lives
+            or not signer.is_live
             or not self._is_monitor(signer.node_id, member.node_id)
         ):
             self._counters.facts_refused += 1
             return []
-        voters = self._accusers(member, but=self._table.me)
-        if count_accusers(member.node_id, [*voters, signer.node_id]) == len(voters):
+        voters = self._voters(member, exclude=self._table.me)
+        if count_votes(member.node_id, [*voters, signer.node_id]) == len(voters):
             # The signer's identity has reached its vote limit.
             return []
-        return self._take_vote(member, update, peer, now)
+        return self._add_vote(member, update, peer, now)
 
-    def _on_left(self, peer: NodeId, member: Member, update: Fact, now: float) -> None:
+    def _on_left(self, peer: NodeId, member: MemberInfo, update: StateUpdate, now: float) -> None:
         if member.state is _LEFT and update.epoch <= member.epoch:
             return
-        member.spoken = update
-        self._news.add(update, peer, now, urgent=True)
+        member.self_update = update
+        self._disseminator.add(update, peer, now, urgent=True)
         if _rank(update) > member.rank:
-            self._table.rise(member, update.epoch, update.incarnation)
-        self._become(member, _LEFT)
+            self._table.raise_rank(member, update.epoch, update.incarnation)
+        self._set_state(member, _LEFT)
 
     def _on_alive(
-        self, peer: NodeId, member: Member, update: Fact, now: float, *, pulled: bool = False
+        self,
+        peer: NodeId,
+        member: MemberInfo,
+        update: StateUpdate,
+        now: float,
+        *,
+        pulled: bool = False,
     ) -> None:
         """Apply an ALIVE update. A `pulled` one is relayed only if it raises the rank."""
         rank = _rank(update)
         if update.incarnation - member.incarnation > INCARNATION_STEP_MAX:
             self._counters.facts_refused += 1
             return
-        if member.spoken is None or rank > _rank(member.spoken):
-            member.spoken = update
+        if member.self_update is None or rank > _rank(member.self_update):
+            member.self_update = update
         is_newer = rank > member.rank
         refutes = is_newer and member.state is not _ALIVE
         if is_newer:
-            self._note_refuted(member, update.epoch, now)
-            self._table.rise(member, *rank)
-            self._become_alive(member, now)
-            self._fetching.note_old(member.key)
+            self._on_refutation(member, update.epoch, now)
+            self._table.raise_rank(member, *rank)
+            self._mark_alive(member, now)
+            self._fetcher.mark_stale(member.key)
             if peer == member.node_id:
                 # Other peers may not have its new record yet.
-                self._fetching.want(peer, member.key, now)
+                self._fetcher.request(peer, member.key, now)
         if member.relayed < rank and (is_newer or not pulled):
             member.relayed = rank
-            self._news.add(update, peer, now, urgent=refutes)
+            self._disseminator.add(update, peer, now, urgent=refutes)
         self._offer(member, now)
 
-    def _offer(self, member: Member, now: float) -> None:
+    def _offer(self, member: MemberInfo, now: float) -> None:
         """Offer a changed record to the neighbors, once both it and its update have arrived."""
-        update = member.spoken
-        if member.is_changed and update is not None and _rank(update) >= member.record.rank:
-            member.is_changed = False
-            self._news.offer(update, now)
+        update = member.self_update
+        if member.needs_offer and update is not None and _rank(update) >= member.record.rank:
+            member.needs_offer = False
+            self._disseminator.offer(update, now)
 
     # --- records --------------------------------------------------------------------------------
 
     def on_records(
-        self, peer: NodeId, records: Iterable[Record], updates: Iterable[Fact], now: float
+        self, peer: NodeId, records: Iterable[Record], updates: Iterable[StateUpdate], now: float
     ) -> list[Effect]:
         """Apply verified records and the updates that accompany them."""
         effects: list[Effect] = []
-        by_subject: dict[MemberKey, list[Fact]] = {}
+        by_subject: dict[MemberKey, list[StateUpdate]] = {}
         for update in updates:
-            if not may_state(update):
-                effects.append(self._refuse(peer))
+            if not is_authorized(update):
+                effects.append(self._reject(peer))
             elif update.subject == self._table.me:
-                effects += self._own.on_farewell(update)
-                self._own.on_fact(update, now)
+                effects += self._local.on_left(update)
+                self._local.on_update(update, now)
             else:
                 by_subject.setdefault(update.subject, []).append(update)
         for record in records:
             key = member_key(record.node_id)
-            self._fetching.answered(peer, key, now)
-            effects += self.take_record(peer, record, now, by_subject.pop(key, ()))
+            self._fetcher.on_reply(peer, key, now)
+            effects += self.apply_record(peer, record, now, by_subject.pop(key, ()))
         for key, subject_updates in by_subject.items():
             member = self._table.get(key)
             if member is not None:
-                effects += self._take_pulled(peer, member, subject_updates, now)
-                effects += self.tell(member)
+                effects += self._apply_pulled(peer, member, subject_updates, now)
+                effects += self.report(member)
                 # An update without its record is an offer: see dissemination.py.
                 offered = max(map(_rank, subject_updates))
-                if member.lives and offered > member.record.rank:
-                    self._fetching.want(peer, key, now, offered)
+                if member.is_live and offered > member.record.rank:
+                    self._fetcher.request(peer, key, now, offered)
         return effects
 
-    def take_record(
-        self, peer: NodeId, record: Record, now: float, updates: Iterable[Fact] = ()
+    def apply_record(
+        self, peer: NodeId, record: Record, now: float, updates: Iterable[StateUpdate] = ()
     ) -> list[Effect]:
         """Apply a verified record and then `updates`, and report the result to the application."""
         key = member_key(record.node_id)
         if key == self._table.me:
-            return self._own.on_record(record, now)
-        self._fetching.came(key, now)
-        reason = self._table.refusal(record)
+            return self._local.on_record(record, now)
+        self._fetcher.on_record(key, now)
+        reason = self._table.rejection_reason(record)
         if reason is not None:
             self._counters.records_refused += 1
             # No honest peer relays a key collision. An incarnation jump depends on what this node
             # knew before, so it is only held against the subject itself. The other reasons come
             # from clock skew or capacity limits.
-            is_violation = reason == TWO_IDENTITIES or (
-                reason == RAISED_TOO_FAR and peer == record.node_id
+            is_violation = reason == KEY_COLLISION or (
+                reason == INCARNATION_JUMP and peer == record.node_id
             )
             return [Strike(peer, reason)] if is_violation else []
         member = self._table.get(key)
         renewed = False
         if member is None:
-            member = self._table.enter(record)
+            member = self._table.add(record)
             # A member that has just joined may have sent an earlier record to other nodes.
-            is_recent = peer == record.node_id or key in self._early
-            member.is_changed = is_recent and record.incarnation > 0 and any(_contents(record))
+            is_recent = peer == record.node_id or key in self._buffered
+            member.needs_offer = is_recent and record.incarnation > 0 and any(_app_fields(record))
         elif record.rank > member.record.rank:
-            renewed = _says_more(record, member.record)
-            member.is_changed |= _contents(record) != _contents(member.record)
+            renewed = _has_visible_change(record, member.record)
+            member.needs_offer |= _app_fields(record) != _app_fields(member.record)
             self._renew(member, record, now)
         if member.record.rank == member.rank:
-            self._fetching.has_newest(key)
-        effects = self._take_pulled(peer, member, updates, now)
-        buffered = self._early.pop(key, None)
+            self._fetcher.clear_stale(key)
+        effects = self._apply_pulled(peer, member, updates, now)
+        buffered = self._buffered.pop(key, None)
         if buffered is not None and buffered[0].epoch == member.epoch and member.state is not _LEFT:
             update, source = buffered
             if update.incarnation >= member.incarnation:
                 self._on_alive(source, member, update, now)
         self._offer(member, now)
-        return effects + self.tell(member, renewed=renewed)
+        return effects + self.report(member, renewed=renewed)
 
-    def _renew(self, member: Member, record: Record, now: float) -> None:
+    def _renew(self, member: MemberInfo, record: Record, now: float) -> None:
         is_newer = record.rank > member.rank
         if record.epoch > member.epoch:
-            member.spoken = None
+            member.self_update = None
         if is_newer:
-            self._note_refuted(member, record.epoch, now)
+            self._on_refutation(member, record.epoch, now)
         is_revived = is_newer and (member.state is not _LEFT or record.epoch > member.epoch)
-        self._table.renew(member, record)
+        self._table.replace_record(member, record)
         if is_revived:
-            self._become_alive(member, now)
+            self._mark_alive(member, now)
 
-    def _take_pulled(
-        self, peer: NodeId, member: Member, updates: Iterable[Fact], now: float
+    def _apply_pulled(
+        self, peer: NodeId, member: MemberInfo, updates: Iterable[StateUpdate], now: float
     ) -> list[Effect]:
         """Apply the updates about one member that came with a reply."""
         effects: list[Effect] = []
@@ -320,121 +332,123 @@ class Opinions:
             if update.epoch != member.epoch or member.state is _LEFT:
                 continue
             if update.state is _LEFT or update.incarnation >= member.incarnation:
-                effects += self._judge(peer, member, update, now, pulled=True)
+                effects += self._apply(peer, member, update, now, pulled=True)
         return effects
 
     # --- suspicion and failure --------------------------------------------------------------------
 
-    def accuse(self, key: MemberKey, now: float) -> list[Effect]:
+    def suspect(self, key: MemberKey, now: float) -> list[Effect]:
         """Vote to suspect a member, once per incarnation, unless it refuted a recent vote."""
         member = self._table.get(key)
-        if member is None or not member.lives or self._table.me in member.accusations:
+        if member is None or not member.is_live or self._table.me in member.votes:
             return []
-        if not self._is_monitor(self._table.own.node_id, member.node_id):
+        if not self._is_monitor(self._table.local_record.node_id, member.node_id):
             # Other nodes would ignore the vote. The member's monitors probe it themselves.
             return []
-        if self._patience.is_waiting(key, now):
+        if self._backoff.is_backing_off(key, now):
             return []
         self._counters.accusations_made += 1
-        update = self._make_fact(key, member.epoch, member.incarnation, _SUSPECT)
-        return [*self._take_vote(member, update, None, now), *self.tell(member)]
+        update = self._make_update(key, member.epoch, member.incarnation, _SUSPECT)
+        return [*self._add_vote(member, update, None, now), *self.report(member)]
 
-    def evidence(self, member: Member) -> list[Fact]:
+    def evidence(self, member: MemberInfo) -> list[StateUpdate]:
         """Return the votes that justify a member's suspect or dead state.
 
         For a dead member this node adds its own vote, because the receiver may consider the other
         signers dead as well.
         """
-        if member.state is _DEAD and self._table.me not in member.accusations:
-            if len(member.accusations) >= VOTES_MAX:
-                del member.accusations[next(iter(member.accusations))]
-            member.accusations[self._table.me] = self._make_fact(
+        if member.state is _DEAD and self._table.me not in member.votes:
+            if len(member.votes) >= VOTES_MAX:
+                del member.votes[next(iter(member.votes))]
+            member.votes[self._table.me] = self._make_update(
                 member.key, member.epoch, member.incarnation, _SUSPECT
             )
-        return list(member.accusations.values())
+        return list(member.votes.values())
 
-    def _take_vote(
-        self, member: Member, update: Fact, peer: NodeId | None, now: float
+    def _add_vote(
+        self, member: MemberInfo, update: StateUpdate, peer: NodeId | None, now: float
     ) -> list[Effect]:
-        if len(member.accusations) >= VOTES_MAX:
+        if len(member.votes) >= VOTES_MAX:
             return []
-        member.accusations[update.signer] = update
+        member.votes[update.signer] = update
         if member.state is _DEAD:
             return []
-        if len(member.accusations) <= VOTES_TOLD:
-            self._news.add(update, peer, now)
+        if len(member.votes) <= VOTES_RELAYED_MAX:
+            self._disseminator.add(update, peer, now)
         if member.state is _ALIVE:
-            return self._become_suspect(member, now)
+            return self._mark_suspect(member, now)
         suspicion = self._suspicions.get(member.key)
         # None if this node is leaving and has cleared its suspicions.
         if suspicion is not None:
-            suspicion.confirm(*self._stakes(member))
+            suspicion.confirm(*self._timeout_args(member))
             # A deadline in the past would be mistaken for a local stall.
             self._timer.set(max(now, suspicion.deadline))
         return []
 
-    def _accusers(self, member: Member, *, but: MemberKey | None = None) -> list[NodeId]:
-        node_ids = [self._table.node_id_of(key) for key in member.accusations if key != but]
+    def _voters(self, member: MemberInfo, *, exclude: MemberKey | None = None) -> list[NodeId]:
+        node_ids = [self._table.node_id_of(key) for key in member.votes if key != exclude]
         return [node_id for node_id in node_ids if node_id is not None]
 
-    def _stakes(self, member: Member, *, but: MemberKey | None = None) -> tuple[float, int, int]:
-        votes = count_accusers(member.node_id, self._accusers(member, but=but))
+    def _timeout_args(
+        self, member: MemberInfo, *, exclude: MemberKey | None = None
+    ) -> tuple[float, int, int]:
+        votes = count_votes(member.node_id, self._voters(member, exclude=exclude))
         return self._suspicion_s, votes, self._table.alive_count()
 
     def advance(self, now: float) -> list[Effect]:
         """Report unrefuted suspicions, and declare members dead when their suspicion times out."""
         effects: list[Effect] = []
         for suspicion in list(self._suspicions.values()):
-            if suspicion.told_at is not None and suspicion.told_at <= now:
-                effects += self._fire_unanswered(suspicion, now)
+            if suspicion.report_at is not None and suspicion.report_at <= now:
+                effects += self._on_report_due(suspicion, now)
             if suspicion.deadline <= now:
-                effects += self._fire_suspicion(suspicion, now)
+                effects += self._on_suspicion_timeout(suspicion, now)
         return effects
 
-    def _fire_unanswered(self, suspicion: Suspicion, now: float) -> list[Effect]:
-        if now < self._probing.excused_until:
+    def _on_report_due(self, suspicion: Suspicion, now: float) -> list[Effect]:
+        if now < self._prober.grace_until:
             # The refutation may be waiting in the socket buffer.
-            suspicion.told_at = self._probing.excused_until
+            suspicion.report_at = self._prober.grace_until
             return []
-        suspicion.told_at = None
+        suspicion.report_at = None
         member = self._table.get(suspicion.key)
-        return [] if member is None else self.tell(member)
+        return [] if member is None else self.report(member)
 
-    def _fire_suspicion(self, suspicion: Suspicion, now: float) -> list[Effect]:
+    def _on_suspicion_timeout(self, suspicion: Suspicion, now: float) -> list[Effect]:
         member = self._table.get(suspicion.key)
         if member is None:
             del self._suspicions[suspicion.key]
             return []
-        if now < self._probing.excused_until:
-            suspicion.deadline = self._probing.excused_until
+        if now < self._prober.grace_until:
+            suspicion.deadline = self._prober.grace_until
             return []
-        if not self._is_over(suspicion, member, now):
+        if not self._has_expired(suspicion, member, now):
             return []
-        if self._probing.has_heard(member.node_id, suspicion.started_at):
+        if self._prober.is_active_since(member.node_id, suspicion.started_at):
             # Direct evidence of life overrides any votes, until the link goes silent.
             suspicion.deadline = now + self._interval_s
             return []
-        self._become(member, _DEAD)
+        self._set_state(member, _DEAD)
         self._counters.members_failed += 1
-        return self.tell(member)
+        return self.report(member)
 
-    def _is_over(self, suspicion: Suspicion, member: Member, now: float) -> bool:
+    def _has_expired(self, suspicion: Suspicion, member: MemberInfo, now: float) -> bool:
         """Whether a suspicion that reached its deadline has also expired given local health.
 
         An unhealthy node applies its multiplier and counts only other members' votes.
         """
-        multiplier = self._health.stretch
+        multiplier = self._health.multiplier
         if multiplier == 1:
             return True
-        min_s, votes, members = self._stakes(member, but=self._table.me)
-        expires_at = suspicion.counted_from + suspicion_s(min_s, votes, members, multiplier)
+        min_s, votes, members = self._timeout_args(member, exclude=self._table.me)
+        expires_at = suspicion.counted_from + suspicion_timeout_s(min_s, votes, members, multiplier)
         # Check again sooner, in case local health recovers.
         suspicion.deadline = min(expires_at, now + self._interval_s)
         return expires_at <= now
 
     # --- state transitions ------------------------------------------------------------------------
 
-    def tell(self, member: Member, *, renewed: bool = False) -> list[Effect]:
+    def report(self, member: MemberInfo, *, renewed: bool = False) -> list[Effect]:
         """Return the event for a member whose state differs from the one last reported.
 
         Failures and leaves are reported only for members that were reported as joined. `renewed`
@@ -442,84 +456,86 @@ class Opinions:
 
         If the member's identity now has too many instances, the newest one is evicted.
         """
-        excess = self._table.surplus(member.node_id)
+        excess = self._table.excess_instance(member.node_id)
         if excess is None:
-            return self._tell(member, renewed=renewed)
-        self._become(excess, _LEFT)
-        effects = self._tell(excess)
-        self._table.forget(excess.key)
-        return effects if excess is member else effects + self._tell(member, renewed=renewed)
+            return self._report(member, renewed=renewed)
+        self._set_state(excess, _LEFT)
+        effects = self._report(excess)
+        self._table.remove(excess.key)
+        return effects if excess is member else effects + self._report(member, renewed=renewed)
 
-    def _tell(self, member: Member, *, renewed: bool = False) -> list[Effect]:
-        reported, state = member.told, member.state
+    def _report(self, member: MemberInfo, *, renewed: bool = False) -> list[Effect]:
+        reported, state = member.reported, member.state
         was_live = reported in (_ALIVE, _SUSPECT)
         match state:
             case MemberState.ALIVE:
-                member.told = _ALIVE
+                member.reported = _ALIVE
                 if not was_live:
                     return [MemberJoined(member.record)]
                 return [MemberUpdated(member.record)] if renewed or reported is _SUSPECT else []
-            case MemberState.SUSPECT if reported is _ALIVE and not self._may_answer(member.key):
-                member.told = _SUSPECT
+            case MemberState.SUSPECT if reported is _ALIVE and not self._is_report_delayed(
+                member.key
+            ):
+                member.reported = _SUSPECT
                 return [MemberSuspected(member.node_id)]
             case MemberState.DEAD if was_live:
-                member.told = _DEAD
+                member.reported = _DEAD
                 return [MemberFailed(member.node_id)]
             case MemberState.LEFT if was_live or reported is _DEAD:
-                member.told = _LEFT
+                member.reported = _LEFT
                 # A dead member was already reported as failed.
                 return [MemberLeft(member.node_id)] if was_live else []
             case _:
                 return []
 
-    def _may_answer(self, key: MemberKey) -> bool:
+    def _is_report_delayed(self, key: MemberKey) -> bool:
         """Whether the report of a suspicion is still being delayed."""
         suspicion = self._suspicions.get(key)
-        return suspicion is not None and suspicion.told_at is not None
+        return suspicion is not None and suspicion.report_at is not None
 
-    def _become_suspect(self, member: Member, now: float) -> list[Effect]:
-        deadline = self._timer.set(now + suspicion_s(*self._stakes(member)))
+    def _mark_suspect(self, member: MemberInfo, now: float) -> list[Effect]:
+        deadline = self._timer.set(now + suspicion_timeout_s(*self._timeout_args(member)))
         report_at = None
-        if self._probing.has_others(member.node_id) or member.key in self._answers:
+        if self._prober.has_other_links(member.node_id) or member.key in self._report_delay:
             # Another peer may relay the refutation.
-            report_at = self._timer.set(now + self._answers.wait_s(member.key, now))
+            report_at = self._timer.set(now + self._report_delay.delay_s(member.key, now))
         self._suspicions[member.key] = Suspicion(member.key, now, deadline, report_at)
-        self._table.become(member, _SUSPECT)
-        return self._probing.probe_at_once(member.node_id, now)
+        self._table.set_state(member, _SUSPECT)
+        return self._prober.probe_now(member.node_id, now)
 
-    def _become_alive(self, member: Member, now: float) -> None:
+    def _mark_alive(self, member: MemberInfo, now: float) -> None:
         if member.key in self._suspicions:
-            self._answers.came(member.key, now)
-        self._become(member, _ALIVE)
-        self._probing.wait_anew(member.node_id, member.key, now)
+            self._report_delay.on_refutation(member.key, now)
+        self._set_state(member, _ALIVE)
+        self._prober.restart_timeouts(member.node_id, member.key, now)
 
-    def _become(self, member: Member, state: MemberState) -> None:
+    def _set_state(self, member: MemberInfo, state: MemberState) -> None:
         self._suspicions.pop(member.key, None)
         if state is not _ALIVE:
-            self._probing.unwatch(member.key)
+            self._prober.unwatch(member.key)
         if state is _LEFT:
             # A member that has left needs no newer record.
-            self._fetching.has_newest(member.key)
-        self._table.become(member, state)
+            self._fetcher.clear_stale(member.key)
+        self._table.set_state(member, state)
 
-    def _note_refuted(self, member: Member, epoch: int, now: float) -> None:
+    def _on_refutation(self, member: MemberInfo, epoch: int, now: float) -> None:
         """Start a backoff if the member has just refuted this node's vote in the same epoch."""
-        if epoch == member.epoch and self._table.me in member.accusations:
-            self._patience.refuted(member.key, now)
+        if epoch == member.epoch and self._table.me in member.votes:
+            self._backoff.on_refutation(member.key, now)
 
     # --- local stalls and leaving -----------------------------------------------------------------
 
-    def late(self, seconds: float, now: float) -> None:
+    def on_stall(self, seconds: float, now: float) -> None:
         """Extend suspicions to compensate for a local stall of `seconds`."""
-        target = now + RESUMED_INTERVALS * self._interval_s
+        target = now + STALL_GRACE_INTERVALS * self._interval_s
         for suspicion in self._suspicions.values():
-            suspicion.put_off(min(seconds, max(0.0, target - suspicion.deadline)))
+            suspicion.extend(min(seconds, max(0.0, target - suspicion.deadline)))
 
-    def slept(self, now: float) -> None:
+    def on_suspend(self, now: float) -> None:
         """After a possible system suspend, allow each suspect at least the missing-link timeout."""
         target = now + UNLINKED_INTERVALS * self._interval_s
         for suspicion in self._suspicions.values():
-            suspicion.put_off(max(0.0, target - suspicion.deadline))
+            suspicion.extend(max(0.0, target - suspicion.deadline))
 
     def leave(self) -> None:
         """Cancel all suspicions, since a leaving node declares no member dead."""
@@ -527,14 +543,14 @@ class Opinions:
 
     def expire(self, now: float) -> None:
         """Drop expired report delays."""
-        self._answers.expire(now)
+        self._report_delay.expire(now)
 
     def deadlines(self) -> list[float]:
         """Return the times at which `advance` has work to do."""
-        return [suspicion.next_look for suspicion in self._suspicions.values()]
+        return [suspicion.next_deadline for suspicion in self._suspicions.values()]
 
 
-def may_state(update: Fact) -> bool:
+def is_authorized(update: StateUpdate) -> bool:
     """Whether the signer is entitled to make this update.
 
     A member may declare itself alive or left, and may suspect others. DEAD is never valid.
@@ -544,16 +560,16 @@ def may_state(update: Fact) -> bool:
     return update.signer == update.subject and update.state is not _DEAD
 
 
-def _rank(update: Fact) -> tuple[int, int]:
+def _rank(update: StateUpdate) -> tuple[int, int]:
     return update.epoch, update.incarnation
 
 
-def _contents(record: Record) -> tuple[object, ...]:
+def _app_fields(record: Record) -> tuple[object, ...]:
     """Return the fields set by the application, which refutations and renewals leave unchanged."""
     return record.meta, record.handlers
 
 
-def _says_more(new: Record, old: Record) -> bool:
+def _has_visible_change(new: Record, old: Record) -> bool:
     return (new.epoch, new.addresses, new.zone, new.meta) != (
         old.epoch,
         old.addresses,

@@ -14,36 +14,36 @@ import attrs
 
 from plumtree_quic.ids import MemberKey, NodeId
 
-ACCUSERS_FULL = 3
+VOTES_EXPECTED = 3
 """The number of votes at which the timeout reaches its minimum."""
-ALONE_FACTOR = 3.0
+MAX_TIMEOUT_MULT = 3.0
 """The timeout with a single vote, as a multiple of the minimum."""
-ACCUSERS_OF_IDENTITY_MAX = 2
+VOTES_PER_IDENTITY_MAX = 2
 """Votes counted per identity, other than the suspect's own identity.
 
 This limits Sybil attacks: anyone with an identity's key can create any number of members.
 """
 # Bounds on the report delay, as fractions of the probe timeout and the suspicion timeout. Both are
 # heuristics: a refutation takes four hops in a full mesh and a few more on the rings.
-ANSWER_TIMEOUTS = 0.5
-ANSWER_SUSPICIONS_MAX = 0.5
-REMEMBERED_S = 60.0
+REPORT_DELAY_INITIAL_FRACTION = 0.5
+REPORT_DELAY_MAX_FRACTION = 0.5
+REPORT_DELAY_TTL_S = 60.0
 # Each refutation lengthens the wait before this node suspects the same member again.
-PATIENCE_FACTOR = 2.0
-PATIENCE_MAX_S = 60.0
+BACKOFF_FACTOR = 2.0
+BACKOFF_MAX_S = 60.0
 
 
-def count_accusers(suspect: NodeId, voters: Iterable[NodeId]) -> int:
+def count_votes(suspect: NodeId, voters: Iterable[NodeId]) -> int:
     """Return the number of votes that count against `suspect`, after the per-identity cap."""
     suspect_identity = suspect.identity
     by_identity = Counter(voter.identity for voter in voters)
     return sum(
-        count if identity == suspect_identity else min(count, ACCUSERS_OF_IDENTITY_MAX)
+        count if identity == suspect_identity else min(count, VOTES_PER_IDENTITY_MAX)
         for identity, count in by_identity.items()
     )
 
 
-def suspicion_s(min_s: float, votes: int, members: int, multiplier: int = 1) -> float:
+def suspicion_timeout_s(min_s: float, votes: int, members: int, multiplier: int = 1) -> float:
     """Return the suspicion timeout for `votes` votes in a cluster of `members` live members.
 
     The timeout falls logarithmically from 3 * `min_s` with one vote to `min_s` with three. With
@@ -52,12 +52,12 @@ def suspicion_s(min_s: float, votes: int, members: int, multiplier: int = 1) -> 
     `multiplier` is the local health multiplier. An unhealthy node does not count its own vote, so
     `votes` may be 0.
     """
-    expected = min(ACCUSERS_FULL, members - 1)
+    expected = min(VOTES_EXPECTED, members - 1)
     if members <= 3:
         return min_s if votes else min_s * multiplier
     if votes >= expected:
         return min_s
-    max_s = ALONE_FACTOR * min_s * multiplier
+    max_s = MAX_TIMEOUT_MULT * min_s * multiplier
     fraction = math.log(max(votes, 1)) / math.log(expected)
     return max_s - (max_s - min_s) * fraction
 
@@ -75,30 +75,30 @@ class Suspicion:
     key: MemberKey
     started_at: float
     deadline: float
-    told_at: float | None = None
+    report_at: float | None = None
     counted_from: float = attrs.field()
 
     @counted_from.default
-    def _from_its_start(self) -> float:
+    def _default_counted_from(self) -> float:
         return self.started_at
 
     @property
-    def next_look(self) -> float:
+    def next_deadline(self) -> float:
         """When this suspicion next needs attention."""
-        return self.deadline if self.told_at is None else min(self.deadline, self.told_at)
+        return self.deadline if self.report_at is None else min(self.deadline, self.report_at)
 
     def confirm(self, min_s: float, votes: int, members: int) -> None:
         """Apply a confirmation, which can only bring the deadline forward."""
-        deadline = self.counted_from + suspicion_s(min_s, votes, members)
+        deadline = self.counted_from + suspicion_timeout_s(min_s, votes, members)
         self.deadline = min(self.deadline, deadline)
 
-    def put_off(self, seconds: float) -> None:
+    def extend(self, seconds: float) -> None:
         """Extend the timeout by `seconds`."""
         self.counted_from += seconds
         self.deadline += seconds
 
 
-class Answers:
+class ReportDelay:
     """Delays reporting a suspicion to the application, to give the member time to refute it.
 
     A quick refutation means that the member was alive and only some paths to it failed. Each
@@ -111,85 +111,85 @@ class Answers:
     """
 
     def __init__(self, probe_timeout_s: float, suspicion_s: float) -> None:
-        self._first_s = ANSWER_TIMEOUTS * probe_timeout_s
-        self._longest_s = ANSWER_SUSPICIONS_MAX * suspicion_s
+        self._initial_s = REPORT_DELAY_INITIAL_FRACTION * probe_timeout_s
+        self._max_s = REPORT_DELAY_MAX_FRACTION * suspicion_s
         # Each member's next delay, and when that entry expires.
-        self._waits: dict[MemberKey, tuple[float, float]] = {}
+        self._delays: dict[MemberKey, tuple[float, float]] = {}
 
     def __contains__(self, key: MemberKey) -> bool:
         """Whether this member has recently refuted a suspicion."""
-        return key in self._waits
+        return key in self._delays
 
-    def wait_s(self, key: MemberKey, now: float) -> float:
+    def delay_s(self, key: MemberKey, now: float) -> float:
         """Return the report delay for a suspicion of this member that starts now."""
-        seconds, until = self._waits.get(key, (self._first_s, now))
-        return seconds if now < until else self._first_s
+        seconds, until = self._delays.get(key, (self._initial_s, now))
+        return seconds if now < until else self._initial_s
 
-    def came(self, key: MemberKey, now: float) -> None:
+    def on_refutation(self, key: MemberKey, now: float) -> None:
         """Double the member's delay after a refutation."""
-        next_s = min(2 * self.wait_s(key, now), self._longest_s)
-        self._waits[key] = (next_s, now + REMEMBERED_S)
+        next_s = min(2 * self.delay_s(key, now), self._max_s)
+        self._delays[key] = (next_s, now + REPORT_DELAY_TTL_S)
 
     def expire(self, now: float) -> None:
         """Drop refutations that are more than a minute old."""
-        for key in [key for key, (_, until) in self._waits.items() if until <= now]:
-            del self._waits[key]
+        for key in [key for key, (_, until) in self._delays.items() if until <= now]:
+            del self._delays[key]
 
 
 @attrs.define
-class _Refuted:
+class _Backoff:
     """A backoff of `wait_s` seconds that ends at `until`."""
 
     wait_s: float
     until: float
-    has_relinked: bool = False
+    has_reconnected: bool = False
 
 
-class Patience:
+class SuspicionBackoff:
     """Exponential backoff before suspecting a member that refuted this node's last vote.
 
     During the backoff, the node blames its own link for failed probes instead of the member.
     """
 
     def __init__(self, probe_interval_s: float) -> None:
-        self._shortest_s = PATIENCE_FACTOR * probe_interval_s
-        self._refuted: dict[MemberKey, _Refuted] = {}
+        self._initial_s = BACKOFF_FACTOR * probe_interval_s
+        self._backoffs: dict[MemberKey, _Backoff] = {}
 
-    def is_waiting(self, key: MemberKey, now: float) -> bool:
+    def is_backing_off(self, key: MemberKey, now: float) -> bool:
         """Whether it is too early to suspect this member again."""
-        backoff = self._refuted.get(key)
+        backoff = self._backoffs.get(key)
         return backoff is not None and now < backoff.until
 
-    def may_relink(self, key: MemberKey, now: float) -> bool:
+    def may_reconnect(self, key: MemberKey, now: float) -> bool:
         """Whether to redial an unresponsive member instead of suspecting it.
 
         This is allowed once per backoff, because handshakes do not help a member that keeps
         stalling.
         """
-        backoff = self._refuted.get(key)
-        if backoff is None or now >= backoff.until or backoff.has_relinked:
+        backoff = self._backoffs.get(key)
+        if backoff is None or now >= backoff.until or backoff.has_reconnected:
             return False
-        backoff.has_relinked = True
+        backoff.has_reconnected = True
         return True
 
-    def refuted(self, key: MemberKey, now: float) -> None:
+    def on_refutation(self, key: MemberKey, now: float) -> None:
         """Start a backoff, twice as long as the previous one if that was recent."""
-        previous = self._refuted.get(key)
-        if previous is None or now > previous.until + PATIENCE_MAX_S:
-            wait_s = self._shortest_s
+        previous = self._backoffs.get(key)
+        if previous is None or now > previous.until + BACKOFF_MAX_S:
+            wait_s = self._initial_s
         else:
-            wait_s = min(PATIENCE_MAX_S, previous.wait_s * PATIENCE_FACTOR)
-        self._refuted[key] = _Refuted(wait_s, now + wait_s)
+            wait_s = min(BACKOFF_MAX_S, previous.wait_s * BACKOFF_FACTOR)
+        self._backoffs[key] = _Backoff(wait_s, now + wait_s)
 
-    def put_off(self, seconds: float) -> None:
+    def extend(self, seconds: float) -> None:
         """Extend every backoff by `seconds`."""
-        for backoff in self._refuted.values():
+        for backoff in self._backoffs.values():
             backoff.until += seconds
 
     def expire(self, now: float) -> None:
         """Drop entries that are too old to affect the next backoff."""
         expired = [
-            key for key, backoff in self._refuted.items() if backoff.until + PATIENCE_MAX_S < now
+            key for key, backoff in self._backoffs.items() if backoff.until + BACKOFF_MAX_S < now
         ]
         for key in expired:
-            del self._refuted[key]
+            del self._backoffs[key]

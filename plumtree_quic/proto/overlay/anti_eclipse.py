@@ -12,11 +12,11 @@ from random import Random
 from plumtree_quic.ids import NodeId
 from plumtree_quic.proto.overlay.rings import Rings
 
-OUTSIDERS = 2
+RANDOM_PEERS = 2
 """The number of extra links to members of other identities, chosen heuristically."""
 
 
-def find_crowd(me: NodeId, neighbors: Collection[NodeId]) -> NodeId | None:
+def dominant_identity(me: NodeId, neighbors: Collection[NodeId]) -> NodeId | None:
     """Return the identity, other than that of `me`, that holds a majority of `neighbors`.
 
     Return None if there is no such identity, or if it accounts for only one neighbor.
@@ -28,14 +28,14 @@ def find_crowd(me: NodeId, neighbors: Collection[NodeId]) -> NodeId | None:
     return None
 
 
-def most_crowded(links: Sequence[NodeId]) -> NodeId:
+def pick_link_to_shed(links: Sequence[NodeId]) -> NodeId:
     """Return the last link of the identity that has the most links."""
     by_identity = Counter(peer.identity for peer in links)
     highest = max(by_identity.values())
     return next(peer for peer in reversed(links) if by_identity[peer.identity] == highest)
 
 
-class Outsiders:
+class RandomPeers:
     """The random members that a node links to in addition to its ring neighbors.
 
     They are kept until they leave or become unreachable, or until no identity dominates.
@@ -45,41 +45,47 @@ class Outsiders:
         self._me = me
         self._rng = rng
         self._rings = rings
-        self._crowd: NodeId | None = None
+        self._dominant: NodeId | None = None
         self._chosen: dict[NodeId, None] = {}
-        self._is_met = False
+        self._has_new_candidate = False
 
-    def meet(self, node_id: NodeId) -> None:
+    def on_candidate(self, node_id: NodeId) -> None:
         """Handle a member that joined or became reachable and could fill an empty slot."""
-        if self._crowd is not None and len(self._chosen) < OUTSIDERS:
-            self._is_met = self._is_met or node_id.identity != self._crowd
+        if self._dominant is not None and len(self._chosen) < RANDOM_PEERS:
+            self._has_new_candidate = self._has_new_candidate or node_id.identity != self._dominant
 
-    def must_change(self, members: Collection[NodeId]) -> bool:
+    def needs_update(self, members: Collection[NodeId]) -> bool:
         """Whether the selection must be redone even though the neighbors are unchanged."""
-        return self._is_met or not all(self._is_good(peer, members) for peer in self._chosen)
+        return self._has_new_candidate or not all(
+            self._is_eligible(peer, members) for peer in self._chosen
+        )
 
-    def _is_good(self, node_id: NodeId, members: Collection[NodeId]) -> bool:
-        return node_id in members and self._rings.is_fit(node_id)
+    def _is_eligible(self, node_id: NodeId, members: Collection[NodeId]) -> bool:
+        return node_id in members and self._rings.is_available(node_id)
 
     def choose(self, neighbors: Collection[NodeId], members: Collection[NodeId]) -> list[NodeId]:
         """Return the members to link to in addition to `neighbors`."""
-        self._is_met = False
-        dominant = self._crowd = find_crowd(self._me, neighbors)
+        self._has_new_candidate = False
+        dominant = self._dominant = dominant_identity(self._me, neighbors)
         if dominant is None:
             self._chosen.clear()
             return []
         chosen = [
             peer
             for peer in self._chosen
-            if peer.identity != dominant and peer not in neighbors and self._is_good(peer, members)
+            if peer.identity != dominant
+            and peer not in neighbors
+            and self._is_eligible(peer, members)
         ]
-        if len(chosen) < OUTSIDERS:
+        if len(chosen) < RANDOM_PEERS:
             excluded = {self._me, *neighbors, *chosen}
             candidates = [
                 peer
                 for peer in members
-                if peer.identity != dominant and peer not in excluded and self._rings.is_fit(peer)
+                if peer.identity != dominant
+                and peer not in excluded
+                and self._rings.is_available(peer)
             ]
-            chosen += self._rng.sample(candidates, min(OUTSIDERS - len(chosen), len(candidates)))
+            chosen += self._rng.sample(candidates, min(RANDOM_PEERS - len(chosen), len(candidates)))
         self._chosen = dict.fromkeys(chosen)
         return chosen

@@ -9,18 +9,18 @@ from random import Random
 
 from plumtree_quic.config import PlumtreeConfig
 from plumtree_quic.ids import MemberKey, NodeId
-from plumtree_quic.proto.effects import Effect, Link, Unlink
+from plumtree_quic.proto.effects import Connect, Disconnect, Effect
 from plumtree_quic.proto.membership.directory import Directory
-from plumtree_quic.proto.overlay.anti_eclipse import OUTSIDERS, Outsiders, find_crowd
+from plumtree_quic.proto.overlay.anti_eclipse import RANDOM_PEERS, RandomPeers, dominant_identity
 from plumtree_quic.proto.overlay.rings import Rings
 
 MESH_MEMBERS_MAX = 16
 """The largest cluster that forms a full mesh, unless `max_peers` overrides it."""
-GREETING_S = 1.0
+HELLO_TIMEOUT_S = 1.0
 """If a neighbor's Hello takes longer than this, the next member on the ring is dialed too."""
 DROP_INTERVAL_S = 1.0
 """Surplus links are dropped one at a time, so that the broadcast trees can adapt."""
-LINKS_PER_PLACE_MAX = 3
+LINK_LIMIT_FACTOR = 3
 """The link limit, as a multiple of the number of desired links.
 
 The headroom is for substitutes, and for members that have a different view of a growing cluster.
@@ -52,7 +52,7 @@ class Overlay:
         self._config = config
         count = -(-(config.eager_fanout + config.lazy_fanout) // 2)
         self.rings = Rings(me, config.zone, count, directory)
-        self._outsiders = Outsiders(me, rng, self.rings)
+        self._random_peers = RandomPeers(me, rng, self.rings)
         # The addresses of all members, including this node.
         self._addresses: dict[NodeId, tuple[str, ...]] = {me: ()}
         self._shares_addresses = directory is not None
@@ -60,15 +60,15 @@ class Overlay:
             self._addresses = directory.addresses
         self._mesh = True
         self._mesh_max = config.max_peers or MESH_MEMBERS_MAX
-        self.links_max = max(LINKS_PER_PLACE_MAX * (2 * count + 2), 2 * self._mesh_max)
-        self._links_max = min(2 * count + 2, config.max_peers or 2 * count + 2)
+        self.links_max = max(LINK_LIMIT_FACTOR * (2 * count + 2), 2 * self._mesh_max)
+        self._neighbors_max = min(2 * count + 2, config.max_peers or 2 * count + 2)
         self._mesh_links_max: int | None = None
         if config.max_lazy_peers is not None:
             self._mesh_links_max = config.eager_fanout + config.max_lazy_peers
-            self._links_max = min(self._links_max, self._mesh_links_max)
+            self._neighbors_max = min(self._neighbors_max, self._mesh_links_max)
         # The limit including random peers.
-        with_random_peers = 2 * count + 2 + OUTSIDERS
-        self._all_links_max = min(
+        with_random_peers = 2 * count + 2 + RANDOM_PEERS
+        self._desired_max = min(
             config.max_peers or with_random_peers, self._mesh_links_max or with_random_peers
         )
         self._linked: dict[NodeId, None] = {}
@@ -79,34 +79,34 @@ class Overlay:
         self._surplus: dict[NodeId, None] = {}
         self._drop_at: float | None = None
         # Wanted members that have no link yet, each with its Hello deadline.
-        self._greeting: dict[NodeId, float] = {}
-        self._is_held = False
+        self._hello_deadlines: dict[NodeId, float] = {}
+        self._is_paused = False
         # The estimated cluster size while most records are still missing.
-        self._expected = 0
+        self._size_estimate = 0
 
     # --- members ----------------------------------------------------------------------------------
 
     def start(self, now: float) -> list[Effect]:
         """Connect to neighbors among the members known from the start."""
-        return self._follow(now)
+        return self._reconcile(now)
 
-    def hold(self) -> None:
+    def pause(self) -> None:
         """Request no links until `resume`, while this node learns who its neighbors are."""
-        self._is_held = True
+        self._is_paused = True
 
-    def release(self, expected: int, now: float) -> list[Effect]:
+    def resume(self, expected: int, now: float) -> list[Effect]:
         """Start requesting links again. See `set_size_estimate` for `expected`."""
-        self._is_held = False
-        return self.expect(expected, now)
+        self._is_paused = False
+        return self.set_size_estimate(expected, now)
 
-    def expect(self, members: int, now: float) -> list[Effect]:
+    def set_size_estimate(self, members: int, now: float) -> list[Effect]:
         """Assume a cluster of `members` while records are missing. Pass 0 once all are known.
 
         This keeps a node that is joining a large cluster from starting a full mesh.
         """
-        self._expected = members
+        self._size_estimate = members
         self.rings.set_partial(members > 0)
-        return self._follow(now)
+        return self._reconcile(now)
 
     def member_alive(
         self, node_id: NodeId, addresses: Sequence[str], now: float, *, zone: str = ""
@@ -117,36 +117,36 @@ class Overlay:
         effects: list[Effect] = []
         old, new = self._addresses.get(node_id), tuple(addresses)
         if old != new:
-            self._own_addresses()[node_id] = new
+            self._mutable_addresses()[node_id] = new
         if old is None:
             self.rings.add(node_id, zone)
         else:
             self.rings.move(node_id, zone)
             if old != new:
                 if node_id in self._wanted:
-                    effects.append(Link(node_id, new))
-                self.rings.clear(self.rings.failed, node_id)
-        self.rings.clear(self.rings.suspects, node_id)
-        self._outsiders.meet(node_id)
-        return effects + self._follow(now)
+                    effects.append(Connect(node_id, new))
+                self.rings.unmark(self.rings.failed, node_id)
+        self.rings.unmark(self.rings.suspects, node_id)
+        self._random_peers.on_candidate(node_id)
+        return effects + self._reconcile(now)
 
     def member_suspect(self, node_id: NodeId, now: float) -> list[Effect]:
         """Find substitutes for a suspected member, but keep its link."""
         if node_id not in self._addresses:
             return []
         self.rings.mark(self.rings.suspects, node_id)
-        return self._follow(now)
+        return self._reconcile(now)
 
     def member_gone(self, node_id: NodeId, now: float) -> list[Effect]:
         """Remove a member that is dead or has left."""
         if node_id not in self._addresses or node_id == self.me:
             return []
-        del self._own_addresses()[node_id]
+        del self._mutable_addresses()[node_id]
         self.rings.remove(node_id)
         self._desired.pop(node_id, None)
-        return self._drop(node_id) + self._follow(now)
+        return self._drop(node_id) + self._reconcile(now)
 
-    def _own_addresses(self) -> dict[NodeId, tuple[str, ...]]:
+    def _mutable_addresses(self) -> dict[NodeId, tuple[str, ...]]:
         if self._shares_addresses:
             self._addresses, self._shares_addresses = self._addresses.copy(), False
         return self._addresses
@@ -156,61 +156,61 @@ class Overlay:
     def link_up(self, peer: NodeId, now: float) -> list[Effect]:
         """Handle a completed Hello exchange with `peer`."""
         self._linked[peer] = None
-        self._greeting.pop(peer, None)
-        self.rings.clear(self.rings.failed, peer)
-        self._outsiders.meet(peer)
-        return self._follow(now)
+        self._hello_deadlines.pop(peer, None)
+        self.rings.unmark(self.rings.failed, peer)
+        self._random_peers.on_candidate(peer)
+        return self._reconcile(now)
 
     def link_down(self, peer: NodeId, now: float) -> list[Effect]:
         """Handle a closed link. If it is wanted, the driver is already redialing."""
         self._linked.pop(peer, None)
         if peer in self._wanted:
-            self._greeting[peer] = now + GREETING_S
-        return self._follow(now)
+            self._hello_deadlines[peer] = now + HELLO_TIMEOUT_S
+        return self._reconcile(now)
 
     def unreachable(self, peer: NodeId, now: float) -> list[Effect]:
         """Handle a failed dial. The member remains a candidate while a substitute is dialed."""
         if peer not in self._addresses or peer in self._linked:
             return []
-        self._greeting.pop(peer, None)
+        self._hello_deadlines.pop(peer, None)
         self.rings.mark(self.rings.failed, peer)
-        return self._follow(now)
+        return self._reconcile(now)
 
-    def refused(self, peer: NodeId, now: float) -> list[Effect]:
+    def on_shed(self, peer: NodeId, now: float) -> list[Effect]:
         """Treat a member as unreachable after its link was closed for lack of capacity."""
         self._linked.pop(peer, None)
         return self.unreachable(peer, now)
 
-    def shed(self) -> list[Effect]:
+    def drop_surplus(self) -> list[Effect]:
         """Drop the oldest surplus link, to get back under the link limit."""
         oldest = next((peer for peer in self._surplus if peer in self._linked), None)
         return [] if oldest is None else self._drop(oldest)
 
     # --- deadlines ------------------------------------------------------------------------------
 
-    def late(self, seconds: float) -> None:
+    def on_stall(self, seconds: float) -> None:
         """Extend pending Hello deadlines by the length of a local stall."""
-        for peer in self._greeting:
-            self._greeting[peer] += seconds
+        for peer in self._hello_deadlines:
+            self._hello_deadlines[peer] += seconds
 
     def next_deadline(self) -> float | None:
         """Return when `advance` must be called next, or None."""
-        if not self._greeting:
+        if not self._hello_deadlines:
             return self._drop_at
-        hello_deadline = next(iter(self._greeting.values()))
+        hello_deadline = next(iter(self._hello_deadlines.values()))
         return hello_deadline if self._drop_at is None else min(hello_deadline, self._drop_at)
 
     def advance(self, now: float) -> list[Effect]:
         """Find substitutes for members that missed their Hello deadline; drop surplus links."""
-        while self._greeting:
-            peer, deadline = next(iter(self._greeting.items()))
+        while self._hello_deadlines:
+            peer, deadline = next(iter(self._hello_deadlines.items()))
             if deadline > now:
                 break
-            del self._greeting[peer]
+            del self._hello_deadlines[peer]
             self.rings.mark(self.rings.failed, peer)
-        effects = self._follow(now)
+        effects = self._reconcile(now)
         if self._drop_at is not None and self._drop_at <= now:
-            effects += self._fire_drop(now)
+            effects += self._on_drop_due(now)
         return effects
 
     # --- queries --------------------------------------------------------------------------------
@@ -221,10 +221,10 @@ class Overlay:
 
     def is_up(self) -> bool:
         """Whether this node has a link to every desired neighbor that is available."""
-        return not self._is_held and bool(self._desired) and self._has_all()
+        return not self._is_paused and bool(self._desired) and self._is_fully_linked()
 
-    def _has_all(self) -> bool:
-        return all(peer in self._linked for peer in self._desired if self.rings.is_fit(peer))
+    def _is_fully_linked(self) -> bool:
+        return all(peer in self._linked for peer in self._desired if self.rings.is_available(peer))
 
     def missing(self) -> list[NodeId]:
         """Return the desired neighbors that have no link, excluding suspects.
@@ -234,7 +234,7 @@ class Overlay:
         absent = [peer for peer in self._desired if peer not in self._linked]
         if self._mesh:
             return [peer for peer in absent if peer not in self.rings.suspects]
-        return [peer for peer in absent if self.rings.is_fit(peer)]
+        return [peer for peer in absent if self.rings.is_available(peer)]
 
     def is_mesh(self) -> bool:
         """Whether the overlay is currently a full mesh."""
@@ -254,11 +254,11 @@ class Overlay:
         """
         if self._mesh or self.rings.is_near(watcher, watched):
             return True
-        return find_crowd(watched, self.rings.next_to(watched)) is not None
+        return dominant_identity(watched, self.rings.adjacent_to(watched)) is not None
 
-    def would_neighbour(self, node_id: NodeId) -> bool:
+    def would_be_neighbor(self, node_id: NodeId) -> bool:
         """Whether a non-member would be a neighbor if it joined."""
-        return self._mesh or self.rings.would_neighbour(node_id)
+        return self._mesh or self.rings.would_be_neighbor(node_id)
 
     def protected(self) -> tuple[NodeId, ...]:
         """Return the ring neighbors that peer limits must not evict."""
@@ -269,15 +269,15 @@ class Overlay:
 
     # --- reconciliation ---------------------------------------------------------------------------
 
-    def _follow(self, now: float) -> list[Effect]:
+    def _reconcile(self, now: float) -> list[Effect]:
         """Request links to the desired neighbors, and mark the other links as surplus."""
-        if self._is_held:
+        if self._is_paused:
             return []
         changed = self._choose_mode()
         # A mesh includes every new member, even one that no ring walk would reach.
         changed = changed or (self._mesh and len(self._desired) != len(self._addresses) - 1)
         changed = self.rings.walk(self._wanted) or changed
-        changed = changed or (not self._mesh and self._outsiders.must_change(self._addresses))
+        changed = changed or (not self._mesh and self._random_peers.needs_update(self._addresses))
         if not changed:
             self._schedule_drop(now)
             return []
@@ -287,9 +287,9 @@ class Overlay:
             self._surplus.pop(node_id, None)
             if node_id not in self._wanted:
                 self._wanted[node_id] = None
-                effects.append(Link(node_id, self._addresses[node_id]))
+                effects.append(Connect(node_id, self._addresses[node_id]))
                 if node_id not in self._linked:
-                    self._greeting[node_id] = now + GREETING_S
+                    self._hello_deadlines[node_id] = now + HELLO_TIMEOUT_S
         for node_id in [peer for peer in self._wanted if peer not in self._desired]:
             if node_id in self._linked:
                 self._surplus[node_id] = None
@@ -300,7 +300,7 @@ class Overlay:
 
     def _choose_mode(self) -> bool:
         """Choose between mesh and rings, and return whether the mode changed."""
-        members = max(len(self._addresses), self._expected)
+        members = max(len(self._addresses), self._size_estimate)
         too_many = self._mesh_links_max is not None and members - 1 > self._mesh_links_max
         was_mesh = self._mesh
         if self._mesh:
@@ -313,17 +313,17 @@ class Overlay:
     def _find_desired(self) -> dict[NodeId, None]:
         if self._mesh:
             return {peer: None for peer in self._addresses if peer != self.me}
-        neighbors = self._find_neighbours(self._links_max)
-        random_peers = self._outsiders.choose(neighbors, self._addresses)
+        neighbors = self._find_neighbors(self._neighbors_max)
+        random_peers = self._random_peers.choose(neighbors, self._addresses)
         if not random_peers:
             return neighbors
-        limit = min(self._links_max, self._all_links_max - len(random_peers))
-        return dict.fromkeys(random_peers) | self._find_neighbours(limit)
+        limit = min(self._neighbors_max, self._desired_max - len(random_peers))
+        return dict.fromkeys(random_peers) | self._find_neighbors(limit)
 
-    def _find_neighbours(self, limit: int) -> dict[NodeId, None]:
+    def _find_neighbors(self, limit: int) -> dict[NodeId, None]:
         neighbors: dict[NodeId, None] = {}
         for node_id in self.rings.candidates():
-            if len(neighbors) < limit or not self.rings.is_fit(node_id):
+            if len(neighbors) < limit or not self.rings.is_available(node_id):
                 neighbors[node_id] = None
         return neighbors
 
@@ -333,15 +333,15 @@ class Overlay:
         elif self._drop_at is None:
             self._drop_at = now + DROP_INTERVAL_S
 
-    def _fire_drop(self, now: float) -> list[Effect]:
+    def _on_drop_due(self, now: float) -> list[Effect]:
         """Drop a surplus link, but only once the replacement links are up."""
         self._drop_at = None
         effects: list[Effect] = []
         for node_id in [peer for peer in self._surplus if peer not in self._linked]:
             effects += self._drop(node_id)
-        if self._has_all():
+        if self._is_fully_linked():
             # In a growing cluster, neighbors change more often than once per second.
-            excess = len(self._linked) - LINKS_PER_PLACE_MAX * self._links_max // 2
+            excess = len(self._linked) - LINK_LIMIT_FACTOR * self._neighbors_max // 2
             for oldest in list(self._surplus)[: max(1, excess)]:
                 effects += self._drop(oldest)
         self._schedule_drop(now)
@@ -349,8 +349,8 @@ class Overlay:
 
     def _drop(self, node_id: NodeId) -> list[Effect]:
         self._surplus.pop(node_id, None)
-        self._greeting.pop(node_id, None)
+        self._hello_deadlines.pop(node_id, None)
         if node_id not in self._wanted:
             return []
         del self._wanted[node_id]
-        return [Unlink(node_id)]
+        return [Disconnect(node_id)]

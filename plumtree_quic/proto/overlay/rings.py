@@ -17,7 +17,7 @@ import attrs
 from plumtree_quic.ids import MemberKey, NodeId
 from plumtree_quic.proto.membership.directory import (
     Directory,
-    Holders,
+    RingMembers,
     is_zoned,
     key_positions,
     ring_positions,
@@ -28,10 +28,10 @@ SPARE_DIALS_MAX = 2
 # Heuristic: a longer run of unreachable members indicates a partition, which dialing cannot heal.
 WALK_STEPS_MAX = 32
 
-_CIRCLE = 1 << 64
-_NOBODY = MemberKey(b"")
+_RING_SIZE = 1 << 64
+_NO_KEY = MemberKey(b"")
 
-_Place = tuple[NodeId, ...]
+_Slot = tuple[NodeId, ...]
 """A neighbor slot's candidates, nearest first. All but the last are unreachable or suspect."""
 
 
@@ -51,60 +51,60 @@ class _Ring:
 
     is_zoned: bool
     zone: str
-    needed: int
-    own: int
-    everybody: Holders
-    after: tuple[_Place, ...] = ()
-    before: tuple[_Place, ...] = ()
+    slots_per_side: int
+    position: int
+    by_zone: RingMembers
+    successors: tuple[_Slot, ...] = ()
+    predecessors: tuple[_Slot, ...] = ()
     walked: dict[NodeId, None] = attrs.field(factory=dict)
     lowest: int = 0
     highest: int = 0
-    is_whole: bool = True
+    is_full_circle: bool = True
     is_dirty: bool = True
     shared: dict[str, None] = attrs.field(factory=dict)
 
     @property
-    def holders(self) -> list[tuple[int, NodeId]]:
+    def members(self) -> list[tuple[int, NodeId]]:
         """The sorted (position, NodeId) pairs on this node's ring."""
-        return self.everybody[self.zone]
+        return self.by_zone[self.zone]
 
-    def holders_of(self, zone: str) -> list[tuple[int, NodeId]]:
+    def members_of(self, zone: str) -> list[tuple[int, NodeId]]:
         """Return the members on the ring for `zone`."""
-        return self.everybody.get(zone if self.is_zoned else "", [])
+        return self.by_zone.get(zone if self.is_zoned else "", [])
 
     def insert(self, zone: str, position: int, node_id: NodeId) -> None:
         """Add a member of `zone` at `position`."""
-        insort(self._own_list(zone), (position, node_id))
-        self.look_at(zone, position)
+        insort(self._mutable_members(zone), (position, node_id))
+        self.invalidate(zone, position)
 
     def remove(self, zone: str, position: int, node_id: NodeId) -> None:
         """Remove a member of `zone` from `position`."""
-        members = self._own_list(zone)
+        members = self._mutable_members(zone)
         del members[bisect_left(members, (position, node_id))]
         if not members:
-            del self.everybody[zone if self.is_zoned else ""]
+            del self.by_zone[zone if self.is_zoned else ""]
         self.is_dirty = self.is_dirty or node_id in self.walked
 
-    def _own_list(self, zone: str) -> list[tuple[int, NodeId]]:
+    def _mutable_members(self, zone: str) -> list[tuple[int, NodeId]]:
         name = zone if self.is_zoned else ""
         if name in self.shared:
             del self.shared[name]
-            self.everybody[name] = self.everybody[name].copy()
-        return self.everybody.setdefault(name, [])
+            self.by_zone[name] = self.by_zone[name].copy()
+        return self.by_zone.setdefault(name, [])
 
-    def look_at(self, zone: str, position: int) -> None:
+    def invalidate(self, zone: str, position: int) -> None:
         """Mark the ring dirty if the last walk covered `position`."""
         if self.is_zoned and zone != self.zone:
             return
-        span = (self.highest - self.lowest) % _CIRCLE
-        if self.is_whole or (position - self.lowest) % _CIRCLE <= span:
+        span = (self.highest - self.lowest) % _RING_SIZE
+        if self.is_full_circle or (position - self.lowest) % _RING_SIZE <= span:
             self.is_dirty = True
 
-    def forget_places(self) -> None:
+    def clear_slots(self) -> None:
         """Clear the slots until the next change to this ring."""
-        self.after = self.before = ()
+        self.successors = self.predecessors = ()
         self.walked = {}
-        self.is_whole = True
+        self.is_full_circle = True
 
 
 class Rings:
@@ -134,36 +134,36 @@ class Rings:
             zoned = is_zoned(number, count)
             name = zone if zoned else ""
             self._rings.append(
-                _Ring(zoned, name, _places(number), position, {name: [(position, me)]})
+                _Ring(zoned, name, _slots_per_side(number), position, {name: [(position, me)]})
             )
         # The zone of each member that has one.
         self._zones: dict[NodeId, str] = {me: zone} if zone else {}
         self._shares_zones = directory is not None
         if directory is not None:
             self._zones = directory.zones
-            for ring, shared in zip(self._rings, directory.holders(count), strict=True):
-                ring.everybody, ring.shared = shared.copy(), dict.fromkeys(shared)
+            for ring, shared in zip(self._rings, directory.ring_members(count), strict=True):
+                ring.by_zone, ring.shared = shared.copy(), dict.fromkeys(shared)
 
     def __len__(self) -> int:
         """Return the number of members, including this node."""
-        return len(self._rings[0].holders)
+        return len(self._rings[0].members)
 
-    def _on_rings(self, node_id: NodeId) -> Iterator[tuple[_Ring, int]]:
+    def _positions(self, node_id: NodeId) -> Iterator[tuple[_Ring, int]]:
         return zip(self._rings, ring_positions(node_id, len(self._rings)), strict=True)
 
     # --- members ----------------------------------------------------------------------------------
 
     def add(self, node_id: NodeId, zone: str) -> None:
         """Add a member to every ring."""
-        self._note_zone(node_id, zone)
-        for ring, position in self._on_rings(node_id):
+        self._set_zone(node_id, zone)
+        for ring, position in self._positions(node_id):
             ring.insert(zone, position, node_id)
 
     def remove(self, node_id: NodeId) -> None:
         """Remove a member from every ring."""
         zone = self.zone_of(node_id)
-        self._note_zone(node_id, "")
-        for ring, position in self._on_rings(node_id):
+        self._set_zone(node_id, "")
+        for ring, position in self._positions(node_id):
             ring.remove(zone, position, node_id)
         self.suspects.pop(node_id, None)
         self.failed.pop(node_id, None)
@@ -173,8 +173,8 @@ class Rings:
         old_zone = self.zone_of(node_id)
         if zone == old_zone:
             return
-        self._note_zone(node_id, zone)
-        for ring, position in self._on_rings(node_id):
+        self._set_zone(node_id, zone)
+        for ring, position in self._positions(node_id):
             if ring.is_zoned:
                 ring.remove(old_zone, position, node_id)
                 ring.insert(zone, position, node_id)
@@ -183,20 +183,20 @@ class Rings:
         """Add a member to `suspects` or `failed`."""
         if node_id not in marks:
             marks[node_id] = None
-            self._look_at(node_id)
+            self._invalidate(node_id)
 
-    def clear(self, marks: dict[NodeId, None], node_id: NodeId) -> None:
+    def unmark(self, marks: dict[NodeId, None], node_id: NodeId) -> None:
         """Remove a member from `suspects` or `failed`."""
         if node_id in marks:
             del marks[node_id]
-            self._look_at(node_id)
+            self._invalidate(node_id)
 
-    def _look_at(self, node_id: NodeId) -> None:
+    def _invalidate(self, node_id: NodeId) -> None:
         zone = self.zone_of(node_id)
-        for ring, position in self._on_rings(node_id):
-            ring.look_at(zone, position)
+        for ring, position in self._positions(node_id):
+            ring.invalidate(zone, position)
 
-    def is_fit(self, node_id: NodeId) -> bool:
+    def is_available(self, node_id: NodeId) -> bool:
         """Whether this member is neither suspect nor unreachable."""
         return node_id not in self.suspects and node_id not in self.failed
 
@@ -206,11 +206,11 @@ class Rings:
         """Return a member's zone, or "" if it has none or is unknown."""
         return self._zones.get(node_id, "")
 
-    def zone_members(self) -> int:
+    def zone_size(self) -> int:
         """Return the number of members in this node's zone, including this node."""
-        return next((len(ring.holders) for ring in self._rings if ring.is_zoned), len(self))
+        return next((len(ring.members) for ring in self._rings if ring.is_zoned), len(self))
 
-    def _note_zone(self, node_id: NodeId, zone: str) -> None:
+    def _set_zone(self, node_id: NodeId, zone: str) -> None:
         if zone == self.zone_of(node_id):
             return
         if self._shares_zones:
@@ -235,44 +235,44 @@ class Rings:
         candidates only if they are in it.
         """
         if not self.is_partial:
-            self._spread_places()
+            self._rebalance_slots()
         dirty = [ring for ring in self._rings if ring.is_dirty]
         for ring in dirty:
             ring.is_dirty = False
-            if self.is_partial and ring.is_zoned and len(ring.holders) < len(self):
-                ring.forget_places()
+            if self.is_partial and ring.is_zoned and len(ring.members) < len(self):
+                ring.clear_slots()
                 continue
             ring.walked = {}
-            ring.after, ring.highest, after_steps = self._walk_side(ring, 1, wanted)
-            ring.before, ring.lowest, before_steps = self._walk_side(ring, -1, wanted)
-            ring.is_whole = after_steps + before_steps >= len(ring.holders) - 1
+            ring.successors, ring.highest, after_steps = self._walk_side(ring, 1, wanted)
+            ring.predecessors, ring.lowest, before_steps = self._walk_side(ring, -1, wanted)
+            ring.is_full_circle = after_steps + before_steps >= len(ring.members) - 1
         return bool(dirty)
 
-    def _spread_places(self) -> None:
+    def _rebalance_slots(self) -> None:
         """Use more slots on the global rings if this node's zone is too small to fill its own."""
         zoned = sum(ring.is_zoned for ring in self._rings)
-        zone_size = self.zone_members()
+        zone_size = self.zone_size()
         is_small = zone_size <= 2 * zoned and zone_size < len(self)
         extra = -(-zoned // (len(self._rings) - zoned)) if is_small else 0
         for number, ring in enumerate(self._rings):
-            needed = _places(number) + (0 if ring.is_zoned else extra)
-            if needed != ring.needed:
-                ring.needed, ring.is_dirty = needed, True
+            needed = _slots_per_side(number) + (0 if ring.is_zoned else extra)
+            if needed != ring.slots_per_side:
+                ring.slots_per_side, ring.is_dirty = needed, True
 
     def _walk_side(
         self, ring: _Ring, direction: int, wanted: dict[NodeId, None]
-    ) -> tuple[tuple[_Place, ...], int, int]:
+    ) -> tuple[tuple[_Slot, ...], int, int]:
         """Walk in one direction from this node until enough available members are found.
 
         Return the slots, the last position visited and the number of steps.
         """
-        slots: list[_Place] = []
+        slots: list[_Slot] = []
         skipped: list[NodeId] = []
         spare = 0
-        members = ring.holders
-        local_index = bisect_left(members, (ring.own, self.me))
-        position, steps = ring.own, 0
-        while steps < min(len(members) - 1, WALK_STEPS_MAX) and len(slots) < ring.needed:
+        members = ring.members
+        local_index = bisect_left(members, (ring.position, self.me))
+        position, steps = ring.position, 0
+        while steps < min(len(members) - 1, WALK_STEPS_MAX) and len(slots) < ring.slots_per_side:
             steps += 1
             position, member = members[(local_index + direction * steps) % len(members)]
             ring.walked[member] = None
@@ -292,9 +292,9 @@ class Rings:
 
     def candidates(self) -> Iterator[NodeId]:
         """Yield the candidates for all slots, starting with those most needed for connectivity."""
-        for distance in range(max(ring.needed for ring in self._rings)):
+        for distance in range(max(ring.slots_per_side for ring in self._rings)):
             for ring in self._rings:
-                for side in (ring.after, ring.before):
+                for side in (ring.successors, ring.predecessors):
                     if distance < len(side):
                         yield from side[distance]
 
@@ -303,8 +303,8 @@ class Rings:
         ring = self._rings[0]
         neighbors = dict.fromkeys(
             side[distance][-1]
-            for distance in range(_places(0))
-            for side in (ring.after, ring.before)
+            for distance in range(_slots_per_side(0))
+            for side in (ring.successors, ring.predecessors)
             if distance < len(side)
         )
         return list(neighbors)
@@ -320,11 +320,11 @@ class Rings:
         same_zone = zone == self.zone_of(watcher)
         positions = ring_positions(watcher, len(self._rings))
         for (ring, watched_position), watcher_position in zip(
-            self._on_rings(watched), positions, strict=True
+            self._positions(watched), positions, strict=True
         ):
             if ring.is_zoned and not same_zone:
                 continue
-            members = ring.holders_of(zone)
+            members = ring.members_of(zone)
             distance = abs(
                 bisect_left(members, (watcher_position, watcher))
                 - bisect_left(members, (watched_position, watched))
@@ -333,30 +333,30 @@ class Rings:
                 return True
         return False
 
-    def next_to(self, node_id: NodeId) -> list[NodeId]:
+    def adjacent_to(self, node_id: NodeId) -> list[NodeId]:
         """Return the distinct successors and predecessors of `node_id` on all rings."""
         adjacent: dict[NodeId, None] = {}
         zone = self.zone_of(node_id)
-        for ring, position in self._on_rings(node_id):
-            members = ring.holders_of(zone)
+        for ring, position in self._positions(node_id):
+            members = ring.members_of(zone)
             i = bisect_left(members, (position, node_id))
             if members:
                 adjacent[members[i - 1][1]] = adjacent[members[(i + 1) % len(members)][1]] = None
         return list(adjacent)
 
-    def would_neighbour(self, node_id: NodeId) -> bool:
+    def would_be_neighbor(self, node_id: NodeId) -> bool:
         """Whether a non-member would be a neighbor of this node if it joined."""
-        for ring, position in self._on_rings(node_id):
-            if ring.is_zoned and len(ring.holders) < len(self):
+        for ring, position in self._positions(node_id):
+            if ring.is_zoned and len(ring.members) < len(self):
                 # The cluster has several zones, and a non-member's zone is unknown.
                 continue
-            members = ring.holders
+            members = ring.members
             index = bisect_left(members, (position, node_id))
-            local_index = bisect_left(members, (ring.own, self.me))
+            local_index = bisect_left(members, (ring.position, self.me))
             # Inserting it would shift the member at that index up by one.
             after = (local_index - index) % len(members)
             before = (index - 1 - local_index) % len(members)
-            if min(after, before) < ring.needed:
+            if min(after, before) < ring.slots_per_side:
                 return True
         return False
 
@@ -371,24 +371,25 @@ class Rings:
         chosen: dict[MemberKey, None] = {}
         for number, ring in enumerate(self._rings):
             unknown_offsets = [
-                ((key_positions(key, count)[number] - ring.own) % _CIRCLE, key) for key in keys
+                ((key_positions(key, count)[number] - ring.position) % _RING_SIZE, key)
+                for key in keys
             ]
-            members = ring.holders
-            local_index = bisect_left(members, (ring.own, self.me))
-            steps = range(1, min(ring.needed + 1, len(members) - 1) + 1)
+            members = ring.members
+            local_index = bisect_left(members, (ring.position, self.me))
+            steps = range(1, min(ring.slots_per_side + 1, len(members) - 1) + 1)
             for direction, nearest in ((1, heapq.nsmallest), (-1, heapq.nlargest)):
                 positions = (
                     members[(local_index + direction * step) % len(members)][0] for step in steps
                 )
                 known_offsets = [
-                    ((position - ring.own) % _CIRCLE, _NOBODY) for position in positions
+                    ((position - ring.position) % _RING_SIZE, _NO_KEY) for position in positions
                 ]
-                for _, key in nearest(ring.needed + 1, unknown_offsets + known_offsets):
-                    if key != _NOBODY:
+                for _, key in nearest(ring.slots_per_side + 1, unknown_offsets + known_offsets):
+                    if key != _NO_KEY:
                         chosen[key] = None
         return list(chosen)
 
 
-def _places(ring: int) -> int:
+def _slots_per_side(ring: int) -> int:
     """Return the number of slots in each direction on this ring."""
     return 2 if ring == 0 else 1

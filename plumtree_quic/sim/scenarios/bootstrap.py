@@ -9,16 +9,16 @@ from plumtree_quic.ids import NodeId
 from plumtree_quic.messages import Lane
 from plumtree_quic.proto.effects import MemberFailed, MemberSuspected
 from plumtree_quic.sim.cluster import Cluster
-from plumtree_quic.sim.network import End
+from plumtree_quic.sim.network import LinkEnd
 
-LOOK_S = 0.01
+POLL_INTERVAL_S = 0.01
 """The interval at which each node's member count is sampled."""
-SETTLED_S = 10.0
+SETTLE_S = 10.0
 """By this time surplus links have closed and any false suspicions have appeared."""
 
 
 @attrs.frozen(kw_only=True)
-class Bootstrap:
+class BootstrapResult:
     """The result of `bootstrap`.
 
     Attributes:
@@ -36,15 +36,17 @@ class Bootstrap:
     seconds: float | None
     sizes: int
     seed_bytes_per_joiner: float
-    seed_bytes_most: int
+    seed_bytes_max: int
     bytes_per_node: float
-    overlay_links_most: int
-    join_links_most: int
-    turned_away: int
+    overlay_links_max: int
+    join_links_max: int
+    shed: int
     suspected: int
 
 
-def bootstrap(cluster: Cluster, nodes: int, *, seeds: int = 3, within_s: float = 60.0) -> Bootstrap:
+def bootstrap(
+    cluster: Cluster, nodes: int, *, seeds: int = 3, timeout_s: float = 60.0
+) -> BootstrapResult:
     """Start `nodes` nodes at once in an empty cluster, and run until membership converges.
 
     Bytes are counted until convergence, and everything else until the links have stabilized.
@@ -53,7 +55,9 @@ def bootstrap(cluster: Cluster, nodes: int, *, seeds: int = 3, within_s: float =
     served: dict[tuple[NodeId, NodeId], int] = {}
     original_hook = cluster.network.on_frame
 
-    def on_frame(now: float, source: End, target: End, lane: Lane | None, body: bytes) -> None:
+    def on_frame(
+        now: float, source: LinkEnd, target: LinkEnd, lane: Lane | None, body: bytes
+    ) -> None:
         name = source.owner.id.name
         sent[name] = sent.get(name, 0) + len(body)
         seed = seed_hosts.get(source.owner.id)
@@ -63,29 +67,30 @@ def bootstrap(cluster: Cluster, nodes: int, *, seeds: int = 3, within_s: float =
         original_hook(now, source, target, lane, body)
 
     started_at = cluster.time.now
-    hosts = cluster.grow(nodes, seeds=seeds)
+    hosts = cluster.start_many(nodes, seeds=seeds)
     seed_hosts = {host.id: host for host in hosts[:seeds]}
     cluster.network.on_frame = on_frame
     sizes: dict[int, None] = {}
     converged = False
-    while not converged and cluster.time.now < started_at + within_s:
-        cluster.run(LOOK_S)
+    while not converged and cluster.time.now < started_at + timeout_s:
+        cluster.run(POLL_INTERVAL_S)
         sizes.update((host.core.table.alive_count(), None) for host in hosts)
-        converged = cluster.agreed()
+        converged = cluster.views_agree()
     seconds = cluster.time.now - started_at if converged else None
     cluster.network.on_frame = original_hook
-    cluster.run(SETTLED_S)
-    return Bootstrap(
+    cluster.run(SETTLE_S)
+    return BootstrapResult(
         seconds=seconds,
         sizes=len(sizes),
         seed_bytes_per_joiner=max(sent.get(host.name, 0) for host in hosts[:seeds])
         / max(1, nodes - seeds),
-        seed_bytes_most=max(served.values(), default=0),
+        seed_bytes_max=max(served.values(), default=0),
         bytes_per_node=sum(sent.values()) / nodes,
-        overlay_links_most=max(host.overlay_links_most for host in hosts),
-        join_links_most=max(host.join_links_most for host in hosts),
-        turned_away=sum(host.core.turned_away for host in hosts),
+        overlay_links_max=max(host.peak_overlay_links for host in hosts),
+        join_links_max=max(host.peak_join_links for host in hosts),
+        shed=sum(host.core.links_shed for host in hosts),
         suspected=sum(
-            type(event) in (MemberSuspected, MemberFailed) for _, _, event in cluster.journal.facts
+            type(event) in (MemberSuspected, MemberFailed)
+            for _, _, event in cluster.journal.member_events
         ),
     )

@@ -17,25 +17,25 @@ from plumtree_quic.proto.core import JOINERS_MAX
 from plumtree_quic.sim.cluster import Cluster
 from plumtree_quic.sim.graph import Graph
 from plumtree_quic.sim.host import Host
-from plumtree_quic.sim.huge_pages import use_large_pages
+from plumtree_quic.sim.huge_pages import use_huge_pages
 from plumtree_quic.sim.journal import Violation, quantile
 from plumtree_quic.sim.scenarios import detection, zones
 from plumtree_quic.sim.scenarios.bootstrap import bootstrap
 
-WARM_UP = 20
-MEASURED = 50
+WARM_UP_MESSAGES = 20
+MEASURED_MESSAGES = 50
 ORIGINS = 100
 PAYLOAD = bytes(64)
 # The garbage collector's threshold, in allocations.
-COLLECT_EVERY = 200_000
+GC_THRESHOLD = 200_000
 # From this cluster size on, huge pages cut the run time by about 5%.
-LARGE_NODES = 500
+HUGE_PAGES_NODES_MIN = 500
 # An estimate of how long operators will wait for a new cluster.
-BOOTSTRAP_S = 30.0
+BOOTSTRAP_TIMEOUT_S = 30.0
 
 
 @attrs.frozen
-class Figure:
+class Metric:
     """A measured value. `bound` is an optional upper limit, or a lower limit if `at_least`."""
 
     name: str
@@ -45,7 +45,7 @@ class Figure:
     at_least: bool = False
 
     @property
-    def holds(self) -> bool:
+    def passed(self) -> bool:
         """Whether the value is within its bound."""
         if self.bound is None:
             return True
@@ -53,7 +53,7 @@ class Figure:
 
 
 @attrs.define
-class Outcome:
+class ScenarioResult:
     """The result of a scenario.
 
     Attributes:
@@ -61,18 +61,18 @@ class Outcome:
         violation: The violated invariant, or "".
     """
 
-    figures: list[Figure] = attrs.field(factory=list)
+    metrics: list[Metric] = attrs.field(factory=list)
     curves: dict[str, list[tuple[float, float]]] = attrs.field(factory=dict)
     violation: str = ""
 
     @property
-    def holds(self) -> bool:
+    def passed(self) -> bool:
         """Whether all invariants and bounds held."""
-        return not self.violation and all(figure.holds for figure in self.figures)
+        return not self.violation and all(figure.passed for figure in self.metrics)
 
 
 @attrs.define
-class Run:
+class ScenarioRun:
     """The parameters and state of one scenario run.
 
     Attributes:
@@ -91,11 +91,11 @@ class Run:
     nodes: int
     seed: int
     preset: str = "lan"
-    share: float = 0.5
+    fraction: float = 0.5
     rings: int | None = None
     seconds: float | None = None
     on_cluster: Callable[[Cluster], None] = lambda _: None
-    say: Callable[[str], None] = lambda _: None
+    on_progress: Callable[[str], None] = lambda _: None
     cluster: Cluster | None = None
     origin: str = ""
 
@@ -110,7 +110,7 @@ class Run:
         lazy = 2 * self.rings - config.eager_fanout
         return attrs.evolve(config, lazy_fanout=lazy)
 
-    def make(self) -> Cluster:
+    def create_cluster(self) -> Cluster:
         """Create an empty cluster."""
         self.cluster = Cluster(config=self.config(), seed=self.seed)
         self.on_cluster(self.cluster)
@@ -118,56 +118,58 @@ class Run:
 
     def converged(self) -> Cluster:
         """Create a cluster with converged membership and stable links."""
-        cluster = self.make()
-        cluster.converged(self.nodes)
+        cluster = self.create_cluster()
+        cluster.start_converged(self.nodes)
         gc.freeze()
-        if self.nodes >= LARGE_NODES:
-            use_large_pages()
-        self.say(f"{self.nodes} nodes, links stable, {cluster.time.now - cluster.began:.0f} s")
+        if self.nodes >= HUGE_PAGES_NODES_MIN:
+            use_huge_pages()
+        self.on_progress(
+            f"{self.nodes} nodes, links stable, {cluster.time.now - cluster.started_at:.0f} s"
+        )
         return cluster
 
 
-def stable(run: Run) -> Outcome:
+def stable(run: ScenarioRun) -> ScenarioResult:
     """One origin, no faults: 20 warm-up and 50 measured messages, one per second."""
     cluster = run.converged()
     host = next(iter(cluster.hosts.values()))
     run.origin = host.name
-    result = Outcome()
+    result = ScenarioResult()
     redundancy: list[tuple[float, float]] = []
     since = 0
     slowest: list[float] = []
-    for number in range(WARM_UP + MEASURED):
-        if number == WARM_UP:
+    for number in range(WARM_UP_MESSAGES + MEASURED_MESSAGES):
+        if number == WARM_UP_MESSAGES:
             since = cluster.journal.published()
-            run.say("warm-up done")
+            run.on_progress("warm-up done")
         bundle = host.publish(PAYLOAD)
         cluster.run(1.0)
-        trace = cluster.journal.story_of(bundle)
+        trace = cluster.journal.stats_of(bundle)
         needed = max(1, len(trace.latencies))
         redundancy.append((number + 1, trace.copies / needed - 1))
-        if number >= WARM_UP:
+        if number >= WARM_UP_MESSAGES:
             slowest.append(max(trace.latencies, default=0.0))
     # Wait for the last announcements, and longer if deliveries are missing.
     cluster.run(1.0)
-    cluster.run(4.0, cluster.settled, look_s=1.0)
+    cluster.run(4.0, cluster.all_delivered, poll_s=1.0)
     flood = Graph.of(cluster).flood(host.name)
     report = cluster.report(since)
     result.curves["redundancy of each message"] = redundancy
-    result.curves["fraction of nodes reached, by milliseconds"] = _spread(cluster, since)
-    result.figures += [
+    result.curves["fraction of nodes reached, by milliseconds"] = _latency_cdf(cluster, since)
+    result.metrics += [
         _reliability(report.delivered, report.expected),
-        Figure("rmr", report.rmr, bound=0.02),
-        Figure("last delivery hop", report.hop_last, "links", bound=flood.hops + 2),
-        Figure("largest hop of flooding", flood.hops, "links"),
-        Figure("last delivery, median", 1e3 * median(slowest), "ms", bound=1.5e3 * flood.seconds),
-        Figure("last delivery of flooding", 1e3 * flood.seconds, "ms"),
-        *_links(cluster),
-        Figure("frames", report.frames),
+        Metric("rmr", report.rmr, bound=0.02),
+        Metric("last delivery hop", report.hop_last, "links", bound=flood.hops + 2),
+        Metric("largest hop of flooding", flood.hops, "links"),
+        Metric("last delivery, median", 1e3 * median(slowest), "ms", bound=1.5e3 * flood.seconds),
+        Metric("last delivery of flooding", 1e3 * flood.seconds, "ms"),
+        *_link_metrics(cluster),
+        Metric("frames", report.frames),
     ]
     return result
 
 
-def origins(run: Run) -> Outcome:
+def origins(run: ScenarioRun) -> ScenarioResult:
     """100 concurrent origins, no faults. Each origin's first bundle is not counted."""
     cluster = run.converged()
     hosts = list(cluster.hosts.values())[: min(ORIGINS, run.nodes)]
@@ -175,7 +177,7 @@ def origins(run: Run) -> Outcome:
         host.publish(PAYLOAD)
         cluster.run(0.01)
     cluster.run(2.0)
-    run.say("all broadcast trees are built")
+    run.on_progress("all broadcast trees are built")
     first_report = cluster.report()
     since = cluster.journal.published()
     for _ in range(10):
@@ -185,40 +187,40 @@ def origins(run: Run) -> Outcome:
     cluster.run(5.0)
     report = cluster.report(since)
     first_rmr = first_report.rmr_total
-    return Outcome(
+    return ScenarioResult(
         [
             _reliability(report.delivered, report.expected),
-            Figure("rmr after the first bundles", report.rmr, bound=0.02),
-            Figure("rmr of the first bundles", first_rmr),
-            Figure("latency p99", 1e3 * report.latency_s[1], "ms"),
-            Figure("grafts", report.grafts),
-            *_links(cluster),
+            Metric("rmr after the first bundles", report.rmr, bound=0.02),
+            Metric("rmr of the first bundles", first_rmr),
+            Metric("latency p99", 1e3 * report.latency_s[1], "ms"),
+            Metric("grafts", report.grafts),
+            *_link_metrics(cluster),
         ],
-        {"fraction of nodes reached, by milliseconds": _spread(cluster, since)},
+        {"fraction of nodes reached, by milliseconds": _latency_cdf(cluster, since)},
     )
 
 
-def crash(run: Run) -> Outcome:
+def crash(run: ScenarioRun) -> ScenarioResult:
     """A fraction of the nodes crashes at once while the others keep publishing."""
     cluster = run.converged()
     rng = Random(f"crash {run.seed}")
     names = list(cluster.hosts)
     # Leave at least two survivors: a publisher and a receiver.
-    victims = rng.sample(names, min(int(run.share * len(names)), len(names) - 2))
+    victims = rng.sample(names, min(int(run.fraction * len(names)), len(names) - 2))
     survivors = [name for name in names if name not in set(victims)]
     senders = [cluster.hosts[name] for name in survivors[:10]]
     for _ in range(5):
         for host in senders:
             host.publish(PAYLOAD)
         cluster.run(1.0)
-    run.say(f"killing {len(victims)} of {len(names)} nodes")
+    run.on_progress(f"killing {len(victims)} of {len(names)} nodes")
     started_at = cluster.time.now
     for name in victims:
         cluster.crash(name)
     since = cluster.journal.published()
     curve: list[tuple[float, float]] = []
     initial = 0.0
-    limit_s = 30.0 if run.share <= 0.5 else 60.0
+    limit_s = 30.0 if run.fraction <= 0.5 else 60.0
     settled_s = float("inf")
     while cluster.time.now < started_at + limit_s:
         if cluster.time.now < started_at + 10.0:
@@ -232,22 +234,22 @@ def crash(run: Run) -> Outcome:
         curve.append((elapsed, fraction))
         if not initial:
             initial = fraction
-        run.say(f"{elapsed:.0f} s: {100 * fraction:.3f} % of {expected}")
+        run.on_progress(f"{elapsed:.0f} s: {100 * fraction:.3f} % of {expected}")
         if not missing and elapsed >= 10.0:
             settled_s = elapsed
             break
-    minority = run.share <= 0.5
+    minority = run.fraction <= 0.5
     bounds = (None, 100.0) if minority else (97.0, 99.9)
     figures = [
-        Figure("delivered within the first second", 100 * initial, "%", bounds[0], at_least=True),
-        Figure("delivered at the end", 100 * curve[-1][1], "%", bounds[1], at_least=True),
-        Figure("every survivor has everything after", settled_s, "s", 30.0 if minority else None),
-        Figure("survivors", len(survivors)),
+        Metric("delivered within the first second", 100 * initial, "%", bounds[0], at_least=True),
+        Metric("delivered at the end", 100 * curve[-1][1], "%", bounds[1], at_least=True),
+        Metric("every survivor has everything after", settled_s, "s", 30.0 if minority else None),
+        Metric("survivors", len(survivors)),
     ]
-    return Outcome(figures, {"fraction delivered, by seconds after the crash": curve})
+    return ScenarioResult(figures, {"fraction delivered, by seconds after the crash": curve})
 
 
-def partition(run: Run) -> Outcome:
+def partition(run: ScenarioRun) -> ScenarioResult:
     """The cluster is split in half for a minute. Both halves publish after it heals."""
     cluster = run.converged()
     names = list(cluster.hosts)
@@ -256,29 +258,29 @@ def partition(run: Run) -> Outcome:
     for host in (left, right):
         host.publish(PAYLOAD)
     cluster.run(2.0)
-    run.say("partitioned")
+    run.on_progress("partitioned")
     cluster.partition(names[:half], names[half:])
     cluster.run(60.0)
     cluster.partition()
     healed_at = cluster.time.now
-    cluster.run(120.0, cluster.agreed, look_s=1.0)
-    converged_s = cluster.time.now - healed_at if cluster.agreed() else float("inf")
-    run.say(f"converged {converged_s:.0f} s after the partition healed")
+    cluster.run(120.0, cluster.views_agree, poll_s=1.0)
+    converged_s = cluster.time.now - healed_at if cluster.views_agree() else float("inf")
+    run.on_progress(f"converged {converged_s:.0f} s after the partition healed")
     since = cluster.journal.published()
     for host in (left, right):
         host.publish(PAYLOAD)
     cluster.run(10.0)
     report = cluster.report(since)
-    return Outcome(
+    return ScenarioResult(
         [
-            Figure("one view again after", converged_s, "s", bound=30.0),  # convergence time
+            Metric("one view again after", converged_s, "s", bound=30.0),  # convergence time
             _reliability(report.delivered, report.expected),
-            *_links(cluster),
+            *_link_metrics(cluster),
         ]
     )
 
 
-def churn(run: Run) -> Outcome:
+def churn(run: ScenarioRun) -> ScenarioResult:
     """Every minute for ten minutes, a tenth of the nodes crash and restart."""
     cluster = run.converged()
     rng = Random(f"churn {run.seed}")
@@ -297,121 +299,125 @@ def churn(run: Run) -> Outcome:
             if name in cluster.hosts:
                 cluster.crash(name)
                 cluster.time.after(rng.uniform(1.0, 20.0), cluster.restart, name)
-    cluster.run(60.0, cluster.agreed, look_s=1.0)
+    cluster.run(60.0, cluster.views_agree, poll_s=1.0)
     missing = [process for process, _ in cluster.journal.missing() if process.name in set(steady)]
-    return Outcome(
+    return ScenarioResult(
         [
-            Figure("deliveries missing at nodes that stayed", len(missing), bound=0),
-            Figure("views that agree at the end", int(cluster.agreed()), bound=1, at_least=True),
-            *_links(cluster),
+            Metric("deliveries missing at nodes that stayed", len(missing), bound=0),
+            Metric(
+                "views that agree at the end", int(cluster.views_agree()), bound=1, at_least=True
+            ),
+            *_link_metrics(cluster),
         ]
     )
 
 
-def stalls(run: Run) -> Outcome:
+def stalls(run: ScenarioRun) -> ScenarioResult:
     """For an hour, 4 of 100 nodes stall at random for up to 5 s."""
     stats = detection.stalls(
         run.seed, nodes=run.nodes, seconds=run.seconds or 3_600.0, config=run.config()
     )
-    return _of_verdicts(stats)
+    return _detection_result(stats)
 
 
-def losses(run: Run) -> Outcome:
+def losses(run: ScenarioRun) -> ScenarioResult:
     """20% packet loss for half an hour."""
     stats = detection.losses(
         run.seed, nodes=run.nodes, seconds=run.seconds or 1_800.0, config=run.config()
     )
-    return _of_verdicts(stats)
+    return _detection_result(stats)
 
 
-def paths(run: Run) -> Outcome:
+def paths(run: ScenarioRun) -> ScenarioResult:
     """Some nodes cannot reach a node that the others can."""
-    figures: list[Figure] = []
+    figures: list[Metric] = []
     for kind in detection.BAD_PATHS:
         result = detection.bad_paths(
             run.seed, kind, nodes=run.nodes, seconds=run.seconds or 40.0, config=run.config()
         )
-        failed = result.failed_healthy + result.failed_unwell
-        suspected = result.suspected_healthy + result.suspected_unwell
+        failed = result.failed_healthy + result.failed_degraded
+        suspected = result.suspected_healthy + result.suspected_degraded
         figures += [
-            Figure(f"{kind}: declared failed", failed, bound=0),
-            Figure(f"{kind}: told of suspicions", suspected, bound=0),  # MemberSuspected events
-            Figure(f"{kind}: accusations", result.accusations),  # suspicions raised
+            Metric(f"{kind}: declared failed", failed, bound=0),
+            Metric(f"{kind}: told of suspicions", suspected, bound=0),  # MemberSuspected events
+            Metric(f"{kind}: accusations", result.suspicions),  # suspicions raised
         ]
-    return Outcome(figures)
+    return ScenarioResult(figures)
 
 
-def crashes(run: Run) -> Outcome:
+def crashes(run: ScenarioRun) -> ScenarioResult:
     """Nodes crash one at a time while 4 of 100 stall at random."""
     times = detection.crashes(run.seed, nodes=run.nodes, count=20, config=run.config())
     known, known_to_healthy = times.known_to_all_s, times.known_to_healthy_s
-    return Outcome(
+    return ScenarioResult(
         [
-            Figure("crashes", len(known)),
-            Figure("known to all, median", quantile(known, 0.5), "s", bound=10.0),
-            Figure("known to all, p99", quantile(known, 0.99), "s", bound=20.0),
-            Figure("known to all who are well, median", quantile(known_to_healthy, 0.5), "s"),
-            Figure("first suspicion, median", quantile(times.suspected_s, 0.5), "s"),
-            Figure("well nodes declared failed", times.failed_healthy, bound=0),
+            Metric("crashes", len(known)),
+            Metric("known to all, median", quantile(known, 0.5), "s", bound=10.0),
+            Metric("known to all, p99", quantile(known, 0.99), "s", bound=20.0),
+            Metric("known to all who are well, median", quantile(known_to_healthy, 0.5), "s"),
+            Metric("first suspicion, median", quantile(times.suspected_s, 0.5), "s"),
+            Metric("well nodes declared failed", times.failed_healthy, bound=0),
         ]
     )
 
 
-def borders(run: Run) -> Outcome:
+def borders(run: ScenarioRun) -> ScenarioResult:
     """200 broadcasts across 4 zones, then one zone loses all its bridges."""
-    result = zones.cross_borders(run.nodes, config=run.config(), seed=run.seed)
-    return Outcome(
+    result = zones.measure_crossings(run.nodes, config=run.config(), seed=run.seed)
+    return ScenarioResult(
         [
             # Twice the minimum for four zones.
-            Figure("border crossings, median", median(result.crossed), bound=6.0),
-            Figure("border crossings, most", max(result.crossed)),
-            Figure("lost", result.lost + result.lost_after, bound=0),
-            Figure("bridges killed", result.bridges),
-            Figure(
+            Metric("border crossings, median", median(result.crossed), bound=6.0),
+            Metric("border crossings, most", max(result.crossed)),
+            Metric("lost", result.lost + result.lost_after, bound=0),
+            Metric("bridges killed", result.bridges),
+            Metric(
                 "all have all after",  # recovery time
                 result.healed_s if result.healed_s is not None else float("inf"),
                 "s",
                 bound=10.0,
             ),
-            Figure("border crossings after that, median", median(result.crossed_after)),
+            Metric("border crossings after that, median", median(result.crossed_after)),
         ]
     )
 
 
-def start(run: Run) -> Outcome:
+def cold_start(run: ScenarioRun) -> ScenarioResult:
     """All nodes start at once and know only 3 seeds."""
-    cluster = run.make()
-    stats = bootstrap(cluster, run.nodes, within_s=BOOTSTRAP_S)
+    cluster = run.create_cluster()
+    stats = bootstrap(cluster, run.nodes, timeout_s=BOOTSTRAP_TIMEOUT_S)
     rings = -(-(cluster.config.eager_fanout + cluster.config.lazy_fanout) // 2)
     seconds = stats.seconds if stats.seconds is not None else float("inf")
-    return Outcome(
+    return ScenarioResult(
         [
-            Figure("all know all after", seconds, "s", bound=BOOTSTRAP_S),  # convergence time
-            Figure("distinct sizes seen", stats.sizes),
-            Figure("a seed sends per joiner", stats.seed_bytes_per_joiner / 1e3, "KB", bound=200.0),
-            Figure("a seed sends one joiner, most", stats.seed_bytes_most / 1e3, "KB", bound=200.0),
-            Figure("a node sends", stats.bytes_per_node / 1e3, "KB"),
-            Figure("overlay links, most", stats.overlay_links_most, bound=3 * (2 * rings + 2)),
-            Figure("join links, most", stats.join_links_most, bound=JOINERS_MAX),
-            Figure("links turned away", stats.turned_away),
-            Figure("suspected or declared failed", stats.suspected, bound=0),
-            *_links(cluster),
+            Metric(
+                "all know all after", seconds, "s", bound=BOOTSTRAP_TIMEOUT_S
+            ),  # convergence time
+            Metric("distinct sizes seen", stats.sizes),
+            Metric("a seed sends per joiner", stats.seed_bytes_per_joiner / 1e3, "KB", bound=200.0),
+            Metric("a seed sends one joiner, most", stats.seed_bytes_max / 1e3, "KB", bound=200.0),
+            Metric("a node sends", stats.bytes_per_node / 1e3, "KB"),
+            Metric("overlay links, most", stats.overlay_links_max, bound=3 * (2 * rings + 2)),
+            Metric("join links, most", stats.join_links_max, bound=JOINERS_MAX),
+            Metric("links turned away", stats.shed),
+            Metric("suspected or declared failed", stats.suspected, bound=0),
+            *_link_metrics(cluster),
         ]
     )
 
 
-def _of_verdicts(stats: detection.Verdicts) -> Outcome:
-    return Outcome(
+def _detection_result(stats: detection.DetectionStats) -> ScenarioResult:
+    return ScenarioResult(
         [
             # "well" nodes are healthy, and "unwell" nodes are degraded.
-            Figure("well nodes declared failed", stats.failed_healthy, bound=0),
-            Figure("unwell nodes declared failed", stats.failed_unwell),
-            Figure("told of suspicions of well nodes", stats.suspected_healthy),
-            Figure("accusations", stats.accusations),
-            Figure("probes failed", stats.probes_failed),
-            Figure("pings", stats.pings),
+            Metric("well nodes declared failed", stats.failed_healthy, bound=0),
+            Metric("unwell nodes declared failed", stats.failed_degraded),
+            Metric("told of suspicions of well nodes", stats.suspected_healthy),
+            Metric("accusations", stats.suspicions),
+            Metric("probes failed", stats.probes_failed),
+            Metric("pings", stats.pings),
             # The highest Lifeguard local health multiplier.
-            Figure("most that local health stretched", stats.stretch_max),
+            Metric("most that local health stretched", stats.health_multiplier_max),
         ]
     )
 
@@ -420,47 +426,49 @@ def _of_verdicts(stats: detection.Verdicts) -> Outcome:
 class Scenario:
     """A scenario with its default and minimum cluster size and a one-line description."""
 
-    run: Callable[[Run], Outcome]
+    run: Callable[[ScenarioRun], ScenarioResult]
     nodes: int
     nodes_min: int
-    about: str
+    description: str
 
 
-def _of(run: Callable[[Run], Outcome], nodes: int, nodes_min: int = 2) -> Scenario:
+def _scenario(
+    run: Callable[[ScenarioRun], ScenarioResult], nodes: int, nodes_min: int = 2
+) -> Scenario:
     description = (run.__doc__ or "").partition("\n")[0]
     return Scenario(run, nodes, nodes_min, description)
 
 
 SCENARIOS: dict[str, Scenario] = {
-    "stable": _of(stable, 1_000),
-    "origins": _of(origins, 1_000),
-    "bootstrap": _of(start, 1_000),
-    "crash": _of(crash, 1_000),
-    "partition": _of(partition, 50),
-    "churn": _of(churn, 50, 3),
-    "stalls": _of(stalls, 100, 4),
-    "losses": _of(losses, 50),
-    "paths": _of(paths, 5),
-    "crashes": _of(crashes, 100, 6),
-    "borders": _of(borders, 1_000, 7),
+    "stable": _scenario(stable, 1_000),
+    "origins": _scenario(origins, 1_000),
+    "bootstrap": _scenario(cold_start, 1_000),
+    "crash": _scenario(crash, 1_000),
+    "partition": _scenario(partition, 50),
+    "churn": _scenario(churn, 50, 3),
+    "stalls": _scenario(stalls, 100, 4),
+    "losses": _scenario(losses, 50),
+    "paths": _scenario(paths, 5),
+    "crashes": _scenario(crashes, 100, 6),
+    "borders": _scenario(borders, 1_000, 7),
 }
 """The scenarios by name, in `--help` order."""
 
 
-def play(scenario: Scenario, run: Run) -> Outcome:
+def run_scenario(scenario: Scenario, run: ScenarioRun) -> ScenarioResult:
     """Run a scenario. An invariant violation is reported in the result rather than raised."""
-    with _collecting_rarely():
+    with _reduced_gc():
         try:
             return scenario.run(run)
         except Violation as error:
-            return Outcome(violation=str(error))
+            return ScenarioResult(violation=str(error))
 
 
 @contextlib.contextmanager
-def _collecting_rarely() -> Iterator[None]:
+def _reduced_gc() -> Iterator[None]:
     """Raise the GC threshold. By default, collection takes a third of the time and frees little."""
     before = gc.get_threshold()
-    gc.set_threshold(COLLECT_EVERY, *before[1:])
+    gc.set_threshold(GC_THRESHOLD, *before[1:])
     try:
         yield
     finally:
@@ -468,29 +476,29 @@ def _collecting_rarely() -> Iterator[None]:
         gc.set_threshold(*before)
 
 
-def _reliability(delivered: int, expected: int) -> Figure:
+def _reliability(delivered: int, expected: int) -> Metric:
     percent = 100.0 * delivered / expected if expected else 0.0
-    return Figure("reliability", percent, "%", bound=100.0, at_least=True)
+    return Metric("reliability", percent, "%", bound=100.0, at_least=True)
 
 
-def _links(cluster: Cluster) -> list[Figure]:
+def _link_metrics(cluster: Cluster) -> list[Metric]:
     graph = Graph.of(cluster)
     degrees: Sequence[int] = graph.degrees() or [0]
     return [
-        Figure("links per node, median", median(degrees)),
-        Figure("links per node, most", degrees[-1]),
-        Figure("connected", int(graph.is_connected()), bound=1, at_least=True),
+        Metric("links per node, median", median(degrees)),
+        Metric("links per node, most", degrees[-1]),
+        Metric("connected", int(graph.is_connected()), bound=1, at_least=True),
     ]
 
 
-def _spread(cluster: Cluster, since: int) -> list[tuple[float, float]]:
+def _latency_cdf(cluster: Cluster, since: int) -> list[tuple[float, float]]:
     """Return the latency CDF of messages from `since` on, as (milliseconds, fraction) points."""
     times = sorted(cluster.journal.latencies(since))
     step = max(1, len(times) // 200)
     return [(1e3 * delay, (i + 1) / len(times)) for i, delay in enumerate(times)][::step]
 
 
-def origin_of(run: Run) -> Host | None:
+def origin_of(run: ScenarioRun) -> Host | None:
     """Return the node whose broadcast tree should be plotted, if any."""
     if run.cluster is None:
         return None

@@ -23,20 +23,20 @@ from plumtree_quic.config import PlumtreeConfig, StorageConfig
 from plumtree_quic.ids import MemberKey, member_key
 from plumtree_quic.intervals import Intervals
 from plumtree_quic.messages import Bundle
-from plumtree_quic.node.pubsub.catchup import CatchUp, Place
-from plumtree_quic.node.pubsub.chunks import Chunks
-from plumtree_quic.node.pubsub.delivery import settle_order
+from plumtree_quic.node.pubsub.catchup import CatchUp, Cursor
+from plumtree_quic.node.pubsub.chunks import ChunkBuffer
+from plumtree_quic.node.pubsub.delivery import release_held
 from plumtree_quic.node.pubsub.stored_signers import StoredSigners
 from plumtree_quic.node.pubsub.subscription import OrderedSubscription
 from plumtree_quic.sim.cluster import Cluster
-from plumtree_quic.sim.faults import Blow, Kind, Storm, Weather
-from plumtree_quic.sim.fifo_check import Readers
+from plumtree_quic.sim.faults import Fault, FaultKind, FaultSchedule, NetworkConditions
+from plumtree_quic.sim.fifo_check import FifoChecker
 from plumtree_quic.sim.host import Host
 from plumtree_quic.sim.journal import Violation
-from plumtree_quic.sim.scenarios.randomized import Outcome, broken_rule
+from plumtree_quic.sim.scenarios.randomized import RunResult, catch_violation
 from plumtree_quic.store.contract import Kept
 
-CHAOS = Weather(latency_s=(0.05, 0.15), jitter_s=0.05, loss=0.2)
+CHAOS_CONDITIONS = NetworkConditions(latency_s=(0.05, 0.15), jitter_s=0.05, loss=0.2)
 """50 to 150 ms of latency between any two nodes, and 20% packet loss."""
 CHAOS_S = 60.0
 PARTITION_S = (1.0, 30.0)
@@ -47,29 +47,29 @@ QUOTA_S = (5.0, 40.0)
 SLOW_LINKS_S = (5.0, 20.0)
 SLOW_BYTES_PER_S = (20e3, 200e3)
 # The probability of also publishing a large message, or a burst that triggers backpressure.
-LARGE_SHARE = 0.02
+LARGE_PROBABILITY = 0.02
 LARGE_BYTES = (70_000, 300_000)
-BURST_SHARE = 0.02
+BURST_PROBABILITY = 0.02
 BURST_BYTES, BURST_MESSAGES = 8_000, 60
 # The time allowed for convergence after the faults stop. Redial backoff grows to a minute.
-AFTER_S = 240.0
-READER = "log"
+RECOVERY_S = 240.0
+CONSUMER_NAME = "log"
 BUFFER = 50
 # How long a consumer waits for a message that may be lost. If a node with a full disk is killed
 # after sending only some of its messages, the rest are gone for good. RECOVERY_S must exceed two
 # such timeouts, one for each start of the node.
-HOLD_S = 100.0
+GAP_TIMEOUT_S = 100.0
 QUIET_S = 2.0
 # A consumer's processing time per message, and its delay before acknowledging.
-THINK_S = (0.0, 0.01)
+PROCESSING_S = (0.0, 0.01)
 ACK_S = (0.0, 0.5)
-SETTLE_EVERY_S = 0.25
+TICK_INTERVAL_S = 0.25
 
-_Id = tuple[MemberKey, int, int]
+_MessageId = tuple[MemberKey, int, int]
 
 
 @attrs.define(eq=False)
-class _Log:
+class _ConsumerLog:
     """What one node's consumer received, across restarts.
 
     Attributes:
@@ -79,119 +79,119 @@ class _Log:
         redelivered: The number of redeliveries.
     """
 
-    ids: dict[_Id, None] = attrs.field(factory=dict)
-    holes: dict[_Id, None] = attrs.field(factory=dict)
-    acked: set[_Id] = attrs.field(factory=set)
-    again: int = 0
+    ids: dict[_MessageId, None] = attrs.field(factory=dict)
+    gaps: dict[_MessageId, None] = attrs.field(factory=dict)
+    acked: set[_MessageId] = attrs.field(factory=set)
+    redelivered: int = 0
 
 
-class _Reader:
+class _Consumer:
     """The consumer for one run of a node. It logs each message and acknowledges it later."""
 
-    def __init__(self, host: Host, log: _Log) -> None:
+    def __init__(self, host: Host, log: _ConsumerLog) -> None:
         self._host = host
         self._log = log
         self._rng = Random(f"{host.cluster.seed} reader {host.name} {host.epoch}")
         self._messages = OrderedSubscription(
-            lambda _: None, None, False, BUFFER, gap_timeout_s=HOLD_S, quiet_s=QUIET_S,
+            lambda _: None, None, False, BUFFER, gap_timeout_s=GAP_TIMEOUT_S, quiet_s=QUIET_S,
             when_full="wait",
         )  # fmt: skip
         disk = host.disk
         assert disk is not None
-        state = disk.reader(READER)
-        self._handed_at = disk.head
-        self._catching = CatchUp(
+        state = disk.reader(CONSUMER_NAME)
+        self._delivered_offset = disk.head
+        self._catch_up = CatchUp(
             disk,
             self._messages,
-            Place(
+            Cursor(
                 state.start,
-                name=READER,
+                name=CONSUMER_NAME,
                 acked=Intervals.of(state.acked),
                 redelivered_below=disk.head,
             ),
             me=host.id,
-            handed_at=lambda: self._handed_at,
-            read=lambda kept: open_messages(kept.bundle, kept.origin, kept.hop, 0.0),
-            join=_join,
-            chunks=Chunks(host.config.max_message_size, host.config.storage.retention),
-            signers=StoredSigners(host.driver.keys.check_stored, host.driver.offences),
+            live_offset=lambda: self._delivered_offset,
+            decode=lambda kept: open_messages(kept.bundle, kept.origin, kept.hop, 0.0),
+            assemble=_reassemble,
+            chunks=ChunkBuffer(host.config.max_message_size, host.config.storage.retention),
+            signers=StoredSigners(host.driver.keys.check_stored, host.driver.penalties),
             clock=host.now,
             # Look this up lazily: the driver has no `persistence` until it starts.
-            when_safe=lambda ticket: host.driver.ledger.when_safe(ticket),  # noqa: PLW0108
+            wait_durable=lambda ticket: host.driver.persistence.when_durable(ticket),  # noqa: PLW0108
         )
-        host.consumer = self._on_safe
+        host.consumer = self._on_durable
         host.loop.create_task(self._read())
-        host.loop.call_soon(self._settle)
+        host.loop.call_soon(self._tick)
 
-    def _on_safe(self, stored: Kept) -> None:
-        self._handed_at = stored.next_at
-        self._catching.offer(stored)
+    def _on_durable(self, stored: Kept) -> None:
+        self._delivered_offset = stored.next_at
+        self._catch_up.offer(stored)
 
-    def _settle(self) -> None:
+    def _tick(self) -> None:
         """Skip messages that will never arrive, and continue reading from the store."""
-        persistence, catch_up, now = self._host.driver.ledger, self._catching, self._host.now()
-        catch_up.settle_chunks(persistence.seen_through, now)
+        persistence, catch_up, now = self._host.driver.persistence, self._catch_up, self._host.now()
+        catch_up.expire_chunks(persistence.seen_through, now)
         if self._messages.is_waiting and catch_up.is_live:
-            settle_order(self._host.driver, self._messages, catch_up.chunks, now)
+            release_held(self._host.driver, self._messages, catch_up.chunks, now)
         catch_up.pull()
-        self._host.loop.call_later(SETTLE_EVERY_S, self._settle)
+        self._host.loop.call_later(TICK_INTERVAL_S, self._tick)
 
     async def _read(self) -> None:
-        received: set[_Id] = set()
+        received: set[_MessageId] = set()
         newest: dict[MemberKey, tuple[int, int]] = {}
         async for item in self._messages:
             origin = member_key(item.origin)
             if isinstance(item, Gap):
                 numbers = range(item.first, item.last + 1)
-                self._log.holes |= {(origin, item.epoch, seq): None for seq in numbers}
+                self._log.gaps |= {(origin, item.epoch, seq): None for seq in numbers}
                 continue
-            await asyncio.sleep(self._rng.uniform(*THINK_S))
+            await asyncio.sleep(self._rng.uniform(*PROCESSING_S))
             key = (origin, item.epoch, item.seq)
             if key in received:
                 raise Violation(f"once: {self._host.name} got {item.id} twice without a restart")
             if key[1:] <= newest.get(origin, (0, 0)):
                 raise Violation(f"order: {self._host.name} got {item.id} after {newest[origin]}")
-            self._check_again(item, key)
+            self._check_redelivery(item, key)
             received.add(key)
             newest[origin] = key[1:]
             self._log.ids[key] = None
             self._host.loop.create_task(self._acknowledge(item, key))
 
-    def _check_again(self, message: Message, key: _Id) -> None:
+    def _check_redelivery(self, message: Message, key: _MessageId) -> None:
         name, log = self._host.name, self._log
         if key in log.ids:
-            log.again += 1
+            log.redelivered += 1
             if not message.redelivered:
                 raise Violation(f"again: {name} got {message.id} again, not marked as redelivered")
             if key in log.acked:
                 raise Violation(f"again: {name} got {message.id} after acknowledging it")
 
-    async def _acknowledge(self, message: Message, key: _Id) -> None:
+    async def _acknowledge(self, message: Message, key: _MessageId) -> None:
         await asyncio.sleep(self._rng.uniform(*ACK_S))
         await message.ack()
         self._log.acked.add(key)
 
 
-class Logs:
+class ConsumerLogs:
     """Attaches a consumer to every node of a cluster with disks. Create it before any node."""
 
     def __init__(self, cluster: Cluster) -> None:
         self._cluster = cluster
-        self._logs: dict[str, _Log] = {}
+        self._logs: dict[str, _ConsumerLog] = {}
         cluster.on_start = self._on_start
 
     def _on_start(self, host: Host) -> None:
-        _Reader(host, self._logs.setdefault(host.name, _Log()))
+        _Consumer(host, self._logs.setdefault(host.name, _ConsumerLog()))
 
     @property
-    def again(self) -> int:
+    def redelivered(self) -> int:
         """The number of messages redelivered after a restart."""
-        return sum(log.again for log in self._logs.values())
+        return sum(log.redelivered for log in self._logs.values())
 
     def missing(self) -> list[str]:
         """Describe each message that is missing from a log that must contain it."""
-        expected = dict.fromkeys(_accepted(self._cluster.accepted), "accepted")
-        lost = {key for log in self._logs.values() for key in log.holes if key not in expected}
+        expected = dict.fromkeys(_message_ids(self._cluster.accepted), "accepted")
+        lost = {key for log in self._logs.values() for key in log.gaps if key not in expected}
         for name, log in self._logs.items():
             for key in log.ids:
                 if key not in lost:
@@ -205,36 +205,36 @@ class Logs:
         ]
 
 
-def draw_chaos(rng: Random, names: tuple[str, ...]) -> Storm:
+def random_chaos_schedule(rng: Random, names: tuple[str, ...]) -> FaultSchedule:
     """Generate CHAOS_S of random crashes, partitions, disk faults, slow links and quota abuse."""
-    faults: list[Blow] = []
+    faults: list[Fault] = []
     time = 0.0
     while (time := time + rng.expovariate(1 / 8)) < CHAOS_S:
         for name in rng.sample(names, rng.choice((1, 1, 1, 2, len(names)))):
-            faults.append(Blow(time, "crash", (name,), rng.uniform(*DOWN_S)))
+            faults.append(Fault(time, "crash", (name,), rng.uniform(*DOWN_S)))
     time = 0.0
     while (time := time + rng.expovariate(1 / 20)) < CHAOS_S:
         side = tuple(rng.sample(names, rng.randrange(1, len(names))))
-        faults.append(Blow(time, "partition", side, rng.uniform(*PARTITION_S)))
+        faults.append(Fault(time, "partition", side, rng.uniform(*PARTITION_S)))
     time = 0.0
     while (time := time + rng.expovariate(1 / 15)) < CHAOS_S:
-        kind: Kind = rng.choice(("full_disk", "busy_disk"))
-        faults.append(Blow(time, kind, (rng.choice(names),), rng.uniform(*FULL_DISK_S)))
+        kind: FaultKind = rng.choice(("full_disk", "busy_disk"))
+        faults.append(Fault(time, kind, (rng.choice(names),), rng.uniform(*FULL_DISK_S)))
     time = 0.0
     while (time := time + rng.expovariate(1 / 10)) < CHAOS_S:
         kind = rng.choice(("flood", "debt"))
-        faults.append(Blow(time, kind, tuple(rng.sample(names, 2)), rng.uniform(*QUOTA_S)))
+        faults.append(Fault(time, kind, tuple(rng.sample(names, 2)), rng.uniform(*QUOTA_S)))
     time = 0.0
     while (time := time + rng.expovariate(1 / 20)) < CHAOS_S:
-        slow = attrs.evolve(CHAOS, bandwidth=rng.uniform(*SLOW_BYTES_PER_S))
-        faults.append(Blow(time, "weather", weather=slow))
+        slow = attrs.evolve(CHAOS_CONDITIONS, bandwidth=rng.uniform(*SLOW_BYTES_PER_S))
+        faults.append(Fault(time, "weather", conditions=slow))
         time += rng.uniform(*SLOW_LINKS_S)
         if time < CHAOS_S:  # the network is restored at CHAOS_S anyway
-            faults.append(Blow(time, "weather", weather=CHAOS))
-    return Storm(CHAOS_S, tuple(sorted(faults, key=lambda fault: fault.at)))
+            faults.append(Fault(time, "weather", conditions=CHAOS_CONDITIONS))
+    return FaultSchedule(CHAOS_S, tuple(sorted(faults, key=lambda fault: fault.at)))
 
 
-def weather_chaos(seed: int) -> Outcome:
+def run_chaos(seed: int) -> RunResult:
     """Execute the chaos run for this seed."""
     rng = Random(f"chaos {seed}")
     nodes = rng.randrange(5, 10)
@@ -249,43 +249,45 @@ def weather_chaos(seed: int) -> Outcome:
         sync=attrs.evolve(PlumtreeConfig().sync, sync_interval=5.0),
         storage=StorageConfig(enabled=True, retention=3_600.0),
     )
-    cluster = Cluster(config=config, weather=CHAOS, seed=seed, disks=True)
-    logs = Logs(cluster)
-    Readers(cluster)
-    violation = broken_rule(lambda: _run(cluster, logs, rng, nodes))
+    cluster = Cluster(config=config, conditions=CHAOS_CONDITIONS, seed=seed, disks=True)
+    logs = ConsumerLogs(cluster)
+    FifoChecker(cluster)
+    violation = catch_violation(lambda: _run(cluster, logs, rng, nodes))
     options = (
         f"{len(cluster.identities)} nodes, {len(cluster.accepted)} bundles accepted, "
-        f"{len(cluster.journal.crashes)} kills, {logs.again} redeliveries, cache of "
+        f"{len(cluster.journal.crashes)} kills, {logs.redelivered} redeliveries, cache of "
         f"{config.message_cache_ttl:g} s and {config.message_cache_max_size}"
     )
-    return Outcome(seed, options, cluster.report(), violation, chaos=True)
+    return RunResult(seed, options, cluster.report(), violation, chaos=True)
 
 
-def _run(cluster: Cluster, logs: Logs, rng: Random, nodes: int) -> None:
-    cluster.grow(nodes, seeds=3, gap_s=0.1)
+def _run(cluster: Cluster, logs: ConsumerLogs, rng: Random, nodes: int) -> None:
+    cluster.start_many(nodes, seeds=3, interval_s=0.1)
     cluster.run(rng.choice((5.0, 15.0)))
     names = tuple(cluster.hosts)
-    cluster.unleash(draw_chaos(rng, names))
+    cluster.inject(random_chaos_schedule(rng, names))
     rate = rng.choice((2.0, 10.0))
     end = cluster.time.now + CHAOS_S
     while cluster.time.now < end:
         cluster.run(rng.expovariate(rate))
         host = cluster.hosts.get(rng.choice(names))
-        if host is not None and host.awake():
+        if host is not None and host.is_running():
             host.queue(*[rng.randbytes(rng.randrange(500)) for _ in range(rng.choice((1, 3)))])
-            if rng.random() < LARGE_SHARE:
+            if rng.random() < LARGE_PROBABILITY:
                 host.publish_large(rng.randbytes(rng.randrange(*LARGE_BYTES)))
-            if rng.random() < BURST_SHARE:
+            if rng.random() < BURST_PROBABILITY:
                 _burst(host, rng)
     for name in names:
         cluster.restart(name)
-    cluster.calm()
+    cluster.heal_network()
     done = cluster.run(
-        AFTER_S, lambda: len(cluster.hosts) == nodes and not logs.missing(), look_s=2.0
+        RECOVERY_S, lambda: len(cluster.hosts) == nodes and not logs.missing(), poll_s=2.0
     )
     if not done:
         missing = logs.missing()
-        raise Violation(f"same: {len(missing)} messages missing after {AFTER_S:g} s: {missing[:3]}")
+        raise Violation(
+            f"same: {len(missing)} messages missing after {RECOVERY_S:g} s: {missing[:3]}"
+        )
     # Keep running to catch late violations.
     cluster.run(10.0)
 
@@ -293,27 +295,27 @@ def _run(cluster: Cluster, logs: Logs, rng: Random, nodes: int) -> None:
 def _burst(host: Host, rng: Random) -> None:
     """Publish until backpressure sets in, from a full link or a lagging member."""
     for _ in range(BURST_MESSAGES):
-        if not host.driver.publisher.has_room:
+        if not host.driver.publisher.is_writable:
             return
         host.queue(rng.randbytes(BURST_BYTES))
 
 
-def _join(chunks: Sequence[Kept]) -> list[Message]:
+def _reassemble(chunks: Sequence[Kept]) -> list[Message]:
     """Reassemble a large message from its chunks."""
     first, origin = chunks[0].bundle, chunks[0].origin
-    payload = b"".join(wire.open_piece(stored.bundle) for stored in chunks)
+    payload = b"".join(wire.open_chunk(stored.bundle) for stored in chunks)
     return [Message(origin, first.epoch, first.first, first.topics[0], payload, 0, 0.0)]
 
 
-def _accepted(bundles: Sequence[Bundle]) -> Iterator[_Id]:
+def _message_ids(bundles: Sequence[Bundle]) -> Iterator[_MessageId]:
     """Yield message IDs. A chunked message has its first chunk's ID, and counts if complete."""
-    chunk_counts: Counter[_Id] = Counter()
+    chunk_counts: Counter[_MessageId] = Counter()
     for bundle in bundles:
         if not bundle.is_chunk:
             for seq in range(bundle.first, bundle.last + 1):
                 yield bundle.origin, bundle.epoch, seq
             continue
-        message_id = (bundle.origin, bundle.epoch, bundle.run[0])
+        message_id = (bundle.origin, bundle.epoch, bundle.chunk_range[0])
         chunk_counts[message_id] += 1
         if chunk_counts[message_id] == bundle.chunk_count:
             yield message_id

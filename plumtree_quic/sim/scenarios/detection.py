@@ -27,19 +27,19 @@ BAD_PATHS = ("silent", "deaf", "cut", "flapping", "lossy")
 Packets are dropped outbound (silent), inbound (deaf), in both directions (cut), every other second
 (flapping) or 30% of the time (lossy).
 """
-UNREACHED = 3
+BAD_PATH_PEERS = 3
 """The number of peers affected by a bad path."""
 FLAP_S = 1.0
-LOSSY_SHARE = 0.3
+LOSSY_FRACTION = 0.3
 # Shorter than any timeout, so that retransmissions can get through.
 LOSSY_S = 0.02
 # The deadline for all nodes to detect a crash, and the recovery time afterward.
-KNOWN_S_MAX = 120.0
+DETECTION_TIMEOUT_S = 120.0
 SETTLE_S = 5.0
 
 
 @attrs.frozen
-class Verdicts:
+class DetectionStats:
     """The result of a run in which no node crashed.
 
     Attributes:
@@ -50,14 +50,14 @@ class Verdicts:
     """
 
     failed_healthy: int
-    failed_unwell: int
+    failed_degraded: int
     suspected_healthy: int
-    suspected_unwell: int
-    accusations: int
+    suspected_degraded: int
+    suspicions: int
     probes_failed: int
     pings: int
     refutations: int
-    stretch_max: int
+    health_multiplier_max: int
 
 
 @attrs.frozen
@@ -81,16 +81,16 @@ def stalls(
     seed: int,
     *,
     nodes: int = 100,
-    unwell: int = 4,
+    degraded: int = 4,
     seconds: float = 3600.0,
     gap_s_max: float = STALL_GAP_S_MAX,
     config: PlumtreeConfig | None = None,
-) -> Verdicts:
+) -> DetectionStats:
     """Stall some nodes at random."""
     cluster = Cluster(seed=seed, config=config)
-    hosts = cluster.converged(nodes)
-    degraded_keys = _fall_ill(cluster, hosts, unwell, gap_s_max, Random(f"{seed} stalls"))
-    return _watch(cluster, degraded_keys, seconds)
+    hosts = cluster.start_converged(nodes)
+    degraded_keys = _degrade_nodes(cluster, hosts, degraded, gap_s_max, Random(f"{seed} stalls"))
+    return _observe(cluster, degraded_keys, seconds)
 
 
 def losses(
@@ -99,12 +99,12 @@ def losses(
     nodes: int = 50,
     seconds: float = 1800.0,
     config: PlumtreeConfig | None = None,
-) -> Verdicts:
+) -> DetectionStats:
     """Drop 20% of all packets."""
     cluster = Cluster(seed=seed, config=config)
-    cluster.converged(nodes)
-    cluster.network.weather = attrs.evolve(cluster.weather, loss=0.2)
-    return _watch(cluster, {}, seconds)
+    cluster.start_converged(nodes)
+    cluster.network.conditions = attrs.evolve(cluster.conditions, loss=0.2)
+    return _observe(cluster, {}, seconds)
 
 
 def bad_paths(
@@ -114,15 +114,15 @@ def bad_paths(
     nodes: int = 5,
     seconds: float = 40.0,
     config: PlumtreeConfig | None = None,
-) -> Verdicts:
+) -> DetectionStats:
     """Break the paths between one node, which counts as degraded, and some of the others.
 
     The remaining nodes can reach it throughout. `kind` is one of BAD_PATHS.
     """
     cluster = Cluster(seed=seed, config=config)
-    hosts = cluster.converged(nodes)
+    hosts = cluster.start_converged(nodes)
     rng = Random(f"{seed} paths")
-    target, others = hosts[0].name, [host.name for host in hosts[1 : 1 + UNREACHED]]
+    target, others = hosts[0].name, [host.name for host in hosts[1 : 1 + BAD_PATH_PEERS]]
     outbound, inbound = [(target, other) for other in others], [(other, target) for other in others]
     directions = {"silent": outbound, "deaf": inbound}.get(kind, outbound + inbound)
     step_s = {"flapping": FLAP_S, "lossy": LOSSY_S}.get(kind, seconds)
@@ -131,30 +131,30 @@ def bad_paths(
     def toggle(blocked: bool) -> None:
         finished = cluster.time.now >= ends_at
         for direction in directions:
-            if not finished and (rng.random() < LOSSY_SHARE if kind == "lossy" else blocked):
+            if not finished and (rng.random() < LOSSY_FRACTION if kind == "lossy" else blocked):
                 cluster.cut(*direction)
             else:
-                cluster.mend(*direction)
+                cluster.heal_cut(*direction)
         if not finished:
             cluster.time.after(step_s, toggle, not blocked)
 
     toggle(True)
-    return _watch(cluster, [member_key(hosts[0].id)], seconds + SETTLE_S)
+    return _observe(cluster, [member_key(hosts[0].id)], seconds + SETTLE_S)
 
 
 def crashes(
     seed: int,
     *,
     nodes: int = 100,
-    unwell: int = 4,
+    degraded: int = 4,
     count: int = 100,
     config: PlumtreeConfig | None = None,
 ) -> CrashTimes:
     """Crash healthy nodes one at a time, restarting each once all others have detected it."""
     rng = Random(f"{seed} crashes")
     cluster = Cluster(seed=seed, config=config)
-    hosts = cluster.converged(nodes)
-    stalling = _fall_ill(cluster, hosts, unwell, STALL_GAP_S_MAX, Random(f"{seed} stalls"))
+    hosts = cluster.start_converged(nodes)
+    stalling = _degrade_nodes(cluster, hosts, degraded, STALL_GAP_S_MAX, Random(f"{seed} stalls"))
     healthy = [host.name for host in hosts if member_key(host.id) not in stalling]
     suspected: list[float] = []
     known_to_all: list[float] = []
@@ -165,18 +165,22 @@ def crashes(
         cluster.run(SETTLE_S + rng.uniform(0.0, 5.0))
         name = rng.choice(healthy)
         dead = member_key(cluster.hosts[name].id)
-        since = len(cluster.journal.facts)
+        since = len(cluster.journal.member_events)
         crashed_at = cluster.time.now
         cluster.crash(name)
-        survivors = {id(host.life): member_key(host.id) for host in cluster.hosts.values()}
-        if not cluster.run(KNOWN_S_MAX, _is_known(cluster, dead, since, nodes - 1), look_s=0.5):
-            raise Violation(f"not all nodes detected the crash of {name} in {KNOWN_S_MAX:g} s")
+        survivors = {id(host.run): member_key(host.id) for host in cluster.hosts.values()}
+        if not cluster.run(
+            DETECTION_TIMEOUT_S, _is_detected(cluster, dead, since, nodes - 1), poll_s=0.5
+        ):
+            raise Violation(
+                f"not all nodes detected the crash of {name} in {DETECTION_TIMEOUT_S:g} s"
+            )
         first = math.inf
         times: dict[MemberKey, float] = {}
-        for time, process, event in cluster.journal.facts[since:]:
-            if _is_of(event, MemberSuspected, dead):
+        for time, process, event in cluster.journal.member_events[since:]:
+            if _is_event_about(event, MemberSuspected, dead):
                 first = min(first, time - crashed_at)
-            elif _is_of(event, MemberFailed, dead):
+            elif _is_event_about(event, MemberFailed, dead):
                 times[survivors[id(process)]] = time - crashed_at
             elif isinstance(event, MemberFailed):
                 failed_healthy += member_key(event.node_id) not in stalling
@@ -184,23 +188,27 @@ def crashes(
         known_to_all.append(max(times.values()))
         known_to_healthy.append(max(time for key, time in times.items() if key not in stalling))
         cluster.start(name, *[other for other in healthy if other != name][:3])
-        cluster.run(60.0, cluster.agreed, look_s=0.5)
+        cluster.run(60.0, cluster.views_agree, poll_s=0.5)
     return CrashTimes(
         tuple(suspected), tuple(known_to_all), tuple(known_to_healthy), failed_healthy
     )
 
 
-def _is_known(cluster: Cluster, dead: MemberKey, since: int, count: int) -> Callable[[], bool]:
+def _is_detected(cluster: Cluster, dead: MemberKey, since: int, count: int) -> Callable[[], bool]:
     """Return a predicate: have `count` nodes declared the member failed?"""
-    events = cluster.journal.facts
-    return lambda: sum(_is_of(event, MemberFailed, dead) for _, _, event in events[since:]) >= count
+    events = cluster.journal.member_events
+    return lambda: (
+        sum(_is_event_about(event, MemberFailed, dead) for _, _, event in events[since:]) >= count
+    )
 
 
-def _is_of(event: Effect, kind: type[MemberFailed | MemberSuspected], key: MemberKey) -> bool:
+def _is_event_about(
+    event: Effect, kind: type[MemberFailed | MemberSuspected], key: MemberKey
+) -> bool:
     return isinstance(event, kind) and member_key(event.node_id) == key
 
 
-def _fall_ill(
+def _degrade_nodes(
     cluster: Cluster, hosts: Sequence[Host], count: int, gap_s_max: float, rng: Random
 ) -> dict[MemberKey, None]:
     """Make `count` of the nodes stall at random, and return their keys."""
@@ -218,7 +226,9 @@ def _fall_ill(
     return {member_key(host.id): None for host in degraded}
 
 
-def _watch(cluster: Cluster, degraded_keys: Iterable[MemberKey], seconds: float) -> Verdicts:
+def _observe(
+    cluster: Cluster, degraded_keys: Iterable[MemberKey], seconds: float
+) -> DetectionStats:
     """Run for `seconds` and count suspicions and failures."""
     degraded = dict.fromkeys(degraded_keys)
     multiplier_max = 1
@@ -230,29 +240,29 @@ def _watch(cluster: Cluster, degraded_keys: Iterable[MemberKey], seconds: float)
         cluster.time.after(1.0, sample)
 
     sample()
-    before = _count(cluster)
-    start = len(cluster.journal.facts)
+    before = _sum_counters(cluster)
+    start = len(cluster.journal.member_events)
     cluster.run(seconds)
-    counts = _count(cluster)
+    counts = _sum_counters(cluster)
     counts.subtract(before)
     events = {(kind, flag): 0 for kind in (MemberFailed, MemberSuspected) for flag in (0, 1)}
-    for _, _, event in cluster.journal.facts[start:]:
+    for _, _, event in cluster.journal.member_events[start:]:
         if isinstance(event, MemberFailed | MemberSuspected):
             events[type(event), int(member_key(event.node_id) in degraded)] += 1
-    return Verdicts(
+    return DetectionStats(
         failed_healthy=events[MemberFailed, 0],
-        failed_unwell=events[MemberFailed, 1],
+        failed_degraded=events[MemberFailed, 1],
         suspected_healthy=events[MemberSuspected, 0],
-        suspected_unwell=events[MemberSuspected, 1],
-        accusations=counts["accusations_made"],
+        suspected_degraded=events[MemberSuspected, 1],
+        suspicions=counts["accusations_made"],
         probes_failed=counts["probes_failed"],
         pings=counts["pings_sent"],
         refutations=counts["refutations"],
-        stretch_max=multiplier_max,
+        health_multiplier_max=multiplier_max,
     )
 
 
-def _count(cluster: Cluster) -> Counter[str]:
+def _sum_counters(cluster: Cluster) -> Counter[str]:
     """Sum the SWIM counters of all nodes."""
     total: Counter[str] = Counter()
     for host in cluster.hosts.values():

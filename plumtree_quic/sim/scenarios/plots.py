@@ -12,15 +12,15 @@ from plumtree_quic.proto.membership.directory import ring_positions
 from plumtree_quic.sim.cluster import Cluster
 from plumtree_quic.sim.graph import Graph
 from plumtree_quic.sim.host import Host
-from plumtree_quic.sim.scenarios.catalog import Outcome
+from plumtree_quic.sim.scenarios.catalog import ScenarioResult
 
-_LINK, _TREE, _ROOT = "#c8ccd4", "#1f6feb", "#d1242f"
+_LINK_COLOR, _TREE_COLOR, _ROOT_COLOR = "#c8ccd4", "#1f6feb", "#d1242f"
 # Beyond this many links, individual lines are no longer visible.
 _LINKS_DRAWN_MAX = 20_000
 
 
 def draw(
-    folder: Path, cluster: Cluster | None, origin: Host | None, outcome: Outcome
+    folder: Path, cluster: Cluster | None, origin: Host | None, outcome: ScenarioResult
 ) -> list[Path]:
     """Write PNG files to `folder`, creating it if necessary, and return their paths.
 
@@ -41,7 +41,7 @@ def draw(
     return paths
 
 
-def _places(names: Sequence[str], cluster: Cluster) -> dict[str, tuple[float, float]]:
+def _layout(names: Sequence[str], cluster: Cluster) -> dict[str, tuple[float, float]]:
     """Lay out the nodes on a circle, in the order of ring 0."""
     order = sorted(names, key=lambda name: ring_positions(cluster.hosts[name].id, 1)[0])
     return {
@@ -55,11 +55,11 @@ def _draw_overlay(path: Path, cluster: Cluster, origin: Host | None) -> Path:
     from matplotlib.collections import LineCollection
 
     graph = Graph.of(cluster)
-    xy = _places(list(graph.links), cluster)
+    xy = _layout(list(graph.links), cluster)
     figure, axes = pyplot.subplots(figsize=(9, 9))
     edges = list(graph.edges())[:_LINKS_DRAWN_MAX]
     axes.add_collection(
-        LineCollection([(xy[a], xy[b]) for a, b in edges], colors=_LINK, linewidths=0.4)
+        LineCollection([(xy[a], xy[b]) for a, b in edges], colors=_LINK_COLOR, linewidths=0.4)
     )
     branches: list[tuple[str, str]] = []
     if origin is not None:
@@ -69,14 +69,16 @@ def _draw_overlay(path: Path, cluster: Cluster, origin: Host | None) -> Path:
             if parent is not None and parent.name in xy:
                 branches.append((parent.name, name))
         axes.add_collection(
-            LineCollection([(xy[a], xy[b]) for a, b in branches], colors=_TREE, linewidths=0.9)
+            LineCollection(
+                [(xy[a], xy[b]) for a, b in branches], colors=_TREE_COLOR, linewidths=0.9
+            )
         )
     size = max(1.0, min(30.0, 6_000 / max(1, len(xy))))
     xs, ys = [x for x, _ in xy.values()], [y for _, y in xy.values()]
     axes.scatter(xs, ys, s=size, color="#24292f", zorder=3)
     title = f"{len(xy)} nodes, {len(list(graph.edges()))} links"
     if origin is not None:
-        axes.scatter([xy[origin.name][0]], [xy[origin.name][1]], s=80, color=_ROOT, zorder=4)
+        axes.scatter([xy[origin.name][0]], [xy[origin.name][1]], s=80, color=_ROOT_COLOR, zorder=4)
         title += f"; tree of {origin.name} in blue ({len(branches)} edges)"
     axes.set_title(title)
     axes.set_aspect("equal")
@@ -92,7 +94,7 @@ def _draw_curve(path: Path, title: str, points: Sequence[tuple[float, float]]) -
 
     y_label, _, x_label = title.partition(", by ")
     figure, axes = pyplot.subplots(figsize=(8, 4.5))
-    axes.plot([x for x, _ in points], [y for _, y in points], color=_TREE, linewidth=1.6)
+    axes.plot([x for x, _ in points], [y for _, y in points], color=_TREE_COLOR, linewidth=1.6)
     axes.set_xlabel(x_label or "message")
     axes.set_ylabel(y_label)
     axes.set_ylim(bottom=0)

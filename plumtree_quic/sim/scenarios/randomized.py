@@ -14,23 +14,23 @@ import attrs
 from plumtree_quic.config import PRESETS, PlumtreeConfig, SyncConfig
 from plumtree_quic.config.sources import make_preset
 from plumtree_quic.sim.cluster import Cluster
-from plumtree_quic.sim.faults import Storm, draw_weather
-from plumtree_quic.sim.fifo_check import HOLD_S, Readers
+from plumtree_quic.sim.faults import FaultSchedule, random_conditions
+from plumtree_quic.sim.fifo_check import HOLD_S, FifoChecker
 from plumtree_quic.sim.journal import Report, Violation
 
-STORM_S = (5.0, 60.0)
+FAULT_PHASE_S = (5.0, 60.0)
 # The time allowed for convergence after the faults stop. Within 80 s, each node redials a dead
 # member and then exchanges member tables and digests with it.
-CALM_S = 180.0
+RECOVERY_S = 180.0
 # Keeps a run to seconds rather than minutes.
 DELIVERIES_MAX = 8_000
 # The fraction of messages that are followed by a large one, and the range of its size.
-LARGE_SHARES = (0.0, 0.0, 0.02)
+LARGE_FRACTIONS = (0.0, 0.0, 0.02)
 LARGE_BYTES = (33_000, 300_000)
 
 
 @attrs.frozen
-class Outcome:
+class RunResult:
     """The result for one seed. `violation` describes the violated invariant, or is ""."""
 
     seed: int
@@ -46,7 +46,7 @@ class Outcome:
         return f"python -m plumtree_quic.sim {chaos}--seed {self.seed}"
 
 
-def broken_rule(run: Callable[[], None]) -> str:
+def catch_violation(run: Callable[[], None]) -> str:
     """Call `run` and return a description of any invariant violation, or ""."""
     try:
         run()
@@ -59,7 +59,7 @@ def broken_rule(run: Callable[[], None]) -> str:
     return ""
 
 
-def weather_a_storm(seed: int) -> Outcome:
+def run_randomized(seed: int) -> RunResult:
     """Execute the randomized fault run for this seed."""
     rng = Random(f"storm {seed}")
     nodes = rng.choice((2, 3, 5, 8, 12, 20, 30))
@@ -75,60 +75,60 @@ def weather_a_storm(seed: int) -> Outcome:
         lane_window=rng.choice((139_264, config.lane_window)),
         sync=SyncConfig(sync_interval=5.0, max_batch_size=rng.choice((2, 100))),
     )
-    conditions, zones = draw_weather(rng), rng.choice((1, 1, 2, 3))
+    conditions, zones = random_conditions(rng), rng.choice((1, 1, 2, 3))
     if zones > 1:
-        conditions = attrs.evolve(conditions, border_s=rng.choice((0.0, 0.05)))
+        conditions = attrs.evolve(conditions, inter_zone_s=rng.choice((0.0, 0.05)))
     cluster = Cluster(
         config=config,
-        weather=conditions,
+        conditions=conditions,
         seed=seed,
         zone_of=None if zones == 1 else lambda name: f"zone{int(name[1:]) % zones}",
     )
-    seconds = rng.uniform(*STORM_S)
+    seconds = rng.uniform(*FAULT_PHASE_S)
     rate = min(rng.choice((0.5, 5.0, 50.0)), DELIVERIES_MAX / (seconds * nodes))
     size = rng.choice((16, 1_000, 8_000))
     options = (
         f"{nodes} nodes in {zones} zones, {preset}, "
         f"max_eager_peers {config.max_eager_peers}, batches of "
         f"{config.ihave_batch_size}, window {config.lane_window}, {seconds:.0f} s, {rate:g}/s of "
-        f"{size} bytes, {cluster.weather}"
+        f"{size} bytes, {cluster.conditions}"
     )
-    violation = broken_rule(lambda: _run(cluster, rng, nodes, seconds, rate, size))
-    return Outcome(seed, options, cluster.report(), violation)
+    violation = catch_violation(lambda: _run(cluster, rng, nodes, seconds, rate, size))
+    return RunResult(seed, options, cluster.report(), violation)
 
 
 def _run(cluster: Cluster, rng: Random, nodes: int, seconds: float, rate: float, size: int) -> None:
-    fifo_checker = Readers(cluster)
-    cluster.grow(nodes, seeds=min(3, nodes), gap_s=rng.choice((0.0, 0.01, 0.5)))
+    fifo_checker = FifoChecker(cluster)
+    cluster.start_many(nodes, seeds=min(3, nodes), interval_s=rng.choice((0.0, 0.01, 0.5)))
     cluster.run(rng.choice((0.0, 1.0, 10.0)))
     names = tuple(cluster.hosts)
-    schedule = Storm.draw(rng, names, seconds)
-    cluster.unleash(schedule)
+    schedule = FaultSchedule.generate(rng, names, seconds)
+    cluster.inject(schedule)
     publishers = rng.sample(names, rng.randrange(1, len(names) + 1))
     # A separate generator keeps existing seeds reproducible.
     large_rng = Random(f"large messages {cluster.seed}")
-    large_fraction = large_rng.choice(LARGE_SHARES)
+    large_fraction = large_rng.choice(LARGE_FRACTIONS)
     end = cluster.time.now + seconds
     while cluster.time.now < end:
         cluster.run(rng.expovariate(rate))
         host = cluster.hosts.get(rng.choice(publishers))
-        if host is not None and host.awake():
+        if host is not None and host.is_running():
             host.publish(*[rng.randbytes(rng.randrange(size)) for _ in range(rng.choice((1, 3)))])
             if large_rng.random() < large_fraction:
                 host.publish_large(large_rng.randbytes(large_rng.randrange(*LARGE_BYTES)))
-    cluster.calm()
-    cluster.run(CALM_S, lambda: cluster.agreed() and cluster.settled(), look_s=1.0)
-    if not cluster.agreed():
+    cluster.heal_network()
+    cluster.run(RECOVERY_S, lambda: cluster.views_agree() and cluster.all_delivered(), poll_s=1.0)
+    if not cluster.views_agree():
         views = {name: sorted(host.view()) for name, host in cluster.hosts.items()}
-        raise Violation(f"not converged {CALM_S:g} s after the faults ended: {views}")
+        raise Violation(f"not converged {RECOVERY_S:g} s after the faults ended: {views}")
     missing = cluster.journal.missing()
     if missing:
         process, bundle = missing[0]
         raise Violation(
-            f"{len(missing)} deliveries are missing {CALM_S:g} s after the faults, the first "
+            f"{len(missing)} deliveries are missing {RECOVERY_S:g} s after the faults, the first "
             f"at {process.name}: {bundle.first}..{bundle.last} of epoch {bundle.epoch}"
         )
     # FIFO subscriptions skip missing messages within this time.
-    cluster.run(2 * HOLD_S, lambda: not fifo_checker.held(), look_s=1.0)
+    cluster.run(2 * HOLD_S, lambda: not fifo_checker.held(), poll_s=1.0)
     if fifo_checker.held():
         raise Violation(f"FIFO: {fifo_checker.held()} messages are still held back after recovery")

@@ -11,16 +11,16 @@ import attrs
 from plumtree_quic.config import PlumtreeConfig
 from plumtree_quic.ids import MemberKey
 from plumtree_quic.sim.cluster import Cluster
-from plumtree_quic.sim.faults import CALM, Weather
+from plumtree_quic.sim.faults import LAN_CONDITIONS, NetworkConditions
 from plumtree_quic.sim.host import Host
 
-GAP_S = 0.05
+BROADCAST_INTERVAL_S = 0.05
 """The interval between broadcasts."""
-ARRIVED_S = 3.0
+DRAIN_S = 3.0
 """The time allowed after the last broadcast for IHAVEs and the grafts they trigger."""
-HEALED_S = 60.0
+HEAL_TIMEOUT_S = 60.0
 """The deadline for a zone to recover after losing its bridges."""
-SETTLED_S = 20.0
+SETTLE_S = 20.0
 """By this time all nodes have detected the crashes and replaced their links."""
 
 
@@ -60,14 +60,14 @@ def bridges(cluster: Cluster, zone: str, origin: MemberKey) -> list[Host]:
     return result
 
 
-def cross_borders(
+def measure_crossings(
     nodes: int = 1_000,
     zones: int = 4,
     *,
     broadcasts: int = 200,
     origins: int = 5,
     config: PlumtreeConfig | None = None,
-    weather: Weather = CALM,
+    conditions: NetworkConditions = LAN_CONDITIONS,
     seed: int = 0,
 ) -> Crossings:
     """Count zone crossings, including those of the first messages, then kill one zone's bridges.
@@ -81,17 +81,17 @@ def cross_borders(
     zone_of = zones_by_number(zones)
     cluster = Cluster(
         config=config or PlumtreeConfig.large_cluster(),
-        weather=weather,
+        conditions=conditions,
         seed=seed,
         zone_of=zone_of,
     )
-    cluster.converged(nodes)
+    cluster.start_converged(nodes)
     rng = Random(f"{seed} origins")
     # Choose origins outside the zone that will lose its bridges.
     target_zone = zone_of("n000")
     names = [name for name in cluster.hosts if zone_of(name) != target_zone]
     publishers = rng.sample(names, origins)
-    _broadcast_in_turn(cluster, publishers, broadcasts)
+    _broadcast_round_robin(cluster, publishers, broadcasts)
     crossed = tuple(cluster.journal.crossings())
     lost = cluster.report().lost
 
@@ -104,12 +104,12 @@ def cross_borders(
     since, killed_at = cluster.journal.published(), cluster.time.now
     for name in publishers:
         cluster.hosts[name].publish()
-    healed = cluster.run(HEALED_S, lambda: cluster.settled(since))
+    healed = cluster.run(HEAL_TIMEOUT_S, lambda: cluster.all_delivered(since))
     healed_s = cluster.time.now - killed_at if healed else None
-    cluster.run(SETTLED_S)
+    cluster.run(SETTLE_S)
 
     after = cluster.journal.published()
-    _broadcast_in_turn(cluster, publishers, broadcasts // 2)
+    _broadcast_round_robin(cluster, publishers, broadcasts // 2)
     return Crossings(
         crossed=crossed,
         lost=lost,
@@ -120,8 +120,8 @@ def cross_borders(
     )
 
 
-def _broadcast_in_turn(cluster: Cluster, names: list[str], count: int) -> None:
+def _broadcast_round_robin(cluster: Cluster, names: list[str], count: int) -> None:
     for number in range(count):
         cluster.hosts[names[number % len(names)]].publish()
-        cluster.run(GAP_S)
-    cluster.run(ARRIVED_S)
+        cluster.run(BROADCAST_INTERVAL_S)
+    cluster.run(DRAIN_S)

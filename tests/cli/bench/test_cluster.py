@@ -11,7 +11,13 @@ import pytest
 from click.testing import CliRunner
 
 from plumtree_quic.cli.bench import cluster as cluster_module
-from plumtree_quic.cli.bench.cluster import Swarm, WorkerProcess, cluster, percentile_ms, swarm
+from plumtree_quic.cli.bench.cluster import (
+    LocalCluster,
+    WorkerProcess,
+    cluster,
+    local_cluster,
+    percentile_ms,
+)
 from plumtree_quic.cli.bench.worker import bucket_of, ranges_of
 from plumtree_quic.errors import PlumtreeError
 
@@ -38,7 +44,7 @@ def test_it_exits_with_1_unless_all_was_delivered_once(monkeypatch, arguments, c
     async def run(nodes, run, preset):
         return RESULT | changes
 
-    monkeypatch.setattr(cluster_module, "_cluster", run)
+    monkeypatch.setattr(cluster_module, "_run_benchmark", run)
     done = CliRunner().invoke(cluster, arguments)
     assert done.exit_code == code
     if arguments:
@@ -54,11 +60,11 @@ async def test_a_second_sigterm_does_not_cut_the_cleaning_up_short(monkeypatch):
         await asyncio.sleep(0.05)
         closed.append(one)
 
-    monkeypatch.setattr(Swarm, "close", close)
+    monkeypatch.setattr(LocalCluster, "close", close)
     made = []
 
     async def terminated():
-        async with swarm() as one:
+        async with local_cluster() as one:
             made.append(one)
             os.kill(os.getpid(), signal.SIGTERM)
             await asyncio.sleep(60)
@@ -97,5 +103,5 @@ async def test_a_process_that_logs_much_is_not_held_up_and_its_last_words_are_ke
     await worker.wait("ready")
     with pytest.raises(PlumtreeError, match="node process talker ended: the end"):
         await worker.wait("never said")
-    assert worker.complaints[-1] == "the end"
+    assert worker.stderr_lines[-1] == "the end"
     await worker.close()

@@ -9,7 +9,7 @@ import sys
 import pytest
 from click.testing import CliRunner
 
-from plumtree_quic.cli.bench.cluster import cluster, merged
+from plumtree_quic.cli.bench.cluster import cluster, merge_reports
 from plumtree_quic.cli.bench.member import member
 from plumtree_quic.errors import ConfigError
 from tests.rigs.pki import Pki
@@ -78,17 +78,17 @@ def test_the_reports_of_all_members_add_up_to_what_one_machine_would_have_said(o
 def test_no_sum_is_made_of_reports_that_do_not_belong_together(outputs):
     reports = [line for text in outputs for line in text.splitlines() if line.startswith("{")]
     with pytest.raises(ConfigError, match="2 reports of 3 members"):
-        merged(reports[:2])
+        merge_reports(reports[:2])
     with pytest.raises(ConfigError, match="two reports are of spiffe://test/node/"):
-        merged([*reports, reports[0]])
+        merge_reports([*reports, reports[0]])
     with pytest.raises(ConfigError, match="no report to merge"):
-        merged(["all 3 members are here"])
+        merge_reports(["all 3 members are here"])
     with pytest.raises(ConfigError, match="cut off"):
-        merged([reports[0][:500], *reports[1:]])
+        merge_reports([reports[0][:500], *reports[1:]])
     other = reports[2].replace('"messages": 300', '"messages": 301')
     assert other != reports[2]
     with pytest.raises(ConfigError, match="different options"):
-        merged([*reports[:2], other])
+        merge_reports([*reports[:2], other])
 
 
 @pytest.mark.parametrize(
@@ -104,7 +104,7 @@ def test_no_sum_is_made_of_reports_that_do_not_belong_together(outputs):
 )
 def test_a_report_that_no_member_wrote_is_an_error_of_one_plain_line(more):
     with pytest.raises(ConfigError) as caught:
-        merged([f'{{"event": "member"{more}}}'])
+        merge_reports([f'{{"event": "member"{more}}}'])
     assert str(caught.value).isprintable()
 
 

@@ -131,7 +131,7 @@ async def test_a_message_above_max_message_size_is_not_delivered(pki):
 @pytest.mark.parametrize("window", [139_264, 1 << 20])
 async def test_lane_window_bytes_may_be_on_their_way_on_a_lane(pki, window):
     async with pair(pki, {"lane_window": window}, {"lane_window": window}) as (a, b):
-        room = inside.link(a, b.id).room(Lane.GOSSIP)
+        room = inside.link(a, b.id).send_capacity(Lane.GOSSIP)
         # Whatever the greeting left uncredited is small.
         assert window - 16_384 < room <= window
 
@@ -193,7 +193,7 @@ async def test_a_node_is_judged_by_what_it_counts(pki, monkeypatch):
         monkeypatch.setattr(broadcasts, "cache_messages", lambda: 9_900)
         driver.counters.bundles_delivered = 100
         broadcasts.counters.tree_repaired = 60
-        driver.measures.pauses.note(2.5, time.monotonic())
+        driver.measures.pauses.observe(2.5, time.monotonic())
         reasons = " ".join(a.health().reasons)
         for told in ("7 announced ranges", "99% full", "60% of what came", "stood still for 2.5 s"):
             assert told in reasons

@@ -89,11 +89,11 @@ def test_the_name_of_the_cluster_and_of_the_trust_domain_count(tmp_path):
 @shows_effect_of("node.crl", "node.crl_on_stale")
 def test_lists_are_read_and_what_is_out_of_date_may_refuse_everybody(tmp_path, ca):
     ca.revoke("b")
-    assert inside.quic(made(tmp_path)).credentials.revocation.lists == ()
+    assert inside.quic(made(tmp_path)).credentials.revocation.crls == ()
     for on_stale in ("open", "closed"):
         node = made(tmp_path, crl="certs/ca.crl", crl_on_stale=on_stale)
         revocation = inside.quic(node).credentials.revocation
-        assert len(revocation.lists) == 1
+        assert len(revocation.crls) == 1
         assert revocation.on_stale == on_stale
 
 

@@ -9,8 +9,8 @@ import pytest
 
 from plumtree_quic import MemberState, Node, wire
 from plumtree_quic.ids import member_key
-from plumtree_quic.messages import Facts, Ping, Records
-from plumtree_quic.security.signatures import Kind, fact_kind
+from plumtree_quic.messages import Ping, Records, StateUpdates
+from plumtree_quic.security.signatures import SignatureKind, update_kind
 from tests.rigs import inside
 from tests.rigs.nodes import Watch, node, running
 from tests.rigs.waiting import until
@@ -29,12 +29,12 @@ class Scene:
 
     def fact(self, state, *, key_of=None):
         """What b says of itself, signed by evil; `key_of`: it names the key of that node."""
-        signed = inside.author(self.evil).sign(fact_kind(state))
+        signed = inside.author(self.evil).signing_args(update_kind(state))
         if key_of is not None:
             signed["key_id"] = inside.keys(key_of).signer.key_id
         b = member_key(self.b.id)
         epoch = inside.author(self.b).epoch
-        return wire.build_fact(
+        return wire.build_update(
             subject=b, epoch=epoch, incarnation=0, state=state, signer=b, **signed
         )
 
@@ -56,8 +56,8 @@ async def scene(pki):
 
 @pytest.mark.parametrize("state", [ALIVE, LEFT])
 async def test_nobody_speaks_for_another_on_the_wire(scene, state):
-    inside.send(scene.evil, scene.a.id, Facts((scene.fact(state),)))
-    inside.send(scene.evil, scene.a.id, Facts((scene.fact(state, key_of=scene.b),)))
+    inside.send(scene.evil, scene.a.id, StateUpdates((scene.fact(state),)))
+    inside.send(scene.evil, scene.a.id, StateUpdates((scene.fact(state, key_of=scene.b),)))
     await until(lambda: len(scene.refused()) == 2)
     assert scene.refused() == [
         ("fact", "not signed by who is said to speak"),
@@ -85,7 +85,7 @@ async def test_who_claims_to_sit_at_anothers_address_takes_nothing_from_it(scene
         addresses=(scene.b.address,),
         valid_until=inside.core(scene.evil).record.valid_until,
         chain=inside.keys(scene.evil).signer.chain,
-        **inside.author(scene.evil).sign(Kind.RECORD),
+        **inside.author(scene.evil).signing_args(SignatureKind.RECORD),
     )
     inside.send(scene.evil, scene.a.id, Records((moved,)))
     told = inside.core(scene.a).table.record_of

@@ -5,7 +5,7 @@ import functools
 
 from plumtree_quic import PlumtreeConfig
 from plumtree_quic.driver.auth.quota import LIMITS
-from plumtree_quic.messages import BucketHashes, Direct, Facts
+from plumtree_quic.messages import BucketHashes, Direct, StateUpdates
 from plumtree_quic.net.settings import NetSettings
 from plumtree_quic.proto.effects import Strike
 from tests.rigs import inside
@@ -15,7 +15,7 @@ from tests.rigs.waiting import until
 
 async def test_a_peer_above_its_limits_is_throttled_demoted_and_cut(pki, monkeypatch, tmp_path):
     monkeypatch.setattr("plumtree_quic.driver.auth.quota.DEMOTE_AFTER_S", 0.5)
-    monkeypatch.setattr("plumtree_quic.driver.auth.quota.CUT_AFTER_S", 1.0)
+    monkeypatch.setattr("plumtree_quic.driver.auth.quota.DISCONNECT_AFTER_S", 1.0)
     watch, log = Watch(), tmp_path / "security.jsonl"
     async with running(
         node(pki, "a", delegate=watch, security_log=log), node(pki, "b"), node(pki, "evil")
@@ -65,7 +65,7 @@ async def test_a_new_link_is_no_clean_sheet(pki):
     async with running(node(pki, "a", delegate=watch), node(pki, "evil")) as (a, evil):
         link = inside.link(evil, a.id)
         for _ in range(4_100):
-            link.send(Facts(()))
+            link.send(StateUpdates(()))
         inside.turn(evil)
         await until(lambda: a.stats()["frames_throttled"] > 0)
         inside.perform(a, [Strike(evil.id, "a"), Strike(evil.id, "b")])
@@ -81,8 +81,8 @@ async def test_a_new_link_is_no_clean_sheet(pki):
 
 
 async def test_a_process_that_was_cut_does_not_return_under_a_new_instance_name(pki, monkeypatch):
-    monkeypatch.setattr("plumtree_quic.driver.auth.quota.CUT_FOR_S", 3600.0)
-    eager = functools.partial(NetSettings, refused_floor_s=0.0, redial_s=(0.1, 0.2))
+    monkeypatch.setattr("plumtree_quic.driver.auth.quota.BAN_DURATION_S", 3600.0)
+    eager = functools.partial(NetSettings, rejected_backoff_s=0.0, redial_s=(0.1, 0.2))
     monkeypatch.setattr("plumtree_quic.driver.driver.NetSettings", eager)
     watch, stolen = Watch(), pki.node("api")
     async with node(pki, "a", delegate=watch) as a:

@@ -5,7 +5,7 @@ import pytest
 from plumtree_quic import wire
 from plumtree_quic.ids import member_key
 from plumtree_quic.messages import Gossip
-from plumtree_quic.security.signatures import Kind
+from plumtree_quic.security.signatures import SignatureKind
 from tests.rigs import inside
 from tests.rigs.byzantine import altered
 from tests.rigs.nodes import Watch, node, running
@@ -37,7 +37,7 @@ async def test_a_bundle_that_a_relay_alters_is_not_delivered_and_three_of_them_c
         (held,) = [
             wire.parse_bundle(held.raw)
             for stream in inside.tree(core).streams.by_key.values()
-            for held in stream.shelf.between(1, 1)
+            for held in stream.cached.between(1, 1)
         ]
         for first in range(2, 5):
             later = wire.build_bundle(
@@ -46,7 +46,7 @@ async def test_a_bundle_that_a_relay_alters_is_not_delivered_and_three_of_them_c
                 first=first,
                 messages=[("", b"false")],
                 **{
-                    **inside.author(evil).sign(Kind.BUNDLE),
+                    **inside.author(evil).signing_args(SignatureKind.BUNDLE),
                     "key_id": held.key_id,
                 },
             )
@@ -73,7 +73,7 @@ async def test_an_altered_copy_of_what_is_held_is_refused_too(pki):
         (held,) = [
             wire.parse_bundle(held.raw)
             for stream in inside.tree(inside.core(b)).streams.by_key.values()
-            for held in stream.shelf.between(1, 1)
+            for held in stream.cached.between(1, 1)
         ]
         inside.send(a, b.id, Gossip(1, altered(held)))
         await until(lambda: watch.of("signature.refused"))
@@ -91,7 +91,7 @@ async def test_two_bundles_under_one_number_are_told_with_both_headers_and_signa
             epoch=inside.author(a).epoch,
             first=1,
             messages=[("", b"to be doubted")],
-            **inside.author(a).sign(Kind.BUNDLE),
+            **inside.author(a).signing_args(SignatureKind.BUNDLE),
         )
         inside.send(a, b.id, Gossip(1, other))
         await until(lambda: watch.of("origin.equivocated"))
@@ -120,7 +120,9 @@ async def test_a_hello_whose_record_is_not_its_subjects_own_makes_no_link(pki, u
     watch = Watch()
     a, evil = node(pki, "a", delegate=watch), node(pki, "evil")
     async with a, evil:
-        signed = {} if unsigned else {**inside.author(evil).sign(Kind.FACT)}
+        signed = (
+            {} if unsigned else {**inside.author(evil).signing_args(SignatureKind.STATE_UPDATE)}
+        )
         record = wire.build_record(
             node_id=evil.id,
             epoch=inside.author(evil).epoch,

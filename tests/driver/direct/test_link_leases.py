@@ -4,7 +4,7 @@ from types import SimpleNamespace
 
 import pytest
 
-from plumtree_quic.driver.direct.channel import LINGER_S, KeptLinks
+from plumtree_quic.driver.direct.channel import LINGER_S, LinkLeases
 
 PEER = "spiffe://test/node/b"
 
@@ -39,19 +39,19 @@ def endpoint():
 @pytest.fixture
 def kept(endpoint, neighbours):
     core = SimpleNamespace(overlay=SimpleNamespace(wants=neighbours.__contains__))
-    return KeptLinks(lambda: core, endpoint, lambda: None)
+    return LinkLeases(lambda: core, endpoint, lambda: None)
 
 
 def test_a_link_stays_until_some_time_after_the_last_reply(kept, endpoint):
-    kept.begin(PEER, 1.0)
-    kept.begin(PEER, 2.0)
-    kept.end(PEER, 3.0)
-    kept.look(100.0)
+    kept.acquire(PEER, 1.0)
+    kept.acquire(PEER, 2.0)
+    kept.release(PEER, 3.0)
+    kept.expire(100.0)
     assert endpoint.wanted == {PEER}
-    kept.end(PEER, 100.0)
-    kept.look(100.0 + LINGER_S - 1)
+    kept.release(PEER, 100.0)
+    kept.expire(100.0 + LINGER_S - 1)
     assert endpoint.wanted == {PEER}
-    kept.look(100.0 + LINGER_S)
+    kept.expire(100.0 + LINGER_S)
     assert not endpoint.wanted
 
 
@@ -60,20 +60,20 @@ def test_a_link_that_the_overlay_gives_up_stays_while_a_reply_is_awaited(
 ):
     neighbours.add(PEER)
     endpoint.wanted.add(PEER)
-    kept.begin(PEER, 1.0)
+    kept.acquire(PEER, 1.0)
     neighbours.remove(PEER)
-    kept.unlink(PEER, 2.0)
+    kept.disconnect_if_idle(PEER, 2.0)
     assert endpoint.wanted == {PEER}
-    kept.end(PEER, 3.0)
-    kept.look(3.0 + LINGER_S)
+    kept.release(PEER, 3.0)
+    kept.expire(3.0 + LINGER_S)
     assert not endpoint.wanted
 
 
 def test_a_link_that_the_overlay_wants_stays_for_good(kept, endpoint, neighbours):
-    kept.begin(PEER, 1.0)
+    kept.acquire(PEER, 1.0)
     neighbours.add(PEER)
-    kept.end(PEER, 1.0)
-    kept.look(1.0 + LINGER_S)
+    kept.release(PEER, 1.0)
+    kept.expire(1.0 + LINGER_S)
     assert endpoint.wanted == {PEER}
-    kept.unlink(PEER, 100.0)
+    kept.disconnect_if_idle(PEER, 100.0)
     assert not endpoint.wanted

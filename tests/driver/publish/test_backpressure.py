@@ -3,7 +3,7 @@
 import pytest
 
 from plumtree_quic.driver.counters import Counters
-from plumtree_quic.driver.publish.backpressure import BLOCKED_S, BLOCKED_S_MAX, Pressure
+from plumtree_quic.driver.publish.backpressure import BLOCKED_S, BLOCKED_S_MAX, Backpressure
 from plumtree_quic.ids import NodeId
 from plumtree_quic.messages import Lane
 
@@ -38,8 +38,8 @@ def endpoint():
 @pytest.fixture
 def pressure(endpoint):
     """A node that pushes to CHILD what PARENT sends; since second 0 CHILD has no room."""
-    made = Pressure(endpoint, Counters())
-    made.note_full(endpoint.link(CHILD), Lane.GOSSIP, PARENT, 0.0)
+    made = Backpressure(endpoint, Counters())
+    made.on_full(endpoint.link(CHILD), Lane.GOSSIP, PARENT, 0.0)
     return made
 
 
@@ -53,26 +53,26 @@ def test_a_parent_waits_while_a_child_has_no_room_and_goes_on_whatever_ends_that
 ):
     assert waits(endpoint)
     assert not waits(endpoint, Lane.BULK)
-    assert not pressure.has_room(Lane.GOSSIP)
+    assert not pressure.is_writable(Lane.GOSSIP)
     match end:
         case "room":
-            assert not pressure.note_room(CHILD, Lane.GOSSIP)
+            assert not pressure.on_writable(CHILD, Lane.GOSSIP)
         case "link down":
             pressure.link_down(CHILD)
         case "time":
             assert pressure.due == BLOCKED_S
-            assert pressure.judge(BLOCKED_S) == [(CHILD, Lane.GOSSIP)]
+            assert pressure.advance(BLOCKED_S) == [(CHILD, Lane.GOSSIP)]
     assert not waits(endpoint)
-    assert pressure.has_room(Lane.GOSSIP)
-    pressure.judge(BLOCKED_S)
+    assert pressure.is_writable(Lane.GOSSIP)
+    pressure.advance(BLOCKED_S)
     assert pressure.due == float("inf")
 
 
 def test_a_parent_waits_until_the_last_full_child_has_room(endpoint, pressure):
-    pressure.note_full(endpoint.link(OTHER), Lane.GOSSIP, PARENT, 0.0)
-    pressure.note_room(CHILD, Lane.GOSSIP)
+    pressure.on_full(endpoint.link(OTHER), Lane.GOSSIP, PARENT, 0.0)
+    pressure.on_writable(CHILD, Lane.GOSSIP)
     assert waits(endpoint)
-    pressure.note_room(OTHER, Lane.GOSSIP)
+    pressure.on_writable(OTHER, Lane.GOSSIP)
     assert not waits(endpoint)
 
 
@@ -81,23 +81,23 @@ def test_a_slow_link_that_still_moves_may_delay_others_for_longer(endpoint, pres
     while now + BLOCKED_S < BLOCKED_S_MAX:
         now += BLOCKED_S
         endpoint.link(CHILD).taken += 1
-        assert pressure.judge(now) == []
-    assert pressure.judge(now + BLOCKED_S) == [(CHILD, Lane.GOSSIP)]
+        assert pressure.advance(now) == []
+    assert pressure.advance(now + BLOCKED_S) == [(CHILD, Lane.GOSSIP)]
 
 
 def test_a_publisher_waits_once_most_links_are_congested(endpoint, pressure):
-    pressure.judge(BLOCKED_S)
-    assert pressure.has_room(Lane.GOSSIP)
-    pressure.note_full(endpoint.link(OTHER), Lane.GOSSIP, None, 1.0)
-    pressure.judge(1.0 + BLOCKED_S)
-    assert not pressure.has_room(Lane.GOSSIP)
-    assert pressure.note_room(OTHER, Lane.GOSSIP)
-    assert pressure.has_room(Lane.GOSSIP)
+    pressure.advance(BLOCKED_S)
+    assert pressure.is_writable(Lane.GOSSIP)
+    pressure.on_full(endpoint.link(OTHER), Lane.GOSSIP, None, 1.0)
+    pressure.advance(1.0 + BLOCKED_S)
+    assert not pressure.is_writable(Lane.GOSSIP)
+    assert pressure.on_writable(OTHER, Lane.GOSSIP)
+    assert pressure.is_writable(Lane.GOSSIP)
 
 
 def test_everybody_waits_while_the_disk_is_full(endpoint, pressure):
-    pressure.hold_all(True)
+    pressure.set_disk_full(True)
     held = dict.fromkeys((Lane.GOSSIP, Lane.BULK, Lane.SYNC), True) | {Lane.DIRECT: False}
     assert [each.held for each in endpoint.links()] == [held] * 3
-    pressure.hold_all(False)
+    pressure.set_disk_full(False)
     assert [any(each.held.values()) for each in endpoint.links()] == [True, False, False]

@@ -3,7 +3,7 @@
 import pytest
 
 from plumtree_quic import ConfigError, MessageTooLarge, PlumtreeConfig, wire
-from plumtree_quic.driver.publish.batch import Outbox
+from plumtree_quic.driver.publish.batch import Batch
 from plumtree_quic.messages import Direct, DirectKind
 from tests.rigs import inside
 from tests.rigs.nodes import cluster, collect
@@ -54,7 +54,7 @@ def test_a_bundle_as_full_as_it_may_be_can_be_decoded():
         bundles.append(outbox.contents())
         outbox.clear()
 
-    outbox = Outbox(PlumtreeConfig(), lambda: 0.0, flush)
+    outbox = Batch(PlumtreeConfig(), lambda: 0.0, flush)
     for number in range(1_000):
         outbox.add(f"{number % wire.TOPICS_MAX:0255d}", b"x" * 40, trace)
     messages, traces, headers = bundles[0]

@@ -4,9 +4,9 @@ import pytest
 
 from plumtree_quic.driver.publish.pacing import (
     BURST_PIECES,
-    PIECE_PER_ROUND_TRIP_S,
-    REST_SHARE,
-    Pace,
+    IDLE_RATIO,
+    RTT_PER_PIECE_S,
+    Pacer,
 )
 
 WAIT_S = 0.25
@@ -15,7 +15,7 @@ LEAST, MOST = BURST_PIECES
 
 class Rig:
     def __init__(self, rtt_s=0.001):
-        self.pace = Pace(WAIT_S)
+        self.pace = Pacer(WAIT_S)
         self.now = 100.0
         self.rtt_s = rtt_s
         self.arrived = False
@@ -30,7 +30,7 @@ class Rig:
         while self.may_send():
             count += 1
             assert count <= MOST
-            if self.pace.sent():
+            if self.pace.on_sent():
                 break
         return count
 
@@ -48,10 +48,10 @@ def test_after_they_have_arrived_it_rests_for_as_long_as_they_took():
     rig.now += 0.02
     rig.arrived = True
     assert not rig.may_send()
-    assert rig.pace.next_deadline(rig.now) == pytest.approx(rig.now + 0.02 * REST_SHARE)
-    rig.now += 0.02 * REST_SHARE * 0.9
+    assert rig.pace.next_deadline(rig.now) == pytest.approx(rig.now + 0.02 * IDLE_RATIO)
+    rig.now += 0.02 * IDLE_RATIO * 0.9
     assert not rig.may_send()
-    rig.now += 0.02 * REST_SHARE * 0.2
+    rig.now += 0.02 * IDLE_RATIO * 0.2
     assert rig.may_send()
 
 
@@ -70,7 +70,7 @@ def test_who_does_not_acknowledge_is_waited_for_and_rested_for_only_so_long():
     ("rtt_s", "pieces"),
     [
         (0.0, LEAST),
-        ((MOST - 2) * PIECE_PER_ROUND_TRIP_S + 0.001, MOST - 2),
+        ((MOST - 2) * RTT_PER_PIECE_S + 0.001, MOST - 2),
         (10.0, MOST),
     ],
 )
@@ -82,7 +82,7 @@ def test_a_burst_may_be_interrupted_and_is_no_longer_for_it():
     # Links may have no room in the middle, or the message may end there.
     rig = Rig(rtt_s=10.0)
     assert rig.may_send()
-    assert not rig.pace.sent()
+    assert not rig.pace.on_sent()
     rig.now += 1.0
     assert rig.pace.next_deadline(rig.now) is None
     assert rig.burst() == MOST - 1
@@ -102,4 +102,4 @@ def test_half_of_the_time_at_most_is_for_what_is_large_however_slow_the_path():
         rig.may_send()
     while not rig.may_send():
         rig.now = rig.pace.next_deadline(rig.now)
-    assert sending / (rig.now - began) <= 1 / (1 + REST_SHARE) + 0.001
+    assert sending / (rig.now - began) <= 1 / (1 + IDLE_RATIO) + 0.001

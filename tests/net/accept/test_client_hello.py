@@ -123,7 +123,7 @@ def test_fragments_that_meet_the_half_open_limit_spend_no_handshake_budget():
     assert second.send(hello * 100) == []
     (link,) = b.open_links()
     link.close(0, "", net.now)
-    b.endpoint._touched[link] = None
+    b.endpoint._dirty[link] = None
     b.pump()
     assert second.send(hello) != []
 

@@ -20,7 +20,7 @@ from cryptography.hazmat.primitives.asymmetric import ec
 
 from plumtree_quic import wire
 from plumtree_quic.messages import Direct, Hello
-from plumtree_quic.net.framing import frame
+from plumtree_quic.net.framing import add_length_prefix
 from plumtree_quic.net.link import LinkState
 from plumtree_quic.net.settings import NetSettings
 from tests.rigs import inside
@@ -109,7 +109,7 @@ class EvilNode:
             link_id=os.urandom(16),
             wanted=True,
         )
-        body = b"".join(frame(wire.LinkEncoder().encode(hello)))
+        body = b"".join(add_length_prefix(wire.LinkEncoder().encode(hello)))
         self.evil.send_stream_data(2, b"\0" + body)
         self.pump()
         self.net.run(0.2)
@@ -118,7 +118,7 @@ class EvilNode:
 
     def link(self):
         return next(
-            each for each in self.target.endpoint._links if each.first_host == self.address[0]
+            each for each in self.target.endpoint._links if each.initial_host == self.address[0]
         )
 
     def send(self, frames, *, source=None, number=None):
@@ -289,7 +289,7 @@ def test_a_handshake_of_one_byte_a_packet_is_gone_at_five_seconds(live):
     net, a, b = live
     cid, token = proved(net, b, STRANGER)
     keys = initial_to(b, token, source=STRANGER, cid=cid, frames=crypto_frame(b"\x01"))
-    link = next(each for each in b.endpoint._links if each.first_host == STRANGER[0])
+    link = next(each for each in b.endpoint._links if each.initial_host == STRANGER[0])
     for number in range(1, 140):
         packet = keys.packet(
             crypto_frame(b"\0", number), to=cid, source=b"stranger", number=number, token=token
@@ -489,11 +489,11 @@ def test_a_hello_of_one_byte_a_second_is_gone_at_five_seconds(live):
     link = evil.link()
     began = net.now
     evil.evil.send_stream_data(2, b"\0\x44")
-    while link.state is LinkState.GREETING and net.now < began + 20:
+    while link.state is LinkState.AWAITING_HELLO and net.now < began + 20:
         evil.evil.send_stream_data(2, b"\0")
         evil.pump()
         net.run(0.5)
-    assert net.now - began <= b.settings.welcome_s + 1.0
+    assert net.now - began <= b.settings.hello_timeout_s + 1.0
     net.run(2.0)
     assert link not in b.endpoint._links
     live_and_well(net, a, b)

@@ -49,7 +49,7 @@ def test_the_limit_that_was_hit_is_told_with_the_address(limits, what):
 
 def test_too_many_handshakes_a_second_are_told(monkeypatch):
     monkeypatch.setattr("plumtree_quic.net.accept.acceptor.ADDRESS_BURST", 2.0)
-    monkeypatch.setattr("plumtree_quic.net.accept.acceptor.ADDRESS_PER_S", 0.001)
+    monkeypatch.setattr("plumtree_quic.net.accept.acceptor.ADDRESS_HANDSHAKES_PER_S", 0.001)
     net = Net()
     b = net.node("b", settings=NetSettings())
     crowd(net, b, 3)

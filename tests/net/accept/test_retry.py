@@ -7,7 +7,12 @@ from aioquic.buffer import Buffer
 from aioquic.quic.packet import get_retry_integrity_tag, pull_quic_header
 
 from plumtree_quic.net.accept import retry as retry_module
-from plumtree_quic.net.accept.retry import HEAD, KEY_LIFE_S, TOKEN_LIFE_S, RetryTokens
+from plumtree_quic.net.accept.retry import (
+    KEY_LIFETIME_S,
+    TOKEN_HEADER,
+    TOKEN_LIFETIME_S,
+    RetryTokens,
+)
 
 pytestmark = pytest.mark.aioquic
 
@@ -98,29 +103,29 @@ def test_any_byte_changed_or_missing_is_refused():
 
 def test_a_token_outlives_the_turn_of_its_key():
     tokens = RetryTokens(0.0)
-    before = made(tokens, now=KEY_LIFE_S - 0.5)
-    made(tokens, now=KEY_LIFE_S + 0.5)
-    assert tokens.check(before, ADDRESS, NEXT, KEY_LIFE_S + 1.0) == ORIGINAL
+    before = made(tokens, now=KEY_LIFETIME_S - 0.5)
+    made(tokens, now=KEY_LIFETIME_S + 0.5)
+    assert tokens.check(before, ADDRESS, NEXT, KEY_LIFETIME_S + 1.0) == ORIGINAL
 
 
 def test_an_old_key_opens_nothing_whatever_the_time_inside_says():
     """Whoever learns a key can write tokens of any time; two turns later they are worth nothing."""
     tokens = RetryTokens(0.0)
     stolen = tokens._key
-    made(tokens, now=KEY_LIFE_S)
-    made(tokens, now=2 * KEY_LIFE_S)
-    now = 2 * KEY_LIFE_S + 1.0
+    made(tokens, now=KEY_LIFETIME_S)
+    made(tokens, now=2 * KEY_LIFETIME_S)
+    now = 2 * KEY_LIFETIME_S + 1.0
     nonce = os.urandom(12)
     bound_to = f"{ADDRESS[0]}\n{ADDRESS[1]}\n".encode() + NEXT
-    forged = nonce + stolen.encrypt(nonce, HEAD.pack(now, 1_200) + ORIGINAL, bound_to)
+    forged = nonce + stolen.encrypt(nonce, TOKEN_HEADER.pack(now, 1_200) + ORIGINAL, bound_to)
     assert tokens.check(forged, ADDRESS, NEXT, now) is None
 
 
 def test_a_key_that_nobody_used_for_two_lives_is_gone_at_once():
     tokens = RetryTokens(0.0)
     made(tokens, now=0.0)
-    made(tokens, now=2 * KEY_LIFE_S)
-    assert tokens._older is None
+    made(tokens, now=2 * KEY_LIFETIME_S)
+    assert tokens._previous_key is None
 
 
 def test_no_two_tokens_are_the_same():
@@ -140,7 +145,7 @@ def test_nothing_is_remembered_for_those_who_ask():
 
 def test_the_token_stays_within_what_the_filter_passes():
     assert len(made(RetryTokens(0.0), original=b"x" * 20)) <= 256
-    assert TOKEN_LIFE_S < KEY_LIFE_S
+    assert TOKEN_LIFETIME_S < KEY_LIFETIME_S
 
 
 def test_a_token_that_was_spent_is_good_no_more_and_others_are():
@@ -155,7 +160,7 @@ def test_spent_tokens_are_remembered_for_their_life_and_in_bounded_number(monkey
     tokens = RetryTokens(0.0)
     for number in range(100):
         tokens.spend(b"%012d" % number, float(number))
-    assert len(tokens._spent) == TOKEN_LIFE_S + 1
+    assert len(tokens._spent) == TOKEN_LIFETIME_S + 1
     monkeypatch.setattr(retry_module, "SPENT_MAX", 5)
     for number in range(100, 120):
         tokens.spend(b"%012d" % number, 99.0)

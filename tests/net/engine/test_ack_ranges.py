@@ -5,7 +5,7 @@ import random
 import pytest
 from aioquic.quic.recovery import MAX_ACK_RANGES, QuicPacketSpace
 
-from plumtree_quic.net.engine.aioquic.ack_ranges import Arrivals
+from plumtree_quic.net.engine.aioquic.ack_ranges import PacketTracker
 from tests.rigs.evil_quic import stream_frame
 from tests.rigs.handshakes import PKI, meet
 
@@ -14,9 +14,9 @@ pytestmark = pytest.mark.aioquic
 
 def enter(arrivals, space, number):
     """As the engine does."""
-    if number == arrivals.following:
-        arrivals.following = number + 1
-    elif not arrivals.take(number):
+    if number == arrivals.next_expected:
+        arrivals.next_expected = number + 1
+    elif not arrivals.add(number):
         return False
     space.largest_received_packet = max(space.largest_received_packet, number)
     return True
@@ -38,7 +38,7 @@ def enter_plainly(space, number):
 def test_the_tables_are_the_same_in_any_order_and_with_repetitions(seed):
     rng = random.Random(seed)
     ours, theirs = QuicPacketSpace(), QuicPacketSpace()
-    arrivals = Arrivals(ours)
+    arrivals = PacketTracker(ours)
     newest = rng.choice((-1, 5, 70_000))
     number = late = 0
     for _ in range(3_000):
@@ -53,15 +53,15 @@ def test_the_tables_are_the_same_in_any_order_and_with_repetitions(seed):
         newest = max(newest, number)
         if rng.random() < 0.02:
             # One that aioquic reads itself.
-            arrivals.hand_over()
+            arrivals.end_range()
             took = enter_plainly(ours, number)
         else:
             took = enter(arrivals, ours, number)
         assert took == enter_plainly(theirs, number)
         if rng.random() < 0.1:
-            arrivals.settle()
+            arrivals.flush()
             assert ours.ack_queue == theirs.ack_queue
-    arrivals.settle()
+    arrivals.flush()
     for number in range(newest - 300, newest + 2):
         assert (number in ours.received_packets) == (number in theirs.received_packets)
 

@@ -212,7 +212,7 @@ def test_a_few_packets_wait_for_the_acknowledgement_delay():
         pair.dialler.send_stream_data(2, b"one a millisecond")
         pair.step()
     assert len(received(pair, "acceptor")[2]) == 40 * 17
-    assert 4 <= len(pair.sent["acceptor"]) - before <= 40 // limits.ACK_EVERY_PACKETS + 1
+    assert 4 <= len(pair.sent["acceptor"]) - before <= 40 // limits.ACK_THRESHOLD_PACKETS + 1
 
 
 def small_windows(stream_bytes, link_bytes=1 << 20, **rest):
@@ -276,7 +276,7 @@ def test_a_limit_that_was_lost_is_told_again(windows):
 @pytest.mark.aioquic
 @pytest.mark.parametrize(("from_rtt_s", "paced"), [(0.0005, True), (0.005, False)])
 def test_only_a_path_that_timers_can_divide_is_paced(monkeypatch, from_rtt_s, paced):
-    monkeypatch.setattr(recovery, "PACE_FROM_RTT_S", from_rtt_s)
+    monkeypatch.setattr(recovery, "PACING_RTT_S_MIN", from_rtt_s)
     pair = good_pair()
     pair.dialler.send_stream_data(2, bytes(5_000))
     pair.step(5)
@@ -424,25 +424,25 @@ def test_path_tells_the_round_trip_and_when_an_ack_last_advanced():
     assert path.pto_s > path.rtt_s
     assert path.window_bytes >= 12_000
     assert path.bytes_in_flight == 0
-    fresh = path.fresh_at
+    fresh = path.last_ack_at
     assert 0 < fresh <= pair.now
     pair.run(2.0)
-    assert pair.dialler.path().fresh_at == fresh
+    assert pair.dialler.path().last_ack_at == fresh
     pair.dialler.ping(2)
     pair.step(4)
-    assert pair.dialler.path().fresh_at > fresh
+    assert pair.dialler.path().last_ack_at > fresh
 
 
 def test_a_silent_peer_shows_as_bytes_in_flight_and_no_fresh_ack():
     cut = False
     pair = good_pair(on_wire=lambda _, datagram: [] if cut else [datagram])
     pair.run(1.0)
-    fresh = pair.dialler.path().fresh_at
+    fresh = pair.dialler.path().last_ack_at
     cut = True
     pair.dialler.send_stream_data(2, b"x")
     pair.run(3.0)
     assert pair.dialler.path().bytes_in_flight > 0
-    assert pair.dialler.path().fresh_at == fresh
+    assert pair.dialler.path().last_ack_at == fresh
 
 
 def test_an_idle_connection_ends_after_15_seconds():

@@ -70,11 +70,11 @@ def state(link):
 
 @pytest.mark.parametrize("seed", range(25))
 def test_every_payload_is_taken_as_aioquic_takes_it(seed, monkeypatch):
-    read = engine.read_usual
+    read = engine.read_frames
     links = [meet(PKI.node("evil"), evil_is="dialler") for _ in range(2)]
     plain = links[1].ours
     monkeypatch.setattr(
-        engine, "read_usual", lambda on, *rest: (0, False) if on is plain else read(on, *rest)
+        engine, "read_frames", lambda on, *rest: (0, False) if on is plain else read(on, *rest)
     )
     rng, offsets = random.Random(seed), {}
     came = [{}, {}]
@@ -126,10 +126,10 @@ def test_packets_that_are_read_together_leave_what_each_by_itself_leaves(seed):
             address = link.ours.get_peer_address()
             for size, alike in itertools.groupby(run, key=len):
                 data = list(alike)
-                if not together or not link.ours.receive_run(b"".join(data), size, link.pair.now):
+                if not together or not link.ours.receive_batch(b"".join(data), size, link.pair.now):
                     for each in data:
                         link.ours.receive_datagram(each, address, link.pair.now)
-            link.ours._arrivals.settle()
+            link.ours._packet_tracker.flush()
             while (event := link.ours.next_event()) is not None:
                 came[not together] += bytes([event.stream_id]) * len(event.data) + event.data
         if turn == 11:
@@ -145,7 +145,7 @@ def test_a_packet_that_is_cut_off_behind_others_harms_nothing(size):
     link = meet(PKI.node("evil"), evil_is="dialler")
     whole = [link.evil.packet(stream_frame(2, b"x", at)) for at in range(3)]
     run = b"".join(whole) + whole[0][:size]
-    assert not link.ours.receive_run(run, len(whole[0]), link.pair.now)
+    assert not link.ours.receive_batch(run, len(whole[0]), link.pair.now)
     link.pair.deliver(whole[0], to="acceptor")
     assert not link.ours.ended
     assert link.ours.next_event().data == b"x"

@@ -27,7 +27,7 @@ SUITES = (
 class Other(AioquicEngine):
     """Writes every packet through aioquic's builder."""
 
-    def _has_usual_alone(self):
+    def _can_fast_write(self):
         return False
 
 
@@ -42,7 +42,7 @@ def keys(made, suite):
 def test_packets_sealed_together_are_those_that_aioquic_seals_one_by_one(suite, spin_bit):
     ours, theirs = CryptoPair(), keys(CryptoPair(), suite)
     ours.__class__ = PacketKeys
-    ours.adopt()
+    ours.initialize()
     keys(ours, suite)
     cid, first = b"peer-cid", 0xFFFE
     payloads = [bytes([size % 256]) * size for size in (2, 30, 1_400, 5)]
@@ -57,7 +57,7 @@ def test_packets_sealed_together_are_those_that_aioquic_seals_one_by_one(suite, 
 def test_a_packet_that_is_too_short_to_read_is_refused():
     made = CryptoPair()
     made.__class__ = PacketKeys
-    made.adopt()
+    made.initialize()
     keys(made, SUITES[0])
     with pytest.raises(CryptoError):
         made.decrypt_packet(bytes(28), 9, 0)
@@ -109,9 +109,9 @@ def test_whatever_is_written_comes_whole_and_in_order(packet_bytes, lose, plain,
     if plain:
         side = getattr(pair, plain)
         side.__class__ = Other
-        read = engine.read_usual
+        read = engine.read_frames
         monkeypatch.setattr(
-            engine, "read_usual", lambda on, *rest: (0, False) if on is side else read(on, *rest)
+            engine, "read_frames", lambda on, *rest: (0, False) if on is side else read(on, *rest)
         )
     written, came = talk(pair, seed=packet_bytes, lose=lose)
     assert came == written

@@ -715,12 +715,12 @@ def test_a_close_that_anybody_can_forge_ends_a_dial_and_the_next_one_succeeds():
         return carry(node, data, address)
 
     net.carry = interfere
-    a.endpoint.want(b.id, [b.address], net.now)
+    a.endpoint.maintain_link(b.id, [b.address], net.now)
     a.pump()
     net.run(20.0)
     assert forged
     assert [each.peer for each in a.ups] == [b.id]
-    assert [each.refused for each in a.of(DialFailed)] in ([], [False])
+    assert [each.cert_rejected for each in a.of(DialFailed)] in ([], [False])
 
 
 def test_keys_are_updated_after_an_hour_and_traffic_goes_on():

@@ -20,8 +20,8 @@ from plumtree_quic.net.engine.aioquic import opening
 from plumtree_quic.net.engine.aioquic.tls import MutualTlsContext
 from plumtree_quic.security.identity import (
     CHAIN_BYTES_MAX,
-    CLOCK_FLOOR,
     CLOCK_IS_WRONG,
+    CLOCK_MIN,
     OWN_IDENTITY,
     CheckFailed,
     check_chain,
@@ -225,7 +225,7 @@ def test_a_certificate_may_begin_at_most_a_minute_from_now(evil_is, early_s, up)
 @both
 def test_a_clock_before_this_release_believes_nobody(evil_is):
     cert = PKI.node("evil", not_before=utc(days=-3_650), not_after=utc(days=3_650))
-    early = CLOCK_FLOOR - datetime.timedelta(seconds=1)
+    early = CLOCK_MIN - datetime.timedelta(seconds=1)
     outcome = meet(cert, evil_is=evil_is, wall=lambda: early)
     outcome.assert_refused(EXPIRED, step=8)
     assert outcome.ours.failure.reason == CLOCK_IS_WRONG
@@ -721,19 +721,19 @@ def test_a_session_ticket_ends_the_connection():
 
 @pytest.mark.parametrize("field", ["_session_resumed", "early_data_accepted"])
 def test_second_lock_a_resumed_session_never_finishes(field, monkeypatch):
-    judge = MutualTlsContext._judge
+    judge = MutualTlsContext._verify_peer
 
     def resume(self, leaf):
         judge(self, leaf)
         setattr(self, field, True)
 
-    monkeypatch.setattr(MutualTlsContext, "_judge", resume)
+    monkeypatch.setattr(MutualTlsContext, "_verify_peer", resume)
     meet(PKI.node("evil"), evil_is="dialler").assert_refused(FAILURE, step=13)
 
 
 @both
 def test_second_lock_nobody_finishes_without_an_identity(evil_is, monkeypatch):
-    monkeypatch.setattr(MutualTlsContext, "_judge", lambda self, leaf: None)
+    monkeypatch.setattr(MutualTlsContext, "_verify_peer", lambda self, leaf: None)
     meet(PKI.node("evil"), evil_is=evil_is).assert_refused(FAILURE, step=13)
 
 

@@ -258,7 +258,7 @@ def test_a_cookie_too_large_to_echo_ends_only_the_dial():
 @pytest.mark.aioquic
 @pytest.mark.parametrize("is_client", [True, False])
 def test_the_self_test_finds_a_check_that_a_hello_retry_request_skips(is_client, monkeypatch):
-    judge = MutualTlsContext._judge
+    judge = MutualTlsContext._verify_peer
 
     def skip_after_retry(self, leaf):
         if self.hello_retry_requested and self._is_client == is_client:
@@ -266,6 +266,6 @@ def test_the_self_test_finds_a_check_that_a_hello_retry_request_skips(is_client,
         else:
             judge(self, leaf)
 
-    monkeypatch.setattr(MutualTlsContext, "_judge", skip_after_retry)
+    monkeypatch.setattr(MutualTlsContext, "_verify_peer", skip_after_retry)
     with pytest.raises(ConfigError, match="ACCEPTED after a HelloRetryRequest"):
         selftest.run()

@@ -105,7 +105,7 @@ def test_a_key_update_loses_none_of_the_packets_on_their_way(updates, monkeypatc
     path = Path()
     failed = unread(monkeypatch)
     for name in updates:
-        path.side(name).keys.ask_for_update()
+        path.side(name).keys.request_update()
     path.run(0.5)
     assert path.phases() == (1, 1)
     path.assert_nothing_lost()
@@ -114,10 +114,10 @@ def test_a_key_update_loses_none_of_the_packets_on_their_way(updates, monkeypatc
 
 def test_one_side_updates_while_the_others_update_is_on_its_way():
     path = Path()
-    path.side(DIALLER).keys.ask_for_update()
+    path.side(DIALLER).keys.request_update()
     path.run(0.01)
     assert path.phases() == (1, 0)
-    path.side(ACCEPTOR).keys.ask_for_update()
+    path.side(ACCEPTOR).keys.request_update()
     path.run(0.5)
     assert path.phases() == (1, 1)
     path.assert_nothing_lost()
@@ -125,10 +125,10 @@ def test_one_side_updates_while_the_others_update_is_on_its_way():
 
 def test_a_second_update_waits_until_the_first_is_confirmed_and_old_packets_are_gone():
     path = Path()
-    path.side(DIALLER).keys.ask_for_update()
+    path.side(DIALLER).keys.request_update()
     path.run(0.002)
     assert path.phases()[0] == 1
-    path.side(DIALLER).keys.ask_for_update()
+    path.side(DIALLER).keys.request_update()
     pto_s = path.side(DIALLER).path().pto_s
     # A round trip until it is confirmed, and three probe time-outs more.
     path.run(0.04 + 2.5 * pto_s)
@@ -162,7 +162,7 @@ def test_all_that_an_older_version_sends_can_be_read_whoever_updates(begins, mon
     path = Path()
     failed = unread(monkeypatch)
     path.side(ACCEPTOR)._cryptos[tls.Epoch.ONE_RTT].__class__ = Forgetful
-    path.side(begins).keys.ask_for_update()
+    path.side(begins).keys.request_update()
     path.run(1.0)
     assert path.phases() == (1, 1)
     assert failed == []
@@ -175,14 +175,14 @@ def test_all_that_an_older_version_sends_can_be_read_whoever_updates(begins, mon
 def test_the_last_keys_are_dropped_after_three_probe_time_outs():
     path = Path()
     keys = path.side(ACCEPTOR)._cryptos[tls.Epoch.ONE_RTT]
-    path.side(DIALLER).keys.ask_for_update()
+    path.side(DIALLER).keys.request_update()
     path.run(0.03)
-    assert keys._last is not None
+    assert keys._previous is not None
     pto_s = path.side(ACCEPTOR).path().pto_s
     path.run(2 * pto_s)
-    assert keys._last is not None
+    assert keys._previous is not None
     path.run(2 * pto_s)
-    assert keys._last is None
+    assert keys._previous is None
 
 
 def test_a_packet_that_says_it_has_other_keys_and_has_not_changes_nothing():

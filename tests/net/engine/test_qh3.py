@@ -9,15 +9,15 @@ if not HAS_QH3:
 
 from plumtree_quic.errors import ConfigError
 from plumtree_quic.messages import Lane
-from plumtree_quic.net.engine import Carriage, EngineFailed, qh3
+from plumtree_quic.net.engine import EngineFailed, PathSettings, qh3
 from plumtree_quic.net.engine import selection as choice
 from plumtree_quic.net.engine.qh3 import core
 from plumtree_quic.net.engine.qh3 import engine as turbo
 from plumtree_quic.net.engine.qh3 import selftest as trial
-from plumtree_quic.net.engine.selection import Carriers, choose_engine
+from plumtree_quic.net.engine.selection import EngineSelector, choose_engine
 from plumtree_quic.net.link import CloseCode, LinkState
 from plumtree_quic.net.settings import NetSettings
-from plumtree_quic.net.udp import Run
+from plumtree_quic.net.udp import DatagramBatch
 from tests.rigs import engines, inside
 from tests.rigs.handshakes import good_pair
 from tests.rigs.virtual_net import Net, direct
@@ -31,7 +31,7 @@ BY_NAME = NetSettings(engine="qh3", rate_limits=False)
 @pytest.fixture
 def missing(monkeypatch):
     """Set what is wrong with qh3 here."""
-    return lambda why: monkeypatch.setattr(qh3, "shortcoming", lambda: why)
+    return lambda why: monkeypatch.setattr(qh3, "unavailable_reason", lambda: why)
 
 
 def carried_by(a, b):
@@ -42,7 +42,7 @@ def carried_by(a, b):
 
 
 def test_the_core_that_is_installed_does_what_is_asked_of_it():
-    assert trial.fault() == ""
+    assert trial.find_fault() == ""
 
 
 def test_auto_takes_qh3_where_it_works_and_says_why():
@@ -59,7 +59,7 @@ def test_without_qh3_auto_is_aioquic_and_qh3_by_name_is_refused(missing):
 
 def test_another_version_of_qh3_is_not_touched(monkeypatch):
     monkeypatch.setattr(core, "installed_version", lambda: "2.2.0")
-    assert "qh3 2.2.0 is installed, and 2.1.2 is needed" in qh3.shortcoming.__wrapped__()
+    assert "qh3 2.2.0 is installed, and 2.1.2 is needed" in qh3.unavailable_reason.__wrapped__()
 
 
 @pytest.mark.parametrize(
@@ -77,7 +77,7 @@ def test_a_core_that_has_changed_fails_its_trial_and_breaks_no_node(monkeypatch,
             return result if asked == name else getattr(self._core, asked)
 
     monkeypatch.setattr(core, "QuicConnectionCore", Changed)
-    assert trial.fault()
+    assert trial.find_fault()
 
 
 def test_a_panic_in_rust_is_a_failure_of_one_connection_and_ctrl_c_is_none():
@@ -115,10 +115,12 @@ def test_a_ping_on_a_connection_that_has_just_ended_harms_no_other_link():
 
 
 def test_auto_leaves_long_paths_and_other_zones_to_aioquic():
-    carriers = Carriers("auto", loopback=False, packet_bytes=1_452)
+    carriers = EngineSelector("auto", loopback=False, packet_bytes=1_452)
 
     def by_core(trip_s, is_near):
-        carriage = carriers.choose("b", trip_s=trip_s, is_near=is_near, is_small=False, now=0.0)
+        carriage = carriers.choose(
+            "b", rtt_s=trip_s, same_zone=is_near, small_packets=False, now=0.0
+        )
         return carriage.engine == "qh3"
 
     assert by_core(0.0, True)
@@ -128,10 +130,12 @@ def test_auto_leaves_long_paths_and_other_zones_to_aioquic():
 
 
 def test_a_neighbour_on_loopback_gets_large_packets_at_once_if_its_release_takes_them():
-    carriers = Carriers("qh3", loopback=True, packet_bytes=16_000)
+    carriers = EngineSelector("qh3", loopback=True, packet_bytes=16_000)
     for is_new, size in ((True, 16_000), (False, 1_200)):
         how = {"trip_s": 0.0, "is_near": True, "is_small": False, "now": 0.0}
-        assert carriers.choose("b", is_new=is_new, **how) == Carriage("qh3", size, 16_000)
+        assert carriers.choose("b", speaks_wire_1_2=is_new, **how) == PathSettings(
+            "qh3", size, 16_000
+        )
 
 
 @pytest.mark.parametrize(("latency_s", "name"), [(0.002, "qh3"), (0.015, "aioquic")])
@@ -247,7 +251,7 @@ def test_a_stuck_link_that_recovers_after_a_probe_keeps_no_timer_busy(monkeypatc
 
     def is_judged():
         relieving[:] = [each for each in a.open_links() if each in relief]
-        return any(each.judge_at < net.now + 1.0 for each in relieving)
+        return any(each.recheck_at < net.now + 1.0 for each in relieving)
 
     assert net.until(is_judged, 10.0, step_s=0.01)
     stuck.clear()
@@ -264,7 +268,7 @@ def test_a_stuck_link_that_recovers_after_a_probe_keeps_no_timer_busy(monkeypatc
 def test_a_link_survives_two_changes_of_address_and_is_dialled_anew_after_the_third():
     net = Net(latency_s=0.002)
     a, b = net.linked(settings=AUTO)
-    a.endpoint.want(b.id, [b.address], net.now)
+    a.endpoint.maintain_link(b.id, [b.address], net.now)
     for number in range(3):
         del net.nodes[a.address]
         a.address = (a.address[0], 8_000 + number)
@@ -278,7 +282,7 @@ def test_a_link_survives_two_changes_of_address_and_is_dialled_anew_after_the_th
     assert [each.seq for each in b.messages()][:2] == [0, 1]
     assert [each.reason for each in b.downs] == ["too many addresses"]
     assert b.link(a).state is LinkState.UP
-    assert a.link(b).room(Lane.GOSSIP) > 0
+    assert a.link(b).send_capacity(Lane.GOSSIP) > 0
 
 
 def test_packets_that_come_together_are_taken_as_if_each_came_alone():
@@ -303,13 +307,15 @@ def test_packets_that_come_together_are_taken_as_if_each_came_alone():
             size = len(data[0])
             many = next((n for n, one in enumerate(data) if len(one) != size), len(data))
             many += many < len(data) and len(data[many]) < size
-            joined.append((Run(b"".join(data[:many]), size), each.address))
+            joined.append((DatagramBatch(b"".join(data[:many]), size), each.address))
             del data[:many]
     assert len(joined) < len(held)
     # Junk between them, and a run that holds a packet of another link.
     first = joined[0][0]
-    junk = Run(b"\x40" * 90, 60)
-    mixed = Run(first.cut()[0] + joined[-1][0].cut()[0][: first.size], first.size)
+    junk = DatagramBatch(b"\x40" * 90, 60)
+    mixed = DatagramBatch(
+        first.split()[0] + joined[-1][0].split()[0][: first.segment_size], first.segment_size
+    )
     before = b.endpoint.counters.datagrams_in
     b.endpoint.receive_all([(junk, a.address), (mixed, a.address), (b"", c.address)], net.now)
     assert b.endpoint.counters.datagrams_in - before == 5

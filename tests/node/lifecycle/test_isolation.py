@@ -16,9 +16,9 @@ from plumtree_quic import (
     RemoteError,
     TimedOut,
 )
-from plumtree_quic.concurrency.threads import Workers
+from plumtree_quic.concurrency.threads import DaemonThreadPool
 from plumtree_quic.node.node import loop_of
-from plumtree_quic.node.supervisor import RESTART_S, Supervised
+from plumtree_quic.node.supervisor import RESTART_DELAY_S, SupervisedTask
 from plumtree_quic.testing import cluster
 from tests.rigs.lifecycle import events, in_virtual_time, pair
 from tests.rigs.nodes import quic
@@ -199,7 +199,7 @@ async def test_a_subscriber_gets_the_next_message_whatever_it_does(fault):
         for payload in (b"1", b"2"):
             await office.broadcast_many([b"fault", payload], "work")
             await asyncio.sleep(0.5)
-        await asyncio.sleep(3 * RESTART_S)
+        await asyncio.sleep(3 * RESTART_DELAY_S)
         assert done == [b"1", b"2"]
 
 
@@ -229,7 +229,7 @@ async def test_functions_recover_when_threads_can_be_started_again():
             for _ in range(3):
                 with pytest.raises(HandlerBusy):
                     await office.request(shop.id, b"", handler="price")
-            await asyncio.sleep(7 * RESTART_S)
+            await asyncio.sleep(7 * RESTART_DELAY_S)
             assert "subscriber" in shop.health().reasons[0]
         await net.converged()
         assert await office.request(shop.id, b"", handler="price") == b"4.20"
@@ -237,7 +237,7 @@ async def test_functions_recover_when_threads_can_be_started_again():
 
 
 def test_a_pool_that_cannot_grow_uses_the_threads_that_it_has():
-    workers, go_on = Workers(4, "test"), threading.Event()
+    workers, go_on = DaemonThreadPool(4, "test"), threading.Event()
     first = workers.submit(go_on.wait)
     with NO_THREADS:
         second = workers.submit(int, "2")
@@ -258,7 +258,7 @@ async def test_the_tasks_of_a_node_return_after_they_were_all_cancelled(caplog):
         tasks = asyncio.all_tasks() - {asyncio.current_task()}
         for task in tasks:
             task.cancel()
-        await asyncio.sleep(2 * RESTART_S)
+        await asyncio.sleep(2 * RESTART_DELAY_S)
         now = asyncio.all_tasks() - {asyncio.current_task()}
         assert sorted(each.get_name() for each in now) == sorted(each.get_name() for each in tasks)
     assert len(events(caplog, "node.error")) == len(tasks) == 4
@@ -272,18 +272,18 @@ async def test_a_task_that_is_cancelled_between_two_runs_stays_ended():
         runs.append(None)
         raise ValueError
 
-    task = Supervised("a test", crash)
-    await asyncio.sleep(1.5 * RESTART_S)
+    task = SupervisedTask("a test", crash)
+    await asyncio.sleep(1.5 * RESTART_DELAY_S)
     task.cancel()
-    await asyncio.sleep(5 * RESTART_S)
+    await asyncio.sleep(5 * RESTART_DELAY_S)
     assert len(runs) == 2
 
 
 def test_health_reports_that_the_event_loop_has_ended(pki):
     node = BlockingNode(quic(pki), listen="127.0.0.1:0")
     node.start()
-    loop, socket = loop_of(node._node), node._node._life.parts.driver._socket
+    loop, socket = loop_of(node._node), node._node._lifecycle.parts.driver._socket
     loop.call_soon_threadsafe(socket.close)
-    node._end_thread()
+    node._stop_thread()
     assert node.health().status is HealthStatus.UNHEALTHY
     assert "event loop" in node.readiness()[0]

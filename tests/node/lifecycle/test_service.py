@@ -36,7 +36,7 @@ def control(environ):
 
 
 async def status(environ):
-    return await asyncio.to_thread(client.ask, control(environ), {"op": "status"})
+    return await asyncio.to_thread(client.send_request, control(environ), {"op": "status"})
 
 
 async def probe(environ):
@@ -224,7 +224,7 @@ async def test_the_applications_own_server_replaces_the_automatic_one(environ, m
         assert control(environ).exists() == (made == "after")
         await admin.start()
         assert await probe(environ) == 200
-        await asyncio.to_thread(client.ask, control(environ), {"op": "leave"})
+        await asyncio.to_thread(client.send_request, control(environ), {"op": "leave"})
         await asyncio.sleep(0.1)
         # The application decides what to do.
         assert admin.leave_asked.is_set()

@@ -213,7 +213,9 @@ async def test_shutdown_without_leave_logs_how_much_was_not_sent(caplog):
         await net.converged()
         net.partition(shop)
         sending = asyncio.create_task(shop.broadcast_many([os.urandom(60_000)] * 100))
-        await until(lambda: any(link.room(Lane.GOSSIP) <= 0 for link in inside.links(shop)))
+        await until(
+            lambda: any(link.send_capacity(Lane.GOSSIP) <= 0 for link in inside.links(shop))
+        )
         await shop.shutdown()
         with pytest.raises(NodeClosed):
             await sending

@@ -5,10 +5,14 @@ import asyncio
 import pytest
 
 from plumtree_quic.messages import MemberState
-from plumtree_quic.node.pubsub.absence import AWAY_S, SILENT_MAX, Away
-from plumtree_quic.proto.broadcast.plumtree import REPAIR_S
+from plumtree_quic.node.pubsub.absence import (
+    ABSENCE_THRESHOLD_S,
+    TRACKED_MEMBERS_MAX,
+    AbsenceDetector,
+)
+from plumtree_quic.proto.broadcast.plumtree import REPAIR_WINDOW_S
 from plumtree_quic.proto.effects import (
-    Greeted,
+    BaselineSet,
     MemberFailed,
     MemberJoined,
     MemberLeft,
@@ -27,34 +31,38 @@ def record():
 @pytest.mark.parametrize(
     ("silent_s", "between", "is_long"),
     [
-        (AWAY_S, [], True),
-        (AWAY_S - 1, [], False),
-        (AWAY_S, [MemberSuspected(A)], True),  # accused again
-        (AWAY_S, [MemberFailed(A), MemberJoined(record())], False),  # told at the return
-        (AWAY_S, [MemberLeft(A), MemberJoined(record())], False),
+        (ABSENCE_THRESHOLD_S, [], True),
+        (ABSENCE_THRESHOLD_S - 1, [], False),
+        (ABSENCE_THRESHOLD_S, [MemberSuspected(A)], True),  # accused again
+        (
+            ABSENCE_THRESHOLD_S,
+            [MemberFailed(A), MemberJoined(record())],
+            False,
+        ),  # told at the return
+        (ABSENCE_THRESHOLD_S, [MemberLeft(A), MemberJoined(record())], False),
     ],
 )
 def test_messages_may_be_missing_when_a_member_was_silent_for_long(silent_s, between, is_long):
-    away = Away()
-    away.note(Greeted(), 0.0, is_greeted=True)
-    away.note(MemberSuspected(A), 100.0, is_greeted=True)
+    away = AbsenceDetector()
+    away.on_event(BaselineSet(), 0.0, has_baseline=True)
+    away.on_event(MemberSuspected(A), 100.0, has_baseline=True)
     for effect in between:
-        away.note(effect, 100.0 + silent_s / 2, is_greeted=True)
-    assert away.note(MemberUpdated(record()), 100.0 + silent_s, is_greeted=True) is is_long
+        away.on_event(effect, 100.0 + silent_s / 2, has_baseline=True)
+    assert away.on_event(MemberUpdated(record()), 100.0 + silent_s, has_baseline=True) is is_long
 
 
 def test_the_members_that_may_return_are_bounded():
-    away = Away()
-    for number in range(2 * SILENT_MAX):
-        away.note(MemberSuspected(f"{A}{number}"), 0.0, is_greeted=True)
-    assert len(away._suspected) == SILENT_MAX
-    for number in range(2 * SILENT_MAX):
-        away.note(MemberFailed(f"{A}{number}"), 0.0, is_greeted=True)
-    assert (len(away._suspected), len(away._failed)) == (0, SILENT_MAX)
+    away = AbsenceDetector()
+    for number in range(2 * TRACKED_MEMBERS_MAX):
+        away.on_event(MemberSuspected(f"{A}{number}"), 0.0, has_baseline=True)
+    assert len(away._suspected_at) == TRACKED_MEMBERS_MAX
+    for number in range(2 * TRACKED_MEMBERS_MAX):
+        away.on_event(MemberFailed(f"{A}{number}"), 0.0, has_baseline=True)
+    assert (len(away._suspected_at), len(away._failed)) == (0, TRACKED_MEMBERS_MAX)
 
 
 def test_an_absence_counts_before_the_first_message_leaves_the_caches():
-    assert AWAY_S < REPAIR_S
+    assert ABSENCE_THRESHOLD_S < REPAIR_WINDOW_S
 
 
 @pytest.mark.parametrize(

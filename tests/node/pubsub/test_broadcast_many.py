@@ -16,7 +16,7 @@ from plumtree_quic import (
     TimedOut,
     wire,
 )
-from plumtree_quic.proto.flow.coverage import ASKED_IDS_MAX
+from plumtree_quic.proto.flow.coverage import QUERY_IDS_MAX
 from tests.rigs import inside
 from tests.rigs.nodes import cluster, collect, node
 from tests.rigs.waiting import WAIT_S
@@ -84,12 +84,12 @@ async def test_a_call_that_runs_out_of_time_says_how_many_messages_left(pki):
         await a.broadcast(b"first")
         await collect(messages, 1)
         await asyncio.sleep(0.3)
-        window = inside.core(a).published.flow.window()
-        window.has_room = lambda more=0: a.stats()["messages_accepted"] < 2_000
+        window = inside.core(a).tracker.flow.window()
+        window.is_writable = lambda more=0: a.stats()["messages_accepted"] < 2_000
         with pytest.raises(TimedOut, match="of 9000 messages 2048 left before, and none behind"):
             await a.broadcast_many(numbered(9_000), timeout=0.2)
         assert [each.payload for each in await collect(messages, 2_048)] == numbered(2_048)
-        del window.has_room
+        del window.is_writable
         await a.broadcast(b"last")
         assert [each.payload for each in await collect(messages, 1)] == [b"last"]
 
@@ -97,7 +97,7 @@ async def test_a_call_that_runs_out_of_time_says_how_many_messages_left(pki):
 async def test_all_of_many_messages_are_covered_or_none_counts(pki):
     """More than one question may be about."""
     async with cluster(pki, "abc") as (a, b, c):
-        receipt = await a.broadcast_many(numbered(2 * ASKED_IDS_MAX + 5))
+        receipt = await a.broadcast_many(numbered(2 * QUERY_IDS_MAX + 5))
         assert (await receipt.covered(timeout=WAIT_S)).count == 2
         # Nobody has what comes behind them.
         more = attrs.evolve(receipt, last=receipt._last + 1)
@@ -109,18 +109,18 @@ async def test_all_of_many_messages_are_covered_or_none_counts(pki):
 async def test_with_a_store_on_a_disk_all_of_many_are_there_when_the_call_returns(pki, tmp_path):
     async with node(pki, "a", store=SqliteStore(tmp_path / "a.db")) as a:
         receipt = await a.broadcast_many(numbered(2_500))
-        assert inside.publisher(a)._safe[1] == receipt._last == 2_500
+        assert inside.publisher(a)._durable[1] == receipt._last == 2_500
 
 
 async def test_a_topic_is_judged_again_by_a_new_policy(pki):
     async with node(pki, "a") as a:
         await a.broadcast(b"", "t")
         allowed = inside.policy(a)
-        inside.driver(a).use_policy(Policy(name="nobody's"))
+        inside.driver(a).set_policy(Policy(name="nobody's"))
         for call in (a.broadcast(b"", "t"), a.broadcast_many([b""], "t")):
             with pytest.raises(NotAllowed, match="nobody's"):
                 await call
-        inside.driver(a).use_policy(allowed)
+        inside.driver(a).set_policy(allowed)
         await a.broadcast(b"", "t")
 
 

@@ -6,8 +6,8 @@ from plumtree_quic import wire
 from plumtree_quic.api.message import Message
 from plumtree_quic.intervals import Intervals
 from plumtree_quic.node.pubsub import catchup
-from plumtree_quic.node.pubsub.catchup import CatchUp, Place
-from plumtree_quic.node.pubsub.chunks import Chunks
+from plumtree_quic.node.pubsub.catchup import CatchUp, Cursor
+from plumtree_quic.node.pubsub.chunks import ChunkBuffer
 from plumtree_quic.store import memory
 from plumtree_quic.store.memory import MemoryStore
 from tests.rigs.broadcast import bundle, node
@@ -61,11 +61,12 @@ def catch_up(store, reader, place=None):
     """As a node does: the reader "r" goes on where it was."""
     if place is None:
         state = store.reader("r", 1)
-        place = Place(state.start, name="r", acked=Intervals.of(state.acked))
+        place = Cursor(state.start, name="r", acked=Intervals.of(state.acked))
     catching = CatchUp(
-        store, reader, place, me=node("me"), handed_at=lambda: store.head, read=read,
-        clock=lambda: 0.0, when_safe=lambda ticket: ticket,
-        join=lambda pieces: read(pieces[0]), chunks=Chunks(1 << 20, 10.0), signers=TRUSTING,
+        store, reader, place, me=node("me"), live_offset=lambda: store.head, decode=read,
+        clock=lambda: 0.0, wait_durable=lambda ticket: ticket,
+        assemble=lambda pieces: read(pieces[0]), chunks=ChunkBuffer(1 << 20, 10.0),
+        signers=TRUSTING,
     )  # fmt: skip
     return catching, place
 
@@ -115,7 +116,7 @@ def test_what_was_gone_before_a_subscription_began_does_not_end_it(monkeypatch, 
         store.put(bundle(1, origin=origin), node(origin), 1, 0)
     # As if this bundle were damaged: the store has those before it.
     store.forget((bundle(1, origin=gone).origin, 1))
-    catch_up(store, reader, Place(1, since_ms=0, new_at=store.head))[0].pull()
+    catch_up(store, reader, Cursor(1, since_ms=0, new_from=store.head))[0].pull()
     assert (reader.handed, reader.errors) == (4, [])
 
 
@@ -124,7 +125,7 @@ def test_a_subscription_is_told_what_the_store_let_go_while_it_read_the_past():
     reader.has_room = lambda *_: reader.handed < 2
     for seq in range(1, 5):
         store.put(bundle(seq), node("o"), 1, 0)
-    catching, _ = catch_up(store, reader, Place(1, since_ms=0, new_at=store.head))
+    catching, _ = catch_up(store, reader, Cursor(1, since_ms=0, new_from=store.head))
     catching.pull()
     for seq in range(5, 8):
         store.put(bundle(seq), node("o"), 1, 0)

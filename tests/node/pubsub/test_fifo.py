@@ -5,7 +5,7 @@ from hypothesis import strategies as st
 
 from plumtree_quic.ids import MemberKey
 from plumtree_quic.intervals import Intervals
-from plumtree_quic.node.pubsub.fifo import HoldBack, Hole
+from plumtree_quic.node.pubsub.fifo import HoldBackQueue, MissingRange
 
 A, B = MemberKey(b"a" * 16), MemberKey(b"b" * 16)
 HOLD_S, QUIET_S = 10.0, 0.5
@@ -15,7 +15,7 @@ class Rig:
     """A reader of everything, and a core that knows what was seen and what is announced."""
 
     def __init__(self, items_max=100):
-        self.back = HoldBack(hold_s=HOLD_S, quiet_s=QUIET_S, items_max=items_max)
+        self.back = HoldBackQueue(gap_timeout_s=HOLD_S, quiet_s=QUIET_S, items_max=items_max)
         self.now = 0.0
         self.seen = {}
         self.missing = {}
@@ -31,7 +31,7 @@ class Rig:
 
     def settle(self, seconds=0.0, whole=False):
         self.now += seconds
-        return self.back.settle(self._through, self._awaited, self.now, whole=whole)
+        return self.back.release_ready(self._through, self._awaited, self.now, has_baseline=whole)
 
     def _through(self, origin, epoch, seq):
         return self.seen.get((origin, epoch), Intervals()).end_of(seq)
@@ -42,7 +42,7 @@ class Rig:
 
 
 def seqs(out):
-    return [each if isinstance(each, Hole) else each[2] for each in out]
+    return [each if isinstance(each, MissingRange) else each[2] for each in out]
 
 
 def test_what_comes_in_order_is_handed_over_at_once():
@@ -74,7 +74,7 @@ def test_what_is_given_up_is_told_at_its_place():
     rig.put(1)
     rig.put(4)
     assert rig.settle(HOLD_S - 0.1) == []
-    assert seqs(rig.settle(0.1)) == [Hole(A, 1, 2, 3), 4]
+    assert seqs(rig.settle(0.1)) == [MissingRange(A, 1, 2, 3), 4]
     assert seqs(rig.put(5)) == [5]
 
 
@@ -84,10 +84,10 @@ def test_each_hole_has_its_own_time():
     rig.put(3)
     rig.now += HOLD_S / 2
     rig.put(5)
-    assert seqs(rig.settle(HOLD_S / 2)) == [Hole(A, 1, 2, 2), 3]
+    assert seqs(rig.settle(HOLD_S / 2)) == [MissingRange(A, 1, 2, 2), 3]
     # 4 holds others up from now on.
     assert rig.settle(HOLD_S - 0.1) == []
-    assert seqs(rig.settle(0.1)) == [Hole(A, 1, 4, 4), 5]
+    assert seqs(rig.settle(0.1)) == [MissingRange(A, 1, 4, 4), 5]
 
 
 def test_what_comes_after_it_was_given_up_is_not_handed_over_out_of_order():
@@ -120,7 +120,7 @@ def test_a_joiner_begins_where_its_floor_ends():
 def test_a_reader_that_comes_later_begins_with_what_comes_next():
     rig = Rig()
     rig.see(1, 10)
-    rig.back.begin(A, 1, 11, rig.now)
+    rig.back.start_at(A, 1, 11, rig.now)
     assert rig.put(12) == []
     assert seqs(rig.put(11)) == [11, 12]
 
@@ -131,7 +131,7 @@ def test_a_stream_of_whose_beginning_nobody_has_told_begins_with_what_came_first
     assert rig.put(100) == []
     assert seqs(rig.settle(QUIET_S)) == [100, 101]
     # Had it been before our time, nobody would have sent it: that is said.
-    assert rig.put(99) == [Hole(A, 1, 99, 99)]
+    assert rig.put(99) == [MissingRange(A, 1, 99, 99)]
 
 
 def test_a_beginning_that_is_announced_is_waited_for():
@@ -139,7 +139,7 @@ def test_a_beginning_that_is_announced_is_waited_for():
     rig.missing[A, 1] = [1]
     rig.put(3)
     assert rig.settle(HOLD_S - 0.1) == []
-    assert seqs(rig.settle(0.1)) == [Hole(A, 1, 1, 2), 3]
+    assert seqs(rig.settle(0.1)) == [MissingRange(A, 1, 1, 2), 3]
 
 
 def test_a_newer_epoch_waits_until_the_older_one_is_complete():
@@ -161,7 +161,7 @@ def test_what_comes_of_an_older_epoch_after_a_newer_one_is_told_as_a_hole():
     rig.put(1)
     rig.put(1, epoch=2)
     rig.settle(QUIET_S)
-    assert rig.put(2, 3) == [Hole(A, 1, 2, 3)]
+    assert rig.put(2, 3) == [MissingRange(A, 1, 2, 3)]
     assert rig.back.late == 2
 
 
@@ -173,19 +173,21 @@ def test_above_the_bound_the_first_hole_of_whoever_holds_most_is_given_up_at_onc
         rig.put(3, origin=origin)
     rig.put(5, origin=B)
     rig.put(7, origin=B)
-    assert seqs(rig.put(9, origin=B)) == [Hole(B, 1, 2, 2), 3]
+    assert seqs(rig.put(9, origin=B)) == [MissingRange(B, 1, 2, 2), 3]
     assert rig.back.held == 4
     assert seqs(rig.put(2)) == [2, 3]
 
 
 def test_above_the_bound_of_bytes_whoever_holds_most_of_them_gives_up_its_hole():
-    back = HoldBack(hold_s=HOLD_S, quiet_s=QUIET_S, items_max=100, bytes_max=1_000, weigh=len)
+    back = HoldBackQueue(
+        gap_timeout_s=HOLD_S, quiet_s=QUIET_S, items_max=100, bytes_max=1_000, size_of=len
+    )
     for origin in (A, B):
         assert back.put(origin, 1, 1, 1, [b"x"], 0.0) == [b"x"]
     assert back.put(A, 1, 3, 3, [bytes(600)], 0.0) == []
     for seq in (3, 5, 7):
         assert back.put(B, 1, seq, seq, [bytes(100)], 0.0) == []
-    assert back.put(B, 1, 9, 9, [bytes(101)], 0.0) == [Hole(A, 1, 2, 2), bytes(600)]
+    assert back.put(B, 1, 9, 9, [bytes(101)], 0.0) == [MissingRange(A, 1, 2, 2), bytes(600)]
     # What was let go weighs nothing any more.
     assert back.put(A, 1, 5, 5, [bytes(500)], 0.0) == []
     assert back.put(B, 1, 2, 2, [b"y"], 0.0) == [b"y", bytes(100)]
@@ -199,11 +201,11 @@ def test_a_reader_that_goes_gets_what_was_held_with_its_holes():
     rig.put(1, origin=B)
     rig.put(4, origin=B, epoch=2)
     assert rig.back.flush(rig.now) == [
-        Hole(A, 1, 1, 1),
+        MissingRange(A, 1, 1, 1),
         (A, 1, 2),
-        Hole(A, 1, 3, 4),
+        MissingRange(A, 1, 3, 4),
         (A, 1, 5),
-        Hole(B, 2, 1, 3),
+        MissingRange(B, 2, 1, 3),
         (B, 2, 4),
     ]
     assert rig.back.held == 0
@@ -234,9 +236,12 @@ def test_fifo_whatever_comes_when_each_message_is_handed_over_in_order_or_told(
     for _ in range(30):
         out += rig.settle(HOLD_S)
     assert rig.back.held == 0
-    handed = [each[2] for each in out if not isinstance(each, Hole)]
+    handed = [each[2] for each in out if not isinstance(each, MissingRange)]
     holes = [
-        seq for each in out if isinstance(each, Hole) for seq in range(each.first, each.last + 1)
+        seq
+        for each in out
+        if isinstance(each, MissingRange)
+        for seq in range(each.first, each.last + 1)
     ]
     assert handed == sorted(set(handed))
     assert len(holes) == len(set(holes))
@@ -266,7 +271,7 @@ def test_what_an_epoch_lacks_is_a_hole_when_it_does_not_come_in_time():
     rig.put(1, 2)
     rig.put(1, epoch=2, previous=(1, 4))
     assert rig.settle(HOLD_S - 0.1) == []
-    assert seqs(rig.settle(0.2)) == [Hole(A, 1, 3, 4), 1]
+    assert seqs(rig.settle(0.2)) == [MissingRange(A, 1, 3, 4), 1]
 
 
 def test_an_epoch_that_was_missed_whole_is_waited_for():
@@ -316,12 +321,12 @@ def test_what_holds_others_up_is_not_late_while_parts_of_it_come():
     rig.put(9)
     for _ in range(5):
         rig.now += HOLD_S - 1
-        rig.back.note_progress(A, 1, 2, rig.now)
+        rig.back.on_chunk(A, 1, 2, rig.now)
         assert rig.settle() == []
-    rig.back.note_progress(A, 1, 5, rig.now + 5)  # nobody waits for that yet
-    rig.back.note_progress(A, 3, 2, rig.now)
-    rig.back.note_progress(B, 1, 2, rig.now)
-    assert seqs(rig.settle(HOLD_S)) == [Hole(A, 1, 2, 8), 9]
+    rig.back.on_chunk(A, 1, 5, rig.now + 5)  # nobody waits for that yet
+    rig.back.on_chunk(A, 3, 2, rig.now)
+    rig.back.on_chunk(B, 1, 2, rig.now)
+    assert seqs(rig.settle(HOLD_S)) == [MissingRange(A, 1, 2, 8), 9]
 
 
 def test_who_uses_a_number_twice_has_it_once_and_stops_nobody():
@@ -341,19 +346,19 @@ def test_an_origin_that_is_gone_is_forgotten_when_nothing_of_it_waits_any_more()
     rig.put(1)
     rig.put(1, origin=B)
     rig.put(3, origin=B)
-    rig.back.forget(A)
-    rig.back.forget(B)
-    assert rig.back.forgotten == [A]
+    rig.back.remove_origin(A)
+    rig.back.remove_origin(B)
+    assert rig.back.removed == [A]
     assert seqs(rig.put(1)) == [1], "as if it had never come"
-    assert seqs(rig.settle(HOLD_S)) == [Hole(B, 1, 2, 2), 3]
-    assert rig.back.forgotten == [A, B]
+    assert seqs(rig.settle(HOLD_S)) == [MissingRange(B, 1, 2, 2), 3]
+    assert rig.back.removed == [A, B]
 
 
 def test_an_origin_that_comes_back_before_it_is_forgotten_is_remembered():
     rig = Rig()
     rig.put(1)
     rig.put(3)
-    rig.back.forget(A)
+    rig.back.remove_origin(A)
     assert seqs(rig.put(2)) == [2, 3]
-    assert rig.back.forgotten == []
-    assert rig.put(1) == [Hole(A, 1, 1, 1)], "it is late"
+    assert rig.back.removed == []
+    assert rig.put(1) == [MissingRange(A, 1, 1, 1)], "it is late"

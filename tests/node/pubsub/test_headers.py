@@ -6,7 +6,7 @@ import pickle
 import pytest
 
 from plumtree_quic import ConfigError, MemoryStore, Message, PlumtreeConfig, SqliteStore, wire
-from plumtree_quic.driver.publish.batch import Outbox
+from plumtree_quic.driver.publish.batch import Batch
 from tests.rigs.nodes import cluster, collect, joined, node
 
 JSON = {"content-type": "application/json", "tenant": "blå"}
@@ -103,7 +103,7 @@ def test_a_bundle_full_of_headers_can_be_decoded():
         bundles.append(outbox.contents())
         outbox.clear()
 
-    outbox = Outbox(PlumtreeConfig(), lambda: 0.0, flush)
+    outbox = Batch(PlumtreeConfig(), lambda: 0.0, flush)
     trace = bytes(range(1, wire.TRACE_BYTES + 1))
     for number in range(200):
         headers = wire.pack_headers({"number": f"{number:01015d}"})

@@ -8,7 +8,7 @@ import pytest
 
 from plumtree_quic import HealthStatus, NodeId, PlumtreeConfig
 from plumtree_quic.messages import Chunk, Gossip, MemberState, Repair
-from plumtree_quic.proto.effects import CaughtUp, FellBehind, LeftBehind
+from plumtree_quic.proto.effects import CaughtUp, FellBehind, MemberLagging
 from tests.rigs import inside
 from tests.rigs.nodes import cluster, node
 from tests.rigs.waiting import until
@@ -20,7 +20,7 @@ B = NodeId("spiffe://test/node/b")
 async def told(pki):
     """A node, and what hands it a fact."""
     async with node(pki, "a") as each:
-        yield each, inside.driver(each)._sink.fact
+        yield each, inside.driver(each)._listener.core_event
 
 
 @contextlib.asynccontextmanager
@@ -60,7 +60,7 @@ async def test_a_member_that_takes_no_messages_is_named_by_health_until_it_keeps
 async def test_a_member_that_was_left_behind_and_failed_is_no_concern_any_more(told, monkeypatch):
     each, _ = told
     state = MemberState.ALIVE
-    monkeypatch.setattr(inside.core(each).published, "left_behind", lambda: [B])
+    monkeypatch.setattr(inside.core(each).tracker, "left_behind", lambda: [B])
     monkeypatch.setattr(inside.core(each).table, "state_of", lambda _: state)
     assert each.health().status is HealthStatus.DEGRADED
     state = MemberState.DEAD
@@ -75,14 +75,14 @@ async def test_a_node_that_was_left_behind_is_degraded_for_a_minute(told, monkey
     assert health.status is HealthStatus.DEGRADED
     assert f"too slow for {B}" in health.reasons[0]
     assert node.stats()["fell_behind"] == 1
-    monkeypatch.setattr(inside.status(node)._left_us, "window_s", 0.0)
+    monkeypatch.setattr(inside.status(node)._lagging_behind, "window_s", 0.0)
     assert node.health().status is HealthStatus.HEALTHY
 
 
 async def test_each_of_it_is_one_warning_that_names_the_other_end(told, caplog):
     _, tell = told
     facts = {
-        "member.left_behind": LeftBehind(B),
+        "member.left_behind": MemberLagging(B),
         "member.caught_up": CaughtUp(B),
         "fell_behind": FellBehind(B),
     }

@@ -43,13 +43,13 @@ def data(size, seed=1):
 
 def stop_before(origin, piece):
     """This node sends no more than so many pieces of a message; returns who lets it go on."""
-    may_send = inside.publisher(origin)._may_send_piece
-    inside.publisher(origin)._may_send_piece = lambda now: (
-        inside.publisher(origin)._large.at < piece and may_send(now)
+    may_send = inside.publisher(origin)._may_send_chunk
+    inside.publisher(origin)._may_send_chunk = lambda now: (
+        inside.publisher(origin)._large.next_index < piece and may_send(now)
     )
 
     def go_on():
-        inside.publisher(origin)._may_send_piece = may_send
+        inside.publisher(origin)._may_send_chunk = may_send
         inside.turn(origin)
 
     return go_on
@@ -70,7 +70,10 @@ def test_all_members_may_send_their_largest_message_at_once():
 async def held(reader_node, pieces):
     await until(
         lambda: (
-            sum(len(r.pieces) for r in inside.reading(reader_node)._large.chunks._runs.values())
+            sum(
+                len(r.chunks)
+                for r in inside.reading(reader_node)._reassembler.chunks._partials.values()
+            )
             == pieces
         )
     )
@@ -143,7 +146,7 @@ async def test_who_lacks_a_piece_of_a_large_message_is_not_counted_as_one_who_ha
         await held(b, 3)
         await held(c, 3)
         pieces = MIB // CHUNK_BYTES
-        receipt = Receipt(MessageId(a.id, inside.author(a).epoch, 1), pieces, a._life.driver)
+        receipt = Receipt(MessageId(a.id, inside.author(a).epoch, 1), pieces, a._lifecycle.driver)
         with pytest.raises(NotCovered) as caught:
             await receipt.covered(1, timeout=0.3)
         assert set(caught.value.missing) == {b.id, c.id}
@@ -171,13 +174,13 @@ async def test_a_full_bulk_lane_holds_up_neither_gossip_nor_the_parent_of_gossip
     async with cluster(pki, "abc", LARGE) as (a, b, c):
         # b takes nothing off its bulk lane, as far as a and c can see.
         for peer in (a, c):
-            inside.link(b, peer.id).hold(Lane.BULK, True)
+            inside.link(b, peer.id).withhold_credit(Lane.BULK, True)
             inside.pressure(b).apply = lambda link: None
         messages, all_of_c = b.subscribe("small"), c.subscribe()
         sending = asyncio.create_task(a.broadcast(data(4 * MIB), "large"))
         await until(lambda: (b.id, Lane.BULK) in inside.pressure(a)._congested)
         assert (b.id, Lane.GOSSIP) not in inside.pressure(a)._congested
-        assert inside.publisher(a).has_room
+        assert inside.publisher(a).is_writable
         assert not inside.link(a, c.id)._receiving._held.get(Lane.GOSSIP)
         await a.broadcast(b"small", "small")
         (message,) = await collect(messages, 1)
@@ -198,8 +201,8 @@ async def test_the_origin_sends_a_few_pieces_and_rests(pki):
         while not sending.done():
             await asyncio.sleep(0)
             large = inside.publisher(a)._large
-            if large is not None and large.at:
-                waited += not inside.publisher(a)._pace._left
+            if large is not None and large.next_index:
+                waited += not inside.publisher(a)._pacer._remaining
                 largest = max(largest, sum(link.backlog(Lane.BULK) for link in inside.links(a)))
         assert waited
         assert largest <= LARGE.lane_window
@@ -224,7 +227,7 @@ async def test_who_is_shut_down_in_the_middle_is_told_and_others_are_given_nothi
             stop_before(a, 3)
             sending = asyncio.create_task(a.broadcast(data(MIB)))
             await held(b, 3)
-            assert inside.farewell(a).unsent() > 900_000
+            assert inside.farewell(a).unsent_bytes() > 900_000
             await a.shutdown()
             with pytest.raises(NodeClosed):
                 await sending
@@ -517,7 +520,7 @@ def test_replay_through_a_seed_that_has_half_of_an_old_message_reports_no_loss(s
             assert seed.stats()["store_bundles"] == 4
             if seed_is_old:
                 for stream in inside.core(seed).broadcasts.streams.by_key.values():
-                    stream.past.remove(1, 8)
+                    stream.history.remove(1, 8)
             with net.partition(origin):
                 await joiner.start()
                 replays.append(joiner.subscribe(since=0))

@@ -2,7 +2,7 @@
 
 from plumtree_quic import Gap, wire
 from plumtree_quic.ids import member_key
-from plumtree_quic.proto.effects import OriginForgotten
+from plumtree_quic.proto.effects import OriginExpired
 from plumtree_quic.store.contract import Kept
 from tests.rigs import inside
 from tests.rigs.nodes import cluster, collect, node
@@ -86,7 +86,7 @@ async def test_a_reader_forgets_an_origin_with_its_node_and_reads_on_when_it_ret
     async with cluster(pki, "ab") as (a, b), b.subscribe("t", order="fifo") as messages:
         come(b, a, 1, 2)
         assert await read(messages, 2) == [1, 2]
-        inside.perform(b, [OriginForgotten(member_key(a.id))])
+        inside.perform(b, [OriginExpired(member_key(a.id))])
         # Without that, number 1 would come too late for its place.
         come(b, a, 1)
         assert await read(messages, 1) == [1]
@@ -98,6 +98,6 @@ async def test_a_gap_names_its_origin_even_if_the_node_has_forgotten_that(pki):
         b.subscribe(order="fifo", gap_timeout=0.2) as messages,
     ):
         come(b, a, 1, 3)
-        inside.perform(b, [OriginForgotten(member_key(a.id))])
+        inside.perform(b, [OriginExpired(member_key(a.id))])
         _, gap, last = await collect(messages, 3)
         assert (gap.origin, gap.first, last.seq) == (a.id, 2, 3)

@@ -42,7 +42,9 @@ def come(to, origin, *places):
             messages=[("t", b"x")],
             signed_at=time.time_ns() // 1_000_000,
         )
-        inside.driver(to).ledger.delivered(Deliver(bundle, 1, origin.id, False), origin.id)
+        inside.driver(to).persistence.store_received(
+            Deliver(bundle, 1, origin.id, False), origin.id
+        )
 
 
 def saw(node, origin, epoch, last):
@@ -92,7 +94,7 @@ async def test_what_waits_for_the_disk_is_not_taken_for_lost(pki):
         store.commit()
         come(b, a, (1, 2))
         saw(b, a, 1, 3)
-        inside.reading(b).settle()
+        inside.reading(b).release_ordered()
         assert messages.pending == 0
         store.commit()
         assert places(await collect(messages, 2)) == [(1, 2), (1, 3)]
@@ -108,7 +110,7 @@ async def test_what_is_still_to_be_read_from_the_store_is_not_taken_for_lost(pki
         async with b.subscribe("t", order="fifo", ack="manual") as messages:
             store.answer()
             store.answer()
-            inside.reading(b).settle()
+            inside.reading(b).release_ordered()
             assert (messages.pending, messages.held) == (1, 1)
             store.answer()
             assert places(await collect(messages, 3)) == [(1, 1), (1, 2), (1, 3)]

@@ -3,7 +3,7 @@
 import pytest
 
 from plumtree_quic import ConfigError
-from plumtree_quic.api.subscribe import Wanted
+from plumtree_quic.api.subscribe import SubscribeOptions
 from plumtree_quic.config.patterns import SUBSCRIPTION_PATTERNS_MAX
 from plumtree_quic.node.node import subscribe_to
 from tests.rigs.nodes import node
@@ -32,7 +32,7 @@ async def test_the_subscriptions_of_a_node_share_one_limit(pki, monkeypatch, ord
 
 def subscribe_as(owner, uid, topic):
     options = {"own": False, "order": "unordered", "since": None, "ack": "auto", "name": None}
-    return subscribe_to(owner, Wanted.read(topic=topic, uid=uid, **options))
+    return subscribe_to(owner, SubscribeOptions.parse(topic=topic, uid=uid, **options))
 
 
 async def test_another_local_user_cannot_use_up_the_limit_of_others(pki, monkeypatch):

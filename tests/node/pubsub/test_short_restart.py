@@ -19,8 +19,8 @@ def kill(victim):
     driver = inside.driver(victim)
     driver.closed = True
     driver._socket.close()
-    driver._alarm.close()
-    victim._life.tasks[0].cancel()
+    driver._timer.close()
+    victim._lifecycle.tasks[0].cancel()
 
 
 async def leave(member):
@@ -67,7 +67,7 @@ async def test_a_node_that_was_never_there_gets_nothing_from_before_its_time(pki
         await a.broadcast(b"before")
         async with node(pki, "b") as b, b.subscribe() as messages:
             await b.join([a.address])
-            await until(lambda: inside.core(b).broadcasts.arrival.is_over)
+            await until(lambda: inside.core(b).broadcasts.baseline.is_set)
             await a.broadcast(b"after")
             assert [each.payload for each in await collect(messages, 1)] == [b"after"]
 
@@ -222,10 +222,10 @@ def test_a_node_beside_one_of_version_1_1_does_not_ask_for_what_was_confirmed():
             await leave(second)
             async with net.node(second.id.name) as successor:
                 await successor.ready()
-                published, is_over = inside.core(first).published, []
+                published, is_over = inside.core(first).tracker, []
                 for is_quick in (True, False):
-                    published.flow.is_quick = is_quick
-                    is_over.append(published.ask_everybody(0.5, time.monotonic())[0].is_over)
+                    published.flow.is_v1_2 = is_quick
+                    is_over.append(published.query_all(0.5, time.monotonic())[0].is_done)
         return is_over
 
     assert run_in_virtual_time(restart()) == [False, True]

@@ -24,7 +24,7 @@ REJECT = {
 
 @pytest.fixture(autouse=True)
 def impatient(monkeypatch):
-    monkeypatch.setattr("plumtree_quic.node.lifecycle.LOOK_EVERY_S", 0.1)
+    monkeypatch.setattr("plumtree_quic.node.lifecycle.CHECK_INTERVAL_S", 0.1)
 
 
 def node(site, name, crl_on_stale="open"):
@@ -87,7 +87,7 @@ async def test_closed_withholds_stored_messages_until_their_status_is_known(tmp_
         assert jobs.pending == 0
         # Subscriptions to other topics do not wait for these messages.
         other = worker.subscribe("other", since=0)
-        await until(lambda: inside.readers(worker).feeding(other).is_live)
+        await until(lambda: inside.readers(worker).catch_up_for(other).is_live)
         site.crl.unlink()
         site.ca.revoke()
         assert [each.payload for each in await collect(jobs, 3)] == [b"pay", LARGE, b"ship"]

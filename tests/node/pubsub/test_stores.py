@@ -24,7 +24,7 @@ from plumtree_quic import (
 )
 from plumtree_quic.driver import persistence as ledger
 from plumtree_quic.ids import member_key
-from plumtree_quic.proto.broadcast.sync.pull import Rests
+from plumtree_quic.proto.broadcast.sync.pull import PullPacer
 from tests.rigs import inside, nodes
 from tests.rigs.byzantine import build_spoiled
 from tests.rigs.nodes import collect, joined, running
@@ -74,7 +74,7 @@ async def test_what_it_costs_to_handle_what_others_serve_is_measured_and_nothing
     pki, monkeypatch
 ):
     spent = []
-    monkeypatch.setattr(Rests, "worked", lambda _, spent_s: spent.append(spent_s))
+    monkeypatch.setattr(PullPacer, "record_work", lambda _, spent_s: spent.append(spent_s))
     store = MemoryStore()
     async with node(pki, "a", MemoryStore()) as a:
         async with node(pki, "b", store) as b, b.subscribe() as messages:
@@ -380,7 +380,7 @@ async def test_an_ordered_reader_of_the_store_waits_for_nothing_that_it_has(pki)
 
 
 async def test_a_disk_that_is_behind_holds_links_and_broadcasts_back(pki, tmp_path, monkeypatch):
-    monkeypatch.setattr(ledger, "WAITING_BYTES_MAX", 20_000)
+    monkeypatch.setattr(ledger, "WRITE_BACKLOG_BYTES_MAX", 20_000)
     broken = []
 
     class Full(Faulty):
@@ -396,7 +396,7 @@ async def test_a_disk_that_is_behind_holds_links_and_broadcasts_back(pki, tmp_pa
         for number in range(200):
             await a.broadcast(b"%01000d" % number)
         await until(lambda: b.stats()["store_full"])
-        assert not inside.publisher(b).has_room
+        assert not inside.publisher(b).is_writable
         assert messages.pending == 0
         await until(lambda: store.failing)
         assert b.health().status is HealthStatus.UNHEALTHY
@@ -453,7 +453,7 @@ async def test_an_acknowledgement_of_a_node_that_has_ended_or_a_reader_that_is_f
 @pytest.fixture
 def failing(tmp_path, monkeypatch):
     """A store, and a list: once that has an item, the store cannot write."""
-    monkeypatch.setattr("plumtree_quic.store.sqlite.CLOSE_S", 0.1)
+    monkeypatch.setattr("plumtree_quic.store.sqlite.CLOSE_TIMEOUT_S", 0.1)
     broken = []
 
     class Full(Faulty):

@@ -8,14 +8,20 @@ import pytest
 
 from plumtree_quic import ConfigError, Gap, MemoryStore, Message, NodeClosed, NodeId
 from plumtree_quic.api.message import AlreadyDone
-from plumtree_quic.api.subscribe import Wanted
+from plumtree_quic.api.subscribe import SubscribeOptions
 from plumtree_quic.messages import MemberState
 from plumtree_quic.node.callbacks import Callbacks
-from plumtree_quic.node.pubsub.absence import AWAY_S
-from plumtree_quic.node.pubsub.subscribers import TURN_S, Subscribers
+from plumtree_quic.node.pubsub.absence import ABSENCE_THRESHOLD_S
+from plumtree_quic.node.pubsub.subscribers import YIELD_INTERVAL_S, Subscribers
 from plumtree_quic.node.pubsub.subscription import Subscription
 from plumtree_quic.observe.losses import Loss
-from plumtree_quic.proto.effects import FellBehind, Greeted, MemberFailed, MemberJoined, MemberLeft
+from plumtree_quic.proto.effects import (
+    BaselineSet,
+    FellBehind,
+    MemberFailed,
+    MemberJoined,
+    MemberLeft,
+)
 from tests.rigs import inside
 from tests.rigs.nodes import behind, cluster, joined, node
 from tests.rigs.relay import Relay
@@ -68,7 +74,7 @@ def subscribers(source, callbacks):
 def wanted(**changes):
     given = dict.fromkeys(("topic", "since", "gap_timeout", "when_full"))
     given |= {"own": False, "buffer": 9, "buffer_bytes": 9, "order": "unordered", "ack": "auto"}
-    return Wanted.read(**{**given, "name": "default", **changes})
+    return SubscribeOptions.parse(**{**given, "name": "default", **changes})
 
 
 async def finish(source, subscribers):
@@ -98,10 +104,10 @@ async def test_a_function_gets_one_message_at_a_time_in_a_thread_or_on_the_loop(
         take(message)
 
     if not is_early:
-        subscribers.begin()
+        subscribers.start()
     subscribers.add(wanted(), take_later if is_async else take, None)
     if is_early:
-        subscribers.begin()
+        subscribers.start()
     source.put(*map(message, range(5)))
     await finish(source, subscribers)
     assert got == [(number, is_async) for number in range(5)]
@@ -125,7 +131,7 @@ async def test_an_exception_is_logged_with_function_and_topic_and_the_next_messa
         fail(message)
 
     subscribers.add(wanted(topic="orders"), fail_later if is_async else fail, None)
-    subscribers.begin()
+    subscribers.start()
     source.put(*map(message, range(4)))
     await finish(source, subscribers)
     assert got == [0, 1, 2, 3]
@@ -152,7 +158,7 @@ async def test_a_function_that_never_waits_lets_the_loop_go_on(source, subscribe
     turns = 0
 
     async def work(_message):
-        time.sleep(TURN_S / 2)
+        time.sleep(YIELD_INTERVAL_S / 2)
 
     async def count_turns():
         nonlocal turns
@@ -161,7 +167,7 @@ async def test_a_function_that_never_waits_lets_the_loop_go_on(source, subscribe
             await asyncio.sleep(0)
 
     subscribers.add(wanted(), work, None)
-    subscribers.begin()
+    subscribers.start()
     source.put(*map(message, range(9)))
     counting = asyncio.create_task(count_turns())
     await finish(source, subscribers)
@@ -202,7 +208,7 @@ def joins(node_id):
 @pytest.mark.parametrize(
     ("effects", "gaps"),
     [
-        ([Greeted()], 1),
+        ([BaselineSet()], 1),
         ([FellBehind(A)], 1),
         ([joins(A)], 1),  # after a restart with a store
         ([joins(A), joins(B)], 1),
@@ -222,9 +228,9 @@ async def test_on_gap_is_called_after_the_join_and_when_a_failed_member_returns(
         called.append(None)
 
     subscribers.add(wanted(), print, later if is_async else lambda: called.append(None))
-    subscribers.begin()
+    subscribers.start()
     for effect in effects:
-        subscribers.note(effect, is_greeted=True)
+        subscribers.on_event(effect, has_baseline=True)
         # Without a message: a cache is stale also while nothing comes.
         await until(lambda: not subscribers.busy())
     await finish(source, subscribers)
@@ -244,8 +250,8 @@ async def test_on_gap_runs_where_the_function_does_so_that_both_can_use_a_cache(
         take(message)
 
     subscribers.add(wanted(), take_here if is_async else take, take)
-    subscribers.begin()
-    subscribers.note(Greeted(), is_greeted=True)
+    subscribers.start()
+    subscribers.on_event(BaselineSet(), has_baseline=True)
     source.put(message(1))
     await finish(source, subscribers)
     assert len(threads) == 1
@@ -255,22 +261,24 @@ async def test_on_gap_runs_where_the_function_does_so_that_both_can_use_a_cache(
 async def test_nothing_is_missing_while_a_node_only_begins_to_join(source, subscribers):
     called = []
     subscribers.add(wanted(), print, lambda: called.append(None))
-    subscribers.begin()
-    subscribers.note(joins(A), is_greeted=False)
+    subscribers.start()
+    subscribers.on_event(joins(A), has_baseline=False)
     await asyncio.sleep(0)
-    assert not subscribers._all[0].missed.is_set()
+    assert not subscribers._subscribers[0].gap_pending.is_set()
     await finish(source, subscribers)
     assert not called
 
 
-@pytest.mark.parametrize(("seconds", "gaps"), [(AWAY_S, 1), (AWAY_S - 1, 0)])
+@pytest.mark.parametrize(
+    ("seconds", "gaps"), [(ABSENCE_THRESHOLD_S, 1), (ABSENCE_THRESHOLD_S - 1, 0)]
+)
 async def test_on_gap_is_called_after_a_long_pause_of_the_process(
     source, subscribers, seconds, gaps
 ):
     called = []
     subscribers.add(wanted(), print, lambda: called.append(None))
-    subscribers.begin()
-    subscribers.note_pause(seconds)
+    subscribers.start()
+    subscribers.on_stall(seconds)
     await until(lambda: not subscribers.busy())
     await finish(source, subscribers)
     assert len(called) == gaps
@@ -280,8 +288,8 @@ async def test_on_gap_is_called_after_a_long_pause_of_the_process(
 async def test_on_gap_is_called_when_the_node_has_lost_messages(source, subscribers, reason, gaps):
     called = []
     subscribers.add(wanted(), print, lambda: called.append(None))
-    subscribers.begin()
-    subscribers.note_losses([Loss(reason, 1, True, "")])
+    subscribers.start()
+    subscribers.on_losses([Loss(reason, 1, True, "")])
     await until(lambda: len(called) >= gaps)
     await finish(source, subscribers)
     assert len(called) == gaps
@@ -296,7 +304,7 @@ async def test_a_function_that_was_too_slow_is_told_of_the_gap_and_goes_on(
         got.append(message.seq)
 
     subscribers.add(wanted(topic="orders"), take, lambda: got.append("gap"))
-    subscribers.begin()
+    subscribers.start()
     source.put(*map(message, range(12)))
     await until(lambda: len(source.readers) == 2)
     source.put(message(12))
@@ -312,7 +320,7 @@ async def test_a_gap_in_the_order_is_told_at_its_place(source, subscribers):
         got.append(message.seq)
 
     subscribers.add(wanted(order="fifo"), take, lambda: got.append("gap"))
-    subscribers.begin()
+    subscribers.start()
     source.put(message(1), Gap(A, 1, 2, 3), message(4))
     await finish(source, subscribers)
     assert got == [1, "gap", 4]

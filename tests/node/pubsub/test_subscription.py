@@ -43,8 +43,8 @@ def test_a_delivered_message_is_like_one_that_a_program_makes():
 
 def test_closing_a_durable_subscription_does_not_skip_a_missing_message():
     reader = OrderedSubscription(lambda _: None, None, False, 9, gap_timeout_s=30, quiet_s=1)
-    reader.begin(member_key(ORIGIN), 5, 6, 0.0)
-    reader.take(Kept(1, bundle(("a", b"1")), 1, ORIGIN), opened(("a", b"1")), 0.0)
+    reader.start_at(member_key(ORIGIN), 5, 6, 0.0)
+    reader.deliver(Kept(1, bundle(("a", b"1")), 1, ORIGIN), opened(("a", b"1")), 0.0)
     close_durable(reader)
     assert (reader.is_open, reader.held, reader.pending) == (False, 1, 0)
 
@@ -69,7 +69,7 @@ async def test_of_a_bundle_that_does_not_fit_a_reader_gets_what_does(
 ):
     reader = Subscription(lambda _: None, None, False, 3, when_full)
     messages = [("", b"%d" % number) for number in range(4)]
-    reader.take(None, opened(*messages), 0.0)
+    reader.deliver(None, opened(*messages), 0.0)
     assert (reader.dropped, reader.is_open) == (dropped, is_open)
     assert [(await anext(reader)).payload for _ in given] == given
     assert reader._bytes == 0
@@ -77,7 +77,7 @@ async def test_of_a_bundle_that_does_not_fit_a_reader_gets_what_does(
 
 async def test_a_reader_of_one_topic_is_given_that_alone_out_of_a_bundle():
     reader = Subscription(lambda _: None, "b", False, 9)
-    reader.take(None, opened(("a", b"1"), ("b", b"2"), ("a", b"3")), 0.0)
+    reader.deliver(None, opened(("a", b"1"), ("b", b"2"), ("a", b"3")), 0.0)
     assert reader.pending == 1
     assert (await anext(reader)).payload == b"2"
 
@@ -119,8 +119,8 @@ async def test_on_gap_is_called_at_its_place_and_once_for_losses_that_follow_eac
     calls = []
     reader = subscription(calls)
     reader.put_all(numbered(1))
-    reader.miss()
-    reader.miss()
+    reader.signal_gap()
+    reader.signal_gap()
     reader.put_all(numbered(2))
     assert reader.pending == 2
     assert await read(reader, calls) == [1, "gap", 2]
@@ -154,7 +154,7 @@ async def test_a_gap_is_told_again_when_the_application_stopped_to_wait_for_on_g
         await asyncio.sleep(0)
 
     reader.on_gap = read_anew
-    reader.miss()
+    reader.signal_gap()
     reader.put_all(numbered(1))
     reading = asyncio.create_task(anext(reader))
     await asyncio.sleep(0)
@@ -166,6 +166,6 @@ async def test_a_gap_is_told_again_when_the_application_stopped_to_wait_for_on_g
 async def test_a_gap_takes_no_room_of_a_message():
     calls = []
     reader = subscription(calls, buffer_bytes=1)
-    reader.miss()
+    reader.signal_gap()
     reader.put(Message(ORIGIN, 1, 1, "", b"larger than the buffer", 1, 0.0))
     assert await read(reader, calls) == ["gap", 1]

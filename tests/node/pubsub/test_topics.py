@@ -55,7 +55,7 @@ async def test_a_subscription_that_is_gone_leaves_nothing_behind(pki):
         gc.collect()
         assert not inside.readers(a).has_name("")  # closes what was collected
         readers = inside.readers(a)
-        assert not readers.live(["a.b", "b"], is_own=False)
+        assert not readers.match_live(["a.b", "b"], is_own=False)
         assert not readers._ordered
         assert not readers._by_topic._root.wild
 
@@ -66,6 +66,6 @@ async def test_subscriptions_of_other_topics_cost_a_message_nothing(pki):
         held, steps = [a.subscribe("hot")], []
         for count in (10, 10_000):
             held += [a.subscribe(f"client/{number}") for number in range(count)]
-            steps.append(lines_run(lambda: readers.live(["hot"], is_own=False)))
+            steps.append(lines_run(lambda: readers.match_live(["hot"], is_own=False)))
             steps.append(lines_run(lambda: readers.ordered()))
         assert steps[:2] == steps[2:]

@@ -34,7 +34,7 @@ async def test_a_reader_that_is_broken_off_ends_by_itself(node, kind):
     await node.broadcast(b"one")
     await asyncio.wait_for(reading, WAIT_S)
     await until(lambda: not inside.readers(node)._entries)
-    assert not inside.readers(node).catching
+    assert not inside.readers(node).catch_ups
 
 
 async def test_a_name_is_free_again_as_soon_as_its_reader_is_dropped(node):
@@ -85,7 +85,7 @@ async def test_an_unread_subscription_shows_in_health_before_it_is_full(node):
         readers[0].put(Message(node.id, 1, number, "orders", b"", 1, old))
         readers[1].put(Message(node.id, 1, number, "", b"", 1, time.monotonic()))
     assert [
-        each for each in inside.readers(node).unread(time.monotonic() - UNREAD_S) if each[1]
+        each for each in inside.readers(node).lagging(time.monotonic() - UNREAD_S) if each[1]
     ] == [("topic 'orders'", 0.5)]
     assert any("topic 'orders'" in each for each in node.health().reasons)
     while readers[0].pending:
@@ -100,16 +100,16 @@ async def test_a_reader_that_the_store_will_soon_outrun_shows_in_health(pki, mon
         for _ in range(5):
             await node.broadcast(b"", topic="orders")
         await until(lambda: reader.pending == 5)
-        assert inside.readers(node).unread(time.monotonic()) == ()
+        assert inside.readers(node).lagging(time.monotonic()) == ()
         for _ in range(50):
             await node.broadcast(b"", topic="orders")
         await until(
-            lambda: inside.readers(node).unread(time.monotonic()) == (("topic 'orders'", 0.5),)
+            lambda: inside.readers(node).lagging(time.monotonic()) == (("topic 'orders'", 0.5),)
         )
         assert any("topic 'orders'" in each for each in node.health().reasons)
         for _ in range(55):
             await anext(reader)
-        assert inside.readers(node).unread(time.monotonic()) == ()
+        assert inside.readers(node).lagging(time.monotonic()) == ()
 
 
 async def test_of_two_who_wait_for_events_one_may_go(node):
@@ -118,5 +118,5 @@ async def test_of_two_who_wait_for_events_one_may_go(node):
     await until(lambda: len(inside.events(node)._queues) == 2)
     waiting[1].cancel()
     await asyncio.gather(waiting[1], return_exceptions=True)
-    inside.events(node).tell("on_member_joined", node.id)
+    inside.events(node).emit("on_member_joined", node.id)
     assert (await asyncio.wait_for(waiting[0], WAIT_S)).kind == "on_member_joined"

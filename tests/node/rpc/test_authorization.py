@@ -121,7 +121,7 @@ async def test_direct_messages_and_delegate_requests_have_the_empty_name(pki):
 
 
 async def test_a_reloaded_policy_applies_to_the_next_request(tmp_path, monkeypatch):
-    monkeypatch.setattr("plumtree_quic.node.lifecycle.LOOK_EVERY_S", 0.1)
+    monkeypatch.setattr("plumtree_quic.node.lifecycle.CHECK_INTERVAL_S", 0.1)
     site = Site(tmp_path, "web", "x")
     web, impostor = site.node("web"), site.node("x", policy=None)
     stolen = serve(impostor)

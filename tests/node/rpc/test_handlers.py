@@ -10,9 +10,9 @@ import pytest
 
 from plumtree_quic import ConfigError, NodeId, Request, wire
 from plumtree_quic.concurrency import stepping as steps
-from plumtree_quic.messages import Direct, DirectKind, Refusal
+from plumtree_quic.messages import Direct, DirectKind, RejectReason
 from plumtree_quic.node.rpc.handlers import OVERDUE_S, WAITING_MAX, Handlers
-from plumtree_quic.observe.callback_health import CROWDED_S
+from plumtree_quic.observe.callback_health import SATURATED_S
 from tests.rigs.virtual_time import run
 
 ASKER = NodeId("spiffe://test/node/a")
@@ -61,11 +61,13 @@ def handlers(post):
 
 
 def call(seq, payload=b"", name="price", left_s=10.0):
-    return Direct(DirectKind.CALL, seq, wire.pack_call(wire.Call(name, left_s, b"", payload)))
+    return Direct(
+        DirectKind.CALL, seq, wire.pack_call(wire.CallPayload(name, left_s, b"", payload))
+    )
 
 
 def large_call(seq, size=70_000):
-    offer = wire.pack_large(size, wire.pack_call(wire.Call("price", 10.0, b"", b"")))
+    offer = wire.pack_large(size, wire.pack_call(wire.CallPayload("price", 10.0, b"", b"")))
     return Direct(DirectKind.LARGE_CALL, seq, offer)
 
 
@@ -101,7 +103,7 @@ def test_requests_above_the_concurrency_wait_and_those_above_the_queue_are_refus
         ask(handlers, *[b"%d" % number for number in range(WAITING_MAX + 3)])
         await asyncio.sleep(0)
         assert gate.begun == [b"0", b"1"]
-        assert post.told() == [refusal(WAITING_MAX + 3, Refusal.BUSY)]
+        assert post.told() == [refusal(WAITING_MAX + 3, RejectReason.BUSY)]
         gate.open.set()
         await asyncio.sleep(1)
         assert len(gate.begun) == WAITING_MAX + 2 == handlers.stats()["requests_answered"]
@@ -279,7 +281,7 @@ def test_a_stopping_node_answers_running_requests_and_rejects_the_others(handler
         post.arriving[3].set_result(None)
         gate.open.set()
         await asyncio.sleep(1)
-        rejected = [refusal(seq, Refusal.LEAVING) for seq in (4, 2, 3)]
+        rejected = [refusal(seq, RejectReason.LEAVING) for seq in (4, 2, 3)]
         assert post.told() == [*rejected, (1, DirectKind.REPLY, b"RUNNING")]
         assert not list(handlers.calls())
 
@@ -360,7 +362,7 @@ def test_a_request_above_max_message_size_is_refused_also_when_it_fits_one_frame
         handlers = Handlers(10, post, OPEN, lambda _names: None)
         handlers.add("price", lambda request: request.payload, 1)
         ask(handlers, bytes(11))
-        assert post.told() == [refusal(1, Refusal.TOO_LARGE)]
+        assert post.told() == [refusal(1, RejectReason.TOO_LARGE)]
 
     run(main())
 
@@ -371,13 +373,13 @@ def test_a_large_request_that_cannot_arrive_is_refused(handlers, post):
         handlers.add("price", gate, 1)
         handlers.receive(ASKER, large_call(1))
         handlers.receive(ASKER, large_call(2, 100_001))
-        assert post.told() == [refusal(2, Refusal.TOO_LARGE)]
+        assert post.told() == [refusal(2, RejectReason.TOO_LARGE)]
         post.arriving[1].set_result(None)
         await asyncio.sleep(1)
-        assert post.told()[1:] == [refusal(1, Refusal.BUSY)]
+        assert post.told()[1:] == [refusal(1, RejectReason.BUSY)]
         for seq in range(WAITING_MAX + 1):
             handlers.receive(ASKER, large_call(seq))
-        assert post.told()[2:] == [refusal(WAITING_MAX, Refusal.BUSY)]
+        assert post.told()[2:] == [refusal(WAITING_MAX, RejectReason.BUSY)]
         handlers.link_down(ASKER)
         assert handlers.stats()["requests_abandoned"] == WAITING_MAX
         assert sorted(post.released[-WAITING_MAX:]) == list(range(WAITING_MAX))
@@ -399,13 +401,13 @@ def test_health_hears_of_requests_that_wait_for_a_place_and_of_calls_that_do_not
         monkeypatch.setattr("plumtree_quic.node.rpc.handlers.time.monotonic", loop.time)
         handlers.add("price", hangs, 1)
         ask(handlers, b"a", b"b", left_s=10.0)
-        assert handlers.troubles(loop.time()) == []
-        await asyncio.sleep(CROWDED_S + 1)
-        (found,) = handlers.troubles(loop.time())
-        assert (found.places, found.waiting, found.is_stuck) == (1, 1, False)
-        assert "hangs" in found.said
+        assert handlers.health_issues(loop.time()) == []
+        await asyncio.sleep(SATURATED_S + 1)
+        (found,) = handlers.health_issues(loop.time())
+        assert (found.concurrency, found.waiting, found.is_stuck) == (1, 1, False)
+        assert "hangs" in found.label
         await asyncio.sleep(10 + OVERDUE_S)
-        (found,) = handlers.troubles(loop.time())
+        (found,) = handlers.health_issues(loop.time())
         assert (found.waiting, found.is_stuck) == (0, True)
         for task in asyncio.all_tasks() - {asyncio.current_task()}:
             task.get_coro().close()

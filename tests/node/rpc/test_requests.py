@@ -154,7 +154,7 @@ async def test_cancelling_a_request_cancels_its_handler(pki):
         await begun.wait()
         asking.cancel()
         await until(cancelled.is_set)
-        assert not inside.requests(a)._waiting
+        assert not inside.requests(a)._pending
 
 
 async def test_an_older_member_has_no_handler_and_keeps_its_link(pki):

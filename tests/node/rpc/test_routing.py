@@ -147,7 +147,7 @@ async def test_a_node_that_has_just_joined_asks_all_members_and_not_its_seed_alo
 
 
 async def test_all_members_are_asked_though_a_call_just_before_knew_only_one(pki, monkeypatch):
-    monkeypatch.setattr("plumtree_quic.node.rpc.routing.KNOWN_FOR_S", 3600.0)
+    monkeypatch.setattr("plumtree_quic.node.rpc.routing.CACHE_TTL_S", 3600.0)
     async with shops(pki, "ab", {"b": says("b", [])}) as (a, _):
         assert await a.request_any(b"", handler="price") == b"b"
         async with node(pki, "c", seeds=[a.address]) as c:

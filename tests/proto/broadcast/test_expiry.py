@@ -8,14 +8,14 @@ import pytest
 
 from plumtree_quic.config import PlumtreeConfig
 from plumtree_quic.ids import member_key
-from plumtree_quic.messages import Facts, Gossip, MemberState, Repair
+from plumtree_quic.messages import Gossip, MemberState, Repair, StateUpdates
 from plumtree_quic.proto.broadcast import expiry as forgetting
 from plumtree_quic.proto.core import Core
 from plumtree_quic.proto.effects import (
     Deliver,
+    EpochExpired,
     FloorMoved,
-    Forgotten,
-    OriginForgotten,
+    OriginExpired,
     Push,
     Send,
     Skipped,
@@ -49,14 +49,14 @@ class Receiver:
             PlumtreeConfig.lan(message_cache_ttl=self.cache_s),
             Random(1),
             make_record=lambda incarnation: record(self.name, incarnation=incarnation),
-            make_fact=lambda subject, epoch, incarnation, state: fact(self.name, state),
+            make_update=lambda subject, epoch, incarnation, state: fact(self.name, state),
             wall_ms=self.wall_ms,
             decode=parse_bundle,
-            keeps_s=KEEPS_S,
+            max_age_s=KEEPS_S,
         )
         for stream in sorted(self.stored(), key=lambda each: each.key[1]):
             self.core.broadcasts.streams.recover(stream.key, stream.seen, stream.floor, ())
-        self.core.broadcasts.arrival.returned()
+        self.core.broadcasts.baseline.mark_rejoined()
         self.core.start(self.now)
         self.core.link_up(node_id("peer"), hello(of=record("peer")), self.now)
 
@@ -73,7 +73,7 @@ class Receiver:
                 self.writes.append(("see", (each.origin, each.epoch), each.first, each.last))
             elif isinstance(each, FloorMoved):
                 self.writes.append(("set_floor", (each.origin, each.epoch), each.floor))
-            elif isinstance(each, Forgotten):
+            elif isinstance(each, EpochExpired):
                 self.writes.append(("forget", (each.origin, each.epoch)))
         return effects
 
@@ -93,7 +93,7 @@ class Receiver:
 
     def get(self, bundle, origin="stranger"):
         """A peer brings a bundle. Returns whether it was delivered."""
-        self.core.origin_named(node_id(origin))
+        self.core.add_origin(node_id(origin))
         before = len(self.delivered)
         self.note(self.core.receive(node_id("peer"), Gossip(1, bundle), self.now))
         return len(self.delivered) > before
@@ -143,7 +143,7 @@ def test_an_origin_that_is_gone_is_forgotten_when_its_last_message_is_too_old_fo
     assert me.knows("stranger")
     effects = me.wait(LATE_S - SOON_S)
     assert not me.knows("stranger")
-    assert OriginForgotten(member_key(node_id("stranger"))) in effects
+    assert OriginExpired(member_key(node_id("stranger"))) in effects
 
 
 def test_an_origin_is_remembered_as_long_as_it_is_a_member():
@@ -152,7 +152,7 @@ def test_an_origin_is_remembered_as_long_as_it_is_a_member():
     assert me.get(signed(1, origin="member"), "member")
     me.wait(10 * KEEPS_S)
     assert me.knows("member")
-    left = Facts((fact("member", MemberState.LEFT),))
+    left = StateUpdates((fact("member", MemberState.LEFT),))
     me.core.receive(node_id("peer"), left, me.now)
     me.wait(60.0)
     assert not me.knows("member")
@@ -203,8 +203,8 @@ def test_no_peer_can_set_the_floor():
 @pytest.fixture
 def few(monkeypatch):
     """Nodes remember fewer gone instances of an identity."""
-    monkeypatch.setattr(forgetting, "GONE_MAX", 100)
-    monkeypatch.setattr(forgetting, "GONE_KEPT", 90)
+    monkeypatch.setattr(forgetting, "DEPARTED_MAX", 100)
+    monkeypatch.setattr(forgetting, "DEPARTED_TARGET", 90)
 
 
 def test_of_one_identity_the_1000_newest_gone_instances_are_remembered_at_most():
@@ -236,7 +236,7 @@ def test_instances_that_leave_or_die_later_count_as_gone(few, state):
     assert len(me.known_jobs()) == 150
     table = me.core.table
     for name in names:
-        table.become(table.get(member_key(node_id(name))), state)
+        table.set_state(table.get(member_key(node_id(name))), state)
     me.wait(60.0)
     assert me.known_jobs() == set(range(60, 150))
 
@@ -263,9 +263,9 @@ def test_the_floor_of_an_identity_goes_when_the_common_one_is_as_high(few):
     me = Receiver()
     me.get_jobs(range(250))
     streams = me.core.broadcasts.streams
-    assert list(streams.floors_ms) == [member_key(node_id("jobs"))]
+    assert list(streams.identity_floors_ms) == [member_key(node_id("jobs"))]
     me.wait(KEEPS_S + LATE_S)
-    assert not streams.floors_ms
+    assert not streams.identity_floors_ms
     assert streams.floor_ms == WALL_MS + 250_000
     assert len(me.stored()) == 2, "the two times that a store always has"
     me.begin()
@@ -309,7 +309,7 @@ def test_neighbours_agree_on_the_gone_instances_that_they_remember(few):
     for number in range(250):
         for each in (a, b):
             each.wait(1.0)
-            each.core.origin_named(node_id(job(number, 0.0)[1]))
+            each.core.add_origin(node_id(job(number, 0.0)[1]))
             if number % 7 != (0 if each is a else 1):
                 assert each.get(*job(number, each.now))
     assert a.known_jobs() != b.known_jobs()

@@ -7,13 +7,13 @@ from plumtree_quic.config import PlumtreeConfig, SyncConfig
 from plumtree_quic.messages import (
     Announcement,
     Digest,
+    DigestEntry,
     DigestHashes,
-    DigestRow,
     Graft,
     GraftEntry,
     GraftRefused,
+    GraftRefusedReason,
     IHave,
-    RefusedReason,
     Repair,
 )
 from plumtree_quic.proto.effects import GraftFailed, GraftSent
@@ -59,7 +59,7 @@ def test_a_bundle_that_comes_in_time_is_not_asked_for():
 def test_a_parent_that_fell_silent_is_not_waited_for():
     me = up()
     grow(me)
-    me.links.heard(P[0], 1.0, 0.01, 0.05)
+    me.links.on_activity(P[0], 1.0, 0.01, 0.05)
     me.receive(P[1], ihave(2), 1.0)
     assert grafts(me.advance(1.049)) == []
     assert grafts(me.advance(1.05)) == [(P[1], ((2, 2),), True)]
@@ -68,10 +68,10 @@ def test_a_parent_that_fell_silent_is_not_waited_for():
 def test_a_parent_that_is_heard_meanwhile_keeps_its_time():
     me = up()
     grow(me)
-    me.links.heard(P[0], 1.0, 0.01, 0.05)
+    me.links.on_activity(P[0], 1.0, 0.01, 0.05)
     me.receive(P[1], ihave(2), 1.0)
     for at in (1.04, 1.08, 1.12, 1.16, 1.199):
-        me.links.heard(P[0], at, 0.01, 0.05)
+        me.links.on_activity(P[0], at, 0.01, 0.05)
         assert grafts(me.advance(at)) == []
     assert grafts(me.advance(1.2)) == [(P[1], ((2, 2),), True)]
 
@@ -97,7 +97,7 @@ def test_silence_turns_to_the_next_announcer():
     assert [(peer, ranges) for peer, ranges, _ in grafts(effects)] == [(P[2], ((1, 1),))]
 
 
-@pytest.mark.parametrize("reason", [RefusedReason.BUSY, RefusedReason.GONE])
+@pytest.mark.parametrize("reason", [GraftRefusedReason.BUSY, GraftRefusedReason.GONE])
 def test_a_refusal_turns_to_the_next_announcer_long_before_the_timeout(reason):
     me = up()
     me.receive(P[1], ihave(1), 0.0)
@@ -110,7 +110,7 @@ def test_a_refusal_turns_to_the_next_announcer_long_before_the_timeout(reason):
 def test_a_peer_that_no_longer_has_a_bundle_is_not_asked_again():
     me = up()
     me.receive(P[1], ihave(1), 0.0)
-    effects = me.receive(P[1], GraftRefused(ORIGIN, 1, ((1, 1),), RefusedReason.GONE), 0.01)
+    effects = me.receive(P[1], GraftRefused(ORIGIN, 1, ((1, 1),), GraftRefusedReason.GONE), 0.01)
     assert GraftFailed(ORIGIN, 1, (1, 1)) in effects
     assert me.next_deadline() is None
 
@@ -119,7 +119,7 @@ def test_a_full_peer_still_serves_but_is_no_parent_and_is_not_asked_to_push_agai
     me = up()
     grow(me, parent=P[0])
     me.link_down(P[0], 1.0)
-    me.receive(P[1], GraftRefused(ORIGIN, 1, (), RefusedReason.FULL), 1.0)
+    me.receive(P[1], GraftRefused(ORIGIN, 1, (), GraftRefusedReason.FULL), 1.0)
     assert me.trees.parent(ORIGIN) is None
     assert grafts(me.receive(P[1], ihave(2), 1.0)) == [(P[1], ((2, 2),), False)]
     assert grafts(me.receive(P[2], ihave(3), 1.0)) == [(P[2], ((3, 3),), True)]
@@ -128,7 +128,7 @@ def test_a_full_peer_still_serves_but_is_no_parent_and_is_not_asked_to_push_agai
 def test_a_full_peer_may_be_asked_to_push_again_later():
     me = up()
     me.receive(P[0], Repair(1, bundle(1)), 0.0)
-    me.receive(P[1], GraftRefused(ORIGIN, 1, (), RefusedReason.FULL), 1.0)
+    me.receive(P[1], GraftRefused(ORIGIN, 1, (), GraftRefusedReason.FULL), 1.0)
     assert grafts(me.receive(P[1], ihave(2), 10.0)) == [(P[1], ((2, 2),), False)]
     me.receive(P[1], Repair(1, bundle(2)), 10.1)
     assert grafts(me.receive(P[1], ihave(3), 11.1)) == [(P[1], ((3, 3),), True)]
@@ -236,15 +236,15 @@ def test_graft_max_retries_then_it_failed(retries):
 def test_a_range_that_failed_is_asked_for_again_when_a_digest_names_it():
     me = up()
     me.receive(P[1], ihave(1), 0.0)
-    me.receive(P[1], GraftRefused(ORIGIN, 1, ((1, 1),), RefusedReason.GONE), 0.01)
-    effects = me.receive(P[2], Digest((DigestRow(ORIGIN, 1, ((1, 1),)),)), 1.0)
+    me.receive(P[1], GraftRefused(ORIGIN, 1, ((1, 1),), GraftRefusedReason.GONE), 0.01)
+    effects = me.receive(P[2], Digest((DigestEntry(ORIGIN, 1, ((1, 1),)),)), 1.0)
     assert grafts(effects) == [(P[2], ((1, 1),), False)]
 
 
 def test_a_range_that_no_peer_served_leads_to_a_comparison():
     me = up(config=attrs.evolve(LAN, sync=SyncConfig(enabled=True, sync_interval=30.0)))
     me.receive(P[1], ihave(1), 0.0)
-    me.receive(P[1], GraftRefused(ORIGIN, 1, ((1, 1),), RefusedReason.GONE), 0.01)
+    me.receive(P[1], GraftRefused(ORIGIN, 1, ((1, 1),), GraftRefusedReason.GONE), 0.01)
     effects = me.advance(2.0)
     assert len(sent(effects, DigestHashes)) == 1
 
@@ -257,7 +257,7 @@ def test_when_all_tries_are_used_up_the_announcer_itself_is_asked_for_a_digest()
         asked = sent(me.advance(now), DigestHashes)
     assert [peer for peer, _ in asked] == [P[2]]
     # It still holds it: the tries begin again.
-    effects = me.receive(P[2], Digest((DigestRow(ORIGIN, 1, ((1, 1),)),)), now)
+    effects = me.receive(P[2], Digest((DigestEntry(ORIGIN, 1, ((1, 1),)),)), now)
     assert grafts(effects) == [(P[2], ((1, 1),), False)]
 
 
@@ -313,7 +313,7 @@ def test_the_most_reliable_then_nearest_announcer_is_asked():
     me = up()
     grow(me)
     for peer, rtt in ((P[1], 0.2), (P[2], 0.01), (P[3], 0.1)):
-        me.links.heard(peer, 1.0, rtt, 10.0)
+        me.links.on_activity(peer, 1.0, rtt, 10.0)
         me.receive(peer, ihave(2), 1.0)
     assert grafts(me.advance(1.2))[0][0] == P[2]
     assert grafts(me.advance(2.0))[0][0] == P[3]
@@ -351,7 +351,7 @@ def test_announcements_of_origins_that_do_not_exist_leave_nothing_behind():
     assert me.stats()["missing_ranges"] == 0
     assert me.stats()["streams"] == 0
     assert len(me.streams.origins) == 1  # our own
-    assert len(me.streams.hoped) < 1000
+    assert len(me.streams.pending_parents) < 1000
 
 
 def test_ids_withheld_by_their_announcer_still_come_by_others():

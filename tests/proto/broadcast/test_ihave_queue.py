@@ -4,7 +4,7 @@ import attrs
 import pytest
 
 from plumtree_quic.messages import Prune
-from plumtree_quic.proto.broadcast.lazy_push import announced_within_s, late_within_s
+from plumtree_quic.proto.broadcast.lazy_push import late_interval_s, max_ihave_delay_s
 from tests.rigs.broadcast import bundle
 from tests.rigs.effects import shows_effect_of
 from tests.rigs.tree import (
@@ -29,7 +29,7 @@ def test_every_link_without_a_push_is_owed_an_announcement():
         me.receive(peer, Prune((ORIGIN,)), 1.0)
     effects = me.receive(P[0], gossip(2, hop=3), 1.0)
     assert pushed_to(effects) == [P[3]]
-    effects = me.advance(1.0 + late_within_s(LAN))
+    effects = me.advance(1.0 + late_interval_s(LAN))
     assert announced(effects) == {P[1]: [(2, 2, 3)], P[2]: [(2, 2, 3)]}
 
 
@@ -71,7 +71,7 @@ def test_announcements_in_a_mesh_wait_for_times_of_their_own_so_that_one_end_of_
         assert announced(me.advance(due - 0.001)) == {}
         assert announced(me.advance(due)) == {P[2]: [(2, 2, 1)]}
     assert len(waits) > 10
-    assert max(waits) - min(waits) > 0.1 * late_within_s(LAN)
+    assert max(waits) - min(waits) > 0.1 * late_interval_s(LAN)
 
 
 def run_out(me, now):
@@ -93,7 +93,7 @@ def test_in_a_full_mesh_every_link_hears_late_and_in_time():
         assert all(what == [(2, 3, 1)] for _, what in heard.values())
         times = sorted(at - 2.0 for at, _ in heard.values())
         assert LAN.ihave_interval < times[0]
-        assert times[-1] <= late_within_s(LAN)
+        assert times[-1] <= late_interval_s(LAN)
 
 
 def test_in_a_full_mesh_one_announcement_puts_off_those_of_the_others_and_drops_none():
@@ -103,7 +103,7 @@ def test_in_a_full_mesh_one_announcement_puts_off_those_of_the_others_and_drops_
     me.receive(P[1], ihave(2), 2.09)
     heard = run_out(me, 2.09)
     # Nobody has announced the newer one: it is due as if nothing had been said.
-    assert all(at <= 2.05 + late_within_s(LAN) for at, _ in heard.values())
+    assert all(at <= 2.05 + late_interval_s(LAN) for at, _ in heard.values())
     assert heard[P[1]][1] == [(3, 3, 1)]
     assert heard[P[2]][1] == [(2, 3, 1)]
     me.receive(P[0], gossip(4), 5.0)
@@ -111,11 +111,11 @@ def test_in_a_full_mesh_one_announcement_puts_off_those_of_the_others_and_drops_
     # Before it comes, too.
     me.receive(P[1], ihave(5), 5.1)
     me.receive(P[0], gossip(5), 5.101)
-    assert me.next_deadline() > 5.1 + 5 * late_within_s(LAN)
+    assert me.next_deadline() > 5.1 + 5 * late_interval_s(LAN)
     heard = run_out(me, 5.101)
     assert heard.keys() == set(P[2:8])
     assert all(what == [(4, 5, 1)] for _, what in heard.values())
-    assert all(at <= 5.1 + announced_within_s(LAN) for at, _ in heard.values())
+    assert all(at <= 5.1 + max_ihave_delay_s(LAN) for at, _ in heard.values())
 
 
 def test_a_peer_that_announces_first_needs_no_announcement_later():
@@ -129,7 +129,7 @@ def test_a_child_whose_push_had_no_room_hears_soon():
     for child in P[1:8]:
         me = pruned(8)
         me.receive(child, ask(promote=True), 1.0)
-        me.links.mark_full(child)
+        me.links.mark_congested(child)
         me.receive(P[0], gossip(2), 2.0)
         assert child in announced(me.advance(2.0 + LAN.ihave_interval))
 
@@ -137,7 +137,7 @@ def test_a_child_whose_push_had_no_room_hears_soon():
 def test_an_own_message_without_any_push_is_announced_soon_on_all_links():
     me = up(8)
     for peer in P[:8]:
-        me.links.mark_full(peer)
+        me.links.mark_congested(peer)
     assert pushed_to(me.broadcast(bundle(1, origin="me"), 2.0)) == []
     assert announced(me.advance(2.0 + LAN.ihave_interval)).keys() == set(P[:8])
 

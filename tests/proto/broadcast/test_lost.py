@@ -6,7 +6,7 @@ import pytest
 
 from plumtree_quic.config import PlumtreeConfig
 from plumtree_quic.intervals import Intervals
-from plumtree_quic.proto.broadcast.lost import Holes
+from plumtree_quic.proto.broadcast.lost import LostMessages
 from tests.rigs.broadcast import Net, key
 
 TTL_S = PlumtreeConfig.lan().message_cache_ttl
@@ -79,7 +79,7 @@ def test_an_idle_node_stops_looking():
     net = away(2 * TTL_S)
     net.publish("b")
     net.run(10 * TTL_S)
-    assert net.cores["a"]._holes.look_at == float("inf")
+    assert net.cores["a"]._lost.check_at == float("inf")
 
 
 @pytest.mark.parametrize("seconds", [1.0, TTL_S / 2])
@@ -126,19 +126,19 @@ def test_two_joiners_that_meet_each_other_first_have_missed_nothing():
 
 def test_the_rest_of_a_large_message_is_not_missed_while_pieces_come():
     stream = SimpleNamespace(seen=Intervals.of([(1, 10), (500, 510)]), past=Intervals())
-    holes, streams = Holes(TTL_S, joins=False), {(key("o"), 1): stream}
+    holes, streams = LostMessages(TTL_S, is_joining=False), {(key("o"), 1): stream}
     for piece in range(11, 20):
-        holes.note_piece((key("o"), 1))
+        holes.on_chunk((key("o"), 1))
         stream.seen.add(piece, piece)
-        assert holes.look(streams, lambda _: False, piece * TTL_S) == 0
-    assert holes.look(streams, lambda _: False, 20 * TTL_S) == 480
+        assert holes.check(streams, lambda _: False, piece * TTL_S) == 0
+    assert holes.check(streams, lambda _: False, 20 * TTL_S) == 480
 
 
 def test_a_missed_message_that_comes_after_all_is_not_counted_again():
     stream = SimpleNamespace(seen=Intervals.of([(1, 10), (21, 30)]), past=Intervals())
-    holes, streams = Holes(TTL_S, joins=False), {(key("o"), 1): stream}
+    holes, streams = LostMessages(TTL_S, is_joining=False), {(key("o"), 1): stream}
     found = []
     for now, run in enumerate([(30, 30), (30, 30), (11, 15), (32, 40), (41, 41)]):
         stream.seen.add(*run)
-        found.append(holes.look(streams, lambda _: False, now * TTL_S))
+        found.append(holes.check(streams, lambda _: False, now * TTL_S))
     assert found == [0, 10, 0, 0, 1]

@@ -3,7 +3,12 @@
 from hypothesis import given
 from hypothesis import strategies as st
 
-from plumtree_quic.proto.broadcast.missing import ANNOUNCED_IDS_MAX, DIGEST, WAIT_S_MAX, Missing
+from plumtree_quic.proto.broadcast.missing import (
+    ANNOUNCED_IDS_MAX,
+    BACKOFF_S_MAX,
+    DIGEST,
+    MissingRanges,
+)
 from tests.rigs.broadcast import key, node
 
 STREAM = (key("o"), 1)
@@ -20,12 +25,12 @@ STEPS = st.lists(
 
 
 def announce(missing, run, peer, *, hop=1, due=1.0, now=0.0):
-    return missing.announce(STREAM, run, peer, hop=hop, due=due, now=now)
+    return missing.add(STREAM, run, peer, hop=hop, due=due, now=now)
 
 
 @given(STEPS)
 def test_ranges_and_announcers_are_those_that_a_dictionary_of_ids_would_hold(steps):
-    missing, model, now = Missing(0.2), {}, 0.0
+    missing, model, now = MissingRanges(0.2), {}, 0.0
     for kind, (first, last), peer in steps:
         now += 0.05
         ids = range(first, last + 1)
@@ -41,20 +46,20 @@ def test_ranges_and_announcers_are_those_that_a_dictionary_of_ids_would_hold(ste
                 expected &= model.pop(n, set())
             assert set(common) == expected
         elif kind == "gone":
-            missing.gone(STREAM, first, last, peer, now)
+            missing.on_gone(STREAM, first, last, peer, now)
             for n in ids:
                 model.get(n, set()).discard(peer)
         elif kind == "busy":
-            missing.busy(STREAM, first, last, peer, now)
+            missing.on_busy(STREAM, first, last, peer, now)
         elif kind == "down":
             missing.link_down(peer, now)
             for announcers in model.values():
                 announcers.discard(peer)
         else:
-            for gap in missing.due(now):
+            for gap in missing.pop_due(now):
                 if gap.announcers:
-                    missing.ask(gap, next(iter(gap.announcers)), now)
-                    missing.schedule(gap, now + missing.wait_s(gap))
+                    missing.record_graft(gap, next(iter(gap.announcers)), now)
+                    missing.schedule(gap, now + missing.timeout_s(gap))
                 else:
                     missing.drop(gap)
                     for n in range(gap.first, gap.last + 1):
@@ -80,7 +85,7 @@ def check(missing, model):
 
 
 def test_at_most_1000_ids_of_one_peer_and_the_rest_is_left_out():
-    missing = Missing(0.2)
+    missing = MissingRanges(0.2)
     assert announce(missing, (1, 600), PEERS[0])
     assert not announce(missing, (601, 1200), PEERS[0])
     assert missing.announced_ids(PEERS[0]) == ANNOUNCED_IDS_MAX
@@ -90,7 +95,7 @@ def test_at_most_1000_ids_of_one_peer_and_the_rest_is_left_out():
 
 
 def test_ranges_out_of_digests_are_not_counted_as_announced():
-    missing = Missing(0.2)
+    missing = MissingRanges(0.2)
     assert announce(missing, (1, 100_000), PEERS[0], hop=DIGEST)
     assert missing.announced_ids(PEERS[0]) == 0
     assert missing.digest_ranges(PEERS[0]) == 1
@@ -98,58 +103,58 @@ def test_ranges_out_of_digests_are_not_counted_as_announced():
 
 
 def test_a_part_that_was_served_puts_off_when_the_rest_is_asked_for_again():
-    missing = Missing(0.2)
+    missing = MissingRanges(0.2)
     announce(missing, (1, 900), PEERS[0], due=0.0)
-    (gap,) = missing.due(0.0)
-    missing.ask(gap, PEERS[0], 0.0)
+    (gap,) = missing.pop_due(0.0)
+    missing.record_graft(gap, PEERS[0], 0.0)
     missing.schedule(gap, 0.2)
     for first in range(1, 300, 3):
         now = first / 100
         missing.fill(STREAM, first, first + 2, now, PEERS[0])
-        assert missing.due(now + 0.19) == []
+        assert missing.pop_due(now + 0.19) == []
     # Of another it is none of the doing of who was asked.
     missing.fill(STREAM, 301, 303, 3.1, PEERS[1])
     assert missing.next_deadline() == 2.98 + 0.2
 
 
 def test_claims_of_a_peer_about_a_stream_can_be_forgotten():
-    missing = Missing(0.2)
+    missing = MissingRanges(0.2)
     announce(missing, (1, 9), PEERS[0], hop=DIGEST, due=5.0)
     announce(missing, (5, 9), PEERS[1], due=5.0)
     announce(missing, (11, 12), PEERS[0], due=5.0)
-    missing.disbelieve(PEERS[0], 1.0, STREAM)
+    missing.discard_digest(PEERS[0], 1.0, STREAM)
     assert [list(gap.announcers) for gap in missing.gaps(STREAM)] == [[], [PEERS[1]], [PEERS[0]]]
     assert missing.digest_ids(PEERS[0]) == missing.digest_ranges(PEERS[0]) == 0
 
 
 def test_the_wait_doubles_with_each_try_up_to_a_limit():
-    missing = Missing(0.2)
+    missing = MissingRanges(0.2)
     announce(missing, (1, 1), PEERS[0])
     (gap,) = missing.gaps(STREAM)
     waits = []
-    for gap.tries in range(8):
-        waits.append(missing.wait_s(gap))
-    assert waits == [0.2, 0.4, 0.8, 1.6, 3.2, WAIT_S_MAX, WAIT_S_MAX, WAIT_S_MAX]
+    for gap.retries in range(8):
+        waits.append(missing.timeout_s(gap))
+    assert waits == [0.2, 0.4, 0.8, 1.6, 3.2, BACKOFF_S_MAX, BACKOFF_S_MAX, BACKOFF_S_MAX]
 
 
 def test_a_later_announcer_may_bring_the_moment_forward_but_never_back():
-    missing = Missing(0.2)
+    missing = MissingRanges(0.2)
     announce(missing, (1, 9), PEERS[0], due=5.0)
     announce(missing, (1, 9), PEERS[1], due=7.0)
     assert missing.next_deadline() == 5.0
     announce(missing, (4, 6), PEERS[2], due=2.0)
-    assert [(g.first, g.last) for g in missing.due(2.0)] == [(4, 6)]
+    assert [(g.first, g.last) for g in missing.pop_due(2.0)] == [(4, 6)]
 
 
 def test_refusals_one_by_one_are_due_together():
-    missing = Missing(0.2)
+    missing = MissingRanges(0.2)
     for peer in PEERS[:2]:
         announce(missing, (1, 20), peer, due=0.0)
-    (gap,) = missing.due(0.0)
-    missing.ask(gap, PEERS[0], 0.0)
+    (gap,) = missing.pop_due(0.0)
+    missing.record_graft(gap, PEERS[0], 0.0)
     missing.schedule(gap, 0.2)
     for n in range(5, 21):
-        missing.busy(STREAM, n, n, PEERS[0], 0.01)
-    due = missing.due(missing.next_deadline())
+        missing.on_busy(STREAM, n, n, PEERS[0], 0.01)
+    due = missing.pop_due(missing.next_deadline())
     assert [(g.first, g.last) for g in due] == [(n, n) for n in range(5, 21)]
-    assert all(g.asked is None for g in due)
+    assert all(g.grafted_peer is None for g in due)

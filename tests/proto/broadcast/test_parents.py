@@ -3,8 +3,8 @@
 import attrs
 import pytest
 
-from plumtree_quic.messages import Digest, DigestHashes, DigestRow, Gossip, Graft, Prune
-from plumtree_quic.proto.broadcast.streams import SETTLING_BUNDLES
+from plumtree_quic.messages import Digest, DigestEntry, DigestHashes, Gossip, Graft, Prune
+from plumtree_quic.proto.broadcast.streams import CONVERGENCE_BUNDLES
 from plumtree_quic.proto.effects import GraftSent, PeerDemoted, PeerPromoted, PruneSent
 from tests.rigs.broadcast import bundle, key
 from tests.rigs.effects import shows_effect_of
@@ -44,7 +44,7 @@ def test_the_parent_is_pushed_nothing_of_its_origin():
     me = up()
     me.receive(P[2], gossip(1), 0.0)
     me.receive(P[1], ihave(2), 0.0)
-    assert P[2] not in me.trees.pushes(ORIGIN)
+    assert P[2] not in me.trees.eager_peers(ORIGIN)
 
 
 def test_a_pushed_duplicate_is_pruned_at_once():
@@ -102,7 +102,7 @@ def test_a_prune_ends_our_pushes_and_says_nothing_of_the_other_direction():
     me = up()
     grow(me, parent=P[0])
     me.receive(P[1], Prune((ORIGIN,)), 1.0)
-    assert me.trees.pushes(ORIGIN) == (P[2], P[3])
+    assert me.trees.eager_peers(ORIGIN) == (P[2], P[3])
     assert me.trees.parent(ORIGIN) == P[0]
     me.receive(P[0], Prune((ORIGIN,)), 1.0)
     assert me.trees.parent(ORIGIN) == P[0]
@@ -157,7 +157,7 @@ def test_orphaned_origins_are_grafted_at_once_in_one_frame_from_the_best_other_l
         for peer in P[1:4]:
             me.receive(peer, Prune((key(name),)), 0.5)
     for peer, rtt in ((P[1], 0.2), (P[2], 0.01), (P[3], 0.1)):
-        me.links.heard(peer, 1.0, rtt, 10.0)
+        me.links.on_activity(peer, 1.0, rtt, 10.0)
     effects = me.link_down(P[0], 1.0)
     ((peer, graft),) = sent(effects, Graft)
     assert peer == P[2]
@@ -171,7 +171,7 @@ def test_an_orphans_new_parent_is_the_one_whose_frames_come_soonest_losses_inclu
     for peer in P[1:4]:
         me.receive(peer, Prune((ORIGIN,)), 0.5)
     for peer, rtt, takes in ((P[1], 0.01, 0.2), (P[2], 0.05, 0.025), (P[3], 0.1, 0.05)):
-        me.links.heard(peer, 1.0, rtt, 10.0, takes)
+        me.links.on_activity(peer, 1.0, rtt, 10.0, takes)
     ((peer, _),) = sent(me.link_down(P[0], 1.0), Graft)
     assert peer == P[2]
 
@@ -179,7 +179,7 @@ def test_an_orphans_new_parent_is_the_one_whose_frames_come_soonest_losses_inclu
 def test_an_orphan_is_not_grafted_from_a_link_that_has_it_from_us():
     me = up(2)
     grow(me)
-    assert me.trees.pushes(ORIGIN) == (P[1],)
+    assert me.trees.eager_peers(ORIGIN) == (P[1],)
     assert sent(me.link_down(P[0], 1.0), Graft) == []
 
 
@@ -201,7 +201,7 @@ def test_a_new_link_takes_nothing_over_from_the_one_whose_place_it_gets():
     me.link_up(P[9], 1.0)
     me.link_up(P[8], 1.0)
     assert announced(me.advance(2.0)) == {}
-    assert me.trees.pushes(ORIGIN) == ()
+    assert me.trees.eager_peers(ORIGIN) == ()
     me.receive(P[0], gossip(3), 2.0)
     assert announced(me.advance(3.0)) == {P[9]: [(3, 3, 1)], P[8]: [(3, 3, 1)]}
 
@@ -212,7 +212,7 @@ def test_a_link_that_comes_up_mid_life_is_compared_with_and_then_gets_every_anno
     ((peer, hashes),) = sent(me.link_up(P[5], 1.0), DigestHashes)
     assert (peer, hashes.answer, hashes.joins) == (P[5], False, False)
     effects = me.receive(P[5], DigestHashes(bytes(2048), round=9), 1.0)
-    assert sent(effects, Digest) == [(P[5], Digest((DigestRow(ORIGIN, 1, ((1, 3),)),), round=9))]
+    assert sent(effects, Digest) == [(P[5], Digest((DigestEntry(ORIGIN, 1, ((1, 3),)),), round=9))]
     assert P[5] not in pushed_to(me.receive(P[0], gossip(4), 1.0))
     assert announced(me.advance(2.0)) == {P[5]: [(4, 4, 1)]}
 
@@ -228,7 +228,7 @@ def test_optimization_threshold_is_how_many_hops_a_swap_must_save(threshold, hop
     me = up(config=attrs.evolve(LAN, optimization_threshold=threshold))
     grow(me)
     me.receive(P[1], Prune((ORIGIN,)), 0.5)
-    me.links.heard(P[1], 1.0, 0.05, 10.0)
+    me.links.on_activity(P[1], 1.0, 0.05, 10.0)
     me.receive(P[0], gossip(2, hop=10), 1.0)
     effects = me.receive(P[1], ihave(2, hop=hop), 1.01)
     if swaps:
@@ -244,7 +244,7 @@ def test_hops_are_hearsay_a_late_announcement_swaps_nothing():
     me = up()
     grow(me)
     me.receive(P[1], Prune((ORIGIN,)), 0.5)
-    me.links.heard(P[1], 1.0, 0.05, 10.0)
+    me.links.on_activity(P[1], 1.0, 0.05, 10.0)
     me.receive(P[0], gossip(2, hop=10), 1.0)
     assert me.receive(P[1], ihave(2, hop=1), 1.06) == []
 
@@ -257,18 +257,18 @@ def ring(links=6):
     me = up(links, mesh=False)
     grow(me)
     for peer in P[1:links]:
-        me.links.heard(peer, 1.0, 0.05, 10.0)
+        me.links.on_activity(peer, 1.0, 0.05, 10.0)
     return me
 
 
 def test_a_new_tree_announces_its_next_bundles_at_once_and_later_ones_in_batches():
     me = ring()
     at_once = []
-    for seq in range(2, SETTLING_BUNDLES + 5):
+    for seq in range(2, CONVERGENCE_BUNDLES + 5):
         effects = me.receive(P[0], gossip(seq), float(seq))
         at_once.append(bool(announced(effects)))
         me.advance(seq + 0.5)
-    assert at_once == [True] * SETTLING_BUNDLES + [False] * 3
+    assert at_once == [True] * CONVERGENCE_BUNDLES + [False] * 3
 
 
 def test_the_first_bundle_is_announced_with_the_batch_for_nobody_has_a_parent_yet():
@@ -300,7 +300,7 @@ def test_a_lead_of_less_than_an_eighth_of_the_round_trip_is_jitter(lead_s):
 
 def test_a_settled_tree_is_changed_by_no_announcement_however_early():
     me = ring()
-    for seq in range(2, SETTLING_BUNDLES + 2):
+    for seq in range(2, CONVERGENCE_BUNDLES + 2):
         me.receive(P[0], gossip(seq), float(seq))
     me.receive(P[1], ihave(30), 100.0)
     me.receive(P[0], gossip(30), 100.1)
@@ -334,7 +334,7 @@ def test_a_peer_that_announced_and_did_not_serve_replaces_no_parent():
 
 def test_a_torn_tree_settles_again():
     me = ring()
-    for seq in range(2, SETTLING_BUNDLES + 3):
+    for seq in range(2, CONVERGENCE_BUNDLES + 3):
         me.receive(P[0], gossip(seq), float(seq))
         me.advance(seq + 0.5)
     me.link_down(P[0], 50.0)

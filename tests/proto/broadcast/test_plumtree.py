@@ -3,7 +3,15 @@
 import attrs
 import pytest
 
-from plumtree_quic.messages import Chunk, Gossip, GraftRefused, Lane, Prune, RefusedReason, Repair
+from plumtree_quic.messages import (
+    Chunk,
+    Gossip,
+    GraftRefused,
+    GraftRefusedReason,
+    Lane,
+    Prune,
+    Repair,
+)
 from plumtree_quic.proto.broadcast.trees import Tree
 from plumtree_quic.proto.effects import Deliver, Push
 from tests.rigs.broadcast import bundle, key
@@ -148,7 +156,7 @@ def test_a_part_that_came_starts_the_tries_for_the_rest_again():
     me.advance(LAN.graft_timeout * 3)
     me.receive(P[1], Repair(1, bundle(4)), LAN.graft_timeout * 4)
     gaps = me._missing.gaps((ORIGIN, 1))
-    assert [(g.first, g.last, g.tries) for g in gaps] == [(1, 3, 0), (5, 10, 0)]
+    assert [(g.first, g.last, g.retries) for g in gaps] == [(1, 3, 0), (5, 10, 0)]
 
 
 # --- congestion -----------------------------------------------------------------------------------
@@ -157,7 +165,7 @@ def test_a_part_that_came_starts_the_tries_for_the_rest_again():
 def test_pushes_to_a_congested_link_become_announcements_until_it_has_drained():
     me = up()
     grow(me)
-    me.links.mark_full(P[1])
+    me.links.mark_congested(P[1])
     assert pushed_to(me.receive(P[0], gossip(2), 1.0)) == [P[2], P[3]]
     assert announced(me.advance(2.0)) == {P[1]: [(2, 2, 1)]}
     me.links.mark_drained(P[1])
@@ -183,23 +191,23 @@ def test_a_full_bulk_lane_turns_pieces_into_announcements_and_nothing_else():
     me = up()
     grow(me)
     pieces = [Chunk(1, bundle(2 + n, chunk=(n, 3, 6), payload=b"xx")) for n in range(3)]
-    me.links.mark_full(P[1], Lane.BULK)
+    me.links.mark_congested(P[1], Lane.BULK)
     assert pushed_to(me.receive(P[0], pieces[0], 1.0)) == [P[2], P[3]]
     assert pushed_to(me.receive(P[0], gossip(5), 1.0)) == [P[1], P[2], P[3]]
     assert announced(me.advance(2.0)) == {P[1]: [(2, 2, 1)]}
     assert len(repairs(me.receive(P[1], ask((2, 2)), 2.0))) == 1
     me.links.mark_drained(P[1], Lane.BULK)
     assert pushed_to(me.receive(P[0], pieces[1], 2.0)) == [P[1], P[2], P[3]]
-    me.links.mark_full(P[1])
+    me.links.mark_congested(P[1])
     assert pushed_to(me.receive(P[0], pieces[2], 3.0)) == [P[2], P[3]]
 
 
 def test_the_child_behind_a_congested_link_gets_busy_to_graft_elsewhere():
     me = up()
     grow(me)
-    me.links.mark_full(P[1])
+    me.links.mark_congested(P[1])
     effects = me.receive(P[1], ask((1, 1), promote=True), 1.0)
-    assert refusals(effects) == [(RefusedReason.BUSY, ((1, 1),))]
+    assert refusals(effects) == [(GraftRefusedReason.BUSY, ((1, 1),))]
     assert repairs(effects) == []
 
 
@@ -208,7 +216,7 @@ def test_a_busy_parent_is_replaced_by_the_next_announcer():
     grow(me)
     me.receive(P[0], ihave(2), 1.0)
     me.receive(P[1], ihave(2), 1.0)
-    me.receive(P[0], GraftRefused(ORIGIN, 1, ((2, 2),), RefusedReason.BUSY), 1.01)
+    me.receive(P[0], GraftRefused(ORIGIN, 1, ((2, 2),), GraftRefusedReason.BUSY), 1.01)
     assert grafts(me.advance(1.1)) == [(P[1], ((2, 2),), True)]
     assert me.trees.parent(ORIGIN) == P[1]
     assert me.stats()["grafts_refused"] == 1
@@ -250,17 +258,17 @@ def test_a_copy_that_was_seen_makes_no_tree_newer():
     me.receive(P[1], gossip(1, hop=2), 1.0)
     me.receive(P[2], gossip(1, hop=7), 5.0)
     (tree,) = me.trees.all()
-    assert (tree.hops, tree.came_at) == (2, 1.0)
+    assert (tree.hops, tree.received_at) == (2, 1.0)
 
 
 def test_publishers_are_the_origins_with_a_message_in_the_last_ten_seconds():
     me = up()
-    assert me.trees.publishers(0.0) == 0
+    assert me.trees.count_publishers(0.0) == 0
     me.receive(P[1], gossip(1), 1.0)
     me.receive(P[1], gossip(1, origin="other"), 4.0)
     me.receive(P[1], gossip(2, origin="other"), 5.0)
     me.broadcast(bundle(1, origin="me"), 6.0)
-    assert me.trees.publishers(6.0) == 3
-    assert me.trees.publishers(11.5) == 2
-    assert me.trees.publishers(15.5) == 1
-    assert me.trees.publishers(17.0) == 0
+    assert me.trees.count_publishers(6.0) == 3
+    assert me.trees.count_publishers(11.5) == 2
+    assert me.trees.count_publishers(15.5) == 1
+    assert me.trees.count_publishers(17.0) == 0

@@ -32,8 +32,8 @@ class Regions(Net):
 
     def link(self, a, b, latency_s=None):
         super().link(a, b, latency_s)
-        self.cores[a].peer_moved(node(b), b[:2])
-        self.cores[b].peer_moved(node(a), a[:2])
+        self.cores[a].set_peer_zone(node(b), b[:2])
+        self.cores[b].set_peer_zone(node(a), a[:2])
 
     def _send(self, name, peer, message):
         if name not in self.failed and peer not in self.failed:
@@ -74,7 +74,9 @@ def test_a_zone_whose_bridge_dies_with_the_message_gets_it_before_the_death_is_n
     for seed in range(3):
         net = regions(preset, sizes, seed)
         (bridge,) = [
-            peer.name for peer in net.cores["eu0"].trees.pushes(key("eu0")) if "ap" in peer.name
+            peer.name
+            for peer in net.cores["eu0"].trees.eager_peers(key("eu0"))
+            if "ap" in peer.name
         ]
         made = net.publish("eu0")
         net.run(FAR_S / 2)

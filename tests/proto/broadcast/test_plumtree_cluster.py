@@ -56,7 +56,7 @@ def test_links_that_come_go_and_clog_at_random_lose_and_repeat_nothing(seed):
                 net.link(a, b, rng.choice([0.001, 0.02, 0.1]))
         elif dice < 0.25:
             a, b = rng.choice(sorted(net.links))
-            net.cores[a].links.mark_full(node(b))
+            net.cores[a].links.mark_congested(node(b))
             clogged.append((a, b))
         elif dice < 0.4 and clogged:
             a, b = clogged.pop()
@@ -69,7 +69,7 @@ def test_links_that_come_go_and_clog_at_random_lose_and_repeat_nothing(seed):
     for core in net.cores.values():
         assert core.stats()["missing_ranges"] == 0
         for link in core.links.by_peer.values():
-            pushed = sum(1 for tree in core.streams.origins.values() if tree.pushes & link.bit)
+            pushed = sum(1 for tree in core.streams.origins.values() if tree.eager_links & link.bit)
             assert link.origins_pushed == pushed
 
 
@@ -122,7 +122,7 @@ def test_a_returning_node_gets_all_messages_of_a_peer_with_more_ranges_than_a_ro
     for seq in range(2, 2 + 2 * held, 2):
         net.perform("b", b.receive(node("o"), Gossip(1, bundle(seq)), net.now))
         if is_refused:
-            net.perform("b", b.refuse(node("o"), Gossip(1, bundle(seq + 1)), net.now))
+            net.perform("b", b.reject(node("o"), Gossip(1, bundle(seq + 1)), net.now))
     net.crash("o")
     net.link("a", "b")
     net.run(600.0)

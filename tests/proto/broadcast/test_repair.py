@@ -3,7 +3,7 @@
 import attrs
 import pytest
 
-from plumtree_quic.messages import GraftRefused, IHave, Prune, RefusedReason, Repair
+from plumtree_quic.messages import GraftRefused, GraftRefusedReason, IHave, Prune, Repair
 from plumtree_quic.proto.effects import Push
 from tests.rigs.effects import shows_effect_of
 from tests.rigs.tree import (
@@ -52,7 +52,7 @@ def test_prune_and_graft_in_turns_leave_no_state_behind():
     for n in range(500):
         me.receive(P[1], Prune((ORIGIN,)), 1.0 + n)
         me.receive(P[1], ask((1, 1), promote=True), 1.0 + n)
-    assert me.trees.pushes(ORIGIN) == (P[1], P[2], P[3])
+    assert me.trees.eager_peers(ORIGIN) == (P[1], P[2], P[3])
     assert me.next_deadline() == pytest.approx(LAN.message_cache_ttl)
 
 
@@ -61,9 +61,9 @@ def test_a_request_for_a_bundle_that_left_the_cache_is_answered_gone():
     grow(me, count=3)
     effects = me.receive(P[1], ask((2, 5)), 1.0)
     assert repairs(effects) == [(P[1], 2), (P[1], 3)]
-    assert refusals(effects) == [(RefusedReason.GONE, ((4, 5),))]
+    assert refusals(effects) == [(GraftRefusedReason.GONE, ((4, 5),))]
     assert refusals(me.receive(P[1], ask((1, 2), origin="nobody"), 1.0)) == [
-        (RefusedReason.GONE, ((1, 2),))
+        (GraftRefusedReason.GONE, ((1, 2),))
     ]
 
 
@@ -81,10 +81,10 @@ def test_a_graft_with_promote_sets_our_push():
     grow(me)
     me.receive(P[1], Prune((ORIGIN,)), 1.0)
     me.receive(P[1], ask(promote=True), 1.0)
-    assert P[1] in me.trees.pushes(ORIGIN)
+    assert P[1] in me.trees.eager_peers(ORIGIN)
     me.receive(P[2], Prune((ORIGIN,)), 1.0)
     me.receive(P[2], ask((1, 1), promote=False), 1.0)
-    assert P[2] not in me.trees.pushes(ORIGIN)
+    assert P[2] not in me.trees.eager_peers(ORIGIN)
 
 
 def test_a_new_child_gets_the_newest_unannounced_bundles_at_once():
@@ -114,7 +114,7 @@ def test_a_parent_that_grafts_us_is_no_parent_any_more():
     grow(me)
     me.receive(P[0], ask(promote=True), 1.0)
     assert me.trees.parent(ORIGIN) is None
-    assert P[0] in me.trees.pushes(ORIGIN)
+    assert P[0] in me.trees.eager_peers(ORIGIN)
 
 
 @shows_effect_of("graft_rate_limit_burst", "graft_rate_limit_per_second")
@@ -126,7 +126,7 @@ def test_grafts_over_the_rate_are_answered_busy(burst, rate):
     grow(me)
     answers = [me.receive(P[1], ask((1, 1), promote=True), 1.0) for _ in range(burst + 4)]
     assert sum(len(repairs(a)) for a in answers) == burst
-    assert [refusals(a) for a in answers[burst:]] == [[(RefusedReason.BUSY, ((1, 1),))]] * 4
+    assert [refusals(a) for a in answers[burst:]] == [[(GraftRefusedReason.BUSY, ((1, 1),))]] * 4
     assert me.stats()["grafts_over_rate"] == 4
     # Other peers have a budget of their own, and time refills it.
     assert repairs(me.receive(P[2], ask((1, 1)), 1.0)) == [(P[2], 1)]
@@ -140,7 +140,7 @@ def test_a_frame_is_answered_with_at_most_1_mib_and_the_rest_is_busy():
     effects = me.receive(P[1], ask((1, 40)), 1.0)
     served = len(repairs(effects))
     assert (1 << 20) <= served * 50_000 + 50_000 <= (1 << 20) + 2 * 50_100
-    assert refusals(effects) == [(RefusedReason.BUSY, ((served + 1, 40),))]
+    assert refusals(effects) == [(GraftRefusedReason.BUSY, ((served + 1, 40),))]
 
 
 @shows_effect_of("max_eager_peers")
@@ -150,8 +150,8 @@ def test_max_eager_peers_bounds_pushes_and_a_graft_over_it_is_served_and_answere
     me.advance(0.5)
     effects = me.receive(P[5], ask((1, 1), promote=True), 1.0)
     assert repairs(effects) == [(P[5], 1)]
-    assert refusals(effects) == [(RefusedReason.FULL, ((1, 1),))]
-    assert len(me.trees.pushes(ORIGIN)) == 3
+    assert refusals(effects) == [(GraftRefusedReason.FULL, ((1, 1),))]
+    assert len(me.trees.eager_peers(ORIGIN)) == 3
 
 
 def test_a_protected_link_is_never_refused_for_a_cap():
@@ -160,4 +160,4 @@ def test_a_protected_link_is_never_refused_for_a_cap():
     me.receive(P[0], gossip(1), 0.0)
     me.receive(P[5], Prune((ORIGIN,)), 0.5)
     assert refusals(me.receive(P[5], ask((1, 1), promote=True), 1.0)) == []
-    assert P[5] in me.trees.pushes(ORIGIN)
+    assert P[5] in me.trees.eager_peers(ORIGIN)

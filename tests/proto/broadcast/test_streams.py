@@ -3,7 +3,7 @@
 import pytest
 
 from plumtree_quic.messages import Digest, Gossip, Repair
-from plumtree_quic.proto.effects import Equivocated, Forgotten, Skipped
+from plumtree_quic.proto.effects import EpochExpired, Equivocated, Skipped
 from tests.rigs.broadcast import bundle, core, key
 from tests.rigs.tree import (
     LAN,
@@ -36,14 +36,14 @@ def test_epochs_of_which_the_store_holds_something_are_kept_however_many():
     for epoch in range(1, 13):
         effects = me.receive(P[0], gossip(1, epoch=epoch), 0.0)
         assert delivered(effects)
-        me.streams.stored((ORIGIN, epoch), 1, 1)
+        me.streams.on_stored((ORIGIN, epoch), 1, 1)
     assert not delivered(me.receive(P[1], gossip(1, epoch=1), 0.0))
     assert me.stats()["tree_stale"] == 0
     # Once the store has let the oldest go, they are forgotten with the next one that comes.
     for epoch in range(1, 11):
-        me.streams.evicted((ORIGIN, epoch), 1, 1)
+        me.streams.on_evicted((ORIGIN, epoch), 1, 1)
     effects = me.receive(P[0], gossip(1, epoch=13), 0.0)
-    assert [each.epoch for each in effects if isinstance(each, Forgotten)] == [1, 2, 3, 4, 5]
+    assert [each.epoch for each in effects if isinstance(each, EpochExpired)] == [1, 2, 3, 4, 5]
     assert me.receive(P[1], gossip(1, epoch=5), 0.0) == []
     assert me.stats()["tree_stale"] == 1
 
@@ -53,7 +53,7 @@ def test_epochs_of_which_the_store_holds_something_have_a_bound_too(monkeypatch)
     me = up()
     for epoch in range(1, 15):
         me.receive(P[0], gossip(1, epoch=epoch), 0.0)
-        me.streams.stored((ORIGIN, epoch), 1, 1)
+        me.streams.on_stored((ORIGIN, epoch), 1, 1)
     assert sorted(each for key, each in me.streams.by_key if key == ORIGIN) == list(range(5, 15))
 
 
@@ -128,7 +128,7 @@ def test_a_bundle_that_opens_one_gap_too_many_is_not_taken_while_the_lowest_is_o
 
 def test_a_refused_bundle_is_neither_delivered_nor_kept_nor_forwarded_nor_asked_for_again():
     me = up()
-    assert me.refuse(P[0], gossip(1), 0.0) == [Skipped(ORIGIN, 1, 1, 1)]
+    assert me.reject(P[0], gossip(1), 0.0) == [Skipped(ORIGIN, 1, 1, 1)]
     assert me.stats()["tree_refused"] == 1
     assert has_seen(me, bundle(1))
     assert me.cache_messages() == 0

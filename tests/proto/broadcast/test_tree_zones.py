@@ -9,12 +9,12 @@ from plumtree_quic.messages import (
     Graft,
     GraftEntry,
     GraftRefused,
+    GraftRefusedReason,
     IHave,
     Prune,
-    RefusedReason,
     Repair,
 )
-from plumtree_quic.proto.broadcast.lazy_push import late_within_s
+from plumtree_quic.proto.broadcast.lazy_push import late_interval_s
 from plumtree_quic.proto.effects import Deliver, Push
 from tests.rigs.broadcast import bundle, core, key, node
 from tests.rigs.tree import ORIGIN, gossip, ihave, pushed_to, sent
@@ -33,7 +33,7 @@ def up(near=4, east=2, west=2, *, config=CONFIG, members=100, name="me", mesh=Fa
     links += [(peer, "east") for peer in EAST[:east]] + [(peer, "west") for peer in WEST[:west]]
     for peer, zone in links:
         me.link_up(peer, 0.0, zone=zone)
-        me.links.heard(peer, 0.0, 0.001, 100.0)
+        me.links.on_activity(peer, 0.0, 0.001, 100.0)
     me.receive(links[0][0], Digest(()), 0.0)
     return me
 
@@ -84,7 +84,7 @@ def test_a_relay_pushes_within_its_own_zone(mesh):
         effects = me.receive(source, gossip(1), 0.0)
         assert set(zones_of(pushed_to(effects))) == {"near"}
         others = {*NEAR, *EAST, *WEST} - {source, *pushed_to(effects)}
-        assert announced_until(me, 0.0, late_within_s(CONFIG)) == others
+        assert announced_until(me, 0.0, late_interval_s(CONFIG)) == others
 
 
 def announced_until(me, now, end):
@@ -105,7 +105,7 @@ def test_in_a_full_mesh_all_zones_hear_late():
     me.receive(NEAR[0], gossip(2), 1.0)
     assert announced_until(me, 1.0, 1.0 + CONFIG.ihave_interval) == set()
     everybody = {*NEAR[1:4], *EAST, *WEST}
-    assert announced_until(me, 1.0, 1.0 + late_within_s(CONFIG)) == everybody
+    assert announced_until(me, 1.0, 1.0 + late_interval_s(CONFIG)) == everybody
 
 
 def test_while_a_tree_grows_over_rings_other_zones_hear_soon():
@@ -128,23 +128,23 @@ def test_a_new_bridge_gets_no_second_copy_of_earlier_bundles():
 def test_with_one_zone_nothing_is_different():
     with_zone, without = up(8, 0, 0), up(8, 0, 0, config=attrs.evolve(CONFIG, zone=""))
     for peer in NEAR:
-        without.peer_moved(peer, "")
+        without.set_peer_zone(peer, "")
     for me in (with_zone, without):
         me.receive(NEAR[0], gossip(1), 0.0)
-    assert with_zone.trees.pushes(ORIGIN) == without.trees.pushes(ORIGIN)
+    assert with_zone.trees.eager_peers(ORIGIN) == without.trees.eager_peers(ORIGIN)
 
 
 def test_another_bridge_is_built_when_the_link_to_one_goes_down():
     me = up(4, 2, 2)
     me.broadcast(own(1), 0.0)
-    (bridge,) = [peer for peer in me.trees.pushes(key("me")) if peer in EAST]
+    (bridge,) = [peer for peer in me.trees.eager_peers(key("me")) if peer in EAST]
     me.link_down(bridge, 1.0)
-    (other,) = [peer for peer in me.trees.pushes(key("me")) if peer in EAST]
+    (other,) = [peer for peer in me.trees.eager_peers(key("me")) if peer in EAST]
     assert other != bridge
     # A bridge that wants no pushes is left alone: its zone has another way.
     me.receive(other, Prune((key("me"),)), 2.0)
     me.broadcast(own(2), 3.0)
-    assert not [peer for peer in me.trees.pushes(key("me")) if peer in EAST]
+    assert not [peer for peer in me.trees.eager_peers(key("me")) if peer in EAST]
 
 
 def test_the_only_bridge_into_a_zone_is_never_refused_for_a_cap():
@@ -153,10 +153,10 @@ def test_the_only_bridge_into_a_zone_is_never_refused_for_a_cap():
     ask = Graft((GraftEntry(ORIGIN, 1, (), True),))
     assert not sent(me.receive(EAST[0], ask, 1.0), GraftRefused)
     assert not sent(me.receive(WEST[0], ask, 1.0), GraftRefused)
-    assert {EAST[0], WEST[0]} <= set(me.trees.pushes(ORIGIN))
+    assert {EAST[0], WEST[0]} <= set(me.trees.eager_peers(ORIGIN))
     # A second one into the same zone is, like anybody.
     assert sent(me.receive(EAST[1], ask, 1.0), GraftRefused)
-    assert EAST[1] not in me.trees.pushes(ORIGIN)
+    assert EAST[1] not in me.trees.eager_peers(ORIGIN)
 
 
 def test_an_origin_builds_its_bridges_whatever_the_cap():
@@ -166,9 +166,9 @@ def test_an_origin_builds_its_bridges_whatever_the_cap():
 
 def test_a_peer_that_moves_to_our_zone_is_treated_as_one_of_it():
     me = up(1, 1, 0)
-    me.peer_moved(EAST[0], "home")
+    me.set_peer_zone(EAST[0], "home")
     assert pushed_to(me.receive(NEAR[0], gossip(1), 0.0)) == [EAST[0]]
-    me.peer_moved(EAST[0], "east")
+    me.set_peer_zone(EAST[0], "east")
     me.trees.rebalance()
     assert pushed_to(me.receive(NEAR[0], gossip(2), 1.0)) == []
 
@@ -277,7 +277,7 @@ def test_a_neighbour_that_has_it_after_fewer_links_replaces_a_parent_across_the_
     effects = me.receive(NEAR[3], gossip(1, hop=3), 0.1)
     assert me.trees.parent(ORIGIN) == NEAR[3]
     assert pruned(effects) == [EAST[0]]
-    assert NEAR[3] not in me.trees.pushes(ORIGIN)
+    assert NEAR[3] not in me.trees.eager_peers(ORIGIN)
 
 
 def test_one_that_has_it_after_more_links_may_have_it_from_us_and_is_pruned():
@@ -290,7 +290,7 @@ def test_one_that_has_it_after_more_links_may_have_it_from_us_and_is_pruned():
 def test_an_announcement_after_fewer_links_replaces_it_as_well():
     me = up(8)
     me.receive(EAST[0], gossip(1, hop=3), 0.0)
-    lazy = next(peer for peer in NEAR if peer not in me.trees.pushes(ORIGIN))
+    lazy = next(peer for peer in NEAR if peer not in me.trees.eager_peers(ORIGIN))
     assert grafts(me.receive(lazy, ihave(1, hop=4), 1.0)) == []
     effects = me.receive(lazy, ihave(1, hop=2), 1.0)
     assert grafts(effects) == [(lazy, True)]
@@ -301,9 +301,9 @@ def test_an_announcement_after_fewer_links_replaces_it_as_well():
 def test_one_that_takes_no_more_children_is_not_asked_again():
     me = up(8)
     me.receive(EAST[0], gossip(1, hop=3), 0.0)
-    lazy = next(peer for peer in NEAR if peer not in me.trees.pushes(ORIGIN))
+    lazy = next(peer for peer in NEAR if peer not in me.trees.eager_peers(ORIGIN))
     assert grafts(me.receive(lazy, ihave(1, hop=2), 1.0)) == [(lazy, True)]
-    me.receive(lazy, GraftRefused(ORIGIN, 1, (), RefusedReason.FULL), 1.1)
+    me.receive(lazy, GraftRefused(ORIGIN, 1, (), GraftRefusedReason.FULL), 1.1)
     me.receive(EAST[1], gossip(2, hop=3), 2.0)
     assert me.trees.parent(ORIGIN) == EAST[1]
     assert grafts(me.receive(lazy, ihave(2, hop=2), 3.0)) == []

@@ -5,16 +5,16 @@ longer than was said.
 from hypothesis import given
 from hypothesis import strategies as st
 
-from plumtree_quic.messages import Coverage, CoverageWanted
+from plumtree_quic.messages import CoverageQuery, CoverageReply
 from plumtree_quic.proto.effects import Covered, Send
 from plumtree_quic.proto.flow import coverage
 from plumtree_quic.proto.flow.coverage import (
-    ASKED_IDS_MAX,
-    CHILDS_SHARE,
-    KEY_BYTES,
-    OPEN_MAX,
-    PAGE_SHARE,
-    Counting,
+    CHILD_TIMEOUT_FRACTION,
+    FLUSH_FRACTION,
+    KEY_PREFIX_BYTES,
+    OPEN_QUERIES_MAX,
+    QUERY_IDS_MAX,
+    CoverageQueries,
 )
 from tests.rigs.broadcast import key, node
 
@@ -22,7 +22,7 @@ ME, ORIGIN = key("me"), key("o")
 
 
 def begins(*names):
-    return [key(name)[:KEY_BYTES] for name in names]
+    return [key(name)[:KEY_PREFIX_BYTES] for name in names]
 
 
 class Rig:
@@ -32,19 +32,19 @@ class Rig:
         self.links = [node(name) for name in links]
         self.children = children
         self.having = True
-        self.counting = Counting(ME, lambda *name: self.having, self._links)
+        self.counting = CoverageQueries(ME, lambda *name: self.having, self._links)
         self.now = 0.0
 
     def _links(self, origin, wide):
         return self.links if wide else self.links[: self.children]
 
     def wanted(self, peer="d", *, number=1, wide=False, within_s=1.0):
-        message = CoverageWanted(ORIGIN, 1, 5, number, wide, within_s, 5)
-        return self.counting.on_wanted(node(peer), message, self.now)
+        message = CoverageQuery(ORIGIN, 1, 5, number, wide, within_s, 5)
+        return self.counting.on_query(node(peer), message, self.now)
 
     def answer(self, peer, *names, number=1, origin=ORIGIN, last=True):
-        message = Coverage(origin, 1, 5, number, b"".join(begins(*names)), last)
-        return self.counting.on_answer(node(peer), message, self.now)
+        message = CoverageReply(origin, 1, 5, number, b"".join(begins(*names)), last)
+        return self.counting.on_reply(node(peer), message, self.now)
 
     def advance(self, seconds):
         self.now += seconds
@@ -56,7 +56,7 @@ def told(effects):
     return [
         (each.peer.name, each.message.keys, each.message.last)
         for each in effects
-        if isinstance(each, Send) and isinstance(each.message, Coverage)
+        if isinstance(each, Send) and isinstance(each.message, CoverageReply)
     ]
 
 
@@ -64,14 +64,14 @@ def asked(effects):
     return [
         each.peer.name
         for each in effects
-        if isinstance(each, Send) and isinstance(each.message, CoverageWanted)
+        if isinstance(each, Send) and isinstance(each.message, CoverageQuery)
     ]
 
 
 def test_a_leaf_answers_at_once_with_itself():
     rig = Rig(children=0)
-    assert told(rig.wanted()) == [("d", ME[:KEY_BYTES], True)]
-    assert not rig.counting.is_counting
+    assert told(rig.wanted()) == [("d", ME[:KEY_PREFIX_BYTES], True)]
+    assert not rig.counting.has_open_queries
 
 
 def test_a_node_counts_for_a_large_message_only_with_all_its_pieces():
@@ -81,12 +81,12 @@ def test_a_node_counts_for_a_large_message_only_with_all_its_pieces():
         asked_for.append(run)
         return False
 
-    counting = Counting(ME, has, lambda _origin, _wide: [node("a")])
-    message = CoverageWanted(ORIGIN, 1, 5, 1, False, 1.0, 9)
-    (onward,) = counting.on_wanted(node("d"), message, 0.0)
+    counting = CoverageQueries(ME, has, lambda _origin, _wide: [node("a")])
+    message = CoverageQuery(ORIGIN, 1, 5, 1, False, 1.0, 9)
+    (onward,) = counting.on_query(node("d"), message, 0.0)
     assert (onward.message.seq, onward.message.last) == (5, 9)
-    assert onward.message.within_s == CHILDS_SHARE
-    assert told(counting.on_answer(node("a"), Coverage(ORIGIN, 1, 5, 1, b"", True), 0.5)) == []
+    assert onward.message.timeout_s == CHILD_TIMEOUT_FRACTION
+    assert told(counting.on_reply(node("a"), CoverageReply(ORIGIN, 1, 5, 1, b"", True), 0.5)) == []
     assert told(counting.advance(1.0)) == [("d", b"", True)]
     assert set(asked_for) == {(ORIGIN, 1, 5, 9, False)}
 
@@ -113,11 +113,11 @@ def test_a_node_that_is_asked_a_second_time_answers_at_once_without_names():
 def test_a_silent_node_is_waited_for_no_longer_than_the_question_says():
     rig = Rig()
     (send, *_) = rig.wanted(within_s=1.0)
-    assert send.message.within_s == CHILDS_SHARE
+    assert send.message.timeout_s == CHILD_TIMEOUT_FRACTION
     rig.answer("a", "x")
-    assert told(rig.advance(PAGE_SHARE - 0.01)) == []
+    assert told(rig.advance(FLUSH_FRACTION - 0.01)) == []
     assert told(rig.advance(0.01)) == [("d", b"".join(begins("x", "me")), False)]
-    assert told(rig.advance(0.99 - PAGE_SHARE)) == []
+    assert told(rig.advance(0.99 - FLUSH_FRACTION)) == []
     assert told(rig.advance(0.01)) == [("d", b"", True)]
 
 
@@ -126,13 +126,13 @@ def test_one_member_that_does_not_answer_hides_no_others():
     rig.wanted(within_s=1.0)
     rig.having = False
     rig.answer("a", "x")
-    assert told(rig.advance(PAGE_SHARE)) == [("d", b"".join(begins("x")), False)]
+    assert told(rig.advance(FLUSH_FRACTION)) == [("d", b"".join(begins("x")), False)]
     # From now on each answer is passed on as it comes, and so is the relay's own copy.
     assert told(rig.answer("b", "y", "z")) == [("d", b"".join(begins("y", "z")), False)]
     rig.having = True
-    assert told(rig.advance(0.02)) == [("d", ME[:KEY_BYTES], False)]
+    assert told(rig.advance(0.02)) == [("d", ME[:KEY_PREFIX_BYTES], False)]
     assert told(rig.answer("c", "y", "v")) == [("d", b"".join(begins("v")), True)]
-    assert rig.counting._keys == 0
+    assert rig.counting._key_count == 0
 
 
 class Tally:
@@ -142,39 +142,39 @@ class Tally:
         self.enough, self.begins, self.ends = enough, [], 0
 
     @property
-    def is_answered(self):
+    def is_complete(self):
         return len(self.begins) >= self.enough
 
-    def heard(self, begins, now):
+    def on_reply(self, begins, now):
         self.begins += begins
 
-    def ended(self, now):
+    def on_finished(self, now):
         self.ends += 1
         return []
 
 
 def test_a_question_about_many_messages_ends_as_soon_as_enough_have_answered():
     rig, tally = Rig(children=3), Tally(2)
-    effects = rig.counting.ask_for(tally, 1, (3, 9_000), 1.0, 0.0, wide=False)
+    effects = rig.counting.query_range(tally, 1, (3, 9_000), 1.0, 0.0, wide=False)
     wanted = effects[0].message
     assert (wanted.since, wanted.last) == (3, 9_000)
     # A node of version 1.1 takes no question about more.
-    assert wanted.last - wanted.seq == ASKED_IDS_MAX - 1
+    assert wanted.last - wanted.seq == QUERY_IDS_MAX - 1
     for peer, name in (("a", "x"), ("b", "y")):
         assert tally.ends == 0
-        answer = Coverage(ME, 1, wanted.seq, 1, b"".join(begins(name)), True)
-        rig.counting.on_answer(node(peer), answer, 0.1)
+        answer = CoverageReply(ME, 1, wanted.seq, 1, b"".join(begins(name)), True)
+        rig.counting.on_reply(node(peer), answer, 0.1)
     assert (tally.ends, tally.begins) == (1, begins("x", "y"))
-    assert not rig.counting.is_counting
+    assert not rig.counting.has_open_queries
 
 
 def test_a_question_ends_when_the_member_is_gone_that_was_awaited():
     rig, tally = Rig(), Tally(1)
-    rig.counting.ask_for(tally, 1, (3, 4), 1.0, 0.0, wide=False)
-    rig.counting.look_again(0.1)
+    rig.counting.query_range(tally, 1, (3, 4), 1.0, 0.0, wide=False)
+    rig.counting.recheck(0.1)
     assert tally.ends == 0
     tally.enough = 0
-    rig.counting.look_again(0.1)
+    rig.counting.recheck(0.1)
     assert tally.ends == 1
 
 
@@ -182,16 +182,16 @@ def test_a_question_that_comes_again_after_its_end_is_not_asked_on():
     rig = Rig()
     rig.wanted("d", wide=True)
     rig.advance(1.0)
-    assert not rig.counting.is_counting
+    assert not rig.counting.has_open_queries
     effects = rig.wanted("c", wide=True)
     assert (asked(effects), told(effects)) == ([], [("c", b"", True)])
 
 
 def test_our_own_question_that_comes_back_late_is_not_asked_again():
     rig = Rig()
-    late = CoverageWanted(ME, 1, 5, 1, wide=True, within_s=1.0, last=5)
-    assert told(rig.counting.on_wanted(node("a"), late, 0.0)) == [("a", b"", True)]
-    assert not rig.counting.is_counting
+    late = CoverageQuery(ME, 1, 5, 1, wide=True, timeout_s=1.0, last=5)
+    assert told(rig.counting.on_query(node("a"), late, 0.0)) == [("a", b"", True)]
+    assert not rig.counting.has_open_queries
 
 
 def test_whose_link_ends_is_not_waited_for():
@@ -205,7 +205,7 @@ def test_a_peer_whose_link_is_gone_gets_no_answer():
     rig = Rig()
     rig.wanted()
     assert rig.counting.link_down(node("d"), 0.0) == []
-    assert not rig.counting.is_counting
+    assert not rig.counting.has_open_queries
 
 
 def test_a_node_without_the_message_waits_for_it_and_is_not_named_before():
@@ -214,7 +214,7 @@ def test_a_node_without_the_message_waits_for_it_and_is_not_named_before():
     assert told(rig.wanted()) == []
     assert told(rig.advance(0.5)) == []
     rig.having = True
-    assert told(rig.advance(0.1)) == [("d", ME[:KEY_BYTES], True)]
+    assert told(rig.advance(0.1)) == [("d", ME[:KEY_PREFIX_BYTES], True)]
     rig.having = False
     rig.wanted(number=2)
     assert told(rig.advance(1.0)) == [("d", b"", True)]
@@ -222,7 +222,7 @@ def test_a_node_without_the_message_waits_for_it_and_is_not_named_before():
 
 def test_the_origin_learns_of_all_nodes_that_its_children_named_and_not_of_itself():
     rig = Rig()
-    number, effects = rig.counting.ask(1, 5, 5, 1.0, 0.0, wide=False)
+    number, effects = rig.counting.query_message(1, 5, 5, 1.0, 0.0, wide=False)
     assert asked(effects) == ["a", "b"]
     rig.answer("a", "x", number=number, origin=ME)
     (covered,) = rig.answer("b", "x", "y", number=number, origin=ME)
@@ -253,20 +253,20 @@ def test_an_answer_of_several_frames_is_one(monkeypatch):
 
 def test_questions_above_their_rate_or_number_are_answered_without_names():
     rig = Rig()
-    peers = [f"p{number}" for number in range(OPEN_MAX)]
+    peers = [f"p{number}" for number in range(OPEN_QUERIES_MAX)]
     empty = 0
     for number in range(200):
         empty += len(told(rig.wanted(peers[0], number=1 + number)))
-    assert empty == 200 - coverage.ASKED_BURST
+    assert empty == 200 - coverage.QUERIES_BURST
     for number, peer in enumerate(peers[1:]):
         empty += len(told(rig.wanted(peer, number=1_000 + number)))
         empty += len(told(rig.wanted(peer, number=2_000 + number)))
-    assert len(rig.counting._counts) == OPEN_MAX
-    assert empty == 200 + 2 * (OPEN_MAX - 1) - OPEN_MAX
+    assert len(rig.counting._queries) == OPEN_QUERIES_MAX
+    assert empty == 200 + 2 * (OPEN_QUERIES_MAX - 1) - OPEN_QUERIES_MAX
 
 
 def test_no_child_names_more_than_one_question_may_keep_or_all_that_are_open(monkeypatch):
-    monkeypatch.setattr(coverage, "KEYS_OF_ONE_MAX", 3)
+    monkeypatch.setattr(coverage, "KEYS_PER_QUERY_MAX", 3)
     monkeypatch.setattr(coverage, "KEYS_MAX", 5)
     rig = Rig()
     for number in (1, 2):
@@ -302,14 +302,14 @@ def test_a_wide_question_finds_every_reachable_node_once(data):
     edges = data.draw(st.lists(st.sampled_from(pairs), unique=True))
     links = {a: [b for b in names if (a, b) in edges or (b, a) in edges] for a in names}
     cores = {
-        name: Counting(
+        name: CoverageQueries(
             key(name),
             lambda *_: True,
             lambda _origin, _wide, name=name: [node(each) for each in links[name]],
         )
         for name in names
     }
-    _, effects = cores["n0"].ask(1, 1, 1, 1.0, 0.0, wide=True)
+    _, effects = cores["n0"].query_message(1, 1, 1, 1.0, 0.0, wide=True)
     queue = [("n0", each) for each in effects]
     covered = []
     frames = 0
@@ -326,7 +326,7 @@ def test_a_wide_question_finds_every_reachable_node_once(data):
             continue
         frames += 1
         to, message = effect.peer.name, effect.message
-        take = "on_wanted" if isinstance(message, CoverageWanted) else "on_answer"
+        take = "on_wanted" if isinstance(message, CoverageQuery) else "on_answer"
         queue += [(to, each) for each in getattr(cores[to], take)(node(name), message, 0.0)]
     reached, ahead = {"n0"}, ["n0"]
     while ahead:
@@ -337,4 +337,4 @@ def test_a_wide_question_finds_every_reachable_node_once(data):
     (found,) = covered
     assert sorted(found.keys) == sorted(begins(*(reached - {"n0"})))
     assert frames <= 4 * len(edges)
-    assert not any(each.is_counting for each in cores.values())
+    assert not any(each.has_open_queries for each in cores.values())

@@ -1,7 +1,7 @@
 """Members hear that a publisher has left them behind, once, wherever they are."""
 
 from plumtree_quic.messages import Behind
-from plumtree_quic.proto.flow.lag_notices import ORIGINS_MAX, Notices
+from plumtree_quic.proto.flow.lag_notices import ORIGINS_MAX, LagNotices
 from tests.rigs.broadcast import key, node
 
 
@@ -11,7 +11,7 @@ class Rig:
     def __init__(self, me, links, children):
         self.links = [node(name) for name in links]
         self.children = self.links[:children]
-        self.notices = Notices(
+        self.notices = LagNotices(
             key(me), lambda _origin, every: self.links if every else self.children
         )
 
@@ -22,12 +22,12 @@ def told(effects):
 
 def test_a_neighbour_that_is_left_behind_is_the_only_one_to_be_told():
     rig = Rig("o", "abcd", 2)
-    assert told(rig.notices.tell(1, 5, [node("c")])) == ["c"]
+    assert told(rig.notices.notify(1, 5, [node("c")])) == ["c"]
 
 
 def test_a_notice_travels_down_the_tree_until_a_node_knows_the_member():
     origin, relay = Rig("o", "abcd", 2), Rig("a", "ojkx", 2)
-    effects = origin.notices.tell(1, 5, [node("x")])
+    effects = origin.notices.notify(1, 5, [node("x")])
     assert told(effects) == ["a", "b"]
     is_named, effects = relay.notices.on_behind(node("o"), effects[0].message)
     assert (is_named, told(effects)) == (False, ["x"])

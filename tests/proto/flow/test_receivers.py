@@ -1,6 +1,12 @@
 """Whom a publisher waits for, and when it no longer does."""
 
-from plumtree_quic.proto.flow.receivers import LOOKS, NEWCOMER_S, SLOW_S_MAX, Audience, Living
+from plumtree_quic.proto.flow.receivers import (
+    JOIN_GRACE_S,
+    PROBES_MIN,
+    SLOW_S_MAX,
+    LiveMember,
+    Receivers,
+)
 from tests.rigs.broadcast import key, node
 
 
@@ -10,8 +16,8 @@ def begin(name):
 
 class Rig:
     def __init__(self, *names, zone=""):
-        self.members = {name: Living(key(name), node(name), 1, zone, False) for name in names}
-        self.audience = Audience(lambda: self.members.values(), 30.0)
+        self.members = {name: LiveMember(key(name), node(name), 1, zone, False) for name in names}
+        self.audience = Receivers(lambda: self.members.values(), 30.0)
         self.audience.required(0.0)
 
     def required(self, sent_at=100.0):
@@ -26,89 +32,89 @@ def names(nodes):
 def test_a_publisher_waits_for_every_member_that_is_alive_and_not_accused():
     rig = Rig("a", "b", "c")
     assert rig.required() == {"a", "b", "c"}
-    rig.members["b"] = Living(key("b"), node("b"), 1, "", True)
+    rig.members["b"] = LiveMember(key("b"), node("b"), 1, "", True)
     del rig.members["c"]
     assert rig.required() == {"a"}
 
 
 def test_a_new_member_counts_for_messages_sent_after_it_has_joined():
     rig = Rig("a")
-    rig.members["b"] = Living(key("b"), node("b"), 1, "", False)
-    rig.audience.appeared(key("b"), 1, 50.0, is_back=True)
-    assert rig.required(50.0 + NEWCOMER_S - 0.1) == {"a"}
-    assert rig.required(50.0 + NEWCOMER_S) == {"a", "b"}
+    rig.members["b"] = LiveMember(key("b"), node("b"), 1, "", False)
+    rig.audience.on_record(key("b"), 1, 50.0, was_absent=True)
+    assert rig.required(50.0 + JOIN_GRACE_S - 0.1) == {"a"}
+    assert rig.required(50.0 + JOIN_GRACE_S) == {"a", "b"}
 
 
 def test_a_member_that_has_started_again_is_new_and_one_with_a_new_address_is_not():
     rig = Rig("a", "b")
     for name in "ab":
-        rig.audience.appeared(key(name), 1, 1.0, is_back=True)
+        rig.audience.on_record(key(name), 1, 1.0, was_absent=True)
     rig.required()
-    rig.audience.appeared(key("a"), 1, 50.0, is_back=False)
-    rig.audience.appeared(key("b"), 2, 50.0, is_back=False)
-    rig.members["b"] = Living(key("b"), node("b"), 2, "", False)
+    rig.audience.on_record(key("a"), 1, 50.0, was_absent=False)
+    rig.audience.on_record(key("b"), 2, 50.0, was_absent=False)
+    rig.members["b"] = LiveMember(key("b"), node("b"), 2, "", False)
     assert rig.required(49.0) == {"a"}
 
 
 def test_members_are_left_behind_in_an_order_that_does_not_change_from_run_to_run():
     rig = Rig(*"abcdefgh")
     wanted = sorted(begin(each) for each in "abcdefgh")
-    told = rig.audience.leave_behind(reversed(wanted))
+    told = rig.audience.mark_lagging(reversed(wanted))
     assert [begin(each) for each in names(told)] == wanted
 
 
 def test_a_member_left_behind_is_waited_for_again_once_it_keeps_up():
     rig = Rig("a", "b")
-    assert names(rig.audience.leave_behind([begin("a")])) == ["a"]
-    assert rig.audience.leave_behind([begin("a")]) == []
+    assert names(rig.audience.mark_lagging([begin("a")])) == ["a"]
+    assert rig.audience.mark_lagging([begin("a")]) == []
     assert rig.required() == {"b"}
-    for found in ([begin("a")] * (LOOKS - 1), [], [begin("a")] * (LOOKS - 1)):
+    for found in ([begin("a")] * (PROBES_MIN - 1), [], [begin("a")] * (PROBES_MIN - 1)):
         for each in found or [begin("b")]:
-            assert rig.audience.looked([each]) == []
-    assert names(rig.audience.looked([begin("a")])) == ["a"]
+            assert rig.audience.record_probe([each]) == []
+    assert names(rig.audience.record_probe([begin("a")])) == ["a"]
     assert rig.required() == {"a", "b"}
 
 
 def test_a_member_that_died_is_no_longer_behind():
     rig = Rig("a", "b")
-    rig.audience.leave_behind([begin("a")])
-    assert names(rig.audience.behind.values()) == ["a"]
-    rig.audience.gone(key("a"))
-    assert not rig.audience.behind
+    rig.audience.mark_lagging([begin("a")])
+    assert names(rig.audience.lagging.values()) == ["a"]
+    rig.audience.remove(key("a"))
+    assert not rig.audience.lagging
 
 
 def test_a_member_that_falls_behind_again_must_keep_up_for_longer():
     rig = Rig("a")
     looks = []
     for _ in range(3):
-        rig.audience.leave_behind([begin("a")])
+        rig.audience.mark_lagging([begin("a")])
         looks.append(1)
-        while not rig.audience.looked([begin("a")]):
+        while not rig.audience.record_probe([begin("a")]):
             looks[-1] += 1
-    assert looks == [LOOKS, 2 * LOOKS, 4 * LOOKS]
+    assert looks == [PROBES_MIN, 2 * PROBES_MIN, 4 * PROBES_MIN]
 
 
 def test_within_a_zone_a_member_is_slow_that_needs_ten_times_as_long_as_half_of_it():
     rig = Rig("a", "b", "c", zone="eu")
     required = rig.audience.required(100.0)
     times = {begin("a"): 0.1, begin("b"): 0.1}
-    assert rig.audience.slower({**times, begin("c"): 0.9}, required) == set()
-    assert rig.audience.slower({**times, begin("c"): 1.1}, required) == {begin("c")}
-    assert rig.audience.slower(times, required) == {begin("c")}
+    assert rig.audience.outliers({**times, begin("c"): 0.9}, required) == set()
+    assert rig.audience.outliers({**times, begin("c"): 1.1}, required) == {begin("c")}
+    assert rig.audience.outliers(times, required) == {begin("c")}
     # Half of them are slow: that is what the zone takes.
-    assert rig.audience.slower({begin("a"): 0.1}, required) == set()
+    assert rig.audience.outliers({begin("a"): 0.1}, required) == set()
 
 
 def test_without_named_zones_or_with_two_members_no_member_counts_as_slow():
     for rig in (Rig("a", "b", "c"), Rig("a", "b", zone="eu")):
         required = rig.audience.required(100.0)
-        assert rig.audience.slower({begin("a"): 0.01}, required) == set()
+        assert rig.audience.outliers({begin("a"): 0.01}, required) == set()
 
 
 def test_a_member_is_too_slow_after_five_seconds_in_a_row():
     rig = Rig("a", "b", "c", zone="eu")
     slow = {begin("c")}
-    note = rig.audience.note_slow
+    note = rig.audience.record_outliers
     assert note(slow, 10.0, 10.0, others_are_quick=True) == set()
     assert note(set(), 11.0, 11.0, others_are_quick=True) == set()
     assert note(slow, 12.0, 12.0, others_are_quick=True) == set()

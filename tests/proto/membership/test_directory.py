@@ -10,7 +10,7 @@ from plumtree_quic import PlumtreeConfig
 from plumtree_quic.ids import member_key
 from plumtree_quic.messages import MemberState
 from plumtree_quic.proto.membership.directory import Directory
-from plumtree_quic.proto.membership.members import Members
+from plumtree_quic.proto.membership.members import MemberTable
 from plumtree_quic.proto.overlay.neighbors import Overlay
 from tests.rigs.membership import node_id, record
 
@@ -25,15 +25,15 @@ def records():
 
 def met(records):
     """The table of n00 after it has met all members one after the other."""
-    table = Members(records[0], lambda: WALL_MS)
+    table = MemberTable(records[0], lambda: WALL_MS)
     for each in records[1:]:
-        row = table.enter(each)
-        row.told = MemberState.ALIVE
+        row = table.add(each)
+        row.reported = MemberState.ALIVE
     return table
 
 
 def shared(records):
-    return Members(records[0], lambda: WALL_MS, Directory(records))
+    return MemberTable(records[0], lambda: WALL_MS, Directory(records))
 
 
 def test_a_table_with_a_directory_equals_one_that_met_all_members(records):
@@ -41,23 +41,23 @@ def test_a_table_with_a_directory_equals_one_that_met_all_members(records):
     assert ours.alive_count() == theirs.alive_count() == len(NAMES)
     assert ours.bucket_hashes() == theirs.bucket_hashes()
     assert ours.members() == theirs.members()
-    assert [ours.rows(bucket) for bucket in range(256)] == [
-        theirs.rows(bucket) for bucket in range(256)
+    assert [ours.entries(bucket) for bucket in range(256)] == [
+        theirs.entries(bucket) for bucket in range(256)
     ]
 
 
 def test_changes_of_one_node_do_not_reach_others_that_share_a_directory(records):
     directory = Directory(records)
-    one = Members(records[0], lambda: WALL_MS, directory)
-    other = Members(records[1], lambda: WALL_MS, directory)
+    one = MemberTable(records[0], lambda: WALL_MS, directory)
+    other = MemberTable(records[1], lambda: WALL_MS, directory)
     before = other.bucket_hashes()
     key = member_key(node_id("n07"))
-    one.become(one.get(key), MemberState.DEAD)
+    one.set_state(one.get(key), MemberState.DEAD)
     assert one.state_of(key) is MemberState.DEAD
     assert (one.alive_count(), other.alive_count()) == (39, 40)
     assert other.state_of(key) is MemberState.ALIVE
     assert other.bucket_hashes() == before != one.bucket_hashes()
-    one.forget(key)
+    one.remove(key)
     assert one.get(key) is None
     assert one.node_id_of(key) is None
     assert key not in {row.key for row in one}
@@ -67,13 +67,13 @@ def test_changes_of_one_node_do_not_reach_others_that_share_a_directory(records)
 def test_a_forgotten_member_may_come_back(records):
     table = shared(records)
     key = member_key(node_id("n07"))
-    table.become(table.get(key), MemberState.LEFT)
-    table.forget(key)
+    table.set_state(table.get(key), MemberState.LEFT)
+    table.remove(key)
     assert len(list(table)) == 39
-    table.enter(records[7])
+    table.add(records[7])
     assert len(list(table)) == 40
     assert [row.key for row in table].count(key) == 1
-    assert sum(row.key == key for row in table.rows(key[0])) == 1
+    assert sum(row.key == key for row in table.entries(key[0])) == 1
 
 
 def test_an_overlay_with_a_directory_wants_the_same_links_as_one_that_met_all_members(records):
@@ -95,13 +95,13 @@ def test_an_overlay_with_a_directory_wants_the_same_links_as_one_that_met_all_me
 def test_an_overlay_that_changes_leaves_the_directory_alone(records):
     config = PlumtreeConfig.lan()
     directory = Directory(records)
-    before = copy.deepcopy((directory.holders(5), directory.addresses, directory.zones))
+    before = copy.deepcopy((directory.ring_members(5), directory.addresses, directory.zones))
     overlay = Overlay(node_id("n00"), config, Random(1), directory)
     overlay.start(0.0)
     overlay.member_gone(node_id("n03"), 1.0)
     overlay.member_alive(node_id("new"), ("new:1",), 2.0, zone="elsewhere")
     overlay.member_alive(node_id("n05"), ("n05:1",), 3.0, zone="elsewhere")
-    assert (directory.holders(5), directory.addresses, directory.zones) == before
+    assert (directory.ring_members(5), directory.addresses, directory.zones) == before
     assert not overlay.wants(node_id("n03"))
 
 
@@ -113,7 +113,7 @@ def test_an_overlay_knows_the_zones_of_a_directory(records):
     theirs = Overlay(node_id("n00"), config, Random(1))
     for each in zoned:
         theirs.member_alive(each.node_id, each.addresses, 0.0, zone=each.zone)
-    assert ours.rings.zone_members() == theirs.rings.zone_members() == 14
+    assert ours.rings.zone_size() == theirs.rings.zone_size() == 14
     assert set(ours._desired) == set(theirs._desired)
     for watcher in NAMES:
         for watched in NAMES:

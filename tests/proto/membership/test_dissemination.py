@@ -4,10 +4,14 @@ from random import Random
 
 from plumtree_quic import wire
 from plumtree_quic.ids import member_key
-from plumtree_quic.messages import BucketHashes, Facts, Ping
+from plumtree_quic.messages import BucketHashes, Ping, StateUpdates
 from plumtree_quic.proto.membership import dissemination as news
 from plumtree_quic.proto.membership import push_pull as comparing
-from plumtree_quic.proto.membership.dissemination import WAITING_MAX, Piggyback, rides_max
+from plumtree_quic.proto.membership.dissemination import (
+    PIGGYBACK_ENTRIES_MAX,
+    Piggyback,
+    retransmit_limit,
+)
 from tests.rigs.membership import fact, node_id
 from tests.rigs.swim import ALIVE, SUSPECT, Rig, facts_to, key, members, sent
 
@@ -18,13 +22,13 @@ def test_news_of_several_newcomers_share_a_frame_but_the_first_leaves_at_once():
     rig.facts("a", fact("x", ALIVE))
     assert facts_to(rig.flush(), "b") == [(key("x"), ALIVE, 0)]
     rig.facts("a", fact("y", ALIVE))
-    assert not sent(rig.flush(), Facts)
+    assert not sent(rig.flush(), StateUpdates)
     rig.facts("a", fact("z", ALIVE))
-    assert not sent(rig.flush(), Facts)
-    assert rig.swim.wake_at == rig.now + news.NEWS_EVERY_S
-    effects = rig.run(news.NEWS_EVERY_S, alive="ab", step=0.01)
-    (frame,) = sent(effects, Facts, "b")
-    assert [one.subject for one in frame.facts] == [key("y"), key("z")]
+    assert not sent(rig.flush(), StateUpdates)
+    assert rig.swim.wake_at == rig.now + news.FLUSH_INTERVAL_S
+    effects = rig.run(news.FLUSH_INTERVAL_S, alive="ab", step=0.01)
+    (frame,) = sent(effects, StateUpdates, "b")
+    assert [one.subject for one in frame.updates] == [key("y"), key("z")]
 
 
 def test_no_news_travel_on_a_join_link_and_missed_ones_are_found_by_comparing():
@@ -32,9 +36,9 @@ def test_no_news_travel_on_a_join_link_and_missed_ones_are_found_by_comparing():
     rig.know("x")
     rig.swim.set_joining(node_id("b"), True, rig.now)
     rig.facts("a", fact("x", ALIVE))
-    assert not sent(rig.flush(), Facts, "b")
+    assert not sent(rig.flush(), StateUpdates, "b")
     rig.swim.set_joining(node_id("b"), False, rig.now)
-    effects = rig.run(comparing.COMPARE_PATIENCE_S + 0.05, alive="ab")
+    effects = rig.run(comparing.INITIATOR_TIMEOUT_S + 0.05, alive="ab")
     assert sent(effects, BucketHashes, "b")
 
 
@@ -47,7 +51,7 @@ def test_a_fact_of_a_newcomer_spreads_once_to_every_link_that_has_not_brought_it
     assert facts_to(effects, "b") == facts_to(effects, "c") == [(key("n"), ALIVE, 0)]
     assert facts_to(effects, "a") == facts_to(effects, "n") == []
     rig.facts("b", fact("n", ALIVE))
-    assert not sent(rig.flush(), Facts)
+    assert not sent(rig.flush(), StateUpdates)
 
 
 def test_facts_of_one_turn_leave_in_one_frame():
@@ -55,8 +59,8 @@ def test_facts_of_one_turn_leave_in_one_frame():
     rig.know("x", "y")
     rig.facts("b", fact("x", ALIVE))
     rig.facts("b", fact("y", ALIVE))
-    (frame,) = sent(rig.flush(), Facts, "a")
-    assert len(frame.facts) == 2
+    (frame,) = sent(rig.flush(), StateUpdates, "a")
+    assert len(frame.updates) == 2
 
 
 def test_of_many_accusations_of_one_member_four_are_passed_on():
@@ -64,7 +68,7 @@ def test_of_many_accusations_of_one_member_four_are_passed_on():
     names = members(rig, "x", *(f"v{number}" for number in range(8)))[1:]
     rig.facts("a", *(fact("x", SUSPECT, signer=name) for name in names))
     assert len(facts_to(rig.flush(), "l")) == 4
-    assert len(rig.table.get(key("x")).accusations) == 8
+    assert len(rig.table.get(key("x")).votes) == 8
 
 
 def test_of_many_facts_the_first_leaves_at_once_and_the_others_together_a_little_later():
@@ -78,9 +82,9 @@ def test_of_many_facts_the_first_leaves_at_once_and_the_others_together_a_little
         if number == 0:
             assert facts_to(effects, "l") == [(key("x0"), SUSPECT, 0)]
         rig.now += 0.001
-    assert len(sent(effects, Facts, "l")) == 1
-    later = rig.run(news.NEWS_EVERY_S, alive=("a", "l"), step=0.01)
-    assert len(sent(later, Facts, "l")) == 1
+    assert len(sent(effects, StateUpdates, "l")) == 1
+    later = rig.run(news.FLUSH_INTERVAL_S, alive=("a", "l"), step=0.01)
+    assert len(sent(later, StateUpdates, "l")) == 1
     assert len(facts_to(later, "l")) == 19
     assert rig.swim.counters.late_ms == 0
 
@@ -91,7 +95,7 @@ def test_a_fact_that_waits_is_not_sent_to_peers_that_bring_it_meanwhile():
     rig.facts("a", fact("x", SUSPECT, signer="v"))
     rig.flush()
     rig.facts("a", fact("y", SUSPECT, signer="v"))
-    assert not sent(rig.flush(), Facts, "b")
+    assert not sent(rig.flush(), StateUpdates, "b")
     rig.facts("b", fact("y", SUSPECT, signer="v"))
     later = rig.run(1.0, alive=("a", "b", "l"), step=0.01)
     assert facts_to(later, "b") == []
@@ -135,11 +139,11 @@ NOBODY = member_key(node_id("nobody"))
 
 
 def test_a_fact_rides_three_times_the_logarithm_of_the_cluster():
-    assert (rides_max(1), rides_max(7), rides_max(1_000)) == (3, 9, 30)
+    assert (retransmit_limit(1), retransmit_limit(7), retransmit_limit(1_000)) == (3, 9, 30)
     riding = Piggyback()
     riding.add(fact("a", ALIVE))
     rides = 0
-    while riding.take(7, NOBODY):
+    while riding.select(7, NOBODY):
         rides += 1
     assert rides == 9
     assert len(riding) == 0
@@ -149,8 +153,8 @@ def test_least_sent_facts_ride_first_and_the_newest_of_them():
     riding = Piggyback()
     for i in range(60):
         riding.add(fact(f"n{i}", ALIVE))
-    first = riding.take(10, NOBODY)
-    second = riding.take(10, NOBODY)
+    first = riding.select(10, NOBODY)
+    second = riding.select(10, NOBODY)
     assert first[0].subject == member_key(node_id("n59"))
     assert not {f.subject for f in first} & {f.subject for f in second}
 
@@ -162,14 +166,14 @@ def test_facts_about_the_receiver_ride_first_so_that_it_can_refute():
         riding.add(fact(f"n{i}", ALIVE))
     accused = member_key(node_id("accused"))
     for _ in range(3):
-        assert riding.take(10, accused)[0].subject == accused
+        assert riding.select(10, accused)[0].subject == accused
 
 
 def test_a_probe_with_facts_stays_within_1100_bytes():
     riding = Piggyback()
     for i in range(200):
         riding.add(fact(f"n{i}", ALIVE, epoch=1 << 47, incarnation=1 << 47))
-    facts = riding.take(100, NOBODY)
+    facts = riding.select(100, NOBODY)
     assert len(facts) > 8
     assert len(wire.encode(Ping(bytes(8), facts))) <= 1_100
 
@@ -179,14 +183,14 @@ def test_accusations_stop_riding_when_the_accused_has_spoken():
     riding.add(fact("a", SUSPECT, signer="b"))
     riding.add(fact("a", SUSPECT, signer="c"))
     riding.add(fact("a", ALIVE, incarnation=1))
-    assert [f.state for f in riding.take(10, NOBODY)] == [ALIVE]
+    assert [f.state for f in riding.select(10, NOBODY)] == [ALIVE]
 
 
 def test_at_most_256_facts_wait_and_the_oldest_leaves():
     riding = Piggyback()
-    for i in range(WAITING_MAX + 10):
+    for i in range(PIGGYBACK_ENTRIES_MAX + 10):
         riding.add(fact(f"n{i}", ALIVE))
-    assert len(riding) == WAITING_MAX
+    assert len(riding) == PIGGYBACK_ENTRIES_MAX
 
 
 def test_nothing_is_kept_of_facts_that_no_longer_ride():
@@ -200,9 +204,9 @@ def test_nothing_is_kept_of_facts_that_no_longer_ride():
         else:
             riding.add(fact(subject, SUSPECT, signer=rng.choice([*names, "x", "y"])))
         if step % 5 == 0:
-            riding.take(2, member_key(node_id(subject)))
-        assert len(riding) <= WAITING_MAX
+            riding.select(2, member_key(node_id(subject)))
+        assert len(riding) <= PIGGYBACK_ENTRIES_MAX
         assert {(s, by) for s, signers in riding._signers.items() for by in signers} == set(
-            riding._riders
+            riding._entries
         )
     assert len(riding) > 50

@@ -6,9 +6,9 @@ import pytest
 
 from plumtree_quic.config import PlumtreeConfig
 from plumtree_quic.ids import member_key
-from plumtree_quic.messages import Facts, MemberState, Records
+from plumtree_quic.messages import MemberState, Records, StateUpdates
 from plumtree_quic.proto.core import Core
-from plumtree_quic.proto.effects import MemberFailed, MemberJoined, MemberLeft, Send, TurnAway
+from plumtree_quic.proto.effects import MemberFailed, MemberJoined, MemberLeft, Send, Shed
 from plumtree_quic.wire import parse_bundle
 from tests.rigs import inside
 from tests.rigs.effects import shows_effect_of
@@ -24,12 +24,12 @@ def core(name="m", **config):
         PlumtreeConfig(**config),
         Random(1),
         make_record=lambda incarnation: record(name, incarnation=incarnation),
-        make_fact=lambda subject, epoch, incarnation, state: fact(
+        make_update=lambda subject, epoch, incarnation, state: fact(
             name, state, signer=name, epoch=epoch, incarnation=incarnation
         ),
         wall_ms=lambda: WALL_MS,
         decode=parse_bundle,
-        keeps_s=300.0,
+        max_age_s=300.0,
     )
     made.start(0.0)
     made.link_up(node_id("a"), hello(of=record("a")), 0.0)
@@ -54,7 +54,7 @@ def living(node):
     return {
         row.node_id.instance: row.epoch
         for row in node.table
-        if row.lives and row.node_id.identity == node_id("shop")
+        if row.is_live and row.node_id.identity == node_id("shop")
     }
 
 
@@ -90,7 +90,7 @@ def test_max_instances_limits_the_members_of_one_identity(most):
     tell(node, *(shop(number) for number in range(1, 20)), record("shop"), record("other#1"))
     # A member without an instance name is not one of them.
     assert len(living(node)) == most + 1
-    assert node.table.lives(member_key(node_id("other#1")))
+    assert node.table.is_live(member_key(node_id("other#1")))
 
 
 def test_facts_of_an_instance_above_the_limit_are_not_passed_on(node):
@@ -98,10 +98,12 @@ def test_facts_of_an_instance_above_the_limit_are_not_passed_on(node):
     tell(node, *(shop(number) for number in range(1, MOST)))
     for number in (MOST, 9):
         # The fact comes first, and makes the node ask for the record.
-        node.receive(node_id("a"), Facts((fact(f"shop#{number}", ALIVE, epoch=number),)), 1.0)
+        node.receive(
+            node_id("a"), StateUpdates((fact(f"shop#{number}", ALIVE, epoch=number),)), 1.0
+        )
         tell(node, shop(number))
     sent = [each.message for each in of(node.advance(2.0), Send) if each.peer == node_id("b")]
-    told = {one.subject for each in sent if isinstance(each, Facts) for one in each.facts}
+    told = {one.subject for each in sent if isinstance(each, StateUpdates) for one in each.updates}
     assert member_key(node_id("shop#5")) in told
     assert member_key(node_id("shop#9")) not in told
 
@@ -110,10 +112,10 @@ def test_when_an_instance_ends_another_one_has_room(node):
     tell(node, *(shop(number) for number in range(1, 1 + MOST)))
     peer = node_id("shop#9")
     refused = node.link_up(peer, hello(of=shop(9)), 2.0)
-    assert refused == [TurnAway(peer, is_surplus=True)]
+    assert refused == [Shed(peer, too_many_instances=True)]
     assert peer not in [each.node_id for each in node.peers()]
     tell(node, facts=(fact("shop#2", LEFT, epoch=2),))
-    assert of(node.link_up(peer, hello(of=shop(9)), 3.0), TurnAway) == []
+    assert of(node.link_up(peer, hello(of=shop(9)), 3.0), Shed) == []
     assert set(living(node)) == {"1", "3", "4", "5", "9"}
 
 
@@ -131,7 +133,7 @@ def test_the_link_of_an_instance_that_is_one_too_many_ends(node):
     peer = node_id("shop#9")
     node.link_up(peer, hello(of=shop(9)), 1.0)
     effects = tell(node, shop(5))
-    assert of(effects, TurnAway) == [TurnAway(peer, is_surplus=True)]
+    assert of(effects, Shed) == [Shed(peer, too_many_instances=True)]
 
 
 def test_a_dead_instance_that_speaks_again_needs_room(node):
@@ -140,7 +142,7 @@ def test_a_dead_instance_that_speaks_again_needs_room(node):
     now, effects = 1.0, []
     while not of(effects, MemberFailed):
         now = max(now, node.next_deadline())
-        node.heard(node_id("a"), now, 0.01, 0.05)
+        node.on_activity(node_id("a"), now, 0.01, 0.05)
         effects = node.advance(now)
     tell(node, shop(4, epoch=4), shop(0, epoch=1), now=now)
     assert set(living(node)) == {"0", "1", "2", "3", "4"}
@@ -160,7 +162,9 @@ def test_endless_instances_leave_the_table_small_and_the_tombstones_of_others_in
     for number in range(1, 500):
         name, epoch = f"shop#{number}", 1_000 - number
         tell(node, shop(number, epoch))
-        node.receive(node_id("a"), Facts((fact(name, ALIVE, epoch=epoch, incarnation=1),)), 1.0)
+        node.receive(
+            node_id("a"), StateUpdates((fact(name, ALIVE, epoch=epoch, incarnation=1),)), 1.0
+        )
         if number % 2:
             tell(node, facts=(fact(name, LEFT, epoch=epoch, incarnation=1),))
     # This node, its neighbour, the member that left, and as many gone instances.

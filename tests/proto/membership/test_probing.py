@@ -4,7 +4,7 @@ import pytest
 
 from plumtree_quic.config import PlumtreeConfig
 from plumtree_quic.messages import Ack, Ping, Records
-from plumtree_quic.proto.effects import MemberFailed, MemberSuspected, Relink, SendDatagram
+from plumtree_quic.proto.effects import MemberFailed, MemberSuspected, Reconnect, SendDatagram
 from plumtree_quic.proto.membership import probing
 from tests.rigs.effects import shows_effect_of
 from tests.rigs.membership import fact, node_id, record
@@ -12,7 +12,7 @@ from tests.rigs.swim import ALIVE, ANSWER_S, LEFT, SUSPECT, Rig, facts_to, key, 
 
 
 def unwell(rig, score=8):
-    rig.swim.health.stalled(score * rig.config.probe_timeout / 2, rig.now)
+    rig.swim.health.on_stall(score * rig.config.probe_timeout / 2, rig.now)
     assert rig.swim.health.score == score
     return rig
 
@@ -21,7 +21,7 @@ def stay_unwell(rig, seconds, alive):
     """Run with the worst health all the time."""
     effects = []
     for _ in range(round(seconds / 0.1)):
-        rig.swim.health.stalled(4.0, rig.now)
+        rig.swim.health.on_stall(4.0, rig.now)
         effects += rig.run(0.1, alive=alive)
     return effects
 
@@ -84,7 +84,7 @@ def test_a_ping_is_echoed_at_once():
 def test_pings_of_one_peer_are_answered_up_to_its_rate_and_another_peers_are_all_answered():
     rig = Rig("a", "b")
     answered = {"a": 0, "b": 0}
-    burst, rate = probing.PINGS_ANSWERED_BURST, probing.PINGS_ANSWERED_PER_S
+    burst, rate = probing.PINGS_ACKED_BURST, probing.PINGS_ACKED_PER_S
     for tick in range(50_000):
         rig.now = tick / 10_000
         answered["a"] += len(rig.swim.receive(node_id("a"), Ping(b"12345678"), rig.now))
@@ -107,7 +107,7 @@ def test_no_honest_probing_of_any_preset_is_near_the_rate():
     for name in ("lan", "wan", "large_cluster"):
         config = getattr(PlumtreeConfig, name)()
         pings_per_s = probing.PINGS_PER_TIMEOUT / config.probe_timeout
-        assert 10 * pings_per_s <= probing.PINGS_ANSWERED_PER_S
+        assert 10 * pings_per_s <= probing.PINGS_ACKED_PER_S
 
 
 def test_a_fresh_echo_ends_the_wait():
@@ -145,7 +145,7 @@ def test_silence_is_suspected_within_four_seconds_with_the_lan_preset():
 def test_the_silence_of_an_old_process_does_not_accuse_the_restarted_node(how):
     rig = Rig("a", "b", probe_interval=1.0, probe_timeout=0.5)
     # The process of a is gone, and its probe is about to fail.
-    while rig.swim._probing.links[node_id("a")].waiting_since is None:
+    while rig.swim._prober.links[node_id("a")].waiting_since is None:
         rig.run(0.05, alive=("b",), step=0.05)
     rig.run(0.45, alive=("b",))
     assert rig.state("a") is ALIVE
@@ -160,7 +160,7 @@ def test_the_silence_of_an_old_process_does_not_accuse_the_restarted_node(how):
 
 def test_a_path_with_a_longer_time_out_may_be_silent_for_longer():
     rig = Rig("a")
-    rig.swim.heard(node_id("a"), rig.now, 3.0)
+    rig.swim.on_activity(node_id("a"), rig.now, 3.0)
     assert not of(rig.run(3.9), MemberSuspected)
     assert of(rig.run(2.0), MemberSuspected)
 
@@ -176,7 +176,7 @@ def test_silence_during_a_stall_of_this_process_accuses_nobody():
     rig = Rig("a")
     rig.run(rig.swim.wake_at - rig.now + 0.01)
     rig.now += 30.0
-    rig.swim.late(30.0, rig.now)
+    rig.swim.on_stall(30.0, rig.now)
     rig.flush()
     assert not of([each for _, each in rig.out], MemberSuspected)
     # The echo was in the socket during the stall.
@@ -192,7 +192,7 @@ def test_a_node_notices_that_its_own_timer_is_late():
     assert not of([each for _, each in rig.out], MemberSuspected)
     assert rig.swim.counters.late_ms > 29_000
     # A stall of half a minute gives the worst score, so the time-out is nine times as long.
-    assert rig.swim.health.stretch == 9
+    assert rig.swim.health.multiplier == 9
     assert not of(rig.run(8 * rig.config.probe_timeout), MemberSuspected)
     assert of(rig.run(rig.config.probe_timeout), MemberSuspected)
 
@@ -202,7 +202,7 @@ def test_a_stall_prolongs_suspicions():
     rig.run(3.0, alive=("b",))
     assert rig.state("a") is SUSPECT
     rig.now += 60.0
-    rig.swim.late(60.0, rig.now)
+    rig.swim.on_stall(60.0, rig.now)
     rig.flush()
     assert rig.state("a") is SUSPECT
 
@@ -211,7 +211,7 @@ def test_a_process_that_is_always_late_still_notices_deaths():
     rig = Rig("a", "b")
     for _ in range(120):
         rig.now += 0.4
-        rig.swim.late(0.3, rig.now)
+        rig.swim.on_stall(0.3, rig.now)
         rig.hear("b")
         rig.flush()
     assert rig.state("a") is not ALIVE
@@ -222,7 +222,7 @@ def test_a_stall_gives_a_suspicion_one_more_probe_interval_and_not_the_whole_sta
     members(rig, "x", "b", "c", "d")
     rig.facts("a", *(fact("x", SUSPECT, signer=name) for name in "bcd"))
     rig.now += 60.0
-    rig.swim.late(60.0, rig.now)
+    rig.swim.on_stall(60.0, rig.now)
     assert not of(rig.run(0.9, alive=("a",)), MemberFailed)
     assert of(rig.run(0.2, alive=("a",)), MemberFailed)
 
@@ -232,10 +232,10 @@ def test_after_a_sleep_waits_begin_anew_and_suspicions_last_longer():
     members(rig, "x", "y", "z")
     rig.facts("a", *(fact("x", SUSPECT, signer=name) for name in ("b", "y", "z")))
     rig.run(3.0, alive=("b", "c"))
-    assert rig.swim._probing.links[node_id("a")].waiting_since is not None
-    rig.swim.slept(3_600.0, rig.now)
-    assert rig.swim.health.stretch == 9
-    assert rig.swim._probing.links[node_id("a")].waiting_since == rig.now
+    assert rig.swim._prober.links[node_id("a")].waiting_since is not None
+    rig.swim.on_suspend(3_600.0, rig.now)
+    assert rig.swim.health.multiplier == 9
+    assert rig.swim._prober.links[node_id("a")].waiting_since == rig.now
     assert not of(rig.run(2.9, alive=("b", "c")), MemberFailed)
     assert of(rig.run(0.2, alive=("b", "c")), MemberFailed) == [MemberFailed(node_id("x"))]
 
@@ -243,9 +243,9 @@ def test_after_a_sleep_waits_begin_anew_and_suspicions_last_longer():
 def test_a_sleep_too_short_to_matter_changes_nothing():
     rig = Rig("a", "b")
     rig.run(1.9, alive=("b",))
-    before = rig.swim._probing.links[node_id("a")].waiting_since
-    rig.swim.slept(0.2, rig.now)
-    assert rig.swim._probing.links[node_id("a")].waiting_since == before
+    before = rig.swim._prober.links[node_id("a")].waiting_since
+    rig.swim.on_suspend(0.2, rig.now)
+    assert rig.swim._prober.links[node_id("a")].waiting_since == before
     assert rig.swim.health.score == 0
     assert rig.swim.counters.slept_ms == 200
 
@@ -273,7 +273,7 @@ def test_local_health_stretches_the_probe_interval():
     for seed in range(20):
         rig = Rig("a", seed=seed)
         unwell(rig)
-        rig.swim._probing.links[node_id("a")].gap_s = rig.swim._probing._gap_s()
+        rig.swim._prober.links[node_id("a")].idle_s = rig.swim._prober._random_idle_s()
         first = next(at for at in range(40) if sent(rig.run(1.0), Ping))
         assert 8 <= first <= 18
 
@@ -313,8 +313,8 @@ def test_local_health_does_not_stretch_a_suspicion_with_three_other_accusers():
 
 def test_a_node_that_hears_nothing_asks_all_neighbours_before_it_accuses_one():
     rig = Rig("a", "b", "c")
-    rig.swim._probing.links[node_id("a")].due = rig.swim._timer.set(rig.now + 0.6)
-    rig.swim._probing.links[node_id("a")].gap_s = 0.6
+    rig.swim._prober.links[node_id("a")].due = rig.swim._timer.set(rig.now + 0.6)
+    rig.swim._prober.links[node_id("a")].idle_s = 0.6
     # The other links are silent, too, but no probe is due on them.
     effects = rig.run(1.15)
     assert {each.peer for each in of(effects, SendDatagram)} == {node_id(name) for name in "abc"}
@@ -328,11 +328,11 @@ def test_a_node_that_hears_nothing_asks_all_neighbours_before_it_accuses_one():
 def test_a_node_that_hears_nothing_dials_all_neighbours_anew_before_it_accuses_one():
     rig = Rig("a", "b", "c")
     effects = rig.run(2.9)
-    assert [each.peer for each in of(effects, Relink)] == [node_id(name) for name in "abc"]
+    assert [each.peer for each in of(effects, Reconnect)] == [node_id(name) for name in "abc"]
     assert not of(effects, MemberSuspected)
     # It does so once. A member that does not come back is accused.
     effects = rig.run(60.0)
-    assert not of(effects, Relink)
+    assert not of(effects, Reconnect)
     assert {each.node_id for each in of(effects, MemberSuspected)} == {
         node_id(name) for name in "abc"
     }

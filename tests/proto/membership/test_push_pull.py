@@ -5,10 +5,10 @@ import itertools
 import pytest
 
 from plumtree_quic import wire
-from plumtree_quic.messages import BucketHashes, Records, RecordsWanted, Row, Rows
+from plumtree_quic.messages import BucketHashes, MemberEntries, MemberEntry, Records, RecordsRequest
 from plumtree_quic.proto.effects import MemberFailed, MemberJoined, MemberLeft, MemberSuspected
 from plumtree_quic.proto.membership import push_pull as comparing
-from plumtree_quic.proto.membership.members import Members
+from plumtree_quic.proto.membership.members import MemberTable
 from tests.rigs.effects import shows_effect_of
 from tests.rigs.membership import WALL_MS, fact, hello, node_id, record
 from tests.rigs.swim import ALIVE, DEAD, LEFT, SUSPECT, Rig, facts_to, key, members, of, sent
@@ -22,13 +22,13 @@ def test_the_node_with_the_smaller_id_begins_to_compare_tables():
 
 def test_the_end_that_dialled_a_seed_begins_to_compare_and_the_other_end_only_after_a_while():
     rig = Rig()
-    assert sent(rig.take(rig.swim.link_up(node_id("a"), hello(of=record("a")), 0.0, begin=True)),
+    assert sent(rig.take(rig.swim.link_up(node_id("a"), hello(of=record("a")), 0.0, initiate=True)),
                 BucketHashes)  # fmt: skip
     assert not sent(
-        rig.take(rig.swim.link_up(node_id("z"), hello(of=record("z")), 0.0, begin=False)),
+        rig.take(rig.swim.link_up(node_id("z"), hello(of=record("z")), 0.0, initiate=False)),
         BucketHashes,
     )
-    effects = rig.run(comparing.COMPARE_PATIENCE_S + 0.05, alive=("a", "z"))
+    effects = rig.run(comparing.INITIATOR_TIMEOUT_S + 0.05, alive=("a", "z"))
     assert sent(effects, BucketHashes, "z")
     assert not sent(effects, BucketHashes, "a")
 
@@ -39,7 +39,7 @@ def test_a_new_link_between_nodes_that_know_each_other_causes_no_second_comparis
     rig.know("y")
     assert not sent(rig.link("y"), BucketHashes)
     assert sent(rig.link("x"), BucketHashes)
-    rig.run(comparing.COMPARE_GAP_S, alive=("z", "y", "x"))
+    rig.run(comparing.COOLDOWN_S, alive=("z", "y", "x"))
     rig.swim.link_down(node_id("y"), rig.now)
     assert sent(rig.link("y"), BucketHashes)
 
@@ -49,18 +49,18 @@ def test_records_are_served_with_the_subjects_own_fact_in_frames_of_bounded_size
     for i in range(300):
         big = record(f"n{i}", meta=bytes(500))
         rig.receive("a", Records((big,), (fact(f"n{i}", ALIVE),)))
-    asked = RecordsWanted(tuple(key(f"n{i}") for i in range(300)))
+    asked = RecordsRequest(tuple(key(f"n{i}") for i in range(300)))
     frames = sent(rig.receive("a", asked), Records)
     assert len(frames) > 1
     assert all(len(wire.encode(frame)) <= wire.RECORDS_FRAME_BYTES_MAX for frame in frames)
     assert sum(len(frame.records) for frame in frames) == 256
-    assert sum(len(frame.facts) for frame in frames) == 256
+    assert sum(len(frame.updates) for frame in frames) == 256
 
 
 def test_a_record_that_is_asked_for_many_times_in_one_question_is_sent_once():
     rig = Rig("a")
     rig.know("x")
-    (answer,) = sent(rig.receive("a", RecordsWanted((key("x"),) * 250)), Records)
+    (answer,) = sent(rig.receive("a", RecordsRequest((key("x"),) * 250)), Records)
     assert len(answer.records) == 1
 
 
@@ -70,7 +70,7 @@ def test_records_above_the_rate_of_one_link_are_asked_for_again_later(monkeypatc
     rig = Rig("a", "b")
     names = [f"n{i}" for i in range(5)]
     rig.know(*names)
-    asked = RecordsWanted(tuple(key(name) for name in names))
+    asked = RecordsRequest(tuple(key(name) for name in names))
 
     def served(peer):
         return sum(len(each.records) for each in sent(rig.receive(peer, asked), Records))
@@ -88,10 +88,10 @@ def test_equal_tables_cost_one_frame():
 
 def test_rows_of_the_buckets_that_differ_are_sent_and_asked_for():
     rig = Rig("a")
-    other = Members(record("a"), lambda: WALL_MS)
-    other.enter(record("m"))
-    other.enter(record("x"))
-    (rows,) = sent(rig.receive("a", BucketHashes(other.bucket_hashes())), Rows)
+    other = MemberTable(record("a"), lambda: WALL_MS)
+    other.add(record("m"))
+    other.add(record("x"))
+    (rows,) = sent(rig.receive("a", BucketHashes(other.bucket_hashes())), MemberEntries)
     assert rows.buckets == (key("x")[0],)
     assert rows.answer
 
@@ -99,26 +99,26 @@ def test_rows_of_the_buckets_that_differ_are_sent_and_asked_for():
 def test_rows_are_answered_once_and_unknown_members_are_fetched():
     rig = Rig("a")
     bucket = key("x")[0]
-    theirs = Rows((bucket,), (Row(key("x"), 1, 0, ALIVE),), True)
-    (answer,) = sent(rig.receive("a", theirs), Rows)
-    assert answer == Rows((bucket,), tuple(rig.table.rows(bucket)), False)
-    assert sent(rig.flush(), RecordsWanted) == [RecordsWanted((key("x"),))]
+    theirs = MemberEntries((bucket,), (MemberEntry(key("x"), 1, 0, ALIVE),), True)
+    (answer,) = sent(rig.receive("a", theirs), MemberEntries)
+    assert answer == MemberEntries((bucket,), tuple(rig.table.entries(bucket)), False)
+    assert sent(rig.flush(), RecordsRequest) == [RecordsRequest((key("x"),))]
 
 
 def test_rows_alone_change_nothing():
     rig = Rig("a")
     members(rig, "x")
     for state in (SUSPECT, DEAD, LEFT):
-        rig.receive("a", Rows((), (Row(key("x"), 1, 5, state),), False))
+        rig.receive("a", MemberEntries((), (MemberEntry(key("x"), 1, 5, state),), False))
         assert rig.table.get(key("x")).rank == (1, 0)
         assert rig.state("x") is ALIVE
 
 
 def test_a_node_does_not_fetch_dead_members_that_it_never_knew():
     rig = Rig("a")
-    rows = (Row(key("x"), 1, 0, DEAD), Row(key("y"), 1, 0, LEFT))
-    rig.receive("a", Rows((), rows, False))
-    assert not sent(rig.flush(), RecordsWanted)
+    rows = (MemberEntry(key("x"), 1, 0, DEAD), MemberEntry(key("y"), 1, 0, LEFT))
+    rig.receive("a", MemberEntries((), rows, False))
+    assert not sent(rig.flush(), RecordsRequest)
 
 
 def test_a_record_that_comes_with_a_farewell_or_an_accusation_reports_no_new_member():
@@ -137,20 +137,20 @@ def test_a_record_that_comes_with_a_farewell_or_an_accusation_reports_no_new_mem
 def test_a_peer_that_holds_a_dead_member_for_alive_gets_the_accusation():
     rig = Rig("a", "b")
     rig.run(30.0, alive=("b",))
-    effects = rig.receive("b", Rows((), (Row(key("a"), 1, 0, ALIVE),), False))
+    effects = rig.receive("b", MemberEntries((), (MemberEntry(key("a"), 1, 0, ALIVE),), False))
     assert (key("a"), SUSPECT, 0) in facts_to(effects, "b")
 
 
 def test_a_node_refutes_a_row_that_has_it_as_dead():
     rig = Rig("a")
-    rig.receive("a", Rows((), (Row(key("m"), 1, 3, DEAD),), False))
+    rig.receive("a", MemberEntries((), (MemberEntry(key("m"), 1, 3, DEAD),), False))
     assert facts_to(rig.flush(), "a") == [(key("m"), ALIVE, 4)]
 
 
 def test_a_missed_farewell_is_learnt_by_comparing():
     rig = Rig("a", "b")
-    rig.receive("a", Rows((), (Row(key("b"), 1, 0, LEFT),), False))
-    assert sent(rig.flush(), RecordsWanted, "a") == [RecordsWanted((key("b"),))]
+    rig.receive("a", MemberEntries((), (MemberEntry(key("b"), 1, 0, LEFT),), False))
+    assert sent(rig.flush(), RecordsRequest, "a") == [RecordsRequest((key("b"),))]
     effects = rig.receive("a", Records((record("b"),), (fact("b", LEFT),)))
     assert of(effects, MemberLeft)
 
@@ -181,6 +181,6 @@ def test_a_record_that_is_older_than_its_members_last_word_is_fetched_when_compa
     rig = Rig("a", maintenance_interval=1.0)
     members(rig, "x")
     rig.facts("a", fact("x", ALIVE, incarnation=1))
-    assert sent(rig.run(2.0, alive=("a",)), RecordsWanted) == [RecordsWanted((key("x"),))]
+    assert sent(rig.run(2.0, alive=("a",)), RecordsRequest) == [RecordsRequest((key("x"),))]
     rig.receive("a", Records((record("x", incarnation=1),)))
-    assert not sent(rig.run(5.0, alive=("a",)), RecordsWanted)
+    assert not sent(rig.run(5.0, alive=("a",)), RecordsRequest)

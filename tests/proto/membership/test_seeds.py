@@ -5,13 +5,13 @@ from random import Random
 
 from plumtree_quic.proto.effects import DialSeed
 from plumtree_quic.proto.membership.seeds import (
-    DEAD_BACKOFF_FAR_S,
     DEAD_BACKOFF_MAX_S,
-    DEAD_MEMORY_S,
-    INSTANCES_MAX,
-    REFERRED_MAX,
-    REFERRED_MAX_S,
-    REMEMBERED_AT_ONCE,
+    DEAD_BACKOFF_NON_NEIGHBOR_S,
+    DEAD_INSTANCES_MAX,
+    DEAD_TTL_S,
+    KNOWN_PEERS_BURST,
+    REDIRECT_BACKOFF_MAX_S,
+    REDIRECTS_MAX,
     SEED_BACKOFF_JOINED_MAX_S,
     SEED_BACKOFF_MAX_S,
     Seeds,
@@ -31,7 +31,7 @@ def play(machine, until, now=0.0, fail=True):
         for effect in machine.advance(now):
             dials.append((now, effect.address))
             if fail:
-                machine.failed(effect.address, now)
+                machine.on_failed(effect.address, now)
     return dials
 
 
@@ -48,7 +48,7 @@ def test_a_nodes_own_address_is_never_dialled():
 def test_a_dead_seed_is_tried_for_ever_with_backoff_and_below_one_dial_a_second():
     machine = seeds()
     machine.add(["a:1"], 0.0)
-    machine.failed("a:1", 0.0)
+    machine.on_failed("a:1", 0.0)
     times = [when for when, _ in play(machine, 3_600.0)]
     gaps = [b - a for a, b in itertools.pairwise(times)]
     assert len(times) > 100
@@ -66,46 +66,46 @@ def test_a_dial_without_a_result_is_repeated():
 def test_a_seed_that_answered_rests():
     machine = seeds()
     machine.add(["a:1"], 0.0)
-    machine.answered("a:1", 0.1)
+    machine.on_connected("a:1", 0.1)
     machine.member_alive(node_id("a"), ("a:1",))
-    assert machine.reached(["a:1", "b:1"]) == 1
+    assert machine.count_reached(["a:1", "b:1"]) == 1
     assert play(machine, 3_600.0) == []
 
 
 def test_a_seed_is_counted_once_however_often_it_answers():
     machine = seeds()
     machine.add(["a:1"], 0.0)
-    machine.answered("a:1", 0.1)
-    machine.answered("a:1", 0.2)
-    assert machine.reached(["a:1", "b:1"]) == 1
+    machine.on_connected("a:1", 0.1)
+    machine.on_connected("a:1", 0.2)
+    assert machine.count_reached(["a:1", "b:1"]) == 1
 
 
 def test_a_seed_at_a_living_members_address_is_reached_without_a_dial():
     machine = seeds()
     machine.member_alive(node_id("a"), ("a:1",))
-    assert machine.reached(["a:1", "b:1"]) == 1
+    assert machine.count_reached(["a:1", "b:1"]) == 1
     assert machine.add(["a:1", "b:1"], 0.0) == [DialSeed("b:1")]
 
 
 def test_a_live_member_counts_as_greeted_unless_its_last_handshake_was_rejected():
     machine, addresses = seeds(), ["silent:1", "pending:1", "rejects:1"]
     machine.add(addresses, 0.0)
-    machine.failed("silent:1", 0.1)
-    machine.rejected("rejects:1")
+    machine.on_failed("silent:1", 0.1)
+    machine.on_rejected("rejects:1")
     for address in addresses:
         machine.member_alive(node_id(address[:-2]), (address,))
-    assert machine.reached(addresses) == 3
-    assert machine.greeted([*addresses, "own:1"]) == 2
+    assert machine.count_reached(addresses) == 3
+    assert machine.count_accepted([*addresses, "own:1"]) == 2
     assert [each.address for each in machine.add(addresses, 0.3)] == ["rejects:1"]
-    assert machine.greeted(addresses) == 2
-    machine.linked(node_id("rejects"))
-    assert machine.greeted(addresses) == 3
+    assert machine.count_accepted(addresses) == 2
+    machine.link_up(node_id("rejects"))
+    assert machine.count_accepted(addresses) == 3
 
 
 def test_a_seed_is_tried_again_when_the_member_at_its_address_is_gone():
     machine = seeds()
     machine.add(["a:1"], 0.0)
-    machine.answered("a:1", 0.1)
+    machine.on_connected("a:1", 0.1)
     machine.member_alive(node_id("a"), ("a:1",))
     machine.member_alive(node_id("b"), ("b:1",))
     machine.member_left(node_id("a"), 10.0)
@@ -115,7 +115,7 @@ def test_a_seed_is_tried_again_when_the_member_at_its_address_is_gone():
 def test_a_seed_that_is_a_name_rests_until_the_node_is_alone():
     machine = seeds()
     machine.add(["seed.example:1"], 0.0)
-    machine.answered("seed.example:1", 0.1)
+    machine.on_connected("seed.example:1", 0.1)
     machine.member_alive(node_id("a"), ("10.0.0.1:1",))
     machine.member_alive(node_id("b"), ("10.0.0.2:1",))
     machine.member_left(node_id("a"), 10.0)
@@ -127,7 +127,7 @@ def test_a_seed_that_is_a_name_rests_until_the_node_is_alone():
 def test_a_seed_that_is_a_name_is_looked_up_again_at_least_every_five_minutes():
     machine = seeds()
     machine.add(["seed.example:1"], 0.0)
-    machine.answered("seed.example:1", 0.1)
+    machine.on_connected("seed.example:1", 0.1)
     machine.member_alive(node_id("a"), ("10.0.0.1:1",))
     now = 0.1
     for _ in range(20):
@@ -137,7 +137,7 @@ def test_a_seed_that_is_a_name_is_looked_up_again_at_least_every_five_minutes():
             effects = machine.advance(due)
         assert effects == [DialSeed("seed.example:1")]
         assert 149.0 < due - now <= SEED_BACKOFF_JOINED_MAX_S
-        machine.answered("seed.example:1", due)
+        machine.on_connected("seed.example:1", due)
         now = due
 
 
@@ -146,7 +146,7 @@ def test_a_seed_that_is_down_is_tried_less_often_by_each_member_of_a_large_clust
     machine.add(["a:1"], 0.0)
     for number in range(100):
         machine.member_alive(node_id(f"n{number}"), (f"n{number}:1",))
-    machine.failed("a:1", 0.0)
+    machine.on_failed("a:1", 0.0)
     times = [when for when, _ in play(machine, 36_000.0)]
     gaps = [b - a for a, b in itertools.pairwise(times)]
     assert SEED_BACKOFF_MAX_S < max(gaps) <= SEED_BACKOFF_JOINED_MAX_S
@@ -160,7 +160,7 @@ def test_forty_dead_seeds_and_as_many_dead_members_cost_one_dial_a_second_and_no
         machine.member_dead(node_id(f"n{i}"), 0.0)
     machine.add([f"s{i}:1" for i in range(40)], 0.0)
     for i in range(40):
-        machine.failed(f"s{i}:1", 0.0)
+        machine.on_failed(f"s{i}:1", 0.0)
     dials = play(machine, 300.0)
     assert all(b - a > 0.999 for (a, _), (b, _) in itertools.pairwise(dials))
     assert len({address for _, address in dials}) == 80
@@ -171,7 +171,7 @@ def test_a_node_that_would_be_no_neighbour_of_a_dead_member_looks_for_it_once_an
     for name in ("near", "far"):
         machine.member_alive(node_id(name), (f"{name}:1",))
         machine.member_dead(node_id(name), 0.0)
-    dials = play(machine, 10 * DEAD_BACKOFF_FAR_S)
+    dials = play(machine, 10 * DEAD_BACKOFF_NON_NEIGHBOR_S)
     far = [when for when, address in dials if address == "far:1"]
     assert 10 <= len(far) <= 21
     assert len(dials) - len(far) > 100
@@ -180,13 +180,13 @@ def test_a_node_that_would_be_no_neighbour_of_a_dead_member_looks_for_it_once_an
 def test_after_a_restart_a_node_dials_former_members_a_few_at_once_then_one_a_second():
     machine = seeds()
     peers = [(node_id(f"n{i}"), (f"n{i}:1",)) for i in range(20)]
-    at_once = machine.remember(peers, 0.0)
-    assert len(at_once) == REMEMBERED_AT_ONCE
+    at_once = machine.add_known_peers(peers, 0.0)
+    assert len(at_once) == KNOWN_PEERS_BURST
     dials = play(machine, 19.0)
     assert all(b - a > 0.999 for (a, _), (b, _) in itertools.pairwise(dials))
     tried = {effect.address for effect in at_once} | {address for _, address in dials}
     assert len(tried) >= 15
-    assert at_once != seeds(seed=2).remember(peers, 0.0)
+    assert at_once != seeds(seed=2).add_known_peers(peers, 0.0)
 
 
 def test_a_node_does_not_look_for_a_former_member_that_lives_or_has_left():
@@ -194,7 +194,7 @@ def test_a_node_does_not_look_for_a_former_member_that_lives_or_has_left():
     machine.member_alive(node_id("known"), ("k:1",))
     peers = [(node_id(name), (f"{name}:1",)) for name in ("known", "a", "b", "me", "nowhere")]
     peers[-1] = (node_id("nowhere"), ())
-    dials = machine.remember(peers, 0.0)
+    dials = machine.add_known_peers(peers, 0.0)
     assert {each.address for each in dials} <= {"a:1", "b:1"}
     machine.member_alive(node_id("a"), ("a:2",))
     machine.member_left(node_id("b"), 0.1)
@@ -241,8 +241,8 @@ def test_dead_members_are_forgotten_after_a_day():
     machine = seeds()
     machine.member_alive(node_id("a"), ("a:1",))
     machine.member_dead(node_id("a"), 0.0)
-    times = [when for when, _ in play(machine, 3 * DEAD_MEMORY_S)]
-    assert max(times) <= DEAD_MEMORY_S + DEAD_BACKOFF_MAX_S
+    times = [when for when, _ in play(machine, 3 * DEAD_TTL_S)]
+    assert max(times) <= DEAD_TTL_S + DEAD_BACKOFF_MAX_S
     assert machine.wake_at is None
 
 
@@ -257,7 +257,7 @@ def test_of_the_dead_instances_of_one_identity_eight_are_looked_for():
     machine = seeds()
     kill(machine, "api", "db", *(f"api#{number}" for number in range(100)), "web#1")
     found = {address for _, address in play(machine, 900.0)}
-    assert len(found) == INSTANCES_MAX + 3
+    assert len(found) == DEAD_INSTANCES_MAX + 3
     assert found > {"api:1", "db:1", "web#1:1"}
 
 
@@ -272,7 +272,7 @@ def test_nodes_remember_different_dead_instances():
 
 def test_a_dead_instance_that_comes_back_leaves_room_for_another_one():
     machine = seeds()
-    kill(machine, *(f"api#{number}" for number in range(INSTANCES_MAX)))
+    kill(machine, *(f"api#{number}" for number in range(DEAD_INSTANCES_MAX)))
     machine.member_alive(node_id("api#0"), ("api#0:1",))
     machine.member_left(node_id("api#1"), 0.0)
     kill(machine, "api#8", "api#9")
@@ -284,7 +284,7 @@ def test_a_seed_that_rejected_the_certificate_is_not_dialled_for_30_s():
     for seed in range(20):
         machine = seeds(seed=seed)
         machine.add(["a:1"], 0.0)
-        machine.failed("a:1", 1.0, 30.0)
+        machine.on_failed("a:1", 1.0, 30.0)
         dials = play(machine, 300.0, now=1.0, fail=False)
         assert dials[0][0] >= 31.0
 
@@ -295,25 +295,25 @@ def test_a_seed_that_rejected_the_certificate_is_not_dialled_for_30_s():
 def test_a_joiner_that_was_turned_away_tries_all_addresses_ever_more_rarely():
     machine = seeds()
     machine.member_alive(node_id("s"), ("s:1",))
-    machine.turned_away("s:1", ("a:1", "b:1", "me:1"), 0.0)
+    machine.on_shed("s:1", ("a:1", "b:1", "me:1"), 0.0)
     dials = play(machine, 120.0)
     assert {address for _, address in dials[:4]} == {"s:1", "a:1", "b:1"}
     gaps = [b - a for (a, _), (b, _) in itertools.pairwise(dials)]
     assert min(gaps) >= 0.1
-    assert REFERRED_MAX_S - 1 < max(gaps) <= REFERRED_MAX_S
-    machine.joined()
+    assert REDIRECT_BACKOFF_MAX_S - 1 < max(gaps) <= REDIRECT_BACKOFF_MAX_S
+    machine.on_joined()
     assert play(machine, 240.0, now=120.0) == []
 
 
 def test_a_joiner_keeps_few_of_the_addresses_it_is_told_and_tries_its_own_as_often():
     machine = seeds()
-    machine.turned_away("s:1", [f"n0-{each}:1" for each in range(16)], 0.0)
+    machine.on_shed("s:1", [f"n0-{each}:1" for each in range(16)], 0.0)
     for number in range(1, 20):
         told = [f"n{number}-{each}:1" for each in range(16)]
-        machine.turned_away("n0-0:1", told, 0.0)
-    machine.turned_away("t:1", ("n20-0:1",), 0.0)
+        machine.on_shed("n0-0:1", told, 0.0)
+    machine.on_shed("t:1", ("n20-0:1",), 0.0)
     dials = [address for _, address in play(machine, 2_000.0)]
-    assert len(set(dials)) == REFERRED_MAX + 2
+    assert len(set(dials)) == REDIRECTS_MAX + 2
     ours = [at for at, address in enumerate(dials) if address in ("s:1", "t:1")]
     assert {b - a for a, b in itertools.pairwise(ours)} == {2}
     assert set(dials[:8]) >= {"s:1", "t:1"}
@@ -321,12 +321,12 @@ def test_a_joiner_keeps_few_of_the_addresses_it_is_told_and_tries_its_own_as_oft
 
 def test_a_joiner_keeps_few_of_the_seeds_that_turned_it_away():
     machine = seeds()
-    for number in range(2 * REFERRED_MAX):
-        machine.turned_away(f"s{number}:1", (), 0.0)
-    assert len({address for _, address in play(machine, 2_000.0)}) == REFERRED_MAX
+    for number in range(2 * REDIRECTS_MAX):
+        machine.on_shed(f"s{number}:1", (), 0.0)
+    assert len({address for _, address in play(machine, 2_000.0)}) == REDIRECTS_MAX
 
 
 def test_a_seed_that_names_only_the_joiner_itself_is_tried_again():
     machine = seeds()
-    machine.turned_away("s:1", ("me:1",), 0.0)
+    machine.on_shed("s:1", ("me:1",), 0.0)
     assert {address for _, address in play(machine, 10.0)} == {"s:1"}

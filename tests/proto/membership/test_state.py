@@ -5,19 +5,19 @@ import itertools
 import pytest
 
 from plumtree_quic import wire
-from plumtree_quic.messages import Ping, Records, RecordsWanted, Row, Rows
+from plumtree_quic.messages import MemberEntries, MemberEntry, Ping, Records, RecordsRequest
 from plumtree_quic.proto.effects import (
     MemberFailed,
     MemberJoined,
     MemberLeft,
     MemberSuspected,
     MemberUpdated,
-    Relink,
+    Reconnect,
     SendDatagram,
     Strike,
 )
 from plumtree_quic.proto.membership import members as members_module
-from plumtree_quic.proto.membership.members import EPOCH_AHEAD_MS, INCARNATION_STEP_MAX
+from plumtree_quic.proto.membership.members import EPOCH_SKEW_MAX_MS, INCARNATION_STEP_MAX
 from tests.rigs.membership import WALL_MS, fact, node_id, record
 from tests.rigs.swim import (
     ALIVE,
@@ -98,7 +98,7 @@ def test_an_accuser_has_one_vote_per_incarnation():
     rig = Rig("a", "l")
     members(rig, "x", "b", "c", "d")
     for stamp in range(10):
-        again = wire.build_fact(
+        again = wire.build_update(
             subject=key("x"),
             epoch=1,
             incarnation=0,
@@ -128,7 +128,7 @@ def test_an_accusation_counts_only_from_a_monitor_of_the_accused():
     assert rig.swim.counters.facts_refused == 1
     rig.facts("b", fact("d", SUSPECT, signer="b"))
     assert rig.state("d") is SUSPECT
-    assert list(rig.table.get(key("d")).accusations) == [key("b")]
+    assert list(rig.table.get(key("d")).votes) == [key("b")]
 
 
 def test_a_node_accuses_only_members_that_it_is_a_monitor_of():
@@ -194,7 +194,9 @@ def test_the_word_of_another_member_is_no_answer():
     rig = Rig("a", "b", "x")
     rig.facts("a", fact("x", SUSPECT, signer="a"))
     # b holds x for alive, but has no newer fact of x.
-    effects = rig.receive("b", Rows((key("x")[0],), (Row(key("x"), 1, 0, ALIVE),), answer=False))
+    effects = rig.receive(
+        "b", MemberEntries((key("x")[0],), (MemberEntry(key("x"), 1, 0, ALIVE),), answer=False)
+    )
     effects += rig.facts("b", fact("x", ALIVE))
     effects += rig.run(ANSWER_S, alive=("a", "b"))
     assert of(effects, MemberSuspected) == [MemberSuspected(node_id("x"))]
@@ -225,7 +227,7 @@ def test_old_answers_are_forgotten():
     rig.facts("a", fact("x", SUSPECT, signer="b"))
     rig.facts("a", fact("x", ALIVE, incarnation=1))
     rig.run(130.0, alive=("a", "b"))
-    assert key("x") not in rig.swim._opinions._answers
+    assert key("x") not in rig.swim._states._report_delay
     rig.facts("a", fact("x", SUSPECT, incarnation=1, signer="b"))
     assert of(rig.run(ANSWER_S, alive=("a", "b")), MemberSuspected)
 
@@ -259,7 +261,7 @@ def test_a_peer_that_passes_on_a_record_with_too_high_an_incarnation_is_not_to_b
 def test_a_farewell_from_far_in_the_future_is_refused():
     """Otherwise no node could ever come back under that name."""
     rig = Rig("a", "b")
-    ahead = WALL_MS + EPOCH_AHEAD_MS
+    ahead = WALL_MS + EPOCH_SKEW_MAX_MS
     effects = rig.facts("a", fact("b", LEFT, epoch=ahead + 1))
     assert not of(effects, MemberLeft)
     assert rig.table.get(key("b")).rank == (1, 0)
@@ -272,7 +274,7 @@ def test_an_accuser_that_was_refuted_waits_twice_as_long_each_time():
     accused = []
     for incarnation in range(1, 6):
         started = rig.now
-        while key("m") not in rig.table.get(key("a")).accusations:
+        while key("m") not in rig.table.get(key("a")).votes:
             rig.run(0.1, alive=("b",))
         accused.append(rig.now - started)
         rig.facts("b", fact("a", ALIVE, incarnation=incarnation))
@@ -288,7 +290,7 @@ def test_an_accuser_that_was_refuted_reports_a_failed_link_instead():
     rig.facts("b", fact("a", ALIVE, incarnation=1))
     # Other nodes hear a; this one still does not.
     effects = rig.run(1.9, alive=("b",))
-    assert of(effects, Relink) == [Relink(node_id("a"))]
+    assert of(effects, Reconnect) == [Reconnect(node_id("a"))]
     assert rig.swim.counters.links_failed == 1
     assert rig.state("a") is ALIVE
 
@@ -348,7 +350,7 @@ def test_a_fact_of_a_restarted_member_waits_for_its_record():
     rig = Rig("a", "b")
     rig.facts("b", fact("a", ALIVE, epoch=2))
     assert rig.table.get(key("a")).epoch == 1
-    assert sent(rig.flush(), RecordsWanted, "b")
+    assert sent(rig.flush(), RecordsRequest, "b")
     rig.receive("b", Records((record("a", epoch=2),)))
     assert rig.table.get(key("a")).epoch == 2
 

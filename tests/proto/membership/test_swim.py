@@ -47,8 +47,8 @@ def test_messages_on_a_link_that_is_gone_are_ignored():
     rig = Rig("a")
     rig.swim.link_down(node_id("a"), rig.now)
     assert rig.receive("a", Ping(bytes(8))) == []
-    rig.swim.heard(node_id("a"), rig.now, 0.1)
-    assert node_id("a") not in rig.swim._probing.links
+    rig.swim.on_activity(node_id("a"), rig.now, 0.1)
+    assert node_id("a") not in rig.swim._prober.links
 
 
 def test_a_jump_of_the_wall_clock_changes_no_state():

@@ -6,7 +6,7 @@ import pytest
 
 from plumtree_quic.config import PlumtreeConfig
 from plumtree_quic.ids import NodeId
-from plumtree_quic.proto.effects import Link
+from plumtree_quic.proto.effects import Connect
 from plumtree_quic.proto.overlay.neighbors import Overlay
 from tests.rigs.membership import node_id
 from tests.rigs.surround import surround
@@ -28,7 +28,7 @@ def join(overlay, members):
 
 def perform(overlay, effects):
     for effect in effects:
-        if isinstance(effect, Link):
+        if isinstance(effect, Connect):
             perform(overlay, overlay.link_up(effect.peer, 0.0))
 
 

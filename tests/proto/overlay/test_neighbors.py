@@ -7,7 +7,7 @@ import attrs
 
 from plumtree_quic.config import PlumtreeConfig
 from plumtree_quic.ids import member_key
-from plumtree_quic.proto.effects import Link, Unlink
+from plumtree_quic.proto.effects import Connect, Disconnect
 from plumtree_quic.proto.membership.directory import is_zoned, ring_positions
 from plumtree_quic.proto.overlay.neighbors import MESH_MEMBERS_MAX, Overlay
 from tests.rigs.effects import shows_effect_of
@@ -34,7 +34,7 @@ def feed(overlay, effects, now, link=True):
     while todo:
         effect = todo.popleft()
         out.append(effect)
-        if link and isinstance(effect, Link):
+        if link and isinstance(effect, Connect):
             todo.extend(overlay.link_up(effect.peer, now))
     return out
 
@@ -163,7 +163,7 @@ def test_when_the_mesh_ends_links_leave_one_a_second():
     overlay = grown(16)
     assert not overlay.is_mesh()
     gone = settle(overlay)
-    times = [at for at, each in gone if isinstance(each, Unlink)]
+    times = [at for at, each in gone if isinstance(each, Disconnect)]
     assert times == [float(i + 1) for i in range(len(times))]
     assert len(times) >= 5
     assert wanted(overlay, 16) == neighbours([*names(16), "me"], "me")
@@ -185,7 +185,7 @@ def test_a_suspects_places_are_filled_and_its_link_is_kept():
     before = wanted(overlay, 60)
     succ = ring_order(0, [*names(60), "me"], "me")[0]
     effects = feed(overlay, overlay.member_suspect(node_id(succ), 5.0), 5.0)
-    assert not [each for each in effects if isinstance(each, Unlink)]
+    assert not [each for each in effects if isinstance(each, Disconnect)]
     assert overlay.wants(node_id(succ))
     assert wanted(overlay, 60) > before
     # It refutes: the stand-ins are dropped, one a second.
@@ -199,7 +199,7 @@ def test_a_dead_member_is_unlinked_at_once_and_its_places_are_filled():
     settle(overlay)
     victim = sorted(wanted(overlay, 60))[0]
     effects = feed(overlay, overlay.member_gone(node_id(victim), 5.0), 5.0)
-    assert Unlink(node_id(victim)) in effects
+    assert Disconnect(node_id(victim)) in effects
     rest = [name for name in names(60) if name != victim]
     assert wanted(overlay, 60) >= neighbours([*rest, "me"], "me")
 
@@ -253,7 +253,7 @@ def test_at_most_three_candidates_are_dialled_for_one_place():
 def test_new_addresses_of_a_neighbour_are_dialled():
     overlay = grown(5)
     assert overlay.member_alive(node_id("n001"), ("moved:1",), 1.0) == [
-        Link(node_id("n001"), ("moved:1",))
+        Connect(node_id("n001"), ("moved:1",))
     ]
     assert overlay.member_alive(node_id("n001"), ("moved:1",), 2.0) == []
 
@@ -356,18 +356,18 @@ def test_a_joiner_of_a_small_cluster_chooses_all_members():
 
 def test_a_joiner_wants_no_links_at_first_and_no_mesh_if_many_members_are_expected():
     overlay = Overlay(node_id("me"), PlumtreeConfig(), Random(1))
-    overlay.hold()
+    overlay.pause()
     assert [e for n in names(5) for e in overlay.member_alive(node_id(n), ("x:1",), 0.0)] == []
     assert not overlay.is_up()
-    effects = overlay.release(100, 1.0)
-    assert {type(each) for each in effects} == {Link}
+    effects = overlay.resume(100, 1.0)
+    assert {type(each) for each in effects} == {Connect}
     assert not overlay.is_mesh()
     assert not overlay.is_up()
     for effect in effects:
         overlay.link_up(effect.peer, 1.1)
     assert overlay.is_up()
     # The expected members do not exist.
-    overlay.expect(0, 2.0)
+    overlay.set_size_estimate(0, 2.0)
     assert overlay.is_mesh()
 
 
@@ -375,8 +375,8 @@ def test_a_member_without_room_stays_a_candidate_while_others_fill_its_place():
     overlay = grown(60)
     settle(overlay)
     first = sorted(wanted(overlay, 60))[0]
-    effects = overlay.refused(node_id(first), 1.0)
-    assert [each for each in effects if isinstance(each, Link)]
+    effects = overlay.on_shed(node_id(first), 1.0)
+    assert [each for each in effects if isinstance(each, Connect)]
     assert overlay.wants(node_id(first))
     feed(overlay, effects, 1.0)
     assert overlay.is_up()
@@ -388,11 +388,11 @@ def test_a_member_without_room_stays_a_candidate_while_others_fill_its_place():
 
 def test_a_node_with_too_many_links_drops_replaced_ones_first():
     overlay = grown(MESH_MEMBERS_MAX + 20)
-    effects = overlay.shed()
-    assert [type(each) for each in effects] == [Unlink]
+    effects = overlay.drop_surplus()
+    assert [type(each) for each in effects] == [Disconnect]
     assert not overlay.wants(effects[0].peer)
     settle(overlay)
-    assert overlay.shed() == []
+    assert overlay.drop_surplus() == []
 
 
 def test_a_node_has_room_for_three_times_the_links_that_it_wants_or_for_two_meshes():
@@ -408,7 +408,7 @@ def test_far_too_many_links_leave_faster_than_one_a_second():
     feed(overlay, overlay.member_alive(node_id("n038"), ("n038:1",), 0.0), 0.0)
     feed(overlay, overlay.member_alive(node_id("n039"), ("n039:1",), 0.0), 0.0)
     assert not overlay.is_mesh()
-    times = [at for at, each in settle(overlay) if isinstance(each, Unlink)]
+    times = [at for at, each in settle(overlay) if isinstance(each, Disconnect)]
     assert times.count(1.0) > 5
 
 
@@ -419,7 +419,7 @@ def test_a_dead_member_would_be_a_neighbour_exactly_if_it_is_one_when_it_lives()
         overlay = Overlay(node_id(name), PlumtreeConfig.lan(), Random(1))
         for other in names:
             overlay.member_alive(node_id(other), (f"{other}:1",), 0.0)
-        would = overlay.would_neighbour(lost)
+        would = overlay.would_be_neighbor(lost)
         overlay.member_alive(lost, ("lost:1",), 1.0)
         assert overlay.wants(lost) == would
 
@@ -487,7 +487,7 @@ def test_with_zones_neighbours_do_not_depend_on_who_came_and_went():
         del where[name]
     settle(overlay)
     assert wanted_of(overlay, where) == zoned_neighbours(where, "me")
-    assert overlay.rings.zone_members() == list(where.values()).count(where["me"])
+    assert overlay.rings.zone_size() == list(where.values()).count(where["me"])
 
 
 def test_one_zone_is_like_no_zone():
@@ -599,11 +599,11 @@ def test_a_joiner_uses_its_zones_rings_only_when_all_members_are_known():
     where = in_zones([*names(200), "me"])
     config = PlumtreeConfig(zone=where["me"])
     overlay = Overlay(node_id("me"), config, Random(1))
-    overlay.hold()
+    overlay.pause()
     some = names(200)[::9]
     for name in some:
         overlay.member_alive(node_id(name), (f"{name}:1",), 0.0, zone=where[name])
-    feed(overlay, overlay.release(201, 1.0), 1.0)
+    feed(overlay, overlay.resume(201, 1.0), 1.0)
     known = {name: where[name] for name in (*some, "me")}
     expected = set()
     for ring in (0, 3, 4):
@@ -614,15 +614,15 @@ def test_a_joiner_uses_its_zones_rings_only_when_all_members_are_known():
     assert wanted_of(overlay, known) == expected
     for name in names(200):
         feed(overlay, overlay.member_alive(node_id(name), ("x:1",), 1.1, zone=where[name]), 1.1)
-    feed(overlay, overlay.expect(0, 1.2), 1.2)
+    feed(overlay, overlay.set_size_estimate(0, 1.2), 1.2)
     settle(overlay, 1.2)
     assert wanted_of(overlay, where) == zoned_neighbours(where, "me")
 
 
 def test_with_one_zone_a_joiner_uses_all_rings_at_once():
     overlay = Overlay(node_id("me"), PlumtreeConfig(zone="z"), Random(1))
-    overlay.hold()
+    overlay.pause()
     for name in names(40):
         overlay.member_alive(node_id(name), (f"{name}:1",), 0.0, zone="z")
-    feed(overlay, overlay.release(200, 1.0), 1.0)
+    feed(overlay, overlay.resume(200, 1.0), 1.0)
     assert wanted(overlay, 40) == neighbours([*names(40), "me"], "me")

@@ -11,9 +11,9 @@ from plumtree_quic.net.engine.aioquic.engine import AioquicEngine
 from plumtree_quic.net.engine.aioquic.handshake import take_over
 from plumtree_quic.net.engine.aioquic.opening import accept, dial
 
-__all__ = ["AioquicEngine", "accept", "dial", "shortcoming", "take_over"]
+__all__ = ["AioquicEngine", "accept", "dial", "take_over", "unavailable_reason"]
 
 
-def shortcoming() -> str:
+def unavailable_reason() -> str:
     """Return an empty string: a node does not start without a working aioquic (selftest.py)."""
     return ""

@@ -12,7 +12,7 @@ from aioquic.quic.recovery import MAX_ACK_RANGES
 _NONE = -1
 
 
-class Arrivals:
+class PacketTracker:
     """The range of received packets not yet recorded in `space`, aioquic's packet number space.
 
     Attributes:
@@ -20,32 +20,32 @@ class Arrivals:
             arrives, and calls `add` for any other packet.
     """
 
-    __slots__ = ("_first", "_space", "following")
+    __slots__ = ("_first", "_space", "next_expected")
 
     def __init__(self, space: Any) -> None:
         self._space = space
-        self._first = self.following = _NONE
+        self._first = self.next_expected = _NONE
 
-    def take(self, number: int) -> bool:
+    def add(self, number: int) -> bool:
         """Record an out-of-order packet. Return False if it is a duplicate."""
-        self.settle()
+        self.flush()
         space = self._space
         if number in space.received_packets:
             return False
-        self._first, self.following = number, number + 1
+        self._first, self.next_expected = number, number + 1
         if number < space.largest_received_packet:
             # The packets after a late one may already have arrived.
-            self.hand_over()
+            self.end_range()
         return True
 
-    def hand_over(self) -> None:
+    def end_range(self) -> None:
         """Flush and end the pending range, so that aioquic can record the next packet itself."""
-        self.settle()
-        self._first = self.following = _NONE
+        self.flush()
+        self._first = self.next_expected = _NONE
 
-    def settle(self) -> None:
+    def flush(self) -> None:
         """Record the pending range in the packet number space."""
-        first, end = self._first, self.following
+        first, end = self._first, self.next_expected
         if first == end:
             return
         space = self._space

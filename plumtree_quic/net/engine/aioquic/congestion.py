@@ -20,34 +20,34 @@ from aioquic.quic.congestion.reno import RenoCongestionControl
 NAME = "plumtree-quic"
 
 # Paths with a lower RTT use NewReno.
-LONG_PATH_S = 0.005
+LONG_PATH_RTT_S = 0.005
 # A queue is detected when the lowest RTT of a round exceeds the minimum RTT by more than each of: a
 # fixed time, a fraction of the minimum RTT, and a multiple of the jitter. For a round with n
 # samples, that multiple is QUEUE_JITTER_FACTOR + QUEUE_JITTER_MARGIN / n.
-QUEUE_S = 0.003
-QUEUE_SHARE = 1 / 32
-QUEUE_JITTERS, QUEUE_JITTERS_OF_ONE = 2.5, 3.0
+QUEUE_DELAY_S = 0.003
+QUEUE_RTT_FRACTION = 1 / 32
+QUEUE_JITTER_FACTOR, QUEUE_JITTER_MARGIN = 2.5, 3.0
 # The multiplicative decrease factor, and the additive increase in packets per round. The second
 # follows from the first: 3 * (1 - 0.6) / (1 + 0.6).
-REDUCED_SHARE = 0.6
+BETA = 0.6
 PACKETS_PER_ROUND = 0.75
 # Slow start can overshoot to twice the path's capacity, and then loses more than this fraction.
-REDUCED_SHARE_AT_START = 0.5
-LOST_SHARE_AT_START = 1 / 8
+SLOW_START_BETA = 0.5
+SLOW_START_LOSS_FRACTION = 1 / 8
 # The baseline rate of random loss: its initial value, its upper bound, and the number of packets
 # over which it is averaged.
-USUAL_LOSS = 0.01
-USUAL_LOSS_MAX = 0.05
-USUAL_LOSS_PACKETS = 1_000
+BASELINE_LOSS = 0.01
+BASELINE_LOSS_MAX = 0.05
+BASELINE_LOSS_PACKETS = 1_000
 # A queue that persists this long, or through this many reductions, is drained (`_start_drain`).
 STANDING_QUEUE_S = 15.0
 REDUCTIONS_MAX = 3
-DRAINED_SHARE = 0.75
+DRAIN_GAIN = 0.75
 DRAIN_ROUNDS = 2
 # Paths change, so the minimum RTT covers only the last one to two windows of this length. A queue
 # that we cause is drained in every window, so it is never mistaken for propagation delay.
-SPAN_S = 20.0
-PACKETS_MIN = 2
+MIN_RTT_WINDOW_S = 20.0
+WINDOW_PACKETS_MIN = 2
 
 
 class LossTolerantCongestionControl(RenoCongestionControl):
@@ -67,29 +67,29 @@ class LossTolerantCongestionControl(RenoCongestionControl):
         self._is_long_path = False
         self._has_queue = False
         # The window at the last congestion event, and the next additive increase in packets.
-        self._ceiling = 0
+        self._window_max = 0
         self._packets_to_add = 0.0
-        self._usual_loss = USUAL_LOSS
+        self._baseline_loss = BASELINE_LOSS
         # The current round: start time, peak bytes in flight, bytes acknowledged and lost, lowest
         # RTT, and number of RTT samples.
-        self._round_at = 0.0
-        self._peak = 0
+        self._round_start = 0.0
+        self._peak_in_flight = 0
         self._acked = 0
         self._lost = 0
-        self._shortest_s = inf
-        self._measured = 0
+        self._round_min_rtt_s = inf
+        self._rtt_samples = 0
         # The start of the current RTT window, and the minimum RTTs of that and the previous one.
-        self._span_at = 0.0
-        self._floors_s = (inf, inf)
-        self._latest_s = 0.0
+        self._rtt_window_start = 0.0
+        self._min_rtts_s = (inf, inf)
+        self._latest_rtt_s = 0.0
         self._jitter_s = 0.0
         # When the current queue appeared, and how many window reductions it has caused.
-        self._queue_at = 0.0
+        self._queue_since = 0.0
         self._reductions = 0
         # While draining: the remaining rounds, and the windows to resume with if the queue persists
         # and if it clears.
         self._drain_rounds = 0
-        self._resume = (0, 0)
+        self._resume_windows = (0, 0)
 
     # --- callbacks --------------------------------------------------------------------------------
 
@@ -100,7 +100,7 @@ class LossTolerantCongestionControl(RenoCongestionControl):
     def on_bytes_sent(self, size: int) -> None:
         """Count `size` bytes as in flight."""
         self.bytes_in_flight += size
-        self._peak = max(self._peak, self.bytes_in_flight)
+        self._peak_in_flight = max(self._peak_in_flight, self.bytes_in_flight)
 
     def on_packet_acked(self, *, now: float, packet: Any) -> None:
         """Grow the window: on every packet in slow start, and once per round afterward."""
@@ -112,7 +112,7 @@ class LossTolerantCongestionControl(RenoCongestionControl):
         self._acked += size
         if self.ssthresh is None and self._is_window_used():
             self.congestion_window += size
-        if packet.sent_time >= self._round_at:
+        if packet.sent_time >= self._round_start:
             self._end_round(now)
 
     def on_packets_acked(self, *, now: float, packets: list[Any]) -> None:
@@ -151,7 +151,7 @@ class LossTolerantCongestionControl(RenoCongestionControl):
         if self._has_queue:
             self._reductions += 1
             self._reduce(now)
-        elif self._lost > self._lost_by_chance_max():
+        elif self._lost > self._random_loss_threshold():
             self._reduce(now)
 
     def on_persistent_congestion(self) -> None:
@@ -164,49 +164,49 @@ class LossTolerantCongestionControl(RenoCongestionControl):
     def on_rtt_measurement(self, *, now: float, rtt: float) -> None:
         """Record an RTT sample."""
         rtt_s = rtt - self.ack_delay_s
-        self._jitter_s += (abs(rtt_s - self._latest_s) - self._jitter_s) / 32
-        self._latest_s = rtt_s
-        self._shortest_s = min(self._shortest_s, rtt_s)
-        self._measured += 1
-        current_min_s, previous_min_s = self._floors_s
-        if now - self._span_at > SPAN_S:
-            self._span_at = now
+        self._jitter_s += (abs(rtt_s - self._latest_rtt_s) - self._jitter_s) / 32
+        self._latest_rtt_s = rtt_s
+        self._round_min_rtt_s = min(self._round_min_rtt_s, rtt_s)
+        self._rtt_samples += 1
+        current_min_s, previous_min_s = self._min_rtts_s
+        if now - self._rtt_window_start > MIN_RTT_WINDOW_S:
+            self._rtt_window_start = now
             current_min_s, previous_min_s = inf, current_min_s
         if rtt_s < current_min_s:
-            self._floors_s = (rtt_s, previous_min_s)
-        self._is_long_path = min(self._floors_s) >= LONG_PATH_S
+            self._min_rtts_s = (rtt_s, previous_min_s)
+        self._is_long_path = min(self._min_rtts_s) >= LONG_PATH_RTT_S
         if not self._is_long_path:
             super().on_rtt_measurement(now=now, rtt=rtt)
 
     @property
-    def shortest_s(self) -> float:
+    def min_rtt_s(self) -> float:
         """The recent minimum RTT, excluding the peer's ACK delay."""
-        return min(self._floors_s)
+        return min(self._min_rtts_s)
 
     # --- internals --------------------------------------------------------------------------------
 
     def _is_window_used(self) -> bool:
         # Pacing and delayed ACKs always leave part of the window unused.
-        return 2 * self._peak >= self.congestion_window
+        return 2 * self._peak_in_flight >= self.congestion_window
 
     def _set_window(self, window: float) -> None:
-        self.congestion_window = max(int(window), PACKETS_MIN * self._max_datagram_size)
+        self.congestion_window = max(int(window), WINDOW_PACKETS_MIN * self._max_datagram_size)
 
-    def _lost_by_chance_max(self) -> float:
+    def _random_loss_threshold(self) -> float:
         """Return the most bytes per window that random loss explains (three standard deviations).
 
         The threshold is higher in slow start, where an overshoot loses far more and a false alarm
         is most costly.
         """
-        expected_losses = self._usual_loss * self.congestion_window / self._max_datagram_size
+        expected_losses = self._baseline_loss * self.congestion_window / self._max_datagram_size
         threshold = (1 + expected_losses + 3 * sqrt(expected_losses)) * self._max_datagram_size
         if self.ssthresh is None:
-            return max(threshold, LOST_SHARE_AT_START * self.congestion_window)
+            return max(threshold, SLOW_START_LOSS_FRACTION * self.congestion_window)
         return threshold
 
     def _reduce(self, now: float) -> None:
-        beta = REDUCED_SHARE_AT_START if self.ssthresh is None else REDUCED_SHARE
-        self._ceiling = self.congestion_window
+        beta = SLOW_START_BETA if self.ssthresh is None else BETA
+        self._window_max = self.congestion_window
         self._set_window(self.congestion_window * beta)
         self.ssthresh = self.congestion_window
         self._packets_to_add = PACKETS_PER_ROUND
@@ -216,41 +216,41 @@ class LossTolerantCongestionControl(RenoCongestionControl):
         self._start_round(now)
 
     def _start_round(self, now: float) -> None:
-        self._learn_usual_loss()
-        self._round_at = now
-        self._peak = self.bytes_in_flight
-        self._shortest_s = inf
-        self._measured = 0
+        self._update_baseline_loss()
+        self._round_start = now
+        self._peak_in_flight = self.bytes_in_flight
+        self._round_min_rtt_s = inf
+        self._rtt_samples = 0
 
     def _end_round(self, now: float) -> None:
-        if not self._measured:
+        if not self._rtt_samples:
             return
-        min_rtt_s = min(self._floors_s)
-        jitter_factor = QUEUE_JITTERS + QUEUE_JITTERS_OF_ONE / self._measured
-        self._has_queue = self._shortest_s - min_rtt_s > max(
-            QUEUE_S, QUEUE_SHARE * min_rtt_s, jitter_factor * self._jitter_s
+        min_rtt_s = min(self._min_rtts_s)
+        jitter_factor = QUEUE_JITTER_FACTOR + QUEUE_JITTER_MARGIN / self._rtt_samples
+        self._has_queue = self._round_min_rtt_s - min_rtt_s > max(
+            QUEUE_DELAY_S, QUEUE_RTT_FRACTION * min_rtt_s, jitter_factor * self._jitter_s
         )
         if self._has_queue:
             if self.ssthresh is None:
                 self.ssthresh = self.congestion_window
         else:
-            self._queue_at = now
+            self._queue_since = now
             self._reductions = 0
         if self._drain_rounds:
             self._drain_rounds -= 1
             if not self._drain_rounds:
                 self._end_drain(now)
         elif self._has_queue and (
-            now - self._queue_at > STANDING_QUEUE_S or self._reductions >= REDUCTIONS_MAX
+            now - self._queue_since > STANDING_QUEUE_S or self._reductions >= REDUCTIONS_MAX
         ):
-            self._start_drain(min_rtt_s / self._shortest_s)
+            self._start_drain(min_rtt_s / self._round_min_rtt_s)
         elif self.ssthresh is not None and self._is_window_used():
             self._grow()
         self._start_round(now)
 
     def _grow(self) -> None:
         """Grow the window like NewReno, accelerating once it passes the last congestion point."""
-        if self.congestion_window < self._ceiling:
+        if self.congestion_window < self._window_max:
             self._packets_to_add = PACKETS_PER_ROUND
         elif self._has_queue:
             self._packets_to_add = 1.0
@@ -265,30 +265,30 @@ class LossTolerantCongestionControl(RenoCongestionControl):
         become longer, and the current RTT becomes the new minimum.
         """
         bdp_bytes = int(self.congestion_window * rtt_ratio)
-        self._resume = (self.congestion_window, bdp_bytes)
+        self._resume_windows = (self.congestion_window, bdp_bytes)
         self._drain_rounds = DRAIN_ROUNDS
-        self._set_window(DRAINED_SHARE * bdp_bytes)
+        self._set_window(DRAIN_GAIN * bdp_bytes)
 
     def _end_drain(self, now: float) -> None:
-        window_if_queued, window_if_drained = self._resume
+        window_if_queued, window_if_drained = self._resume_windows
         if self._has_queue:
-            self._floors_s = (self._shortest_s, inf)
+            self._min_rtts_s = (self._round_min_rtt_s, inf)
             self._has_queue = False
-            self._ceiling = 0
+            self._window_max = 0
             self._set_window(window_if_queued)
         else:
-            self._ceiling = window_if_drained
+            self._window_max = window_if_drained
             self._set_window(window_if_drained)
         self._packets_to_add = PACKETS_PER_ROUND
-        self._queue_at = now
+        self._queue_since = now
         self._reductions = 0
 
-    def _learn_usual_loss(self) -> None:
+    def _update_baseline_loss(self) -> None:
         total = self._acked + self._lost
         if total:
             loss = self._lost / total
-            weight = min(0.25, total / (USUAL_LOSS_PACKETS * self._max_datagram_size))
-            self._usual_loss += weight * (min(loss, USUAL_LOSS_MAX) - self._usual_loss)
+            weight = min(0.25, total / (BASELINE_LOSS_PACKETS * self._max_datagram_size))
+            self._baseline_loss += weight * (min(loss, BASELINE_LOSS_MAX) - self._baseline_loss)
         self._acked = self._lost = 0
 
 

@@ -33,11 +33,11 @@ from plumtree_quic.net.engine import (
     StepResult,
 )
 from plumtree_quic.net.engine.aioquic.reassembly import Reassembly
-from plumtree_quic.net.engine.aioquic.tls import ALPN, ALPN_NAMES, MutualTlsContext
+from plumtree_quic.net.engine.aioquic.tls import ALPN, ALPN_1_2, MutualTlsContext
 from plumtree_quic.net.engine.limits import (
     SENT_PACKETS_MAX,
     STREAM_BUFFER_BYTES_MAX,
-    plain,
+    sanitize_reason,
 )
 from plumtree_quic.security.identity import Alert, CheckFailed
 
@@ -50,7 +50,7 @@ FLIGHT_BYTES_MAX = 32 * 1024
 ADDRESS_CHANGES_PER_MINUTE_MAX = 4
 PEER_ACK_DELAY_MS_MAX = 100
 # Datagrams between size checks of the tables that a peer can grow.
-TABLES_CHECKED_EVERY = 64
+TABLE_CHECK_INTERVAL = 64
 _RESET_TOKEN_PARAMETER = 0x02
 
 # A tuple lookup avoids hashing, which for an enum is a Python-level call.
@@ -92,7 +92,7 @@ class GuardedConnection(quic.QuicConnection):
         self._received = 0
         self._received_when_raised = 0
         self._limits_due = False
-        self.fresh_at = 0.0
+        self.last_ack_at = 0.0
         self.tls: Any = None
         super().__init__(configuration=configuration, **kwargs)
         silence(self)
@@ -113,14 +113,14 @@ class GuardedConnection(quic.QuicConnection):
         return self.tls.peer_id if self._handshake_complete and self.tls is not None else None
 
     @property
-    def reads_names(self) -> bool:
+    def speaks_wire_1_2(self) -> bool:
         """See `Engine`."""
         return self.tls is not None and self.tls.alpn_negotiated != ALPN
 
     @property
-    def dialler_is_first(self) -> bool:
+    def dialer_hello_first(self) -> bool:
         """See `Engine`."""
-        return self.tls is not None and self.tls.alpn_negotiated == ALPN_NAMES
+        return self.tls is not None and self.tls.alpn_negotiated == ALPN_1_2
 
     @property
     def peer_not_after(self) -> datetime.datetime | None:
@@ -165,7 +165,7 @@ class GuardedConnection(quic.QuicConnection):
         return self._close_pending or self._state in _END_STATES
 
     @property
-    def close_is_due(self) -> bool:
+    def close_pending(self) -> bool:
         """See `Engine`."""
         return self._close_pending
 
@@ -182,7 +182,9 @@ class GuardedConnection(quic.QuicConnection):
     ) -> None:
         """See `Engine`. The reason is truncated: aioquic cannot send one that exceeds a packet."""
         super().close(
-            error_code=error_code, frame_type=frame_type, reason_phrase=plain(reason_phrase)
+            error_code=error_code,
+            frame_type=frame_type,
+            reason_phrase=sanitize_reason(reason_phrase),
         )
 
     def _receive_retry_packet(self, header: Any, packet_without_tag: bytes, now: float) -> None:
@@ -194,7 +196,7 @@ class GuardedConnection(quic.QuicConnection):
         first = self._close_event is None
         super()._handle_connection_close_frame(context, frame_type, buf)
         if first and self._close_event is not None:
-            self._close_event.reason_phrase = plain(self._close_event.reason_phrase)
+            self._close_event.reason_phrase = sanitize_reason(self._close_event.reason_phrase)
 
     def _handle_crypto_frame(self, context: Any, frame_type: int, buf: Buffer) -> None:
         # Check offset and length (RFC 9000, section 19.6) before aioquic allocates memory for them.
@@ -208,7 +210,7 @@ class GuardedConnection(quic.QuicConnection):
             end > stream.receiver.starting_offset() + CRYPTO_AHEAD_BYTES_MAX
             or sum(seen.values()) > CRYPTO_BYTES_MAX
         ):
-            self.tls.note_failure(CheckFailed(1, Alert.DECODE_ERROR, "handshake is too long"))
+            self.tls.record_failure(CheckFailed(1, Alert.DECODE_ERROR, "handshake is too long"))
             raise QuicConnectionError(
                 quic.QuicErrorCode.CRYPTO_BUFFER_EXCEEDED, frame_type, "handshake is too long"
             )
@@ -221,7 +223,7 @@ class GuardedConnection(quic.QuicConnection):
         # aioquic accepts duplicate parameters and reset tokens of any length, contrary to RFC 9000,
         # sections 7.4 and 18.2.
         data = dict(extensions).get(tls.ExtensionType.QUIC_TRANSPORT_PARAMETERS, b"")
-        reason = _unsound_parameters(data)
+        reason = _check_parameters(data)
         if not reason:
             parameters = super()._parse_transport_parameters(extensions, from_session_ticket)
             if (parameters.max_ack_delay or 0) > PEER_ACK_DELAY_MS_MAX:
@@ -255,18 +257,18 @@ class GuardedConnection(quic.QuicConnection):
             return
         self._received += 1
         try:
-            self._take_datagram(data, addr, now)
+            self._process_datagram(data, addr, now)
         except Exception as error:
             raise EngineFailed(f"receiving failed: {error!r}"[:200])
         if not self._is_client and (len(self._network_paths) > 1 or not self._known_addresses):
             self._check_addresses(now)
-        if self._received % TABLES_CHECKED_EVERY == 0:
+        if self._received % TABLE_CHECK_INTERVAL == 0:
             self._check_tables()
 
     def _is_new_address(self, addr: Address) -> bool:
         return bool(self._network_paths) and addr != self._network_paths[0].addr
 
-    def _take_datagram(self, data: bytes, addr: Address, now: float) -> None:
+    def _process_datagram(self, data: bytes, addr: Address, now: float) -> None:
         super().receive_datagram(data, addr, now)
 
     def _check_tables(self) -> None:
@@ -376,7 +378,7 @@ class GuardedConnection(quic.QuicConnection):
         return total
 
 
-def _unsound_parameters(data: bytes) -> str:
+def _check_parameters(data: bytes) -> str:
     """Return why these transport parameters must be rejected, or an empty string."""
     seen: set[int] = set()
     buf = Buffer(data=data)

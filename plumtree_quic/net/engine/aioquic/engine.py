@@ -34,18 +34,18 @@ from plumtree_quic.net.engine import (
     StreamDataReceived,
     StreamReset,
 )
-from plumtree_quic.net.engine.aioquic.ack_ranges import Arrivals
-from plumtree_quic.net.engine.aioquic.connection import TABLES_CHECKED_EVERY, GuardedConnection
-from plumtree_quic.net.engine.aioquic.fast_read import Gathered, read_usual
-from plumtree_quic.net.engine.aioquic.fast_write import write_usual
+from plumtree_quic.net.engine.aioquic.ack_ranges import PacketTracker
+from plumtree_quic.net.engine.aioquic.connection import TABLE_CHECK_INTERVAL, GuardedConnection
+from plumtree_quic.net.engine.aioquic.fast_read import StreamCoalescer, read_frames
+from plumtree_quic.net.engine.aioquic.fast_write import write_packets
 from plumtree_quic.net.engine.aioquic.keys import PacketKeys
 from plumtree_quic.net.engine.aioquic.recovery import Recovery
-from plumtree_quic.net.engine.aioquic.tls import TlsRemains
+from plumtree_quic.net.engine.aioquic.tls import TlsSummary
 from plumtree_quic.net.engine.limits import (
     ACK_DELAY_S,
     ACK_EARLY_S,
-    ACK_EVERY_BYTES,
-    ACK_EVERY_PACKETS,
+    ACK_THRESHOLD_BYTES,
+    ACK_THRESHOLD_PACKETS,
 )
 
 # After this many consecutive ACK-only packets, send a PING so that the peer acknowledges them.
@@ -61,16 +61,16 @@ _FORM_BITS, _SHORT_FORM, _SPIN_BIT, _RESERVED_BITS = 0xC0, 0x40, 0x20, 0x18
 
 _STREAM_ID = attrgetter("stream_id")
 
-_REMAINS = (
+_RETAINED_ATTRIBUTES = (
     "_close_event",
     "_close_pending",
     "_handshake_complete",
     "address_changes",
-    "fresh_at",
+    "last_ack_at",
 )
 """The attributes that survive `release`."""
 
-_TRANSLATIONS: dict[type, Any] = {
+_EVENT_TYPES: dict[type, Any] = {
     events.StreamDataReceived: StreamDataReceived,
     events.StreamReset: StreamReset,
     events.StopSendingReceived: StreamReset,
@@ -95,42 +95,42 @@ class AioquicEngine(GuardedConnection):
 
     name = "aioquic"
     # This engine can lower its packet size, so `MtuDiscovery` handles black holes.
-    is_stuck = False
+    is_black_holed = False
 
     def __init__(self, **kwargs: Any) -> None:
         self._queue: list[Any] = []
         self.received_since_ack = 0
         self.received_bytes_since_ack = 0
-        self._is_awaited = False
-        self.ack_only = 0
-        self._heard_at = 0.0
+        self._ack_requested = False
+        self.ack_only_packets = 0
+        self._idle_restarted_at = 0.0
         self._size_probes: list[tuple[int, int]] = []
         super().__init__(**kwargs)
-        self.gathered = Gathered(self._events)
+        self.coalescer = StreamCoalescer(self._events)
         self._loss._logger = None
         self._loss.__class__ = Recovery
-        self._loss.adopt()
+        self._loss.initialize()
         self._ack_delay = ACK_DELAY_S
 
     def _initialize(self, peer_cid: bytes) -> None:
         super()._initialize(peer_cid)
         self.space: Any = self._spaces[tls.Epoch.ONE_RTT]
-        self._arrivals = Arrivals(self.space)
+        self._packet_tracker = PacketTracker(self.space)
         keys: Any = self._cryptos[tls.Epoch.ONE_RTT]
         keys.__class__ = PacketKeys
-        keys.adopt()
+        keys.initialize()
         self.keys: PacketKeys = keys
 
     # --- receiving --------------------------------------------------------------------------------
 
-    def _take_datagram(self, data: bytes, addr: Address, now: float) -> None:
+    def _process_datagram(self, data: bytes, addr: Address, now: float) -> None:
         """Handle a 1-RTT packet on the only path here, and pass anything else to aioquic."""
         self.received_since_ack += 1
         self.received_bytes_since_ack += len(data)
-        if not self._takes_short(data, addr):
+        if not self._can_fast_read(data, addr):
             if self._handshake_confirmed:
-                self._arrivals.hand_over()
-            super()._take_datagram(data, addr, now)
+                self._packet_tracker.end_range()
+            super()._process_datagram(data, addr, now)
             return
         try:
             decrypted = self.keys.decrypt_packet(
@@ -138,21 +138,21 @@ class AioquicEngine(GuardedConnection):
             )
         except CryptoError:
             return
-        self._take_packet(*decrypted, now)
+        self._process_packet(*decrypted, now)
 
-    def receive_run(self, batch: bytes, size: int, now: float) -> bool:
+    def receive_batch(self, batch: bytes, size: int, now: float) -> bool:
         """See `Engine`. The address and state are checked once for the whole batch."""
         address = self._network_paths[0].addr
         packets = [batch[offset : offset + size] for offset in range(0, len(batch), size)]
         if (
-            not self._takes_short(packets[0], address)
+            not self._can_fast_read(packets[0], address)
             or not (self._is_client or self._known_addresses)
             # The last packet may be shorter than the others, and too short to be valid.
             or min(size, len(packets[-1])) < _SHORT_PACKET_BYTES_MIN
             or any(packet[1:_SHORT_HEADER_BYTES] != self.host_cid for packet in packets)
         ):
             return False
-        before = self._received // TABLES_CHECKED_EVERY
+        before = self._received // TABLE_CHECK_INTERVAL
         self._received += len(packets)
         self.received_since_ack += len(packets)
         self.received_bytes_since_ack += len(batch)
@@ -166,17 +166,17 @@ class AioquicEngine(GuardedConnection):
                     )
                 except CryptoError:
                     continue
-                self._take_packet(*decrypted, now)
+                self._process_packet(*decrypted, now)
                 if self._close_event is not None:
                     # The connection has closed; ignore the remaining packets.
                     break
         except Exception as error:
             raise EngineFailed(f"receiving failed: {error!r}"[:200])
-        if self._received // TABLES_CHECKED_EVERY != before:
+        if self._received // TABLE_CHECK_INTERVAL != before:
             self._check_tables()
         return True
 
-    def _takes_short(self, data: bytes, addr: Address) -> bool:
+    def _can_fast_read(self, data: bytes, addr: Address) -> bool:
         """Whether this is a 1-RTT packet on the single, validated path of an open connection."""
         if (
             not self._handshake_confirmed
@@ -190,11 +190,11 @@ class AioquicEngine(GuardedConnection):
         path = self._network_paths[0]
         return bool(path.addr == addr and path.is_validated)
 
-    def _take_packet(self, header: bytes, payload: bytes, number: int, now: float) -> None:
-        space, tracker = self.space, self._arrivals
-        if number == tracker.following:
-            tracker.following = number + 1
-        elif not tracker.take(number):
+    def _process_packet(self, header: bytes, payload: bytes, number: int, now: float) -> None:
+        space, tracker = self.space, self._packet_tracker
+        if number == tracker.next_expected:
+            tracker.next_expected = number + 1
+        elif not tracker.add(number):
             return
         if header[0] & _RESERVED_BITS:
             self.close(quic.QuicErrorCode.PROTOCOL_VIOLATION, 0, "reserved bits must be zero")
@@ -204,7 +204,7 @@ class AioquicEngine(GuardedConnection):
             space.largest_received_packet = self._spin_highest_pn = number
             space.largest_received_time = now
             self._spin_bit = (header[0] & _SPIN_BIT != 0) != self._is_client
-        consumed, is_ack_eliciting = read_usual(self, payload, now)
+        consumed, is_ack_eliciting = read_frames(self, payload, now)
         if consumed < len(payload) or not consumed:
             context = quic.QuicReceiveContext(
                 tls.Epoch.ONE_RTT, self.host_cid, self._network_paths[0], None, now, None
@@ -216,46 +216,46 @@ class AioquicEngine(GuardedConnection):
             if self.ended:
                 return
             is_ack_eliciting = is_ack_eliciting or rest_is_ack_eliciting
-        if self._heard_at != now or self._ack_eliciting_sent_since_receipt:
+        if self._idle_restarted_at != now or self._ack_eliciting_sent_since_receipt:
             # Restart the idle timer only once per batch.
-            self._heard_at = now
+            self._idle_restarted_at = now
             self._close_at = now + self._idle_timeout()
             self._ack_eliciting_sent_since_receipt = False
         if is_ack_eliciting and space.ack_at is None:
             space.ack_at = now + self._ack_delay
 
-    def take_ack(self, ranges: RangeSet, delay_s: float, now: float) -> None:
+    def process_ack(self, ranges: RangeSet, delay_s: float, now: float) -> None:
         """Process the ranges of an ACK frame that has already been validated."""
         space = self.space
         before = len(space.sent_packets)
         self._loss.on_ack_received(ack_rangeset=ranges, ack_delay=delay_s, now=now, space=space)
         if len(space.sent_packets) < before:
-            self.fresh_at = now
+            self.last_ack_at = now
 
     def _handle_ack_frame(self, context: Any, frame_type: int, buf: Buffer) -> None:
         sent = self._spaces[context.epoch].sent_packets
         before = len(sent)
         super()._handle_ack_frame(context, frame_type, buf)
         if len(sent) < before:
-            self.fresh_at = context.time
+            self.last_ack_at = context.time
 
     def next_event(self) -> EngineEvent | None:  # type: ignore[override]
         """See `Engine`."""
         queue = self._events
         if queue:
-            self.gathered.settle()
+            self.coalescer.flush()
         while queue:
             event = queue.popleft()
             kind = type(event)
             if kind is StreamDataReceived:
                 return event  # type: ignore[no-any-return]
             if kind is events.HandshakeCompleted:
-                return HandshakeCompleted(self._carrier())
-            if kind in _TRANSLATIONS:
-                return _TRANSLATIONS[kind](**vars(event))  # type: ignore[no-any-return]
+                return HandshakeCompleted(self._successor())
+            if kind in _EVENT_TYPES:
+                return _EVENT_TYPES[kind](**vars(event))  # type: ignore[no-any-return]
         return None
 
-    def _carrier(self) -> Engine:
+    def _successor(self) -> Engine:
         """Return the engine that handles the connection after the handshake."""
         return self
 
@@ -266,8 +266,8 @@ class AioquicEngine(GuardedConnection):
         try:
             if self._handshake_complete:
                 self._before_send(now)
-                if self._has_usual_alone():
-                    return write_usual(self, now)
+                if self._can_fast_write():
+                    return write_packets(self, now)
             datagrams: list[tuple[bytes, Address]] = super().datagrams_to_send(now)
             if (
                 self._size_probes
@@ -282,30 +282,30 @@ class AioquicEngine(GuardedConnection):
         return datagrams
 
     def _before_send(self, now: float) -> None:
-        self._arrivals.settle()
+        self._packet_tracker.flush()
         space = self.space
         if space.ack_at is None:
             self.received_since_ack = self.received_bytes_since_ack = 0
         elif (
-            self.received_since_ack >= ACK_EVERY_PACKETS
-            or self.received_bytes_since_ack >= ACK_EVERY_BYTES
-            or self._is_awaited
+            self.received_since_ack >= ACK_THRESHOLD_PACKETS
+            or self.received_bytes_since_ack >= ACK_THRESHOLD_BYTES
+            or self._ack_requested
             or (len(space.ack_queue) > 1 and len(space.ack_queue[-1]) <= ACK_AFTER_GAP_PACKETS)
             or space.ack_at <= now + ACK_EARLY_S
         ):
             # A new gap is acknowledged immediately, because it signals a loss to the sender.
             space.ack_at = now
-        self._is_awaited = False
+        self._ack_requested = False
         if not self._handshake_confirmed:
             return
-        self.keys.keep_fresh(
+        self.keys.update_if_due(
             now,
             self._packet_number,
             self.space.largest_acked_packet,
             self._loss.get_probe_timeout,
         )
 
-    def _has_usual_alone(self) -> bool:
+    def _can_fast_write(self) -> bool:
         """Whether there is nothing to send except stream data and an ACK."""
         if (
             not self._handshake_confirmed
@@ -322,7 +322,7 @@ class AioquicEngine(GuardedConnection):
             or self._datagrams_pending
             or self._ping_pending
             or self._probe_pending
-            or self.ack_only >= ACK_ONLY_PACKETS_PER_PING
+            or self.ack_only_packets >= ACK_ONLY_PACKETS_PER_PING
             or not path.is_validated
             or path.remote_challenges
             or self._handshake_done_pending
@@ -351,11 +351,11 @@ class AioquicEngine(GuardedConnection):
             # Piggyback the ACK even if it is not yet due (RFC 9000, section 13.2.1). aioquic
             # exempts overdue ACKs from pacing.
             space.ack_at = nextafter(now, 0.0)
-        if self.ack_only >= ACK_ONLY_PACKETS_PER_PING:
+        if self.ack_only_packets >= ACK_ONLY_PACKETS_PER_PING:
             # Otherwise the peer never has to send an ACK, and our table of sent packets keeps
             # growing.
             self._probe_pending = True
-            self.ack_only = 0
+            self.ack_only_packets = 0
         super()._write_application(builder, network_path, now)
         # Pacing may have delayed the flow control updates.
         self._limits_due = self._limits_due and self._pacing_at is not None
@@ -373,7 +373,7 @@ class AioquicEngine(GuardedConnection):
     def _streams_queue(self, value: list[Any]) -> None:
         self._queue = value
 
-    def note_eliciting_sent(self, now: float) -> None:
+    def on_ack_eliciting_sent(self, now: float) -> None:
         """Restart the idle timer on the first ack-eliciting packet sent since the last receive.
 
         See RFC 9000, section 10.1.
@@ -384,7 +384,7 @@ class AioquicEngine(GuardedConnection):
 
     def acknowledge_now(self) -> None:
         """See `Engine`."""
-        self._is_awaited = True
+        self._ack_requested = True
 
     # --- keys, path and timers --------------------------------------------------------------------
 
@@ -410,7 +410,7 @@ class AioquicEngine(GuardedConnection):
             window_bytes=loss.congestion_window,
             sent=self._packet_number,
             lost=loss.lost,
-            fresh_at=self.fresh_at,
+            last_ack_at=self.last_ack_at,
         )
 
     def ping(self, uid: int) -> None:
@@ -480,8 +480,10 @@ class AioquicEngine(GuardedConnection):
         acknowledged = {
             stream_id: self.acknowledged_bytes(stream_id) for stream_id in self._streams
         }
-        retained = {name: value for name, value in vars(self).items() if name in _REMAINS}
-        context = None if self.tls is None else TlsRemains.of(self.tls)
+        retained = {
+            name: value for name, value in vars(self).items() if name in _RETAINED_ATTRIBUTES
+        }
+        context = None if self.tls is None else TlsSummary.from_context(self.tls)
         for space in self._spaces.values():
             # Each packet's callbacks refer back to the space.
             space.sent_packets.clear()

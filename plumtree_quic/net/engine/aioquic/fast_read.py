@@ -15,11 +15,11 @@ from plumtree_quic.net.engine import StreamDataReceived
 _ACK = 0x02
 # STREAM frames are 0x08 to 0x0F (RFC 9000, section 19.8).
 _STREAM_BITS, _STREAM = 0xF8, 0x08
-_USUAL, _HEADER = 0x0E, struct.Struct(">BBIH")
-_HAS_OFFSET, _HAS_LENGTH, _IS_LAST = 0x04, 0x02, 0x01
+_STREAM_WITH_OFFSET_AND_LENGTH, _HEADER = 0x0E, struct.Struct(">BBIH")
+_HAS_OFFSET, _HAS_LENGTH, _FIN = 0x04, 0x02, 0x01
 
 
-class Gathered:
+class StreamCoalescer:
     """Merges consecutive data of one stream into a single event, which is cheaper to process.
 
     `events` is the connection's event queue.
@@ -39,12 +39,12 @@ class Gathered:
             if last.stream_id == stream_id and self.events and self.events[-1] is last:
                 self._pieces.append(data)
                 return
-            self.settle()
+            self.flush()
         self._event = StreamDataReceived(data=data, end_stream=False, stream_id=stream_id)
         self._pieces = [data]
         self.events.append(self._event)
 
-    def settle(self) -> None:
+    def flush(self) -> None:
         """Store the merged data in the last event. Call this before reading events."""
         if self._event is not None:
             if len(self._pieces) > 1:
@@ -53,7 +53,7 @@ class Gathered:
             self._pieces = []
 
 
-def read_usual(connection: Any, payload: bytes, now: float) -> tuple[int, bool]:
+def read_frames(connection: Any, payload: bytes, now: float) -> tuple[int, bool]:
     """Process frames until one needs the slow path.
 
     Returns the offset reached, and whether any processed frame was ack-eliciting.
@@ -77,12 +77,12 @@ def read_usual(connection: Any, payload: bytes, now: float) -> tuple[int, bool]:
 
 def _read_stream(connection: Any, payload: bytes, start: int, end: int, frame_type: int) -> int:
     """Process a STREAM frame. Return its end offset, or `start` to leave it to aioquic."""
-    if frame_type == _USUAL and end - start > _HEADER.size:
+    if frame_type == _STREAM_WITH_OFFSET_AND_LENGTH and end - start > _HEADER.size:
         _, stream_id, offset, size = _HEADER.unpack_from(payload, start)
         if stream_id < 0x40 and offset >> 30 == 2 and size >> 14 == 1:
             # The common encoding: a 1-byte stream ID, a 4-byte offset and a 2-byte length.
             position = start + _HEADER.size
-            return _take(
+            return _deliver(
                 connection, payload, start, position, stream_id, offset & 0x3FFF_FFFF, size & 0x3FFF
             )
     offset = 0
@@ -96,12 +96,12 @@ def _read_stream(connection: Any, payload: bytes, start: int, end: int, frame_ty
             size = end - position
     except IndexError:
         return start
-    if frame_type & _IS_LAST:
+    if frame_type & _FIN:
         return start
-    return _take(connection, payload, start, position, stream_id, offset, size)
+    return _deliver(connection, payload, start, position, stream_id, offset, size)
 
 
-def _take(
+def _deliver(
     connection: Any,
     payload: bytes,
     start: int,
@@ -128,7 +128,7 @@ def _take(
     receiver._buffer_start = receiver.highest_offset = end_offset
     limit.used += size
     connection._local_max_data_consumed += size
-    connection.gathered.add(stream_id, payload[position:stop])
+    connection.coalescer.add(stream_id, payload[position:stop])
     return stop
 
 
@@ -149,7 +149,7 @@ def _read_ack(connection: Any, payload: bytes, start: int, now: float) -> int:
         or not loss.peer_completed_address_validation
     ):
         return start
-    connection.take_ack(
+    connection.process_ack(
         RangeSet((range(largest - first_range, largest + 1),)),
         (delay << connection._remote_ack_delay_exponent) / 1_000_000,
         now,

@@ -13,8 +13,8 @@ from plumtree_quic.net.engine.aioquic.recovery import SentPacket
 from plumtree_quic.wire import varint
 
 # A packet with less free space than this counts as full.
-ROOM_BYTES_MIN = 32
-_TAG_BYTES, _NUMBER_BYTES = 16, 2
+FREE_BYTES_MIN = 32
+_TAG_BYTES, _PACKET_NUMBER_BYTES = 16, 2
 # A STREAM frame with an offset and a two-byte length.
 _STREAM, _LENGTH_BYTES = b"\x0e", 2
 _FRAME_DATA_BYTES_MAX = 0x3FFF
@@ -23,10 +23,10 @@ _FOUR_BYTES_FROM, _EIGHT_BYTES_FROM = 0x4000, 0x4000_0000
 _ACK, _PING = b"\x02", b"\x01"
 # Add a PING to one in eight ACKs that have gaps. Once the peer acknowledges it, the older ranges no
 # longer need to be repeated.
-_PING_EVERY_PACKETS = 8
+_PING_INTERVAL_PACKETS = 8
 
 
-def write_usual(connection: Any, now: float) -> list[tuple[bytes, Any]]:
+def write_packets(connection: Any, now: float) -> list[tuple[bytes, Any]]:
     """Return the packets that can be sent now, each with its destination address.
 
     `connection` is an AioquicEngine that has completed its handshake and has only stream data and
@@ -36,13 +36,18 @@ def write_usual(connection: Any, now: float) -> list[tuple[bytes, Any]]:
     flight = _Flight(connection, now)
     if space.ack_at is not None:
         if space.ack_at <= now:
-            flight.begin_unpaced()
-        elif all(lane.sender.buffer_is_empty for lane in connection.lanes) or not flight.begin():
+            flight.start_unpaced_packet()
+        elif (
+            all(lane.sender.buffer_is_empty for lane in connection.lanes)
+            or not flight.start_packet()
+        ):
             return []
         # Piggyback the ACK even if it is not yet due (RFC 9000, section 13.2.1).
-        flight.acknowledge()
+        flight.add_ack()
     for stream in connection.lanes:
-        if not (stream.sender.buffer_is_empty or stream.is_blocked) and not flight.take(stream):
+        if not (stream.sender.buffer_is_empty or stream.is_blocked) and not flight.add_stream(
+            stream
+        ):
             break
     return flight.finish()
 
@@ -55,21 +60,21 @@ class _Flight:
         self._connection, self._now = connection, now
         self._pacer = loss._pacer
         self._size = connection._max_datagram_size
-        self._overhead = 1 + len(connection._peer_cid.cid) + _NUMBER_BYTES + _TAG_BYTES
-        self._room = loss.congestion_window - loss.bytes_in_flight
+        self._overhead = 1 + len(connection._peer_cid.cid) + _PACKET_NUMBER_BYTES + _TAG_BYTES
+        self._window_left = loss.congestion_window - loss.bytes_in_flight
         self._payloads: list[bytes] = []
         self._packets: list[SentPacket] = []
         # The current packet: its frames, its stream ranges (see `SentPacket`), the largest packet
         # number it acknowledges, whether it has a PING, and its free space in bytes.
         self._parts: list[Any] = []
-        self._runs: list[Any] = []
-        self._acked = -1
-        self._must_be_acked = False
-        self._left = 0
+        self._stream_ranges: list[Any] = []
+        self._largest_acked = -1
+        self._has_ping = False
+        self._free_bytes = 0
 
-    def begin(self) -> bool:
+    def start_packet(self) -> bool:
         """Start a packet, if pacing and the congestion window allow it."""
-        size = min(self._size, self._room)
+        size = min(self._size, self._window_left)
         if 2 * size < self._size:
             # Wait until at least half a packet fits: small packets cost as much CPU as large ones.
             return False
@@ -77,33 +82,33 @@ class _Flight:
             self._connection._pacing_at = self._pacer.next_send_time(now=self._now)
             if self._connection._pacing_at is not None:
                 return False
-        self._left = size - self._overhead
+        self._free_bytes = size - self._overhead
         return True
 
-    def begin_unpaced(self) -> None:
+    def start_unpaced_packet(self) -> None:
         """Start a packet for an ACK that is due, bypassing pacing."""
-        self._left = min(self._size, max(self._room, 0)) - self._overhead
+        self._free_bytes = min(self._size, max(self._window_left, 0)) - self._overhead
 
-    def acknowledge(self) -> None:
+    def add_ack(self) -> None:
         """Add an ACK frame for all received packets to the current packet."""
         connection, space = self._connection, self._connection.space
         delay_us = int((self._now - space.largest_received_time) * 1_000_000)
         frame = ack_frame(space.ack_queue, delay_us >> connection._local_ack_delay_exponent)
         self._parts.append(frame)
-        self._left -= len(frame)
-        self._acked = space.largest_received_packet
+        self._free_bytes -= len(frame)
+        self._largest_acked = space.largest_received_packet
         if (
             len(space.ack_queue) > 1
-            and connection._packet_number % _PING_EVERY_PACKETS == 0
-            and self._left > 0
+            and connection._packet_number % _PING_INTERVAL_PACKETS == 0
+            and self._free_bytes > 0
         ):
             self._parts.append(_PING)
-            self._left -= 1
-            self._must_be_acked = True
+            self._free_bytes -= 1
+            self._has_ping = True
         space.ack_at = None
         connection.received_since_ack = connection.received_bytes_since_ack = 0
 
-    def take(self, stream: Any) -> bool:
+    def add_stream(self, stream: Any) -> bool:
         """Packetize the pending data of `stream`. Return False if no more can be sent now."""
         sender, connection = stream.sender, self._connection
         pending, buffer_start = sender._pending, sender._buffer_start
@@ -119,21 +124,21 @@ class _Flight:
             pending_range = pending[0]
             offset, end = pending_range.start, min(pending_range.stop, limit)
             while offset < end:
-                if self._left < ROOM_BYTES_MIN:
+                if self._free_bytes < FREE_BYTES_MIN:
                     self._end_packet()
                     offset = self._fill_packets(prefix, sender, view, offset, end)
                     if offset == end:
                         break
-                    if not self.begin():
+                    if not self.start_packet():
                         can_continue = False
                         break
                 header = prefix + varint(offset)
-                available = self._left - len(header) - _LENGTH_BYTES
+                available = self._free_bytes - len(header) - _LENGTH_BYTES
                 stop = min(end, offset + available, offset + _FRAME_DATA_BYTES_MAX)
                 header += (0x4000 | stop - offset).to_bytes(_LENGTH_BYTES, "big")
                 self._parts += (header, view[offset - buffer_start : stop - buffer_start])
-                self._runs += (sender, offset, stop)
-                self._left -= len(header) + stop - offset
+                self._stream_ranges += (sender, offset, stop)
+                self._free_bytes -= len(header) + stop - offset
                 offset = stop
             if offset > pending_range.start:
                 pending.subtract(pending_range.start, offset)
@@ -163,7 +168,7 @@ class _Flight:
             return offset
         size = self._size
         step = size - self._overhead - len(prefix) - width - _LENGTH_BYTES
-        count = min((end - offset) // step, self._room // size)
+        count = min((end - offset) // step, self._window_left // size)
         if count <= 0 or step > _FRAME_DATA_BYTES_MAX:
             return offset
         now, base = self._now, sender._buffer_start
@@ -185,19 +190,19 @@ class _Flight:
             SentPacket(packet_number, now, size, True, (sender, start, start + step), None)
             for packet_number, start in enumerate(starts, first_number)
         ]
-        self._room -= count * size
-        self._connection.ack_only = 0
+        self._window_left -= count * size
+        self._connection.ack_only_packets = 0
         return starts.stop
 
     def _end_packet(self) -> None:
         if not self._parts:
             return
-        connection, parts, ranges = self._connection, self._parts, self._runs
+        connection, parts, ranges = self._connection, self._parts, self._stream_ranges
         number = connection._packet_number + len(self._packets)
-        is_ack_eliciting = self._must_be_acked or bool(ranges)
+        is_ack_eliciting = self._has_ping or bool(ranges)
         payload = b"".join(parts)
         size = len(payload) + self._overhead
-        on_ack = (connection._on_ack_delivery, connection.space, self._acked)
+        on_ack = (connection._on_ack_delivery, connection.space, self._largest_acked)
         self._payloads.append(payload)
         self._packets.append(
             SentPacket(
@@ -206,18 +211,18 @@ class _Flight:
                 size,
                 is_ack_eliciting,
                 ranges,
-                on_ack if self._acked >= 0 else None,
+                on_ack if self._largest_acked >= 0 else None,
             )
         )
         if is_ack_eliciting:
-            self._room -= size
-            connection.ack_only = 0
+            self._window_left -= size
+            connection.ack_only_packets = 0
         else:
-            connection.ack_only += 1
+            connection.ack_only_packets += 1
         if self._pacer.packet_time is not None:
             self._pacer.update_after_send(now=self._now)
-        self._parts, self._runs, self._left = [], [], 0
-        self._acked, self._must_be_acked = -1, False
+        self._parts, self._stream_ranges, self._free_bytes = [], [], 0
+        self._largest_acked, self._has_ping = -1, False
 
     def finish(self) -> list[tuple[bytes, Any]]:
         """Encrypt the packets and record them as sent."""
@@ -232,8 +237,8 @@ class _Flight:
             spin_bit=connection._spin_bit,
         )
         connection._packet_number += len(datagrams)
-        if connection._loss.on_usual_sent(self._packets, connection.space):
-            connection.note_eliciting_sent(self._now)
+        if connection._loss.on_fast_path_sent(self._packets, connection.space):
+            connection.on_ack_eliciting_sent(self._now)
         address = path.addr
         path.bytes_sent += sum(map(len, datagrams))
         return [(datagram, address) for datagram in datagrams]

@@ -10,11 +10,11 @@ from plumtree_quic.net.engine import (
     CONNECTION_ID_BYTES,
     HANDSHAKE_PACKET_BYTES,
     Address,
-    Carriage,
-    Choose,
     Engine,
     Handover,
+    PathSettings,
     PeerLimits,
+    SelectEngine,
     engine_module,
 )
 from plumtree_quic.net.engine.aioquic.engine import AioquicEngine
@@ -31,16 +31,16 @@ class Handshake(AioquicEngine):
     packets.
     """
 
-    def __init__(self, *, choose: Choose, **kwargs: Any) -> None:
+    def __init__(self, *, choose: SelectEngine, **kwargs: Any) -> None:
         self._choose = choose
         self._secrets: dict[tls.Direction, bytes] = {}
         self._cipher_suite: tls.CipherSuite | None = None
-        self._asked_at = 0.0
+        self._flight_sent_at = 0.0
         self._flights = 0
         # The RTT and the largest datagram known to get through, both measured by the Retry
         # exchange. Later handshake packets are delayed by signing, so they would overstate the RTT.
-        self._trip_s = 0.0
-        self._passes = HANDSHAKE_PACKET_BYTES
+        self._retry_rtt_s = 0.0
+        self._confirmed_bytes = HANDSHAKE_PACKET_BYTES
         super().__init__(**kwargs)
 
     def datagrams_to_send(self, now: float) -> list[tuple[bytes, Address]]:
@@ -54,28 +54,28 @@ class Handshake(AioquicEngine):
             sent = [(data.ljust(FIRST_PACKET_BYTES, b"\0"), addr) for data, addr in sent]
         if sent:
             self._flights += 1
-            self._asked_at = now
+            self._flight_sent_at = now
         return sent
 
     def receive_datagram(self, data: bytes, addr: Address, now: float) -> None:
         """See `Engine`. A coalesced short header packet is passed to the successor engine."""
-        offset = _short_packet_in(data)
+        offset = _find_short_packet(data)
         if offset == len(data):
             super().receive_datagram(data, addr, now)
             return
         # aioquic checks the size of the whole datagram, so replace that packet with zeros.
         super().receive_datagram(data[:offset] + bytes(len(data) - offset), addr, now)
         if self._handshake_complete and not self.ended:
-            self._carrier().receive_datagram(data[offset:], addr, now)
+            self._successor().receive_datagram(data[offset:], addr, now)
 
     def _receive_retry_packet(self, header: Any, packet_without_tag: bytes, now: float) -> None:
         # Each datagram of the ClientHello triggers a Retry. Measure only the first valid one.
         retries = self._retry_count
         super()._receive_retry_packet(header, packet_without_tag, now)
         if self._retry_count > retries:
-            self._trip_s = now - self._asked_at
+            self._retry_rtt_s = now - self._flight_sent_at
             if self._flights == 1:
-                self._passes = FIRST_PACKET_BYTES
+                self._confirmed_bytes = FIRST_PACKET_BYTES
 
     def _update_traffic_key(
         self, direction: Any, epoch: Any, cipher_suite: Any, secret: bytes
@@ -105,7 +105,9 @@ class Handshake(AioquicEngine):
             # aioquic normally applies these when it installs the 1-RTT keys, which we withheld.
             self._apply_transport_parameters(self._pending_server_transport_parameters)
             self._pending_server_transport_parameters = None
-        path_settings = self._choose(peer, self._trip_s, self._passes, self.reads_names)
+        path_settings = self._choose(
+            peer, self._retry_rtt_s, self._confirmed_bytes, self.speaks_wire_1_2
+        )
         handover = Handover(
             handshake=self,
             is_confirmed=self._handshake_confirmed,
@@ -133,10 +135,10 @@ class Handshake(AioquicEngine):
         if engine is not self:
             self._engine = engine
 
-    def _carrier(self) -> Engine:
+    def _successor(self) -> Engine:
         return self._engine
 
-    def carry_on(self, handover: Handover) -> None:
+    def become_engine(self, handover: Handover) -> None:
         """Convert this connection to an `AioquicEngine` in place and install the 1-RTT keys."""
         as_any: Any = self
         as_any.__class__ = AioquicEngine
@@ -150,15 +152,15 @@ class Handshake(AioquicEngine):
         self._replenish_connection_ids()
 
 
-def take_over(handover: Handover, _path_settings: Carriage, _now: float) -> Engine:
+def take_over(handover: Handover, _path_settings: PathSettings, _now: float) -> Engine:
     """Continue with aioquic as the packet engine after the handshake."""
     handshake = handover.handshake
     assert isinstance(handshake, Handshake)
-    handshake.carry_on(handover)
+    handshake.become_engine(handover)
     return handshake
 
 
-def _short_packet_in(data: bytes) -> int:
+def _find_short_packet(data: bytes) -> int:
     """Return the offset of a coalesced short header packet, or `len(data)` if there is none."""
     buf, offset, size = Buffer(data=data), 0, len(data)
     while offset < size and data[offset] & _LONG_HEADER:

@@ -21,34 +21,34 @@ from aioquic.quic.packet import decode_packet_number
 from plumtree_quic.net.engine import limits
 
 # How long old read keys are retained, in probe timeouts (RFC 9001, section 6.5).
-KEPT_PTOS = 3
+KEY_RETENTION_PTOS = 3
 _PHASE_SHIFT, _LENGTH_BITS = 2, 0x03
 # The first byte of a short header, and its header-protected bits (RFC 9001, section 5.4).
-_SHORT_FORM, _HIDDEN_BITS = 0x40, 0x1F
+_SHORT_FORM, _PROTECTED_BITS = 0x40, 0x1F
 # We send two-byte packet numbers. The header protection sample starts four bytes after the start of
 # the packet number.
-_NUMBER_BYTES, _SAMPLE_BYTES = 2, 16
-_SAMPLE = slice(4 - _NUMBER_BYTES, 4 - _NUMBER_BYTES + _SAMPLE_BYTES)
+_PACKET_NUMBER_BYTES, _SAMPLE_BYTES = 2, 16
+_SAMPLE = slice(4 - _PACKET_NUMBER_BYTES, 4 - _PACKET_NUMBER_BYTES + _SAMPLE_BYTES)
 _BYTES = tuple(bytes((value,)) for value in range(256))
 
 
 class PacketKeys(CryptoPair):
     """The 1-RTT keys. Converted in place from aioquic's CryptoPair; call `initialize` afterward."""
 
-    def adopt(self) -> None:
+    def initialize(self) -> None:
         """Initialize the attributes that this class adds."""
         # The number of key updates in each direction.
-        self._read, self._written = 0, 0
+        self._read_generation, self._write_generation = 0, 0
         # The read keys of the previous and next key phases.
-        self._last: CryptoContext | None = None
+        self._previous: CryptoContext | None = None
         self._next: CryptoContext | None = None
-        self._last_until: float | None = None
+        self._previous_expires_at: float | None = None
         # The lowest packet number received with the current keys.
-        self._lowest = 0
+        self._lowest_number = 0
         # The time, first packet number and key phase of the current write keys.
-        self._since: float | None = None
-        self._since_packet = 0
-        self._since_phase = 0
+        self._updated_at: float | None = None
+        self._first_packet = 0
+        self._recorded_phase = 0
         # Updates wait until `_may_update_at`, which is None while the last one is unconfirmed.
         self._is_update_due = False
         self._may_update_at: float | None = None
@@ -94,10 +94,10 @@ class PacketKeys(CryptoPair):
             raise KeyUnavailableError("Decryption key is not available")
         # Equivalent to aioquic's `remove`, without copying the whole packet.
         offset = encrypted_offset
-        first = packet[0] ^ mask[0] & _HIDDEN_BITS
+        first = packet[0] ^ mask[0] & _PROTECTED_BITS
         size = (first & _LENGTH_BITS) + 1
         end = offset + size
-        if size == _NUMBER_BYTES:
+        if size == _PACKET_NUMBER_BYTES:
             truncated = (packet[offset] ^ mask[1]) << 8 | packet[offset + 1] ^ mask[2]
         else:
             truncated = int.from_bytes(packet[offset:end], "big") ^ int.from_bytes(
@@ -105,22 +105,22 @@ class PacketKeys(CryptoPair):
             )
         header = _BYTES[first] + packet[1:offset] + truncated.to_bytes(size, "big")
         number = expected_packet_number
-        if truncated != number & 0xFFFF or size != _NUMBER_BYTES:
+        if truncated != number & 0xFFFF or size != _PACKET_NUMBER_BYTES:
             number = decode_packet_number(truncated, 8 * size, number)
         ciphertext = packet[end:]
         if first >> _PHASE_SHIFT & 1 == current.key_phase:
             payload = current.aead.decrypt(ciphertext, header, number)
-            self._lowest = min(self._lowest, number)
-        elif number < self._lowest:
-            if self._last is None or self._last.aead is None:
+            self._lowest_number = min(self._lowest_number, number)
+        elif number < self._lowest_number:
+            if self._previous is None or self._previous.aead is None:
                 raise CryptoError("The keys for this packet have been discarded")
-            payload = self._last.aead.decrypt(ciphertext, header, number)
+            payload = self._previous.aead.decrypt(ciphertext, header, number)
         else:
             if self._next is None:
                 self._next = next_key_phase(current)
             assert self._next.aead is not None
             payload = self._next.aead.decrypt(ciphertext, header, number)
-            self._read_on(number)
+            self._advance_read_keys(number)
         return header, payload, number
 
     def seal(
@@ -132,12 +132,12 @@ class PacketKeys(CryptoPair):
         send = self.send
         assert send.aead is not None
         assert send.hp is not None
-        first_byte = _SHORT_FORM | spin_bit << 5 | send.key_phase << 2 | _NUMBER_BYTES - 1
+        first_byte = _SHORT_FORM | spin_bit << 5 | send.key_phase << 2 | _PACKET_NUMBER_BYTES - 1
         prefix = bytes((first_byte,)) + peer_cid
         encrypt = send.aead.encrypt
         headers, ciphertexts = [], []
         for number, payload in enumerate(payloads, first_number):
-            header = prefix + (number & 0xFFFF).to_bytes(_NUMBER_BYTES, "big")
+            header = prefix + (number & 0xFFFF).to_bytes(_PACKET_NUMBER_BYTES, "big")
             headers.append(header)
             ciphertexts.append(encrypt(payload, header, number))
         if send.hp._is_chacha20:
@@ -150,9 +150,9 @@ class PacketKeys(CryptoPair):
             datagrams.append(
                 b"".join(
                     (
-                        _BYTES[first_byte ^ masks[offset] & _HIDDEN_BITS],
+                        _BYTES[first_byte ^ masks[offset] & _PROTECTED_BITS],
                         peer_cid,
-                        masked_number.to_bytes(_NUMBER_BYTES, "big"),
+                        masked_number.to_bytes(_PACKET_NUMBER_BYTES, "big"),
                         ciphertext,
                     )
                 )
@@ -160,30 +160,30 @@ class PacketKeys(CryptoPair):
             offset += _SAMPLE_BYTES
         return datagrams
 
-    def _read_on(self, number: int) -> None:
+    def _advance_read_keys(self, number: int) -> None:
         """Switch to the next read keys, which packet `number` was the first to use."""
         assert self._next is not None
         previous = CryptoContext(key_phase=self.recv.key_phase)
         previous.aead = self.recv.aead
-        self._last, self._last_until = previous, None
+        self._previous, self._previous_expires_at = previous, None
         apply_key_phase(self.recv, self._next, trigger="remote_update")
         self._next = None
-        self._lowest = number
-        self._read += 1
-        if self._written < self._read:
+        self._lowest_number = number
+        self._read_generation += 1
+        if self._write_generation < self._read_generation:
             self._update_key("remote_update")
 
     def _update_key(self, trigger: str) -> None:
         """Switch to the next write keys. aioquic calls this after `update_key`."""
         apply_key_phase(self.send, next_key_phase(self.send), trigger=trigger)
-        self._written += 1
+        self._write_generation += 1
         self._update_key_requested = False
 
-    def ask_for_update(self) -> None:
+    def request_update(self) -> None:
         """Request a key update at the next permitted time."""
         self._is_update_due = True
 
-    def keep_fresh(
+    def update_if_due(
         self, now: float, next_packet: int, largest_acked: int, pto_s: Callable[[], float]
     ) -> None:
         """Update the write keys if an update is due. Call this before writing packets.
@@ -191,34 +191,40 @@ class PacketKeys(CryptoPair):
         `next_packet` is the next packet number to send, and `pto_s` returns the current probe
         timeout.
         """
-        self._forget(now, pto_s)
-        if self._since is None or self.key_phase != self._since_phase:
+        self._discard_old_keys(now, pto_s)
+        if self._updated_at is None or self.key_phase != self._recorded_phase:
             # A peer-initiated update also resets our limits, which are the same on both sides.
-            self._note_update(now, next_packet)
+            self._record_update(now, next_packet)
         elif not self._is_update_due and (
-            next_packet - self._since_packet >= limits.KEY_UPDATE_PACKETS
-            or now - self._since >= limits.KEY_UPDATE_S
+            next_packet - self._first_packet >= limits.KEY_UPDATE_PACKETS
+            or now - self._updated_at >= limits.KEY_UPDATE_S
         ):
             self._is_update_due = True
         if self._may_update_at is None:
             # The peer must have followed our last update.
-            peer_has_updated = self._read == self._written and not self._update_key_requested
-            if peer_has_updated and largest_acked >= self._since_packet:
+            peer_has_updated = (
+                self._read_generation == self._write_generation and not self._update_key_requested
+            )
+            if peer_has_updated and largest_acked >= self._first_packet:
                 # Packets protected with the old keys may arrive until then (RFC 9001, section 6.5).
-                self._may_update_at = now + KEPT_PTOS * pto_s()
+                self._may_update_at = now + KEY_RETENTION_PTOS * pto_s()
         elif self._is_update_due and now >= self._may_update_at:
             self.update_key()
-            self._note_update(now, next_packet)
+            self._record_update(now, next_packet)
 
-    def _note_update(self, now: float, next_packet: int) -> None:
-        self._since, self._since_packet, self._since_phase = now, next_packet, self.key_phase
+    def _record_update(self, now: float, next_packet: int) -> None:
+        self._updated_at, self._first_packet, self._recorded_phase = (
+            now,
+            next_packet,
+            self.key_phase,
+        )
         self._is_update_due, self._may_update_at = False, None
 
-    def _forget(self, now: float, pto_s: Callable[[], float]) -> None:
+    def _discard_old_keys(self, now: float, pto_s: Callable[[], float]) -> None:
         """Discard the previous read keys three PTOs after the first packet with the new ones."""
-        if self._last is None:
+        if self._previous is None:
             return
-        if self._last_until is None:
-            self._last_until = now + KEPT_PTOS * pto_s()
-        elif now >= self._last_until:
-            self._last = self._last_until = None
+        if self._previous_expires_at is None:
+            self._previous_expires_at = now + KEY_RETENTION_PTOS * pto_s()
+        elif now >= self._previous_expires_at:
+            self._previous = self._previous_expires_at = None

@@ -10,25 +10,25 @@ from cryptography import x509
 from plumtree_quic.net.engine import (
     CONNECTION_ID_BYTES,
     HANDSHAKE_PACKET_BYTES,
-    Choose,
     EngineSettings,
     HandshakePolicy,
+    SelectEngine,
 )
 from plumtree_quic.net.engine.aioquic import congestion
 from plumtree_quic.net.engine.aioquic.engine import AioquicEngine
 from plumtree_quic.net.engine.aioquic.handshake import Handshake
-from plumtree_quic.net.engine.aioquic.tls import ALPN, ALPN_LOOK, ALPN_NAMES
+from plumtree_quic.net.engine.aioquic.tls import ALPN, ALPN_1_2, ALPN_INSPECT
 from plumtree_quic.security.credentials import Credentials
 
 
 def dial(
-    policy: HandshakePolicy, *, settings: EngineSettings, choose: Choose | None = None
+    policy: HandshakePolicy, *, settings: EngineSettings, choose: SelectEngine | None = None
 ) -> AioquicEngine:
     """Create the client side of a connection. Call `connect` on it next.
 
     `choose` selects the engine when the handshake completes; the default is aioquic.
     """
-    return _make(
+    return _create(
         choose,
         configuration=_configuration(policy.credentials, settings, is_client=True),
         settings=settings,
@@ -42,10 +42,10 @@ def accept(
     settings: EngineSettings,
     original_destination_cid: bytes,
     retry_source_cid: bytes | None,
-    choose: Choose | None = None,
+    choose: SelectEngine | None = None,
 ) -> AioquicEngine:
     """Create the server side of a connection, after a Retry has validated the client's address."""
-    return _make(
+    return _create(
         choose,
         configuration=_configuration(policy.credentials, settings, is_client=False),
         settings=settings,
@@ -55,7 +55,7 @@ def accept(
     )
 
 
-def _make(choose: Choose | None, **kwargs: Any) -> AioquicEngine:
+def _create(choose: SelectEngine | None, **kwargs: Any) -> AioquicEngine:
     if choose is None:
         return AioquicEngine(**kwargs)
     return Handshake(choose=choose, **kwargs)
@@ -64,9 +64,9 @@ def _make(choose: Choose | None, **kwargs: Any) -> AioquicEngine:
 def _configuration(
     credentials: Credentials, settings: EngineSettings, *, is_client: bool
 ) -> QuicConfiguration:
-    protocols = [ALPN_NAMES, ALPN_LOOK, ALPN]
+    protocols = [ALPN_1_2, ALPN_INSPECT, ALPN]
     if is_client:
-        protocols.remove(ALPN_NAMES if settings.only_looks else ALPN_LOOK)
+        protocols.remove(ALPN_1_2 if settings.inspect_only else ALPN_INSPECT)
     return QuicConfiguration(
         is_client=is_client,
         alpn_protocols=protocols,

@@ -45,8 +45,8 @@ class Reassembly(QuicStreamReceiver):
         duplicate_bytes = max(0, self._buffer_start - frame.offset)
         data = frame.data[duplicate_bytes:]
         if data:
-            self._keep(frame.offset + duplicate_bytes, data)
-        data = self._take()
+            self._store(frame.offset + duplicate_bytes, data)
+        data = self._pop_contiguous()
         if len(self._ranges) > RANGES_MAX:
             raise TooManyRangesError("too many holes")
         self.is_finished = self._buffer_start == self._final_size
@@ -56,7 +56,7 @@ class Reassembly(QuicStreamReceiver):
             data=data, end_stream=self.is_finished, stream_id=self._stream_id or 0
         )
 
-    def _keep(self, offset: int, data: bytes) -> None:
+    def _store(self, offset: int, data: bytes) -> None:
         self._ranges.add(offset, offset + len(data))
         position = 0
         while position < len(data):
@@ -68,7 +68,7 @@ class Reassembly(QuicStreamReceiver):
             block[start : start + len(part)] = part
             position += len(part)
 
-    def _take(self) -> bytes:
+    def _pop_contiguous(self) -> bytes:
         first = self._buffer_start
         if not len(self._ranges) or self._ranges[0].start != first:
             return b""

@@ -19,15 +19,15 @@ from plumtree_quic.net.engine import HANDSHAKE_PACKET_BYTES
 from plumtree_quic.net.engine.aioquic.congestion import LossTolerantCongestionControl
 
 # Paths with a lower RTT are not paced. An estimate: a few ticks of the event loop's timers.
-PACE_FROM_RTT_S = 0.005
+PACING_RTT_S_MIN = 0.005
 # The initial and maximum reordering window, in eighths of an RTT. A packet is declared lost after
 # one RTT plus this window.
-LATE_EIGHTHS, LATE_EIGHTHS_MAX = 1, 8
+REORDER_EIGHTHS, REORDER_EIGHTHS_MAX = 1, 8
 # The window shrinks by one eighth after this many real losses. It can grow too large, because a
 # packet whose first ACK was lost appears later than it was.
 LOSSES_PER_EIGHTH = 32
 # How many recently lost packets are remembered, to detect spurious losses.
-GIVEN_UP_MAX = 32
+RECENT_LOSSES_MAX = 32
 
 
 @attrs.define(eq=False, weakref_slot=False)
@@ -48,7 +48,7 @@ class SentPacket:
     sent_time: float
     sent_bytes: int
     is_ack_eliciting: bool
-    runs: Sequence[Any]
+    stream_ranges: Sequence[Any]
     on_ack: tuple[Any, ...] | None
 
     @property
@@ -59,7 +59,7 @@ class SentPacket:
     @property
     def delivery_handlers(self) -> list[tuple[Any, tuple[Any, ...]]]:
         """The callbacks and arguments that aioquic runs when the packet is acked or lost."""
-        ranges = self.runs
+        ranges = self.stream_ranges
         handlers = [
             (ranges[index].on_data_delivery, (ranges[index + 1], ranges[index + 2], False))
             for index in range(0, len(ranges), 3)
@@ -82,47 +82,47 @@ class Recovery(QuicPacketRecovery):
             congestion (RFC 9000, section 14.4).
     """
 
-    def adopt(self) -> None:
+    def initialize(self) -> None:
         """Initialize the attributes that this class adds."""
         # Cached because every packet needs it, and `isinstance` is slow with ABCMeta.
-        self._control = self._cc if isinstance(self._cc, LossTolerantCongestionControl) else None
+        self._controller = self._cc if isinstance(self._cc, LossTolerantCongestionControl) else None
         self.lost = 0
         self.large_losses = 0
-        self._newest_large = -1
+        self._last_large_acked = -1
         self.size_probes: set[int] = set()
         self._is_reordering = False
-        self._late_eighths = LATE_EIGHTHS
-        self._losses_in_a_row = 0
+        self._reorder_eighths = REORDER_EIGHTHS
+        self._consecutive_losses = 0
         # For each recently lost packet: the reordering window at the time, and the entry's expiry.
-        self._given_up: dict[int, tuple[int, float]] = {}
+        self._recent_losses: dict[int, tuple[int, float]] = {}
 
     def on_ack_received(
         self, *, ack_rangeset: Any, ack_delay: float, now: float, space: Any
     ) -> None:
         """Process an ACK frame, and detect spurious losses."""
-        if self._given_up and space.is_application_data:
-            self._find_mistakes(ack_rangeset, now)
-        if self._control is not None:
-            self._control.ack_delay_s = min(ack_delay, self.max_ack_delay)
+        if self._recent_losses and space.is_application_data:
+            self._detect_spurious_losses(ack_rangeset, now)
+        if self._controller is not None:
+            self._controller.ack_delay_s = min(ack_delay, self.max_ack_delay)
         newest = space.sent_packets.get(ack_rangeset.stop - 1)
         if newest is not None and newest.sent_bytes > HANDSHAKE_PACKET_BYTES:
-            self._newest_large = newest.packet_number
+            self._last_large_acked = newest.packet_number
             self.large_losses = 0
         if len(space.sent_packets) > 2:
-            self._take_acknowledged(ack_rangeset, now, space)
+            self._remove_acked(ack_rangeset, now, space)
         super().on_ack_received(
             ack_rangeset=ack_rangeset, ack_delay=ack_delay, now=now, space=space
         )
         min_rtt_s = self._rtt_min
-        if self._control is not None:
+        if self._controller is not None:
             # The peer's ACK delay is not part of the path's RTT.
-            min_rtt_s = min(min_rtt_s, max(self._control.shortest_s, K_GRANULARITY))
-        if min_rtt_s < PACE_FROM_RTT_S:
+            min_rtt_s = min(min_rtt_s, max(self._controller.min_rtt_s, K_GRANULARITY))
+        if min_rtt_s < PACING_RTT_S_MIN:
             # Timers are too coarse for such a low RTT (RFC 9002, section 7.7). Pacing would wake
             # the loop every few packets and use 50% more CPU.
             self._pacer.packet_time = None
 
-    def _take_acknowledged(self, ack_rangeset: Any, now: float, space: Any) -> None:
+    def _remove_acked(self, ack_rangeset: Any, now: float, space: Any) -> None:
         """Remove acknowledged packets in bulk from the front of the sent packet table.
 
         The base class runs each packet's callbacks separately; here adjacent stream ranges are
@@ -154,7 +154,7 @@ class Recovery(QuicPacketRecovery):
                 in_flight.append(packet)
             if packet.on_ack is not None:
                 packet.on_ack[0](QuicDeliveryState.ACKED, *packet.on_ack[1:])
-            ranges = packet.runs
+            ranges = packet.stream_ranges
             for index in range(0, len(ranges), 3):
                 if ranges[index] is sender and ranges[index + 1] == end:
                     end = ranges[index + 2]
@@ -165,16 +165,16 @@ class Recovery(QuicPacketRecovery):
         if sender is not None:
             sender.on_data_delivery(QuicDeliveryState.ACKED, start, end, False)
         space.ack_eliciting_in_flight -= len(in_flight)
-        if self._control is not None:
-            self._control.on_packets_acked(now=now, packets=in_flight)
+        if self._controller is not None:
+            self._controller.on_packets_acked(now=now, packets=in_flight)
         else:
             controller: Any = self._cc
             for packet in in_flight:
                 controller.on_packet_acked(now=now, packet=packet)
 
-    def on_usual_sent(self, packets: list[SentPacket], space: Any) -> bool:
+    def on_fast_path_sent(self, packets: list[SentPacket], space: Any) -> bool:
         """Record packets sent by the fast path. Return whether any of them is ack-eliciting."""
-        assert self._control is not None
+        assert self._controller is not None
         sent = space.sent_packets
         space.largest_sent_packet = packets[-1].packet_number
         count = size = 0
@@ -187,7 +187,7 @@ class Recovery(QuicPacketRecovery):
             return False
         space.ack_eliciting_in_flight += count
         self._time_of_last_sent_ack_eliciting_packet = packets[-1].sent_time
-        self._control.on_bytes_sent(size)
+        self._controller.on_bytes_sent(size)
         return True
 
     def on_first_flight_rejected(self, *, now: float) -> None:
@@ -196,27 +196,27 @@ class Recovery(QuicPacketRecovery):
         super().on_first_flight_rejected(now=now)
         self.lost = lost
 
-    def _find_mistakes(self, ack_rangeset: Any, now: float) -> None:
-        for number, (window, expires_at) in tuple(self._given_up.items()):
+    def _detect_spurious_losses(self, ack_rangeset: Any, now: float) -> None:
+        for number, (window, expires_at) in tuple(self._recent_losses.items()):
             if expires_at < now:
-                del self._given_up[number]
-                self._losses_in_a_row += 1
-                if self._losses_in_a_row >= LOSSES_PER_EIGHTH:
-                    self._losses_in_a_row = 0
-                    self._late_eighths = max(LATE_EIGHTHS, self._late_eighths - 1)
+                del self._recent_losses[number]
+                self._consecutive_losses += 1
+                if self._consecutive_losses >= LOSSES_PER_EIGHTH:
+                    self._consecutive_losses = 0
+                    self._reorder_eighths = max(REORDER_EIGHTHS, self._reorder_eighths - 1)
             elif number in ack_rangeset:
-                del self._given_up[number]
-                self._losses_in_a_row = 0
+                del self._recent_losses[number]
+                self._consecutive_losses = 0
                 if not self._is_reordering:
                     self._is_reordering = True
-                elif window == self._late_eighths < LATE_EIGHTHS_MAX:
+                elif window == self._reorder_eighths < REORDER_EIGHTHS_MAX:
                     # A loss declared under a smaller window does not show that this one is too
                     # small.
-                    self._late_eighths += 1
+                    self._reorder_eighths += 1
 
     def _detect_loss(self, *, now: float, space: Any) -> None:
         # Packets are sent in packet number order, so the lost ones come first.
-        delay_s = (1 + self._late_eighths / 8) * (
+        delay_s = (1 + self._reorder_eighths / 8) * (
             max(self._rtt_latest, self._rtt_smoothed)
             if self._rtt_initialized
             else self._rtt_initial
@@ -235,11 +235,11 @@ class Recovery(QuicPacketRecovery):
         if not lost:
             return
         if space.is_application_data:
-            window = self._late_eighths if self._is_reordering else 0
-            for packet in lost[-GIVEN_UP_MAX:]:
-                self._given_up[packet.packet_number] = (window, now + delay_s)
-            while len(self._given_up) > GIVEN_UP_MAX:
-                del self._given_up[next(iter(self._given_up))]
+            window = self._reorder_eighths if self._is_reordering else 0
+            for packet in lost[-RECENT_LOSSES_MAX:]:
+                self._recent_losses[packet.packet_number] = (window, now + delay_s)
+            while len(self._recent_losses) > RECENT_LOSSES_MAX:
+                del self._recent_losses[next(iter(self._recent_losses))]
         self._on_packets_lost(
             now=now,
             packets=lost,
@@ -262,7 +262,7 @@ class Recovery(QuicPacketRecovery):
         for packet in packets:
             if (
                 packet.sent_bytes > HANDSHAKE_PACKET_BYTES
-                and packet.packet_number > self._newest_large
+                and packet.packet_number > self._last_large_acked
             ):
                 self.large_losses += 1
         super()._on_packets_lost(packets=packets, **kwargs)

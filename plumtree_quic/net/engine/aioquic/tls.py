@@ -21,14 +21,14 @@ from cryptography.hazmat.primitives.serialization import Encoding
 from plumtree_quic.ids import NodeId
 from plumtree_quic.net.engine import HandshakePolicy, StepResult
 from plumtree_quic.security.identity import (
-    UNREADABLE_KEY,
+    UNSUPPORTED_KEY,
     Alert,
     CheckFailed,
     check_chain,
     check_clock,
+    check_expected_peer,
     check_issuer_keys,
     check_key,
-    check_meant,
     parse_certificates,
     parse_identity,
     public_key_of,
@@ -36,9 +36,9 @@ from plumtree_quic.security.identity import (
 from plumtree_quic.security.signatures import key_id_of
 
 ALPN = "plumtree-quic/1"
-ALPN_NAMES = "plumtree-quic/1.2"
+ALPN_1_2 = "plumtree-quic/1.2"
 """Signals before any Hello that the peer supports wire version 1.2 and can parse all node IDs."""
-ALPN_LOOK = "plumtree-quic/1.2-look"
+ALPN_INSPECT = "plumtree-quic/1.2-look"
 """Like ALPN_1_2, but the acceptor sends its Hello first, and the dialer then closes the link."""
 
 _SIGNATURE_ALGORITHMS = [
@@ -50,7 +50,7 @@ _SIGNATURE_ALGORITHMS = [
     tls.SignatureAlgorithm.RSA_PSS_RSAE_SHA384,
 ]
 
-_SCHEMES_OF_CURVES = {
+_SCHEMES_BY_CURVE = {
     "secp256r1": (tls.SignatureAlgorithm.ECDSA_SECP256R1_SHA256,),
     "secp384r1": (tls.SignatureAlgorithm.ECDSA_SECP384R1_SHA384,),
     "secp521r1": (tls.SignatureAlgorithm.ECDSA_SECP521R1_SHA512,),
@@ -58,7 +58,7 @@ _SCHEMES_OF_CURVES = {
 
 # The encryption level of the next message in each state (RFC 9001, section 4.1.3). No message is
 # allowed in the two omitted states, since we never offer session resumption.
-_LEVEL_IN = {
+_LEVEL_BY_STATE = {
     tls.State.CLIENT_EXPECT_SERVER_HELLO: tls.Epoch.INITIAL,
     tls.State.CLIENT_EXPECT_ENCRYPTED_EXTENSIONS: tls.Epoch.HANDSHAKE,
     tls.State.CLIENT_EXPECT_CERTIFICATE_REQUEST_OR_CERTIFICATE: tls.Epoch.HANDSHAKE,
@@ -72,7 +72,7 @@ _LEVEL_IN = {
 }
 
 
-class Refused(tls.Alert):
+class CheckAlert(tls.Alert):
     """Wraps a failed check as a TLS alert for the connection to send."""
 
     def __init__(self, failed: CheckFailed) -> None:
@@ -123,7 +123,7 @@ class MutualTlsContext(tls.Context):
         """Process handshake data, converting every error into a TLS alert."""
         try:
             super().handle_message(input_data, output_buf)
-            if self._receive_buffer and _LEVEL_IN.get(self.state) is not self.level:
+            if self._receive_buffer and _LEVEL_BY_STATE.get(self.state) is not self.level:
                 raise CheckFailed(1, Alert.UNEXPECTED_MESSAGE, "bytes across a key change")
         except CheckFailed as failed:
             self._fail(failed)
@@ -131,7 +131,7 @@ class MutualTlsContext(tls.Context):
             self._fail(self._from_alert(int(alert.description)))
         except QuicConnectionError as error:
             # Transport parameter errors have their own close codes.
-            self.note_failure(CheckFailed(2, Alert.HANDSHAKE_FAILURE, error.reason_phrase[:32]))
+            self.record_failure(CheckFailed(2, Alert.HANDSHAKE_FAILURE, error.reason_phrase[:32]))
             raise
         except Exception as error:
             self._fail(
@@ -143,7 +143,7 @@ class MutualTlsContext(tls.Context):
     def _handle_reassembled_message(
         self, message_type: int, input_buf: Buffer, output_buf: dict[tls.Epoch, Buffer]
     ) -> None:
-        if _LEVEL_IN.get(self.state) is not self.level:
+        if _LEVEL_BY_STATE.get(self.state) is not self.level:
             raise CheckFailed(1, Alert.UNEXPECTED_MESSAGE, "message at the wrong level")
         super()._handle_reassembled_message(message_type, input_buf, output_buf)
 
@@ -166,16 +166,16 @@ class MutualTlsContext(tls.Context):
 
     def _client_handle_hello(self, input_buf: Buffer, output_buf: Buffer) -> None:
         super()._client_handle_hello(input_buf, output_buf)
-        self._note_key_exchange(input_buf.data)
+        self._record_key_exchange(input_buf.data)
 
     def _server_handle_hello(
         self, input_buf: Buffer, initial_buf: Buffer, handshake_buf: Buffer
     ) -> None:
         start = initial_buf.tell()
         super()._server_handle_hello(input_buf, initial_buf, handshake_buf)
-        self._note_key_exchange(initial_buf.data[start:])
+        self._record_key_exchange(initial_buf.data[start:])
 
-    def _note_key_exchange(self, server_hello: bytes) -> None:
+    def _record_key_exchange(self, server_hello: bytes) -> None:
         key_share = tls.pull_server_hello(Buffer(data=server_hello)).key_share
         if key_share is not None:  # a HelloRetryRequest has none
             self.key_exchange = tls.Group(key_share[0]).name
@@ -190,86 +190,90 @@ class MutualTlsContext(tls.Context):
             algorithm in offered for algorithm in self._signature_algorithms_for_private_key()
         ):
             # aioquic would send an empty Certificate.
-            raise CheckFailed(3, Alert.HANDSHAKE_FAILURE, UNREADABLE_KEY)
+            raise CheckFailed(3, Alert.HANDSHAKE_FAILURE, UNSUPPORTED_KEY)
 
     def _client_handle_certificate(self, input_buf: Buffer) -> None:
         self._check_alpn()
         if self._certificate_request is None:
             # A server that requests no certificate would accept any client.
             raise CheckFailed(3, Alert.HANDSHAKE_FAILURE, "no certificate request")
-        self._pass(3)
-        self._take_certificates(input_buf)
+        self._mark_passed(3)
+        self._read_certificates(input_buf)
         self._set_state(tls.State.CLIENT_EXPECT_CERTIFICATE_VERIFY)
 
     def _server_handle_certificate(self, input_buf: Buffer) -> None:
         self._check_alpn()
-        self._take_certificates(input_buf)
+        self._read_certificates(input_buf)
         self._set_state(tls.State.SERVER_EXPECT_CERTIFICATE_VERIFY)
 
     def _check_alpn(self) -> None:
-        if self.alpn_negotiated not in (ALPN, ALPN_NAMES, ALPN_LOOK):
+        if self.alpn_negotiated not in (ALPN, ALPN_1_2, ALPN_INSPECT):
             raise CheckFailed(2, Alert.NO_APPLICATION_PROTOCOL, "application protocol")
-        self._pass(2)
+        self._mark_passed(2)
 
-    def _take_certificates(self, input_buf: Buffer) -> None:
+    def _read_certificates(self, input_buf: Buffer) -> None:
         entries = tls.pull_certificate(input_buf).certificates
         leaf, *chain = parse_certificates([der for der, _extensions in entries])
         self._peer_certificate, self._peer_certificate_chain = leaf, chain
-        self._pass(4)
+        self._mark_passed(4)
         # Check the keys before any signature, because a huge key makes verification slow.
         check_key(public_key_of(leaf))
         check_issuer_keys(chain)
-        self._pass(5)
-        self._schedule().update_hash(input_buf.data)
+        self._mark_passed(5)
+        self._get_key_schedule().update_hash(input_buf.data)
 
-    def _schedule(self) -> tls.KeySchedule:
+    def _get_key_schedule(self) -> tls.KeySchedule:
         return cast(tls.KeySchedule, self.key_schedule)
 
     # --- steps 6 to 12: the signature, then the identity ------------------------------------------
 
     def _check_certificate_verify_signature(self, verify: tls.CertificateVerify) -> None:
         leaf = cast(x509.Certificate, self._peer_certificate)
-        if verify.algorithm not in _schemes_of(public_key_of(leaf)):
+        if verify.algorithm not in _schemes_for(public_key_of(leaf)):
             raise CheckFailed(6, Alert.ILLEGAL_PARAMETER, "scheme does not fit the key")
-        self._pass(6)
+        self._mark_passed(6)
         try:
             super()._check_certificate_verify_signature(verify)
         except tls.Alert:
             raise CheckFailed(7, Alert.DECRYPT_ERROR, "signature does not verify")
-        self._pass(7)
-        self._judge(leaf)
+        self._mark_passed(7)
+        self._verify_peer(leaf)
 
-    def _judge(self, leaf: x509.Certificate) -> None:
+    def _verify_peer(self, leaf: x509.Certificate) -> None:
         policy, credentials = self.policy, self.policy.credentials
-        now = policy.wall()
+        now = policy.wall_clock()
         check_clock(now)
         path = check_chain(leaf, self._peer_certificate_chain, credentials.anchors, now)
-        self._pass(8)
-        self._pass(9)
+        self._mark_passed(8)
+        self._mark_passed(9)
         peer = parse_identity(leaf, credentials.trust_domain)
-        self._pass(10)
+        self._mark_passed(10)
         if policy.is_revoked is not None and policy.is_revoked(path, peer):
             raise CheckFailed(11, Alert.CERTIFICATE_REVOKED, "certificate is revoked", peer)
-        self._pass(11)
-        check_meant(peer, None if policy.meets_self else credentials.node_id, policy.expected)
+        self._mark_passed(11)
+        check_expected_peer(
+            peer, None if policy.allow_own_identity else credentials.node_id, policy.expected
+        )
         key_id = key_id_of(leaf.public_bytes(Encoding.DER))
         if policy.admit is not None and not policy.admit(peer, key_id):
             raise CheckFailed(12, Alert.ACCESS_DENIED, "not admitted", peer)
-        self._pass(12)
+        self._mark_passed(12)
         self.peer_id = peer
         self.peer_leaf = leaf
 
     # --- step 13: no step was skipped -------------------------------------------------------------
 
     def _client_handle_finished(self, input_buf: Buffer, output_buf: Buffer) -> None:
-        self._check_finished(input_buf, self._schedule().finished_verify_data(self._dec_key or b""))
+        self._check_finished(
+            input_buf, self._get_key_schedule().finished_verify_data(self._dec_key or b"")
+        )
         super()._client_handle_finished(input_buf, output_buf)
-        self._pass(13)
+        self._mark_passed(13)
 
     def _server_handle_finished(self, input_buf: Buffer, output_buf: Buffer) -> None:
         self._check_finished(input_buf, self._expected_verify_data)
         super()._server_handle_finished(input_buf, output_buf)
-        self._pass(13)
+        self._mark_passed(13)
 
     def _check_finished(self, input_buf: Buffer, expected: bytes) -> None:
         if self.peer_id is None or self._session_resumed or self.early_data_accepted:
@@ -278,22 +282,22 @@ class MutualTlsContext(tls.Context):
         if not hmac.compare_digest(tls.pull_finished(input_buf).verify_data, expected):
             raise CheckFailed(13, Alert.DECRYPT_ERROR, "handshake was tampered with")
         input_buf.seek(position)
-        self._pass(1)
+        self._mark_passed(1)
 
     # --- the report -----------------------------------------------------------------------------
 
-    def _pass(self, step: int, note: str = "") -> None:
+    def _mark_passed(self, step: int, note: str = "") -> None:
         self.report.append(StepResult(step, True, note))
 
-    def note_failure(self, failed: CheckFailed) -> None:
+    def record_failure(self, failed: CheckFailed) -> None:
         """Record the first failed step, for the log and the `connect` command."""
         if self.failure is None:
             self.failure = failed
             self.report.append(StepResult(failed.step, False, failed.reason))
 
     def _fail(self, failed: CheckFailed) -> NoReturn:
-        self.note_failure(failed)
-        raise Refused(failed)
+        self.record_failure(failed)
+        raise CheckAlert(failed)
 
     def _next_step(self) -> int:
         """Return the first step that has not passed."""
@@ -301,7 +305,7 @@ class MutualTlsContext(tls.Context):
 
 
 @attrs.frozen
-class TlsRemains:
+class TlsSummary:
     """The peer information that is retained after a connection is released."""
 
     peer_id: NodeId | None
@@ -312,7 +316,7 @@ class TlsRemains:
     key_exchange: str
 
     @classmethod
-    def of(cls, context: "MutualTlsContext | TlsRemains") -> "TlsRemains":
+    def from_context(cls, context: "MutualTlsContext | TlsSummary") -> "TlsSummary":
         """Copy the peer information from a TLS context."""
         failure = context.failure
         if failure is not None:
@@ -328,10 +332,10 @@ class TlsRemains:
         )
 
 
-def _schemes_of(key: object) -> tuple[int, ...]:
+def _schemes_for(key: object) -> tuple[int, ...]:
     match key:
         case ec.EllipticCurvePublicKey():
-            return _SCHEMES_OF_CURVES.get(key.curve.name, ())
+            return _SCHEMES_BY_CURVE.get(key.curve.name, ())
         case ed25519.Ed25519PublicKey():
             return (tls.SignatureAlgorithm.ED25519,)
         case rsa.RSAPublicKey():

@@ -5,34 +5,34 @@ qh3 is installed by the `turbo` extra. Importing this module does not load it.
 
 import functools
 
-from plumtree_quic.net.engine import Carriage, Engine, Handover, aioquic
+from plumtree_quic.net.engine import Engine, Handover, PathSettings, aioquic
 
-__all__ = ["shortcoming", "take_over"]
+__all__ = ["take_over", "unavailable_reason"]
 
-INSTALL = "pip install 'plumtree-quic[turbo]'"
+INSTALL_COMMAND = "pip install 'plumtree-quic[turbo]'"
 
 
 @functools.cache
-def shortcoming() -> str:
+def unavailable_reason() -> str:
     """Return why qh3 cannot be used in this process, or an empty string if it can."""
     try:
         from plumtree_quic.net.engine.qh3 import core
     except ImportError:
-        return f"qh3 is not installed ({INSTALL})"
+        return f"qh3 is not installed ({INSTALL_COMMAND})"
     installed = core.installed_version()
     if installed != core.VERSION:
-        return f"qh3 {installed} is installed, but {core.VERSION} is required ({INSTALL})"
+        return f"qh3 {installed} is installed, but {core.VERSION} is required ({INSTALL_COMMAND})"
     from plumtree_quic.net.engine.qh3 import selftest
 
-    fault = selftest.fault()
+    fault = selftest.find_fault()
     return f"qh3 {installed} failed its self-test: {fault}" if fault else ""
 
 
-def take_over(handover: Handover, path_settings: Carriage, now: float) -> Engine:
+def take_over(handover: Handover, path_settings: PathSettings, now: float) -> Engine:
     """Continue with qh3 as the packet engine after the handshake."""
     if "%" in handover.address[0]:
         # qh3 cannot parse addresses with a scope ID, such as fe80::1%eth0.
         return aioquic.take_over(handover, path_settings, now)
-    from plumtree_quic.net.engine.qh3.engine import CoreEngine
+    from plumtree_quic.net.engine.qh3.engine import Qh3Engine
 
-    return CoreEngine(handover, path_settings, now)
+    return Qh3Engine(handover, path_settings, now)

@@ -13,11 +13,11 @@ from aioquic import tls
 from aioquic.quic.crypto import CIPHER_SUITES, derive_key_iv_hp
 from aioquic.quic.packet import QuicProtocolVersion
 
-from plumtree_quic.net.engine import Carriage, EngineFailed, Handover
+from plumtree_quic.net.engine import EngineFailed, Handover, PathSettings
 
 VERSION = "2.1.2"
 """The only qh3 version that engine.py supports. Must match pyproject.toml."""
-_NAME = "qh3._hazmat"
+_MODULE_NAME = "qh3._hazmat"
 _QUIC_VERSION = int(QuicProtocolVersion.VERSION_1)
 _ACK_DELAY_EXPONENT = 3
 _CONNECTION_IDS = 8
@@ -29,21 +29,21 @@ def installed_version() -> str:
 
 
 def _load() -> Any:
-    module = sys.modules.get(_NAME)
+    module = sys.modules.get(_MODULE_NAME)
     if module is not None:
         return module
     package = find_spec("qh3")
     search_path = package.submodule_search_locations if package is not None else None
-    spec = PathFinder.find_spec(_NAME, search_path) if search_path else None
+    spec = PathFinder.find_spec(_MODULE_NAME, search_path) if search_path else None
     if spec is None or spec.loader is None:
         raise ImportError("qh3 is not installed; install plumtree-quic[turbo]")
     module = module_from_spec(spec)
     # A Rust extension can be loaded only once, so share it with applications that import qh3.
-    sys.modules[_NAME] = module
+    sys.modules[_MODULE_NAME] = module
     try:
         spec.loader.exec_module(module)
     except BaseException:
-        del sys.modules[_NAME]
+        del sys.modules[_MODULE_NAME]
         raise
     return module
 
@@ -51,7 +51,7 @@ def _load() -> Any:
 QuicConnectionCore: Any = _load().QuicConnectionCore
 
 
-def make_core(handover: Handover, path_settings: Carriage, now: float) -> Any:
+def make_core(handover: Handover, path_settings: PathSettings, now: float) -> Any:
     """Create the core for a connection whose handshake is complete."""
     settings = handover.settings
     core = QuicConnectionCore(
@@ -118,7 +118,7 @@ def _install_keys(core: Any, handover: Handover) -> None:
         core.discard_keys(epoch.value)
 
 
-def failed(operation: str, error: BaseException) -> EngineFailed:
+def wrap_error(operation: str, error: BaseException) -> EngineFailed:
     """Wrap an error from the core in an EngineFailed for the caller to raise.
 
     A Rust panic is a BaseException. Any other BaseException, such as KeyboardInterrupt, is

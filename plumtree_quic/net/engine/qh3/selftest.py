@@ -12,42 +12,42 @@ from aioquic.buffer import Buffer
 from aioquic.quic.packet import pull_quic_header
 
 from plumtree_quic.net.engine import (
-    Carriage,
     EngineFailed,
     EngineSettings,
     HandshakeCompleted,
     HandshakePolicy,
+    PathSettings,
     StreamDataReceived,
 )
 from plumtree_quic.net.engine.aioquic import accept, dial
-from plumtree_quic.net.engine.qh3.engine import CoreEngine
-from plumtree_quic.net.engine.selftest import throwaway
+from plumtree_quic.net.engine.qh3.engine import Qh3Engine
+from plumtree_quic.net.engine.selftest import temporary_credentials
 
-_DIALLER, _ACCEPTOR = ("192.0.2.1", 1), ("192.0.2.2", 2)
-_LOST_EVERY = 7
+_DIALER, _ACCEPTOR = ("192.0.2.1", 1), ("192.0.2.2", 2)
+_DROP_INTERVAL = 7
 _ROUNDS_MAX = 3_000
-_CODE = 0x15
+_CLOSE_CODE = 0x15
 
 
-def fault() -> str:
+def find_fault() -> str:
     """Return a description of the failure, or an empty string. Takes a few milliseconds."""
     try:
-        return _Trial().run()
+        return _SelfTest().run()
     except Exception as error:
         return f"{type(error).__name__}: {error}"[:200]
 
 
-class _Trial:
+class _SelfTest:
     """Runs two connections against each other in virtual time."""
 
     def __init__(self) -> None:
-        ours, theirs = map(HandshakePolicy, throwaway("a", "b"))
+        ours, theirs = map(HandshakePolicy, temporary_credentials("a", "b"))
         settings = EngineSettings()
 
-        def choose(*_: object) -> Carriage:
-            return Carriage("qh3", 1_200, 1_452)
+        def choose(*_: object) -> PathSettings:
+            return PathSettings("qh3", 1_200, 1_452)
 
-        self._dialler: Any = dial(ours, settings=settings, choose=choose)
+        self._dialer: Any = dial(ours, settings=settings, choose=choose)
         self._accept: Callable[[bytes], Any] = lambda cid: accept(
             theirs,
             settings=settings,
@@ -59,55 +59,55 @@ class _Trial:
         self._now = 0.0
         self._packets = 0
         self._is_lossy = False
-        self._came: dict[int, bytearray] = {}
+        self._received: dict[int, bytearray] = {}
 
     def run(self) -> str:
-        self._dialler.connect(_ACCEPTOR, self._now)
-        if not self._until(lambda: self._is_up):
+        self._dialer.connect(_ACCEPTOR, self._now)
+        if not self._run_until(lambda: self._is_up):
             return "the handshake did not complete"
-        if not isinstance(self._dialler, CoreEngine) or not isinstance(self._acceptor, CoreEngine):
+        if not isinstance(self._dialer, Qh3Engine) or not isinstance(self._acceptor, Qh3Engine):
             return "the core was not used"
         self._is_lossy = True
         for number in range(3):
             if error := self._exchange():
                 return f"{error} in exchange {number + 1}"
-            if {self._dialler.key_phase, self._acceptor.key_phase} != {number % 2}:
+            if {self._dialer.key_phase, self._acceptor.key_phase} != {number % 2}:
                 return "the keys were not updated"
-            self._dialler.rekey()
+            self._dialer.rekey()
         self._is_lossy = False
-        self._dialler.close(_CODE, reason_phrase="done")
-        if not self._until(lambda: self._acceptor.ended):
+        self._dialer.close(_CLOSE_CODE, reason_phrase="done")
+        if not self._run_until(lambda: self._acceptor.ended):
             return "CONNECTION_CLOSE did not arrive"
         event: Any = self._acceptor.close_event
         code = event.error_code
-        return "" if code == _CODE else "the wrong close code arrived"
+        return "" if code == _CLOSE_CODE else "the wrong close code arrived"
 
     @property
     def _is_up(self) -> bool:
-        return self._acceptor is not None and bool(self._acceptor.peer_id and self._dialler.peer_id)
+        return self._acceptor is not None and bool(self._acceptor.peer_id and self._dialer.peer_id)
 
     def _exchange(self) -> str:
         sent = {2: os.urandom(40_000), 6: os.urandom(9_000)}
-        self._came = {stream: bytearray() for stream in sent}
+        self._received = {stream: bytearray() for stream in sent}
         for stream, data in sent.items():
-            self._dialler.send_stream_data(stream, data)
-        received = self._came
-        if not self._until(
+            self._dialer.send_stream_data(stream, data)
+        received = self._received
+        if not self._run_until(
             lambda: all(len(received[stream_id]) >= len(sent[stream_id]) for stream_id in sent)
         ):
             return "data was lost"
         return "" if received == sent else "data was corrupted"
 
-    def _until(self, is_done: Callable[[], bool]) -> bool:
+    def _run_until(self, is_done: Callable[[], bool]) -> bool:
         for _ in range(_ROUNDS_MAX):
             if is_done():
                 return True
             self._now += 0.001
-            self._step(self._dialler, _DIALLER)
+            self._step(self._dialer, _DIALER)
             if self._acceptor is not None:
                 self._acceptor = self._collect(self._acceptor)
                 self._step(self._acceptor, _ACCEPTOR)
-                self._dialler = self._collect(self._dialler)
+                self._dialer = self._collect(self._dialer)
         return False
 
     def _step(self, engine: Any, address: tuple[str, int]) -> None:
@@ -116,21 +116,21 @@ class _Trial:
             engine.handle_timer(self._now)
         for data, _ in engine.datagrams_to_send(self._now):
             self._packets += 1
-            if self._is_lossy and self._packets % _LOST_EVERY == 0:
+            if self._is_lossy and self._packets % _DROP_INTERVAL == 0:
                 continue
             if self._acceptor is None:
                 header = pull_quic_header(Buffer(data=data), host_cid_length=8)
                 self._acceptor = self._accept(header.destination_cid)
-            other = self._acceptor if engine is self._dialler else self._dialler
+            other = self._acceptor if engine is self._dialer else self._dialer
             other.receive_datagram(data, address, self._now)
 
     def _collect(self, engine: Any) -> Any:
         """Process one side's events and return its current engine."""
         while (event := engine.next_event()) is not None:
             if isinstance(event, StreamDataReceived):
-                self._came[event.stream_id] += event.data
+                self._received[event.stream_id] += event.data
             elif isinstance(event, HandshakeCompleted):
                 engine = event.engine
-        if isinstance(engine, CoreEngine) and engine._core.next_event() is not None:
+        if isinstance(engine, Qh3Engine) and engine._core.next_event() is not None:
             raise EngineFailed("has_events is false although an event is pending")
         return engine

@@ -11,8 +11,8 @@ import attrs
 
 from plumtree_quic.errors import LocalProtocolError
 from plumtree_quic.net.engine.limits import STREAM_BUFFER_BYTES_MAX
-from plumtree_quic.net.engine.qh3.core import failed
-from plumtree_quic.net.framing import take
+from plumtree_quic.net.engine.qh3.core import wrap_error
+from plumtree_quic.net.framing import pop_bytes
 
 # Upper bound on the bytes in a packet that are not stream data.
 PACKET_OVERHEAD_BYTES = 64
@@ -28,7 +28,7 @@ class _Lane:
     acknowledged: int = 0
 
 
-class Outbox:
+class SendQueue:
     """Stream data and datagrams waiting to be passed to the core.
 
     Attributes:
@@ -44,8 +44,8 @@ class Outbox:
         self.lanes: dict[int, _Lane] = {}
         self.queued = 0
         self.datagrams: deque[bytes] = deque()
-        self.is_behind = False
-        self._lost_seen = 0
+        self.retransmit_pending = False
+        self._last_loss_total = 0
 
     def write(self, stream_id: int, data: bytes) -> None:
         """See `Engine.send_stream_data`."""
@@ -72,10 +72,10 @@ class Outbox:
                 self.lanes[self._next_stream_id] = _Lane()
                 self._next_stream_id += 4
         except BaseException as error:
-            raise failed(f"stream {stream_id}", error)
+            raise wrap_error(f"stream {stream_id}", error)
         return self.lanes[stream_id]
 
-    def hand_over(self, packet_bytes: int) -> bool:
+    def feed_core(self, packet_bytes: int) -> bool:
         """Pass the core what fits in the congestion window. Return whether anything was passed.
 
         Each call passes one packet's worth of data, or data from a single lane, in priority order.
@@ -98,7 +98,7 @@ class Outbox:
             if packets <= 0 or passed >= payload_bytes:
                 break
             if lane.queued and not core.get_send_buffer_size(stream_id):
-                data = take(lane.queue, lane.queued, packets * payload_bytes)
+                data = pop_bytes(lane.queue, lane.queued, packets * payload_bytes)
                 core.send_stream(stream_id, data)
                 lane.queued -= len(data)
                 self.queued -= len(data)
@@ -107,28 +107,28 @@ class Outbox:
         return passed > 0
 
     @property
-    def is_losing(self) -> bool:
+    def is_recovering(self) -> bool:
         """Whether some lost data is neither in flight nor in the core's send buffer."""
-        return self.is_behind or self._core.loss_total != self._lost_seen
+        return self.retransmit_pending or self._core.loss_total != self._last_loss_total
 
-    def note_sent(self, *, is_open: bool) -> bool:
+    def on_transmitted(self, *, window_open: bool) -> bool:
         """Update `retransmit_pending` after a transmit. Return the prior value of `is_recovering`.
 
         `window_open` is whether the congestion window allows another packet.
         """
         core = self._core
-        was_recovering = self.is_losing
-        self._lost_seen = core.loss_total
-        has_unsent = is_open and (self.queued > 0 or core.get_send_buffer_size() > 0)
-        self.is_behind = was_recovering and (has_unsent or not is_open)
+        was_recovering = self.is_recovering
+        self._last_loss_total = core.loss_total
+        has_unsent = window_open and (self.queued > 0 or core.get_send_buffer_size() > 0)
+        self.retransmit_pending = was_recovering and (has_unsent or not window_open)
         return was_recovering
 
-    def note_none_in_flight(self) -> None:
+    def on_nothing_in_flight(self) -> None:
         """Mark all data as acknowledged if nothing is in flight, queued or awaiting retransmission.
 
         This must be recorded now, because `acknowledged` cannot tell once other streams send again.
         """
-        if not self.queued and not self.is_losing and not self._core.get_send_buffer_size():
+        if not self.queued and not self.is_recovering and not self._core.get_send_buffer_size():
             for lane in self.lanes.values():
                 lane.acknowledged = lane.written
 
@@ -142,7 +142,7 @@ class Outbox:
         lane = self.lanes.get(stream_id)
         if lane is None:
             return 0
-        if lane.acknowledged < lane.written and not self.is_losing:
+        if lane.acknowledged < lane.written and not self.is_recovering:
             core = self._core
             outstanding = lane.queued + core.get_send_buffer_size(stream_id) + core.bytes_in_flight
             lane.acknowledged = max(lane.acknowledged, lane.written - outstanding)
@@ -154,4 +154,4 @@ class Outbox:
             return 0
         core = self._core
         outstanding = self.queued + core.get_send_buffer_size() + core.bytes_in_flight
-        return max(int(outstanding), int(self.is_losing))
+        return max(int(outstanding), int(self.is_recovering))

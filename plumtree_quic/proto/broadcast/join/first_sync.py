@@ -13,15 +13,15 @@ from plumtree_quic.ids import MemberKey, NodeId, member_key
 from plumtree_quic.messages import Digest
 
 # Timeouts for the next digest page, and for the whole digest.
-GREETING_S = 5.0
-GREETING_S_MAX = 30.0
-GREETING_PAGES_MAX = 64
+DIGEST_TIMEOUT_S = 5.0
+FIRST_SYNC_TIMEOUT_S = 30.0
+BUFFERED_PAGES_MAX = 64
 # How long to wait for an established member if the first peer is also joining.
-JOINERS_S = 0.5
+MEMBER_WAIT_S = 0.5
 
 
 @attrs.define(eq=False)
-class Greeting:
+class FirstSync:
     """State from a joining node's first link until its baseline is set.
 
     Attributes:
@@ -30,30 +30,30 @@ class Greeting:
         deadline: when the first sync times out, or inf.
     """
 
-    is_over: bool = False
-    floor_of: NodeId | None = None
-    ends_at: float = inf
-    _greeter: NodeId | None = None
-    _ends_by: float = inf
+    is_done: bool = False
+    source: NodeId | None = None
+    deadline: float = inf
+    _awaited_peer: NodeId | None = None
+    _final_deadline: float = inf
     # Buffered pages from other peers, and the first digests of peers that are also joining.
-    _early: list[tuple[NodeId, Digest]] = attrs.field(factory=list)
+    _buffered: list[tuple[NodeId, Digest]] = attrs.field(factory=list)
     _joiners: dict[NodeId, list[Digest]] = attrs.field(factory=dict)
-    _joiners_until: float = inf
+    _member_deadline: float = inf
 
     def link_up(self, peer: NodeId, now: float) -> bool:
         """Return whether to request the baseline on this new link."""
-        if self._greeter is not None or peer in self._joiners:
+        if self._awaited_peer is not None or peer in self._joiners:
             return False
-        self._ask(peer, now)
+        self._select_source(peer, now)
         return True
 
     def link_down(self, peer: NodeId, *, joined: bool) -> bool:
         """Return whether losing this link ends the first sync."""
-        if self._greeter != peer:
+        if self._awaited_peer != peer:
             return False
         if not joined:
             # Not admitted yet; the member that admits this node will supply the baseline.
-            self._greeter, self.ends_at = None, inf
+            self._awaited_peer, self.deadline = None, inf
         return joined
 
     def on_joiner(self, peer: NodeId, links: Iterable[NodeId], now: float) -> list[NodeId]:
@@ -66,14 +66,14 @@ class Greeting:
         if peer not in self._joiners:
             self._joiners[peer] = []
             targets.append(peer)
-        if self._joiners_until == inf:
-            self._joiners_until = now + JOINERS_S
-        if self._greeter == peer:
+        if self._member_deadline == inf:
+            self._member_deadline = now + MEMBER_WAIT_S
+        if self._awaited_peer == peer:
             other = next((candidate for candidate in links if candidate not in self._joiners), None)
             if other is None:
-                self._greeter, self.ends_at = None, self._joiners_until
+                self._awaited_peer, self.deadline = None, self._member_deadline
             else:
-                self._ask(other, now)
+                self._select_source(other, now)
                 targets.append(other)
         return targets
 
@@ -81,39 +81,39 @@ class Greeting:
         """Return whether `page` is part of the baseline. Other pages are buffered."""
         pages = self._joiners.get(peer)
         if pages is not None and not (pages and pages[-1].last):
-            if len(pages) < GREETING_PAGES_MAX:
+            if len(pages) < BUFFERED_PAGES_MAX:
                 pages.append(page)
             return False
-        is_baseline = peer == self._greeter
+        is_baseline = peer == self._awaited_peer
         # Messages from other joiners are new, so the page must be processed again later.
-        if (not is_baseline or self._joiners) and len(self._early) < GREETING_PAGES_MAX:
-            self._early.append((peer, page))
+        if (not is_baseline or self._joiners) and len(self._buffered) < BUFFERED_PAGES_MAX:
+            self._buffered.append((peer, page))
         if is_baseline:
-            self.ends_at = min(now + GREETING_S, self._ends_by)
+            self.deadline = min(now + DIGEST_TIMEOUT_S, self._final_deadline)
         return is_baseline
 
     def joiners(self) -> set[MemberKey]:
         """Return the keys of the peers that are also joining."""
         return {member_key(peer) for peer in self._joiners}
 
-    def end(self, *, is_told: bool) -> tuple[list[Digest], list[tuple[NodeId, Digest]]]:
+    def finish(self, *, from_member: bool) -> tuple[list[Digest], list[tuple[NodeId, Digest]]]:
         """End the first sync, and return (fallback baseline pages, buffered pages by sender).
 
         `from_member` is true if an established member supplied the baseline.
         """
         joiners, self._joiners = self._joiners, {}
-        buffered, self._early = self._early, []
+        buffered, self._buffered = self._buffered, []
         fallback: list[Digest] = []
-        if joiners and not is_told:
+        if joiners and not from_member:
             # Without an established member, fall back to the first joiner.
-            self.floor_of = next(iter(joiners))
-            fallback = joiners.pop(self.floor_of)
+            self.source = next(iter(joiners))
+            fallback = joiners.pop(self.source)
         buffered += [(peer, page) for peer, pages in joiners.items() for page in pages]
-        self.is_over, self._greeter, self.ends_at = True, None, inf
+        self.is_done, self._awaited_peer, self.deadline = True, None, inf
         return fallback, buffered
 
-    def _ask(self, peer: NodeId, now: float) -> None:
-        self._greeter = self.floor_of = peer
-        self.ends_at = now + GREETING_S
-        if self._ends_by == inf:
-            self._ends_by = now + GREETING_S_MAX
+    def _select_source(self, peer: NodeId, now: float) -> None:
+        self._awaited_peer = self.source = peer
+        self.deadline = now + DIGEST_TIMEOUT_S
+        if self._final_deadline == inf:
+            self._final_deadline = now + FIRST_SYNC_TIMEOUT_S

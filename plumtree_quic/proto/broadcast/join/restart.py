@@ -12,19 +12,19 @@ import attrs
 from plumtree_quic.ids import NodeId
 
 # How long a restarted peer may still be fetching missed messages. Not tuned.
-FETCHING_S = 10.0
+CATCH_UP_S = 10.0
 
 
 @attrs.frozen
-class _Absence:
+class _Outage:
     """The time up to which a stopped peer had all messages, observed or estimated."""
 
-    had_all_until: float
-    is_guess: bool = False
+    synced_until: float
+    is_estimate: bool = False
 
 
 @attrs.define(eq=False)
-class Absences:
+class RestartRecovery:
     """Tracks the outages of peers that stopped or recently restarted.
 
     Attributes:
@@ -32,81 +32,83 @@ class Absences:
         detection_s: normal upper bound on the time to learn that a non-neighbor has failed.
     """
 
-    keep_s: float
-    notice_s: float
+    ttl_s: float
+    detection_s: float
     # Ordered from the oldest outage to the newest.
-    _by_peer: dict[NodeId, _Absence] = attrs.field(factory=dict)
+    _by_peer: dict[NodeId, _Outage] = attrs.field(factory=dict)
     # The last two members to start, and when this node learned of each.
     _started: dict[NodeId, float] = attrs.field(factory=dict)
     # When each recently restarted peer returned.
-    _back_at: dict[NodeId, float] = attrs.field(factory=dict)
+    _returned_at: dict[NodeId, float] = attrs.field(factory=dict)
 
     def __contains__(self, peer: object) -> bool:
         """Return whether `peer` stopped recently."""
         return peer in self._by_peer
 
-    def until(self, peer: NodeId) -> float:
+    def synced_until(self, peer: NodeId) -> float:
         """Return the time up to which the stopped `peer` had all messages, or inf if unknown."""
         outage = self._by_peer.get(peer)
-        return inf if outage is None else outage.had_all_until
+        return inf if outage is None else outage.synced_until
 
-    def begin(self, peer: NodeId, had_all_until: float, now: float) -> None:
+    def on_stopped(self, peer: NodeId, synced_until: float, now: float) -> None:
         """Record that `peer` stopped after receiving all messages up to `synced_until`."""
-        self._begin(peer, _Absence(had_all_until), now)
+        self._add(peer, _Outage(synced_until), now)
 
-    def notice(self, peer: NodeId, now: float) -> None:
+    def on_failed(self, peer: NodeId, now: float) -> None:
         """Record that `peer` failed silently, estimating the time unless it is already known."""
         known = self._by_peer.get(peer)
-        if known is None or self._is_over(known, now):
-            self._begin(peer, _Absence(now - self.notice_s, is_guess=True), now)
+        if known is None or self._is_expired(known, now):
+            self._add(peer, _Outage(now - self.detection_s, is_estimate=True), now)
 
-    def started(self, peer: NodeId, now: float) -> None:
+    def on_started(self, peer: NodeId, now: float) -> None:
         """Record that `peer` joined or restarted, and so knows nothing of earlier outages."""
         self._started.pop(peer, None)
         self._started[peer] = now
         if len(self._started) > 2:
             del self._started[next(iter(self._started))]
 
-    def end(self, peer: NodeId, now: float) -> float | None:
+    def on_returned(self, peer: NodeId, now: float) -> float | None:
         """End the outage of `peer`, and return its `synced_until` if known."""
         outage = self._by_peer.pop(peer, None)
-        if outage is None or self._is_over(outage, now):
+        if outage is None or self._is_expired(outage, now):
             return None
-        self._back_at = {**self._lately_back(now), peer: now}
-        return outage.had_all_until
+        self._returned_at = {**self._recently_returned(now), peer: now}
+        return outage.synced_until
 
-    def lacking(self, now: float) -> list[NodeId]:
+    def recovering_peers(self, now: float) -> list[NodeId]:
         """Return the peers that may be missing messages: those offline or recently restarted."""
-        offline = [peer for peer, outage in self._by_peer.items() if not self._is_over(outage, now)]
-        return [*offline, *self._lately_back(now)]
+        offline = [
+            peer for peer, outage in self._by_peer.items() if not self._is_expired(outage, now)
+        ]
+        return [*offline, *self._recently_returned(now)]
 
-    def _lately_back(self, now: float) -> dict[NodeId, float]:
+    def _recently_returned(self, now: float) -> dict[NodeId, float]:
         return {
             peer: returned_at
-            for peer, returned_at in self._back_at.items()
-            if now - returned_at < FETCHING_S
+            for peer, returned_at in self._returned_at.items()
+            if now - returned_at < CATCH_UP_S
         }
 
-    def end_elsewhere(self, peer: NodeId, now: float) -> float | None:
+    def on_returned_elsewhere(self, peer: NodeId, now: float) -> float | None:
         """End the outage of a peer that got its baseline from another member.
 
         Returns `synced_until` only if it is not an estimate and that member may have started during
         the outage, and so be unaware of it.
         """
         outage = self._by_peer.get(peer)
-        until = self.end(peer, now)
-        if outage is None or until is None or outage.is_guess:
+        until = self.on_returned(peer, now)
+        if outage is None or until is None or outage.is_estimate:
             return None
         start_times = [started_at for member, started_at in self._started.items() if member != peer]
         return until if max(start_times, default=-inf) >= until else None
 
-    def _begin(self, peer: NodeId, outage: _Absence, now: float) -> None:
+    def _add(self, peer: NodeId, outage: _Outage, now: float) -> None:
         self._by_peer.pop(peer, None)
         self._by_peer[peer] = outage
         while (oldest := next(iter(self._by_peer))) != peer:
-            if not self._is_over(self._by_peer[oldest], now):
+            if not self._is_expired(self._by_peer[oldest], now):
                 break
             del self._by_peer[oldest]
 
-    def _is_over(self, outage: _Absence, now: float) -> bool:
-        return outage.had_all_until + self.keep_s <= now
+    def _is_expired(self, outage: _Outage, now: float) -> bool:
+        return outage.synced_until + self.ttl_s <= now

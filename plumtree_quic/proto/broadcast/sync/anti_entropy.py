@@ -19,41 +19,41 @@ import attrs
 from plumtree_quic.config import SyncConfig
 from plumtree_quic.ids import NodeId, member_key
 from plumtree_quic.intervals import Intervals
-from plumtree_quic.messages import DIGEST_ROUND_MAX, Digest, DigestHashes, DigestRow, Range
+from plumtree_quic.messages import DIGEST_ROUND_MAX, Digest, DigestEntry, DigestHashes, Range
 from plumtree_quic.proto.broadcast.counters import Counters
-from plumtree_quic.proto.broadcast.missing import ANNOUNCED_IDS_MAX, Missing, StreamKey
+from plumtree_quic.proto.broadcast.missing import ANNOUNCED_IDS_MAX, MissingRanges, StreamKey
 from plumtree_quic.proto.broadcast.sync.hashes import SeenHashes
 from plumtree_quic.proto.effects import Effect, Send
 from plumtree_quic.rates import TokenBucket
 
 # Limits that keep a digest page within one frame.
-PAGE_OF_ROWS_BYTES = 60_000
-FRAME_BYTES = 64
-DIGEST_ROWS_MAX = 4_096
-DIGEST_RANGES_PER_ROW_MAX = 256
+DIGEST_PAGE_BYTES = 60_000
+FRAME_OVERHEAD_BYTES = 64
+DIGEST_ENTRIES_MAX = 4_096
+DIGEST_RANGES_PER_ENTRY_MAX = 256
 # Minimum interval per link between replies to syncs, and between on-demand syncs.
-ANSWER_EVERY_S = 0.5
-ASK_EVERY_S = 1.0
+REPLY_INTERVAL_S = 0.5
+SYNC_DELAY_S = 1.0
 # On-demand syncs that find nothing back off up to this interval. Not tuned.
-ASK_EVERY_S_MAX = 8.0
+SYNC_DELAY_S_MAX = 8.0
 # Digest pacing: the interval between pages on a link, and the byte rate across all links. Not
 # tuned; sized so that 64 joiners learn of 10,000 streams within 5 s.
-PAGE_EVERY_S = 0.02
-ROWS_BYTES_PER_S = 4_000_000.0
-ROWS_BYTES_BURST = 2_000_000.0
+PAGE_INTERVAL_S = 0.02
+DIGEST_BYTES_PER_S = 4_000_000.0
+DIGEST_BYTES_BURST = 2_000_000.0
 # A node that is still joining delays its empty reply to another joiner by this long. If the reply
 # overtook this node's own join request, the peer would treat all old messages as new. Not tuned.
-NOTICE_S = 0.25
+JOINER_REPLY_DELAY_S = 0.25
 # The first sync on a link normally takes one round trip. Stop waiting for it after this long.
-ANSWER_WITHIN_S = 10.0
+REPLY_TIMEOUT_S = 10.0
 
 
-def full_minutes(ms: int) -> int:
+def floor_to_minute(ms: int) -> int:
     """Round down to a whole minute, so that most peers can share one set of hashes."""
     return max(0, ms - ms % 60_000)
 
 
-class Stream(Protocol):
+class SyncStream(Protocol):
     """The view of a stream that anti-entropy needs."""
 
     @property
@@ -61,18 +61,18 @@ class Stream(Protocol):
         """Messages that need not be fetched."""
 
     @property
-    def past(self) -> Intervals:
+    def history(self) -> Intervals:
         """Pre-join messages that are still being fetched."""
 
-    def held_runs(self) -> list[Range]:
+    def available_ranges(self) -> list[Range]:
         """Return the ranges that can be retransmitted, in ascending order."""
 
-    def held_since(self, since: float) -> list[Range]:
+    def cached_since(self, since: float) -> list[Range]:
         """Return the cached ranges received at or after `since`, in ascending order."""
 
 
 @attrs.define(eq=False)
-class _Link:
+class _SyncLink:
     """Sync state for one link.
 
     Attributes:
@@ -91,29 +91,29 @@ class _Link:
 
     peer: NodeId
     up_at: float
-    knows_oldest: bool = False
+    supports_cutoff: bool = False
     oldest_ms: int = 0
     round: int = 0
-    asked_at: float = -inf
-    ask_wait_s: float = ASK_EVERY_S
-    has_news: bool = False
-    is_invited: bool = False
-    greeted: bool = False
-    answers: int = 0
+    requested_at: float = -inf
+    backoff_s: float = SYNC_DELAY_S
+    made_progress: bool = False
+    request_reverse: bool = False
+    first_sync_started: bool = False
+    reply_round: int = 0
     buckets: list[int] = attrs.field(factory=list)
-    after: StreamKey | None = None
-    past: bool = False
-    owes_last: bool = False
-    page_at: float = -inf
+    cursor: StreamKey | None = None
+    include_past: bool = False
+    is_replying: bool = False
+    next_page_at: float = -inf
     compared_at: float = -inf
-    waiting: DigestHashes | None = None
+    deferred: DigestHashes | None = None
     joined_at: float = -inf
-    had_until: float = inf
-    is_compared: bool = False
+    synced_until: float = inf
+    first_sync_done: bool = False
 
 
 @attrs.define(eq=False)
-class Sync:
+class AntiEntropy:
     """Starts sync rounds, and replies to those of peers.
 
     Attributes:
@@ -123,65 +123,67 @@ class Sync:
 
     _config: SyncConfig
     _rng: Random
-    _streams: Mapping[StreamKey, Stream]
+    _streams: Mapping[StreamKey, SyncStream]
     _hashes: SeenHashes
-    _missing: Missing
+    _missing: MissingRanges
     _counters: Counters
-    _links: dict[NodeId, _Link] = attrs.field(factory=dict, init=False)
+    _links: dict[NodeId, _SyncLink] = attrs.field(factory=dict, init=False)
     # Start times of scheduled syncs, links with digest pages to send (round-robin), and links with
     # a deferred request.
-    _asks: dict[NodeId, float] = attrs.field(factory=dict, init=False)
-    _answering: dict[NodeId, None] = attrs.field(factory=dict, init=False)
-    _waiting: dict[NodeId, None] = attrs.field(factory=dict, init=False)
-    _bytes: TokenBucket = attrs.field(
-        factory=lambda: TokenBucket(ROWS_BYTES_PER_S, ROWS_BYTES_BURST), init=False
+    _scheduled: dict[NodeId, float] = attrs.field(factory=dict, init=False)
+    _replying: dict[NodeId, None] = attrs.field(factory=dict, init=False)
+    _deferred: dict[NodeId, None] = attrs.field(factory=dict, init=False)
+    _digest_bucket: TokenBucket = attrs.field(
+        factory=lambda: TokenBucket(DIGEST_BYTES_PER_S, DIGEST_BYTES_BURST), init=False
     )
     _sync_at: float = attrs.field(default=inf, init=False)
     oldest_ms: int = attrs.field(default=0, init=False)
-    knows_past: bool = attrs.field(default=False, init=False)
+    has_baseline: bool = attrs.field(default=False, init=False)
 
     # --- links ----------------------------------------------------------------------------------
 
-    def link_up(self, peer: NodeId, now: float, *, knows_oldest: bool) -> None:
+    def link_up(self, peer: NodeId, now: float, *, supports_cutoff: bool) -> None:
         """Register a link; `start_first_sync` then sends its first request.
 
         `supports_cutoff` is true if the peer speaks wire version 1.2 or later.
         """
-        self._links[peer] = _Link(peer, now, knows_oldest)
+        self._links[peer] = _SyncLink(peer, now, supports_cutoff)
         if self._sync_at == inf:
-            self._plan(now)
+            self._schedule_periodic(now)
 
     def link_down(self, peer: NodeId) -> None:
         """Discard the sync state of a closed link."""
         del self._links[peer]
-        self._asks.pop(peer, None)
-        self._answering.pop(peer, None)
-        self._waiting.pop(peer, None)
+        self._scheduled.pop(peer, None)
+        self._replying.pop(peer, None)
+        self._deferred.pop(peer, None)
 
-    def greet(self, peer: NodeId, now: float, effects: list[Effect], *, joins: bool) -> None:
+    def start_first_sync(
+        self, peer: NodeId, now: float, effects: list[Effect], *, joins: bool
+    ) -> None:
         """Send a link's first request, once. Set `joins` if this node needs a baseline."""
         link = self._links[peer]
-        if not link.greeted:
-            link.greeted = True
+        if not link.first_sync_started:
+            link.first_sync_started = True
             self._send_hashes(link, now, effects, joins=joins)
 
-    def greet_all(self, now: float, effects: list[Effect]) -> None:
+    def start_first_syncs(self, now: float, effects: list[Effect]) -> None:
         """Send the first request on every link that has not had one."""
         for peer in self._links:
-            self.greet(peer, now, effects, joins=False)
+            self.start_first_sync(peer, now, effects, joins=False)
 
-    def note_compared(self, peer: NodeId) -> None:
+    def on_digest_complete(self, peer: NodeId) -> None:
         """Record that `peer` has sent the last page of a digest."""
-        self._links[peer].is_compared = True
+        self._links[peer].first_sync_done = True
 
-    def is_greeting(self, now: float) -> bool:
+    def is_first_sync_pending(self, now: float) -> bool:
         """Return whether any link is still waiting for its first sync to finish."""
         return any(
-            not link.is_compared and now - link.up_at < ANSWER_WITHIN_S
+            not link.first_sync_done and now - link.up_at < REPLY_TIMEOUT_S
             for link in self._links.values()
         )
 
-    def up_since(self) -> float:
+    def last_link_up_at(self) -> float:
         """Return when the newest link came up, or -inf if there are no links."""
         return max((link.up_at for link in self._links.values()), default=-inf)
 
@@ -189,33 +191,35 @@ class Sync:
         """Count the peers that joined without history at or after `since`."""
         return sum(link.joined_at >= since for link in self._links.values())
 
-    def returns(self, peer: NodeId, synced_until: float | None) -> None:
+    def on_peer_restarted(self, peer: NodeId, synced_until: float | None) -> None:
         """Record that the previous run of a joining `peer` had all messages up to `synced_until`.
 
         Later messages are left out of its baseline, so that it pulls them afterward.
         """
-        self._links[peer].had_until = inf if synced_until is None else synced_until
+        self._links[peer].synced_until = inf if synced_until is None else synced_until
 
-    def tells_missed(self, peer: NodeId) -> bool:
+    def supports_missed(self, peer: NodeId) -> bool:
         """Return whether `peer` understands `send_missed` digests (wire version 1.2)."""
-        return self._links[peer].knows_oldest
+        return self._links[peer].supports_cutoff
 
-    def tell_missed(self, peer: NodeId, since: float, effects: list[Effect]) -> None:
+    def send_missed(self, peer: NodeId, since: float, effects: list[Effect]) -> None:
         """Send a restarted `peer` up to one page of the messages received during its outage."""
-        if not self.tells_missed(peer):
+        if not self.supports_missed(peer):
             return
-        entries: list[DigestRow] = []
-        budget = PAGE_OF_ROWS_BYTES
+        entries: list[DigestEntry] = []
+        budget = DIGEST_PAGE_BYTES
         for (origin, epoch), stream in self._streams.items():
-            ranges = stream.held_since(since)[-DIGEST_RANGES_PER_ROW_MAX:]
-            budget -= _row_bytes(ranges)
-            if budget < 0 or len(entries) == DIGEST_ROWS_MAX:
+            ranges = stream.cached_since(since)[-DIGEST_RANGES_PER_ENTRY_MAX:]
+            budget -= _entry_bytes(ranges)
+            if budget < 0 or len(entries) == DIGEST_ENTRIES_MAX:
                 break
             if ranges and origin != member_key(peer):
-                entries.append(DigestRow(origin, epoch, tuple(ranges)))
+                entries.append(DigestEntry(origin, epoch, tuple(ranges)))
         if entries:
             self._counters.digest_rows_sent += len(entries)
-            self._send_digest(self._links[peer], entries, effects, last=True, past=False, answers=0)
+            self._send_digest(
+                self._links[peer], entries, effects, last=True, past=False, reply_round=0
+            )
 
     # --- replying to sync requests --------------------------------------------------------------
 
@@ -228,94 +232,100 @@ class Sync:
         """
         self._counters.digest_hashes_received += 1
         link = self._links[peer]
-        if link.owes_last or now - link.compared_at < ANSWER_EVERY_S:
-            link.waiting = frame
-            self._waiting[peer] = None
+        if link.is_replying or now - link.compared_at < REPLY_INTERVAL_S:
+            link.deferred = frame
+            self._deferred[peer] = None
         else:
             self._compare(link, frame, now, effects)
 
-    def _compare(self, link: _Link, frame: DigestHashes, now: float, effects: list[Effect]) -> None:
-        link.waiting = None
-        self._waiting.pop(link.peer, None)
+    def _compare(
+        self, link: _SyncLink, frame: DigestHashes, now: float, effects: list[Effect]
+    ) -> None:
+        link.deferred = None
+        self._deferred.pop(link.peer, None)
         # A joiner gets no cutoff, because its baseline must include idle origins.
         link.oldest_ms, link.compared_at = 0 if frame.joins else frame.oldest_ms, now
         differing = self._hashes.differing(frame.hashes, link.oldest_ms)
         if frame.answer and differing:
             self._send_hashes(link, now, effects)
-        link.answers = frame.round
-        link.buckets, link.after, link.past = differing, None, frame.joins
+        link.reply_round = frame.round
+        link.buckets, link.cursor, link.include_past = differing, None, frame.joins
         if frame.joins:
             link.joined_at = now
-            if not differing and not self.knows_past:
-                link.page_at = now + NOTICE_S
-        link.owes_last = True
-        self._answering[link.peer] = None
-        self._send_rows(now, effects)
+            if not differing and not self.has_baseline:
+                link.next_page_at = now + JOINER_REPLY_DELAY_S
+        link.is_replying = True
+        self._replying[link.peer] = None
+        self._send_pages(now, effects)
 
-    def _send_rows(self, now: float, effects: list[Effect]) -> None:
+    def _send_pages(self, now: float, effects: list[Effect]) -> None:
         """Send one page on each link with a reply in progress, subject to the rate limit."""
-        self._bytes.refill(now)
-        for peer in tuple(self._answering):
-            if self._bytes.level <= 0:
+        self._digest_bucket.refill(now)
+        for peer in tuple(self._replying):
+            if self._digest_bucket.level <= 0:
                 return
             link = self._links[peer]
-            if now < link.page_at:
+            if now < link.next_page_at:
                 continue
-            del self._answering[peer]
-            self._bytes.level -= self._send_page(link, effects)
-            link.page_at = now + PAGE_EVERY_S
-            if link.owes_last:
-                self._answering[peer] = None
-            elif link.had_until < inf:
-                link.had_until, link.is_invited = inf, True
-                self.ask(peer, now, 0.0)
+            del self._replying[peer]
+            self._digest_bucket.level -= self._send_page(link, effects)
+            link.next_page_at = now + PAGE_INTERVAL_S
+            if link.is_replying:
+                self._replying[peer] = None
+            elif link.synced_until < inf:
+                link.synced_until, link.request_reverse = inf, True
+                self.schedule(peer, now, 0.0)
 
-    def _send_page(self, link: _Link, effects: list[Effect]) -> int:
-        held: list[DigestRow] = []
-        past: list[DigestRow] = []
-        budget = PAGE_OF_ROWS_BYTES
+    def _send_page(self, link: _SyncLink, effects: list[Effect]) -> int:
+        held: list[DigestEntry] = []
+        past: list[DigestEntry] = []
+        budget = DIGEST_PAGE_BYTES
         is_full = False
         while link.buckets and not is_full:
-            for key in self._hashes.streams_of(link.buckets[0], link.after, link.oldest_ms):
-                entries = self._rows_of(key, link)
-                size = sum(_row_bytes(entry.held) for entry in entries if entry is not None)
-                if size > budget or len(held) + len(past) + 2 > DIGEST_ROWS_MAX:
+            for key in self._hashes.streams_of(link.buckets[0], link.cursor, link.oldest_ms):
+                entries = self._entries_for(key, link)
+                size = sum(_entry_bytes(entry.held) for entry in entries if entry is not None)
+                if size > budget or len(held) + len(past) + 2 > DIGEST_ENTRIES_MAX:
                     is_full = True
                     break
                 budget -= size
-                link.after = key
+                link.cursor = key
                 for entry, page in zip(entries, (held, past), strict=True):
                     if entry is not None:
                         page.append(entry)
             else:
                 del link.buckets[0]
-                link.after = None
+                link.cursor = None
         last = not link.buckets
-        link.owes_last = not last
+        link.is_replying = not last
         self._counters.digest_rows_sent += len(held) + len(past)
         if past:
             self._send_digest(
-                link, past, effects, last=last and not held, past=True, answers=link.answers
+                link, past, effects, last=last and not held, past=True, reply_round=link.reply_round
             )
         if held or not past:
-            self._send_digest(link, held, effects, last=last, past=False, answers=link.answers)
-        return PAGE_OF_ROWS_BYTES - budget + FRAME_BYTES
+            self._send_digest(
+                link, held, effects, last=last, past=False, reply_round=link.reply_round
+            )
+        return DIGEST_PAGE_BYTES - budget + FRAME_OVERHEAD_BYTES
 
     def _send_digest(
         self,
-        link: _Link,
-        entries: list[DigestRow],
+        link: _SyncLink,
+        entries: list[DigestEntry],
         effects: list[Effect],
         *,
         last: bool,
         past: bool,
-        answers: int,
+        reply_round: int,
     ) -> None:
         self._counters.digests_sent += 1
-        digest = Digest(tuple(entries), last=last, past=past, round=answers)
+        digest = Digest(tuple(entries), last=last, past=past, round=reply_round)
         effects.append(Send(link.peer, digest))
 
-    def _rows_of(self, key: StreamKey, link: _Link) -> tuple[DigestRow | None, DigestRow | None]:
+    def _entries_for(
+        self, key: StreamKey, link: _SyncLink
+    ) -> tuple[DigestEntry | None, DigestEntry | None]:
         """Return a stream's entries: ranges held and, for a joiner, ranges seen but not held.
 
         If the ranges do not fit in one entry, successive rounds rotate through them. The lowest go
@@ -324,49 +334,49 @@ class Sync:
         Messages below the first held one are omitted; a joiner treats them as old anyway.
         """
         stream = self._streams[key]
-        held = offered = stream.held_runs()
-        if link.had_until < inf and key[0] != member_key(link.peer):
-            offered = _without(held, stream.held_since(link.had_until))
-        parts = max(1, ceil(len(offered) / DIGEST_RANGES_PER_ROW_MAX))
-        start = (link.answers - 1) % parts * DIGEST_RANGES_PER_ROW_MAX
-        shown = offered[start : start + DIGEST_RANGES_PER_ROW_MAX]
-        entry = DigestRow(key[0], key[1], tuple(shown)) if shown else None
-        if not link.past:
+        held = offered = stream.available_ranges()
+        if link.synced_until < inf and key[0] != member_key(link.peer):
+            offered = _subtract(held, stream.cached_since(link.synced_until))
+        parts = max(1, ceil(len(offered) / DIGEST_RANGES_PER_ENTRY_MAX))
+        start = (link.reply_round - 1) % parts * DIGEST_RANGES_PER_ENTRY_MAX
+        shown = offered[start : start + DIGEST_RANGES_PER_ENTRY_MAX]
+        entry = DigestEntry(key[0], key[1], tuple(shown)) if shown else None
+        if not link.include_past:
             return entry, None
         # History that this node is still fetching predates the joiner too.
-        unavailable = _without(
-            Intervals.of(stream.seen.ranges() + stream.past.ranges()).ranges(), held
+        unavailable = _subtract(
+            Intervals.of(stream.seen.ranges() + stream.history.ranges()).ranges(), held
         )
         if shown and unavailable and unavailable[0] == (1, shown[0][0] - 1):
             del unavailable[0]
-        unavailable = unavailable[-DIGEST_RANGES_PER_ROW_MAX:]
-        return entry, DigestRow(key[0], key[1], tuple(unavailable)) if unavailable else None
+        unavailable = unavailable[-DIGEST_RANGES_PER_ENTRY_MAX:]
+        return entry, DigestEntry(key[0], key[1], tuple(unavailable)) if unavailable else None
 
     # --- starting syncs -------------------------------------------------------------------------
 
-    def ask(self, peer: NodeId, now: float, delay_s: float) -> None:
+    def schedule(self, peer: NodeId, now: float, delay_s: float) -> None:
         """Schedule a sync with `peer` after `delay_s`, subject to the link's backoff."""
         if self._config.enabled:
             link = self._links[peer]
-            self._asks.setdefault(peer, max(now + delay_s, link.asked_at + link.ask_wait_s))
+            self._scheduled.setdefault(peer, max(now + delay_s, link.requested_at + link.backoff_s))
 
-    def is_asking(self) -> bool:
+    def has_scheduled(self) -> bool:
         """Return whether an on-demand sync is scheduled."""
-        return bool(self._asks)
+        return bool(self._scheduled)
 
-    def note_news(self, peer: NodeId) -> None:
+    def record_progress(self, peer: NodeId) -> None:
         """Record that a sync with `peer` yielded a new message, and reset the backoff."""
         link = self._links[peer]
-        link.has_news = True
-        link.ask_wait_s = ASK_EVERY_S
+        link.made_progress = True
+        link.backoff_s = SYNC_DELAY_S
 
-    def has_news(self, peer: NodeId) -> bool:
+    def made_progress(self, peer: NodeId) -> bool:
         """Return whether the last sync with `peer` yielded a new message."""
-        return self._links[peer].has_news
+        return self._links[peer].made_progress
 
     def _send_hashes(
         self,
-        link: _Link,
+        link: _SyncLink,
         now: float,
         effects: list[Effect],
         *,
@@ -374,32 +384,34 @@ class Sync:
         joins: bool = False,
     ) -> None:
         link.round = link.round % DIGEST_ROUND_MAX + 1
-        link.asked_at = now
+        link.requested_at = now
         self._counters.digest_hashes_sent += 1
         oldest_ms = 0
-        if link.knows_oldest and not joins:
+        if link.supports_cutoff and not joins:
             # A peer with a shorter retention may have expired more origins.
             elapsed_ms = int(1000 * (now - link.compared_at)) if link.oldest_ms else 0
-            oldest_ms = max(self.oldest_ms, full_minutes(link.oldest_ms + elapsed_ms))
+            oldest_ms = max(self.oldest_ms, floor_to_minute(link.oldest_ms + elapsed_ms))
         hashes = self._hashes.all(oldest_ms)
         frame = DigestHashes(hashes, link.round, answer, joins, oldest_ms)
         effects.append(Send(link.peer, frame))
 
-    def _fire_asks(self, now: float, delay_s: float, effects: list[Effect]) -> None:
-        for peer, due in list(self._asks.items()):
+    def _start_scheduled(self, now: float, delay_s: float, effects: list[Effect]) -> None:
+        for peer, due in list(self._scheduled.items()):
             if due > now:
                 continue
             if self._missing.announced_ids(peer) > ANNOUNCED_IDS_MAX // 2:
-                self._asks[peer] = now + delay_s
+                self._scheduled[peer] = now + delay_s
                 continue
-            del self._asks[peer]
+            del self._scheduled[peer]
             link = self._links[peer]
-            link.ask_wait_s = min(ASK_EVERY_S_MAX, link.ask_wait_s * (1 if link.has_news else 2))
-            link.has_news = False
-            self._send_hashes(link, now, effects, answer=link.is_invited)
-            link.is_invited = False
+            link.backoff_s = min(
+                SYNC_DELAY_S_MAX, link.backoff_s * (1 if link.made_progress else 2)
+            )
+            link.made_progress = False
+            self._send_hashes(link, now, effects, answer=link.request_reverse)
+            link.request_reverse = False
 
-    def _plan(self, now: float) -> None:
+    def _schedule_periodic(self, now: float) -> None:
         if self._config.enabled:
             # Jitter keeps nodes that started together from syncing in lockstep.
             self._sync_at = now + self._config.sync_interval * self._rng.uniform(0.75, 1.25)
@@ -409,21 +421,24 @@ class Sync:
     def next_deadline(self) -> float:
         """Return when `advance` should next be called, or inf if idle."""
         deadline = self._sync_at
-        if self._asks:
-            deadline = min(deadline, *self._asks.values())
-        if self._waiting:
+        if self._scheduled:
+            deadline = min(deadline, *self._scheduled.values())
+        if self._deferred:
             # A deferred request also waits for the reply in progress.
-            links = [self._links[peer] for peer in self._waiting]
+            links = [self._links[peer] for peer in self._deferred]
             deadline = min(
                 deadline,
-                *(link.compared_at + ANSWER_EVERY_S for link in links if not link.owes_last),
+                *(link.compared_at + REPLY_INTERVAL_S for link in links if not link.is_replying),
                 inf,
             )
-        if self._answering:
-            soonest = min(self._links[peer].page_at for peer in self._answering)
-            if self._bytes.at is not None and self._bytes.level <= 0:
+        if self._replying:
+            soonest = min(self._links[peer].next_page_at for peer in self._replying)
+            if self._digest_bucket.updated_at is not None and self._digest_bucket.level <= 0:
                 # Aim for one token rather than zero, to allow for rounding.
-                refilled = self._bytes.at + (1.0 - self._bytes.level) / self._bytes.rate
+                refilled = (
+                    self._digest_bucket.updated_at
+                    + (1.0 - self._digest_bucket.level) / self._digest_bucket.rate
+                )
                 soonest = max(soonest, refilled)
             deadline = min(deadline, soonest)
         return deadline
@@ -433,29 +448,29 @@ class Sync:
 
         Syncs with a peer that has many announced messages outstanding are postponed by `delay_s`.
         """
-        if self._waiting:
-            for peer in tuple(self._waiting):
+        if self._deferred:
+            for peer in tuple(self._deferred):
                 link = self._links[peer]
-                due = link.compared_at + ANSWER_EVERY_S
-                if link.waiting is not None and not link.owes_last and now >= due:
-                    self._compare(link, link.waiting, now, effects)
-        if self._answering:
-            self._send_rows(now, effects)
-        if self._asks:
-            self._fire_asks(now, delay_s, effects)
+                due = link.compared_at + REPLY_INTERVAL_S
+                if link.deferred is not None and not link.is_replying and now >= due:
+                    self._compare(link, link.deferred, now, effects)
+        if self._replying:
+            self._send_pages(now, effects)
+        if self._scheduled:
+            self._start_scheduled(now, delay_s, effects)
         if self._sync_at <= now:
-            self._plan(now)
+            self._schedule_periodic(now)
             if self._links:
                 link = self._rng.choice(list(self._links.values()))
                 self._send_hashes(link, now, effects, answer=True)
 
 
-def _without(ranges: list[Range], others: list[Range]) -> list[Range]:
+def _subtract(ranges: list[Range], others: list[Range]) -> list[Range]:
     """Subtract `others` from `ranges`. Both must be sorted."""
     excluded = Intervals.of(others)
     return [part for span in ranges for part in excluded.missing(*span)]
 
 
-def _row_bytes(ranges: Sequence[Range]) -> int:
+def _entry_bytes(ranges: Sequence[Range]) -> int:
     """Return an upper bound on an entry's encoded size: its header plus 16 bytes per range."""
     return 26 + 16 * len(ranges)

@@ -18,7 +18,7 @@ from plumtree_quic.proto.broadcast.missing import StreamKey
 # Domain separation only; the key is not secret and must be the same on all nodes.
 _HASH_KEY = b"plumtree-quic/1 stream rows"
 # Number of `oldest_ms` cutoffs to cache hashes for, since retention can differ between nodes.
-AGES_MAX = 16
+CUTOFFS_MAX = 16
 _EMPTY = hashlib.blake2b(digest_size=HASH_BYTES, key=_HASH_KEY).digest()
 
 
@@ -53,7 +53,7 @@ class SeenHashes:
     def __init__(self, streams: Mapping[StreamKey, _Stream]) -> None:
         self._streams = streams
         self._buckets: list[dict[StreamKey, None]] = [{} for _ in range(BUCKETS)]
-        self._touched: set[int] = set()
+        self._dirty: set[int] = set()
         # Keyed by cutoff, in insertion order.
         self._hashes: dict[int, _Hashes] = {}
 
@@ -68,19 +68,19 @@ class SeenHashes:
 
     def touch(self, key: StreamKey) -> None:
         """Invalidate a stream's bucket after its seen set has changed."""
-        self._touched.add(key[0][0])
+        self._dirty.add(key[0][0])
 
     def all(self, oldest_ms: int = 0) -> bytes:
         """Return the 256 hashes of 8 bytes each, concatenated."""
-        if self._touched:
+        if self._dirty:
             for cached in self._hashes.values():
                 cached.joined = None
-                for bucket in self._touched:
+                for bucket in self._dirty:
                     cached.buckets[bucket] = None
-            self._touched.clear()
+            self._dirty.clear()
         hashes = self._hashes.get(oldest_ms)
         if hashes is None:
-            if len(self._hashes) >= AGES_MAX:
+            if len(self._hashes) >= CUTOFFS_MAX:
                 del self._hashes[next(iter(self._hashes))]
             hashes = self._hashes[oldest_ms] = _Hashes([None] * BUCKETS)
         if hashes.joined is None:

@@ -22,81 +22,85 @@ import attrs
 from plumtree_quic.config import PlumtreeConfig
 from plumtree_quic.ids import NodeId
 from plumtree_quic.intervals import Intervals
-from plumtree_quic.messages import DigestRow, Range
+from plumtree_quic.messages import DigestEntry, Range
 from plumtree_quic.proto.broadcast.counters import Counters
-from plumtree_quic.proto.broadcast.missing import Missing, StreamKey
-from plumtree_quic.proto.broadcast.sync.anti_entropy import DIGEST_RANGES_PER_ROW_MAX, Stream, Sync
+from plumtree_quic.proto.broadcast.missing import MissingRanges, StreamKey
+from plumtree_quic.proto.broadcast.sync.anti_entropy import (
+    DIGEST_RANGES_PER_ENTRY_MAX,
+    AntiEntropy,
+    SyncStream,
+)
 
 # How far beyond the highest seen sequence number messages are requested or awaited.
 AHEAD_IDS_MAX = 65_536
 # Limits on the state kept per link.
 BACKLOG_RANGES_MAX = 16_384
-ROWS_REMEMBERED_MAX = 4_096
+ENTRY_STATES_MAX = 4_096
 # Target page size. Chunks (32 KiB each) use PAGE_IDS_MIN: single chunks cost 25% more, and eight
 # are no faster than four (measured). Until sizes are known, a page has PAGE_IDS_INITIAL messages,
 # or PAGE_IDS_MIN if chunking is possible; two such pages queue 256 KiB at the peer.
 PAGE_BYTES = 28_672
 PAGE_IDS_MIN = 4
-PAGE_IDS_FIRST = 64
-WHOLE_BYTES_MAX = 65_536
+PAGE_IDS_INITIAL = 64
+UNCHUNKED_BYTES_MAX = 65_536
 PAGE_IDS_MAX = 4_096
 # After each page the node pauses for PAUSE_FACTOR times its processing cost, averaged over about
 # COST_PAGES pages, so that catch-up hogs neither a shared CPU nor the peers. Pauses shrink to zero
 # over PAUSE_DECAY_S. They are capped at PAUSE_S_MAX, because 100,000 individually signed messages
 # already take half a minute to process.
-REST_SHARE = 19.0
-CATCH_UP_S = 20.0
-REST_S_MAX = 0.1
+PAUSE_FACTOR = 19.0
+PAUSE_DECAY_S = 20.0
+PAUSE_S_MAX = 0.1
 COST_PAGES = 8
 # After FAILURES_MAX failed requests, back off for BACKOFF_S, doubling with each further failure.
 # Not tuned.
-VAIN_MAX = 3
-VAIN_WAIT_S, VAIN_WAIT_S_MAX = 60.0, 600.0
+FAILURES_MAX = 3
+BACKOFF_S, BACKOFF_S_MAX = 60.0, 600.0
 # Timeouts within this interval count as one failure, to allow for slow disks. Not tuned.
 PAGE_TIMEOUT_S = 5.0
 # The same for BUSY rejections, since a healthy peer can be busy for seconds. Not tuned.
-BUSY_S = 30.0
+BUSY_DEBOUNCE_S = 30.0
 
-Piece = tuple[StreamKey, Range, float]
+PullRequest = tuple[StreamKey, Range, float]
 """A range to request: (stream, range, arrival time of its digest entry)."""
 
 
 @attrs.define(eq=False)
-class _Trust:
+class _Backoff:
     """Exponential backoff after consecutive failed requests."""
 
-    vain: int = 0
-    vain_at: float = -inf
-    ask_again_at: float = -inf
+    failures: int = 0
+    failed_at: float = -inf
+    retry_at: float = -inf
 
-    def failed(self, now: float, debounce_s: float) -> bool:
+    def record_failure(self, now: float, debounce_s: float) -> bool:
         """Count at most one failure per `debounce_s`, and return whether a backoff started."""
-        if now - self.vain_at < debounce_s:
+        if now - self.failed_at < debounce_s:
             return False
-        self.vain_at = now
-        self.vain += 1
-        if self.vain < VAIN_MAX:
+        self.failed_at = now
+        self.failures += 1
+        if self.failures < FAILURES_MAX:
             return False
-        multiplier = 2 ** min(self.vain - VAIN_MAX, 16)
-        self.ask_again_at = now + min(VAIN_WAIT_S * multiplier, VAIN_WAIT_S_MAX)
+        multiplier = 2 ** min(self.failures - FAILURES_MAX, 16)
+        self.retry_at = now + min(BACKOFF_S * multiplier, BACKOFF_S_MAX)
         return True
 
-    def served(self) -> None:
+    def reset(self) -> None:
         """Reset the backoff after a successful request."""
-        self.vain = 0
-        self.ask_again_at = -inf
+        self.failures = 0
+        self.retry_at = -inf
 
 
 @attrs.define(eq=False)
-class _Row:
+class _EntryState:
     """Request history for one digest entry. `gone` lists what the peer no longer holds."""
 
-    trust: _Trust = attrs.field(factory=_Trust)
+    backoff: _Backoff = attrs.field(factory=_Backoff)
     gone: Intervals = attrs.field(factory=Intervals)
 
 
 @attrs.define(eq=False)
-class _Link:
+class _PullLink:
     """Pull state for one link.
 
     Attributes:
@@ -108,19 +112,19 @@ class _Link:
 
     peer: NodeId
     page_ids: int
-    full_ids: int
-    wanted: dict[StreamKey, tuple[list[Range], float]] = attrs.field(factory=dict)
-    wanted_ranges: int = 0
-    more: bool = False
-    drawn_at: float = -inf
+    full_page_ids: int
+    backlog: dict[StreamKey, tuple[list[Range], float]] = attrs.field(factory=dict)
+    backlog_ranges: int = 0
+    truncated: bool = False
+    requested_at: float = -inf
     bytes_per_id: float = 0.0
     served_at: float = -inf
-    trust: _Trust = attrs.field(factory=_Trust)
-    rows: dict[StreamKey, _Row] = attrs.field(factory=dict)
+    backoff: _Backoff = attrs.field(factory=_Backoff)
+    entries: dict[StreamKey, _EntryState] = attrs.field(factory=dict)
 
 
 @attrs.define(eq=False)
-class Rests:
+class PullPacer:
     """Paces requests by the measured cost of processing a page.
 
     Cost is tracked per page because one chunk costs as much as many small messages.
@@ -134,66 +138,66 @@ class Rests:
     cost_s: float = 0.0
     spent_s: float = 0.0
     spent_pages: float = 0.0
-    taken_pages: float = 0.0
+    received_pages: float = 0.0
     behind_since: float = 0.0
-    drawn_at: float = -inf
+    requested_at: float = -inf
     ids: int = 0
     s_per_id: float = 0.0
 
     @property
-    def ends_at(self) -> float:
+    def resume_at(self) -> float:
         """When the next page may be requested."""
-        return self.drawn_at + self.ids * self.s_per_id
+        return self.requested_at + self.ids * self.s_per_id
 
-    def worked(self, spent_s: float) -> None:
+    def record_work(self, spent_s: float) -> None:
         """Record that the repairs received since the last call took `spent_s` to process."""
-        if self.taken_pages:
+        if self.received_pages:
             # Weight by pages rather than by calls, because the end of a page costs more.
-            decay = max(0.0, 1 - self.taken_pages / COST_PAGES)
+            decay = max(0.0, 1 - self.received_pages / COST_PAGES)
             self.spent_s = decay * self.spent_s + spent_s
-            self.spent_pages = decay * self.spent_pages + self.taken_pages
+            self.spent_pages = decay * self.spent_pages + self.received_pages
             self.cost_s = self.spent_s / self.spent_pages
-            self.taken_pages = 0.0
+            self.received_pages = 0.0
 
-    def drawn(self, ids: int, full_page_ids: int, now: float) -> float:
+    def record_request(self, ids: int, full_page_ids: int, now: float) -> float:
         """Record a request for `ids` messages, and return when the next one is allowed."""
-        if now - self.drawn_at > PAGE_TIMEOUT_S:
+        if now - self.requested_at > PAGE_TIMEOUT_S:
             self.behind_since = now
-        pause_factor = REST_SHARE * max(0.0, 1 - (now - self.behind_since) / CATCH_UP_S)
-        self.drawn_at = now
+        pause_factor = PAUSE_FACTOR * max(0.0, 1 - (now - self.behind_since) / PAUSE_DECAY_S)
+        self.requested_at = now
         self.ids = ids
         # A page can exceed the full size while ranges are gone.
         cost_s = self.cost_s * min(1.0, ids / full_page_ids)
-        interval_s = cost_s + min(pause_factor * cost_s, REST_S_MAX)
+        interval_s = cost_s + min(pause_factor * cost_s, PAUSE_S_MAX)
         self.s_per_id = interval_s / ids
         return now + interval_s
 
 
 @attrs.define(eq=False)
-class Wants:
+class Puller:
     """Selects the ranges to request from peers' digests.
 
     Attributes:
         pull_at: when to call `next_requests` for the `pending_peers` again, or inf.
     """
 
-    _own: StreamKey
+    _local_key: StreamKey
     _config: PlumtreeConfig
-    _streams: Mapping[StreamKey, Stream]
-    _missing: Missing
-    _sync: Sync
+    _streams: Mapping[StreamKey, SyncStream]
+    _missing: MissingRanges
+    _sync: AntiEntropy
     _counters: Counters
-    _links: dict[NodeId, _Link] = attrs.field(factory=dict, init=False)
-    rests: Rests = attrs.field(factory=Rests, init=False)
-    draw_at: float = attrs.field(default=inf, init=False)
+    _links: dict[NodeId, _PullLink] = attrs.field(factory=dict, init=False)
+    pacer: PullPacer = attrs.field(factory=PullPacer, init=False)
+    pull_at: float = attrs.field(default=inf, init=False)
 
     # --- links ----------------------------------------------------------------------------------
 
     def link_up(self, peer: NodeId) -> None:
         """Create the pull state for a new link."""
-        has_large = self._config.max_message_size > WHOLE_BYTES_MAX
-        ids = PAGE_IDS_MIN if has_large else PAGE_IDS_FIRST
-        self._links[peer] = _Link(peer, ids, ids)
+        has_large = self._config.max_message_size > UNCHUNKED_BYTES_MAX
+        ids = PAGE_IDS_MIN if has_large else PAGE_IDS_INITIAL
+        self._links[peer] = _PullLink(peer, ids, ids)
 
     def link_down(self, peer: NodeId) -> None:
         """Discard the pull state of a closed link."""
@@ -201,14 +205,14 @@ class Wants:
 
     # --- digest entries -------------------------------------------------------------------------
 
-    def add(self, peer: NodeId, entry: DigestRow, now: float) -> None:
+    def add(self, peer: NodeId, entry: DigestEntry, now: float) -> None:
         """Add the unseen ranges of a digest entry to the peer's backlog."""
         key = (entry.origin, entry.epoch)
         link = self._links[peer]
-        state = link.rows.get(key)
-        if key == self._own or now < link.trust.ask_again_at:
+        state = link.entries.get(key)
+        if key == self._local_key or now < link.backoff.retry_at:
             return
-        if state is not None and now < state.trust.ask_again_at:
+        if state is not None and now < state.backoff.retry_at:
             return
         stream = self._streams.get(key)
         ranges = [
@@ -219,49 +223,49 @@ class Wants:
         if state is not None and state.gone:
             ranges = [span for span in ranges if not state.gone.covers(span[0], span[1])]
         since = self._drop(link, key)
-        capacity = BACKLOG_RANGES_MAX - link.wanted_ranges
+        capacity = BACKLOG_RANGES_MAX - link.backlog_ranges
         if capacity < len(ranges):
-            link.more = True
+            link.truncated = True
             ranges = ranges[:capacity]
         if ranges:
             # A newer entry replaces the older one but keeps its arrival time.
-            link.wanted[key] = (ranges, now if since is None else since)
-            link.wanted_ranges += len(ranges)
+            link.backlog[key] = (ranges, now if since is None else since)
+            link.backlog_ranges += len(ranges)
 
-    def _drop(self, link: _Link, key: StreamKey) -> float | None:
-        ranges, since = link.wanted.pop(key, ([], None))
-        link.wanted_ranges -= len(ranges)
+    def _drop(self, link: _PullLink, key: StreamKey) -> float | None:
+        ranges, since = link.backlog.pop(key, ([], None))
+        link.backlog_ranges -= len(ranges)
         return since
 
-    def has_any(self, peer: NodeId) -> bool:
+    def has_pending(self, peer: NodeId) -> bool:
         """Return whether `next_requests` has work to do for `peer`."""
         link = self._links[peer]
-        return bool(link.wanted) or link.more
+        return bool(link.backlog) or link.truncated
 
-    def waiting(self) -> list[NodeId]:
+    def pending_peers(self) -> list[NodeId]:
         """Return the peers with pending work, least recently requested first."""
-        links = [link for link in self._links.values() if link.wanted or link.more]
-        links.sort(key=lambda link: link.drawn_at)
+        links = [link for link in self._links.values() if link.backlog or link.truncated]
+        links.sort(key=lambda link: link.requested_at)
         return [link.peer for link in links]
 
-    def streams(self) -> set[StreamKey] | None:
+    def pending_streams(self) -> set[StreamKey] | None:
         """Return the streams with a backlog, or None if truncation makes that unknown."""
-        if any(link.more for link in self._links.values()):
+        if any(link.truncated for link in self._links.values()):
             return None
-        return {key for link in self._links.values() for key in link.wanted}
+        return {key for link in self._links.values() for key in link.backlog}
 
     # --- pages ----------------------------------------------------------------------------------
 
-    def draw(self, peer: NodeId, now: float) -> list[Piece]:
+    def next_requests(self, peer: NodeId, now: float) -> list[PullRequest]:
         """Remove and return the next ranges to request from `peer`.
 
         Returns nothing during a pause, or while more than one page or half of `max_batch_size`
         ranges are in flight. A new graft for every completed range would exceed the peer's rate
         limit.
         """
-        pacer = self.rests
-        if now < pacer.ends_at:
-            self.draw_at = pacer.ends_at
+        pacer = self.pacer
+        if now < pacer.resume_at:
+            self.pull_at = pacer.resume_at
             return []
         link = self._links[peer]
         batch = self._config.sync.max_batch_size
@@ -271,22 +275,24 @@ class Wants:
             return []
         if pacer.cost_s:
             ids = link.page_ids
-        requests, unused = self._take(link, range_budget, ids)
+        requests, unused = self._pop_backlog(link, range_budget, ids)
         if requests and pacer.cost_s:
-            link.drawn_at = now
-            self.draw_at = pacer.drawn(link.page_ids - unused, link.full_ids, now)
-        if not (requests or link.wanted or self._missing.digest_ranges(peer)):
-            if link.more and self._sync.has_news(peer):
-                self._sync.ask(peer, now, 0.0)
-            link.more = False
+            link.requested_at = now
+            self.pull_at = pacer.record_request(link.page_ids - unused, link.full_page_ids, now)
+        if not (requests or link.backlog or self._missing.digest_ranges(peer)):
+            if link.truncated and self._sync.made_progress(peer):
+                self._sync.schedule(peer, now, 0.0)
+            link.truncated = False
         return requests
 
-    def _take(self, link: _Link, range_budget: int, ids: int) -> tuple[list[Piece], int]:
+    def _pop_backlog(
+        self, link: _PullLink, range_budget: int, ids: int
+    ) -> tuple[list[PullRequest], int]:
         """Pop up to `range_budget` ranges and `ids` messages; also return the unused `ids`."""
-        requests: list[Piece] = []
-        while link.wanted and range_budget > 0 and ids > 0:
-            key = next(iter(link.wanted))
-            ranges, since = link.wanted[key]
+        requests: list[PullRequest] = []
+        while link.backlog and range_budget > 0 and ids > 0:
+            key = next(iter(link.backlog))
+            ranges, since = link.backlog[key]
             remaining: list[Range] = []
             for span in self._unseen(link, key, ranges):
                 if range_budget <= 0 or ids <= 0:
@@ -299,21 +305,21 @@ class Wants:
                 ids -= end - first + 1
                 if end < last:
                     remaining.append((end + 1, last))
-            link.wanted_ranges += len(remaining) - len(ranges)
+            link.backlog_ranges += len(remaining) - len(ranges)
             if remaining:
-                link.wanted[key] = (remaining, since)
+                link.backlog[key] = (remaining, since)
             else:
-                del link.wanted[key]
+                del link.backlog[key]
         return requests, ids
 
-    def _unseen(self, link: _Link, key: StreamKey, ranges: list[Range]) -> list[Range]:
+    def _unseen(self, link: _PullLink, key: StreamKey, ranges: list[Range]) -> list[Range]:
         """Return the parts of `ranges` that are not seen, gone or too far ahead."""
-        stream, state = self._streams.get(key), link.rows.get(key)
+        stream, state = self._streams.get(key), link.entries.get(key)
         end = AHEAD_IDS_MAX + (0 if stream is None else stream.seen.highest)
         result: list[Range] = []
         for first, highest in ranges:
             last = min(highest, end)
-            link.more = link.more or last < highest
+            link.truncated = link.truncated or last < highest
             if first > last:
                 break
             unseen = [(first, last)] if stream is None else stream.seen.missing(first, last)
@@ -328,75 +334,75 @@ class Wants:
         """Return when `peer` last served a request."""
         return self._links[peer].served_at
 
-    def came(self, peer: NodeId, now: float) -> None:
+    def on_reply(self, peer: NodeId, now: float) -> None:
         """Record a reply from `peer`, whether or not it was usable."""
         link = self._links.get(peer)
         if link is not None:
             link.served_at = now
-            link.trust.served()
+            link.backoff.reset()
 
-    def put_off(self, peer: NodeId, key: StreamKey, now: float) -> None:
+    def on_deferred(self, peer: NodeId, key: StreamKey, now: float) -> None:
         """Schedule another sync, because `peer` sent a bundle that cannot be accepted yet."""
-        self.came(peer, now)
-        self._row_of(self._links[peer], key).trust.served()
-        self._sync.ask(peer, now, self._config.graft_timeout)
+        self.on_reply(peer, now)
+        self._entry_state(self._links[peer], key).backoff.reset()
+        self._sync.schedule(peer, now, self._config.graft_timeout)
 
-    def taken(self, peer: NodeId, key: StreamKey, count: int, size: int, now: float) -> None:
+    def on_accepted(self, peer: NodeId, key: StreamKey, count: int, size: int, now: float) -> None:
         """Record `count` new messages totaling `size` bytes, and adapt the page size."""
-        self.came(peer, now)
-        self._sync.note_news(peer)
+        self.on_reply(peer, now)
+        self._sync.record_progress(peer)
         link = self._links[peer]
         per_id = size / count
         link.bytes_per_id += (per_id - link.bytes_per_id) / (8 if link.bytes_per_id else 1)
         page_ids = min(PAGE_IDS_MAX, int(PAGE_BYTES / link.bytes_per_id))
-        link.page_ids = link.full_ids = max(PAGE_IDS_MIN, page_ids)
-        self.rests.taken_pages += count / link.full_ids
-        state = link.rows.get(key)
+        link.page_ids = link.full_page_ids = max(PAGE_IDS_MIN, page_ids)
+        self.pacer.received_pages += count / link.full_page_ids
+        state = link.entries.get(key)
         if state is not None:
-            state.trust.served()
+            state.backoff.reset()
 
-    def gone(self, peer: NodeId, key: StreamKey, span: Range, now: float) -> None:
+    def on_gone(self, peer: NodeId, key: StreamKey, span: Range, now: float) -> None:
         """Record that `peer` no longer holds `span`."""
-        self.came(peer, now)
+        self.on_reply(peer, now)
         link = self._links[peer]
         # These replies are cheap, so skip their pause and grow pages until bundles arrive again.
-        self.rests.ids = max(0, self.rests.ids - (span[1] - span[0] + 1))
+        self.pacer.ids = max(0, self.pacer.ids - (span[1] - span[0] + 1))
         link.page_ids = min(PAGE_IDS_MAX, 2 * link.page_ids)
-        state = self._row_of(link, key)
-        state.trust.served()
-        if len(state.gone) < DIGEST_RANGES_PER_ROW_MAX or not state.gone.opens_gap(*span):
+        state = self._entry_state(link, key)
+        state.backoff.reset()
+        if len(state.gone) < DIGEST_RANGES_PER_ENTRY_MAX or not state.gone.opens_gap(*span):
             state.gone.add(*span)
 
-    def busy(self, peer: NodeId, now: float) -> None:
+    def on_busy(self, peer: NodeId, now: float) -> None:
         """Count a BUSY rejection toward the peer's backoff."""
         link = self._links[peer]
-        if link.trust.failed(now, BUSY_S):
-            self._distrust(link, now)
+        if link.backoff.record_failure(now, BUSY_DEBOUNCE_S):
+            self._drop_backlog(link, now)
 
-    def unanswered(self, peer: NodeId, key: StreamKey, requested_at: float, now: float) -> None:
+    def on_timeout(self, peer: NodeId, key: StreamKey, requested_at: float, now: float) -> None:
         """Count a timeout against the peer, or against one entry if it served other streams."""
         link = self._links[peer]
         debounce_s = max(PAGE_TIMEOUT_S, self._config.graft_timeout)
         if link.served_at < requested_at:
-            if link.trust.failed(now, debounce_s):
-                self._distrust(link, now)
-        elif self._row_of(link, key).trust.failed(now, debounce_s):
+            if link.backoff.record_failure(now, debounce_s):
+                self._drop_backlog(link, now)
+        elif self._entry_state(link, key).backoff.record_failure(now, debounce_s):
             self._counters.rows_disbelieved += 1
             self._drop(link, key)
-            self._missing.disbelieve(peer, now, key)
+            self._missing.discard_digest(peer, now, key)
 
-    def _distrust(self, link: _Link, now: float) -> None:
+    def _drop_backlog(self, link: _PullLink, now: float) -> None:
         self._counters.rows_disbelieved += 1
-        link.wanted.clear()
-        link.wanted_ranges = 0
-        self._missing.disbelieve(link.peer, now)
+        link.backlog.clear()
+        link.backlog_ranges = 0
+        self._missing.discard_digest(link.peer, now)
 
-    def _row_of(self, link: _Link, key: StreamKey) -> _Row:
-        state = link.rows.pop(key, None)
+    def _entry_state(self, link: _PullLink, key: StreamKey) -> _EntryState:
+        state = link.entries.pop(key, None)
         if state is None:
-            if len(link.rows) >= ROWS_REMEMBERED_MAX:
-                del link.rows[next(iter(link.rows))]
-            state = _Row()
+            if len(link.entries) >= ENTRY_STATES_MAX:
+                del link.entries[next(iter(link.entries))]
+            state = _EntryState()
         # Reinsert to maintain LRU order.
-        link.rows[key] = state
+        link.entries[key] = state
         return state

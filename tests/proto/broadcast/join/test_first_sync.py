@@ -6,13 +6,13 @@ import pytest
 from plumtree_quic.config import SyncConfig
 from plumtree_quic.messages import (
     Digest,
+    DigestEntry,
     DigestHashes,
-    DigestRow,
     GraftRefused,
-    RefusedReason,
+    GraftRefusedReason,
     Repair,
 )
-from plumtree_quic.proto.broadcast.join.first_sync import JOINERS_S
+from plumtree_quic.proto.broadcast.join.first_sync import MEMBER_WAIT_S
 from plumtree_quic.proto.broadcast.sync.pull import AHEAD_IDS_MAX
 from plumtree_quic.proto.effects import GraftFailed, Send
 from tests.rigs.broadcast import bundle, core, key
@@ -33,7 +33,7 @@ from tests.rigs.tree import (
 
 
 def digest(*rows, last=True):
-    return Digest(tuple(DigestRow(key(o), e, held) for o, e, held in rows), last)
+    return Digest(tuple(DigestEntry(key(o), e, held) for o, e, held in rows), last)
 
 
 def test_a_joiner_takes_messages_in_the_first_digest_for_older_than_itself():
@@ -100,9 +100,9 @@ def test_announced_or_pushed_messages_are_delivered_whatever_the_first_link_clai
     me.receive(P[0], digest(("o", 1, ((1, 1 << 40),))), 0.0)
     assert grafts(me.receive(P[1], ihave(80, 81), 0.0)) == [(P[1], ((80, 81),), True)]
     assert delivered(me.receive(P[1], Repair(1, bundle(80, count=2)), 0.0)) == [80]
-    assert not me.streams.is_settled(bundle(82))
+    assert not me.streams.is_duplicate(bundle(82))
     assert delivered(me.receive(P[1], gossip(82), 0.0)) == [82]
-    assert me.streams.is_settled(bundle(82))
+    assert me.streams.is_duplicate(bundle(82))
     # And each of it once, when nobody holds it any more, too.
     me.advance(10 * LAN.message_cache_ttl)
     for peer in P[:2]:
@@ -131,7 +131,7 @@ def test_false_claims_and_announcements_make_no_more_holes_than_a_stream_keeps()
     for number in range(40):
         for first in range(1 + 100 * number, 101 + 100 * number, 2):
             me.receive(P[1], ihave(first, origin="a"), float(number))
-        me.receive(P[1], GraftRefused(key("a"), 1, ((1, 5_000),), RefusedReason.GONE), number)
+        me.receive(P[1], GraftRefused(key("a"), 1, ((1, 5_000),), GraftRefusedReason.GONE), number)
     assert len(me.streams.by_key[ORIGIN, 1].seen) <= 1024
     assert len(me.streams.by_key[key("a"), 1].seen) <= 1024
 
@@ -159,9 +159,9 @@ def test_a_fellow_joiner_says_which_messages_are_old_if_no_member_comes():
     assert grafts(me.receive(P[0], digest(("o", 1, ((1, 5),))), 0.01)) == []
     # What it got since is news, to us as well.
     assert grafts(me.receive(P[0], digest(("o", 1, ((1, 9),))), 0.4)) == []
-    assert not me.arrival.is_over
-    assert grafts(me.advance(JOINERS_S + 0.01)) == [(P[0], ((6, 9),), False)]
-    assert me.arrival.is_over
+    assert not me.baseline.is_set
+    assert grafts(me.advance(MEMBER_WAIT_S + 0.01)) == [(P[0], ((6, 9),), False)]
+    assert me.baseline.is_set
 
 
 def test_a_member_says_which_messages_are_old_and_not_a_fellow_joiner():
@@ -194,7 +194,7 @@ def test_a_link_that_returns_while_two_nodes_join_makes_no_message_old():
     me.receive(P[0], digest(("o", 1, ((1, 5),))), 0.01)
     me.link_down(P[0], 0.2)
     assert me.link_up(P[0], 0.3) == []
-    (hashes,) = [e.message for e in me.advance(JOINERS_S + 0.01) if isinstance(e, Send)]
+    (hashes,) = [e.message for e in me.advance(MEMBER_WAIT_S + 0.01) if isinstance(e, Send)]
     assert not hashes.joins
     told = digest(("o", 1, ((1, 9),)))
     assert grafts(me.receive(P[0], told, 0.6)) == [(P[0], ((6, 9),), False)]
@@ -249,7 +249,7 @@ def test_max_batch_size_bounds_the_ranges_asked_of_one_peer_and_it_goes_on_when_
 def test_a_range_that_a_peer_no_longer_has_is_not_asked_for_again():
     me = up()
     me.receive(P[1], digest(("o", 1, ((1, 9),))), 0.0)
-    effects = me.receive(P[1], GraftRefused(ORIGIN, 1, ((1, 9),), RefusedReason.GONE), 0.1)
+    effects = me.receive(P[1], GraftRefused(ORIGIN, 1, ((1, 9),), GraftRefusedReason.GONE), 0.1)
     assert [e for e in effects if isinstance(e, GraftFailed)] == [GraftFailed(ORIGIN, 1, (1, 9))]
     assert me.stats()["missing_ranges"] == 0
 

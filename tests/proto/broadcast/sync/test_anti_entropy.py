@@ -15,31 +15,31 @@ from plumtree_quic.driver.driver import REPAIR_BACKLOG_BYTES
 from plumtree_quic.driver.publish.publisher import CHUNK_BYTES
 from plumtree_quic.messages import (
     Digest,
+    DigestEntry,
     DigestHashes,
-    DigestRow,
     Graft,
     GraftEntry,
     GraftRefused,
-    RefusedReason,
+    GraftRefusedReason,
     Repair,
 )
-from plumtree_quic.proto.broadcast.repair import GRAFT_ANSWER_BYTES_MAX
+from plumtree_quic.proto.broadcast.repair import GRAFT_REPLY_BYTES_MAX
 from plumtree_quic.proto.broadcast.sync.anti_entropy import (
-    ASK_EVERY_S_MAX,
-    PAGE_OF_ROWS_BYTES,
-    ROWS_BYTES_BURST,
-    ROWS_BYTES_PER_S,
+    DIGEST_BYTES_BURST,
+    DIGEST_BYTES_PER_S,
+    DIGEST_PAGE_BYTES,
+    SYNC_DELAY_S_MAX,
 )
 from plumtree_quic.proto.broadcast.sync.pull import (
     AHEAD_IDS_MAX,
-    CATCH_UP_S,
-    PAGE_IDS_FIRST,
+    BACKOFF_S,
+    BACKOFF_S_MAX,
+    PAGE_IDS_INITIAL,
     PAGE_IDS_MAX,
     PAGE_IDS_MIN,
-    REST_S_MAX,
-    REST_SHARE,
-    VAIN_WAIT_S,
-    VAIN_WAIT_S_MAX,
+    PAUSE_DECAY_S,
+    PAUSE_FACTOR,
+    PAUSE_S_MAX,
 )
 from plumtree_quic.proto.effects import Deliver, Send, Strike
 from plumtree_quic.wire import build_bundle
@@ -78,7 +78,7 @@ def asked(effects):
 
 
 def rows(*held, origin="o", **what):
-    return Digest((DigestRow(key(origin), 1, held),), **what)
+    return Digest((DigestEntry(key(origin), 1, held),), **what)
 
 
 def publish(me, origins, now=0.0):
@@ -129,9 +129,9 @@ def test_a_busy_origin_costs_one_bucket():
     two.receive(P[0], Repair(1, bundle(2, origin="o7")), 0.0)
     (hashes,) = sent(one.link_up(P[5], 1.0), DigestHashes)
     (digest,) = sent(two.receive(P[1], hashes, 1.0), Digest)
-    assert DigestRow(key("o7"), 1, ((1, 2),)) in digest.rows
-    assert len({row.origin[0] for row in digest.rows}) == 1
-    assert len(digest.rows) < 25
+    assert DigestEntry(key("o7"), 1, ((1, 2),)) in digest.entries
+    assert len({row.origin[0] for row in digest.entries}) == 1
+    assert len(digest.entries) < 25
 
 
 def test_hashes_change_with_every_message_that_was_seen():
@@ -149,7 +149,7 @@ def test_hashes_change_with_every_message_that_was_seen():
                 me.receive(P[0], Repair(1, bundle(seq, origin=origin)), step / 10)
             case 2:
                 made = bundle(seq, origin=origin, epoch=rng.randrange(1, 30))
-                me.refuse(P[1], Repair(1, made), step / 10)
+                me.reject(P[1], Repair(1, made), step / 10)
             case 3:
                 me.receive(P[2], rows((1, 9), origin=origin), step / 10)
             case _:
@@ -200,7 +200,7 @@ def test_a_joiner_also_learns_of_messages_that_are_gone_and_then_agrees_with_its
     (hashes,) = sent(joiner.link_up(P[0], 700.0), DigestHashes)
     pages = sent(old.receive(P[1], hashes, 700.0), Digest)
     assert [page.past for page in pages] == [True, False]
-    assert sum(len(page.rows) for page in pages) == 31
+    assert sum(len(page.entries) for page in pages) == 31
     effects = [e for page in pages for e in joiner.receive(P[0], page, 700.0)]
     assert asked(effects) == []
     assert joiner._hashes.all() == old._hashes.all()
@@ -229,25 +229,25 @@ def test_rows_leave_page_by_page_and_not_more_than_so_many_bytes_a_second_on_all
         for effect in effects:
             if isinstance(effect, Send) and isinstance(effect.message, Digest):
                 frames[effect.peer].append(effect.message)
-                spent.append((now, 64 + 42 * len(effect.message.rows)))
+                spent.append((now, 64 + 42 * len(effect.message.entries)))
 
     for peer in P[:200]:
         note(1.0, me.receive(peer, DigestHashes(NOTHING, round=1), 1.0))
         # They press: it helps them nothing.
         note(1.0, me.receive(peer, DigestHashes(NOTHING, round=2), 1.0))
-    assert sum(size for _, size in spent) <= ROWS_BYTES_BURST + PAGE_OF_ROWS_BYTES
+    assert sum(size for _, size in spent) <= DIGEST_BYTES_BURST + DIGEST_PAGE_BYTES
     while not all(any(d.last for d in got) for got in frames.values()):
         now = me.next_deadline()
         assert now < 60.0
         note(now, me.advance(now))
     for second in range(1, int(now)):
         in_it = [size for at, size in spent if second <= at < second + 1]
-        limit = ROWS_BYTES_PER_S * 1.02 + PAGE_OF_ROWS_BYTES
-        assert sum(in_it) <= limit + (ROWS_BYTES_BURST if second == 1 else 0)
+        limit = DIGEST_BYTES_PER_S * 1.02 + DIGEST_PAGE_BYTES
+        assert sum(in_it) <= limit + (DIGEST_BYTES_BURST if second == 1 else 0)
         assert len(in_it) <= 300
     for got in frames.values():
         first = got[: [d.last for d in got].index(True) + 1]
-        assert sum(len(d.rows) for d in first) == 4_000
+        assert sum(len(d.entries) for d in first) == 4_000
 
 
 def test_one_peer_is_asked_for_two_pages_at_a_time_of_about_28_kib():
@@ -255,7 +255,7 @@ def test_one_peer_is_asked_for_two_pages_at_a_time_of_about_28_kib():
     effects = me.receive(P[1], rows((1, 50_000)), 1.0)
     asked_ids = sum(last - first + 1 for first, last in asked(effects))
     # Nothing is known of their sizes yet, but that there are no large ones.
-    assert asked_ids == 2 * PAGE_IDS_FIRST
+    assert asked_ids == 2 * PAGE_IDS_INITIAL
     under_way, got = asked_ids, 0
     while got < 3_000:
         effects = me.receive(P[1], Repair(1, bundle(got + 1, payload=bytes(1_000))), 1.0)
@@ -289,7 +289,7 @@ def test_nothing_is_asked_for_far_above_what_was_seen():
         frames += 1
         for entry in effect.message.entries:
             ids += sum(last - first + 1 for first, last in entry.ranges)
-            gone = GraftRefused(entry.origin, entry.epoch, entry.ranges, RefusedReason.GONE)
+            gone = GraftRefused(entry.origin, entry.epoch, entry.ranges, GraftRefusedReason.GONE)
             queue += me.receive(P[1], gone, now)
     assert ids == AHEAD_IDS_MAX
     # And never again, however often it is claimed.
@@ -336,7 +336,7 @@ def test_asking_page_by_page_is_not_over_the_rate_of_grafts():
         me.broadcast(bundle(first, origin="me", payload=bytes(1_000)), 0.0)
     served = 0
     for page in range(40):
-        entry = rows((1 + 25 * page, 25 + 25 * page), origin="me").rows[0]
+        entry = rows((1 + 25 * page, 25 + 25 * page), origin="me").entries[0]
         graft = Graft((attrs.evolve(_entry("me"), ranges=entry.held),))
         served += len(sent(me.receive(P[1], graft, 1.0), Repair))
     assert served == 1_000
@@ -344,7 +344,7 @@ def test_asking_page_by_page_is_not_over_the_rate_of_grafts():
     asked_all = Graft((attrs.evolve(_entry("me"), ranges=((1, 1_000),)),))
     answers = [sent(me.receive(P[1], asked_all, 1.0), Repair) for _ in range(6)]
     size = sum(len(r.bundle.raw) for each in answers for r in each)
-    assert size <= 3 * GRAFT_ANSWER_BYTES_MAX + (64 << 10)
+    assert size <= 3 * GRAFT_REPLY_BYTES_MAX + (64 << 10)
 
 
 def _entry(origin):
@@ -391,7 +391,7 @@ def test_two_nodes_exchange_all_missing_messages_in_few_frames(one, two):
     frames.clear()
     net.run(20.0)
     assert {type(each) for each in frames} <= {Digest, DigestHashes}
-    assert not any(each.rows for each in frames if isinstance(each, Digest))
+    assert not any(each.entries for each in frames if isinstance(each, Digest))
 
 
 def test_a_peer_is_offered_no_messages_that_are_too_old_for_it():
@@ -405,7 +405,7 @@ def test_a_peer_is_offered_no_messages_that_are_too_old_for_it():
 
     def offered(now, **options):
         (digest,) = sent(me.receive(peer, DigestHashes(NOTHING, 1, **options), now), Digest)
-        return {ORIGINS[row.origin] for row in digest.rows}
+        return {ORIGINS[row.origin] for row in digest.entries}
 
     assert offered(10.0) == {"o", "p"}
     assert offered(20.0, oldest_ms=5_000) == {"p"}
@@ -417,7 +417,7 @@ def test_a_peer_is_offered_no_messages_that_are_too_old_for_it():
 
 def test_the_first_question_of_a_peer_may_say_how_old_its_messages_are():
     me, peer = core(config=LAN), P[0]
-    me.link_up(peer, 0.0, knows_oldest=True)
+    me.link_up(peer, 0.0, supports_cutoff=True)
     me.receive(peer, Repair(1, bundle(1)), 0.0)
     asked_back = me.receive(peer, DigestHashes(NOTHING, 1, answer=True, oldest_ms=60_000), 10.0)
     assert [each.oldest_ms for each in sent(asked_back, DigestHashes)] == [60_000]
@@ -470,7 +470,7 @@ def catch_up(me, peers, cost_s, until, messages=60_000, *, large_from=60_000, si
                     payload = PIECE if seq >= large_from else b"x"
                     effects += me.receive(peer, Repair(1, bundle(seq, payload=payload)), now)
                 count = last - first + 1
-                me.wants.rests.worked(cost_s * (count + (LARGE_COST - 1) * large))
+                me.puller.pacer.record_work(cost_s * (count + (LARGE_COST - 1) * large))
                 out.append((now, peer, count))
         if not effects:
             now = max(now, me.next_deadline())
@@ -487,7 +487,7 @@ def ids_of(graft):
 def part_of_time(since, until):
     """How much of the time from `since` to `until` goes into handling pages."""
     steps = [since + (until - since) * (n + 0.5) / 100 for n in range(100)]
-    return sum(1 / (1 + REST_SHARE * (1 - at / CATCH_UP_S)) for at in steps) / len(steps)
+    return sum(1 / (1 + PAUSE_FACTOR * (1 - at / PAUSE_DECAY_S)) for at in steps) / len(steps)
 
 
 def test_pages_are_so_far_apart_that_handling_them_is_a_small_part_of_a_nodes_time():
@@ -506,19 +506,19 @@ def test_pieces_of_a_large_message_take_no_larger_part_of_it_once_they_are_known
 
 
 def test_a_node_that_has_been_catching_up_for_long_takes_no_more_rests():
-    served = catch_up(up(), [P[1]], 100 * COST_S, CATCH_UP_S + 5.0)
-    spent_s = 100 * COST_S * sum(count for when, _, count in served if when >= CATCH_UP_S)
+    served = catch_up(up(), [P[1]], 100 * COST_S, PAUSE_DECAY_S + 5.0)
+    spent_s = 100 * COST_S * sum(count for when, _, count in served if when >= PAUSE_DECAY_S)
     assert spent_s / 5.0 == pytest.approx(1.0, rel=0.1)
 
 
 def test_a_node_that_was_up_to_date_for_a_while_takes_rests_again():
     me = up()
     assert sum(count for *_, count in catch_up(me, [P[1]], COST_S, 15.0, 20_000)) == 20_000
-    later = CATCH_UP_S + 5.0
+    later = PAUSE_DECAY_S + 5.0
     served = catch_up(me, [P[1]], COST_S, later + 1.0, since=later)
     assert len(served) > 8
     for (when, _, count), (then, *_) in pairwise(served[2:]):
-        assert then - when > 0.9 * REST_SHARE * count * COST_S
+        assert then - when > 0.9 * PAUSE_FACTOR * count * COST_S
 
 
 def test_links_take_turns_in_serving_a_page_at_a_time():
@@ -535,19 +535,19 @@ def test_no_rest_is_longer_than_a_tenth_of_a_second():
     served = catch_up(up(), [P[1]], 0.001, 10.0)
     assert len(served) > 8
     for (when, _, count), (later, *_) in pairwise(served[2:]):
-        assert later - when <= 1.1 * count * 0.001 + REST_S_MAX
+        assert later - when <= 1.1 * count * 0.001 + PAUSE_S_MAX
 
 
 def test_a_peer_that_withdraws_large_pages_late_does_not_delay_other_peers():
     me, now = up(3), 2.0
     assert catch_up(me, [P[1]], 100 * COST_S, now, large_from=1)
-    effects = me.receive(P[2], Digest((DigestRow(key("o"), 1_000, ((1, 60_000),)),)), now)
+    effects = me.receive(P[2], Digest((DigestEntry(key("o"), 1_000, ((1, 60_000),)),)), now)
     while not any(ids_of(graft) >= PAGE_IDS_MAX for graft in sent(effects, Graft, P[2])):
         now = now if effects else me.next_deadline()
         entries = [each for graft in sent(effects, Graft, P[2]) for each in graft.entries]
         effects = [] if entries else me.advance(now)
         for each in entries:
-            gone = GraftRefused(each.origin, each.epoch, each.ranges, RefusedReason.GONE)
+            gone = GraftRefused(each.origin, each.epoch, each.ranges, GraftRefusedReason.GONE)
             effects += me.receive(P[2], gone, now)
     # The last of these pages is never answered.
     served = catch_up(me, [P[1]], 100 * COST_S, now + 2.0, large_from=1, since=now)
@@ -564,7 +564,7 @@ def ask_a_page(me):
     for _ in range(5):
         for seq in [seq for first, last in pages for seq in range(first, last + 1)]:
             me.receive(P[1], Repair(1, bundle(seq)), now)
-            me.wants.rests.worked(COST_S)
+            me.puller.pacer.record_work(COST_S)
         while not (pages := asked(me.advance(now))):
             now = me.next_deadline()
     assert now > 0.0
@@ -575,19 +575,19 @@ def ask_a_page(me):
 def test_a_page_of_messages_that_are_gone_is_followed_by_the_next_one_at_once():
     me = up()
     now, page = ask_a_page(me)
-    gone = GraftRefused(key("o"), 1, (page,), RefusedReason.GONE)
+    gone = GraftRefused(key("o"), 1, (page,), GraftRefusedReason.GONE)
     assert asked(me.receive(P[1], gone, now))
 
 
 def test_a_page_of_which_little_is_gone_is_rested_after_nearly_as_long_as_one_that_is_served():
     me = up()
     when, (first, last) = ask_a_page(me)
-    gone = GraftRefused(key("o"), 1, ((first, first),), RefusedReason.GONE)
+    gone = GraftRefused(key("o"), 1, ((first, first),), GraftRefusedReason.GONE)
     assert asked(me.receive(P[1], gone, when)) == []
     for seq in range(first + 1, last + 1):
         assert asked(me.receive(P[1], Repair(1, bundle(seq)), when)) == []
     again = next(now for now, e in run(me, when + 1.0, now=when) if asked([e]))
-    assert again - when == pytest.approx((1 + REST_SHARE) * COST_S * (last - first), rel=0.05)
+    assert again - when == pytest.approx((1 + PAUSE_FACTOR) * COST_S * (last - first), rel=0.05)
 
 
 def strikes(out):
@@ -599,7 +599,7 @@ def test_a_peer_that_claims_and_serves_nothing_is_asked_more_and_more_rarely():
     out = run(me, 3_600.0, first=claimed, answer=claims(claimed))
     asks = [now for now, e in out if asked([e])]
     assert len([now for now in asks if now < 60.0]) <= 20
-    assert len([now for now in asks if now > 1_800.0]) <= 1_800 / VAIN_WAIT_S_MAX + 1
+    assert len([now for now in asks if now > 1_800.0]) <= 1_800 / BACKOFF_S_MAX + 1
     assert strikes(out) == []
     assert me.counters.rows_disbelieved > 0
     # Other peers are asked for the same at once.
@@ -608,7 +608,7 @@ def test_a_peer_that_claims_and_serves_nothing_is_asked_more_and_more_rarely():
 
 def test_a_peer_that_serves_other_rows_is_not_asked_for_the_one_that_it_keeps_back():
     me = up()
-    both = Digest((*rows((1, 50)).rows, *rows((1, 5_000), origin="p").rows))
+    both = Digest((*rows((1, 50)).entries, *rows((1, 5_000), origin="p").entries))
 
     def serve_the_other(graft, now):
         return [each for each in serve(graft, now) if each.bundle.origin == key("p")]
@@ -632,7 +632,7 @@ def test_silence_alone_is_no_offence():
     assert strikes(out) == []
     # And costs a comparison now and then.
     assert len(sent([e for _, e in out], Graft)) <= 10
-    assert len(sent([e for _, e in out], DigestHashes, to=P[1])) <= 600 / ASK_EVERY_S_MAX + 5
+    assert len(sent([e for _, e in out], DigestHashes, to=P[1])) <= 600 / SYNC_DELAY_S_MAX + 5
 
 
 def test_late_answers_of_a_slow_peer_are_taken():
@@ -658,7 +658,7 @@ def test_late_answers_of_a_slow_peer_are_taken():
 
 def test_gone_corrects_the_row_and_is_no_offence():
     me, claimed = up(), rows((1, 50))
-    out = run(me, 300.0, first=claimed, answer=claims(claimed, refuse(RefusedReason.GONE)))
+    out = run(me, 300.0, first=claimed, answer=claims(claimed, refuse(GraftRefusedReason.GONE)))
     assert strikes(out) == []
     assert asked([e for _, e in out]) == [(1, 50)]
     # A new link, a new word.
@@ -669,17 +669,17 @@ def test_gone_corrects_the_row_and_is_no_offence():
 
 def test_a_peer_that_is_always_busy_is_asked_more_and_more_rarely():
     me, claimed = up(), rows((1, 50))
-    out = run(me, 3_600.0, first=claimed, answer=claims(claimed, refuse(RefusedReason.BUSY)))
+    out = run(me, 3_600.0, first=claimed, answer=claims(claimed, refuse(GraftRefusedReason.BUSY)))
     asks = [now for now, e in out if asked([e])]
     assert len([now for now in asks if now < 60.0]) <= 60
-    assert len([now for now in asks if now > 1_800.0]) <= 1_800 / VAIN_WAIT_S_MAX + 1
+    assert len([now for now in asks if now > 1_800.0]) <= 1_800 / BACKOFF_S_MAX + 1
 
 
 def test_a_peer_that_is_busy_for_half_a_minute_serves_everything_afterwards():
     me, claimed = up(), rows((1, 5))
 
     def serve_later(graft, now):
-        return serve(graft) if now >= 30.0 else refuse(RefusedReason.BUSY)(graft, now)
+        return serve(graft) if now >= 30.0 else refuse(GraftRefusedReason.BUSY)(graft, now)
 
     out = run(me, 200.0, first=claimed, answer=claims(claimed, serve_later))
     assert strikes(out) == []
@@ -692,13 +692,13 @@ def test_bundles_that_a_node_cannot_use_are_fetched_more_and_more_rarely():
     claimed = rows((1, 1))
 
     def serve_what_is_refused(_graft, now):
-        me.wants.came(P[1], now)
+        me.puller.on_reply(P[1], now)
         return ()
 
     out = run(me, 600.0, first=claimed, answer=claims(claimed, serve_what_is_refused))
     assert strikes(out) == []
     asks = len(sent([e for _, e in out], Graft))
-    assert 5 <= asks <= 8 * 600 / VAIN_WAIT_S
+    assert 5 <= asks <= 8 * 600 / BACKOFF_S
 
 
 def test_more_holes_than_we_remember_shown_from_above_are_not_fetched_for_ever():
@@ -714,7 +714,7 @@ def test_more_holes_than_we_remember_shown_from_above_are_not_fetched_for_ever()
     out = run(me, 600.0, first=parts[0], answer=answer)
     assert strikes(out) == []
     late = [e for now, e in out if now > 300.0]
-    assert len(asked(late)) <= 8 * 256 * 300 / VAIN_WAIT_S
+    assert len(asked(late)) <= 8 * 256 * 300 / BACKOFF_S
 
 
 def test_a_liar_cannot_hide_messages_from_a_node_with_another_link():
