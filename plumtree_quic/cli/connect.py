@@ -94,7 +94,7 @@ class DialAttempt:
 
 
 @click.command(no_args_is_help=True)
-@click.argument("target", metavar="HOST:PORT")
+@click.argument("where", metavar="HOST:PORT")
 @click.option(
     "--cert",
     "cert_file",
@@ -150,7 +150,7 @@ class DialAttempt:
     help="Timeout for the TLS handshake, and again for the peer's Hello.",
 )
 def connect(
-    target: str,
+    where: str,
     cert_file: str,
     key_file: str,
     ca_file: str,
@@ -168,9 +168,9 @@ def connect(
     PLUMTREE_TRUST_DOMAIN and PLUMTREE_CLUSTER. The password for an encrypted key is read only from
     PLUMTREE_KEY_PASSWORD.
     """
-    host, port = parse_address(target)
+    host, port = parse_address(where)
     if not host or not port:
-        raise ConfigError(f"{target!r}: expected a host and a port, such as 10.0.0.5:7946")
+        raise ConfigError(f"{where!r}: expected a host and a port, such as 10.0.0.5:7946")
     credentials = QuicConfig(
         cert_file,
         key_file,
