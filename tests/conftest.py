@@ -1,10 +1,9 @@
-"""What holds for the whole suite.
+"""Settings and fixtures for the whole suite.
 
-With PLUMTREE_NO_SKIPS set, a skipped test is a failed one. SIGINT interrupts: a shell starts what
-it runs in the background with SIGINT ignored, which the commands under test would inherit. And
-Hypothesis has no clock: an example that a busy machine interrupts for 200 ms is no slow example.
+With PLUMTREE_NO_SKIPS set, a skipped test fails.
 """
 
+import gc
 import os
 import signal
 import sys
@@ -15,6 +14,7 @@ from hypothesis import HealthCheck, settings
 
 from tests.rigs.pki import Pki
 
+# Shells start background jobs with SIGINT ignored, and the commands under test would inherit that.
 if signal.getsignal(signal.SIGINT) is signal.SIG_IGN:
     signal.signal(signal.SIGINT, signal.default_int_handler)
 
@@ -25,6 +25,7 @@ if sys.platform == "darwin":
     # Its default is so long that the paths of Unix sockets in `tmp_path` would exceed 103 bytes.
     os.environ["TMPDIR"] = tempfile.tempdir = "/tmp"
 
+# No deadlines: on a busy machine, any example can be interrupted for 200 ms.
 settings.register_profile(
     "any machine", deadline=None, suppress_health_check=[HealthCheck.too_slow]
 )
@@ -45,6 +46,12 @@ def files(tmp_path):
     for name in "abc":
         pki.node(name).write(tmp_path, name)
     return tmp_path
+
+
+def pytest_collection_finish():
+    # Otherwise every full garbage collection would scan the modules and items of all tests.
+    gc.collect()
+    gc.freeze()
 
 
 def pytest_runtest_setup(item):
