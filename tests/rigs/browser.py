@@ -1,6 +1,6 @@
-"""A real Chromium without a window, driven over its DevTools protocol. It reaches 127.0.0.1 alone.
+"""Headless Chromium, driven over the DevTools protocol. It can reach only 127.0.0.1.
 
-https://chromedevtools.github.io/devtools-protocol/ has every method and event.
+Methods and events: https://chromedevtools.github.io/devtools-protocol/
 """
 
 import asyncio
@@ -17,7 +17,7 @@ CHROMIUM = shutil.which("chromium") or shutil.which("chromium-browser")
 
 FLAGS = (
     "--headless=new",
-    # It refuses to run as root with one, and opens nothing here but our own page.
+    # Chromium's sandbox does not work as root, and the only page it opens is ours.
     "--no-sandbox",
     "--disable-gpu",
     "--disable-dev-shm-usage",
@@ -32,33 +32,33 @@ FLAGS = (
 
 
 class Tab:
-    """One page. problems: what it wrote to the console as an error or warning, or raised."""
+    """A browser tab. `problems` collects its console messages and uncaught exceptions."""
 
     def __init__(self, socket):
         self._socket = socket
-        self._numbers = itertools.count(1)
-        self._answers = {}
+        self._ids = itertools.count(1)
+        self._pending = {}
         self.problems = []
         self._reader = asyncio.create_task(self._read())
 
     async def _read(self):
         async for message in self._socket:
-            said = message.json()
-            if "id" in said:
-                self._answers.pop(said["id"]).set_result(said)
-            elif said["method"] == "Runtime.exceptionThrown":
-                self.problems.append(said["params"]["exceptionDetails"])
-            elif said["method"] in ("Log.entryAdded", "Runtime.consoleAPICalled"):
-                self.problems.append(said["params"])
+            reply = message.json()
+            if "id" in reply:
+                self._pending.pop(reply["id"]).set_result(reply)
+            elif reply["method"] == "Runtime.exceptionThrown":
+                self.problems.append(reply["params"]["exceptionDetails"])
+            elif reply["method"] in ("Log.entryAdded", "Runtime.consoleAPICalled"):
+                self.problems.append(reply["params"])
 
     async def call(self, method, **params):
-        number = next(self._numbers)
-        self._answers[number] = asyncio.get_running_loop().create_future()
+        number = next(self._ids)
+        self._pending[number] = asyncio.get_running_loop().create_future()
         await self._socket.send_json({"id": number, "method": method, "params": params})
         async with asyncio.timeout(WAIT_S):
-            said = await self._answers[number]
-        assert "error" not in said, said
-        return said["result"]
+            reply = await self._pending[number]
+        assert "error" not in reply, reply
+        return reply["result"]
 
     async def show(self, url, *, width=1280, height=900, dark=False):
         """Load `url` in a window of this size."""
@@ -77,25 +77,25 @@ class Tab:
         )
 
     async def value(self, expression):
-        """What a JavaScript expression is; None also while it raises."""
-        said = await self.call("Runtime.evaluate", expression=expression, returnByValue=True)
-        return said["result"].get("value") if "exceptionDetails" not in said else None
+        """Evaluate a JavaScript expression. Returns None if it throws."""
+        reply = await self.call("Runtime.evaluate", expression=expression, returnByValue=True)
+        return reply["result"].get("value") if "exceptionDetails" not in reply else None
 
     async def wait_for(self, expression):
-        """Wait until it is true."""
+        """Wait until a JavaScript expression is true."""
         async with asyncio.timeout(WAIT_S):
             while not await self.value(f"Boolean({expression})"):
                 await asyncio.sleep(0.05)
 
-    async def picture(self, path):
-        """Keep the whole page as a PNG file."""
-        said = await self.call("Page.captureScreenshot", captureBeyondViewport=True)
-        path.write_bytes(base64.b64decode(said["data"]))
+    async def screenshot(self, path):
+        """Save the whole page as a PNG file."""
+        reply = await self.call("Page.captureScreenshot", captureBeyondViewport=True)
+        path.write_bytes(base64.b64decode(reply["data"]))
 
 
 @contextlib.asynccontextmanager
 async def browser(folder):
-    """A Tab of a new browser whose profile is in `folder`."""
+    """Start a browser with its profile in `folder`, and yield its tab."""
     process = await asyncio.create_subprocess_exec(
         CHROMIUM,
         *FLAGS,
@@ -105,12 +105,12 @@ async def browser(folder):
         stderr=asyncio.subprocess.DEVNULL,
     )
     try:
-        told = folder / "DevToolsActivePort"
-        await until(lambda: told.exists() and told.read_text().count("\n"))
-        port = told.read_text().split()[0]
+        port_file = folder / "DevToolsActivePort"
+        await until(lambda: port_file.exists() and port_file.read_text().count("\n"))
+        port = port_file.read_text().split()[0]
         async with aiohttp.ClientSession() as session:
-            async with session.get(f"http://127.0.0.1:{port}/json/list") as answer:
-                page = next(each for each in await answer.json() if each["type"] == "page")
+            async with session.get(f"http://127.0.0.1:{port}/json/list") as response:
+                page = next(each for each in await response.json() if each["type"] == "page")
             address = page["webSocketDebuggerUrl"]
             async with session.ws_connect(address, max_msg_size=0) as socket:
                 tab = Tab(socket)

@@ -1,4 +1,4 @@
-"""One HTTP request, written by hand: clients correct what a test wants to get wrong."""
+"""A minimal HTTP client. Real clients would correct the mistakes that tests make on purpose."""
 
 import asyncio
 import json
@@ -17,7 +17,7 @@ class Answer:
 
 
 async def ask(address, path, method="GET", hosts=None, accept=""):
-    """hosts: the Host headers; None: one with `address`, as a browser writes it."""
+    """Send a request. `hosts` lists the Host headers; the default is `address`, as in a browser."""
     lines = [f"{method} {path} HTTP/1.1"]
     lines += [f"Host: {host}" for host in ([address] if hosts is None else hosts)]
     lines += [f"Accept: {accept}"] if accept else []
@@ -25,7 +25,7 @@ async def ask(address, path, method="GET", hosts=None, accept=""):
 
 
 async def send(address, raw):
-    """Everything that comes back, until the other side closes."""
+    """Send raw bytes, and return everything received until the server closes the connection."""
     host, _, port = address.rpartition(":")
     reader, writer = await asyncio.open_connection(host.strip("[]"), int(port))
     try:

@@ -1,4 +1,4 @@
-"""Runs Python as it is, or under the emulation of macOS in tests/rigs/macos."""
+"""Runs Python natively, or under the macOS emulation in tests/rigs/macos."""
 
 import os
 import subprocess

@@ -1,24 +1,32 @@
-"""Commands of this package as processes, each as at a terminal."""
+"""Runs this package's commands as subprocesses, and watches their output."""
 
 import contextlib
 import os
 import select
 import signal
+import socket
 import subprocess
 import sys
 import time
 
+from plumtree_quic import BlockingNode, PlumtreeConfig, QuicConfig
 from tests.rigs.waiting import WAIT_S
 
 PROGRAM = [sys.executable, "-m", "plumtree_quic"]
 
 
-class Terminal:
-    """One command that runs, with what it printed so far."""
+def patched_program(setup):
+    """Return a replacement for PROGRAM that executes the Python code `setup` first."""
+    main = "import sys; from plumtree_quic.__main__ import main; sys.exit(main())"
+    return [sys.executable, "-c", f"{setup}\n{main}"]
 
-    def __init__(self, *arguments, env=None):
+
+class Terminal:
+    """A running command. `text` holds the output read so far, from both stdout and stderr."""
+
+    def __init__(self, *arguments, env=None, program=PROGRAM):
         self.process = subprocess.Popen(
-            [*PROGRAM, *arguments],
+            [*program, *arguments],
             stdin=subprocess.PIPE,
             stdout=subprocess.PIPE,
             stderr=subprocess.STDOUT,
@@ -31,11 +39,11 @@ class Terminal:
         deadline = time.monotonic() + WAIT_S
         while expected not in self.text:
             remaining = deadline - time.monotonic()
-            assert remaining > 0, f"{expected!r} never came; got:\n{self.text}"
+            assert remaining > 0, f"timed out waiting for {expected!r}:\n{self.text}"
             select.select([self.process.stdout], [], [], remaining)
             chunk = self.process.stdout.read()
             if chunk == b"":
-                assert expected in self.text, f"ended without {expected!r}:\n{self.text}"
+                assert expected in self.text, f"exited without printing {expected!r}:\n{self.text}"
             self.text += (chunk or b"").decode()
         return self.text
 
@@ -66,8 +74,8 @@ def identity(files, name):
 
 
 @contextlib.contextmanager
-def terminal(*arguments, env=None):
-    opened = Terminal(*arguments, env=env)
+def terminal(*arguments, **options):
+    opened = Terminal(*arguments, **options)
     try:
         yield opened
     finally:
@@ -75,12 +83,35 @@ def terminal(*arguments, env=None):
 
 
 def address_of(opened):
-    text = opened.until("listens on")
-    while "\n" not in text.split("listens on", 1)[1]:
-        text = opened.until("\n")
-    return text.split("listens on ", 1)[1].split()[0]
+    """Wait for a node to start, and return its address."""
+    return word_after(opened, "listens on ")
 
 
-def started(files, name, *options, env=None):
-    """The node command with the certificate of `name`."""
-    return terminal("node", "--listen", "127.0.0.1:0", *identity(files, name), *options, env=env)
+def word_after(opened, prefix):
+    """Wait for a line that contains `prefix`, and return the next word."""
+    # A line is written to the pipe in one piece, so it cannot be incomplete.
+    return opened.until(prefix).split(prefix, 1)[1].split()[0]
+
+
+def started(files, name, *arguments, **options):
+    """Run the node command with the certificate of `name`."""
+    command = ("node", "--listen", "127.0.0.1:0", *identity(files, name), *arguments)
+    return terminal(*command, **options)
+
+
+@contextlib.contextmanager
+def local_peer(files, name, *seeds, listen="127.0.0.1:0", **config):
+    """Run a node in a thread of this process, which is much cheaper than starting another."""
+    quic = QuicConfig(files / f"{name}.crt", files / f"{name}.key", files / "ca.crt")
+    with BlockingNode(quic, PlumtreeConfig(**config), listen=listen) as node:
+        if seeds:
+            node.join(seeds, timeout=WAIT_S)
+        yield node
+
+
+@contextlib.contextmanager
+def silent_address():
+    """Yield the address of a UDP socket that never responds."""
+    with socket.socket(socket.AF_INET, socket.SOCK_DGRAM) as silent:
+        silent.bind(("127.0.0.1", 0))
+        yield "{}:{}".format(*silent.getsockname())

@@ -17,7 +17,7 @@ import sys
 import time
 
 IP, IPV6, LOCAL = socket.IPPROTO_IP, socket.IPPROTO_IPV6, 0
-# (level, option) of macOS: (option, value) of Linux.
+# Maps a macOS (level, option) to the Linux (option, value).
 OPTIONS = {
     (IP, 26): (8, 1),  # IP_PKTINFO
     (IP, 28): (10, 2),  # IP_DONTFRAG
@@ -28,7 +28,7 @@ OPTIONS = {
 DATAGRAM_BYTES_MAX = 9_216
 SUN_PATH_BYTES = 104
 full_syncs = []
-"""The inodes that got F_FULLFSYNC."""
+"""The inodes that were synced with F_FULLFSYNC."""
 
 
 def error(number):
@@ -76,9 +76,9 @@ def sendmsg(self, buffers, ancillary=(), flags=0, address=None):
     if sum(map(len, buffers)) > DATAGRAM_BYTES_MAX:
         raise error(errno.EMSGSIZE)
     # Each protocol ignores the control messages of the other.
-    mine, linux = ((IP, 26), 8) if "." in address[0] else ((IPV6, 46), 50)
-    kept = [(level, linux, data) for level, kind, data in ancillary if (level, kind) == mine]
-    return Real.sendmsg(self, buffers, kept, flags, address)
+    macos, linux = ((IP, 26), 8) if "." in address[0] else ((IPV6, 46), 50)
+    translated = [(level, linux, data) for level, kind, data in ancillary if (level, kind) == macos]
+    return Real.sendmsg(self, buffers, translated, flags, address)
 
 
 def recvmsg_into(self, *arguments):
