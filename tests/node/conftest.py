@@ -1,10 +1,11 @@
-"""Tests of what a cluster promises run on both packet engines."""
+"""Fixtures for node tests. Tests of the delivery guarantees run on both packet engines."""
 
 import pytest
 
 from plumtree_quic.driver import driver
 from plumtree_quic.net.engine.selection import Choice
 from tests.rigs import engines
+from tests.rigs.nodes import silent_address
 
 ON_BOTH_ENGINES = {
     "test_flow",
@@ -17,16 +18,24 @@ ON_BOTH_ENGINES = {
     "test_short_restart",
     "test_slow_subscriber",
 }
-"""Other modules run on the one that `engine="auto"` takes here."""
+"""The other modules use only the engine that `engine="auto"` selects: qh3, if it is installed."""
 
 
 def pytest_generate_tests(metafunc):
     if metafunc.module.__name__.rpartition(".")[2] in ON_BOTH_ENGINES:
-        metafunc.parametrize("packet_engine", engines.ON_BOTH, indirect=True)
+        slow_qh3 = pytest.param("qh3", marks=[engines.needs_qh3, pytest.mark.slow])
+        metafunc.parametrize("packet_engine", ["aioquic", slow_qh3], indirect=True)
 
 
 @pytest.fixture(autouse=True)
 def packet_engine(request, monkeypatch):
-    """Who carries packets between the nodes of a test."""
+    """Force aioquic if the test is parametrized with it."""
     if getattr(request, "param", None) == "aioquic":
-        monkeypatch.setattr(driver, "choose_engine", lambda _asked: Choice("aioquic", "a test"))
+        monkeypatch.setattr(driver, "choose_engine", lambda _requested: Choice("aioquic", "a test"))
+
+
+@pytest.fixture
+def silent():
+    """The address of a socket that never responds."""
+    with silent_address() as address:
+        yield address

@@ -1,17 +1,17 @@
-"""Cancels a coroutine at its n-th suspension: the tests of an API can try each of its awaits."""
+"""Cancels a coroutine at its n-th suspension, so that a test can cover every await in a call."""
 
 import asyncio
 
 
 class CancelledAt:
-    """Await it instead of `coroutine`. `happened` tells whether there were so many suspensions.
+    """Wraps `coroutine`, and cancels the awaiting task at suspension `number`.
 
-    The cancellation is a real one, of the task that awaits this.
+    `happened` is False if the coroutine finished before that.
     """
 
     def __init__(self, number, coroutine):
         self.happened = False
-        self._left = number
+        self._remaining = number
         self._coroutine = coroutine
 
     def __await__(self):
@@ -21,8 +21,8 @@ class CancelledAt:
                 awaited = steps.send(None) if error is None else steps.throw(error)
             except StopIteration as end:
                 return end.value
-            self._left -= 1
-            if self._left == 0:
+            self._remaining -= 1
+            if self._remaining == 0:
                 self.happened = True
                 asyncio.current_task().cancel()
             try:
@@ -33,7 +33,7 @@ class CancelledAt:
 
 
 async def cancel_at(number, coroutine):
-    """Whether `coroutine` was cancelled, which it is at its suspension of this number."""
+    """Run `coroutine`, cancel it at suspension `number`, and return whether it got that far."""
 
     async def run():
         await attempt

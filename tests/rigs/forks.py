@@ -1,4 +1,4 @@
-"""Children of the test's own process, as a process pool or a pre-fork server makes them."""
+"""Forks the test process, as a process pool or a pre-fork server does."""
 
 import contextlib
 import os
@@ -8,41 +8,41 @@ import warnings
 
 def fork():
     with warnings.catch_warnings():
-        warnings.simplefilter("ignore", DeprecationWarning)  # the test has threads, and says so
+        warnings.simplefilter("ignore", DeprecationWarning)  # the test process has threads
         return os.fork()
 
 
 def in_child(check):
-    """What `check` returns in a child of this process."""
-    reading, writing = os.pipe()
+    """Run `check` in a forked child, and return its result or exception as a string."""
+    read_fd, write_fd = os.pipe()
     child = fork()
     if child == 0:
         try:
-            said = check()
+            result = check()
         except BaseException as error:
-            said = f"{type(error).__name__}: {error}"
-        os.write(writing, str(said).encode())
+            result = f"{type(error).__name__}: {error}"
+        os.write(write_fd, str(result).encode())
         os._exit(0)
-    os.close(writing)
-    with open(reading, "rb") as answer:
-        said = answer.read().decode()
+    os.close(write_fd)
+    with open(read_fd, "rb") as pipe:
+        result = pipe.read().decode()
     os.waitpid(child, 0)
-    return said
+    return result
 
 
 @contextlib.contextmanager
 def idle_child():
-    """Let a child live meanwhile, which does nothing."""
-    reads, writes = os.pipe()
+    """Keep an idle forked child alive during the block."""
+    read_fd, write_fd = os.pipe()
     child = fork()
     if child == 0:
-        os.write(writes, b"!")
+        os.write(write_fd, b"!")
         signal.pause()
         os._exit(0)
-    # Now it has let go of what its parent had open.
-    os.read(reads, 1)
-    os.close(reads)
-    os.close(writes)
+    # Wait until the child has released the resources that it inherited.
+    os.read(read_fd, 1)
+    os.close(read_fd)
+    os.close(write_fd)
     try:
         yield
     finally:

@@ -1,4 +1,4 @@
-"""Small clusters in virtual time, for the tests of starting and stopping."""
+"""Small clusters in virtual time, for startup and shutdown tests."""
 
 import contextlib
 import functools
@@ -22,8 +22,8 @@ def in_virtual_time(test):
 async def start(net, name, **handlers):
     """Add a running member with these handlers."""
     node = net.node(name)
-    for each, function in handlers.items():
-        node.handler(each, function)
+    for handler_name, function in handlers.items():
+        node.handler(handler_name, function)
     await node.start()
     await net.converged()
     return node
@@ -31,7 +31,7 @@ async def start(net, name, **handlers):
 
 @contextlib.asynccontextmanager
 async def pair():
-    """Yield the network, a node that stays, and one to stop."""
+    """Yield the network, a node that keeps running, and a node for the test to stop."""
     async with cluster(1) as net:
         yield net, net[0], await start(net, "shop")
 

@@ -1,7 +1,8 @@
-"""Nodes on loopback: one of them, or a cluster in which each has a link to each other one."""
+"""Real nodes on loopback, alone or in a fully connected cluster."""
 
 import asyncio
 import contextlib
+import socket
 
 from plumtree_quic import Delegate, Node, PlumtreeConfig, QuicConfig
 from tests.rigs.relay import free_port
@@ -9,19 +10,19 @@ from tests.rigs.waiting import ASIDE, WAIT_S, linked
 
 
 def quic(pki, name="a", cert=None, **options):
-    """The credentials of a node: a good certificate for `name`, or the one that a test made."""
+    """Return credentials with `cert`, or with a new valid certificate for `name`."""
     cert = cert or pki.node(name)
     return QuicConfig.from_pem(cert=cert.cert_pem, key=cert.key_pem, ca=pki.ca_pem, **options)
 
 
 def node(pki, name="a", config=None, delegate=None, listen="127.0.0.1:0", *, cert=None, **options):
-    """A node that is not started."""
+    """Create a node without starting it."""
     config = config or PlumtreeConfig.lan()
     return Node(quic(pki, name, cert), config, listen=listen, delegate=delegate, **options)
 
 
 def behind(relay, pki, names, config=None):
-    """Nodes that are not started, and reach one another through `relay` alone."""
+    """Create nodes that can reach each other only through `relay`, without starting them."""
     real = {name: f"{ASIDE}:{free_port(ASIDE)}" for name in names}
     return [
         node(pki, name, config, listen=address, advertise=relay.add(name, address))
@@ -30,7 +31,7 @@ def behind(relay, pki, names, config=None):
 
 
 async def joined(*nodes):
-    """Join running nodes to the first of them, until all are linked."""
+    """Join running nodes through the first one, and wait until all are connected."""
     for each in nodes[1:]:
         await each.join([nodes[0].address])
     await linked(nodes)
@@ -47,22 +48,22 @@ async def running(*nodes):
 
 
 def cluster(pki, names, config=None, delegates=None, **options):
-    """A cluster of nodes with these names, each a letter."""
+    """Start a cluster with one node for each name. `names` is usually a string of letters."""
     delegates = delegates or {}
     return running(*(node(pki, name, config, delegates.get(name), **options) for name in names))
 
 
 async def collect(subscription, count):
-    """The next so many messages and gaps."""
-    got = []
+    """Return the next `count` messages or gaps."""
+    received = []
     async with asyncio.timeout(WAIT_S):
-        while len(got) < count:
-            got.append(await anext(subscription))
-    return got
+        while len(received) < count:
+            received.append(await anext(subscription))
+    return received
 
 
 class Watch(Delegate):
-    """Keeps what it is told: security events, and members that failed or left."""
+    """Records security events, and members that failed or left."""
 
     def __init__(self):
         self.events, self.failed, self.left = [], [], []
@@ -78,3 +79,11 @@ class Watch(Delegate):
 
     def of(self, kind):
         return [fields for name, fields in self.events if name == kind]
+
+
+@contextlib.contextmanager
+def silent_address(host="127.0.0.1", port=0):
+    """Bind a UDP socket that never responds, and yield its address."""
+    with socket.socket(socket.AF_INET, socket.SOCK_DGRAM) as bound:
+        bound.bind((host, port))
+        yield f"{host}:{bound.getsockname()[1]}"

@@ -1,4 +1,4 @@
-"""Certificates, a policy and a revocation list, as an operator keeps them for a cluster."""
+"""A cluster's certificates, policy and CRL, stored as files."""
 
 from plumtree_quic import Node, PlumtreeConfig, QuicConfig
 from plumtree_quic.security.certs import DevCa
@@ -8,7 +8,7 @@ ALL = '[[allow]]\nidentities = ["/node/*"]\nmay = ["join", "relay", "publish"]\n
 
 
 class Site:
-    """A folder that all nodes share; `watches` has what each of them was told."""
+    """A directory shared by all nodes. `watches` holds each node's recording delegate."""
 
     def __init__(self, folder, *names):
         self.folder = folder
@@ -21,7 +21,7 @@ class Site:
             self.ca.issue(name)
 
     def rule(self, text):
-        """Allow everything but what `text` says."""
+        """Replace the policy with one that allows everything, followed by the rules in `text`."""
         new = self.policy.with_suffix(".new")
         new.write_text(ALL + text)
         new.rename(self.policy)

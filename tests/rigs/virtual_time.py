@@ -10,7 +10,7 @@ class _Selector(selectors.DefaultSelector):
     def select(self, timeout=None):
         ready = super().select(0)
         if not ready and timeout is None:
-            raise AssertionError("everything waits for something that will never happen")
+            raise AssertionError("deadlock: all tasks are waiting, and no timer is set")
         if not ready:
             self.now += timeout
         return ready
@@ -26,6 +26,6 @@ class _Loop(asyncio.SelectorEventLoop):
 
 
 def run(coroutine):
-    """Run to the end, like asyncio.run. Threads and sockets have no place in `coroutine`."""
+    """Like `asyncio.run`. `coroutine` must not use threads or sockets."""
     with asyncio.Runner(loop_factory=_Loop) as runner:
         return runner.run(coroutine)

@@ -1,7 +1,6 @@
-"""Waiting on real clocks: for what a test is about to look at, never for a time.
+"""Polling helpers for tests that run in real time. They wait for a condition, not for a duration.
 
-WAIT_S is how long a test that fails takes to fail. A machine that is busy with other things may
-take most of it, so nothing here is shorter.
+WAIT_S only limits how long a failing test takes. It is generous because the machine may be busy.
 """
 
 import asyncio
@@ -9,9 +8,9 @@ import sys
 
 WAIT_S = 60.0
 
-# For a port that is free again and is to be bound, or dialled in vain, a moment later: everything
-# else here is at 127.0.0.1, where the kernel may give that port to somebody else meanwhile. Only
-# Linux has further loopback addresses by default.
+# The host for ports that a test releases and later binds or dials again. On 127.0.0.1, the kernel
+# could assign such a port to another socket in between. Only Linux has more than one loopback
+# address by default.
 ASIDE = "127.0.0.2" if sys.platform == "linux" else "127.0.0.1"
 
 
@@ -22,8 +21,8 @@ async def until(condition):
 
 
 async def linked(nodes):
-    """Each of these nodes has a link to each other one, as in a cluster of up to 16 members.
+    """Wait until the nodes form a full mesh, as clusters of up to 16 members do.
 
-    `Node.wait_for_peers` returns earlier: others tell of a member before it is linked.
+    `Node.wait_for_peers` returns earlier, because gossip announces a member before its link is up.
     """
     await until(lambda: all(len(each.peers()) == len(nodes) - 1 for each in nodes))
