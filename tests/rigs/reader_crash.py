@@ -1,15 +1,20 @@
-"""A node's dealings with its store, lived again and again and killed at each call that writes.
+"""Runs a node's persistence layer repeatedly, killing the process at each SQLite call in turn.
 
-    python -m tests.rigs.reader_crash <directory>
+    python -m tests.rigs.reader_crash <directory> <step>
 
-In each life the ledger is given what "the network" has and this node has not seen, broadcasts of
-its own, and a reader that acknowledges every other message. The first life is killed, the second
-and the third are not, and in these the reader acknowledges all. Prints one JSON object: by the
-number of the call and "before" or "after" it, what happened, line by line: life, kind, message.
+Only every `step`-th call is a crash point. Each run receives the remote messages that it has not
+seen, publishes its own, and feeds a durable subscription. The first run acknowledges every other
+message and is killed. The second and third acknowledge everything and finish.
 
-    accepted   a broadcast of our own is safe        kept       one that is found after a restart
-    auto       a reader that acknowledges nothing    handed     the other reader, first time
-    again      the same, marked as redelivered       acked      its acknowledgement is safe
+Prints a JSON object that maps each crash point, such as "7-before" or "7-after", to a list of [run,
+kind, *message] events. The kinds are:
+
+    accepted: a local broadcast became durable.
+    recovered: a local broadcast was found after a restart.
+    auto: a message was delivered to a subscription with automatic acknowledgment.
+    delivered: a message was delivered to the durable subscription.
+    redelivered: the same, but marked as redelivered.
+    acked: its acknowledgment became durable.
 """
 
 import json
@@ -33,13 +38,13 @@ from tests.rigs.store import TRUSTING, sqlite_store
 from tests.rigs.store_crash import Deadly, deadly
 from tests.rigs.waiting import WAIT_S
 
-ME, FOREIGN = "me", "o"
+ME, REMOTE = "me", "o"
 MESSAGES = 8
 OWN = 2
 
 
 class Core:
-    """What the ledger asks of a core."""
+    """The part of the core that `Persistence` uses."""
 
     def __init__(self):
         self.seen = {}
@@ -53,58 +58,55 @@ class Core:
     def see(self, stream, first, last):
         self.seen.setdefault(stream, Intervals()).add(first, last)
 
-    def returned(self):
+    def on_stored(self, stream, first, last):
         pass
 
-    def stored(self, stream, first, last):
-        pass
-
-    def evicted(self, stream, first, last):
+    def on_evicted(self, stream, first, last):
         pass
 
 
-class Life:
-    """One life: ledger, store and two readers, and nothing else of a node."""
+class Run:
+    """One process run: a store, `Persistence` and two subscriptions, without the rest of a node."""
 
     own = False
     is_open = True
-    on_room = None
+    on_capacity = None
 
-    def __init__(self, directory, number, tell, connect):
+    def __init__(self, directory, number, report, connect):
         self.number = number
         self.core = Core()
-        self.tell = lambda kind, *what: tell([number, kind, *what])
+        self.report = lambda kind, *fields: report([number, kind, *fields])
         self.posted = queue.SimpleQueue()
         self.store = sqlite_store(directory, connect=connect, messages_max=1_000)
         recovered = self.store.open(wire.parse_bundle, 0)
         certificates = SimpleNamespace(chain=lambda key_id: ())
-        self.ledger = Persistence(
+        self.persistence = Persistence(
             self.store,
             SimpleNamespace(node_id=node(ME), verifier=certificates),
             lambda: self.core,
             endpoint=None,
             loop=None,
             wall_ms=lambda: 0,
-            deliver=self.hand_over,
+            deliver=self.on_delivered,
             penalties=None,
         )
-        self.store.attach(self.posted.put, self.ledger.on_committed)
-        self.ledger.recover(recovered)
+        self.store.attach(self.posted.put, self.persistence.on_committed)
+        self.persistence.recover(recovered)
         for stream in recovered.streams:
             if stream.key[0] == key(ME):
                 self.find_own(stream)
-        self.handed_at = self.store.head
+        self.delivered_offset = self.store.head
         state = self.store.reader("log")
         acked = Intervals()
         for run in state.acked:
             acked.add(*run)
-        self.catching = CatchUp(
+        self.catch_up = CatchUp(
             self.store, self,
             Cursor(state.start, name="log", acked=acked, redelivered_below=self.store.head),
-            me=node(ME), live_offset=lambda: self.handed_at, decode=self.read_bundle,
+            me=node(ME), live_offset=lambda: self.delivered_offset, decode=self.read_bundle,
             clock=lambda: 0.0, wait_durable=lambda ticket: ticket, signers=TRUSTING,
         )  # fmt: skip
-        self.catching.pull()
+        self.catch_up.pull()
 
     def find_own(self, stream):
         for run in stream.held:
@@ -113,59 +115,59 @@ class Life:
     def on_own(self, page):
         for kept in page.kept:
             (_, payload), *_ = wire.open_bundle(kept.bundle)
-            self.tell("kept", kept.bundle.epoch, kept.bundle.first, payload.decode())
+            self.report("recovered", kept.bundle.epoch, kept.bundle.first, payload.decode())
 
-    # --- what the ledger and the readers ask for ---
+    # --- callbacks and the subscription interface -------------------------------------------------
 
-    def hand_over(self, kept):
-        self.handed_at = kept.next_at
+    def on_delivered(self, kept):
+        self.delivered_offset = kept.next_at
         if kept.origin != node(ME):
-            self.tell("auto", kept.bundle.first)
-        self.catching.offer(kept)
+            self.report("auto", kept.bundle.first)
+        self.catch_up.offer(kept)
 
     def read_bundle(self, kept):
-        made = kept.bundle
+        signed = kept.bundle
         return [
-            Message(kept.origin, made.epoch, seq, topic, payload, kept.hop, 0.0)
-            for seq, (topic, payload) in enumerate(wire.open_bundle(made), made.first)
+            Message(kept.origin, signed.epoch, seq, topic, payload, kept.hop, 0.0)
+            for seq, (topic, payload) in enumerate(wire.open_bundle(signed), signed.first)
         ]
 
-    def has_room(self, count, size=0):
+    def has_capacity(self, count, size=0):
         return True
 
-    def wants(self, topic):
+    def matches(self, topic):
         return True
 
-    def take(self, kept, messages, now):
+    def deliver(self, kept, messages, now):
         for message in messages:
-            self.tell("again" if message.redelivered else "handed", message.seq)
+            self.report("redelivered" if message.redelivered else "delivered", message.seq)
             if self.number > 1 or message.seq % 2:
-                self.ledger.call_when_durable(
-                    message.ack(), partial(self.tell, "acked", message.seq)
+                self.persistence.call_when_durable(
+                    message.ack(), partial(self.report, "acked", message.seq)
                 )
 
-    # --- what happens ---
+    # --- the workload -----------------------------------------------------------------------------
 
     def settle(self):
-        """Until all is safe and read."""
-        while self.ledger.last_pending_ticket or not self.catching.is_live:
+        """Wait until everything is durable and delivered."""
+        while self.persistence.last_pending_ticket or not self.catch_up.is_live:
             self.posted.get(timeout=WAIT_S)()
-        self.store.forget((key("nobody"), 1))
+        self.store.forget((key("unused"), 1))
 
     def run(self):
         for seq in range(1, MESSAGES + 1):
-            made = bundle(seq, origin=FOREIGN)
-            stream = (made.origin, made.epoch)
+            signed = bundle(seq, origin=REMOTE)
+            stream = (signed.origin, signed.epoch)
             if not self.core.seen.get(stream, Intervals()).covers(seq, seq):
                 self.core.see(stream, seq, seq)
-                self.ledger.store_received(Deliver(made, 1, node("peer")), node(FOREIGN))
+                self.persistence.store_received(Deliver(signed, 1, node("peer")), node(REMOTE))
             if seq % 3 == 0:
                 self.settle()
         for seq in range(1, OWN + 1):
             payload = f"{self.number} {seq}".encode()
-            made = bundle(seq, origin=ME, epoch=self.number, payload=payload)
-            told = partial(self.tell, "accepted", self.number, seq, payload.decode())
-            self.ledger.store_published(made, told)
+            signed = bundle(seq, origin=ME, epoch=self.number, payload=payload)
+            on_durable = partial(self.report, "accepted", self.number, seq, payload.decode())
+            self.persistence.store_published(signed, on_durable)
             self.settle()
         self.settle()
         self.store.close()
@@ -173,44 +175,47 @@ class Life:
             self.posted.get()()
 
 
-def lives(directory, tell):
-    """The first life under a connection that kills, then two others."""
-    deadly = partial(sqlite3.connect, factory=Deadly)
-    reading, told = os.pipe()
+def crash_and_restart(directory, report):
+    """Run once until the crash point, then twice to completion. Return whether it crashed."""
+    connect = partial(sqlite3.connect, factory=Deadly)
+    read_fd, report_fd = os.pipe()
     child = os.fork()
     if not child:
         try:
-            os.close(reading)
-            life = Life(
-                directory, 1, lambda line: os.write(told, json.dumps(line).encode() + b"\n"), deadly
+            os.close(read_fd)
+            first_run = Run(
+                directory,
+                1,
+                lambda line: os.write(report_fd, json.dumps(line).encode() + b"\n"),
+                connect,
             )
-            life.run()
+            first_run.run()
             os._exit(0)
         finally:
             os._exit(1)
-    os.close(told)
-    with os.fdopen(reading) as lines:
+    os.close(report_fd)
+    with os.fdopen(read_fd) as lines:
         for line in lines:
-            tell(json.loads(line))
+            report(json.loads(line))
     _, status = os.waitpid(child, 0)
     if os.WIFEXITED(status) and os.WEXITSTATUS(status):
-        raise SystemExit(f"the life in {directory} failed")
+        raise SystemExit(f"the run in {directory} failed")
     for number in (2, 3):
-        Life(directory, number, tell, sqlite3.connect).run()
+        Run(directory, number, report, sqlite3.connect).run()
     return os.WIFSIGNALED(status)
 
 
 def main():
-    directory = Path(sys.argv[1])
+    directory, step = Path(sys.argv[1]), int(sys.argv[2])
     found, call, killed = {}, 0, True
     while killed:
-        call += 1
+        call += step
         for at in ("before", "after"):
-            said = found[f"{call}-{at}"] = []
+            events = found[f"{call}-{at}"] = []
             Deadly.hook = staticmethod(deadly)
             Deadly.call, Deadly.at, Deadly.count = call, at, 0
             (directory / f"{call}-{at}").mkdir()
-            killed = lives(directory / f"{call}-{at}", said.append)
+            killed = crash_and_restart(directory / f"{call}-{at}", events.append)
     print(json.dumps(found))
 
 

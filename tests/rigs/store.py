@@ -1,7 +1,7 @@
-"""Stores driven by one thread: calls, and then what was posted, until it is there.
+"""Helpers that drive a store from one thread, running its posted callbacks as needed.
 
-`Driven` makes a durable store as easy to ask as one in memory. `state` is all that a store knows,
-in a form that can be compared. SCRIPT is a life with all operations in it, for tests that end it.
+`Driven` gives a durable store a synchronous interface. `state` takes a comparable snapshot of a
+store. SCRIPT is a workload that uses every operation, for crash tests.
 """
 
 import contextlib
@@ -17,7 +17,7 @@ from tests.rigs.broadcast import key, node
 from tests.rigs.waiting import WAIT_S
 
 TRUSTING = StoredSigners(lambda bundle, origin: RevocationResult(RevocationStatus.GOOD), None)
-NOBODY = (key("nobody"), 1)
+UNUSED_STREAM = (key("nobody"), 1)
 LIMITS = {"retention_s": 1_000.0, "messages_max": 12, "bytes_max": 1 << 20}
 
 
@@ -33,7 +33,7 @@ def signed(first, *, origin="o", epoch=1, count=1, payload=b"x", key_id=b"", sig
 
 
 class Driven:
-    """A store that is open, and what it has told so far."""
+    """An open store, and the commits that it has reported so far."""
 
     def __init__(self, store, now_ms=0):
         self.store = store
@@ -49,27 +49,29 @@ class Driven:
         self.evicted += committed.evicted
 
     def step(self):
-        """Run the next thing that was posted."""
+        """Run the next posted callback."""
         self.posted.get(timeout=WAIT_S)()
 
     def settle(self):
-        """Until all that was called is committed."""
-        ticket = self.store.forget(NOBODY)
+        """Wait until all earlier calls are committed."""
+        ticket = self.store.forget(UNUSED_STREAM)
         while self.store.durable and self.through < ticket:
             self.step()
 
-    def put(self, made, origin="o", hop=1, now_ms=0, **about):
-        return self.store.put(made, node(origin), hop, now_ms, **about)
+    def put(self, made, origin="o", hop=1, now_ms=0, **options):
+        return self.store.put(made, node(origin), hop, now_ms, **options)
 
     def read(self, stream, first, last, bytes_max=1 << 30):
-        return self._answer(lambda done: self.store.read(stream, first, last, bytes_max, done))
+        return self._wait_for_page(
+            lambda done: self.store.read(stream, first, last, bytes_max, done)
+        )
 
     def read_from(self, at, bytes_max=1 << 30):
-        return self._answer(lambda done: self.store.read_from(at, bytes_max, done))
+        return self._wait_for_page(lambda done: self.store.read_from(at, bytes_max, done))
 
-    def _answer(self, ask):
+    def _wait_for_page(self, request):
         pages = []
-        ask(pages.append)
+        request(pages.append)
         while not pages:
             self.step()
         return pages[0]
@@ -93,10 +95,10 @@ def streams(recovered):
 
 
 def state(driven, recovered, readers=("r", "s")):
-    """Everything: what was seen, held and signed, all bundles, and how far these readers are."""
+    """Snapshot the streams, certificates, bundles and the positions of `readers`."""
     page = driven.read_from(1)
     assert not page.more
-    # Asked in order, and new ones begin at head, which is thereby compared, too.
+    # New readers start at the head, so this compares the head as well.
     return (
         streams(recovered),
         recovered.chains,
@@ -107,14 +109,14 @@ def state(driven, recovered, readers=("r", "s")):
     )
 
 
-# --- a life ---
+# --- a workload -----------------------------------------------------------------------------------
 
 
-def _puts(*firsts, chain=(), **about):
-    origin = about.get("origin", "o")
+def _puts(*firsts, chain=(), **options):
+    origin = options.get("origin", "o")
     return [
         lambda store, first=first: store.put(
-            signed(first, **about), node(origin), 2, 5_000_000, chain=chain, history=first == 3
+            signed(first, **options), node(origin), 2, 5_000_000, chain=chain, history=first == 3
         )
         for first in firsts
     ]
@@ -130,7 +132,7 @@ SCRIPT = [
     [lambda store: store.reader("r"), lambda store: store.see(O1, 8, 9)],
     [lambda store: store.set_floor(P7, [(1, 4), (6, 6)])],
     _puts(7, origin="p", epoch=7, key_id=B, chain=[b"leaf b"]),
-    # Too old as soon as it is the oldest; above messages_max, the oldest go.
+    # The first of these expires once it is the oldest. Above messages_max, the oldest are evicted.
     _puts(12, 10, count=1, signed_at=3_000_000),
     [lambda store: store.acknowledge("r", 7, 7), lambda store: store.acknowledge("r", 9, 9)],
     _puts(20, 24, count=4, key_id=B, signed_at=4_400_000),
@@ -142,11 +144,11 @@ SCRIPT = [
     [lambda store: store.expire(5_550_000)],
     _puts(40, count=1, signed_at=5_000_000),
 ]
-"""Batches of calls, each of them one transaction."""
+"""Batches of calls. Each batch is one transaction."""
 
 
 def memory_states():
-    """What a store knows after each number of batches, nothing included."""
+    """Return the expected state after each number of batches, starting with zero."""
     states = []
     for count in range(len(SCRIPT) + 1):
         store = MemoryStore(**LIMITS)
@@ -158,23 +160,23 @@ def memory_states():
     return states
 
 
-def run_script(driven, begin=0, told=lambda number: None):
-    """All batches, each committed before the next one."""
-    for number, batch in enumerate(SCRIPT[begin:], begin + 1):
-        # What is queued while this is held is written at once.
+def run_script(driven, start=0, on_commit=lambda number: None):
+    """Run the batches, committing each before the next."""
+    for number, batch in enumerate(SCRIPT[start:], start + 1):
+        # Calls queued while this lock is held are written in one transaction.
         with driven.store._changed:
             for call in batch:
                 call(driven.store)
         driven.settle()
-        told(number)
+        on_commit(number)
 
 
-def sqlite_store(directory, **about):
-    return SqliteStore(directory / "store.db", **{**LIMITS, "synchronous": "normal", **about})
+def sqlite_store(directory, **options):
+    return SqliteStore(directory / "store.db", **{**LIMITS, "synchronous": "normal", **options})
 
 
 class Faulty(sqlite3.Connection):
-    """A connection that asks `Faulty.hook` before and after each call that writes."""
+    """A connection that calls `Faulty.hook` before and after each statement and commit."""
 
     hook = staticmethod(lambda when, statement: None)
 

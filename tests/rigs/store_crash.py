@@ -1,10 +1,11 @@
-"""A process that lives SCRIPT again and again, and is killed at each call that writes, in turn.
+"""Runs SCRIPT repeatedly, killing the process at each SQLite call in turn.
 
-    python -m tests.rigs.store_crash <directory>
+    python -m tests.rigs.store_crash <directory> <step>
 
-It forks, for starting an interpreter takes longer than a life, and prints one JSON object: by the
-number of the call and "before" or "after" it, how many batches were told as committed. The file of
-each life is left in a directory of that name.
+Only every `step`-th call is a crash point. Each run is forked, because starting an interpreter
+takes longer than the run. Prints a JSON object that maps each crash point, such as "7-before" or
+"7-after", to the number of batches reported as committed. Each run leaves its files in a directory
+of that name.
 """
 
 import json
@@ -19,7 +20,7 @@ from tests.rigs.store import Driven, Faulty, run_script, sqlite_store
 
 
 class Deadly(Faulty):
-    """Kills its process at the `call`-th call, before or after it."""
+    """Kills its process before or after call number `call`."""
 
     call = 0
     at = "before"
@@ -33,47 +34,47 @@ def deadly(when, statement):
         os.kill(os.getpid(), signal.SIGKILL)
 
 
-def live(directory, told):
-    """A whole life, if it is let; `told` is a descriptor that gets a byte for each batch."""
+def run(directory, report_fd):
+    """Run the whole script, writing one byte per committed batch to the descriptor `report_fd`."""
     Deadly.hook = staticmethod(deadly)
     store = sqlite_store(directory, connect=partial(sqlite3.connect, factory=Deadly))
-    run_script(Driven(store), told=lambda number: os.write(told, bytes([number])))
+    run_script(Driven(store), on_commit=lambda number: os.write(report_fd, bytes([number])))
     store.close()
 
 
 def crash(directory, call, at):
-    """One life: (it was killed, how many batches it told of)."""
+    """Fork one run. Return whether it was killed, and how many commits it reported."""
     directory.mkdir()
-    reading, told = os.pipe()
+    read_fd, report_fd = os.pipe()
     child = os.fork()
     if not child:
         try:
-            os.close(reading)
+            os.close(read_fd)
             Deadly.call, Deadly.at = call, at
-            live(directory, told)
+            run(directory, report_fd)
             os._exit(0)
         finally:
             os._exit(1)
-    os.close(told)
+    os.close(report_fd)
     numbers = b""
-    while part := os.read(reading, 4_096):
+    while part := os.read(read_fd, 4_096):
         numbers += part
-    os.close(reading)
+    os.close(read_fd)
     _, status = os.waitpid(child, 0)
     if os.WIFEXITED(status) and os.WEXITSTATUS(status):
-        raise SystemExit(f"life {call} {at} failed")
+        raise SystemExit(f"run {call} {at} failed")
     return os.WIFSIGNALED(status), max(numbers, default=0)
 
 
 def main():
-    directory = Path(sys.argv[1])
-    lives, call, killed = {}, 0, True
+    directory, step = Path(sys.argv[1]), int(sys.argv[2])
+    commits, call, killed = {}, 0, True
     while killed:
-        call += 1
+        call += step
         for at in ("before", "after"):
             name = f"{call}-{at}"
-            killed, lives[name] = crash(directory / name, call, at)
-    print(json.dumps(lives))
+            killed, commits[name] = crash(directory / name, call, at)
+    print(json.dumps(commits))
 
 
 if __name__ == "__main__":

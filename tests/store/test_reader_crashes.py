@@ -1,4 +1,4 @@
-"""kill -9 at every call that writes: what a node accepted, was given, and had acknowledged."""
+"""Publishing, delivery and acknowledgment survive kill -9 at any SQLite call."""
 
 import json
 import subprocess
@@ -7,77 +7,84 @@ from pathlib import Path
 
 import pytest
 
+from tests.rigs.marks import rest_slow
 from tests.rigs.reader_crash import MESSAGES, OWN
 
 ROOT = Path(__file__).parents[2]
 
 
-@pytest.fixture(scope="module")
-def lives(tmp_path_factory):
-    """By where the first life was killed: (life, kind, *message) in order."""
+@pytest.fixture(scope="module", params=rest_slow([7, 1]), ids="step {}".format)
+def crashes(request, tmp_path_factory):
+    """Map each crash point to its events, in order: (run, kind, *message)."""
+    directory, step = tmp_path_factory.mktemp("crashes"), request.param
     done = subprocess.run(
-        [sys.executable, "-m", "tests.rigs.reader_crash", str(tmp_path_factory.mktemp("lives"))],
+        [sys.executable, "-m", "tests.rigs.reader_crash", str(directory), str(step)],
         cwd=ROOT, capture_output=True, text=True, check=False,
     )  # fmt: skip
     assert done.returncode == 0, done.stderr
-    found = {name: [tuple(each) for each in told] for name, told in json.loads(done.stdout).items()}
-    assert len(found) > 60
+    found = {name: list(map(tuple, events)) for name, events in json.loads(done.stdout).items()}
+    assert len(found) > 60 // step
     return found
 
 
-def of(told, kind, life=None):
-    return [what for number, each, *what in told if each == kind and life in (None, number)]
+def of(events, kind, run=None):
+    return [fields for number, each, *fields in events if each == kind and run in (None, number)]
 
 
-def test_no_accepted_broadcast_is_lost_or_numbered_anew(lives):
+def test_accepted_broadcasts_are_never_lost_or_renumbered(crashes):
     total = 0
-    for name, told in lives.items():
-        accepted = of(told, "accepted", 1)
+    for name, events in crashes.items():
+        accepted = of(events, "accepted", 1)
         total += len(accepted)
-        for life in (2, 3):
-            kept = of(told, "kept", life)
-            assert all(each in kept for each in accepted), (name, told)
-        # A number means one thing in all lives.
-        names = {(epoch, seq): text for epoch, seq, text in of(told, "kept") + of(told, "accepted")}
-        assert len({tuple(each) for each in of(told, "kept") + of(told, "accepted")}) == len(names)
-        assert len(of(told, "accepted", 2)) == len(of(told, "accepted", 3)) == OWN
+        for run in (2, 3):
+            recovered = of(events, "recovered", run)
+            assert all(each in recovered for each in accepted), (name, events)
+        # A sequence number refers to the same message in every run.
+        names = {
+            (epoch, seq): text
+            for epoch, seq, text in of(events, "recovered") + of(events, "accepted")
+        }
+        assert len(
+            {tuple(each) for each in of(events, "recovered") + of(events, "accepted")}
+        ) == len(names)
+        assert len(of(events, "accepted", 2)) == len(of(events, "accepted", 3)) == OWN
     assert total > 0
 
 
-def test_with_manual_acknowledgement_all_that_was_not_acknowledged_comes_again_marked(lives):
+def test_unacked_messages_are_redelivered_and_marked(crashes):
     total = 0
-    for name, told in lives.items():
-        first, second = of(told, "handed", 1), of(told, "again", 2)
-        acked = of(told, "acked", 1)
+    for name, events in crashes.items():
+        first, second = of(events, "delivered", 1), of(events, "redelivered", 2)
+        acked = of(events, "acked", 1)
         for each in first:
             if each not in acked:
-                # An acknowledgement that nobody was told of may have been safe all the same.
-                may_be_safe = each[0] % 2 == 1
-                assert each in second or may_be_safe, (name, told)
+                # An ack may have become durable without being reported.
+                may_be_durable = each[0] % 2 == 1
+                assert each in second or may_be_durable, (name, events)
                 total += each in second
-        assert not any(each in of(told, "handed", 2) for each in first), "it comes marked"
+        assert not any(each in of(events, "delivered", 2) for each in first), "not marked"
     assert total > 0
 
 
-def test_with_manual_acknowledgement_nothing_acknowledged_comes_again(lives):
+def test_acked_messages_are_not_redelivered(crashes):
     total = 0
-    for name, told in lives.items():
-        acked = of(told, "acked", 1)
+    for name, events in crashes.items():
+        acked = of(events, "acked", 1)
         total += len(acked)
-        later = [each for life in (2, 3) for each in of(told, "again", life)]
-        assert not any(each in later for each in acked), (name, told)
-        # The second life has acknowledged all.
-        assert of(told, "again", 3) == of(told, "handed", 3) == []
+        later = [each for run in (2, 3) for each in of(events, "redelivered", run)]
+        assert not any(each in later for each in acked), (name, events)
+        # The second run acknowledged everything.
+        assert of(events, "redelivered", 3) == of(events, "delivered", 3) == []
     assert total > 0
 
 
-def test_with_manual_acknowledgement_everything_is_handed_over_in_the_end(lives):
-    for name, told in lives.items():
-        handed = {seq for (seq,) in of(told, "handed") + of(told, "again")}
-        assert handed == set(range(1, MESSAGES + 1)), (name, told)
+def test_manual_ack_delivers_at_least_once(crashes):
+    for name, events in crashes.items():
+        delivered = {seq for (seq,) in of(events, "delivered") + of(events, "redelivered")}
+        assert delivered == set(range(1, MESSAGES + 1)), (name, events)
 
 
-def test_with_automatic_acknowledgement_nothing_comes_twice(lives):
-    for name, told in lives.items():
-        auto = of(told, "auto")
-        assert len({seq for (seq,) in auto}) == len(auto), (name, told)
+def test_auto_ack_delivers_at_most_once(crashes):
+    for name, events in crashes.items():
+        auto = of(events, "auto")
+        assert len({seq for (seq,) in auto}) == len(auto), (name, events)

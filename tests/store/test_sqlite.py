@@ -1,4 +1,4 @@
-"""A store's file: who may open it, what is refused in words, and disks that fail for a while."""
+"""SqliteStore: file permissions, locking, migrations, corruption and temporary disk failures."""
 
 import logging
 import os
@@ -16,9 +16,7 @@ from pathlib import Path
 import pytest
 
 from plumtree_quic.errors import StoreError
-from plumtree_quic.store import sqlite
-from plumtree_quic.store import sqlite_schema as database
-from plumtree_quic.store import sqlite_writer as book
+from plumtree_quic.store import sqlite, sqlite_schema, sqlite_writer
 from plumtree_quic.store.contract import READERS_MAX, ReaderState
 from plumtree_quic.store.sqlite import SqliteStore
 from plumtree_quic.wire import parse_bundle
@@ -30,10 +28,10 @@ ROOT = Path(__file__).parents[2]
 O1 = (key("o"), 1)
 
 
-def refusal(store):
+def open_error(store):
     with pytest.raises(StoreError) as caught:
         store.open(parse_bundle, 0)
-    # A store that could not be opened can be closed all the same.
+    # Closing is safe even if opening failed.
     store.close()
     return str(caught.value)
 
@@ -58,7 +56,7 @@ def umask(request):
     os.umask(before)
 
 
-def test_files_are_for_their_owner_alone_whatever_the_umask(tmp_path, umask):
+def test_files_are_private_regardless_of_umask(tmp_path, umask):
     directory = tmp_path / "new"
     with opened(sqlite_store(directory)) as store:
         store.put(signed(1))
@@ -69,7 +67,7 @@ def test_files_are_for_their_owner_alone_whatever_the_umask(tmp_path, umask):
     assert modes == dict.fromkeys(names, 0o600)
 
 
-def test_files_that_others_could_read_are_theirs_no_more(tmp_path):
+def test_world_readable_files_are_made_private(tmp_path):
     with opened(sqlite_store(tmp_path)):
         pass
     (tmp_path / "store.db").chmod(0o644)
@@ -78,7 +76,7 @@ def test_files_that_others_could_read_are_theirs_no_more(tmp_path):
         assert {stat.S_IMODE(path.stat().st_mode) for path in tmp_path.iterdir()} == {0o600}
 
 
-def test_a_second_process_is_refused_until_the_first_one_ends(tmp_path):
+def test_second_process_is_locked_out_until_the_first_exits(tmp_path):
     program = (
         "import sys, time\n"
         "from plumtree_quic.store.sqlite import SqliteStore\n"
@@ -91,8 +89,8 @@ def test_a_second_process_is_refused_until_the_first_one_ends(tmp_path):
         cwd=ROOT, stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True,
     ) as other:  # fmt: skip
         assert other.stdout.readline() == "open\n"
-        text = refusal(sqlite_store(tmp_path))
-        assert "another process uses it" in text
+        text = open_error(sqlite_store(tmp_path))
+        assert "in use by another process" in text
         assert str(tmp_path / "store.db") in text
         other.kill()
         other.wait()
@@ -100,16 +98,16 @@ def test_a_second_process_is_refused_until_the_first_one_ends(tmp_path):
             pass
 
 
-def test_a_second_store_on_one_file_is_refused_in_the_same_process_too(tmp_path):
+def test_second_store_in_the_same_process_is_locked_out(tmp_path):
     with opened(sqlite_store(tmp_path)) as store:
-        assert "another process uses it" in refusal(sqlite_store(tmp_path))
+        assert "in use by another process" in open_error(sqlite_store(tmp_path))
         store.put(signed(1))
         store.settle()
         assert firsts(store.read_from(1)) == [1]
 
 
 def as_nobody(call):
-    """Whether `call` returns true in a process without privileges: root is refused nothing."""
+    """Return whether `call` returns true in an unprivileged process. Root ignores file modes."""
     child = os.fork()
     if not child:
         try:
@@ -122,41 +120,41 @@ def as_nobody(call):
     return os.waitstatus_to_exitcode(os.waitpid(child, 0)[1]) == 0
 
 
-def test_a_store_that_was_closed_can_be_opened_again_and_one_that_is_open_cannot(tmp_path):
+def test_closed_store_can_be_reopened_but_an_open_one_cannot(tmp_path):
     store = SqliteStore(tmp_path / "store.db")
-    for life in range(1, 4):
+    for run in range(1, 4):
         recovered = store.open(parse_bundle, 0)
-        assert sum(len(each.held) for each in recovered.streams) == (life > 1)
-        with pytest.raises(StoreError, match="a store of its own"):
+        assert sum(len(each.held) for each in recovered.streams) == (run > 1)
+        with pytest.raises(StoreError, match="give each node its own store"):
             store.open(parse_bundle, 0)
-        assert store.head == life
-        store.put(signed(life), node("o"), 1, 0)
+        assert store.head == run
+        store.put(signed(run), node("o"), 1, 0)
         store.close()
     assert store.open(parse_bundle, 0).streams[0].held == ((1, 3),)
     store.close()
 
 
-def test_a_directory_that_is_read_only_is_refused_in_words():
+def test_read_only_directory_is_rejected_with_a_hint():
     with tempfile.TemporaryDirectory() as name:
         directory = Path(name)
         directory.chmod(0o555)
 
-        def refused():
-            text = refusal(sqlite_store(directory))
-            return str(directory) in text and "this user may write to" in text
+        def is_rejected():
+            text = open_error(sqlite_store(directory))
+            return str(directory) in text and "make it writable by this user" in text
 
-        assert as_nobody(refused)
+        assert as_nobody(is_rejected)
         directory.chmod(0o755)
 
 
-def test_a_file_of_somebody_else_is_refused_in_words():
+def test_inaccessible_file_is_rejected_with_a_hint():
     with tempfile.TemporaryDirectory() as name:
         directory = Path(name)
         directory.chmod(0o777)
         (directory / "store.db").touch(0o000)
         (directory / "store.db").chmod(0o000)
-        text = "make it a regular file that this user may read and write"
-        assert as_nobody(lambda: text in refusal(sqlite_store(directory)))
+        text = "make it a regular file that this user can read and write"
+        assert as_nobody(lambda: text in open_error(sqlite_store(directory)))
 
 
 @pytest.mark.parametrize(
@@ -167,57 +165,59 @@ def test_a_file_of_somebody_else_is_refused_in_words():
         lambda path: os.mkfifo(path),
     ],
 )
-def test_what_is_no_regular_file_is_refused(tmp_path, make):
+def test_non_regular_file_is_rejected(tmp_path, make):
     make(tmp_path / "store.db")
-    assert "make it a regular file" in refusal(sqlite_store(tmp_path))
+    assert "make it a regular file" in open_error(sqlite_store(tmp_path))
     assert not (tmp_path / "elsewhere").exists()
 
 
-def test_a_directory_is_made_with_its_parents_and_is_for_its_owner_alone(tmp_path):
+def test_private_directory_is_created_with_its_parents(tmp_path):
     store = sqlite_store(tmp_path / "one" / "two")
     store.open(parse_bundle, 0)
     store.close()
     assert stat.S_IMODE((tmp_path / "one" / "two").stat().st_mode) == 0o700
 
 
-def test_a_directory_that_cannot_be_made_is_refused(tmp_path):
+def test_directory_that_cannot_be_created_is_reported(tmp_path):
     (tmp_path / "one").touch()
-    text = refusal(sqlite_store(tmp_path / "one" / "two"))
+    text = open_error(sqlite_store(tmp_path / "one" / "two"))
     assert str(tmp_path / "one" / "two") in text
 
 
-@pytest.mark.parametrize("content", [b"no database\n" * 1_000, b"x", bytes(8_192)])
-def test_a_file_that_is_no_database_is_refused_and_left_alone(tmp_path, content):
+@pytest.mark.parametrize(
+    "content", [b"no database\n" * 1_000, b"x", bytes(8_192)], ids=["text", "one byte", "zeros"]
+)
+def test_non_database_file_is_rejected_and_left_untouched(tmp_path, content):
     (tmp_path / "store.db").write_bytes(content)
-    text = refusal(sqlite_store(tmp_path))
+    text = open_error(sqlite_store(tmp_path))
     assert "move it away" in text
     assert str(tmp_path / "store.db") in text
     assert (tmp_path / "store.db").read_bytes() == content
 
 
-def test_a_database_of_another_program_is_refused(tmp_path):
+def test_database_of_another_program_is_rejected(tmp_path):
     edit(tmp_path / "store.db", "CREATE TABLE theirs (a)")
-    assert "of another program" in refusal(sqlite_store(tmp_path))
+    assert "belongs to another program" in open_error(sqlite_store(tmp_path))
 
 
-def test_a_newer_schema_is_refused_by_its_number(tmp_path):
+def test_newer_schema_is_rejected_with_both_versions(tmp_path):
     with opened(sqlite_store(tmp_path)):
         pass
     edit(tmp_path / "store.db", "PRAGMA user_version = 7")
-    text = refusal(sqlite_store(tmp_path))
+    text = open_error(sqlite_store(tmp_path))
     assert "version 7" in text
-    assert f"up to {len(database.MIGRATIONS)}" in text
+    assert f"up to {len(sqlite_schema.MIGRATIONS)}" in text
 
 
-def test_what_was_refused_can_be_opened_once_it_is_mended(tmp_path):
+def test_store_opens_after_the_bad_file_is_moved_away(tmp_path):
     (tmp_path / "store.db").write_bytes(b"no database\n" * 1_000)
-    refusal(sqlite_store(tmp_path))
+    open_error(sqlite_store(tmp_path))
     (tmp_path / "store.db").rename(tmp_path / "away")
     with opened(sqlite_store(tmp_path)) as store:
         assert store.recovered.streams == ()
 
 
-def test_an_old_version_is_brought_to_ours(tmp_path, monkeypatch):
+def test_old_schema_is_migrated(tmp_path, monkeypatch):
     with opened(sqlite_store(tmp_path)) as store:
         store.put(signed(1))
     with monkeypatch.context() as patched:
@@ -226,16 +226,16 @@ def test_an_old_version_is_brought_to_ours(tmp_path, monkeypatch):
             db.execute("CREATE TABLE news (a)")
             db.execute("INSERT INTO news SELECT first FROM bundles")
 
-        patched.setattr(database, "MIGRATIONS", [*database.MIGRATIONS, rename])
+        patched.setattr(sqlite_schema, "MIGRATIONS", [*sqlite_schema.MIGRATIONS, rename])
         with opened(sqlite_store(tmp_path)) as store:
             assert firsts(store.read_from(1)) == [1]
     with closing(sqlite3.connect(tmp_path / "store.db")) as db:
         assert db.execute("SELECT a FROM news").fetchall() == [(1,)]
         assert db.execute("PRAGMA user_version").fetchone() == (2,)
-    assert "version 2" in refusal(sqlite_store(tmp_path))
+    assert "version 2" in open_error(sqlite_store(tmp_path))
 
 
-def test_a_migration_that_fails_changes_nothing(tmp_path, monkeypatch):
+def test_failed_migration_is_rolled_back(tmp_path, monkeypatch):
     with opened(sqlite_store(tmp_path)) as store:
         store.put(signed(1))
 
@@ -244,44 +244,44 @@ def test_a_migration_that_fails_changes_nothing(tmp_path, monkeypatch):
         db.execute("no SQL")
 
     with monkeypatch.context() as patched:
-        patched.setattr(database, "MIGRATIONS", [*database.MIGRATIONS, fail])
-        assert "cannot be opened" in refusal(sqlite_store(tmp_path))
+        patched.setattr(sqlite_schema, "MIGRATIONS", [*sqlite_schema.MIGRATIONS, fail])
+        assert "cannot be opened" in open_error(sqlite_store(tmp_path))
     with opened(sqlite_store(tmp_path)) as store:
         assert firsts(store.read_from(1)) == [1]
 
 
 @pytest.mark.parametrize("begin", ["", "PRAGMA journal_mode = WAL"])
-def test_version_0_is_an_empty_file(tmp_path, begin):
+def test_empty_file_is_treated_as_version_0(tmp_path, begin):
     (tmp_path / "store.db").touch()
     edit(tmp_path / "store.db", begin)
     with opened(sqlite_store(tmp_path)):
         pass
     with closing(sqlite3.connect(tmp_path / "store.db")) as db:
-        assert db.execute("PRAGMA user_version").fetchone() == (len(database.MIGRATIONS),)
+        assert db.execute("PRAGMA user_version").fetchone() == (len(sqlite_schema.MIGRATIONS),)
 
 
 @pytest.mark.parametrize(
-    ("statement", "what"),
+    ("statement", "problem"),
     [
-        ("UPDATE streams SET seen = x'00000000000000010000000000000009'", "what was seen"),
-        ("UPDATE streams SET epoch = 2", "what was seen"),
-        ("UPDATE readers SET start = 2", "a reader's place"),
-        ("UPDATE meta SET head = 1", "the arrival number"),
-        ("DELETE FROM meta", "the arrival number"),
-        ("DELETE FROM streams", "never seen"),
+        ("UPDATE streams SET seen = x'00000000000000010000000000000009'", "invalid stream state"),
+        ("UPDATE streams SET epoch = 2", "invalid stream state"),
+        ("UPDATE readers SET start = 2", "invalid subscription position"),
+        ("UPDATE meta SET head = 1", "invalid head offset"),
+        ("DELETE FROM meta", "invalid head offset"),
+        ("DELETE FROM streams", "not marked as seen"),
     ],
 )
-def test_what_cannot_be_trusted_is_refused(tmp_path, statement, what):
+def test_inconsistent_metadata_is_rejected(tmp_path, statement, problem):
     with opened(sqlite_store(tmp_path)) as store:
         store.put(signed(1, count=3))
         store.store.reader("r")
     edit(tmp_path / "store.db", statement)
-    text = refusal(sqlite_store(tmp_path))
-    assert what in text
+    text = open_error(sqlite_store(tmp_path))
+    assert problem in text
     assert "move it away" in text
 
 
-def test_lower_limits_hold_from_the_start(tmp_path):
+def test_lowered_limits_apply_on_open(tmp_path):
     with opened(sqlite_store(tmp_path, messages_max=9)) as store:
         for first in range(1, 9):
             store.put(signed(first))
@@ -290,22 +290,22 @@ def test_lower_limits_hold_from_the_start(tmp_path):
         assert store.store.stats()["store_messages"] == 3
 
 
-def test_only_full_and_normal_are_ways_to_write(tmp_path):
+def test_synchronous_accepts_only_full_and_normal(tmp_path):
     with pytest.raises(ValueError, match="'full' or 'normal'"):
         SqliteStore(tmp_path / "store.db", synchronous="off; DROP TABLE bundles")
 
 
 @pytest.mark.parametrize(("synchronous", "level"), [("full", 2), ("normal", 1)])
-def test_the_way_to_write_is_the_one_that_was_asked_for(tmp_path, synchronous, level):
-    made = []
+def test_synchronous_setting_reaches_sqlite(tmp_path, synchronous, level):
+    connections = []
 
-    def connect(*arguments, **about):
-        made.append(sqlite3.connect(*arguments, **about))
-        return made[0]
+    def connect(*arguments, **options):
+        connections.append(sqlite3.connect(*arguments, **options))
+        return connections[0]
 
     with opened(sqlite_store(tmp_path, synchronous=synchronous, connect=connect)):
-        assert made[0].execute("PRAGMA synchronous").fetchone() == (level,)
-        assert made[0].execute("PRAGMA journal_mode").fetchone() == ("wal",)
+        assert connections[0].execute("PRAGMA synchronous").fetchone() == (level,)
+        assert connections[0].execute("PRAGMA journal_mode").fetchone() == ("wal",)
 
 
 # --- damaged rows ---
@@ -325,7 +325,7 @@ def test_the_way_to_write_is_the_one_that_was_asked_for(tmp_path, synchronous, l
     ],
 )
 @pytest.mark.parametrize("live", [False, True])
-def test_a_damaged_row_is_let_go_counted_and_told(tmp_path, caplog, change, live):
+def test_corrupt_row_is_dropped_counted_and_logged(tmp_path, caplog, change, live):
     with opened(sqlite_store(tmp_path)) as store:
         for first, origin in ((1, "o"), (1, "p"), (2, "o")):
             store.put(signed(first, origin=origin), origin=origin)
@@ -333,7 +333,7 @@ def test_a_damaged_row_is_let_go_counted_and_told(tmp_path, caplog, change, live
         if live:
             edit(tmp_path / "store.db", change)
             assert [kept.at for kept in store.read_from(1).kept] == [1, 3]
-            # What the reading thread found, the writing one takes out, once.
+            # The writer thread removes, exactly once, the row that the reader thread found.
             assert [kept.at for kept in store.read_from(1).kept] == [1, 3]
             store.settle()
             if "epoch" not in change:
@@ -349,30 +349,28 @@ def test_a_damaged_row_is_let_go_counted_and_told(tmp_path, caplog, change, live
             assert store.store.stats()["store_corrupt"] == 1
             assert streams(store.recovered)[key("p"), 1] == (((1, 1),), (), ())
             assert firsts(store.read_from(1)) == [1, 2]
-    told = [each for each in caplog.records if getattr(each, "event", "") == "store.corrupt"]
-    assert len(told) == 1
+    logged = [each for each in caplog.records if getattr(each, "event", "") == "store.corrupt"]
+    assert len(logged) == 1
 
 
-def test_sizes_are_right_with_the_commit_that_lets_a_damaged_row_go(tmp_path):
+def test_commit_that_drops_a_corrupt_row_reports_correct_sizes(tmp_path):
     path = tmp_path / "store.db"
     with opened(sqlite_store(tmp_path)) as store:
         for first in (1, 2, 3):
             store.put(signed(first))
     edit(path, "UPDATE bundles SET epoch = 'x' WHERE at = 2")
-    with closing(database.connect_writer(path, "full", sqlite3.connect)) as db:
-        made = book.SqliteWriter(db, path, book.Limits(1_000.0, 10, 1 << 20))
-        # In one transaction with others, as the writer takes what has come together.
-        outcome = made.apply(
-            [lambda book: book.drop_corrupt(2), lambda book: book.mark_seen(O1, 4, 4)], 1
-        )
+    with closing(sqlite_schema.connect_writer(path, "full", sqlite3.connect)) as db:
+        writer = sqlite_writer.SqliteWriter(db, path, sqlite_writer.Limits(1_000.0, 10, 1 << 20))
+        # The writer thread batches queued calls, so share the transaction with another call.
+        outcome = writer.apply([lambda w: w.drop_corrupt(2), lambda w: w.mark_seen(O1, 4, 4)], 1)
         assert (outcome.corrupt, outcome.sizes.bundles, outcome.sizes.messages) == (1, 2, 2)
-        assert made.apply([lambda book: book.mark_seen(O1, 5, 5)], 2).sizes == outcome.sizes
+        assert writer.apply([lambda w: w.mark_seen(O1, 5, 5)], 2).sizes == outcome.sizes
 
 
-def test_what_the_decoder_refuses_is_a_damaged_row(tmp_path):
+def test_undecodable_bundle_counts_as_corrupt(tmp_path):
     with opened(sqlite_store(tmp_path)) as store:
         store.put(signed(1))
-        # Signed and stored, and yet nothing that this program can read.
+        # The checksum is valid, but the bytes are not a bundle.
         store.put(signed(2).__class__(**{**fields(signed(2)), "raw": b"\0\1\2"}))
         store.settle()
         assert firsts(store.read_from(1)) == [1]
@@ -380,15 +378,15 @@ def test_what_the_decoder_refuses_is_a_damaged_row(tmp_path):
         assert store.store.stats()["store_corrupt"] == 1
 
 
-def fields(made):
-    return {name: getattr(made, name) for name in made.__slots__ if not name.startswith("__")}
+def fields(bundle):
+    return {name: getattr(bundle, name) for name in bundle.__slots__ if not name.startswith("__")}
 
 
-# --- disks that fail ---
+# --- disk failures --------------------------------------------------------------------------------
 
 
-class Failing:
-    """What is to go wrong, by a part of the statement; goes on until `end`."""
+class FailingDisk:
+    """While `on` is set, fails statements that contain `part`, at most `times` times."""
 
     def __init__(self, monkeypatch, part="COMMIT", when="before", error=None):
         self.part, self.when = part, when
@@ -412,27 +410,25 @@ class Failing:
             assert self.failed.acquire(timeout=WAIT_S)
 
 
-def faulty_store(directory, **about):
-    return sqlite_store(directory, connect=partial(sqlite3.connect, factory=Faulty), **about)
+def faulty_store(directory, **options):
+    return sqlite_store(directory, connect=partial(sqlite3.connect, factory=Faulty), **options)
 
 
 def events(caplog):
     return [each.event for each in caplog.records if hasattr(each, "event")]
 
 
-def until_failing(store, what):
-    by = time.monotonic() + WAIT_S
-    while what not in store.store.failing:
-        assert time.monotonic() < by
+def until_failing(store, reason):
+    deadline = time.monotonic() + WAIT_S
+    while reason not in store.store.failing:
+        assert time.monotonic() < deadline
         time.sleep(0.001)
 
 
 @pytest.mark.parametrize("part", ["BEGIN", "INSERT INTO bundles", "INSERT INTO streams", "COMMIT"])
-def test_what_cannot_be_written_waits_in_order_and_is_told_once(
-    tmp_path, monkeypatch, caplog, part
-):
+def test_failed_writes_are_retried_in_order_and_logged_once(tmp_path, monkeypatch, caplog, part):
     caplog.set_level(logging.INFO, "plumtree_quic")
-    disk = Failing(monkeypatch, part)
+    disk = FailingDisk(monkeypatch, part)
     with opened(faulty_store(tmp_path, messages_max=4)) as store:
         store.put(signed(1))
         store.store.reader("r")
@@ -469,22 +465,22 @@ def test_what_cannot_be_written_waits_in_order_and_is_told_once(
         assert store.store.reader("r") == ReaderState(2, ((3, 3),))
 
 
-def test_a_disk_that_is_really_full_is_waited_for(tmp_path, monkeypatch):
+def test_writes_resume_after_a_real_disk_full_error(tmp_path, monkeypatch):
     full = threading.Event()
-    refused = threading.Semaphore(0)
-    made = []
+    rolled_back = threading.Semaphore(0)
+    connections = []
 
-    def connect(*arguments, **about):
-        made.append(sqlite3.connect(*arguments, factory=Faulty, **about))
-        return made[0]
+    def connect(*arguments, **options):
+        connections.append(sqlite3.connect(*arguments, factory=Faulty, **options))
+        return connections[0]
 
     def hook(when, statement):
         if statement.startswith("BEGIN") and when == "before":
             pages = 1 if full.is_set() else 1 << 20
-            # Never less than there are already.
-            sqlite3.Connection.execute(made[0], f"PRAGMA max_page_count = {pages}")
+            # SQLite never sets the limit below the current size.
+            sqlite3.Connection.execute(connections[0], f"PRAGMA max_page_count = {pages}")
         if statement == "ROLLBACK" and when == "before":
-            refused.release()
+            rolled_back.release()
 
     monkeypatch.setattr(Faulty, "hook", staticmethod(hook))
     monkeypatch.setattr(sqlite, "RETRY_INTERVAL_S", 0.01)
@@ -494,9 +490,9 @@ def test_a_disk_that_is_really_full_is_waited_for(tmp_path, monkeypatch):
         full.set()
         for first in (2, 3):
             store.put(signed(first, payload=b"y" * 40_000))
-        # The first of them fails; SQLite may have ended the transaction by itself.
+        # Do not wait for ROLLBACK alone: SQLite may have aborted the transaction itself.
         while not store.store.failing:
-            refused.acquire(timeout=0.01)
+            rolled_back.acquire(timeout=0.01)
         assert "full" in store.store.failing
         assert store.store.stats()["store_commit_errors"] > 0
         full.clear()
@@ -504,7 +500,7 @@ def test_a_disk_that_is_really_full_is_waited_for(tmp_path, monkeypatch):
         assert firsts(store.read_from(1)) == [1, 2, 3]
 
 
-def test_a_file_that_was_taken_away_is_missed_and_written_when_it_is_back(tmp_path, monkeypatch):
+def test_moved_file_is_detected_and_writes_resume_when_it_returns(tmp_path, monkeypatch):
     monkeypatch.setattr(sqlite, "RETRY_INTERVAL_S", 0.01)
     path, aside = tmp_path / "store.db", tmp_path / "aside"
     with opened(sqlite_store(tmp_path)) as store:
@@ -514,7 +510,7 @@ def test_a_file_that_was_taken_away_is_missed_and_written_when_it_is_back(tmp_pa
         store.put(signed(2))
         until_failing(store, "No such file")
         path.touch()
-        until_failing(store, "another file is in its place")
+        until_failing(store, "the file has been replaced")
         aside.replace(path)
         store.settle()
         assert store.store.failing == ""
@@ -522,7 +518,7 @@ def test_a_file_that_was_taken_away_is_missed_and_written_when_it_is_back(tmp_pa
         assert firsts(store.read_from(1)) == [1, 2]
 
 
-def test_a_file_that_is_found_damaged_while_it_is_read_keeps_nothing_more(tmp_path):
+def test_corruption_found_while_reading_fails_the_store_permanently(tmp_path):
     path = tmp_path / "store.db"
     with opened(sqlite_store(tmp_path, bytes_max=1 << 30)) as store:
         for first in range(1, 13):
@@ -534,17 +530,17 @@ def test_a_file_that_is_found_damaged_while_it_is_read_keeps_nothing_more(tmp_pa
             file.seek(size // 2)
             file.write(bytes(size // 2))
         assert store.read_from(1, 1 << 30).more
-        # Its next start would be refused, so what it took now would be lost.
+        # The next start would reject the file, so anything accepted now would be lost.
         assert "is damaged" in store.store.failing
         assert "move it away" in store.store.failing
         store.store.see(O1, 100, 100)
         store.settle()
         assert "is damaged" in store.store.failing
-    assert "is damaged" in refusal(sqlite_store(tmp_path))
+    assert "is damaged" in open_error(sqlite_store(tmp_path))
 
 
-def test_a_commit_that_was_made_and_yet_failed_is_not_made_twice(tmp_path, monkeypatch):
-    disk = Failing(monkeypatch, "COMMIT", when="after")
+def test_commit_that_succeeds_but_raises_is_not_applied_twice(tmp_path, monkeypatch):
+    disk = FailingDisk(monkeypatch, "COMMIT", when="after")
     with opened(faulty_store(tmp_path, messages_max=3)) as store:
         for first in (1, 2, 3):
             store.put(signed(first))
@@ -561,9 +557,9 @@ def test_a_commit_that_was_made_and_yet_failed_is_not_made_twice(tmp_path, monke
         assert store.store.stats()["store_evicted"] == 2
 
 
-def test_a_file_that_another_program_has_locked_is_waited_for(tmp_path, monkeypatch):
+def test_writes_resume_after_another_connection_releases_its_lock(tmp_path, monkeypatch):
     monkeypatch.setattr(sqlite, "RETRY_INTERVAL_S", 0.01)
-    monkeypatch.setattr(database, "BUSY_TIMEOUT_S", 0.01)
+    monkeypatch.setattr(sqlite_schema, "BUSY_TIMEOUT_S", 0.01)
     with opened(sqlite_store(tmp_path)) as store:
         with closing(sqlite3.connect(tmp_path / "store.db", isolation_level=None)) as other:
             other.execute("BEGIN IMMEDIATE")
@@ -577,8 +573,8 @@ def test_a_file_that_another_program_has_locked_is_waited_for(tmp_path, monkeypa
         assert firsts(store.read_from(1)) == [1]
 
 
-def test_an_error_of_ours_does_not_end_the_thread_that_writes(tmp_path, monkeypatch, caplog):
-    disk = Failing(monkeypatch, "COMMIT", error=ZeroDivisionError("ours"))
+def test_unexpected_exception_does_not_kill_the_writer_thread(tmp_path, monkeypatch, caplog):
+    disk = FailingDisk(monkeypatch, "COMMIT", error=ZeroDivisionError("ours"))
     with opened(faulty_store(tmp_path)) as store:
         disk.on = True
         store.put(signed(1))
@@ -592,7 +588,7 @@ def test_an_error_of_ours_does_not_end_the_thread_that_writes(tmp_path, monkeypa
     ]
 
 
-def test_close_writes_what_waits(tmp_path):
+def test_close_flushes_pending_writes(tmp_path):
     store = Driven(sqlite_store(tmp_path))
     with store.store._changed:
         for first in range(1, 6):
@@ -605,9 +601,9 @@ def test_close_writes_what_waits(tmp_path):
         assert firsts(store.read_from(1)) == [1, 2, 3, 4, 5]
 
 
-def test_close_gives_up_in_the_end_and_says_how_much_is_lost(tmp_path, monkeypatch, caplog):
+def test_close_times_out_and_logs_the_unwritten_bundles(tmp_path, monkeypatch, caplog):
     monkeypatch.setattr(sqlite, "CLOSE_TIMEOUT_S", 0.05)
-    disk = Failing(monkeypatch)
+    disk = FailingDisk(monkeypatch)
     store = Driven(faulty_store(tmp_path))
     store.put(signed(1))
     store.settle()
@@ -626,8 +622,8 @@ def test_close_gives_up_in_the_end_and_says_how_much_is_lost(tmp_path, monkeypat
         assert store.store.head == 2
 
 
-def test_close_tries_once_more_and_at_once(tmp_path, monkeypatch):
-    disk = Failing(monkeypatch)
+def test_close_retries_a_failed_write_immediately(tmp_path, monkeypatch):
+    disk = FailingDisk(monkeypatch)
     monkeypatch.setattr(sqlite, "RETRY_INTERVAL_S", WAIT_S)
     store = Driven(faulty_store(tmp_path))
     disk.on = True
@@ -639,7 +635,7 @@ def test_close_tries_once_more_and_at_once(tmp_path, monkeypatch):
         assert firsts(store.read_from(1)) == [1]
 
 
-def test_an_event_loop_that_has_ended_does_not_end_the_store(tmp_path):
+def test_store_survives_a_closed_event_loop(tmp_path):
     store = sqlite_store(tmp_path)
     store.open(parse_bundle, 0)
     ended = threading.Semaphore(0)
@@ -659,10 +655,8 @@ def test_an_event_loop_that_has_ended_does_not_end_the_store(tmp_path):
         assert firsts(driven.read_from(1)) == [1, 2]
 
 
-def test_what_cannot_be_read_just_now_is_a_page_of_nothing_that_says_more(
-    tmp_path, monkeypatch, caplog
-):
-    real = database.connect_reader
+def test_read_error_returns_an_empty_page_with_more_set(tmp_path, monkeypatch, caplog):
+    real = sqlite_schema.connect_reader
 
     class Unreadable(sqlite3.Connection):
         on = False
@@ -693,7 +687,7 @@ def test_what_cannot_be_read_just_now_is_a_page_of_nothing_that_says_more(
 # --- bounds ---
 
 
-def test_a_log_does_not_grow_while_others_read(tmp_path):
+def test_wal_stays_bounded_during_concurrent_reads(tmp_path):
     with opened(sqlite_store(tmp_path, messages_max=50)) as store:
         for first in range(1, 400):
             store.put(signed(first, payload=b"z" * 30_000))
@@ -703,23 +697,23 @@ def test_a_log_does_not_grow_while_others_read(tmp_path):
         assert (tmp_path / "store.db-wal").stat().st_size < 8 << 20
 
 
-@pytest.mark.parametrize("refused", ["store-reader", "store-writer"])
-def test_a_store_that_gets_no_threads_is_free_again(tmp_path, monkeypatch, refused):
+@pytest.mark.parametrize("failing", ["store-reader", "store-writer"])
+def test_failure_to_start_a_thread_releases_the_store(tmp_path, monkeypatch, failing):
     def start(thread):
-        if thread.name == refused:
+        if thread.name == failing:
             raise RuntimeError("can't start new thread")
         real(thread)
 
     real = threading.Thread.start
     with monkeypatch.context() as patched:
         patched.setattr(threading.Thread, "start", start)
-        assert "can't start new thread" in refusal(sqlite_store(tmp_path))
+        assert "can't start new thread" in open_error(sqlite_store(tmp_path))
     assert not {each.name for each in threading.enumerate()} & {"store-writer", "store-reader"}
     with opened(sqlite_store(tmp_path)):
         pass
 
 
-def test_no_thread_is_left_and_the_lock_is_free_after_close(tmp_path):
+def test_close_stops_the_threads_and_releases_the_lock(tmp_path):
     for _ in range(READERS_MAX // 8):
         with opened(sqlite_store(tmp_path)):
             assert {each.name for each in threading.enumerate()} >= {"store-writer", "store-reader"}

@@ -1,4 +1,4 @@
-"""Clusters for tests of a user's own service."""
+"""`testing.cluster`: clusters for an application's tests."""
 
 import asyncio
 import os
@@ -10,6 +10,7 @@ import pytest
 
 from plumtree_quic import ConfigError, MemoryStore, Node, TimedOut
 from plumtree_quic.testing import cluster, run_in_virtual_time
+from tests.rigs.marks import rest_slow
 from tests.rigs.nodes import Watch
 from tests.rigs.pages import ROOT
 from tests.rigs.waiting import until
@@ -27,8 +28,11 @@ async def main():
 asyncio.run(main())
 """
 
+# Detecting a crash takes about 10 s in real time.
+ON_BOTH_CLOCKS = pytest.mark.parametrize("run", rest_slow([run_in_virtual_time, asyncio.run]))
 
-async def test_the_nodes_of_a_cluster_have_joined_and_share_their_messages():
+
+async def test_cluster_nodes_are_joined_and_exchange_messages():
     async with cluster(3) as net:
         a, _, c = net
         assert [node.id.name for node in net] == ["a", "b", "c"]
@@ -39,7 +43,7 @@ async def test_the_nodes_of_a_cluster_have_joined_and_share_their_messages():
         assert messages.pending == 1
 
 
-async def test_a_partitioned_node_gets_what_it_missed_when_the_partition_heals():
+async def test_partitioned_node_catches_up_after_healing():
     async with cluster(3) as net:
         a, b, c = net
         at_a, at_c = a.subscribe(), c.subscribe()
@@ -68,7 +72,7 @@ async def test_converged_waits_for_subscribers_to_return():
         assert handled == [b"one", b"two"]
 
 
-async def test_converged_waits_until_all_know_a_new_handler():
+async def test_converged_waits_for_a_new_handler_to_propagate():
     async with cluster(3) as net:
         _, b, c = net
         b.handler("price", lambda request: b"4.20")
@@ -76,7 +80,7 @@ async def test_converged_waits_until_all_know_a_new_handler():
         assert await c.request_any(b"coffee", handler="price") == b"4.20"
 
 
-async def test_a_cluster_works_with_lost_and_delayed_packets():
+async def test_cluster_tolerates_packet_loss_and_delay():
     async with cluster(2) as net:
         a, b = net
         messages = b.subscribe()
@@ -85,31 +89,40 @@ async def test_a_cluster_works_with_lost_and_delayed_packets():
             assert (await anext(messages)).payload == b"one"
 
 
-async def test_others_see_a_crashed_node_fail_and_its_successor_join():
-    watch = Watch()
-    async with cluster(2) as net, net.node("c", delegate=watch) as c:
-        await c.wait_for_peers(2)
-        net.crash("b")
-        await net.converged()
-        assert [each.name for each in watch.failed] == ["b"]
-        assert watch.left == []
-        async with net.node("b", store=MemoryStore()):
+@ON_BOTH_CLOCKS
+def test_crashed_node_is_reported_as_failed_and_can_be_replaced(run):
+    async def scenario():
+        watch = Watch()
+        async with cluster(2) as net, net.node("c", delegate=watch) as c:
+            await c.wait_for_peers(2)
+            net.crash("b")
             await net.converged()
-            assert c.peer_count() == 2
+            assert [each.name for each in watch.failed] == ["b"]
+            assert watch.left == []
+            async with net.node("b", store=MemoryStore()):
+                await net.converged()
+                assert c.peer_count() == 2
+
+    run(scenario())
 
 
-async def test_the_block_of_a_crashed_node_ends_without_an_error():
-    """`shutdown` then runs while `leave` waits."""
-    async with cluster(2) as net:
-        async with net.node("c") as c:
+@ON_BOTH_CLOCKS
+def test_context_manager_of_a_crashed_node_exits_cleanly(run):
+    """On exit, `shutdown` runs while `leave` is waiting."""
+
+    async def scenario():
+        async with cluster(2) as net:
+            async with net.node("c") as c:
+                await net.converged()
+                await c.broadcast(b"last")
+                net.crash(c)
             await net.converged()
-            await c.broadcast(b"last")
-            net.crash(c)
-        await net.converged()
-        assert net[0].peer_count() == 1
+            assert net[0].peer_count() == 1
+
+    run(scenario())
 
 
-def test_converged_waits_for_broadcasts_that_a_joining_node_still_keeps():
+def test_converged_waits_for_broadcasts_buffered_by_a_joining_node():
     async def restart():
         got, store = [], MemoryStore()
         async with cluster(2) as net:
@@ -125,14 +138,15 @@ def test_converged_waits_for_broadcasts_that_a_joining_node_still_keeps():
     run_in_virtual_time(restart())
 
 
-async def test_a_node_that_follows_the_only_one_has_converged():
+async def test_replacement_of_the_only_node_converges():
     async with cluster(1) as net:
         net.crash(net[0])
         async with net.node("next"):
             await net.converged()
 
 
-async def test_a_service_in_another_process_joins_with_the_settings_of_env():
+@pytest.mark.slow
+async def test_service_in_another_process_joins_through_env():
     async with cluster(1) as net:
         (a,) = net
         shops = a.subscribe("shops")
@@ -148,7 +162,7 @@ async def test_a_service_in_another_process_joins_with_the_settings_of_env():
             await service.wait()
 
 
-async def test_a_service_in_this_process_can_make_its_own_node():
+async def test_service_in_this_process_joins_through_env():
     async with cluster(1) as net, Node.from_env(net.env("shop"), join=True) as shop:
         await shop.wait_for_peers(1)
         files = [value for name, value in net.env("till").items() if name[9:] in ("KEY", "CERT")]
@@ -156,7 +170,7 @@ async def test_a_service_in_this_process_can_make_its_own_node():
     assert not any(map(os.path.exists, files))
 
 
-def test_a_test_without_asyncio_uses_the_same_cluster():
+def test_cluster_has_a_blocking_interface():
     with cluster(2) as net:
         a, b = net
         messages = b.subscribe("orders")
@@ -172,7 +186,7 @@ def test_a_test_without_asyncio_uses_the_same_cluster():
             assert list(messages) == []
 
 
-async def test_mistakes_in_a_test_are_named():
+async def test_invalid_arguments_raise_config_error():
     async with cluster(1) as net:
         for call in (
             lambda: net.partition("b"),
@@ -189,10 +203,10 @@ async def test_mistakes_in_a_test_are_named():
         cluster(27)
 
 
-def test_the_pytest_fixture_needs_no_other_plugin_and_loads_no_node_unasked(tmp_path):
+def test_pytest_plugin_is_standalone_and_imports_the_node_lazily(tmp_path):
     (tmp_path / "test_service.py").write_text(
         "import sys\n"
-        "def test_unasked():\n"
+        "def test_lazy_import():\n"
         "    assert 'plumtree_quic.node' not in sys.modules\n"
         "def test_net(plumtree_net):\n"
         "    (a,) = plumtree_net\n"

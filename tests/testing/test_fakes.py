@@ -1,4 +1,4 @@
-"""Nodes without sockets, for unit tests of a user's own service."""
+"""`fake_nodes`: nodes without sockets, for an application's unit tests."""
 
 import asyncio
 
@@ -18,7 +18,7 @@ from plumtree_quic.testing import fake_nodes, fakes, run_in_virtual_time
 from tests.rigs.waiting import until
 
 
-async def test_fake_nodes_have_started_and_know_each_other_at_once():
+async def test_fake_nodes_are_started_and_connected_immediately():
     nodes = fake_nodes(4)
     assert [node.id.name for node in nodes] == ["a", "b", "c", "d"]
     assert all(isinstance(node, Node) for node in nodes)
@@ -27,7 +27,7 @@ async def test_fake_nodes_have_started_and_know_each_other_at_once():
     assert nodes[0].readiness() == ()
 
 
-async def test_when_a_broadcast_returns_all_subscribers_have_returned():
+async def test_broadcast_returns_after_all_subscribers_have_returned():
     a, b, c = fake_nodes(3)
     handled = []
 
@@ -47,7 +47,7 @@ async def test_when_a_broadcast_returns_all_subscribers_have_returned():
 
 
 @pytest.mark.parametrize("is_thread", [False, True])
-async def test_subscribers_may_answer_with_broadcasts(is_thread):
+async def test_subscribers_can_reply_with_broadcasts(is_thread):
     a, b, test = fake_nodes(3)
     seen = []
 
@@ -70,7 +70,8 @@ async def test_subscribers_may_answer_with_broadcasts(is_thread):
     assert seen == [5, 4, 3, 2, 1, 0]
 
 
-async def test_requests_find_a_handler_that_was_registered_just_before():
+async def test_requests_find_a_newly_registered_handler(monkeypatch):
+    monkeypatch.setattr("plumtree_quic.node.rpc.routing.NO_HANDLER_WAIT_S", 0.1)
     a, b = fake_nodes()
 
     @b.handler("price")
@@ -87,7 +88,7 @@ async def test_requests_find_a_handler_that_was_registered_just_before():
         await a.request_any(b"", handler="pirce")
 
 
-async def test_fake_nodes_check_as_real_ones_do():
+async def test_fake_nodes_validate_like_real_nodes():
     a, b = fake_nodes()
     with pytest.raises(ConfigError, match="payload is of type str"):
         await a.broadcast("text")
@@ -101,7 +102,7 @@ async def test_fake_nodes_check_as_real_ones_do():
     await a.broadcast(b"two")
 
 
-async def test_a_subscriber_that_never_returns_is_named(monkeypatch):
+async def test_stuck_subscriber_is_named_in_the_error(monkeypatch):
     monkeypatch.setattr(fakes, "DELIVERY_TIMEOUT_S", 0.05)
     a, b = fake_nodes()
 

@@ -1,10 +1,10 @@
-"""What a fault does to the packets of a test's network."""
+"""Fault injection: partitions, packet loss and delay."""
 
 from plumtree_quic.testing.faults import Faults
 
 
 def reached(faults, names="abcd"):
-    """Who reaches whom, each pair once."""
+    """Return the pairs that can reach each other, each listed once."""
     pairs = [(one, other) for one in names for other in names if one < other]
     for one, other in pairs:
         assert (faults.sample_delay(one, other) is None) == (
@@ -13,7 +13,7 @@ def reached(faults, names="abcd"):
     return {one + other for one, other in pairs if faults.sample_delay(one, other) is not None}
 
 
-def test_members_of_a_partition_reach_each_other_and_nobody_else():
+def test_partition_isolates_its_members_from_the_rest():
     faults = Faults()
     with faults.add({"a", "b"}, is_partition=True):
         assert reached(faults) == {"ab", "cd"}
@@ -22,7 +22,7 @@ def test_members_of_a_partition_reach_each_other_and_nobody_else():
     assert len(reached(faults)) == 6
 
 
-def test_packets_are_lost_and_delayed_only_where_a_fault_says_so():
+def test_loss_and_delay_apply_only_to_the_given_members():
     faults = Faults()
     everywhere = faults.add(None, delay_s=0.5)
     faults.add({"a"}, delay_s=0.25)

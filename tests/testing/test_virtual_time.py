@@ -1,4 +1,4 @@
-"""Tests of a user's own service, on an event loop whose clock jumps."""
+"""`run_in_virtual_time`: running an application's tests on a simulated clock."""
 
 import asyncio
 import datetime
@@ -25,13 +25,13 @@ from plumtree_quic.testing import cluster, fake_nodes, run_in_virtual_time
 class Prices:
     def __init__(self, node):
         self.cached = {"coffee": 4.20}
-        node.subscriber("prices.changed", self.forget, on_gap=self.cached.clear)
+        node.subscriber("prices.changed", self.invalidate, on_gap=self.cached.clear)
 
-    async def forget(self, message):
+    async def invalidate(self, message):
         self.cached.pop(message.payload.decode(), None)
 
 
-async def lose_network(seconds=0.5):
+async def partition_and_heal(seconds=0.5):
     async with cluster(3) as net:
         shop, admin, _ = net
         prices = Prices(shop)
@@ -44,24 +44,24 @@ async def lose_network(seconds=0.5):
 
 
 @pytest.mark.parametrize("run", [asyncio.run, run_in_virtual_time])
-def test_the_same_test_passes_in_real_and_in_virtual_time(run):
-    run(lose_network())
+def test_same_test_passes_in_real_and_virtual_time(run):
+    run(partition_and_heal())
 
 
-def test_a_partition_may_outlast_every_cache():
-    run_in_virtual_time(lose_network(120))
+def test_partition_can_outlast_the_message_caches():
+    run_in_virtual_time(partition_and_heal(120))
 
 
 async def observe():
-    """What nodes of a bad network get, and when."""
-    seen, began_at = [], time.monotonic()
+    """Return the deliveries on a lossy network, with their times."""
+    seen, started_at = [], time.monotonic()
     async with cluster(3) as net:
         for node in net:
 
-            async def note(message, name=node.id.name):
-                seen.append((time.monotonic() - began_at, name, message.payload))
+            async def record(message, name=node.id.name):
+                seen.append((time.monotonic() - started_at, name, message.payload))
 
-            node.subscriber("numbers", note)
+            node.subscriber("numbers", record)
         with net.lose(0.2), net.delay(0.01, net[0]):
             for number in range(10):
                 await random.choice(net).broadcast(b"%d" % number, "numbers")
@@ -70,7 +70,7 @@ async def observe():
     return seen
 
 
-def test_a_seed_repeats_a_run():
+def test_same_seed_reproduces_a_run():
     first = run_in_virtual_time(observe(), seed=1)
     assert len(first) == 20
     state = random.getstate()
@@ -80,8 +80,8 @@ def test_a_seed_repeats_a_run():
 
 
 async def observe_threads():
-    """When functions in threads reply, several at once, and nodes have stores."""
-    seen, began_at = [], time.monotonic()
+    """Return the times of concurrent replies from threaded handlers, on nodes with stores."""
+    seen, started_at = [], time.monotonic()
     config = PlumtreeConfig.lan(storage=StorageConfig(enabled=True))
     async with cluster(3, config=config) as net:
         for node in net:
@@ -89,64 +89,64 @@ async def observe_threads():
             node.handler("double", lambda request: 2 * request.payload)
         await net.converged()
 
-        async def ask(member, number):
+        async def call(member, number):
             await net[0].request(member.id, b"%d" % number, handler="double")
-            seen.append((time.monotonic() - began_at, member.id.name, number))
+            seen.append((time.monotonic() - started_at, member.id.name, number))
 
         with net.lose(0.2):
             for number in range(20):
                 await net[1].broadcast(b"%d" % number, "numbers")
-                await asyncio.gather(*(ask(member, number) for member in net))
+                await asyncio.gather(*(call(member, number) for member in net))
     return seen
 
 
-def test_a_seed_repeats_a_run_with_functions_in_threads():
+def test_same_seed_reproduces_a_run_with_threaded_callbacks():
     first = run_in_virtual_time(observe_threads(), seed=1)
     assert len(first) == 60
     for _ in range(3):
         assert run_in_virtual_time(observe_threads(), seed=1) == first
 
 
-def test_writing_the_known_peers_takes_no_virtual_time(tmp_path):
+def test_writing_the_peers_file_takes_no_virtual_time(tmp_path):
     async def end():
         async with cluster(1) as net:
             env = {**net.env("shop"), "PLUMTREE_STATE_DIR": str(tmp_path)}
             async with Node.from_env(env, join=True) as shop:
                 await shop.ready()
                 await shop.leave()
-                began = time.monotonic()
-            return time.monotonic() - began
+                started = time.monotonic()
+            return time.monotonic() - started
 
     assert run_in_virtual_time(end()) < 0.5
     assert (tmp_path / "peers").exists()
 
 
-def test_a_function_in_a_thread_may_take_longer_than_the_loop_is_patient(monkeypatch):
+def test_thread_can_run_longer_than_the_slow_threshold(monkeypatch):
     monkeypatch.setattr("plumtree_quic.testing.threads.SLOW_AFTER_S", 0.01)
     assert run_in_virtual_time(asyncio.to_thread(lambda: threading.Event().wait(0.1) or "done"))
 
 
-def test_the_loop_goes_on_while_a_thread_waits_for_it_in_its_own_way(monkeypatch):
+def test_loop_keeps_running_while_a_thread_blocks_on_it(monkeypatch):
     monkeypatch.setattr("plumtree_quic.testing.threads.SLOW_AFTER_S", 0.01)
 
     async def scenario():
-        begun, go_on = threading.Event(), threading.Event()
-        asyncio.get_running_loop().call_soon(go_on.set)
-        work = asyncio.to_thread(lambda: begun.set() or go_on.wait(60))
+        started, resume = threading.Event(), threading.Event()
+        asyncio.get_running_loop().call_soon(resume.set)
+        work = asyncio.to_thread(lambda: started.set() or resume.wait(60))
         assert await work
 
     run_in_virtual_time(scenario())
 
 
-def test_functions_in_threads_sleep_in_virtual_time_and_may_use_the_node():
+def test_threaded_callbacks_sleep_in_virtual_time_and_can_use_the_node():
     async def scenario():
         async with cluster(2) as net:
             a, b = net
-            began_at, slept = time.monotonic(), []
+            started_at, slept = time.monotonic(), []
 
             def answer(message):
                 time.sleep(60)
-                slept.append(time.monotonic() - began_at)
+                slept.append(time.monotonic() - started_at)
                 b.blocking.broadcast(b"done", "answers")
 
             b.subscriber("questions", answer)
@@ -156,12 +156,12 @@ def test_functions_in_threads_sleep_in_virtual_time_and_may_use_the_node():
             assert (await anext(answers)).payload == b"done"
             assert 60 <= slept[0] < 61
             assert await a.request_any(b"", handler="nap") == b"slept"
-            assert 65 <= time.monotonic() - began_at < 67
+            assert 65 <= time.monotonic() - started_at < 67
 
     run_in_virtual_time(scenario())
 
 
-def test_services_that_make_their_own_node_and_crashes_work_in_virtual_time():
+def test_from_env_nodes_and_crashes_work_in_virtual_time():
     async def scenario():
         async with cluster(2) as net, Node.from_env(net.env("shop"), join=True) as shop:
             await shop.wait_for_peers(2)
@@ -195,29 +195,29 @@ async def swallow():
 @pytest.mark.parametrize(
     ("scenario", "reason"),
     [
-        (wait_for_nothing, "nothing is left that could happen"),
-        (wait_for_no_message, "still waits after 60 s"),
+        (wait_for_nothing, "deadlocked, with no timers or threads left"),
+        (wait_for_no_message, "still waiting after 60 s"),
     ],
 )
-def test_a_test_that_waits_for_ever_ends_with_the_place_where_it_waits(scenario, reason):
+def test_hanging_test_fails_with_a_traceback_of_the_wait(scenario, reason):
     with pytest.raises(TimedOut, match=reason) as caught:
         run_in_virtual_time(scenario(), timeout=60)
     cause = "".join(traceback.format_exception(caught.value.__cause__))
     assert f"in {scenario.__name__}" in cause
 
 
-def test_a_test_that_polls_for_ever_ends(monkeypatch):
+def test_endless_polling_times_out(monkeypatch):
     monkeypatch.setattr("plumtree_quic.testing.virtual_time.BUSY_ITERATIONS_MAX", 1_000)
 
     async def poll():
         while True:
             await asyncio.sleep(0)
 
-    with pytest.raises(TimedOut, match="looks again and again"):
+    with pytest.raises(TimedOut, match="keeps polling"):
         run_in_virtual_time(poll())
 
 
-def test_time_goes_on_for_a_test_that_polls():
+def test_time_advances_while_a_test_polls():
     async def poll():
         until = time.monotonic() + 0.01
         while time.monotonic() < until:
@@ -227,7 +227,7 @@ def test_time_goes_on_for_a_test_that_polls():
 
 
 @pytest.mark.parametrize("is_subscriber", [False, True])
-def test_a_thread_that_never_returns_is_named(monkeypatch, is_subscriber):
+def test_stuck_thread_is_named_in_the_error(monkeypatch, is_subscriber):
     monkeypatch.setattr("plumtree_quic.testing.threads.STUCK_AFTER_S", 0.05)
     end = threading.Event()
 
@@ -244,7 +244,7 @@ def test_a_thread_that_never_returns_is_named(monkeypatch, is_subscriber):
         finally:
             end.set()
 
-    with pytest.raises(TimedOut, match=r"stuck.* has not returned from its thread"):
+    with pytest.raises(TimedOut, match=r"stuck.* has been running in a thread"):
         run_in_virtual_time(scenario())
 
 
@@ -261,20 +261,20 @@ async def nest():
     run_in_virtual_time(wait_for_nothing())
 
 
-def test_what_needs_real_time_is_refused(tmp_path):
+def test_unsupported_operations_and_bad_arguments_are_rejected(tmp_path):
     for scenario, error, text in (
         (connect(), LocalProtocolError, "use asyncio.run"),
-        (nest(), LocalProtocolError, "call it from a `def`"),
+        (nest(), LocalProtocolError, "call it from a plain `def`"),
         (store_on_disk(tmp_path / "messages.db"), ConfigError, "MemoryStore"),
         (wait_for_nothing, ConfigError, "must be a coroutine"),
     ):
         with pytest.raises(error, match=text):
             run_in_virtual_time(scenario)
-    with pytest.raises(ConfigError, match="whole number"):
+    with pytest.raises(ConfigError, match="must be an integer"):
         run_in_virtual_time(wait_for_nothing(), seed="one")
 
 
-def test_clocks_are_real_again_afterwards():
+def test_real_clocks_are_restored_afterwards():
     async def sleep():
         await asyncio.sleep(7000)
         return time.time()
@@ -285,25 +285,25 @@ def test_clocks_are_real_again_afterwards():
     assert abs(time.time() - now) < 1000
 
 
-def test_a_large_message_takes_no_longer_than_its_way():
+def test_large_message_is_sent_without_extra_delay():
     async def send():
         async with cluster(2, config=PlumtreeConfig.lan(max_message_size=1 << 20)) as (a, _):
             await a.broadcast(bytes(1 << 20))  # the first one forms the tree
-            began_at = time.monotonic()
+            started_at = time.monotonic()
             await a.broadcast(bytes(1 << 20))
-            return time.monotonic() - began_at
+            return time.monotonic() - started_at
 
     assert run_in_virtual_time(send()) < 1.0
 
 
-@pytest.mark.parametrize(("count", "crashed", "cut_s"), [(2, 1, 0), (4, 2, 0), (4, 1, 15)])
-def test_nodes_that_are_left_after_a_crash_converge_however_many_are_gone(count, crashed, cut_s):
+@pytest.mark.parametrize(("count", "crashed", "partition_s"), [(2, 1, 0), (4, 2, 0), (4, 1, 15)])
+def test_survivors_converge_however_many_nodes_crash(count, crashed, partition_s):
     async def crash():
         async with cluster(count) as net:
             members = list(net)
-            if cut_s:
+            if partition_s:
                 with net.partition(*members[:2]):
-                    await asyncio.sleep(cut_s)
+                    await asyncio.sleep(partition_s)
             for each in members[:crashed]:
                 net.crash(each)
             await net.converged()
