@@ -1,4 +1,4 @@
-"""A node for programs."""
+"""A node that accepts local clients."""
 
 import pytest
 

@@ -1,4 +1,4 @@
-"""Programs that use the node of their host: several at once, over its restarts, after a fork."""
+"""Local clients of a node: several at once, across node restarts, and after a fork."""
 
 import asyncio
 import contextlib
@@ -24,7 +24,7 @@ from plumtree_quic import (
     RemoteError,
     ReplyLost,
 )
-from plumtree_quic.admin import client_sessions as programs
+from plumtree_quic.admin import client_sessions
 from plumtree_quic.admin.control_server import ControlServer
 from plumtree_quic.client.connection import Connection
 from plumtree_quic.client.driver import ClientDriver
@@ -52,11 +52,11 @@ FORKING = """
 import os, sys, threading, warnings
 from plumtree_quic import Client
 
-warnings.simplefilter("ignore", DeprecationWarning)  # Python warns of threads at a fork
+warnings.simplefilter("ignore", DeprecationWarning)  # Python warns about forking with threads
 client = Client(sys.argv[1])
-heard = []
+received = []
 everything = client.subscribe("from.child")
-thread = threading.Thread(target=lambda: heard.append(everything.get(60).payload))
+thread = threading.Thread(target=lambda: received.append(everything.get(60).payload))
 thread.start()
 gaps = []
 messages = client.subscribe("from.*", on_gap=lambda: gaps.append(os.getpid()))
@@ -73,37 +73,37 @@ while os.waitpid(child, os.WNOHANG) == (0, 0):
     client.broadcast(b"parent", "from.parent")
 assert not gaps
 thread.join()
-assert heard == [b"child"], heard
+assert received == [b"child"], received
 client.broadcast(b"done", "done")
 """
 
 
-async def test_worker_processes_on_one_node_hear_each_other(node, tmp_path):
+async def test_clients_of_one_node_receive_each_others_messages(node, tmp_path):
     workers = [await run(WORKER, tmp_path, name) for name in ("first", "second")]
     for each in workers:
         assert await each.stdout.readline() == b"ready\n"
-    said = await asyncio.gather(*(each.communicate(b"go\n") for each in workers))
-    # And to do so, they have loaded no packet engine.
-    assert said == [(b"second\n[]\n", b""), (b"first\n[]\n", b"")]
+    output = await asyncio.gather(*(each.communicate(b"go\n") for each in workers))
+    # The clients did not import a packet engine.
+    assert output == [(b"second\n[]\n", b""), (b"first\n[]\n", b"")]
 
 
-async def test_a_program_that_drops_its_client_and_ends_says_nothing(node, tmp_path):
-    program = await run(
+async def test_process_exits_silently_without_closing_its_client(node, tmp_path):
+    process = await run(
         "import sys, plumtree_quic\nplumtree_quic.Client(sys.argv[1]).members()", tmp_path
     )
-    said = await program.communicate()
-    assert (program.returncode, *said) == (0, b"", b"")
+    output = await process.communicate()
+    assert (process.returncode, *output) == (0, b"", b"")
 
 
-async def test_a_client_goes_on_in_parent_and_child_after_a_fork(node, tmp_path):
+async def test_client_works_in_parent_and_child_after_a_fork(node, tmp_path):
     async with AsyncClient(tmp_path) as client, client.subscribe("done") as done:
-        program = await run(FORKING, tmp_path)
-        said = await program.communicate()
-        assert (program.returncode, *said) == (0, b"", b"")
+        process = await run(FORKING, tmp_path)
+        output = await process.communicate()
+        assert (process.returncode, *output) == (0, b"", b"")
         assert (await read(done)).payload == b"done"
 
 
-async def test_a_client_can_be_used_in_one_event_loop_after_the_other(node, tmp_path):
+async def test_async_client_works_in_successive_event_loops(node, tmp_path):
     client = AsyncClient(tmp_path)
 
     async def use():
@@ -115,7 +115,7 @@ async def test_a_client_can_be_used_in_one_event_loop_after_the_other(node, tmp_
         assert await asyncio.to_thread(asyncio.run, use()) == b"x"
 
 
-async def test_a_client_can_be_closed_in_a_later_event_loop(node, tmp_path):
+async def test_async_client_can_be_closed_in_a_later_event_loop(node, tmp_path):
     client = AsyncClient(tmp_path)
     async with node.subscribe(own=True) as messages:
         for call in (client.broadcast(b"first"), client.close(), client.broadcast(b"second")):
@@ -123,20 +123,20 @@ async def test_a_client_can_be_closed_in_a_later_event_loop(node, tmp_path):
         assert [(await read(messages)).payload for _ in range(2)] == [b"first", b"second"]
 
 
-async def test_closing_in_a_later_event_loop_ends_the_subscriptions_of_the_former(node, tmp_path):
+async def test_closing_in_a_later_event_loop_ends_earlier_subscriptions(node, tmp_path):
     client = AsyncClient(tmp_path)
     messages = client.subscribe()
 
-    async def rest():
+    async def read_remaining():
         async with asyncio.timeout(WAIT_S):
             return [each async for each in messages]
 
     for call in (messages.__aenter__(), client.close()):
         await asyncio.to_thread(asyncio.run, call)
-    assert await asyncio.to_thread(asyncio.run, rest()) == []
+    assert await asyncio.to_thread(asyncio.run, read_remaining()) == []
 
 
-async def test_a_subscription_ends_when_the_program_drops_it(node, tmp_path):
+async def test_unreferenced_subscription_is_closed(node, tmp_path):
     def first(client):
         return next(client.subscribe(own=True)).payload
 
@@ -149,13 +149,13 @@ async def test_a_subscription_ends_when_the_program_drops_it(node, tmp_path):
 
 
 async def test_all_threads_share_one_connection(node, tmp_path, monkeypatch):
-    monkeypatch.setattr(programs, "CLIENTS_MAX", 1)
+    monkeypatch.setattr(client_sessions, "CLIENTS_MAX", 1)
     with Client(tmp_path) as client:
         calls = [asyncio.to_thread(client.broadcast, b"") for _ in range(50)]
         assert len({each.id for each in await asyncio.gather(*calls)}) == 50
 
 
-async def test_a_message_comes_as_it_was_sent(node, tmp_path):
+async def test_message_keeps_its_id_topic_payload_and_headers(node, tmp_path):
     async with (
         AsyncClient(tmp_path) as one,
         AsyncClient(tmp_path) as other,
@@ -171,26 +171,24 @@ async def test_a_message_comes_as_it_was_sent(node, tmp_path):
         assert (await read(messages)).payload == b"literal"
 
 
-async def test_own_means_this_client_and_not_its_node(node, tmp_path):
+async def test_own_refers_to_the_client_and_not_to_its_node(node, tmp_path):
     async with (
         AsyncClient(tmp_path) as one,
         AsyncClient(tmp_path) as other,
         one.subscribe() as others,
         one.subscribe(own=True) as everything,
     ):
-        # Equal payloads at the same time, so that only the numbers tell them apart.
+        # Send equal payloads concurrently, so that only their IDs differ.
         both = [client.broadcast(b"tick") for client in (one, other) for _ in range(50)]
         sent = [receipt.id for receipt in await asyncio.gather(*both)]
         await node.broadcast(b"last")
         assert {(await read(everything)).id for _ in range(100)} == set(sent)
-        got = [await read(others) for _ in range(51)]
-        assert {each.id for each in got[:50]} == set(sent[50:])
-        assert got[50].payload == b"last"
+        received = [await read(others) for _ in range(51)]
+        assert {each.id for each in received[:50]} == set(sent[50:])
+        assert received[50].payload == b"last"
 
 
-async def test_an_own_message_does_not_come_to_a_subscription_that_begins_before_it_leaves(
-    pki, tmp_path
-):
+async def test_own_message_is_filtered_even_if_sent_before_subscribing(pki, tmp_path):
     config = PlumtreeConfig.lan(linger=1)
     async with serving(pki, tmp_path, config=config) as node, AsyncClient(tmp_path) as client:
         await client.broadcast(b"own")
@@ -199,7 +197,7 @@ async def test_an_own_message_does_not_come_to_a_subscription_that_begins_before
             assert (await read(messages)).payload == b"of the node"
 
 
-async def test_a_subscriber_goes_on_after_on_gap_when_the_node_has_restarted(pki, tmp_path):
+async def test_subscription_reports_a_gap_and_resumes_after_a_node_restart(pki, tmp_path):
     gaps = []
     async with AsyncClient(tmp_path) as client:
         async with serving(pki, tmp_path) as node:
@@ -214,7 +212,7 @@ async def test_a_subscriber_goes_on_after_on_gap_when_the_node_has_restarted(pki
     assert gaps == [1]
 
 
-async def test_a_subscriber_is_told_when_its_node_joins_others(pki, tmp_path):
+async def test_subscription_reports_a_gap_when_its_node_joins_a_cluster(pki, tmp_path):
     gaps = []
     async with (
         serving(pki, tmp_path) as a,
@@ -226,14 +224,14 @@ async def test_a_subscriber_is_told_when_its_node_joins_others(pki, tmp_path):
         assert (await read(messages)).payload == b"1"
         assert not gaps
         reading = asyncio.create_task(read(messages))
-        # What b broadcasts before this may never reach a.
+        # Anything that b broadcast before the join may never reach a.
         await nodes.joined(a, b)
         await until(lambda: gaps)
         await b.broadcast(b"2")
         assert (await reading).payload == b"2"
 
 
-def test_a_subscriber_outlives_a_node_that_was_killed(files):
+def test_subscription_survives_a_killed_node(files):
     gaps, state_dir = [], str(files / "state")
     with Client(state_dir, timeout=WAIT_S) as client:
         with started(files, "a", "--state-dir", state_dir) as node:
@@ -249,7 +247,7 @@ def test_a_subscriber_outlives_a_node_that_was_killed(files):
             assert gaps == [1]
 
 
-async def test_calls_wait_for_a_node_that_is_not_there_yet(pki, tmp_path):
+async def test_calls_wait_for_a_node_to_start(pki, tmp_path):
     async with AsyncClient(tmp_path, timeout=WAIT_S) as client:
         early = asyncio.create_task(client.broadcast(b"early"))
         await asyncio.sleep(0)
@@ -257,11 +255,11 @@ async def test_calls_wait_for_a_node_that_is_not_there_yet(pki, tmp_path):
             assert (await early).id.origin == node.id
 
 
-async def test_who_has_a_message_is_unknown_once_its_node_has_ended(pki, tmp_path):
+async def test_coverage_is_unknown_once_the_publishing_node_has_stopped(pki, tmp_path):
     async with AsyncClient(tmp_path, timeout=WAIT_S) as client:
         async with serving(pki, tmp_path):
             receipt = await client.broadcast(b"sent")
-        with pytest.raises(ReplyLost, match="the node that took the message has ended"):
+        with pytest.raises(ReplyLost, match="the node that accepted the message has stopped"):
             await receipt.covered(1)
 
 
@@ -280,10 +278,10 @@ async def test_calls_wait_for_the_next_node_when_this_one_leaves(pki, tmp_path):
             assert (await late).id.origin == node.id
 
 
-async def test_a_broadcast_that_waits_while_its_node_leaves_goes_to_the_next_one(pki, tmp_path):
+async def test_blocked_broadcast_fails_over_when_its_node_leaves(pki, tmp_path):
     config = PlumtreeConfig.lan(max_message_size=1 << 20)
     async with AsyncClient(tmp_path, timeout=WAIT_S) as client:
-        # It waits for a seed before it sends anything large.
+        # A node holds back large messages until it has reached a seed.
         async with nodes.node(pki, config=config, seeds=[f"{ASIDE}:9"]) as node:
             control = ControlServer(node, tmp_path)
             await control.start()
@@ -299,11 +297,11 @@ async def test_a_broadcast_that_waits_while_its_node_leaves_goes_to_the_next_one
             assert (await late).id.origin == node.id
 
 
-async def test_a_request_that_runs_while_its_node_leaves_may_have_been_carried_out(pki, tmp_path):
-    begun = asyncio.Event()
+async def test_request_interrupted_by_a_leave_may_have_been_executed(pki, tmp_path):
+    handler_started = asyncio.Event()
 
     async def slow(_request):
-        begun.set()
+        handler_started.set()
         await asyncio.Event().wait()
 
     async with nodes.node(pki) as a, nodes.node(pki, "b") as b:
@@ -313,20 +311,20 @@ async def test_a_request_that_runs_while_its_node_leaves_may_have_been_carried_o
         await control.start()
         async with AsyncClient(tmp_path, timeout=WAIT_S) as client:
             call = asyncio.create_task(client.request(b.id, b"", handler="slow"))
-            await begun.wait()
+            await handler_started.wait()
             control.leave_asked.set()
             await a.shutdown()
-            with pytest.raises(ReplyLost, match="may have carried it out"):
+            with pytest.raises(ReplyLost, match="may have executed it"):
                 await call
         await control.close()
 
 
-def test_without_a_node_nothing_is_sent(tmp_path):
+def test_call_without_a_node_fails_and_sends_nothing(tmp_path):
     with pytest.raises(LinkError, match="nothing was sent: start one with"):
         Client(tmp_path, timeout=0.1).broadcast(b"lost")
 
 
-async def test_requests_reach_other_members_and_their_errors_come_back(pki, tmp_path):
+async def test_requests_reach_other_members_and_return_their_errors(pki, tmp_path):
     async with serving(pki, tmp_path) as a, nodes.node(pki, "b") as b:
 
         @b.handler("price")
@@ -354,7 +352,7 @@ async def test_requests_reach_other_members_and_their_errors_come_back(pki, tmp_
             assert (await receipt.covered(1)).count == 1
 
 
-async def test_all_members_reply_and_those_that_fail_are_named(pki, tmp_path):
+async def test_request_all_returns_each_members_reply_or_error(pki, tmp_path):
     async with serving(pki, tmp_path) as a, nodes.node(pki, "b") as b, nodes.node(pki, "c") as c:
         for node in (a, b):
             node.handler("name", lambda request, node=node: node.id.name.encode())
@@ -363,41 +361,41 @@ async def test_all_members_reply_and_those_that_fail_are_named(pki, tmp_path):
         await until(lambda: sum(bool(each.handlers) for each in a.members()) == 3)
         with Client(tmp_path) as client:
 
-            def ask(among=None):
+            def request_all(among=None):
                 found = client.request_all(b"", handler="name", among=among, timeout=WAIT_S)
                 return {each.origin: each.error or each.payload for each in found}
 
-            replies = await asyncio.to_thread(ask)
+            replies = await asyncio.to_thread(request_all)
             assert (replies[a.id], replies[b.id]) == (b"a", b"b")
             assert (type(replies[c.id]), replies[c.id].kind) == (RemoteError, "ZeroDivisionError")
             members = await asyncio.to_thread(client.members, identity=b.id)
             assert [each.node_id for each in members] == [b.id]
-            assert await asyncio.to_thread(ask, members) == {b.id: b"b"}
+            assert await asyncio.to_thread(request_all, members) == {b.id: b"b"}
             with pytest.raises(ConfigError, match="among"):
                 client.request_all(b"", handler="name", among="b")
 
 
-async def test_requests_and_replies_may_be_large(pki, tmp_path):
+async def test_large_requests_and_replies_are_supported(pki, tmp_path):
     config = PlumtreeConfig.lan(max_message_size=3_000_000)
-    picture = bytes(range(250)) * 12_000
+    payload = bytes(range(250)) * 12_000
     async with (
         serving(pki, tmp_path, config=config) as a,
         nodes.node(pki, "b", config) as b,
         AsyncClient(tmp_path, timeout=WAIT_S) as client,
     ):
         for node in (a, b):
-            node.handler("turn", lambda request: request.payload[::-1])
+            node.handler("reverse", lambda request: request.payload[::-1])
         await nodes.joined(a, b)
         await until(lambda: sum(bool(each.handlers) for each in a.members()) == 2)
         for id in (a.id, b.id):
-            assert await client.request(id, picture, handler="turn") == picture[::-1]
-        replies = [each async for each in client.request_all(picture, handler="turn")]
-        assert [each.payload for each in replies] == [picture[::-1]] * 2
+            assert await client.request(id, payload, handler="reverse") == payload[::-1]
+        replies = [each async for each in client.request_all(payload, handler="reverse")]
+        assert [each.payload for each in replies] == [payload[::-1]] * 2
         with pytest.raises(MessageTooLarge):
-            await client.request_any(picture + b".", handler="turn")
+            await client.request_any(payload + b".", handler="reverse")
 
 
-async def test_many_messages_arrive_in_order_and_count_as_own(node, tmp_path):
+async def test_broadcast_many_keeps_order_and_counts_as_own(node, tmp_path):
     payloads = [b"%d" % number * (number % 50) for number in range(3_000)]
     async with (
         AsyncClient(tmp_path) as one,
@@ -408,8 +406,8 @@ async def test_many_messages_arrive_in_order_and_count_as_own(node, tmp_path):
         sending = asyncio.gather(*(one.broadcast(b"between", "b") for _ in range(50)))
         receipt = await one.broadcast_many(payloads, "a", headers={"kind": "x"})
         await sending
-        got = [await read(messages) for _ in range(3_050)]
-        many = [each for each in got if each.topic == "a"]
+        received = [await read(messages) for _ in range(3_050)]
+        many = [each for each in received if each.topic == "a"]
         assert [each.payload for each in many] == payloads
         assert (many[0].id, many[-1].headers) == (receipt.id, {"kind": "x"})
         await other.broadcast(b"last")
@@ -421,7 +419,7 @@ async def test_many_messages_arrive_in_order_and_count_as_own(node, tmp_path):
         assert not messages.pending
 
 
-async def test_many_messages_may_be_more_together_than_the_largest_one(pki, tmp_path):
+async def test_broadcast_many_may_exceed_max_message_size_in_total(pki, tmp_path):
     config = PlumtreeConfig.lan(max_message_size=1_000)
     async with (
         serving(pki, tmp_path, config=config),
@@ -432,13 +430,13 @@ async def test_many_messages_may_be_more_together_than_the_largest_one(pki, tmp_
         assert [len((await read(messages)).payload) for _ in range(2_000)] == [100] * 2_000
 
 
-async def test_many_messages_whose_node_ends_say_how_many_were_sent(pki, tmp_path, monkeypatch):
+async def test_interrupted_broadcast_many_reports_how_many_were_sent(pki, tmp_path, monkeypatch):
     async with serving(pki, tmp_path), AsyncClient(tmp_path) as client:
         call, calls = Connection.call, []
 
         async def counted(*arguments):
             if calls:
-                raise LinkError("no node answers")
+                raise LinkError("cannot reach a node")
             calls.append(arguments)
             return await call(*arguments)
 
@@ -447,24 +445,24 @@ async def test_many_messages_whose_node_ends_say_how_many_were_sent(pki, tmp_pat
             await client.broadcast_many([b"x"] * 2_000)
 
 
-async def test_a_call_whose_node_ends_says_that_it_may_have_been_carried_out(pki, tmp_path):
-    asked = asyncio.Event()
+async def test_call_raises_reply_lost_when_its_node_stops(pki, tmp_path):
+    handler_started = asyncio.Event()
     async with nodes.node(pki, "b") as b, AsyncClient(tmp_path) as client:
 
         @b.handler("wait")
         async def wait(request):
-            asked.set()
+            handler_started.set()
             await asyncio.Event().wait()
 
         async with serving(pki, tmp_path) as a:
             await nodes.joined(a, b)
             request = asyncio.create_task(client.request(b.id, b"", WAIT_S, handler="wait"))
-            await asked.wait()
+            await handler_started.wait()
         with pytest.raises(ReplyLost):
             await request
 
 
-async def test_arguments_are_refused_as_by_a_node(node, tmp_path):
+async def test_invalid_arguments_are_rejected_as_by_a_node(node, tmp_path):
     async with AsyncClient(tmp_path) as client:
         with pytest.raises(ConfigError, match="topic"):
             await client.broadcast(b"", "x" * 300)
@@ -489,7 +487,7 @@ async def test_arguments_are_refused_as_by_a_node(node, tmp_path):
         assert (await client.health()).status is HealthStatus.HEALTHY
 
 
-def test_a_client_needs_a_directory(monkeypatch, tmp_path):
+def test_client_requires_a_state_directory(monkeypatch, tmp_path):
     monkeypatch.delenv("PLUMTREE_STATE_DIR", raising=False)
     for kind in (Client, AsyncClient):
         with pytest.raises(ConfigError, match="PLUMTREE_STATE_DIR"):
@@ -498,39 +496,39 @@ def test_a_client_needs_a_directory(monkeypatch, tmp_path):
     Client()
 
 
-async def test_a_slow_program_is_told_of_a_gap_or_of_its_end(node, tmp_path):
+async def test_buffer_overflow_reports_a_gap_or_closes_the_subscription(node, tmp_path):
     gaps = []
     async with (
         AsyncClient(tmp_path) as client,
-        client.subscribe(buffer=2, on_gap=lambda: gaps.append(1)) as going_on,
-        client.subscribe(buffer=2) as ending,
+        client.subscribe(buffer=2, on_gap=lambda: gaps.append(1)) as with_on_gap,
+        client.subscribe(buffer=2) as without_on_gap,
     ):
         for number in range(3):
             await node.broadcast(b"%d" % number)
-        await until(lambda: going_on.dropped == 3 and ending.dropped == 1)
+        await until(lambda: with_on_gap.dropped == 3 and without_on_gap.dropped == 1)
         await node.broadcast(b"3")
-        assert (await read(going_on)).payload == b"3"
+        assert (await read(with_on_gap)).payload == b"3"
         assert gaps == [1]
-        assert [(await read(ending)).payload for _ in range(2)] == [b"0", b"1"]
+        assert [(await read(without_on_gap)).payload for _ in range(2)] == [b"0", b"1"]
         with pytest.raises(LocalProtocolError, match="on_gap"):
-            await read(ending)
+            await read(without_on_gap)
         await until(lambda: len(list(inside.readers(node))) == 1)
 
 
-async def test_importing_client_loads_nothing_that_takes_time():
+async def test_importing_client_loads_no_slow_modules():
     script = "import sys; from plumtree_quic import Client; print(*sys.modules)"
-    program = await run(script)
-    loaded = {name.partition(".")[0] for name in (await program.communicate())[0].decode().split()}
+    process = await run(script)
+    loaded = {name.partition(".")[0] for name in (await process.communicate())[0].decode().split()}
     assert not loaded & {"aioquic", "cryptography", "qh3", "asyncio", "attrs", "msgpack"}
 
 
-async def test_a_client_goes_to_another_instance_when_its_node_leaves_or_ends(pki, tmp_path):
+async def test_client_fails_over_to_another_instance(pki, tmp_path):
     gaps, running = [], {}
 
     async def start():
         stack = contextlib.AsyncExitStack()
-        made = nodes.node(pki, instance="auto", state_dir=tmp_path)
-        node = await stack.enter_async_context(made)
+        context = nodes.node(pki, instance="auto", state_dir=tmp_path)
+        node = await stack.enter_async_context(context)
         control = ControlServer(node, tmp_path)
         await control.start()
         stack.push_async_callback(control.close)
@@ -545,10 +543,10 @@ async def test_a_client_goes_to_another_instance_when_its_node_leaves_or_ends(pk
     ):
         leaving = (await client.broadcast(b"")).id.origin
         running[leaving][1].leave_asked.set()
-        # It still serves the client, but takes no more calls.
-        ending = (await client.broadcast(b"")).id.origin
-        assert ending != leaving
-        for each in (leaving, ending):
+        # The leaving node keeps the connection, but accepts no more calls.
+        stopping = (await client.broadcast(b"")).id.origin
+        assert stopping != leaving
+        for each in (leaving, stopping):
             await running.pop(each)[2].aclose()
         last = (await client.broadcast(b"last")).id.origin
         assert last in running
@@ -574,20 +572,20 @@ gc.collect()
 """
 
 
-async def test_a_client_that_is_dropped_ends_without_a_word(node, tmp_path):
-    program = await run(DROPPED, tmp_path)
-    assert (*await program.communicate(), program.returncode) == (b"", b"", 0)
+async def test_garbage_collected_client_prints_no_warnings(node, tmp_path):
+    process = await run(DROPPED, tmp_path)
+    assert (*await process.communicate(), process.returncode) == (b"", b"", 0)
 
 
 @pytest.mark.parametrize("kind", [Client, AsyncClient])
-def test_a_client_subscribes_with_the_defaults_of_a_node(kind):
-    """They stand twice, so that importing a client loads no node."""
-    of_a_node = inspect.signature(Node.subscribe).parameters
+def test_subscribe_has_the_same_defaults_as_on_a_node(kind):
+    """The defaults are duplicated so that importing a client does not import the node."""
+    node_parameters = inspect.signature(Node.subscribe).parameters
     for name, parameter in inspect.signature(kind.subscribe).parameters.items():
-        assert parameter.default == of_a_node[name].default, name
+        assert parameter.default == node_parameters[name].default, name
 
 
-async def test_acknowledgements_that_nobody_awaits_outlast_the_close_of_a_client(pki, tmp_path):
+async def test_unawaited_acks_are_flushed_when_the_client_closes(pki, tmp_path):
     async with serving(pki, tmp_path, store=MemoryStore()) as node:
         async with AsyncClient(tmp_path) as client:
             messages = await client.subscribe(ack="manual").__aenter__()
@@ -599,14 +597,14 @@ async def test_acknowledgements_that_nobody_awaits_outlast_the_close_of_a_client
             assert (await read(messages)).payload == b"last"
 
 
-async def test_one_question_covers_messages_that_took_many_calls(pki, tmp_path, monkeypatch):
-    asked, ask = set(), Receipt._query
+async def test_coverage_of_a_split_broadcast_many_takes_one_query(pki, tmp_path, monkeypatch):
+    queried, query = set(), Receipt._query
 
-    def note(receipt, first, last, *rest, **options):
-        asked.add((first, last))
-        return ask(receipt, first, last, *rest, **options)
+    def record_query(receipt, first, last, *rest, **options):
+        queried.add((first, last))
+        return query(receipt, first, last, *rest, **options)
 
-    monkeypatch.setattr(Receipt, "_query", note)
+    monkeypatch.setattr(Receipt, "_query", record_query)
     async with (
         serving(pki, tmp_path) as node,
         nodes.node(pki, "b", seeds=[node.address]),
@@ -615,10 +613,10 @@ async def test_one_question_covers_messages_that_took_many_calls(pki, tmp_path, 
         await node.wait_for_peers(1)
         receipt = await client.broadcast_many([bytes(33_000)] * 30)
         assert (await receipt.covered(1, timeout=WAIT_S)).count == 1
-    assert asked == {(1, 30)}
+    assert queried == {(1, 30)}
 
 
-async def test_a_generator_of_payloads_runs_in_the_thread_of_its_caller(node, tmp_path):
+async def test_payload_generator_runs_in_the_callers_thread(node, tmp_path):
     def send(sender):
         with contextlib.closing(sqlite3.connect(":memory:")) as database:
             sender.broadcast_many(row[0] for row in database.execute("SELECT x'01'"))
@@ -650,22 +648,22 @@ for closed in ("client", "subscription"):
 """
 
 
-async def test_a_subscription_that_a_child_has_inherited_stays_closed(node, tmp_path):
-    program = await run(CLOSING_CHILD, tmp_path)
-    said = await program.communicate()
-    assert (program.returncode, *said) == (0, b"", b"")
+async def test_inherited_subscription_stays_closed_in_a_child(node, tmp_path):
+    process = await run(CLOSING_CHILD, tmp_path)
+    output = await process.communicate()
+    assert (process.returncode, *output) == (0, b"", b"")
 
 
-async def test_a_client_that_was_let_in_waits_while_the_next_node_has_a_closed_directory(
+async def test_reconnecting_client_keeps_retrying_after_permission_errors(
     pki, tmp_path, monkeypatch
 ):
-    tries, connect = [], ClientDriver.connect
+    attempts, connect = [], ClientDriver.connect
 
-    def connect_late(driver, link):
-        tries.append(link)
-        if len(tries) < 7:  # for a second
+    def connect_late(driver, session):
+        attempts.append(session)
+        if len(attempts) < 7:  # about a second, far longer than a new client would retry
             raise PermissionError(errno.EACCES, "Permission denied")
-        connect(driver, link)
+        connect(driver, session)
 
     async with AsyncClient(tmp_path, timeout=WAIT_S) as client:
         async with serving(pki, tmp_path):
@@ -673,4 +671,4 @@ async def test_a_client_that_was_let_in_waits_while_the_next_node_has_a_closed_d
         monkeypatch.setattr(ClientDriver, "connect", connect_late)
         async with serving(pki, tmp_path):
             assert await client.members()
-    assert len(tries) == 7
+    assert len(attempts) == 7

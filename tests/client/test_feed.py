@@ -1,4 +1,4 @@
-"""What a client keeps of a subscription for a program that is slow."""
+"""The client-side buffer of a subscription."""
 
 from types import SimpleNamespace
 
@@ -10,11 +10,11 @@ def messages(count):
     return [SimpleNamespace(payload=b"x")] * count
 
 
-def test_a_gap_is_no_dropped_message():
-    wanted = SubscribeOptions.parse(
+def test_gap_does_not_count_as_a_dropped_message():
+    options = SubscribeOptions.parse(
         topic=None, own=False, order="unordered", since=None, ack="auto", name="n", buffer=2
     )
-    feed = Feed(wanted, reports_gaps=True)
-    feed.put(messages(3))  # all are dropped for a gap
+    feed = Feed(options, reports_gaps=True)
+    feed.put(messages(3))  # overflow: all three are replaced by a gap
     feed.put(messages(2))  # the gap and one message fill the buffer
     assert feed.dropped == 5

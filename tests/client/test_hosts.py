@@ -1,4 +1,4 @@
-"""One `Client`, made at import, under the real gunicorn, uWSGI and Celery."""
+"""A `Client` created at import time, under real gunicorn, uWSGI and Celery servers."""
 
 import contextlib
 import shlex
@@ -12,7 +12,9 @@ from tests.rigs.gunicorn import Gunicorn, until
 from tests.rigs.terminals import address_of, started
 from tests.rigs.waiting import WAIT_S
 
-# Each process appends what it gets to a file of its own.
+pytestmark = pytest.mark.slow
+
+# Each process appends the messages that it receives to its own file.
 SERVICE = """
 import os
 from plumtree_quic import Client
@@ -24,7 +26,7 @@ def write(line):
         file.write(f"{line}\\n")
 
 @client.subscriber("news", own=True, on_gap=lambda: write("subscribed"))
-def note(message):
+def record(message):
     client.health()
     write(message.payload.decode())
 
@@ -87,7 +89,7 @@ def wait_until_all_have(files, line, processes):
 
 
 def check_web_server(files, server, processes):
-    """Workers get messages before their first call of the client, and after it."""
+    """Check that workers receive messages both before and after their first client call."""
     wait_until_all_have(files, "subscribed", processes)
     with Client(files / "state") as client:
         client.broadcast(b"outside", "news")
@@ -103,7 +105,7 @@ def test_gunicorn(files, kind, preload):
         check_web_server(files, server, 3 if preload else 2)
 
 
-def test_gunicorn_preloads_an_application_that_applies_gevent_itself(files):
+def test_gunicorn_preloads_an_app_that_applies_gevent_patches(files):
     # The master's greenlets hardly run, so only count the workers.
     source = "from gevent import monkey; monkey.patch_all(); import os; MASTER = os.getpid()"
     source += SERVICE.replace(
@@ -114,7 +116,7 @@ def test_gunicorn_preloads_an_application_that_applies_gevent_itself(files):
 
 
 @pytest.mark.parametrize("patch", ["", "from gevent import monkey; monkey.patch_all()"])
-def test_the_master_of_gunicorn_leaves_a_durable_name_to_its_workers(files, patch):
+def test_gunicorn_master_leaves_a_durable_name_to_its_workers(files, patch):
     source = patch + SERVICE.replace("own=True", 'own=True, ack="manual"')
     source += "\nopen('master', 'w').write(str(os.getpid())); import time; time.sleep(1)"
     command = "gunicorn -w 1 -k gevent --preload app:app"
@@ -132,7 +134,7 @@ def test_uwsgi(files, options):
 
 @pytest.mark.parametrize("source", [OWN_HOOK + SERVICE, SERVICE + OWN_HOOK], ids=["early", "late"])
 @pytest.mark.linux
-def test_uwsgi_also_runs_the_post_fork_hook_of_the_application(files, source):
+def test_uwsgi_also_runs_the_applications_post_fork_hook(files, source):
     with hosted(files, f"{UWSGI} --processes 2 --die-on-term --master", source) as server:
         check_web_server(files, server, 2)
         assert len(list(files.glob("hook.*"))) == 2
@@ -143,9 +145,9 @@ def test_uwsgi_without_threads_fails_to_load_and_names_the_option(tmp_path):
     # Current versions always enable threads. Old ones lack this attribute unless they do.
     (tmp_path / "app.py").write_text("import uwsgi; del uwsgi.has_threads" + SERVICE)
     command = shlex.split(f"{UWSGI} --need-app")
-    ended = subprocess.run(command, cwd=tmp_path, capture_output=True, text=True, timeout=WAIT_S)
-    assert ended.returncode
-    assert "start it with --enable-threads" in ended.stderr
+    result = subprocess.run(command, cwd=tmp_path, capture_output=True, text=True, timeout=WAIT_S)
+    assert result.returncode
+    assert "start it with --enable-threads" in result.stderr
 
 
 @pytest.mark.parametrize(("pool", "processes"), [("prefork", 3), ("gevent", 1)])

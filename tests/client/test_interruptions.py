@@ -19,7 +19,7 @@ client = Client(sys.argv[1], timeout=50)
 
 @pytest.fixture
 async def slow(node):
-    """The handler "slow" never returns. This is the set of its running calls."""
+    """Register a "slow" handler that never returns, and return the set of its running calls."""
     running = set()
 
     @node.handler("slow")
@@ -43,7 +43,7 @@ print(threading.active_count(), {"asyncio", "ssl"} & set(sys.modules))
     assert await output_of(PRELUDE + script, tmp_path) == "1 set()"
 
 
-async def test_exit_hooks_can_publish_whenever_they_were_registered(node, tmp_path):
+async def test_exit_hooks_can_publish_regardless_of_registration_order(node, tmp_path):
     early = "import atexit; atexit.register(lambda: client.broadcast(b'early'))"
     late = "atexit.register(client.broadcast, b'late'); client.subscriber('other', print)"
     async with node.subscribe(own=True) as messages:
@@ -51,7 +51,7 @@ async def test_exit_hooks_can_publish_whenever_they_were_registered(node, tmp_pa
         assert [(await anext(messages)).payload for _ in range(2)] == [b"late", b"early"]
 
 
-async def test_a_logging_handler_can_publish_the_warnings_of_its_client(pki, tmp_path):
+async def test_logging_handler_can_publish_its_clients_warnings(pki, tmp_path):
     sent, client = [], Client(tmp_path, timeout=WAIT_S)
 
     class Publisher(logging.Handler):
@@ -71,7 +71,7 @@ async def test_a_logging_handler_can_publish_the_warnings_of_its_client(pki, tmp
         logging.getLogger("plumtree_quic").removeHandler(handler)
 
 
-async def test_a_signal_handler_can_publish_at_any_moment(node, tmp_path):
+async def test_signal_handler_can_publish_at_any_moment(node, tmp_path):
     script = """
 ids, handled = set(), []
 def handle(*_):
@@ -89,7 +89,7 @@ print(len(ids | set(handled)) - count)
     assert await output_of(PRELUDE + script, tmp_path) == "200"
 
 
-async def test_an_exception_from_a_signal_handler_never_corrupts_the_client(node, tmp_path):
+async def test_exception_from_a_signal_handler_never_corrupts_the_client(node, tmp_path):
     script = """
 import warnings
 warnings.filterwarnings("ignore", "coroutine .* was never awaited")
@@ -130,7 +130,7 @@ receipt.covered()
     await output_of(PRELUDE + script, tmp_path)
 
 
-async def test_a_signal_handler_can_wait_for_other_callers_and_close(slow, tmp_path):
+async def test_signal_handler_can_wait_for_other_callers_and_close(slow, tmp_path):
     script = """
 def stop(*_):
     thread = threading.Thread(target=lambda: print(client.health().status.name))
@@ -152,14 +152,14 @@ except ReplyLost:
 async def test_gevent_greenlets_share_a_client(slow, tmp_path, when):
     patch = "\nfrom gevent import monkey; monkey.patch_all(); import gevent\n"
     first = """
-heard = []
+received = []
 @client.subscriber("t", own=True)
-async def note(message):
+async def record(message):
     import asyncio
-    heard.append(message)
+    received.append(message)
     await asyncio.sleep(0.05)
 client.broadcast(b"", "t")
-while not heard:
+while not received:
     time.sleep(0.01)
 """
     script = """
@@ -182,21 +182,21 @@ client.close()
         await output_of(quiet + PRELUDE + first + patch + script, tmp_path)
 
 
-async def test_children_of_concurrent_forks_get_messages_and_no_held_lock(node, tmp_path):
+async def test_children_of_concurrent_forks_get_messages_and_no_held_locks(node, tmp_path):
     script = """
 import warnings
-warnings.simplefilter("ignore", DeprecationWarning)  # of the threads below
-lock, heard, together = threading.Lock(), set(), threading.Barrier(2)
+warnings.simplefilter("ignore", DeprecationWarning)  # about forking with threads
+lock, received, together = threading.Lock(), set(), threading.Barrier(2)
 
 @client.subscriber("t", own=True)
-def note(message):
+def record(message):
     with lock:
         time.sleep(0.002)
-        heard.add(message.payload)
+        received.add(message.payload)
 
-def hears_itself():
+def check_delivery():
     client.broadcast(mine := os.urandom(8), "t")
-    while mine not in heard:
+    while mine not in received:
         time.sleep(0.01)
 
 def fork():
@@ -205,19 +205,19 @@ def fork():
         together.wait()
         if not (child := os.fork()):
             signal.alarm(40)
-            hears_itself()
+            check_delivery()
             os._exit(0)
         assert os.waitpid(child, 0)[1] == 0
 
 threads = [threading.Thread(target=fork) for _ in range(2)]
 [each.start() for each in threads]
 [each.join() for each in threads]
-hears_itself()
+check_delivery()
 """
     await output_of(PRELUDE + script, tmp_path)
 
 
-async def test_a_client_recovers_from_the_thread_limit(node, tmp_path, monkeypatch, caplog):
+async def test_client_recovers_from_the_thread_limit(node, tmp_path, monkeypatch, caplog):
     def fail(thread):
         if not thread.name.startswith("asyncio"):
             raise RuntimeError("can't start new thread")

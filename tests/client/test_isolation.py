@@ -1,4 +1,4 @@
-"""Subscribers of both clients: their context, their failures, and a graceful close."""
+"""Subscribers of both client classes: context variables, exceptions and graceful close."""
 
 import asyncio
 import contextlib
@@ -59,13 +59,13 @@ def as_lambda(function):
 async def test_each_call_gets_a_copy_of_the_registration_context(node, tmp_path, kind, form):
     seen = []
 
-    def note(_message):
+    def record(_message):
         seen.append(user.get())
         user.set("an earlier call")
 
     async with closing(kind(tmp_path)) as client:
         user.set("service")
-        client.subscriber("a", form(note), own=True)
+        client.subscriber("a", form(record), own=True)
         user.set("a web request")
         await call(client, "broadcast_many", [b""] * 3, "a")
         await until(lambda: len(seen) == 3)
@@ -74,7 +74,7 @@ async def test_each_call_gets_a_copy_of_the_registration_context(node, tmp_path,
 
 @both_clients
 @pytest.mark.parametrize("is_lambda", [False, True])
-async def test_whatever_a_call_raises_the_next_one_follows(node, tmp_path, kind, is_lambda, caplog):
+async def test_subscriber_continues_after_any_exception(node, tmp_path, kind, is_lambda, caplog):
     async def fail(error):
         raise error
 
@@ -95,42 +95,42 @@ async def test_whatever_a_call_raises_the_next_one_follows(node, tmp_path, kind,
     count = len(failures)
     async with closing(kind(tmp_path)) as client:
 
-        async def take(_message):
+        async def handle(_message):
             await failures.pop(0)()
 
-        client.subscriber("a", (lambda each: take(each)) if is_lambda else take, own=True)
+        client.subscriber("a", (lambda each: handle(each)) if is_lambda else handle, own=True)
         await call(client, "broadcast_many", [b""] * count, "a")
         await until(lambda: caplog.text.count("raised on a message") == count)
 
 
 @pytest.mark.parametrize("shape", ["Client", "AsyncClient def", "AsyncClient async def"])
-async def test_a_running_call_can_publish_and_ack_during_close(node, tmp_path, shape):
+async def test_running_subscriber_can_publish_and_ack_during_close(node, tmp_path, shape):
     client = (Client if shape == "Client" else AsyncClient)(tmp_path)
-    loop, entered, may_end = asyncio.get_running_loop(), threading.Event(), threading.Event()
+    loop, entered, may_return = asyncio.get_running_loop(), threading.Event(), threading.Event()
 
-    def take(message):
+    def handle(message):
         entered.set()
-        may_end.wait(WAIT_S)
+        may_return.wait(WAIT_S)
         asyncio.run_coroutine_threadsafe(call(client, "broadcast", b"", "done"), loop).result()
         message.ack()
 
-    async def take_async(message):
+    async def handle_async(message):
         entered.set()
-        await until(may_end.is_set)
+        await until(may_return.is_set)
         await client.broadcast(b"", "done")
         await message.ack()
 
-    client.subscriber("a", take_async if "async" in shape else take, ack="manual", own=True)
+    client.subscriber("a", handle_async if "async" in shape else handle, ack="manual", own=True)
     async with node.subscribe("done", own=True) as done:
         await call(client, "broadcast_many", [b"first", b"second"], "a")
         await until(entered.is_set)
         closed = asyncio.create_task(call(client, "close"))
         await asyncio.sleep(0.1)
-        may_end.set()
+        may_return.set()
         await closed
         await read(done)
-    async with AsyncClient(tmp_path) as other, other.subscribe("a", ack="manual") as rest:
-        assert (await read(rest)).payload == b"second"
+    async with AsyncClient(tmp_path) as other, other.subscribe("a", ack="manual") as remaining:
+        assert (await read(remaining)).payload == b"second"
 
 
 @pytest.mark.parametrize("shape", ["Client", "AsyncClient def", "AsyncClient child task"])
@@ -156,7 +156,7 @@ async def test_close_inside_a_subscriber_does_not_wait_for_it(node, tmp_path, sh
     assert len(closed) == 1
 
 
-async def test_an_async_client_keeps_messages_at_the_thread_limit(node, tmp_path, monkeypatch):
+async def test_async_client_keeps_messages_at_the_thread_limit(node, tmp_path, monkeypatch):
     monkeypatch.setattr(hosts, "RETRY_DELAY_S", 0.01)
     seen, failures, start = [], [RuntimeError("can't start new thread")] * 2, threading.Thread.start
 
@@ -174,8 +174,8 @@ async def test_an_async_client_keeps_messages_at_the_thread_limit(node, tmp_path
 
 
 @both_clients
-@pytest.mark.parametrize("method", ["keep", "wait_for"])
-async def test_a_background_failure_is_logged_and_retried(
+@pytest.mark.parametrize("method", ["keep_connected", "wait_readable"])
+async def test_background_failure_is_logged_and_retried(
     node, tmp_path, kind, method, monkeypatch, caplog
 ):
     monkeypatch.setattr(hosts, "RETRY_DELAY_S", 0.01)

@@ -1,4 +1,4 @@
-"""Clients beside the event loops and thread pools of their application."""
+"""Clients alongside the application's event loops and thread pools."""
 
 from tests.rigs.clients import output_of
 
@@ -20,16 +20,16 @@ import os, sys, threading, time
 from plumtree_quic import Client
 from concurrent.futures import ThreadPoolExecutor
 
-client, pool, has_begun = Client(sys.argv[1]), ThreadPoolExecutor(), threading.Event()
+client, pool, has_started = Client(sys.argv[1]), ThreadPoolExecutor(), threading.Event()
 submitted = []
 
 @client.subscriber("work", own=True)
 def work(_message):
-    has_begun.set()
+    has_started.set()
     time.sleep(0.3)
     submitted.append(pool.submit(int))
 
-while not has_begun.wait(0.1):
+while not has_started.wait(0.1):
     client.broadcast(b"", "work")
 if not os.fork():
     print(bool(submitted), flush=True)
@@ -38,9 +38,9 @@ os.wait()
 """
 
 
-async def test_an_async_client_keeps_no_socket_of_a_closed_loop(node, tmp_path):
+async def test_async_client_leaks_no_sockets_of_closed_loops(node, tmp_path):
     assert int(await output_of(LOOPS, tmp_path)) <= 0
 
 
-async def test_a_subscriber_can_use_a_thread_pool_while_a_fork_waits_for_it(node, tmp_path):
+async def test_subscriber_can_use_a_thread_pool_while_a_fork_waits_for_it(node, tmp_path):
     assert await output_of(POOL, tmp_path) == "True"

@@ -1,7 +1,9 @@
-"""A client processes its backlog once when its node stops, gracefully or not."""
+"""A client processes its backlog once, whether its node stops gracefully or is killed."""
 
 import threading
 import time
+
+import pytest
 
 from plumtree_quic import Client
 from tests.rigs.gunicorn import until
@@ -9,12 +11,13 @@ from tests.rigs.terminals import address_of, started
 from tests.rigs.waiting import WAIT_S
 
 
-def test_a_backlog_in_a_client_is_processed_once_across_restarts_of_its_node(files):
+@pytest.mark.slow
+def test_backlog_is_processed_once_across_node_restarts(files):
     state, done = str(files / "state"), []
     with Client(state, timeout=WAIT_S) as client:
 
         @client.subscriber("orders", ack="manual", own=True)
-        def take(message):
+        def handle(message):
             time.sleep(0.02)
             client.broadcast(message.payload, "invoices")
             done.append(int(message.payload))
@@ -28,13 +31,13 @@ def test_a_backlog_in_a_client_is_processed_once_across_restarts_of_its_node(fil
     assert done == list(range(60))
 
 
-def test_a_client_does_not_process_a_backlog_that_it_can_no_longer_acknowledge(files):
+def test_backlog_that_can_no_longer_be_acked_is_discarded(files):
     state, done, is_killed = str(files / "state"), [], threading.Event()
     options = ("--state-dir", state, "--set", "storage.enabled=true")
     with Client(state, timeout=WAIT_S) as client:
 
         @client.subscriber("orders", ack="manual", own=True)
-        def take(message):
+        def handle(message):
             done.append(int(message.payload))
             is_killed.wait(WAIT_S)
             message.ack()

@@ -1,4 +1,4 @@
-"""The sans-I/O link: what it sends when, and what it reports when the connection ends."""
+"""The sans-I/O session: what it sends and when, and how calls fail when it closes."""
 
 from pathlib import Path
 
@@ -7,47 +7,47 @@ from plumtree_quic.client.frames import FrameParser, pack
 from plumtree_quic.client.session import CallNotStarted, Session
 
 
-def link_to_release_0_2():
-    link = Session(Path("node.sock"), lambda _: None, lambda _: None)
-    sent(link)
-    link.receive(pack({"version": 1, "payload_bytes_max": 65_536}))
-    return link
+def session_with_release_0_2():
+    session = Session(Path("node.sock"), lambda _: None, lambda _: None)
+    flush(session)
+    session.receive(pack({"version": 1, "payload_bytes_max": 65_536}))
+    return session
 
 
-def sent(link):
+def flush(session):
     parser, frames = FrameParser(65_536), []
-    while link.outgoing:
-        parser.feed(link.outgoing)
-        link.on_sent(len(link.outgoing))
+    while session.outgoing:
+        parser.feed(session.outgoing)
+        session.on_sent(len(session.outgoing))
     while frame := parser.next_buffered():
         frames.append(frame[0])
     return frames
 
 
-def test_slow_calls_stay_below_the_limit_at_which_a_node_stops_reading():
-    link = link_to_release_0_2()
+def test_slow_calls_stay_below_the_nodes_backpressure_limit():
+    session = session_with_release_0_2()
     for number in range(1_000):
-        link.start({"op": "request", "handler": f"h{number % 20}"}, bytes(60_000))
-        link.start({"op": "publish"}, bytes(60_000))
-    assert 40 < len(sent(link)) < 64
-    link.start({"op": "ack"})
-    assert [each["op"] for each in sent(link)] == ["ack"]
+        session.start({"op": "request", "handler": f"h{number % 20}"}, bytes(60_000))
+        session.start({"op": "publish"}, bytes(60_000))
+    assert 40 < len(flush(session)) < 64
+    session.start({"op": "ack"})
+    assert [each["op"] for each in flush(session)] == ["ack"]
 
 
 def test_waiting_calls_take_freed_slots_in_order():
-    link = link_to_release_0_2()
-    calls = [link.start({"op": "request"}) for _ in range(100)]
-    running = len(sent(link))
-    link.cancel(calls[running])  # the node never sees it
-    link.cancel(calls[0])
-    link.receive(pack({"number": 2, "answer": {}}))
+    session = session_with_release_0_2()
+    calls = [session.start({"op": "request"}) for _ in range(100)]
+    running = len(flush(session))
+    session.cancel(calls[running])  # the node never sees it
+    session.cancel(calls[0])
+    session.receive(pack({"number": 2, "answer": {}}))
     expected = [("cancel", 1), ("request", running + 2), ("request", running + 3)]
-    assert [(each["op"], each["number"]) for each in sent(link)] == expected
+    assert [(each["op"], each["number"]) for each in flush(session)] == expected
 
 
 def test_only_a_completely_sent_call_may_have_run():
-    link = link_to_release_0_2()
-    calls = [link.start({"op": "publish"}) for _ in range(3)]
-    link.on_sent(2 * calls[0].size - 1)
-    link.close("")
+    session = session_with_release_0_2()
+    calls = [session.start({"op": "publish"}) for _ in range(3)]
+    session.on_sent(2 * calls[0].size - 1)
+    session.close("")
     assert [type(each.error) for each in calls] == [ReplyLost, CallNotStarted, CallNotStarted]

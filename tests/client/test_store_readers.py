@@ -1,4 +1,4 @@
-"""Subscriptions of clients that read from the store of their node."""
+"""Client subscriptions that are backed by the node's store."""
 
 import asyncio
 import logging
@@ -19,14 +19,14 @@ async def node(pki, tmp_path):
         yield node
 
 
-async def test_a_client_gets_earlier_messages(node, tmp_path):
+async def test_since_replays_earlier_messages(node, tmp_path):
     await node.broadcast(b"1", "a")
     async with AsyncClient(tmp_path) as client, client.subscribe("a", since=0) as messages:
         await node.broadcast(b"2", "a")
         assert [(await read(messages)).payload for _ in range(2)] == [b"1", b"2"]
 
 
-async def test_a_function_gets_earlier_messages_once_though_it_was_too_slow(
+async def test_resubscribing_after_falling_behind_does_not_replay_again(
     node, tmp_path, caplog, monkeypatch
 ):
     monkeypatch.setattr(hosts, "RETRY_DELAY_S", 0.01)
@@ -35,18 +35,18 @@ async def test_a_function_gets_earlier_messages_once_though_it_was_too_slow(
     with Client(tmp_path) as client:
         client.subscriber(None, lambda message: seen.append(message.payload), since=0)
         await until(lambda: seen)
-        # As when the store has deleted what the function had not read.
-        (reader,) = inside.readers(node)
-        reader.fail("behind")
-        await until(lambda: not reader.is_open and list(inside.readers(node)))
+        # Simulate the store deleting messages that the subscriber had not read.
+        (subscription,) = inside.readers(node)
+        subscription.fail("behind")
+        await until(lambda: not subscription.is_open and list(inside.readers(node)))
         while seen[-1] != b"new":
             await node.broadcast(b"new")
             await asyncio.sleep(0.01)
     assert seen.count(b"old") == 1
 
 
-async def test_a_message_can_be_acknowledged_while_its_node_leaves(pki, tmp_path):
-    """No other node knows its place."""
+async def test_message_can_be_acked_while_its_node_leaves(pki, tmp_path):
+    """An ack cannot fail over, because only this node has the subscription's position."""
     store = MemoryStore()
     async with nodes.node(pki, store=store) as node, AsyncClient(tmp_path) as client:
         control = ControlServer(node, tmp_path)
@@ -57,20 +57,20 @@ async def test_a_message_can_be_acknowledged_while_its_node_leaves(pki, tmp_path
             done = await read(messages)
             control.leave_asked.set()
             await done.ack()
-            await receipt.covered(0.5)  # nobody else lives
+            await receipt.covered(0.5)  # there are no other members
         await control.close()
     assert store.reader("worker").acked
 
 
-async def test_what_a_client_has_not_acknowledged_comes_again(node, tmp_path):
+async def test_unacked_messages_are_redelivered(node, tmp_path):
     async with AsyncClient(tmp_path) as client:
         async with client.subscribe(ack="manual", name="worker") as messages:
             for number in range(3):
                 await node.broadcast(b"%d" % number)
-            got = [await read(messages) for _ in range(3)]
-            await got[0].ack()
-            got[2].ack()  # the node notes it, though nobody awaits it
-            await got[0].ack()  # as at a node, nothing more happens
+            received = [await read(messages) for _ in range(3)]
+            await received[0].ack()
+            received[2].ack()  # takes effect although it is not awaited
+            await received[0].ack()  # a no-op, as on a node
             with pytest.raises(LocalProtocolError, match="worker"):
                 await client.subscribe(ack="manual", name="worker").__aenter__()
         await until(lambda: not list(inside.readers(node)))
@@ -86,7 +86,7 @@ async def test_what_a_client_has_not_acknowledged_comes_again(node, tmp_path):
     assert (message.payload, message.redelivered, pending) == (b"1", True, 0)
 
 
-async def test_the_name_of_a_closed_subscription_is_free_at_once(node, tmp_path):
+async def test_durable_name_is_free_immediately_after_close(node, tmp_path):
     async with AsyncClient(tmp_path) as client:
         for number in range(20):
             async with client.subscribe(ack="manual", name="worker") as messages:
@@ -96,7 +96,7 @@ async def test_the_name_of_a_closed_subscription_is_free_at_once(node, tmp_path)
                 message.ack()
 
 
-async def test_what_a_client_has_sent_itself_does_not_come_to_its_next_subscription(node, tmp_path):
+async def test_own_messages_are_not_redelivered_to_the_next_client(node, tmp_path):
     for payload in (b"first", b"second"):
         async with (
             AsyncClient(tmp_path) as client,
@@ -109,7 +109,7 @@ async def test_what_a_client_has_sent_itself_does_not_come_to_its_next_subscript
             await message.ack()
 
 
-async def test_a_slow_reader_of_the_store_loses_nothing(node, tmp_path, monkeypatch):
+async def test_slow_store_backed_subscription_loses_nothing(node, tmp_path, monkeypatch):
     monkeypatch.setattr(feed, "WINDOW_BYTES", 1_000)
     async with (
         AsyncClient(tmp_path) as client,
@@ -117,39 +117,41 @@ async def test_a_slow_reader_of_the_store_loses_nothing(node, tmp_path, monkeypa
     ):
         await node.broadcast_many([b"%d" % number for number in range(500)])
         await until(lambda: messages.pending)
-        await client.members()  # the node has had time to send more
+        await client.members()  # give the node time to send more
         assert messages.pending < 20
-        got = [(await read(messages)).payload for _ in range(500)]
-        assert got == [b"%d" % number for number in range(500)]
+        received = [(await read(messages)).payload for _ in range(500)]
+        assert received == [b"%d" % number for number in range(500)]
         assert messages.dropped == 0
 
 
-async def test_a_client_can_have_the_order_of_each_sender(node, tmp_path):
+async def test_client_supports_fifo_order(node, tmp_path):
     async with AsyncClient(tmp_path) as client, client.subscribe(order="fifo") as messages:
         await node.broadcast_many([b"1", b"2"])
         assert [(await read(messages)).payload for _ in range(2)] == [b"1", b"2"]
 
 
-async def test_a_full_buffer_drops_what_the_program_has_chosen(node, tmp_path, caplog):
+async def test_full_buffer_follows_the_when_full_policy(node, tmp_path, caplog):
     gaps = []
     async with (
         AsyncClient(tmp_path) as client,
         client.subscribe(buffer=2, when_full="drop_oldest") as newest,
         client.subscribe(buffer=2, when_full="drop_newest") as oldest,
-        client.subscribe(buffer=2, when_full="drop_oldest", on_gap=lambda: gaps.append(1)) as told,
+        client.subscribe(
+            buffer=2, when_full="drop_oldest", on_gap=lambda: gaps.append(1)
+        ) as with_on_gap,
     ):
         await node.broadcast_many([b"0", b"1", b"2", b"3"])
-        await until(lambda: newest.dropped == oldest.dropped == 2 and told.dropped)
+        await until(lambda: newest.dropped == oldest.dropped == 2 and with_on_gap.dropped)
         assert [(await read(newest)).payload for _ in range(2)] == [b"2", b"3"]
         assert [(await read(oldest)).payload for _ in range(2)] == [b"0", b"1"]
-        while (await read(told)).payload != b"3":
+        while (await read(with_on_gap)).payload != b"3":
             pass
         assert gaps == [1]
     events = [getattr(line, "event", "") for line in caplog.records]
     assert events.count("subscription.dropped") == 3
 
 
-async def test_a_client_of_a_node_without_a_store_is_told(pki, tmp_path, caplog):
+async def test_since_is_rejected_if_the_node_has_no_store(pki, tmp_path, caplog):
     caplog.set_level(logging.WARNING)
     async with serving(pki, tmp_path), AsyncClient(tmp_path) as client:
         with pytest.raises(ConfigError, match="this node has none"):

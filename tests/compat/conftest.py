@@ -1,4 +1,4 @@
-"""The released versions: their packages, which lie here as wheels."""
+"""Fixtures that run the released versions, whose wheels are in this directory."""
 
 import os
 import subprocess
@@ -12,8 +12,8 @@ HERE = Path(__file__).parent
 RELEASES = ("0.1.0", "0.2.0")
 # Both releases need aioquic 1.7, which scripts/venv installs here.
 RELEASED_LIBRARIES = Path(sys.prefix) / "compat"
-# What else is in the environment is for none of these processes.
-PLAIN = {
+# The only environment variables that the subprocesses inherit.
+BASE_ENVIRON = {
     name: os.environ[name] for name in ("HOME", "LANG", "PATH", "TMPDIR") if name in os.environ
 }
 
@@ -26,19 +26,21 @@ def release(request):
 
 @pytest.fixture(scope="session")
 def released(release, tmp_path_factory):
-    """The environment of a process that runs that release."""
+    """The environment for a process that runs `release`."""
     unpacked = tmp_path_factory.mktemp("released")
     with zipfile.ZipFile(HERE / f"plumtree_quic-{release}-py3-none-any.whl") as wheel:
         wheel.extractall(unpacked)
-    environ = PLAIN | {"PYTHONPATH": f"{unpacked}{os.pathsep}{RELEASED_LIBRARIES}"}
+    environ = BASE_ENVIRON | {"PYTHONPATH": f"{unpacked}{os.pathsep}{RELEASED_LIBRARIES}"}
     code = "import aioquic, plumtree_quic; print(aioquic.__version__, plumtree_quic.__file__)"
-    asked = [sys.executable, "-c", code]
-    done = subprocess.run(asked, env=environ, cwd=unpacked, capture_output=True, text=True)
-    assert done.stdout.startswith(f"1.7.2 {unpacked}"), f"run scripts/test to set up .venv: {done}"
+    command = [sys.executable, "-c", code]
+    result = subprocess.run(command, env=environ, cwd=unpacked, capture_output=True, text=True)
+    assert result.stdout.startswith(f"1.7.2 {unpacked}"), (
+        f"run scripts/test to set up .venv: {result}"
+    )
     return environ
 
 
 @pytest.fixture(scope="session")
 def current():
-    """The environment of a process that runs the version under test."""
-    return PLAIN
+    """The environment for a process that runs the version under test."""
+    return BASE_ENVIRON

@@ -1,8 +1,9 @@
-"""Leaves what a node has on its disk when it ends, for later versions to read.
+"""Generates the state directory of a stopped node, for later versions to read.
 
     python leave_files.py DIRECTORY     (with the released package installed, or on PYTHONPATH)
 
-No key stays: a store holds certificates, which are public, and opens for whoever has the name.
+No private key is kept: a store holds only certificates, and any node with the same name can open
+it.
 """
 
 import asyncio
@@ -15,11 +16,11 @@ from pathlib import Path
 from plumtree_quic import Node, PlumtreeConfig, QuicConfig, SqliteStore
 from plumtree_quic.security.certs import DevCa
 
-# Travels in pieces, and no compression makes it small.
+# Large enough to be split into chunks, even after compression.
 LARGE = b"".join(number.to_bytes(4, "big") for number in range(18_000))
 
 
-async def leave(target: Path, scratch: Path) -> None:
+async def generate(target: Path, scratch: Path) -> None:
     ca = DevCa.create(scratch / "ca")
 
     def member(name: str, **options: object) -> Node:
@@ -31,13 +32,13 @@ async def leave(target: Path, scratch: Path) -> None:
     state = scratch / "state"
     keeper = member("keeper", store=SqliteStore(state / "messages.db"), state_dir=state)
     ann, ben = member("ann"), member("ben", instance="one")
-    told, acknowledged = [], []
-    # The keeper ends first, so its file of known peers has the others.
+    published, acknowledged = [], []
+    # The keeper stops first, so that its peers file still lists the others.
     async with ann, ben, keeper:
         for each in (ann, ben):
             await each.join([keeper.address])
         await asyncio.gather(*(each.wait_for_peers(2) for each in (ann, ben, keeper)))
-        reader = keeper.subscribe(own=True, ack="manual", name="clerk")
+        subscription = keeper.subscribe(own=True, ack="manual", name="clerk")
         for number in range(4):
             for origin in (keeper, ann, ben):
                 payload = f"{origin.id.name} {number}"
@@ -45,11 +46,11 @@ async def leave(target: Path, scratch: Path) -> None:
                     payload.encode(), ("", "orders")[number % 2], headers={"text": payload}
                 )
                 await receipt.covered(1.0)
-                told.append([str(receipt.id), payload])
+                published.append([str(receipt.id), payload])
         receipt = await ben.broadcast(LARGE, "documents", headers={"text": "LARGE"})
-        told.append([str(receipt.id), "LARGE"])
-        for number in range(len(told)):
-            message = await anext(reader)
+        published.append([str(receipt.id), "LARGE"])
+        for number in range(len(published)):
+            message = await anext(subscription)
             if number % 3 == 0:
                 await message.ack()
                 acknowledged.append(str(message.id))
@@ -57,10 +58,10 @@ async def leave(target: Path, scratch: Path) -> None:
     target.mkdir(parents=True)
     for name in ("messages.db", "epoch", "peers"):
         shutil.copyfile(state / name, target / name)
-    expected = {"messages": told, "acknowledged": acknowledged, "peers": peers}
+    expected = {"messages": published, "acknowledged": acknowledged, "peers": peers}
     (target / "expected.json").write_text(json.dumps(expected, indent=1) + "\n")
 
 
 if __name__ == "__main__":
     with tempfile.TemporaryDirectory() as directory:
-        asyncio.run(leave(Path(sys.argv[1]), Path(directory)))
+        asyncio.run(generate(Path(sys.argv[1]), Path(directory)))

@@ -1,12 +1,16 @@
-"""One process of a cluster of several versions. It uses what 0.1.0 has, and headers if it can.
+"""One process of a mixed-version cluster. It uses the API of 0.1.0, plus headers if available.
 
     python member.py NAME [SEED]        (with ca/ in the working directory)
 
-It prints its address, each message that its store or its cluster has, and who has failed. On
-standard input, `say WORD` broadcasts that word in every form, `ask` asks every other member, and
-`health` asks for its own. `groups` prints the key exchange of each link (since 0.3.0). When the
-input ends it leaves, and prints what went wrong between the versions. NAME#INSTANCE shares the
-certificate of NAME, which 0.1.0 cannot do.
+It prints its address, every stored or received message, and every failed member. NAME#INSTANCE
+shares the certificate of NAME, which 0.1.0 does not support. Commands on stdin:
+
+    publish WORD  broadcast the word in every form
+    request       send a request to every other member
+    health        print this node's health
+    groups        print each link's key exchange group (since 0.3.0)
+
+At EOF it leaves the cluster, and prints "ok" or the error counters that are not 0.
 """
 
 import asyncio
@@ -24,21 +28,21 @@ from plumtree_quic import (
 )
 
 TRACE = "00-4bf92f3577b34da6a3ce929d0e0e4736-00f067aa0ba902b7-01"
-# Versions since 0.2.0 have headers. "h" in a payload says that its origin is one of them.
+# Headers exist since 0.2.0. Padding of "h" means that the origin sent headers.
 HEADERS = {"content-type": "text/plain"}
-KNOWS_HEADERS = "headers" in inspect.signature(Node.broadcast).parameters
-# How each message travels: alone in a bundle, with others, with a trace, with headers, compressed,
-# in pieces.
+SUPPORTS_HEADERS = "headers" in inspect.signature(Node.broadcast).parameters
+# The padding length for each way that a message can travel: alone in a bundle, batched, with a
+# trace, with headers, compressed, and in chunks.
 FORMS = {
     "alone": 0,
     "one": 1,
     "two": 2,
     "traced": 3,
-    "headed": 4,
-    "packed": 30_000,
-    "pieces": 150_000,
+    "headers": 4,
+    "compressed": 30_000,
+    "chunked": 150_000,
 }
-NEVER = [
+ERROR_COUNTERS = [
     "bundles_malformed",
     "delegate_errors",
     "errors",
@@ -52,48 +56,48 @@ NEVER = [
 ]
 
 
-def say(*words: object) -> None:
+def emit(*words: object) -> None:
     print(*words, flush=True)
 
 
-class Answering(Delegate):
+class Responder(Delegate):
     def on_request(self, sender: object, payload: bytes) -> bytes:
         return payload.upper()
 
     def on_member_failed(self, node_id: object) -> None:
-        say("failed", node_id.name)
+        emit("failed", node_id.name)
 
 
 async def listen(node: Node) -> None:
     async for message in node.subscribe(since=0, own=True):
-        words, _, rest = message.payload.partition(b"|")
-        form = words.decode().split()[1]
-        is_whole = len(rest) == FORMS[form] and (message.trace == TRACE) == (form == "traced")
-        if KNOWS_HEADERS:
-            is_whole &= message.headers == (HEADERS if rest[:1] == b"h" else {})
-        say("has" if is_whole else "damaged", message.origin.name, words.decode())
+        label, _, padding = message.payload.partition(b"|")
+        form = label.decode().split()[1]
+        is_intact = len(padding) == FORMS[form] and (message.trace == TRACE) == (form == "traced")
+        if SUPPORTS_HEADERS:
+            is_intact &= message.headers == (HEADERS if padding[:1] == b"h" else {})
+        emit("has" if is_intact else "damaged", message.origin.name, label.decode())
 
 
-async def say_it(node: Node, word: str, form: str) -> None:
-    has_headers = KNOWS_HEADERS and form in ("headed", "pieces")
-    more = {"headers": HEADERS} if has_headers else {}
-    rest = (b"h" if has_headers else b"x") * FORMS[form]
+async def publish(node: Node, word: str, form: str) -> None:
+    has_headers = SUPPORTS_HEADERS and form in ("headers", "chunked")
+    options = {"headers": HEADERS} if has_headers else {}
+    padding = (b"h" if has_headers else b"x") * FORMS[form]
     trace = TRACE if form == "traced" else None
-    await node.broadcast(f"{word} {form}|".encode() + rest, trace=trace, **more)
+    await node.broadcast(f"{word} {form}|".encode() + padding, trace=trace, **options)
 
 
-async def obey(node: Node, lines: asyncio.StreamReader) -> None:
+async def run_commands(node: Node, lines: asyncio.StreamReader) -> None:
     while line := (await lines.readline()).decode().split():
-        if line[0] == "say":
-            await asyncio.gather(*(say_it(node, line[1], form) for form in FORMS))
+        if line[0] == "publish":
+            await asyncio.gather(*(publish(node, line[1], form) for form in FORMS))
         if line[0] == "health":
-            say("health", *node.health().reasons)
+            emit("health", *node.health().reasons)
         for peer in node.peers() if line[0] == "groups" else ():
-            say("group", peer.node_id.name, peer.key_exchange)
-        for each in node.members() if line[0] == "ask" else ():
+            emit("group", peer.node_id.name, peer.key_exchange)
+        for each in node.members() if line[0] == "request" else ():
             if each.node_id != node.id and each.state.name == "ALIVE":
-                answer = await node.request(each.node_id, b"well?")
-                say("answered", each.node_id.name, answer.decode())
+                reply = await node.request(each.node_id, b"ping")
+                emit("reply", each.node_id.name, reply.decode())
 
 
 async def main(name: str, *seeds: str) -> None:
@@ -104,23 +108,23 @@ async def main(name: str, *seeds: str) -> None:
         storage=StorageConfig(enabled=True),
         compression=CompressionConfig(enabled=name in "ad"),
     )
-    own, _, instance = name.partition("#")
+    identity, _, instance = name.partition("#")
     options = {"instance": instance} if instance else {}
-    state, quic = Path(name), QuicConfig(f"ca/{own}.crt", f"ca/{own}.key", "ca/ca.crt")
+    state, quic = Path(name), QuicConfig(f"ca/{identity}.crt", f"ca/{identity}.key", "ca/ca.crt")
     state.mkdir(exist_ok=True)
-    at = state / "address"
-    where = at.read_text() if at.exists() else "127.0.0.1:0"
-    options |= {"listen": where, "state_dir": state, "delegate": Answering()}
+    address_file = state / "address"
+    address = address_file.read_text() if address_file.exists() else "127.0.0.1:0"
+    options |= {"listen": address, "state_dir": state, "delegate": Responder()}
     async with Node(quic, config, **options) as node:
-        at.write_text(node.address)
+        address_file.write_text(node.address)
         listening = asyncio.create_task(listen(node))
         if seeds:
             await node.join(seeds)
-        say("at", node.address)
-        await obey(node, lines)
-        wrong = [each for each in NEVER if node.stats()[each]]
+        emit("at", node.address)
+        await run_commands(node, lines)
+        errors = [each for each in ERROR_COUNTERS if node.stats()[each]]
     await listening
-    say("wrong", *wrong) if wrong else say("well")
+    emit("errors", *errors) if errors else emit("ok")
 
 
 if __name__ == "__main__":

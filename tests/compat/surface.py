@@ -1,9 +1,9 @@
-"""Prints what programs, scripts and dashboards can count on in the installed plumtree-quic.
+"""Prints the installed plumtree-quic's public surface: API, CLI, settings, HTTP and metrics.
 
     python surface.py > offered-VERSION.txt     (it works in a temporary directory, on 127.0.0.1)
 
-A line is a name and a promise. `offers`: later versions keep it. `needs`: what whoever uses the
-name has to give; later versions ask for nothing more.
+Each line is a name and a guarantee. Later versions must keep every `offers` line, and must not add
+a `needs` line, which is something that the caller has to provide, to an existing name.
 """
 
 import asyncio
@@ -31,7 +31,7 @@ from plumtree_quic.cli.main import group, run
 from plumtree_quic.config import Settings
 from plumtree_quic.security.certs import DevCa
 
-# What the documentation imports; no names: all that the module lists in __all__.
+# The names that the documentation imports. An empty tuple means the module's __all__.
 MODULES = {
     "plumtree_quic": (),
     "plumtree_quic.errors": (),
@@ -50,8 +50,8 @@ MODULES = {
     "plumtree_quic.security.certs": ("DevCa", "Issued"),
     "plumtree_quic.security.policy": ("Policy", "Rule"),
 }
-# Applications write these, and the node calls them: it can neither drop nor add an argument.
-WRITTEN_BY_USERS = ("Delegate", "MessageStore")
+# Applications implement these and the node calls them, so no argument may be added or removed.
+USER_IMPLEMENTED = ("Delegate", "MessageStore")
 # Members that look public, but are undocumented and only called by the package itself.
 INTERNAL = re.compile(
     r"\w*Subscription\.(attach|begin|deliver|fail|forget|has_capacity|has_room|is_fed|is_open"
@@ -62,12 +62,12 @@ INTERNAL = re.compile(
     r"|Client\.parts|Fault\.path"
     r"|Written\.(meant|normalized|note)"
 )
-# Calls return these, and programs never construct them.
+# Applications receive these from calls, and never construct them.
 RETURNED = re.compile("Blocking(Net|Receipt|Subscription)|Fault|Net")
 SPECIAL = re.compile("__(aenter|aexit|aiter|anext|call|enter|exit|getitem|iter|len|lt|next)__")
 
-# Settings of one node, each with a value that stands for what people write.
-NODE = {
+# The node settings, each with a typical value.
+NODE_SETTINGS = {
     "ADVERTISE_ADDR": "127.0.0.1", "CA": "ca.crt", "CERT": "a.crt", "CLUSTER": "orders",
     "CRL": "ca.crl", "CRL_ON_STALE": "closed", "HTTP": "127.0.0.1:0",
     "HTTP_NAMES": "node.example", "HTTP_PROBES": "127.0.0.1:0", "KEY": "a.key",
@@ -77,7 +77,7 @@ NODE = {
     "SOCKET_GROUP": "web=publish",
 }  # fmt: skip
 FILES = "--cert ca/a.crt --key ca/a.key --ca ca/ca.crt"
-CALLS = (
+INVOCATIONS = (
     "", "--version", "nonsense", "certs --out new a", "certs inspect ca/a.crt", "config check",
     f"config show {FILES}", "config show --preset nonsense", "leave --state-dir none",
     "node --nonsense", f"node --listen 127.0.0.1:0 --set linger=-1 {FILES}",
@@ -86,34 +86,34 @@ CALLS = (
 PATHS = ("/", "/healthz", "/readyz", "/metrics", "/status", "/nothing")
 
 
-# --- what Python code can name -------------------------------------------------------------------
+# --- Python API -----------------------------------------------------------------------------------
 
 
-def of_modules() -> Iterator[str]:
-    told: dict[int, str] = {}
-    for name, wanted in MODULES.items():
+def describe_modules() -> Iterator[str]:
+    first_names: dict[int, str] = {}
+    for name, names in MODULES.items():
         module = importlib.import_module(name)
-        for each in wanted or module.__all__:
+        for each in names or module.__all__:
             value, full = getattr(module, each), f"{name}.{each}"
-            first = told.setdefault(id(value), full)
+            first = first_names.setdefault(id(value), full)
             if first == full:
-                yield from of_value(f"api/{full}", value)
+                yield from describe_value(f"api/{full}", value)
             else:
                 yield f"api/{full} offers {first}"
 
 
-def of_value(name: str, value: object) -> Iterator[str]:
+def describe_value(name: str, value: object) -> Iterator[str]:
     if isinstance(value, type):
-        yield from of_class(name, value)
+        yield from describe_class(name, value)
     elif callable(value):
-        yield from of_call(name, value)
+        yield from describe_callable(name, value)
     else:
         yield f"{name} offers a value"
 
 
-def of_class(name: str, value: type) -> Iterator[str]:
+def describe_class(name: str, value: type) -> Iterator[str]:
     yield f"{name} offers a class"
-    is_users = value.__name__ in WRITTEN_BY_USERS
+    is_user_implemented = value.__name__ in USER_IMPLEMENTED
     for base in value.__mro__[1:-1]:
         if base.__module__.startswith("plumtree_quic") or issubclass(base, Exception):
             yield f"{name} offers to be a {base.__name__}"
@@ -123,7 +123,7 @@ def of_class(name: str, value: type) -> Iterator[str]:
         return
     is_protocol = getattr(value, "_is_protocol", False)
     if not is_protocol and not RETURNED.fullmatch(value.__name__):
-        yield from of_call(name, value)
+        yield from describe_callable(name, value)
     for key in sorted({*dir(value), *getattr(value, "__annotations__", ())}):
         is_ours = any(
             key in {**vars(each), **vars(each).get("__annotations__", {})}
@@ -137,12 +137,16 @@ def of_class(name: str, value: type) -> Iterator[str]:
         if is_protocol:
             yield f"{name} needs {key}"
         if inspect.isroutine(member) and not inspect.isdatadescriptor(member):
-            yield from of_call(f"{name}.{key}", getattr(value, key), is_users=is_users)
+            yield from describe_callable(
+                f"{name}.{key}", getattr(value, key), is_user_implemented=is_user_implemented
+            )
         else:
             yield f"{name}.{key} offers a value"
 
 
-def of_call(name: str, function: object, *, is_users: bool = False) -> Iterator[str]:
+def describe_callable(
+    name: str, function: object, *, is_user_implemented: bool = False
+) -> Iterator[str]:
     if inspect.isasyncgenfunction(function):
         yield f"{name} offers an asynchronous iterator"
     elif not isinstance(function, type):
@@ -150,31 +154,31 @@ def of_call(name: str, function: object, *, is_users: bool = False) -> Iterator[
         yield f"{name} offers a call{' to await' if is_awaited else ''}"
     try:
         arguments = list(inspect.signature(function).parameters.values())
-    except ValueError:  # of a class that Python cannot look into
+    except ValueError:  # a class without an introspectable signature
         return
     arguments = [each for each in arguments if each.name != "self"]
-    for place, each in enumerate(arguments, 1):
+    for position, each in enumerate(arguments, 1):
         if each.kind in (each.VAR_POSITIONAL, each.VAR_KEYWORD):
             yield f"{name} offers to take {each}"
             continue
         if each.kind is not each.KEYWORD_ONLY:
-            yield f"{name} offers to take {each.name} as number {place}"
+            yield f"{name} offers to take {each.name} as number {position}"
         if each.kind is not each.POSITIONAL_ONLY:
             yield f"{name} offers to take {each.name} by name"
-        if is_users or each.default is each.empty:
+        if is_user_implemented or each.default is each.empty:
             yield f"{name} needs {each.name}"
-        elif not name.endswith("Config"):  # whose defaults stand among the settings
-            yield f"{name} offers {each.name}={shown(each.default)}"
+        elif not name.endswith("Config"):  # configuration defaults are listed with the settings
+            yield f"{name} offers {each.name}={format_default(each.default)}"
 
 
-def shown(value: object) -> str:
+def format_default(value: object) -> str:
     return getattr(value, "__qualname__", None) or re.sub(r" at 0x\w+", "", repr(value))
 
 
-# --- what scripts can call, and files can say ----------------------------------------------------
+# --- command line and settings --------------------------------------------------------------------
 
 
-def of_commands(command: click.Command, path: str = "cli") -> Iterator[str]:
+def describe_commands(command: click.Command, path: str = "cli") -> Iterator[str]:
     yield f"{path} offers a command"
     for each in command.params:
         takes = "nothing" if getattr(each, "is_flag", False) else "a value"
@@ -190,23 +194,23 @@ def of_commands(command: click.Command, path: str = "cli") -> Iterator[str]:
     if isinstance(command, click.Group):
         context = click.Context(command)
         for name in command.list_commands(context):
-            below = command.get_command(context, name)
-            yield from of_commands(below, f"{path}/{name}")
-    elif path == "cli/certs":  # whose commands stand beside its names
+            subcommand = command.get_command(context, name)
+            yield from describe_commands(subcommand, f"{path}/{name}")
+    elif path == "cli/certs":  # its subcommands share a position with node names
         module = importlib.import_module("plumtree_quic.cli.certs")
         for name in ("inspect", "revoke"):
-            yield from of_commands(getattr(module, name), f"{path}/{name}")
+            yield from describe_commands(getattr(module, name), f"{path}/{name}")
 
 
-def of_exits() -> Iterator[str]:
-    for call in CALLS:
+def describe_exit_codes() -> Iterator[str]:
+    for call in INVOCATIONS:
         with contextlib.redirect_stdout(io.StringIO()), contextlib.redirect_stderr(io.StringIO()):
             code = run(call.split())
         yield f"exit/{'_'.join(call.split()) or 'nothing'} offers {code}"
 
 
-def of_settings() -> Iterator[str]:
-    for key, value in NODE.items():
+def describe_settings() -> Iterator[str]:
+    for key, value in NODE_SETTINGS.items():
         variable = f"PLUMTREE_{key}"
         for each in Settings.read({variable: value}):
             if each.place == variable:
@@ -232,24 +236,24 @@ def of_settings() -> Iterator[str]:
                     yield f"setting/plumtree.{'.'.join(path)} offers {read!r} for {how} {text!r}"
 
 
-# --- what a running node answers -----------------------------------------------------------------
+# --- HTTP endpoints and counters ------------------------------------------------------------------
 
 
-# To this machine, whatever proxy the environment names.
+# Ignore any proxy set in the environment.
 OPENER = urllib.request.build_opener(urllib.request.ProxyHandler({}))
 
 
 def get(url: str) -> tuple[int, str, str]:
     try:
-        with OPENER.open(url, timeout=10) as answer:
-            return answer.status, answer.headers["Content-Type"], answer.read().decode()
+        with OPENER.open(url, timeout=10) as response:
+            return response.status, response.headers["Content-Type"], response.read().decode()
     except urllib.error.HTTPError as error:
         return error.code, error.headers["Content-Type"], error.read().decode()
 
 
 def keys(value: object, path: str = "") -> Iterator[str]:
-    """Where values stand in a JSON text."""
-    if isinstance(value, dict) and path != ".stats":  # whose counters are told one by one
+    """Yield the path of every leaf in a JSON value."""
+    if isinstance(value, dict) and path != ".stats":  # counters are listed separately
         for key, each in value.items():
             yield from keys(each, f"{path}.{key}")
     elif isinstance(value, list) and value:
@@ -258,20 +262,24 @@ def keys(value: object, path: str = "") -> Iterator[str]:
         yield path
 
 
-async def of_node() -> list[str]:
+async def describe_node() -> list[str]:
     found = []
-    settings = Settings.read({f"PLUMTREE_{key}": NODE[key] for key in ("HTTP", "HTTP_PROBES")})
+    settings = Settings.read(
+        {f"PLUMTREE_{key}": NODE_SETTINGS[key] for key in ("HTTP", "HTTP_PROBES")}
+    )
     quic = QuicConfig("ca/a.crt", "ca/a.key", "ca/ca.crt")
-    node = Node(quic, listen=NODE["LISTEN"], store=MemoryStore())
+    node = Node(quic, listen=NODE_SETTINGS["LISTEN"], store=MemoryStore())
     async with AdminServer(node, settings) as admin, node:
         await admin.start()
         await node.broadcast(b"one")
         for kind, server in zip(("http", "http_probes"), admin.http, strict=True):
             for path in PATHS:
-                status, what, body = await asyncio.to_thread(get, f"http://{server.address}{path}")
+                status, content_type, body = await asyncio.to_thread(
+                    get, f"http://{server.address}{path}"
+                )
                 name = f"{kind}{path}"
-                found.append(f"{name} offers {status} {what}")
-                if what == "application/json":
+                found.append(f"{name} offers {status} {content_type}")
+                if content_type == "application/json":
                     found += [f"{name} offers {each}" for each in keys(json.loads(body))]
                 if path == "/metrics":
                     metrics = body
@@ -290,8 +298,13 @@ def main() -> None:
     logging.disable(logging.CRITICAL)
     with tempfile.TemporaryDirectory() as scratch, contextlib.chdir(scratch):
         DevCa.create("ca").issue("a")
-        lines = [*of_modules(), *of_commands(group), *of_exits(), *of_settings()]
-        lines += asyncio.run(of_node())
+        lines = [
+            *describe_modules(),
+            *describe_commands(group),
+            *describe_exit_codes(),
+            *describe_settings(),
+        ]
+        lines += asyncio.run(describe_node())
     print("\n".join(sorted(set(lines))))
 
 

@@ -1,4 +1,4 @@
-"""Modules of release 0.1.0 that have moved are found by their old names."""
+"""Modules that have moved since release 0.1.0 can still be imported by their old names."""
 
 import importlib
 import sys
@@ -19,28 +19,28 @@ NAMES = {
 
 
 @pytest.mark.parametrize("module", NAMES)
-def test_a_moved_module_has_its_released_names_and_says_where_it_is_now(module):
+def test_moved_module_keeps_its_names_and_warns_with_the_new_path(module):
     name = f"plumtree_quic.{module}"
     sys.modules.pop(name, None)
-    with pytest.warns(DeprecationWarning, match=f"{name} has moved to plumtree_quic") as told:
+    with pytest.warns(DeprecationWarning, match=f"{name} has moved to plumtree_quic") as warnings:
         found = importlib.import_module(name)
-    assert all(hasattr(found, each) for each in NAMES[module].split())
-    assert len(told) == 1
+    assert [each for each in NAMES[module].split() if not hasattr(found, each)] == []
+    assert len(warnings) == 1
 
 
-def test_the_driver_package_has_the_names_of_the_released_module():
+def test_driver_package_exports_the_released_modules_names():
     from plumtree_quic.driver import Counters, Driver, Sink, advertised_address
 
     assert all(map(callable, (Counters, Driver, Sink, advertised_address)))
 
 
-def test_moved_names_are_the_public_ones():
+def test_moved_names_are_the_public_objects():
     sys.modules.pop("plumtree_quic.subscription", None)
     with pytest.warns(DeprecationWarning, match="has moved"):
         found = importlib.import_module("plumtree_quic.subscription")
     assert found.Message is plumtree_quic.Message
 
 
-def test_a_module_that_never_was_is_still_missing():
+def test_unknown_module_still_fails_to_import():
     with pytest.raises(ModuleNotFoundError):
         importlib.import_module("plumtree_quic.drivers")

@@ -1,4 +1,4 @@
-"""Private handlers protect a new node in a cluster with release 0.2.0, which has no such rights."""
+"""Private handlers are enforced against release 0.2.0, which has no handler permissions."""
 
 import asyncio
 import sys
@@ -29,7 +29,7 @@ asyncio.run(main())
 
 
 @pytest.mark.parametrize("release", ["0.2.0"], indirect=True)
-async def test_an_old_node_can_neither_call_nor_serve_a_private_handler(released, tmp_path):
+async def test_old_node_can_neither_call_nor_serve_a_private_handler(released, tmp_path):
     site, served = Site(tmp_path, "new", "old"), []
     rule = '[[allow]]\nidentities = ["/node/new"]\nmay = ["call", "serve"]\n'
     site.policy.write_text(f'private_handlers = ["payments.*"]\n{ALL}{rule}')

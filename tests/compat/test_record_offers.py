@@ -3,6 +3,8 @@
 import asyncio
 import sys
 
+import pytest
+
 from plumtree_quic.messages import Records
 from tests.rigs import inside
 from tests.rigs.site import Site
@@ -24,7 +26,8 @@ asyncio.run(main())
 """
 
 
-async def test_an_old_node_keeps_its_links_after_an_offer(released, tmp_path, monkeypatch):
+@pytest.mark.slow
+async def test_old_node_keeps_its_links_after_an_offer(released, tmp_path, monkeypatch):
     site, offered = Site(tmp_path, "a", "b", "old"), []
     async with site.node("a") as a, site.node("b") as b:
         await b.join([a.address])

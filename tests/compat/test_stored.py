@@ -1,4 +1,4 @@
-"""The files that each release left on disk open without loss."""
+"""The state directory written by each release opens without data loss."""
 
 import asyncio
 import json
@@ -38,9 +38,9 @@ def keeper(tmp_path, state):
     return Node(quic, config, listen="127.0.0.1:0", state_dir=state, store=store)
 
 
-async def read(reader, count):
+async def read(subscription, count):
     async with asyncio.timeout(WAIT_S):
-        return [await anext(reader) for _ in range(count)]
+        return [await anext(subscription) for _ in range(count)]
 
 
 def told(messages):
@@ -50,37 +50,37 @@ def told(messages):
     )
 
 
-async def test_a_stored_message_is_read_whole_and_in_order(tmp_path, release, state, expected):
-    wanted = [tuple(each) for each in expected["messages"]]
+async def test_stored_messages_are_read_intact_and_in_order(tmp_path, release, state, expected):
+    stored = [tuple(each) for each in expected["messages"]]
     async with keeper(tmp_path, state) as node:
-        assert told(await read(node.subscribe(since=0, own=True), len(wanted))) == sorted(wanted)
-        ordered = await read(node.subscribe(since=0, own=True, order="fifo"), len(wanted))
+        assert told(await read(node.subscribe(since=0, own=True), len(stored))) == sorted(stored)
+        ordered = await read(node.subscribe(since=0, own=True, order="fifo"), len(stored))
         for message in ordered:
             text = "LARGE" if message.payload == LARGE else message.payload.decode()
             assert message.headers == ({} if release == "0.1.0" else {"text": text})
         for origin in ("ann", "ben", "keeper"):
             ids = [str(each.id) for each in ordered if each.origin.identity.name == origin]
-            assert ids == [each for each, _ in wanted if each.startswith(origin)]
+            assert ids == [each for each, _ in stored if each.startswith(origin)]
 
 
-async def test_what_was_not_acknowledged_comes_again_and_nothing_else(tmp_path, state, expected):
-    left = [tuple(x) for x in expected["messages"] if x[0] not in expected["acknowledged"]]
+async def test_only_unacked_messages_are_redelivered(tmp_path, state, expected):
+    unacked = [tuple(x) for x in expected["messages"] if x[0] not in expected["acknowledged"]]
     async with keeper(tmp_path, state) as node:
-        reader = node.subscribe(own=True, ack="manual", name="clerk")
-        again = await read(reader, len(left))
-        assert told(again) == sorted(left)
-        assert all(each.redelivered for each in again)
-        receipt = await node.broadcast(b"of a later life")
-        (newest,) = await read(reader, 1)
+        subscription = node.subscribe(own=True, ack="manual", name="clerk")
+        redelivered_messages = await read(subscription, len(unacked))
+        assert told(redelivered_messages) == sorted(unacked)
+        assert all(each.redelivered for each in redelivered_messages)
+        receipt = await node.broadcast(b"after the restart")
+        (newest,) = await read(subscription, 1)
         assert newest.id == receipt.id
         assert not newest.redelivered
 
 
-async def test_the_next_life_is_a_later_one_and_knows_the_others(tmp_path, state, expected):
+async def test_restart_advances_the_epoch_and_keeps_known_peers(tmp_path, state, expected):
     before = int((state / "epoch").read_text())
     known = StateDir(state, "dev", "default").read_peers()
     assert {str(each.node_id): each.addresses[0] for each in known} == expected["peers"]
-    (state / "peers").unlink()  # nobody is dialled who happens to have these ports now
+    (state / "peers").unlink()  # do not dial whatever is using those ports now
     async with keeper(tmp_path, state) as node:
         assert node.members()[0].epoch > before
     assert int((state / "epoch").read_text()) > before

@@ -1,4 +1,4 @@
-"""Durable names that a release stored keep their position, and belong to their first user."""
+"""Durable names stored by a release keep their position, and belong to their first user."""
 
 # ruff: noqa: F811 - fixtures are imported
 
@@ -16,6 +16,7 @@ from plumtree_quic.store.names import key_of
 from tests.admin.test_guests import ALICE, BOB, OWNER, host  # noqa: F401
 from tests.compat.conftest import HERE
 from tests.compat.test_stored import CENTURY_S, expected, read, state, told  # noqa: F401
+from tests.rigs.marks import rest_slow
 from tests.rigs.store import opened
 
 CLERK = {"own": True, "ack": "manual", "name": "clerk"}
@@ -30,18 +31,20 @@ def position(directory, uid):
         return driven.store.reader(key_of(driven.store, "clerk", uid))
 
 
-@pytest.mark.parametrize(("first", "second"), [(OWNER, ALICE), (ALICE, OWNER), (ALICE, BOB)])
+@pytest.mark.parametrize(
+    ("first", "second"), rest_slow([(ALICE, BOB), (OWNER, ALICE), (ALICE, OWNER)])
+)
 async def test_first_user_gets_the_position_and_keeps_it(host, release, expected, first, second):
     shutil.copy(HERE / f"stored-{release}/messages.db", host.state_dir)
     config = PlumtreeConfig.lan(max_message_size=1 << 20)
-    left = sorted(tuple(x) for x in expected["messages"] if x[0] not in expected["acknowledged"])
+    unacked = sorted(tuple(x) for x in expected["messages"] if x[0] not in expected["acknowledged"])
     async with host.node(store_in(host.state_dir), config=config):
-        pass  # a start alone assigns nothing
+        pass  # starting the node does not assign the name
     for _ in range(2):
         async with host.node(store_in(host.state_dir), config=config) as node:
             async with host.client(first) as client, client.subscribe(**CLERK) as messages:
-                again = await read(messages, len(left))
-                assert told(again) == left
+                again = await read(messages, len(unacked))
+                assert told(again) == unacked
                 assert all(each.redelivered for each in again)
             async with host.client(second) as client, client.subscribe(**CLERK) as messages:
                 receipt = await node.broadcast(b"new")
@@ -50,7 +53,7 @@ async def test_first_user_gets_the_position_and_keeps_it(host, release, expected
                 await message.ack()
 
 
-def test_forgotten_name_cannot_be_claimed_after_the_owner_reuses_it(state):
+def test_name_forgotten_and_reused_by_the_owner_cannot_be_claimed(state):
     with opened(store_in(state)) as driven:
         driven.store.forget_reader("clerk")
         driven.store.reader("clerk", 1)
@@ -58,7 +61,7 @@ def test_forgotten_name_cannot_be_claimed_after_the_owner_reuses_it(state):
     assert position(state, None).start == 1
 
 
-def test_name_forgotten_during_a_rollback_cannot_be_claimed_after_the_owner_reuses_it(state):
+def test_name_forgotten_in_a_rollback_and_reused_cannot_be_claimed(state):
     with opened(store_in(state)):
         pass
     with closing(sqlite3.connect(state / "messages.db", isolation_level=None)) as db:
@@ -67,21 +70,21 @@ def test_name_forgotten_during_a_rollback_cannot_be_claimed_after_the_owner_reus
     assert position(state, ALICE).is_new
 
 
-def test_unclaimed_names_count_against_nobody(state):
+def test_unclaimed_names_count_against_no_users_limit(state):
     with opened(store_in(state)) as driven:
         for number in range(READERS_MAX):
             driven.store.reader(str(number))
     assert not position(state, ALICE).is_new
 
 
-def test_crash_at_any_statement_leaves_the_position_with_exactly_one_user(state, tmp_path):
+def test_crash_at_any_statement_leaves_the_position_with_one_user(state, tmp_path):
     shutil.copytree(state, tmp_path / "reference")
     before = position(tmp_path / "reference", None)
     crashes = []
 
     def snapshot(_statement):
         crashes.append(tmp_path / str(len(crashes)))
-        # In another process: closing a file here would drop the locks of SQLite.
+        # Copy in another process, because closing the file here would release SQLite's locks.
         subprocess.run(["cp", "-r", state, crashes[-1]], check=True)
 
     def connect(*arguments, **options):
@@ -99,7 +102,7 @@ def test_crash_at_any_statement_leaves_the_position_with_exactly_one_user(state,
     assert outcomes == {False, True}
 
 
-def test_release_still_finds_the_position_of_the_owner_after_a_rollback(state, released):
+def test_release_finds_the_owners_position_after_a_rollback(state, released):
     before = position(state, None)
     position(state, ALICE)
     code = f"""

@@ -1,4 +1,4 @@
-"""Nodes of a release and of this version are one cluster, and the old ones can be replaced."""
+"""Nodes of a release and of this version form one cluster, and can be upgraded in place."""
 
 import asyncio
 import contextlib
@@ -17,46 +17,48 @@ only_0_1_0 = pytest.mark.parametrize("release", ["0.1.0"], indirect=True)
 
 
 class Process:
-    """A member.py that runs, and all that it has printed."""
+    """A running member.py and its output so far."""
 
     def __init__(self, process):
         self.process, self.lines = process, []
 
     @classmethod
-    async def start(cls, where, environ, name, *seeds):
+    async def start(cls, directory, environ, name, *seeds):
         command = (sys.executable, HERE / "member.py", name, *seeds)
         pipes = dict.fromkeys(("stdin", "stdout"), asyncio.subprocess.PIPE)
-        started = await asyncio.create_subprocess_exec(*command, cwd=where, env=environ, **pipes)
+        started = await asyncio.create_subprocess_exec(
+            *command, cwd=directory, env=environ, **pipes
+        )
         self = cls(started)
-        self.at = (await self.until(lambda lines: lines))[0].split()[1]
+        self.address = (await self.until(lambda lines: lines))[0].split()[1]
         return self
 
-    async def until(self, holds):
+    async def until(self, condition):
         async with asyncio.timeout(WAIT_S):
-            while not holds(self.lines):
+            while not condition(self.lines):
                 line = await self.process.stdout.readline()
-                assert line, f"it has ended: {self.lines[-3:]}"
+                assert line, f"the process exited: {self.lines[-3:]}"
                 self.lines.append(line.decode().strip())
         return self.lines
 
-    async def has(self, wanted):
+    async def expect(self, expected):
         with contextlib.suppress(TimeoutError):
-            await self.until(wanted.issubset)
-        assert wanted - set(self.lines) == set()
+            await self.until(expected.issubset)
+        assert expected - set(self.lines) == set()
 
-    def order(self, line):
+    def send(self, line):
         self.process.stdin.write(f"{line}\n".encode())
 
-    async def end(self):
+    async def stop(self):
         self.process.stdin.close()
-        lines = await self.until(lambda lines: lines[-1].startswith(("well", "wrong")))
-        assert lines[-1] == "well"
+        lines = await self.until(lambda lines: lines[-1].startswith(("ok", "errors")))
+        assert lines[-1] == "ok"
         assert await self.process.wait() == 0
 
 
 @pytest.fixture
 async def cluster(tmp_path):
-    """Starts processes, and ends those that still run when the test is over."""
+    """Yield a function that starts processes, and kill the remaining ones afterward."""
     running = {}
 
     async def start(name, environ, *seeds):
@@ -71,50 +73,52 @@ async def cluster(tmp_path):
         await each.process.wait()
 
 
-def of(name, *words):
+def delivery_lines(name, *words):
     return {f"has {name} {word} {form}" for word in words for form in FORMS}
 
 
-async def test_old_and_new_nodes_understand_each_other_through_a_rolling_update(
+@pytest.mark.slow
+async def test_old_and_new_nodes_interoperate_through_a_rolling_upgrade(
     released, current, tmp_path, cluster
 ):
     ca = DevCa.create(tmp_path / "ca")
     for name in "abcd":
         ca.issue(name)
-    running, said = cluster.running, set()
+    running, published = cluster.running, set()
 
-    async def everybody_says(word):
+    async def publish_from_all(word):
         for name, each in running.items():
-            each.order(f"say {word}")
-            said.update(of(name, word))
+            each.send(f"publish {word}")
+            published.update(delivery_lines(name, word))
         for each in running.values():
-            await each.has(said)
+            await each.expect(published)
 
-    async def update(name):
-        """With its files and its address, and without a seed."""
-        await everybody_says(f"without-{name}")
+    async def upgrade(name):
+        """Restart `name` with its state directory and address, and without a seed."""
+        await publish_from_all(f"without-{name}")
         await cluster(name, current)
-        await everybody_says(f"with-new-{name}")
+        await publish_from_all(f"with-new-{name}")
 
     seeds = ()
-    # New through old, old through new, new through old.
+    # Each node joins through one of the other version.
     for name, environ in zip("abcd", (released, current) * 2, strict=True):
-        seeds = ((await cluster(name, environ, *seeds)).at,)
-    await everybody_says("hello")
+        seeds = ((await cluster(name, environ, *seeds)).address,)
+    await publish_from_all("hello")
     for each in running.values():
-        each.order("ask")
+        each.send("request")
     for name, other in itertools.permutations("abcd", 2):
-        await running[name].has({f"answered {other} WELL?"})
-    await running.pop("a").end()
-    await update("a")
+        await running[name].expect({f"reply {other} PING"})
+    await running.pop("a").stop()
+    await upgrade("a")
     killed = running.pop("c")
     killed.process.kill()
     await killed.process.wait()
-    await update("c")
+    await upgrade("c")
     for name in "abcd":
-        await running.pop(name).end()
+        await running.pop(name).stop()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("dialer", ["old", "new"])
 async def test_links_with_a_release_fall_back_to_x25519_in_both_directions(
     released, current, tmp_path, cluster, dialer
@@ -124,74 +128,75 @@ async def test_links_with_a_release_fall_back_to_x25519_in_both_directions(
         ca.issue(name)
     if dialer == "old":
         new = await cluster("new", current)
-        await cluster("old", released, new.at)
+        await cluster("old", released, new.address)
     else:
         old = await cluster("old", released)
-        new = await cluster("new", current, old.at)
-    await cluster("other", current, new.at)
+        new = await cluster("new", current, old.address)
+    await cluster("other", current, new.address)
     for name in ("old", "other"):
-        cluster.running[name].order("say hello")
-        await new.has(of(name, "hello"))
-    new.order("groups")
-    await new.has({"group old X25519", "group other X25519MLKEM768"})
+        cluster.running[name].send("publish hello")
+        await new.expect(delivery_lines(name, "hello"))
+    new.send("groups")
+    await new.expect({"group old X25519", "group other X25519MLKEM768"})
 
 
+@pytest.mark.slow
 @only_0_1_0
-async def test_old_nodes_see_the_cluster_without_its_instances(
-    released, current, tmp_path, cluster
-):
+async def test_instances_are_hidden_from_old_nodes(released, current, tmp_path, cluster):
     ca = DevCa.create(tmp_path / "ca")
     for name in ("a", "b", "plain", "shop"):
         ca.issue(name)
     old = [await cluster("a", released)]
-    old.append(await cluster("b", released, old[0].at))
-    plain = await cluster("plain", current, old[0].at)
-    instances = [await cluster(f"shop#{name}", current, plain.at) for name in ("one", "two")]
+    old.append(await cluster("b", released, old[0].address))
+    plain = await cluster("plain", current, old[0].address)
+    instances = [await cluster(f"shop#{name}", current, plain.address) for name in ("one", "two")]
     for name, each in cluster.running.items():
-        each.order("say hello")
-        said = of(name, "hello")
+        each.send("publish hello")
+        published = delivery_lines(name, "hello")
         for other in cluster.running.values():
             if "#" not in name or other not in old:
-                await other.has(said)
+                await other.expect(published)
     for each in instances:
-        each.order("health")
+        each.send("health")
         lines = await each.until(lambda lines: any(line.startswith("health") for line in lines))
-        told = next(line for line in lines if line.startswith("health"))
-        assert "node/a, spiffe" in told or "node/b, spiffe" in told
-        assert "cannot hear this node" in told
-    # A failure is noticed by members that have no link with the one that failed.
+        health = next(line for line in lines if line.startswith("health"))
+        assert "node/a, spiffe" in health or "node/b, spiffe" in health
+        assert "cannot receive from this node" in health
+    # Even members without a link to the failed node detect the failure.
     killed = cluster.running.pop("b")
     killed.process.kill()
     await killed.process.wait()
     for each in cluster.running.values():
-        await each.has({"failed b"})
-    # Whoever is upgraded hears the instances.
+        await each.expect({"failed b"})
+    # Once upgraded, the node receives from the instances.
     await cluster("b", current)
     for each in instances:
-        each.order("say again")
-    await cluster.running["b"].has(of("shop#one", "again") | of("shop#two", "again"))
+        each.send("publish again")
+    await cluster.running["b"].expect(
+        delivery_lines("shop#one", "again") | delivery_lines("shop#two", "again")
+    )
     for name in list(cluster.running):
-        await cluster.running.pop(name).end()
+        await cluster.running.pop(name).stop()
     assert not [line for line in old[0].lines if "#" in line]
 
 
 @only_0_1_0
-async def test_old_nodes_see_the_cluster_without_members_whose_keys_they_cannot_use(
+async def test_members_with_unsupported_keys_are_hidden_from_old_nodes(
     released, current, tmp_path, cluster
 ):
-    pki, folder = Pki("dev"), tmp_path / "ca"
-    folder.mkdir()
-    (folder / "ca.crt").write_bytes(pki.ca_pem)
+    pki, directory = Pki("dev"), tmp_path / "ca"
+    directory.mkdir()
+    (directory / "ca.crt").write_bytes(pki.ca_pem)
     for name, key_type in (("old", "p256"), ("plain", "p384"), ("wide", "p521")):
-        pki.node(name, key_type=key_type).write(folder, name)
+        pki.node(name, key_type=key_type).write(directory, name)
     old = await cluster("old", released)
-    plain = await cluster("plain", current, old.at)
-    wide = await cluster("wide", current, plain.at)
+    plain = await cluster("plain", current, old.address)
+    wide = await cluster("wide", current, plain.address)
     for each in cluster.running.values():
-        each.order("say hello")
-    await plain.has(of("old", "hello") | of("wide", "hello"))
-    await wide.has(of("old", "hello") | of("plain", "hello"))
-    await old.has(of("plain", "hello"))
+        each.send("publish hello")
+    await plain.expect(delivery_lines("old", "hello") | delivery_lines("wide", "hello"))
+    await wide.expect(delivery_lines("old", "hello") | delivery_lines("plain", "hello"))
+    await old.expect(delivery_lines("plain", "hello"))
     for name in list(cluster.running):
-        await cluster.running.pop(name).end()
+        await cluster.running.pop(name).stop()
     assert not [line for line in old.lines if "wide" in line]

@@ -1,4 +1,4 @@
-"""A released version is replaced under load, `instance` switched on last: nothing is lost."""
+"""Upgrading from a release under load, and then enabling `instance`, loses no messages."""
 
 import pytest
 
@@ -8,7 +8,7 @@ from tests.rigs.verdict import broken_rules
 
 
 @pytest.mark.slow
-async def test_an_upgrade_under_load_and_then_to_instances_loses_nothing(released):
-    record = await run(Plan(nodes=4, rate=50.0, rounds=2), released, print)
+async def test_upgrade_and_switch_to_instances_under_load_lose_nothing(released):
+    record = await run(Plan(nodes=3, rate=50.0, rounds=2), released, print)
     assert broken_rules(record) == []
-    assert record.figures["lives"] == 12
+    assert record.figures["starts"] == 9

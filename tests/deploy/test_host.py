@@ -1,4 +1,4 @@
-"""deploy/Containerfile and deploy/systemd: what can be held against the rest of the repository."""
+"""deploy/Containerfile and deploy/systemd are consistent with the rest of the repository."""
 
 import re
 import shlex
@@ -7,6 +7,8 @@ import subprocess
 import tomllib
 from pathlib import Path
 from unittest.mock import Mock
+
+import pytest
 
 from plumtree_quic.cli.main import COMMANDS, group, run
 from plumtree_quic.config import Settings, parse_duration
@@ -27,7 +29,7 @@ def values(name):
     return [value for word, value in instructions() if word == name]
 
 
-def test_the_image_copies_only_what_is_there_and_runs_a_command_of_ours():
+def test_image_copies_existing_files_and_runs_the_node_command():
     for value in values("COPY"):
         if "--from" not in value:
             *sources, _ = shlex.split(value)
@@ -37,22 +39,22 @@ def test_the_image_copies_only_what_is_there_and_runs_a_command_of_ours():
     assert "plumtree-quic" in project["scripts"]
     assert values("CMD") == ['["node"]']
     assert "node" in COMMANDS
-    # Every stage has the same interpreter: the environment that is copied links to it.
+    # All stages must use the same interpreter, because the copied virtualenv links to it.
     assert len({value.split()[0] for value in values("FROM")}) == 1
 
 
-def test_every_file_names_the_image_of_this_version():
+def test_every_image_tag_is_the_current_version():
     project = tomllib.loads((ROOT / "pyproject.toml").read_text())["project"]
-    named = {
+    versions = {
         version
         for path in DEPLOY.rglob("*")
         if path.is_file()
         for version in re.findall(r"plumtree-quic:(\d[\w.]*)", path.read_text())
     }
-    assert named == {project["version"]}
+    assert versions == {project["version"]}
 
 
-def test_the_image_runs_as_the_user_that_the_pods_are_run_as():
+def test_image_user_matches_the_pods_security_context():
     (user,) = values("USER")
     for variant in ("autoscaling", "cert-manager", "benchmark"):
         for each in build(DEPLOY / "kubernetes" / variant):
@@ -62,7 +64,7 @@ def test_the_image_runs_as_the_user_that_the_pods_are_run_as():
 
 
 def unit():
-    """The settings of the service; of those that may be there several times, all."""
+    """Return the systemd unit's settings, each with the list of its values."""
     found = {}
     for line in (DEPLOY / "systemd" / "plumtree-quic.service").read_text().splitlines():
         if line and line[0] not in "#[":
@@ -71,7 +73,7 @@ def unit():
     return found
 
 
-def test_the_service_has_time_to_leave_and_knows_its_settings():
+def test_service_has_valid_settings_and_time_to_shut_down():
     service = unit()
     settings = dict(
         line.split("=", 1)
@@ -81,8 +83,8 @@ def test_the_service_has_time_to_leave_and_knows_its_settings():
     settings |= dict(each.split("=", 1) for each in service["Environment"])
     config = Settings.read(settings).config
     assert service["KillSignal"] == ["SIGTERM"]
-    (patience,) = service["TimeoutStopSec"]
-    assert parse_duration(patience) > config.shutdown_timeout
+    (stop_timeout,) = service["TimeoutStopSec"]
+    assert parse_duration(stop_timeout) > config.shutdown_timeout
     assert settings["PLUMTREE_STATE_DIR"] == f"/var/lib/{service['StateDirectory'][0]}"
     (file,) = service["EnvironmentFile"]
     assert file in (DEPLOY / "systemd" / "node.env").read_text()
@@ -90,17 +92,18 @@ def test_the_service_has_time_to_leave_and_knows_its_settings():
     assert command.split()[1] in COMMANDS
 
 
-def test_the_service_is_not_started_again_where_that_mends_nothing(monkeypatch):
-    (never,) = unit()["RestartPreventExitStatus"]
+def test_service_is_not_restarted_after_permanent_errors(monkeypatch):
+    (permanent,) = unit()["RestartPreventExitStatus"]
     for error in (ConfigError("a setting"), IdentityConflict("another process")):
         monkeypatch.setattr(group, "main", Mock(side_effect=error))
-        assert str(run(["node"])) in never.split()
+        assert str(run(["node"])) in permanent.split()
     monkeypatch.setattr(group, "main", Mock(side_effect=PlumtreeError("the network")))
-    assert str(run(["node"])) not in never.split()
+    assert str(run(["node"])) not in permanent.split()
 
 
-def test_systemd_itself_finds_no_fault_with_the_service(tmp_path):
-    """Where there is a systemd; elsewhere the service is of no use either."""
+@pytest.mark.slow
+def test_systemd_analyze_accepts_the_service(tmp_path):
+    """The check is omitted on hosts without systemd, where the service is of no use anyway."""
     program = tmp_path / "plumtree-quic"
     program.write_text("#!/bin/sh\n")
     program.chmod(0o755)
@@ -109,7 +112,7 @@ def test_systemd_itself_finds_no_fault_with_the_service(tmp_path):
     copied.write_text(text.replace("/opt/plumtree-quic/bin/plumtree-quic", str(program)))
     assert str(program) in copied.read_text()
     if analyze := shutil.which("systemd-analyze"):
-        done = subprocess.run(
+        result = subprocess.run(
             [analyze, "verify", copied], capture_output=True, text=True, check=False
         )
-        assert (done.returncode, done.stderr) == (0, "")
+        assert (result.returncode, result.stderr) == (0, "")

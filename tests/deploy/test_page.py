@@ -1,4 +1,4 @@
-"""deploy/README.md: its commands are ones that a shell can read, and what it names exists."""
+"""deploy/README.md has valid code blocks, and refers only to existing files and commands."""
 
 import re
 import subprocess
@@ -13,11 +13,11 @@ TEXT = (ROOT / "deploy" / "README.md").read_text()
 BLOCKS = re.findall(r"(<!-- [^\n]+ -->\n)?```(\w*)\n(.*?)```", TEXT, re.DOTALL)
 
 
-def test_every_block_is_syntactically_right_and_says_why_no_test_runs_it():
+def test_code_blocks_are_valid_and_say_why_no_test_runs_them():
     assert len(BLOCKS) == TEXT.count("```") / 2
-    for mark, language, text in BLOCKS:
+    for comment, language, text in BLOCKS:
         if language == "bash":
-            assert mark
+            assert comment
             subprocess.run(["bash", "-n", "-c", text], check=True)
         elif language == "yaml":
             assert yaml.safe_load(text)
@@ -25,13 +25,13 @@ def test_every_block_is_syntactically_right_and_says_why_no_test_runs_it():
             assert language == "text"
 
 
-def test_every_file_and_command_that_is_named_exists():
+def test_referenced_files_and_commands_exist():
     files = set(re.findall(r"(?<!\w)deploy/[\w./-]*\w", TEXT))
-    # Others are named as they are found in deploy/ or deploy/kubernetes/.
-    shorter = set(re.findall(r"`([a-z][\w-]*/[\w/.-]+)`", TEXT))
+    # These paths may be relative to deploy/ or deploy/kubernetes/.
+    relative = set(re.findall(r"`([a-z][\w-]*/[\w/.-]+)`", TEXT))
     assert len(files) > 5
-    assert len(shorter) > 5
-    places = ("", "deploy", "deploy/kubernetes")
-    for each in files | shorter:
-        assert any((ROOT / place / each).exists() for place in places), each
+    assert len(relative) > 5
+    bases = ("", "deploy", "deploy/kubernetes")
+    for each in files | relative:
+        assert any((ROOT / base / each).exists() for base in bases), each
     assert set(re.findall(r"(?<!-g )plumtree-quic ([a-z][a-z-]+)", TEXT)) <= set(COMMANDS)

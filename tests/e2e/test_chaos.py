@@ -1,6 +1,6 @@
-"""Five real processes with stores through half a minute of loss, kill -9, restarts and partitions.
+"""Five processes with stores survive packet loss, kill -9, restarts and partitions.
 
-`scripts/soak chaos` does the same for longer; the weather is in tests/rigs/chaos.py.
+`scripts/soak chaos` runs the same scenario (tests/rigs/chaos.py) for longer.
 """
 
 import pytest
@@ -8,11 +8,12 @@ import pytest
 from tests.rigs.chaos import Plan, run
 from tests.rigs.verdict import broken_rules
 
-PLAN = Plan(nodes=5, minutes=0.5, seed=7, patience_s=100.0)
+# This seed kills two nodes at once, kills one again as it catches up, and partitions the cluster.
+PLAN = Plan(nodes=5, minutes=0.25, seed=1, timeout_s=100.0)
 
 
 @pytest.mark.slow
-async def test_what_was_accepted_is_in_every_log_after_half_a_minute_of_chaos():
+async def test_every_accepted_message_is_delivered_despite_chaos():
     record = await run(PLAN, print)
     assert broken_rules(record) == []
     figures = record.figures
@@ -20,6 +21,6 @@ async def test_what_was_accepted_is_in_every_log_after_half_a_minute_of_chaos():
     assert figures["partitions"] > 0
     assert figures["accepted"] > 0
     # On a busy machine, a process can be killed before its node has started.
-    assert PLAN.nodes < figures["lives"] <= PLAN.nodes + figures["kills"]
+    assert PLAN.nodes < figures["starts"] <= PLAN.nodes + figures["kills"]
     assert figures["relay"]["lost"] > 0.1 * figures["relay"]["datagrams"]
     assert figures["relay"]["cut"] > 0

@@ -1,4 +1,4 @@
-"""What only the run of fifty processes judges (tests/rigs/fifty.py), without any process."""
+"""The rules specific to `scripts/soak fifty` (tests/rigs/fifty.py), without processes."""
 
 import pytest
 
@@ -8,8 +8,8 @@ from tests.rigs.fifty import Survivors
 from tests.rigs.verdict import Accepted, Got, Life, Member, Tried, broken_rules
 
 
-def whole():
-    """Four nodes: d is killed at 10 s, and c is parted from a and b from 20 to 30 s."""
+def clean_record():
+    """Four nodes: d is killed at 10 s, and c is partitioned from a and b from 20 to 30 s."""
     return Survivors(
         names=["a", "b", "c", "d"],
         logs={
@@ -31,53 +31,53 @@ def whole():
         },
         killed={"d": 10.0},
         halves=[["a", "b"], ["c"]],
-        parted_at=20.0,
+        partitioned_at=20.0,
         healed_at=30.0,
-        links_most=3,
+        links_peak=3,
         links_max=3,
     )
 
 
-def test_the_killed_and_the_other_half_need_no_message_and_may_be_declared_failed():
-    assert broken_rules(whole()) == []
+def test_killed_and_partitioned_nodes_may_miss_messages_and_fail():
+    assert broken_rules(clean_record()) == []
 
 
 BROKEN = {
-    "a_survivor_lacks_a_message_from_its_own_half": (
+    "missing_message_within_a_half": (
         lambda record: record.logs["b"].pop(),
-        "b lacks 1 accepted messages: a/1/2",
+        "b is missing 1 accepted messages: a/1/2",
     ),
-    "a_node_was_declared_failed_before_it_was_killed": (
+    "declared_failed_before_the_kill": (
         lambda record: record.logs["c"].append(Member(1, "d", "failed", 9.0)),
-        "c declared d failed, which lived and was in reach",
+        "c declared d failed, although it was alive and reachable",
     ),
-    "a_node_of_the_same_half_was_declared_failed": (
+    "declared_failed_within_a_half": (
         lambda record: record.logs["b"].append(Member(1, "a", "failed", 25.0)),
-        "b declared a failed, which lived and was in reach",
+        "b declared a failed, although it was alive and reachable",
     ),
-    "a_node_was_declared_failed_after_the_halves_had_met": (
+    "declared_failed_after_healing": (
         lambda record: record.logs["c"].append(Member(1, "a", "failed", 31.0)),
-        "c declared a failed, which lived and was in reach",
+        "c declared a failed, although it was alive and reachable",
     ),
-    "a_node_had_too_many_links": (
-        lambda record: setattr(record, "links_most", 4),
-        "a node had 4 links at once; the most is 3",
+    "too_many_links": (
+        lambda record: setattr(record, "links_peak", 4),
+        "a node had 4 links at once; the limit is 3",
     ),
 }
 
 
-@pytest.mark.parametrize(("harm", "sentence"), BROKEN.values(), ids=BROKEN)
-def test_each_broken_rule_is_reported(harm, sentence):
-    record = whole()
-    harm(record)
-    assert broken_rules(record) == [sentence]
+@pytest.mark.parametrize(("corrupt", "expected"), BROKEN.values(), ids=BROKEN)
+def test_each_broken_rule_is_reported(corrupt, expected):
+    record = clean_record()
+    corrupt(record)
+    assert broken_rules(record) == [expected]
 
 
 @pytest.mark.parametrize(
-    ("changes", "members", "rest", "at_once"),
+    ("changes", "members", "steady", "peak"),
     [({}, 50, 12, 36), ({}, 16, 15, 15), ({"max_peers": 9}, 50, 9, 36), ({}, 17, 12, 16)],
 )
-def test_the_bounds_of_links_are_those_of_the_overlay(changes, members, rest, at_once):
+def test_link_limits_match_the_overlay(changes, members, steady, peak):
     config = PlumtreeConfig.lan(**changes)
-    assert fifty.links_at_rest(config, members) == rest
-    assert fifty.links_at_once(config, members) == at_once
+    assert fifty.links_at_rest(config, members) == steady
+    assert fifty.links_at_once(config, members) == peak

@@ -1,4 +1,4 @@
-"""The verdict of `scripts/soak regions` (tests/rigs/regions.py), without processes or a network."""
+"""The rules of `scripts/soak regions` (tests/rigs/regions.py), without processes or a network."""
 
 import json
 import sys
@@ -20,8 +20,8 @@ from tests.rigs.verdict import (
 )
 
 
-def crossing():
-    """eu1 publishes x, y and z: before a cut, while it regards us1 as failed, and afterwards."""
+def clean_record():
+    """eu1 publishes x before a partition, y while it considers us1 failed, and z afterward."""
     return Crossing(
         names=["eu1", "us1"],
         logs={
@@ -47,69 +47,72 @@ def crossing():
     )
 
 
-def without(record, name, *kinds):
+def remove_entries(record, name, *kinds):
     record.logs[name] = [each for each in record.logs[name] if not isinstance(each, kinds)]
 
 
-def test_a_message_of_the_cut_may_be_missing_where_its_publisher_had_declared_the_node_failed():
-    assert broken_rules(crossing()) == []
+def test_node_may_miss_messages_sent_while_it_was_declared_failed():
+    assert broken_rules(clean_record()) == []
 
 
 BROKEN = {
-    "an_accepted_message_never_crossed": (
+    "missing_message": (
         lambda record: record.logs["us1"].pop(),
-        "us1 lacks 1 accepted messages: eu1/10/3",
+        "us1 is missing 1 accepted messages: eu1/10/3",
     ),
-    "a_message_came_twice": (
+    "duplicate": (
         lambda record: record.logs["us1"].append(Got(1, "eu1", 10, 3, "z")),
-        "us1 was given eu1/10/3 a second time in life 1",
+        "us1 received eu1/10/3 twice in generation 1",
     ),
-    "a_node_was_healthy_during_the_cut": (
-        lambda record: record.unaware.append("eu1"),
-        "eu1 said during the cut that it was healthy",
+    "healthy_during_the_partition": (
+        lambda record: record.healthy_when_cut.append("eu1"),
+        "eu1 reported itself healthy during the partition",
     ),
-    "the_cluster_did_not_converge": (
+    "not_converged": (
         lambda record: record.phases[1].unsettled.update(us1=["1 suspected: eu1"]),
-        "us1 had not converged after the phase loss: 1 suspected: eu1",
+        "us1 had not converged after phase loss: 1 suspected: eu1",
     ),
-    "a_message_was_missing_before_the_node_restarted": (
-        lambda record: record.phases[1].lacking.update(us1=2),
-        "us1 lacked 2 accepted messages after the phase loss",
+    "missing_before_a_restart": (
+        lambda record: record.phases[1].missing.update(us1=2),
+        "us1 was missing 2 accepted messages after phase loss",
     ),
-    "an_honest_node_was_throttled": (
+    "honest_node_throttled": (
         lambda record: record.counters.update(us1={"frames_throttled": 7}),
         "us1 counted 7 frames_throttled among honest nodes",
     ),
-    "nothing_was_published": (
-        lambda record: (without(record, "eu1", Accepted), without(record, "us1", Got)),
+    "nothing_published": (
+        lambda record: (
+            remove_entries(record, "eu1", Accepted),
+            remove_entries(record, "us1", Got),
+        ),
         "no message was accepted",
     ),
-    "a_phase_failed": (
-        lambda record: record.unmet.append("us1 did not leave by itself: exit code -9"),
-        "us1 did not leave by itself: exit code -9",
+    "failed_step": (
+        lambda record: record.failures.append("us1 did not leave cleanly: exit code -9"),
+        "us1 did not leave cleanly: exit code -9",
     ),
 }
 
 
-@pytest.mark.parametrize(("harm", "sentence"), BROKEN.values(), ids=BROKEN)
-def test_each_broken_rule_is_reported(harm, sentence):
-    record = crossing()
-    harm(record)
-    assert broken_rules(record) == [sentence]
+@pytest.mark.parametrize(("corrupt", "expected"), BROKEN.values(), ids=BROKEN)
+def test_each_broken_rule_is_reported(corrupt, expected):
+    record = clean_record()
+    corrupt(record)
+    assert broken_rules(record) == [expected]
 
 
-# What eu1 saw of us1, and when us1 started, decide whether us1 must have z, accepted at 40 s.
-EXCUSES = {
-    "it_was_declared_failed_after_the_message": [Member(1, "us1", "failed", 41.0)],
-    "it_left_after_the_message": [Member(1, "us1", "left", 41.0)],
-    "it_was_left_behind": [Member(1, "us1", "left behind", 39.0)],
-    "it_had_just_joined": [Member(1, "us1", "joined", 39.0)],
+# Membership events at eu1 that exempt us1 from receiving z, which was accepted at 40 s.
+EXEMPTIONS = {
+    "failed_afterward": [Member(1, "us1", "failed", 41.0)],
+    "left_afterward": [Member(1, "us1", "left", 41.0)],
+    "left_behind": [Member(1, "us1", "left behind", 39.0)],
+    "just_joined": [Member(1, "us1", "joined", 39.0)],
 }
 
 
-@pytest.mark.parametrize("seen", EXCUSES.values(), ids=EXCUSES)
-def test_a_publisher_owes_nothing_to_a_node_on_which_it_did_not_count(seen):
-    record = crossing()
+@pytest.mark.parametrize("seen", EXEMPTIONS.values(), ids=EXEMPTIONS)
+def test_delivery_is_not_required_unless_the_publisher_waited_for_it(seen):
+    record = clean_record()
     record.logs["us1"].pop()
     record.logs["eu1"] = sorted(
         record.logs["eu1"] + seen, key=lambda each: getattr(each, "at", float("-inf"))
@@ -117,45 +120,45 @@ def test_a_publisher_owes_nothing_to_a_node_on_which_it_did_not_count(seen):
     assert broken_rules(record) == []
 
 
-def test_a_restarted_node_needs_no_message_from_before_its_restart():
-    record = crossing()
+def test_restarted_node_may_miss_earlier_messages():
+    record = clean_record()
     record.logs["us1"].pop()
     record.logs["us1"].append(Life(2, 12, 45.0))
     assert broken_rules(record) == []
 
 
-def test_the_figures_of_a_phase_are_those_of_the_messages_accepted_in_it():
-    figures = phase_figures(crossing())
+def test_phase_figures_cover_the_messages_accepted_in_that_phase():
+    figures = phase_figures(clean_record())
     assert (figures["cut"]["accepted"], figures["cut"]["declared_failed"]) == (1, 1)
     assert figures["cut"]["latency_s"] is None
-    assert figures["loss"]["latency_s"]["most"] == 0.25
+    assert figures["loss"]["latency_s"]["max"] == 0.25
     assert (figures["loss"]["seconds"], figures["loss"]["converged_s"]) == (14.0, 0.0)
 
 
-def test_a_phase_waits_for_messages_that_no_rule_demands_but_not_for_those_of_an_earlier_life():
-    record = crossing()
-    assert record.under_way(24.0) == 0
-    assert record.under_way(26.0) == 1
+def test_in_flight_counts_optional_messages_since_the_last_restart():
+    record = clean_record()
+    assert record.in_flight(24.0) == 0
+    assert record.in_flight(26.0) == 1
     record.logs["us1"].append(Life(2, 12, 30.0))
-    assert record.under_way(26.0) == 0
+    assert record.in_flight(26.0) == 0
 
 
-def test_after_a_phase_a_node_lacks_only_what_its_publisher_owed_it():
-    record = crossing()
-    assert record.lacked_before(50.0) == {}
+def test_only_required_messages_count_as_missing_after_a_phase():
+    record = clean_record()
+    assert record.missing_before(50.0) == {}
     record.logs["us1"].pop()
-    assert record.lacked_before(39.0) == {}
-    assert record.lacked_before(50.0) == {"us1": 1}
+    assert record.missing_before(39.0) == {}
+    assert record.missing_before(50.0) == {"us1": 1}
 
 
-@pytest.mark.parametrize("is_broken", [False, True], ids=["well", "broken"])
-def test_the_command_exits_with_1_when_a_rule_was_broken(monkeypatch, capsys, is_broken):
-    record = crossing()
+@pytest.mark.parametrize("is_broken", [False, True], ids=["clean", "broken"])
+def test_command_exits_with_1_if_a_rule_was_broken(monkeypatch, capsys, is_broken):
+    record = clean_record()
     record.figures["phases"] = phase_figures(record)
     if is_broken:
-        record.unaware.append("eu1")
+        record.healthy_when_cut.append("eu1")
 
-    async def run(plan, say, keep):
+    async def run(plan, report, keep):
         assert plan == attrs.evolve(Plan(), nodes=4, seconds=120.0, seed=9)
         return record
 
@@ -165,12 +168,12 @@ def test_the_command_exits_with_1_when_a_rule_was_broken(monkeypatch, capsys, is
     assert regions.main() == (1 if is_broken else 0)
     out, err = capsys.readouterr()
     assert json.loads(out)["broken_rules"] == broken_rules(record)
-    assert ("BROKEN: eu1 said" in err) == is_broken
+    assert ("BROKEN: eu1 reported" in err) == is_broken
 
 
-def test_a_missing_program_ends_the_command_with_2_and_names_the_package(monkeypatch, capsys):
+def test_missing_program_exits_with_2_and_names_its_package(monkeypatch, capsys):
     monkeypatch.setattr(border.os, "geteuid", lambda: 0)
     monkeypatch.setattr(border.shutil, "which", lambda tool: None if tool == "nft" else tool)
     monkeypatch.setattr(sys, "argv", ["regions"])
     assert regions.main() == 2
-    assert capsys.readouterr().err == ("error: programs are missing: apt-get install -y nftables\n")
+    assert capsys.readouterr().err == "error: missing programs: apt-get install -y nftables\n"

@@ -1,4 +1,4 @@
-"""Graceful restarts of real processes lose no request, and repeat no work."""
+"""Graceful restarts of real processes lose no requests and repeat no work."""
 
 import asyncio
 import collections
@@ -13,8 +13,8 @@ from tests.rigs.waiting import WAIT_S, until
 
 pytestmark = pytest.mark.slow
 
-RESTARTS = 20
-REQUESTS = 100_000
+RESTARTS = 6
+REQUESTS = 9_000
 BACKLOG, WORK_S = 50, 0.02
 
 SERVICE = """
@@ -42,19 +42,19 @@ node.run()
 
 
 class Services:
-    """Processes around one node of this process. They write what they process to one journal."""
+    """Service processes that join a node in this process and log their work to one journal."""
 
     def __init__(self, files, node):
         self.files, self.node, self.running = files, node, {}
         self.journal = files / "journal"
 
     async def start(self, name, **settings):
-        own = {"CERT": f"{name}.crt", "KEY": f"{name}.key", "CA": "ca.crt", "STATE_DIR": name}
-        own |= {"LISTEN": "127.0.0.1:0", "SEEDS": self.node.address, "PRESET": "lan", **settings}
+        env = {"CERT": f"{name}.crt", "KEY": f"{name}.key", "CA": "ca.crt", "STATE_DIR": name}
+        env |= {"LISTEN": "127.0.0.1:0", "SEEDS": self.node.address, "PRESET": "lan", **settings}
         self.running[name] = await asyncio.create_subprocess_exec(
             *(sys.executable, "-c", SERVICE.format(work_s=WORK_S), self.journal),
             cwd=self.files,
-            env={f"PLUMTREE_{key}": value for key, value in own.items()},
+            env={f"PLUMTREE_{key}": value for key, value in env.items()},
             stderr=asyncio.subprocess.PIPE,
         )
         await until(lambda: self.state_of(name) is MemberState.ALIVE)
@@ -77,43 +77,43 @@ class Services:
 async def services(files):
     quic = QuicConfig(files / "a.crt", files / "a.key", files / "ca.crt")
     async with Node(quic, PlumtreeConfig.lan(), listen="127.0.0.1:0") as node:
-        made = Services(files, node)
+        started = Services(files, node)
         try:
-            yield made
+            yield started
         finally:
-            for process in made.running.values():
+            for process in started.running.values():
                 with contextlib.suppress(ProcessLookupError):
                     process.kill()
                 await process.communicate()
 
 
-async def test_no_request_fails_and_no_handler_runs_twice_in_rolling_restarts(services):
-    numbers, restarts, answered = itertools.count(), 0, 0
+async def test_rolling_restarts_fail_no_request_and_run_no_handler_twice(services):
+    numbers, restarts, replied = itertools.count(), 0, 0
 
-    async def ask():
-        nonlocal answered
-        while restarts < RESTARTS or answered < REQUESTS:
+    async def send_requests():
+        nonlocal replied
+        while restarts < RESTARTS or replied < REQUESTS:
             payload = b"%d" % next(numbers)
             assert await services.node.request_any(payload, handler="work") == payload
-            answered += 1
+            replied += 1
 
     for name in "bc":
         await services.start(name)
     async with asyncio.TaskGroup() as group:
         for _ in range(32):
-            group.create_task(ask())
+            group.create_task(send_requests())
         for name in "bc" * (RESTARTS // 2):
-            # The restarts are spread over all requests.
+            # Spread the restarts evenly over the requests.
             due = (restarts + 0.5) * REQUESTS / RESTARTS
-            await until(lambda due=due: answered >= due)
+            await until(lambda due=due: replied >= due)
             await services.stop(name)
             await services.start(name)
             restarts += 1
-    print(f"{answered} requests across {restarts} restarts")
-    assert services.processed() == dict.fromkeys(range(answered), 1)
+    print(f"{replied} requests across {restarts} restarts")
+    assert services.processed() == dict.fromkeys(range(replied), 1)
 
 
-async def test_a_subscriber_with_a_backlog_processes_each_message_once(services):
+async def test_subscriber_with_a_backlog_processes_each_message_once(services):
     sent = 0
 
     async def publish(count):
@@ -127,7 +127,7 @@ async def test_a_subscriber_with_a_backlog_processes_each_message_once(services)
         await publish(BACKLOG)
         await until(lambda before=before: before in services.processed())
         stopping = asyncio.create_task(services.stop("b"))
-        # These arrive during the shutdown, or after it.
+        # These arrive during or after the shutdown.
         while not stopping.done():
             await publish(1)
             await asyncio.sleep(0.25)

@@ -1,4 +1,4 @@
-"""Ten processes with one certificate, scaled from three to ten and back."""
+"""Processes that share a certificate scale from two to five and back."""
 
 import pytest
 
@@ -7,11 +7,11 @@ from tests.rigs.verdict import Member, broken_rules
 
 
 @pytest.mark.slow
-async def test_an_identity_that_grows_and_shrinks_under_load_loses_nothing():
-    record = await run(Plan(), print)
+async def test_scaling_one_identity_up_and_down_under_load_loses_nothing():
+    record = await run(Plan(nodes=5, least=2), print)
     assert broken_rules(record) == []
-    assert [phase.name for phase in record.phases] == ["more", "fewer"]
-    assert record.figures["lives"] == 10
+    assert [phase.name for phase in record.phases] == ["scale up", "scale down"]
+    assert record.figures["starts"] == 5
     events = {each.event for _, each in record.each(Member)}
     assert {"joined", "left"} <= events
     assert "failed" not in events

@@ -1,11 +1,11 @@
-"""Two regions and the border between them, made of Linux network namespaces. Needs root.
+"""Two regions and the link between them, built from Linux network namespaces. Needs root.
 
-Each region has a router and a namespace for each node. A wire with delay and jitter joins the two
-routers (wirefilter of vde2). Each router drops packets that arrive over that wire, as the current
-weather says (nftables): rules see single packets there, and batches of many on the way out.
+Each region has a router and one namespace per node. An emulated wire with delay and jitter
+(wirefilter from vde2) joins the routers. Each router applies nftables rules to packets that arrive
+over that wire. It filters on ingress, because on egress a rule would see whole batches of packets.
 
-The names of all namespaces and of the directory begin with plumtree-regions-PID. `Border` removes
-them at the end, and first those of earlier runs that were killed.
+The names of all namespaces and of the directory start with plumtree-regions-PID. `Border` removes
+them on exit, and on entry removes any left behind by runs that were killed.
 """
 
 import json
@@ -25,36 +25,40 @@ READY_S = 10.0
 
 
 class BorderError(Exception):
-    """This machine cannot make the regions; the text says what to do."""
+    """The regions cannot be set up on this machine. The message says what to do."""
 
 
 def check_machine():
-    """Raise BorderError unless this process may make the regions and has the programs for it."""
+    """Raise BorderError unless this process is root and the required programs are installed."""
     if os.geteuid():
         raise BorderError("network namespaces need root: sudo scripts/soak regions")
     missing = sorted({PACKAGES[tool] for tool in PACKAGES if shutil.which(tool) is None})
     if missing:
-        raise BorderError(f"programs are missing: apt-get install -y {' '.join(missing)}")
+        raise BorderError(f"missing programs: apt-get install -y {' '.join(missing)}")
 
 
 def cut():
-    """Drop everything that arrives over the border."""
+    """Return a rule that drops all packets."""
     return "drop"
 
 
-def lose(share):
-    """Drop this share of the packets that arrive over the border."""
-    return f"numgen random mod 1000 < {round(share * 1000)} drop"
+def lose(fraction):
+    """Return a rule that drops this fraction of the packets."""
+    return f"numgen random mod 1000 < {round(fraction * 1000)} drop"
 
 
 def limit(kbytes_per_s):
-    """Drop what arrives above this rate; half a second of it may come at once."""
+    """Return a rule that drops traffic above this rate, allowing bursts of half a second."""
     burst = max(1, round(kbytes_per_s / 2))
     return f"limit rate over {kbytes_per_s} kbytes/second burst {burst} kbytes drop"
 
 
 class Border:
-    """regions: {region: names of its nodes}, two of them. `directory` lasts as long as they do."""
+    """Sets up the namespaces and a temporary `directory`, and removes them on exit.
+
+    Args:
+        regions: maps each of the two regions to the names of its nodes.
+    """
 
     def __init__(self, regions, delay_ms, jitter_ms):
         self._regions, self._delay = regions, f"{delay_ms}+{jitter_ms}"
@@ -62,9 +66,9 @@ class Border:
         self._wire = []
         self.directory = Path(tempfile.gettempdir()) / self._name
         self._address = {
-            node: f"10.{81 + number}.0.{10 + place}"
+            node: f"10.{81 + number}.0.{10 + index}"
             for number, nodes in enumerate(regions.values())
-            for place, node in enumerate(nodes)
+            for index, node in enumerate(nodes)
         }
 
     def address(self, node):
@@ -72,14 +76,14 @@ class Border:
         return f"{self._address[node]}:{PORT}"
 
     def command(self, node):
-        """Return the words that run a command in the namespace of a node."""
+        """Return the prefix that runs a command in a node's namespace."""
         return ["ip", "netns", "exec", f"{self._name}-{node}"]
 
     def __enter__(self):
         check_machine()
         _remove_leftovers()
         try:
-            self._make()
+            self._set_up()
         except BaseException:
             self.close()
             raise
@@ -88,7 +92,7 @@ class Border:
     def __exit__(self, *_):
         self.close()
 
-    def _make(self):
+    def _set_up(self):
         self.directory.mkdir(mode=0o700)
         _ip([f"netns add {self._name}-{each}" for each in (*self._regions, *self._address)])
         first, second = (f"{self._name}-{region}" for region in self._regions)
@@ -98,9 +102,9 @@ class Border:
                   "echo 1 > /proc/sys/net/ipv4/ip_forward"])  # fmt: skip
         switch = self.directory / "switch"
         self._start(first, ["vde_switch", "--hub", "--tap", "border", "--sock", str(switch)])
-        end = time.monotonic() + READY_S
+        deadline = time.monotonic() + READY_S
         while not (switch / "ctl").exists():
-            if time.monotonic() > end:
+            if time.monotonic() > deadline:
                 raise BorderError(f"vde_switch did not start: {self._log()}")
             time.sleep(0.02)
         self._start(second, ["wirefilter", "-v", f"{switch}:tap://border", "-d", self._delay])
@@ -117,21 +121,21 @@ class Border:
                 ],
                 router,
             )
-            for place, node in enumerate(nodes):
+            for index, node in enumerate(nodes):
                 _ip(
                     [
                         "link set lo up",
-                        f"link add eth0 type veth peer name n{place} netns {router}",
+                        f"link add eth0 type veth peer name n{index} netns {router}",
                         f"addr add {self._address[node]}/24 dev eth0",
                         "link set eth0 up",
                         f"route add default via 10.{81 + number}.0.1",
                     ],
                     f"{self._name}-{node}",
                 )
-                _ip([f"link set n{place} master inside up"], router)
+                _ip([f"link set n{index} master inside up"], router)
 
     def _start(self, namespace, command):
-        """Start a part of the wire. It ends when its standard input does, so also after a crash."""
+        """Start a wire process. It exits when its stdin closes, even if this process crashes."""
         with (self.directory / "wire.log").open("ab") as log:
             process = subprocess.Popen(
                 ["ip", "netns", "exec", namespace, *command],
@@ -145,13 +149,13 @@ class Border:
     def _log(self):
         return (self.directory / "wire.log").read_text(errors="replace").strip()[-300:]
 
-    def weather(self, *rules):
-        """Let these rules, and no others, decide about packets that arrive over the border."""
+    def set_rules(self, *rules):
+        """Replace the rules for packets that arrive over the border."""
         lines = "\n".join(f'iifname "border" {rule}' for rule in rules)
-        # The first two lines make sure that there is a table to replace.
-        table = f"""table inet weather
-            delete table inet weather
-            table inet weather {{
+        # The first two lines replace the table whether or not it exists.
+        table = f"""table inet faults
+            delete table inet faults
+            table inet faults {{
                 chain crossing {{
                     type filter hook forward priority 0; policy accept;
                     {lines}
@@ -162,13 +166,13 @@ class Border:
             _run(["ip", "netns", "exec", f"{self._name}-{region}", "nft", "-f", "-"], table)
 
     def carried_bytes(self):
-        """Return what has crossed the border since the start, both ways, dropped packets too."""
+        """Return the total bytes sent over the border in both directions, including drops."""
         total = 0
         for region in self._regions:
-            shown = _run(
+            output = _run(
                 ["ip", "-n", f"{self._name}-{region}", "-json", "-s", "link", "show", "border"]
             )
-            total += json.loads(shown)[0]["stats64"]["rx"]["bytes"]
+            total += json.loads(output)[0]["stats64"]["rx"]["bytes"]
         return total
 
     def close(self):
@@ -185,16 +189,16 @@ class Border:
 
 
 def _run(command, text=None):
-    done = subprocess.run(command, input=text, capture_output=True, text=True, check=False)
-    if done.returncode:
-        raise BorderError(f"{' '.join(command)}: {done.stderr.strip()}")
-    return done.stdout
+    result = subprocess.run(command, input=text, capture_output=True, text=True, check=False)
+    if result.returncode:
+        raise BorderError(f"{' '.join(command)}: {result.stderr.strip()}")
+    return result.stdout
 
 
 def _ip(lines, namespace=None):
-    """Run several commands of `ip` in one process."""
-    where = ["-n", namespace] if namespace else []
-    _run(["ip", *where, "-batch", "-"], "\n".join(lines) + "\n")
+    """Run several `ip` commands in one process."""
+    options = ["-n", namespace] if namespace else []
+    _run(["ip", *options, "-batch", "-"], "\n".join(lines) + "\n")
 
 
 def _remove(name):
@@ -207,7 +211,7 @@ def _remove(name):
 
 
 def _remove_leftovers():
-    """Remove what runs left behind whose process has ended."""
+    """Remove the namespaces and directories of runs whose process has exited."""
     found = {line.split()[0] for line in _run(["ip", "netns", "list"]).splitlines()}
     found |= {path.name for path in Path(tempfile.gettempdir()).glob(f"{PREFIX}-*")}
     pids = {name.split("-")[2] for name in found if name.startswith(f"{PREFIX}-")}

@@ -1,20 +1,22 @@
-"""One node process of a fleet (fleet.py): it publishes, reads, and writes down both at once.
+"""One node process of a fleet (fleet.py). It publishes, subscribes, and logs both.
 
-It may be killed at any moment and started again over the same directory. Whatever happens is a line
-of its log: a JSON list of the kind of event, the life of the node, and more. The kernel has each
-line before the process goes on, so kill -9 takes none back:
+It may be killed at any moment and restarted with the same directory; each start is a new
+generation. Every event is one log line: a JSON list of the kind, the generation and the fields
+below. Lines are written without buffering, so kill -9 loses none.
 
-    life      epoch, time: a node of this epoch runs
-    tried     digest: about to be broadcast
-    accepted  epoch, seq, digest, seconds, time: broadcast() has returned, after so long
-    got       origin, epoch, seq, digest, redelivered, time: read, and not acknowledged yet
-    acked     origin, epoch, seq: the acknowledgement is durable
-    gap       origin, epoch, first, last: the ordered subscription has told of a hole
-    member    member, event, time: this node learned something about another one
-    health    status, reasons, time: the health of this node changed
-    failed    text: reading or publishing ended with an error
+    started    epoch, time: the node is running
+    attempted  digest: broadcast() is about to be called
+    accepted   epoch, seq, digest, seconds, time: broadcast() returned after that many seconds
+    delivered  origin, epoch, seq, digest, redelivered, time: received, not yet acknowledged
+    acked      origin, epoch, seq: the acknowledgment is durable
+    gap        origin, epoch, first, last: the ordered subscription reported a gap
+    member     member, event, time: a membership event
+    health     status, reasons, time: this node's health changed
+    failed     text: subscribing or publishing raised an error
 
-Orders are JSON lines on standard input: publish, hush, status, stop.
+Commands are JSON lines on stdin: publish, pause, status, stop.
+
+The upgrade test also runs this file under the released versions, so it may use only their API.
 """
 
 import asyncio
@@ -34,19 +36,19 @@ from plumtree_quic.node import Gap, Node
 from plumtree_quic.security.credentials import QuicConfig
 from plumtree_quic.store.sqlite import SqliteStore
 
-READER = "log"
-# Longer than any run: nothing may be lost for its age, and no reader may give up a hole.
+SUBSCRIPTION = "log"
+# Longer than any run, so that no message expires and no subscription skips a gap.
 RETENTION_S = 86_400.0
-# Of what is read, this share is acknowledged at once; the rest up to so many seconds later.
-AT_ONCE_SHARE = 0.5
-ACK_LATER_S = 2.0
+# This fraction of the messages is acknowledged immediately, the rest within ACK_DELAY_MAX_S.
+IMMEDIATE_ACK_FRACTION = 0.5
+ACK_DELAY_MAX_S = 2.0
 SIZES = (64, 2_048)
-# Calls of broadcast() that may wait at a time: for the disk, or for slow members.
+# The limit on concurrent broadcast() calls, which may wait for the disk or for slow members.
 CALLS_MAX = 64
-# A publisher makes up for so much lost time at most.
-LATE_MAX_S = 1.0
-LOOK_S = 0.25
-# What a publisher learns about a member, by the kind of the event.
+# A publisher that falls behind its schedule catches up by at most this much.
+CATCH_UP_MAX_S = 1.0
+HEALTH_POLL_S = 0.25
+# The logged name of each kind of membership event.
 MEMBER_EVENTS = {
     "on_member_joined": "joined",
     "on_member_left": "left",
@@ -57,21 +59,21 @@ MEMBER_EVENTS = {
 
 
 def digest_of(payload):
-    """What stands for a payload in the logs."""
+    """Return the digest that identifies a payload in the logs."""
     return hashlib.sha256(payload).hexdigest()[:16]
 
 
-def made_config(options):
-    """Return the preset and the settings of the plan, or a configuration for bad weather."""
+def build_config(options):
+    """Return the plan's preset and settings, or else the configuration for a lossy network."""
     if "preset" in options:
         return getattr(PlumtreeConfig, options["preset"])(**options["settings"])
-    return attrs.evolve(stormy_config(), engine=options["engine"])
+    return attrs.evolve(lossy_config(), engine=options["engine"])
 
 
-def stormy_config():
-    """A cluster over a path of up to 150 ms that loses a fifth: the timers of `wan`, not its trees.
+def lossy_config():
+    """Return a configuration for 150 ms of delay and 20% loss: `lan` with the timers of `wan`.
 
-    Digests are more frequent than the preset has them, so that a run of a minute sees some.
+    Anti-entropy runs more often than in the preset, so that it happens in a one-minute run.
     """
     return PlumtreeConfig.lan(
         ihave_interval=0.1,
@@ -88,12 +90,12 @@ def stormy_config():
 class _Worker:
     def __init__(self, options):
         self.options = options
-        self.life = options["life"]
+        self.generation = options["generation"]
         directory = Path(options["directory"])
         state_dir = directory / "state"
-        # As a node without a state_dir of its own would: the store has a directory to be in.
+        # The store needs its directory before the node creates it.
         state_dir.mkdir(mode=0o700, exist_ok=True)
-        # Without a store, only the caches and the flow control can bring what was accepted.
+        # Without a store, delivery depends on the message caches and flow control alone.
         self.has_store = options["has_store"]
         store = (
             SqliteStore(state_dir / "messages.db", retention_s=RETENTION_S)
@@ -101,12 +103,12 @@ class _Worker:
             else None
         )
         self.log = os.open(directory / "log", os.O_WRONLY | os.O_CREAT | os.O_APPEND, 0o600)
-        # A kill may have left half a line.
+        # Terminate any partial line left by a kill.
         os.write(self.log, b"\n")
-        self.rng = random.Random(f"{options['seed']} {options['name']} {self.life}")
+        self.rng = random.Random(f"{options['seed']} {options['name']} {self.generation}")
         self.node = Node(
             QuicConfig(cert_path=options["cert"], key_path=options["key"], ca_path=options["ca"]),
-            made_config(options),
+            build_config(options),
             listen=options["listen"],
             advertise=options["advertise"],
             store=store,
@@ -117,33 +119,33 @@ class _Worker:
         self.rate = 0.0
         self.sizes = options.get("sizes", SIZES)
         self.is_leaving = False
-        self.awake = asyncio.Event()
+        self.publishing = asyncio.Event()
         self.calls = 0
-        self.may_call = asyncio.Semaphore(CALLS_MAX)
+        self.call_slots = asyncio.Semaphore(CALLS_MAX)
         self.tasks = set()
 
-    def note(self, what, *fields):
-        os.write(self.log, json.dumps([what, self.life, *fields]).encode() + b"\n")
+    def record(self, kind, *fields):
+        os.write(self.log, json.dumps([kind, self.generation, *fields]).encode() + b"\n")
 
-    def tell(self, event, **fields):
+    def emit(self, event, **fields):
         sys.stdout.write(json.dumps({"event": event, **fields}) + "\n")
         sys.stdout.flush()
 
     def start(self, work):
-        task = asyncio.create_task(self.watched(work))
+        task = asyncio.create_task(self.supervise(work))
         self.tasks.add(task)
         task.add_done_callback(self.tasks.discard)
-        # What was cancelled before its first step would be told as never awaited.
+        # Avoid a "never awaited" warning if the task is canceled before its first step.
         task.add_done_callback(lambda _: work.close())
 
-    async def watched(self, work):
-        """Work that ends in an error ends the rule that it should not."""
+    async def supervise(self, work):
+        """Await `work`, and log any unexpected error so that the run fails."""
         try:
             await work
         except (NodeClosed, JoinError):
-            pass  # we are ending; or it goes on trying in the background
+            pass  # shutting down, or the join is being retried in the background
         except Exception as error:
-            self.note("failed", repr(error))
+            self.record("failed", repr(error))
             raise
 
     async def run(self):
@@ -152,29 +154,29 @@ class _Worker:
             lambda: asyncio.StreamReaderProtocol(reader), sys.stdin
         )
         await self.node.start()
-        (myself,) = self.node.members()
-        self.note("life", myself.epoch, time.monotonic())
-        self.start(self.watch())
+        (local_member,) = self.node.members()
+        self.record("started", local_member.epoch, time.monotonic())
+        self.start(self.watch_members())
         self.start(self.watch_health())
         self.start(self.consume())
         self.start(self.publish())
         self.start(self.node.join(self.options["seeds"]))
-        self.tell("ready", address=self.node.address, node_id=self.node.id)
+        self.emit("ready", address=self.node.address, node_id=self.node.id)
         try:
             while line := await reader.readline():
                 request = json.loads(line)
                 match request["op"]:
                     case "publish":
                         self.rate = request["rate"]
-                        self.awake.set()
-                    case "hush":
+                        self.publishing.set()
+                    case "pause":
                         self.rate = 0.0
-                        self.awake.clear()
+                        self.publishing.clear()
                     case "status":
-                        self.tell("status", **self.status())
+                        self.emit("status", **self.status())
                     case "stop":
                         self.is_leaving = True
-                        self.awake.clear()
+                        self.publishing.clear()
                         await self.node.leave()
                         break
         finally:
@@ -195,10 +197,10 @@ class _Worker:
             "stats": self.node.stats(),
         }
 
-    async def watch(self):
+    async def watch_members(self):
         async for event in self.node.events():
             if event.kind in MEMBER_EVENTS:
-                self.note("member", event.node_id, MEMBER_EVENTS[event.kind], event.at)
+                self.record("member", event.node_id, MEMBER_EVENTS[event.kind], event.at)
 
     async def watch_health(self):
         before = None
@@ -206,72 +208,72 @@ class _Worker:
             health = self.node.health()
             if health.status is not before:
                 before = health.status
-                self.note("health", before.value, health.reasons, time.monotonic())
-            await asyncio.sleep(LOOK_S)
+                self.record("health", before.value, health.reasons, time.monotonic())
+            await asyncio.sleep(HEALTH_POLL_S)
 
     # --- publishing -------------------------------------------------------------------------
 
     async def publish(self):
-        """Broadcast at random times, `rate` a second on average however busy the machine is."""
+        """Broadcast at random intervals, averaging `rate` per second even on a busy machine."""
         number, due = 0, 0.0
         while True:
-            await self.awake.wait()
-            await self.may_call.acquire()
-            if not self.awake.is_set():
-                self.may_call.release()
+            await self.publishing.wait()
+            await self.call_slots.acquire()
+            if not self.publishing.is_set():
+                self.call_slots.release()
                 continue
             number += 1
             self.start(self.publish_one(number))
             now = time.monotonic()
-            due = max(due, now - LATE_MAX_S) + self.rng.expovariate(self.rate)
+            due = max(due, now - CATCH_UP_MAX_S) + self.rng.expovariate(self.rate)
             await asyncio.sleep(max(0.0, due - now))
 
     async def publish_one(self, number):
-        text = f"{self.options['name']} {self.life} {number} ".encode()
-        # Random bytes, or compression would leave nothing of them.
+        text = f"{self.options['name']} {self.generation} {number} ".encode()
+        # Use random bytes so that the payload does not compress.
         payload = text + self.rng.randbytes(max(0, self.rng.randint(*self.sizes) - len(text)))
         digest = digest_of(payload)
-        self.note("tried", digest)
-        began = time.monotonic()
+        self.record("attempted", digest)
+        started = time.monotonic()
         self.calls += 1
         try:
             receipt = await self.node.broadcast(payload)
         finally:
             self.calls -= 1
-            self.may_call.release()
+            self.call_slots.release()
         now = time.monotonic()
-        took_s = round(now - began, 4)
-        self.note("accepted", receipt.id.epoch, receipt.id.seq, digest, took_s, now)
+        took_s = round(now - started, 4)
+        self.record("accepted", receipt.id.epoch, receipt.id.seq, digest, took_s, now)
 
-    # --- reading ----------------------------------------------------------------------------
+    # --- subscribing ------------------------------------------------------------------------------
 
     async def consume(self):
         if self.has_store:
             subscription = self.node.subscribe(
-                order="fifo", ack="manual", name=READER, gap_timeout=RETENTION_S
+                order="fifo", ack="manual", name=SUBSCRIPTION, gap_timeout=RETENTION_S
             )
         else:
             subscription = self.node.subscribe()
         async with subscription as messages:
-            async for each in messages:
-                if isinstance(each, Gap):
-                    self.note("gap", each.origin, each.epoch, each.first, each.last)
+            async for message in messages:
+                if isinstance(message, Gap):
+                    self.record("gap", message.origin, message.epoch, message.first, message.last)
                     continue
-                identity = (each.origin, each.epoch, each.seq)
-                digest = digest_of(each.payload)
-                self.note("got", *identity, digest, each.redelivered, time.monotonic())
+                message_id = (message.origin, message.epoch, message.seq)
+                digest = digest_of(message.payload)
+                self.record("delivered", *message_id, digest, message.redelivered, time.monotonic())
                 if self.has_store:
-                    self.start(self.acknowledge(each, identity))
+                    self.start(self.acknowledge(message, message_id))
 
-    async def acknowledge(self, message, identity):
-        if self.rng.random() >= AT_ONCE_SHARE:
-            await asyncio.sleep(self.rng.uniform(0.0, ACK_LATER_S))
+    async def acknowledge(self, message, message_id):
+        if self.rng.random() >= IMMEDIATE_ACK_FRACTION:
+            await asyncio.sleep(self.rng.uniform(0.0, ACK_DELAY_MAX_S))
         await message.ack()
-        self.note("acked", *identity)
+        self.record("acked", *message_id)
 
 
 def main():
-    """Read the options from the first argument (JSON) and run until told to stop, or killed."""
+    """Run a node with the JSON options in argv[1] until it is stopped or killed."""
     options = json.loads(sys.argv[1])
     try:
         asyncio.run(_Worker(options).run())

@@ -1,4 +1,4 @@
-"""Programs that use a node, and nodes that serve them."""
+"""Runs nodes that accept local clients, and client programs in subprocesses."""
 
 import asyncio
 import contextlib
@@ -11,7 +11,7 @@ from tests.rigs.waiting import WAIT_S
 
 @contextlib.asynccontextmanager
 async def serving(pki, state_dir, name="a", **options):
-    """A node that serves the programs of this machine."""
+    """Run a node that accepts local clients in `state_dir`."""
     async with nodes.node(pki, name, **options) as node:
         control = ControlServer(node, state_dir)
         await control.start()
@@ -27,7 +27,7 @@ async def read(messages):
 
 
 async def run(script, *arguments):
-    """Start a program that uses a client."""
+    """Start `script` in a Python subprocess."""
     pipe = asyncio.subprocess.PIPE
     return await asyncio.create_subprocess_exec(
         sys.executable, "-c", script, *map(str, arguments), stdin=pipe, stdout=pipe, stderr=pipe
@@ -35,14 +35,14 @@ async def run(script, *arguments):
 
 
 async def output_of(script, *arguments):
-    """Run a program that has to succeed without a word on stderr. Return what it prints."""
-    program = await run(script, *arguments)
+    """Run `script`, assert that it succeeds with an empty stderr, and return its stdout."""
+    process = await run(script, *arguments)
     try:
         async with asyncio.timeout(WAIT_S):
-            out, errors = await program.communicate()
+            out, errors = await process.communicate()
     finally:
-        if program.returncode is None:
-            program.kill()
-            await program.wait()
-    assert (program.returncode, errors.decode()) == (0, ""), errors.decode()
+        if process.returncode is None:
+            process.kill()
+            await process.wait()
+    assert (process.returncode, errors.decode()) == (0, ""), errors.decode()
     return out.decode().strip()

@@ -1,7 +1,7 @@
-"""Real node processes that publish and read while a plan makes things go wrong.
+"""Node processes that publish and subscribe while a scenario injects faults.
 
-The plans are in chaos.py, regions.py, rolling.py, scaling.py and fifty.py. Each node writes all
-that it does to a log that outlives it (chaos_worker.py), and verdict.py judges these logs.
+The scenarios are in chaos.py, regions.py, rolling.py, scaling.py and fifty.py. Each node writes a
+log that survives its restarts (chaos_worker.py), and verdict.py checks these logs.
 """
 
 import asyncio
@@ -30,81 +30,82 @@ from tests.rigs.waiting import ASIDE
 
 ROOT = Path(__file__).parents[2]
 POLL_S = 1.0
-TELL_S = 10.0
-# More would only wait for the processors.
-STARTED_AT_ONCE = 4
+PROGRESS_INTERVAL_S = 10.0
+# Starting more at once would only contend for the CPU.
+START_BATCH_SIZE = 4
 
 
 class Fleet:
-    """Node processes whose directories and addresses outlive them, and the logs that they write.
+    """Node processes and their logs. Each node keeps its directory and address across restarts.
 
-    relay: whose addresses the nodes advertise (relay.py); None: they advertise their own.
+    Args:
+        relay: the relay whose addresses the nodes advertise, or None to advertise their own.
     """
 
-    def __init__(self, plan, made, record, say, relay=None):
-        self.plan, self.made, self.record, self.say = plan, made, record, say
+    def __init__(self, plan, cluster, record, report, relay=None):
+        self.plan, self.cluster, self.record, self.report = plan, cluster, record, report
         self.relay = relay
-        # By name: the address that a node binds, and the one that it advertises.
+        # By name: the bound and the advertised address. `name_of` maps node IDs to names.
         self.real, self.addresses, self.name_of = {}, {}, {}
-        self.lives = Counter()
+        self.generations = Counter()
         self.running = {}
         self.publishing = False
         self.counts = Counter()
         self.logs = {}
 
-    async def place(self):
-        """Give each node a port of its own and, if there is a relay, an address there."""
-        taken = set()
+    async def assign_addresses(self):
+        """Give each node its own port and, if there is a relay, a relay address."""
+        used = set()
         for name in self.record.names:
-            # Until it is bound, the kernel may name the same port again.
-            while (port := free_port(ASIDE)) in taken:
+            # The kernel may return the same port again until it is bound.
+            while (port := free_port(ASIDE)) in used:
                 pass
-            taken.add(port)
+            used.add(port)
             real = advertised = f"{ASIDE}:{port}"
             if self.relay is not None:
-                advertised = (await self.relay.ask("add", name=name, real=real))["address"]
+                advertised = (await self.relay.call("add", name=name, real=real))["address"]
             self.prepare(name, real, advertised)
 
     def prepare(self, name, real, advertised):
-        """Make the certificate and the directory of a node that is to be spawned."""
+        """Create a node's certificate and directory."""
         self.real[name], self.addresses[name] = real, advertised
-        self.made.ca.issue(name)
-        directory = self.made.directory / name
+        self.cluster.ca.issue(name)
+        directory = self.cluster.directory / name
         directory.mkdir()
         self.logs[name] = Log(directory / "log", self.name_of)
 
     def options(self, name):
-        """Return what this plan tells a node beside its identity (chaos_worker.py)."""
+        """Return the scenario's options for a node (see chaos_worker.py)."""
         return {}
 
     def command(self, name):
-        """Return the words that start a node, and its environment; None for that of this process.
+        """Return the command that starts a node, and its environment (None to inherit).
 
-        The node's options follow, in JSON.
+        The node's options are appended as JSON.
         """
         return (sys.executable, "-m", "tests.rigs.chaos_worker"), None
 
     async def spawn(self, name):
-        """Start the next life of `name`, at its address and over its directory."""
-        made = self.made
-        self.lives[name] += 1
+        """Start the next generation of `name`, with its existing address and directory."""
+        cluster = self.cluster
+        self.generations[name] += 1
         options = {
             "name": name,
-            "life": self.lives[name],
+            "generation": self.generations[name],
             "seed": self.plan.seed,
-            "directory": str(made.directory / name),
-            "cert": str(made.directory / f"{name}.crt"),
-            "key": str(made.directory / f"{name}.key"),
-            "ca": str(made.directory / "ca.crt"),
+            "directory": str(cluster.directory / name),
+            "cert": str(cluster.directory / f"{name}.crt"),
+            "key": str(cluster.directory / f"{name}.key"),
+            "ca": str(cluster.directory / "ca.crt"),
             "listen": self.real[name],
             "advertise": self.addresses[name],
             "seeds": [self.addresses[each] for each in self.record.names if each != name],
             "has_store": self.record.have_stores,
             **self.options(name),
         }
-        words, environ = self.command(name)
+        command, environ = self.command(name)
         process = await asyncio.create_subprocess_exec(
-            *words,
+            *command,
             json.dumps(options),
             cwd=ROOT,
             env=environ,
@@ -113,7 +114,7 @@ class Fleet:
             stderr=asyncio.subprocess.PIPE,
         )
         worker = WorkerProcess(name, process)
-        made.workers.append(worker)
+        cluster.workers.append(worker)
         self.running[name] = worker
         if self.publishing:
             self.publish(worker)
@@ -124,7 +125,7 @@ class Fleet:
         if worker is None:
             return
         if worker.process.returncode is not None:
-            raise PlumtreeError(f"{name} ended by itself: {await worker.why()}")
+            raise PlumtreeError(f"{name} exited unexpectedly: {await worker.exit_reason()}")
         await worker.kill()
         self.counts["kills"] += 1
 
@@ -132,138 +133,146 @@ class Fleet:
         worker.send("publish", rate=self.plan.rate / self.plan.nodes)
 
     def publish_all(self):
-        """Let every node publish, those that are started later as well."""
+        """Make every node publish, including those started later."""
         self.publishing = True
         for worker in self.running.values():
             self.publish(worker)
 
     async def start(self, names=None):
-        """Start these nodes or all, a few at a time, and wait until the cluster has converged."""
+        """Start `names` (default: all) in batches, and wait for the cluster to converge."""
         names = names or self.record.names
-        self.say(f"start: {len(names)} processes")
-        for first in range(0, len(names), STARTED_AT_ONCE):
-            batch = names[first : first + STARTED_AT_ONCE]
+        self.report(f"start: {len(names)} processes")
+        for first in range(0, len(names), START_BATCH_SIZE):
+            batch = names[first : first + START_BATCH_SIZE]
             for name in batch:
                 await self.spawn(name)
             for name in batch:
-                ready = await self.running[name].wait("ready", timeout_s=self.plan.start_s)
+                ready = await self.running[name].wait("ready", timeout_s=self.plan.start_timeout_s)
                 self.name_of[ready["node_id"]] = name
-        for name, waits in (await self.converge()).items():
-            raise PlumtreeError(f"{name} has not converged after the start: {'; '.join(waits)}")
+        for name, reasons in (await self.converge()).items():
+            raise PlumtreeError(f"{name} has not converged after the start: {'; '.join(reasons)}")
 
     async def statuses(self):
         for worker in self.running.values():
             worker.clear_events("status")
             worker.send("status")
         return {
-            name: await worker.wait("status", timeout_s=self.plan.start_s)
+            name: await worker.wait("status", timeout_s=self.plan.start_timeout_s)
             for name, worker in self.running.items()
         }
 
     # --- phases -----------------------------------------------------------------------------
 
-    async def phase(self, name, happen):
-        """Let it happen, then wait until the cluster has converged and every message arrived."""
-        began = time.monotonic()
-        await happen()
+    async def phase(self, name, action):
+        """Run `action`, then wait for the cluster to converge and for all messages to arrive."""
+        started = time.monotonic()
+        await action()
         cleared = time.monotonic()
         unsettled = await self.converge()
         converged_s = None if unsettled else round(time.monotonic() - cleared, 1)
-        arrived_s = await self.arrive(cleared)
-        lacks = {} if arrived_s is not None else self.record.lacked_before(cleared)
+        arrived_s = await self.wait_for_backlog(cleared)
+        missing = {} if arrived_s is not None else self.record.missing_before(cleared)
         ended = time.monotonic()
         self.record.phases.append(
-            Phase(name, began, cleared, ended, converged_s, arrived_s, unsettled, lacks)
+            Phase(name, started, cleared, ended, converged_s, arrived_s, unsettled, missing)
         )
 
-    async def arrive(self, cleared):
-        """Wait until every node has what was accepted before `cleared`; return how long it took.
+    async def wait_for_backlog(self, cleared):
+        """Wait until every node has all messages accepted before `cleared`.
 
-        Otherwise the next phase would have to carry it. None when `patience_s` ends first.
+        This keeps one phase's backlog out of the next. Returns the seconds since `cleared`, or None
+        on timeout.
         """
         while True:
             self.read_logs()
             after_s = time.monotonic() - cleared
-            if not self.record.under_way(cleared):
+            if not self.record.in_flight(cleared):
                 return round(after_s, 1)
-            if after_s > self.plan.patience_s:
+            if after_s > self.plan.timeout_s:
                 return None
             await asyncio.sleep(POLL_S)
 
-    def waits_of(self, status):
-        """Return what a node with this status still waits for, in sentences."""
-        waits = status["unsettled"]
+    def unconverged_reasons(self, status):
+        """Return the reasons why a node with this status has not converged."""
+        reasons = status["unsettled"]
         if status["peers"] != len(self.running) - 1:
-            waits.append(f"it knows {status['peers']} living members")
-        return waits
+            reasons.append(f"it knows {status['peers']} live members")
+        return reasons
 
     async def converge(self):
-        """Return what the nodes still wait for after `patience_s`, by node; {} when nothing."""
-        end = time.monotonic() + self.plan.patience_s
+        """Wait for convergence. Returns {} on success, or each node's reasons on timeout."""
+        deadline = time.monotonic() + self.plan.timeout_s
         while True:
-            waits = {name: self.waits_of(each) for name, each in (await self.statuses()).items()}
-            waits = {name: each for name, each in waits.items() if each}
-            if not waits or time.monotonic() > end:
-                return waits
+            reasons = {
+                name: self.unconverged_reasons(each)
+                for name, each in (await self.statuses()).items()
+            }
+            reasons = {name: each for name, each in reasons.items() if each}
+            if not reasons or time.monotonic() > deadline:
+                return reasons
             await asyncio.sleep(POLL_S / 4)
 
-    async def still(self, within_s, holds):
-        """Wait until `holds(name, status)` is false for all nodes; return where it is not."""
-        end = time.monotonic() + within_s
+    async def wait_while(self, timeout_s, condition):
+        """Wait until `condition(name, status)` is false everywhere. Returns the holdouts."""
+        deadline = time.monotonic() + timeout_s
         while True:
-            names = [name for name, each in (await self.statuses()).items() if holds(name, each)]
-            if not names or time.monotonic() > end:
+            names = [
+                name for name, each in (await self.statuses()).items() if condition(name, each)
+            ]
+            if not names or time.monotonic() > deadline:
                 return names
             await asyncio.sleep(POLL_S)
 
-    async def roll(self, names):
-        """Restart these nodes in turn; each must leave by itself, and the cluster converge."""
+    async def restart_each(self, names):
+        """Restart the nodes one at a time. Each must leave cleanly, and the cluster converge."""
         for name in names:
-            self.say(f"rolling: {name} leaves and is started again")
+            self.report(f"rolling: {name} is restarting")
             worker = self.running.pop(name)
-            began = time.monotonic()
+            started = time.monotonic()
             await worker.close()
-            self.say(f"   it left within {time.monotonic() - began:.1f} s")
+            self.report(f"   it left within {time.monotonic() - started:.1f} s")
             if worker.process.returncode:
-                self.record.unmet.append(f"{name} did not leave by itself: {await worker.why()}")
+                self.record.failures.append(
+                    f"{name} did not leave cleanly: {await worker.exit_reason()}"
+                )
             await self.spawn(name)
-            ready = await self.running[name].wait("ready", timeout_s=self.plan.start_s)
+            ready = await self.running[name].wait("ready", timeout_s=self.plan.start_timeout_s)
             self.name_of[ready["node_id"]] = name
             if await self.converge():
                 return  # the phase reports it
 
-    # --- the end ----------------------------------------------------------------------------
+    # --- finishing --------------------------------------------------------------------------------
 
-    async def hush(self):
-        """Let nobody publish any more, and wait for the broadcasts that are under way."""
+    async def stop_publishing(self):
+        """Stop publishing, and wait for the pending broadcast() calls."""
         self.publishing = False
         for worker in self.running.values():
-            worker.send("hush")
-            await worker.wait("ready", timeout_s=self.plan.start_s)
-        began = time.monotonic()
+            worker.send("pause")
+            await worker.wait("ready", timeout_s=self.plan.start_timeout_s)
+        started = time.monotonic()
         while calls := sum(each["calls"] for each in (await self.statuses()).values()):
-            if time.monotonic() - began > self.plan.patience_s:
-                self.record.unmet.append(f"{calls} calls of broadcast() did not return")
+            if time.monotonic() - started > self.plan.timeout_s:
+                self.record.failures.append(f"{calls} broadcast() calls did not return")
                 return
             await asyncio.sleep(POLL_S / 4)
 
-    async def agree(self):
-        """Wait until every log has what it must have, for `patience_s` at most."""
-        record, patience_s = self.record, self.plan.patience_s
-        began = told_at = time.monotonic()
+    async def wait_for_delivery(self):
+        """Wait until no log is missing a required message, or until the timeout."""
+        record, timeout_s = self.record, self.plan.timeout_s
+        started = reported_at = time.monotonic()
         while True:
             self.read_logs()
             missing = lacking(record)
             now = time.monotonic()
-            if not missing or now - began > patience_s:
+            if not missing or now - started > timeout_s:
                 break
-            if now - told_at > TELL_S:
-                told_at = now
+            if now - reported_at > PROGRESS_INTERVAL_S:
+                reported_at = now
                 count = sum(len(ids) for _, ids in missing)
-                self.say(f"   {now - began:.0f} s: {count} deliveries to go")
+                self.report(f"   {now - started:.0f} s: {count} deliveries to go")
             await asyncio.sleep(POLL_S)
-        record.figures["agreed_after_s"] = None if missing else round(now - began, 1)
-        # A message that is delivered late, or twice, is in the logs a moment later.
+        record.figures["agreed_after_s"] = None if missing else round(now - started, 1)
+        # Give late and duplicate deliveries time to appear in the logs.
         await asyncio.sleep(3 * POLL_S)
         for name, status in (await self.statuses()).items():
             stats = status["stats"]
@@ -272,52 +281,54 @@ class Fleet:
 
     def read_logs(self):
         for name, log in self.logs.items():
-            log.read_on()
+            log.read_new()
             self.record.logs[name] = log.entries
 
     async def finish(self, limit_s, keep):
-        """Run `go` for `limit_s` at most, and add to the record what came of it.
+        """Run the scenario for at most `limit_s`, and add the results to the record.
 
-        keep: a directory that is given the logs and stores of a run that broke a rule, or None.
+        Args:
+            keep: where to copy the logs and stores if a rule was broken, or None.
         """
-        record, began = self.record, time.monotonic()
-        # What else the machine does explains many a figure.
+        record, started = self.record, time.monotonic()
+        # Other load on the machine often explains an unusual figure.
         load = round(os.getloadavg()[0], 1)
         record.figures["machine"] = {"cpus": os.cpu_count(), "load_before": load}
         try:
             async with asyncio.timeout(limit_s):
-                await self.go()
+                await self.execute()
         except TimeoutError:
-            record.unmet.append(f"all of it takes longer than {limit_s:g} s")
+            record.failures.append(f"the run took longer than {limit_s:g} s")
         except (PlumtreeError, ConnectionError) as error:
-            record.unmet.append(str(error))
+            record.failures.append(str(error))
         except ExceptionGroup as group:
-            record.unmet += map(str, group.exceptions)
+            record.failures += map(str, group.exceptions)
         self.read_logs()
         record.figures |= self.counts
         record.figures["torn_lines"] = sum(log.torn for log in self.logs.values())
         record.figures |= figures_of(record)
         record.figures["phases"] = phase_figures(record)
-        record.figures["seconds"] = round(time.monotonic() - began, 1)
+        record.figures["seconds"] = round(time.monotonic() - started, 1)
         logged = defaultdict(list)
-        for worker in self.made.workers:
+        for worker in self.cluster.workers:
             logged[worker.name] += worker.stderr_lines
         record.figures["logged"] = {name: lines for name, lines in logged.items() if lines}
         if keep is not None and broken_rules(record):
             for worker in self.running.values():
                 await worker.close()
-            shutil.copytree(self.made.directory, keep, dirs_exist_ok=True)
+            shutil.copytree(self.cluster.directory, keep, dirs_exist_ok=True)
 
 
-async def run_fleet(fleet, plan, record, say, keep, *, relayed=True):
-    """Let a Fleet of the class `fleet` go through its plan; return the record.
+async def run_fleet(fleet, plan, record, report, keep, *, relayed=True):
+    """Run `plan` with the Fleet subclass `fleet`, and return the record.
 
-    keep: a directory that is given the logs and stores of a run that broke a rule.
+    Args:
+        keep: where to copy the logs and stores if a rule was broken, or None.
     """
-    relay_process = RelayProcess(seed=plan.seed, life_s=plan.limit_s + 60.0)
+    relay_process = RelayProcess(seed=plan.seed, lifetime_s=plan.limit_s + 60.0)
     async with (
         relay_process if relayed else contextlib.nullcontext() as relay,
-        local_cluster() as made,
+        local_cluster() as cluster,
     ):
-        await fleet(plan, made, record, say, relay).finish(plan.limit_s, keep)
+        await fleet(plan, cluster, record, report, relay).finish(plan.limit_s, keep)
     return record

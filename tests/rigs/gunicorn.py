@@ -1,4 +1,4 @@
-"""A service under gunicorn or another server, reached over the Unix socket http.sock."""
+"""Runs an application under gunicorn or another server, on the Unix socket http.sock."""
 
 import http.client
 import os
@@ -32,9 +32,10 @@ class _Connection(http.client.HTTPConnection):
 
 
 class Gunicorn:
-    """A gunicorn server that runs in `directory`.
+    """A server process that runs in `directory`.
 
-    command: as at a terminal. For gunicorn, it needs no address.
+    Args:
+        command: the command line. For gunicorn, the bind address is added automatically.
     """
 
     def __init__(self, directory, command, **environment):
@@ -56,24 +57,24 @@ class Gunicorn:
         return self._log.read_text()
 
     def wait_for(self, line, times=1):
-        def has_said():
+        def is_logged():
             assert self.process.poll() is None, self.log
             return self.log.count(line) >= times
 
-        until(has_said)
+        until(is_logged)
 
     def ask(self, path, method="GET"):
-        """Return the status and the body of an answer."""
+        """Send an HTTP request, and return the response's status and body."""
         connection = _Connection(self._address)
         try:
             connection.request(method, path)
-            answer = connection.getresponse()
-            return answer.status, answer.read().decode()
+            response = connection.getresponse()
+            return response.status, response.read().decode()
         finally:
             connection.close()
 
     def end(self):
-        """Let it end as a service manager does. Return its exit code."""
+        """Stop the server with SIGTERM, like a service manager, and return its exit code."""
         self.process.send_signal(signal.SIGTERM)
         try:
             return self.process.wait(WAIT_S)
@@ -81,7 +82,7 @@ class Gunicorn:
             self.kill()
 
     def kill(self):
-        """End it and its workers, if they still run."""
+        """Kill the server and any remaining workers."""
         try:
             os.killpg(self.process.pid, signal.SIGKILL)
         except ProcessLookupError:

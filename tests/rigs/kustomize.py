@@ -1,16 +1,16 @@
-"""As much of kustomize as deploy/kubernetes uses: resources of other directories, and patches.
+"""The subset of kustomize that deploy/kubernetes uses: nested resources and patches.
 
-So that tests see what `kubectl apply -k` would send, without kubectl. Anything else in a
-kustomization is an error here, not ignored.
+It shows tests what `kubectl apply -k` would send, without needing kubectl. Any other key in a
+kustomization is an error.
 """
 
 from pathlib import Path
 
 import yaml
 
-USED = {"apiVersion", "kind", "resources", "patches"}
-# By what Kubernetes tells the entries of a list apart; others are replaced whole.
-KEYS = {
+SUPPORTED_KEYS = {"apiVersion", "kind", "resources", "patches"}
+# The merge key of each list. Other lists are replaced as a whole.
+MERGE_KEYS = {
     "containers": "name",
     "initContainers": "name",
     "volumes": "name",
@@ -24,33 +24,37 @@ def documents(path):
 
 
 def build(directory):
-    """The objects of one variant, patched."""
+    """Return the objects of one variant, with its patches applied."""
     directory = Path(directory)
-    (top,) = documents(directory / "kustomization.yaml")
-    assert set(top) <= USED, f"{directory}: this rig does not know {set(top) - USED}"
+    (kustomization,) = documents(directory / "kustomization.yaml")
+    assert set(kustomization) <= SUPPORTED_KEYS, (
+        f"{directory}: unsupported keys {set(kustomization) - SUPPORTED_KEYS}"
+    )
     objects = []
-    for name in top["resources"]:
+    for name in kustomization["resources"]:
         path = directory / name
         objects += build(path) if path.is_dir() else documents(path)
-    for patch in top.get("patches", []):
+    for patch in kustomization.get("patches", []):
         for change in documents(directory / patch["path"]):
             (target,) = [each for each in objects if identity(each) == identity(change)]
             merge(target, change)
     return objects
 
 
-def identity(thing):
-    return thing["apiVersion"], thing["kind"], thing["metadata"]["name"]
+def identity(manifest):
+    return manifest["apiVersion"], manifest["kind"], manifest["metadata"]["name"]
 
 
 def merge(target, change):
-    """Strategic merge: what is in `change` is added or takes the place of what was there."""
+    """Apply `change` to `target` as a strategic merge patch."""
     for key, value in change.items():
-        if key in KEYS and key in target:
+        if key in MERGE_KEYS and key in target:
             for entry in value:
-                same = [each for each in target[key] if each[KEYS[key]] == entry[KEYS[key]]]
-                if same:
-                    merge(same[0], entry)
+                matches = [
+                    each for each in target[key] if each[MERGE_KEYS[key]] == entry[MERGE_KEYS[key]]
+                ]
+                if matches:
+                    merge(matches[0], entry)
                 else:
                     target[key].append(entry)
         elif isinstance(value, dict) and isinstance(target.get(key), dict):

@@ -1,8 +1,8 @@
-"""The command line as the first process of a pod, with a DNS that a test writes.
+"""Runs the CLI as a pod's main process, with DNS records controlled by the test.
 
-`python -m tests.rigs.pod node` is `plumtree-quic node`, but names are looked up in the file that
-DNS_FILE names: a JSON object, from a name to its addresses. What is not in it does not exist. It is
-read at each question, so that a test may change it while the process runs.
+`python -m tests.rigs.pod node` is `plumtree-quic node`, except that names are resolved from the
+file at $DNS_FILE: a JSON object that maps each name to its addresses. Other names do not resolve.
+The file is read on every lookup, so a test can change it while the process runs.
 """
 
 import json
@@ -13,7 +13,7 @@ from pathlib import Path
 
 from plumtree_quic.cli.main import run
 
-_look_up = socket.getaddrinfo
+_real_getaddrinfo = socket.getaddrinfo
 
 
 def getaddrinfo(host, *args, **kwargs):
@@ -24,7 +24,7 @@ def getaddrinfo(host, *args, **kwargs):
         addresses = json.loads(Path(os.environ["DNS_FILE"]).read_text()).get(host, [])
     if not addresses:
         raise socket.gaierror(socket.EAI_NONAME, "Name or service not known")
-    return [answer for each in addresses for answer in _look_up(each, *args, **kwargs)]
+    return [result for each in addresses for result in _real_getaddrinfo(each, *args, **kwargs)]
 
 
 if __name__ == "__main__":

@@ -1,7 +1,7 @@
-"""Pods as processes: each runs what a manifest says, with the environment that it says.
+"""Emulates pods with processes that run a manifest's command in its environment.
 
-Each "pod" has an address of its own in 127.0.0.0/8, names come from a DNS that the test writes, and
-a pod is asked what the kubelet would ask.
+Each pod has its own address in 127.0.0.0/8, resolves names from DNS records that the test sets, and
+is probed as the kubelet would probe it.
 """
 
 import asyncio
@@ -20,28 +20,30 @@ from tests.rigs.pki import Pki
 from tests.rigs.waiting import WAIT_S
 
 KUBERNETES = Path(__file__).parents[2] / "deploy" / "kubernetes"
-# Pods all have the same ports; so that two runs of this suite on one machine do not meet.
+# All pods use the same ports, so concurrent test runs need separate subnets.
 NETWORK = f"127.{64 + os.getpid() % 64}.{os.getpid() // 64 % 256}"
 
 
 class Cluster:
-    """What Kubernetes gives to the pods of a variant: addresses, names, files and signals.
+    """Provides what Kubernetes gives the pods of a variant: addresses, DNS, files and signals.
 
-    A context manager, which kills the pods that are left.
+    As a context manager, it kills the remaining pods on exit.
     """
 
     def __init__(self, variant):
         self.objects = build(KUBERNETES / variant)
-        (made,) = [each for each in self.objects if each["kind"] in ("StatefulSet", "Deployment")]
-        self.pod = made["spec"]["template"]["spec"]
+        (workload,) = [
+            each for each in self.objects if each["kind"] in ("StatefulSet", "Deployment")
+        ]
+        self.pod = workload["spec"]["template"]["spec"]
         (self.container,) = self.pod["containers"]
         self.ports = {each["name"]: each["containerPort"] for each in self.container["ports"]}
         self.pki = Pki("cluster.local")
         self.pods = []
-        # Not tmp_path: with the state directory of a pod behind it, it is too long for a socket.
+        # Under tmp_path, the socket path in a pod's state directory would be too long.
         self._directory = tempfile.TemporaryDirectory(prefix="pods-")
-        self.folder = Path(self._directory.name)
-        self.names({})
+        self.directory = Path(self._directory.name)
+        self.set_dns({})
 
     def __enter__(self):
         return self
@@ -53,10 +55,10 @@ class Cluster:
                 stack.callback(pod.process.wait)
                 stack.callback(pod.process.kill)
 
-    def names(self, addresses):
-        path = self.folder / "dns.new"
+    def set_dns(self, addresses):
+        path = self.directory / "dns.new"
         path.write_text(json.dumps(addresses))
-        path.rename(self.folder / "dns")
+        path.rename(self.directory / "dns")
 
     def start(self, name, address):
         pod = Pod(self, name, address)
@@ -64,13 +66,13 @@ class Cluster:
         return pod
 
     def identity(self, pod):
-        """The name in a pod's certificate: that of a Secret that all pods have, or the pod's."""
+        """Return the name in a pod's certificate: the shared Secret's, or else the pod's own."""
         (volume,) = [each for each in self.pod["volumes"] if each["name"] == "identity"]
         return volume.get("secret", {"secretName": pod})["secretName"]
 
     def files(self, identity):
-        """The directory of a certificate."""
-        files = self.folder / "identities" / identity
+        """Return the directory with the certificate files of `identity`."""
+        files = self.directory / "identities" / identity
         if not files.exists():
             files.mkdir(parents=True)
             cert = self.pki.node(identity)
@@ -85,22 +87,22 @@ class Cluster:
 
 
 class Pod:
-    """One of them, and its process."""
+    """One emulated pod and its process."""
 
     def __init__(self, cluster, name, address):
         self.name, self.address = name, address
         self._cluster = cluster
         identity, container = cluster.identity(name), cluster.container
-        self._own = cluster.folder / name
-        self._own.mkdir(exist_ok=True)
-        if not (self._own / "identity").exists():
-            (self._own / "identity").symlink_to(cluster.files(identity))
-        self.log = cluster.folder / f"{name}.log"
+        self._root = cluster.directory / name
+        self._root.mkdir(exist_ok=True)
+        if not (self._root / "identity").exists():
+            (self._root / "identity").symlink_to(cluster.files(identity))
+        self.log = cluster.directory / f"{name}.log"
         env = {name: value for name, value in os.environ.items() if "PLUMTREE" not in name}
         for each in container["env"]:
-            # The value that the kubelet fills in is the pod's address.
-            env[each["name"]] = self._outside(each.get("value", address))
-        # A pod has a network of its own, where it may take every address.
+            # The only value that the kubelet fills in is the pod's address.
+            env[each["name"]] = self._host_path(each.get("value", address))
+        # A real pod has its own network namespace and can bind all addresses.
         env["PLUMTREE_LISTEN"] = f"{address}:{cluster.ports['quic']}"
         env["PLUMTREE_HTTP_PROBES"] = f"{address}:{cluster.ports['http']}"
         self.state_dir = Path(env["PLUMTREE_STATE_DIR"])
@@ -110,46 +112,46 @@ class Pod:
         with self.log.open("wb") as log:
             self.process = subprocess.Popen(
                 [sys.executable, "-m", "tests.rigs.pod", *container["args"]],
-                env={**env, "DNS_FILE": str(cluster.folder / "dns")},
+                env={**env, "DNS_FILE": str(cluster.directory / "dns")},
                 stdin=subprocess.DEVNULL,
                 stdout=log,
                 stderr=log,
             )
 
-    def _outside(self, value):
-        """Where a path of the container is on this machine; other values stay as they are."""
+    def _host_path(self, value):
+        """Map a path in the container to the host. Other values are returned unchanged."""
         mounts = [each["mountPath"] for each in self._cluster.container["volumeMounts"]]
         inside = any(value.startswith(f"{mount}/") for mount in mounts)
-        return f"{self._own}{value}" if inside else value
+        return f"{self._root}{value}" if inside else value
 
-    def said(self, text):
+    def has_logged(self, text):
         assert self.process.poll() is None, self.log.read_text()
         return text in self.log.read_text()
 
     async def probe(self, kind):
-        """What the kubelet would conclude."""
-        asked = self._cluster.container[kind]["httpGet"]
-        address = f"{self.address}:{self._cluster.ports[asked['port']]}"
+        """Return whether the probe succeeds."""
+        probe = self._cluster.container[kind]["httpGet"]
+        address = f"{self.address}:{self._cluster.ports[probe['port']]}"
         try:
-            answer = await ask(address, asked["path"])
+            response = await ask(address, probe["path"])
         except OSError:
             return False
-        return 200 <= answer.status < 400
+        return 200 <= response.status < 400
 
-    async def ready(self):
+    async def wait_ready(self):
         async with asyncio.timeout(WAIT_S):
             while not await self.probe("readinessProbe"):
                 assert self.process.poll() is None, self.log.read_text()
                 await asyncio.sleep(0.1)
 
-    def memory(self):
-        """The most that it has had, in bytes."""
+    def peak_memory(self):
+        """Return the peak resident memory in bytes."""
         status = Path(f"/proc/{self.process.pid}/status").read_text()
         (line,) = [line for line in status.splitlines() if line.startswith("VmHWM:")]
         return int(line.split()[1]) * 1024
 
-    async def end(self):
-        """SIGTERM, and the time that the pod has to end."""
+    async def terminate(self):
+        """Send SIGTERM, wait out the grace period, and return the exit code."""
         self.process.send_signal(signal.SIGTERM)
         return await asyncio.to_thread(
             self.process.wait, self._cluster.pod["terminationGracePeriodSeconds"] + WAIT_S
@@ -157,7 +159,10 @@ class Pod:
 
 
 def met(pods):
-    """Everybody has told of everybody else."""
+    """Return whether every pod has logged that every other pod joined."""
     return all(
-        each.said(f"+ {other.id} is here") for each in pods for other in pods if other is not each
+        each.has_logged(f"+ {other.id} joined")
+        for each in pods
+        for other in pods
+        if other is not each
     )

@@ -1,9 +1,9 @@
-"""Two regions of real node processes under load, and what can happen between them.
+"""Runs two regions of node processes under load, with faults on the link between them.
 
 ``python -m tests.rigs.regions`` (``scripts/soak regions``) starts nodes without stores in two
-regions (border.py), lets all of them publish, and goes through four phases: the border is cut, it
-loses packets, it becomes slow, one region is restarted node by node. After each phase the cluster
-must converge. At the end the logs of all nodes are judged (verdict.py).
+regions (border.py). While all of them publish, it runs four phases: a partition, packet loss, a
+bandwidth limit, and a rolling restart of one region. The cluster must converge after each phase.
+Finally all logs are checked (verdict.py).
 """
 
 import asyncio
@@ -25,23 +25,23 @@ STAYS, ROLLS = "eu", "us"
 DELAY_MS = 45
 JITTER_MS = 5
 LOSS = 0.03
-# Less than the default load, and more than one member needs in order not to be left behind.
+# Less than the default load, but enough for a member not to be left behind.
 SLOW_KBYTES_PER_S = 40
-# Within this time, a node must declare the other region failed; then its health must say so.
-NOTICING_S = 40.0
+# The time limit for declaring the other region failed, and again for reporting it in the health.
+DETECTION_TIMEOUT_S = 40.0
 
 
 @attrs.frozen(kw_only=True)
 class Plan(soak.Plan):
     nodes: int = option(6, "node processes, half of them in each region")
-    seconds: float = option(25.0, "how long the border is bad in each phase")
-    rate: float = option(100.0, "messages a second, of all nodes together")
+    seconds: float = option(25.0, "duration of the fault in each phase")
+    rate: float = option(100.0, "total messages per second")
 
     def __attrs_post_init__(self):
         super().__attrs_post_init__()
         if self.nodes % 2:
-            # Of two unequal regions, the larger one is a majority and stays healthy during the cut.
-            raise ValueError("--nodes: an even number")
+            # With unequal regions, the larger one is a majority and stays healthy when partitioned.
+            raise ValueError("--nodes: must be even")
 
     @property
     def limit_s(self):
@@ -55,16 +55,18 @@ class Plan(soak.Plan):
 
 @attrs.define(kw_only=True)
 class Crossing(Record):
-    """What happened. unaware: nodes that were healthy while the border was cut."""
+    """The record of a two-region run."""
 
-    unaware: list[str] = attrs.field(factory=list)
+    healthy_when_cut: list[str] = attrs.field(factory=list)
     have_stores: bool = False
 
-    def is_far(self, name, origin):
+    def counts_for_latency(self, name, origin):
         return region_of(name) != region_of(origin)
 
-    def broken_by_plan(self):
-        return [f"{name} said during the cut that it was healthy" for name in self.unaware]
+    def broken_scenario_rules(self):
+        return [
+            f"{name} reported itself healthy during the partition" for name in self.healthy_when_cut
+        ]
 
 
 def region_of(name):
@@ -76,22 +78,22 @@ def region_of(name):
 
 @contextlib.asynccontextmanager
 async def two_regions(regions, delay_ms, jitter_ms):
-    """(border, swarm): both are removed afterwards, or by the next run if this one is killed."""
+    """Yield (border, cluster). Both are removed on exit, or by the next run after a kill."""
     with Border(regions, delay_ms, jitter_ms) as border:
-        # The swarm makes its directory with the certificates in here.
+        # Make the cluster create its certificate directory inside the border's.
         tempfile.tempdir = str(border.directory)
         try:
-            async with local_cluster() as made:
-                yield border, made
+            async with local_cluster() as cluster:
+                yield border, cluster
         finally:
             tempfile.tempdir = None
 
 
 class RegionFleet(Fleet):
-    """Nodes in the namespaces of a border, with the preset `wan`, a zone each and no store."""
+    """Nodes in a border's namespaces, with the `wan` preset, their region's zone and no store."""
 
-    def __init__(self, plan, made, border, record, say):
-        super().__init__(plan, made, record, say)
+    def __init__(self, plan, cluster, border, record, report):
+        super().__init__(plan, cluster, record, report)
         self.border = border
         for name in record.names:
             self.prepare(name, border.address(name), border.address(name))
@@ -100,71 +102,75 @@ class RegionFleet(Fleet):
         return {"preset": "wan", "settings": {"zone": region_of(name)}}
 
     def command(self, name):
-        words, environ = super().command(name)
-        return (*self.border.command(name), *words), environ
+        command, environ = super().command(name)
+        return (*self.border.command(name), *command), environ
 
 
 class _Regions(RegionFleet):
-    async def go(self):
+    async def execute(self):
         await self.start()
         self.publish_all()
         await self.phase("cut", self.cut)
         await self.phase("loss", self.loss)
         await self.phase("slow", self.slow)
-        await self.phase("rolling", lambda: self.roll(self.plan.regions()[ROLLS]))
-        self.say("calm: nothing is published")
-        await self.hush()
-        await self.agree()
+        await self.phase("rolling", lambda: self.restart_each(self.plan.regions()[ROLLS]))
+        self.report("draining: publishing has stopped")
+        await self.stop_publishing()
+        await self.wait_for_delivery()
         self.record.figures["border_mb"] = round(self.border.carried_bytes() / 1e6, 1)
 
-    async def phase(self, name, happen):
-        async def happen_for_a_while():
-            await happen()
-            self.border.weather()
+    async def phase(self, name, action):
+        async def apply_then_clear():
+            await action()
+            self.border.set_rules()
 
-        await super().phase(name, happen_for_a_while)
+        await super().phase(name, apply_then_clear)
 
     async def cut(self):
-        """Cut the border until each region knows that it is alone, and for `seconds` at least."""
-        self.say("cut: nothing crosses the border")
-        self.border.weather(cut())
+        """Cut the border until both regions detect it, and for at least `seconds`."""
+        self.report("cut: nothing crosses the border")
+        self.border.set_rules(cut())
         heals_at = time.monotonic() + self.plan.seconds
-        neighbours = self.plan.nodes // 2 - 1
-        unaware = await self.still(NOTICING_S, lambda _, each: each["peers"] > neighbours)
-        if unaware:
-            self.record.unmet.append(f"{', '.join(unaware)} declared nobody failed across the cut")
+        local_peers = self.plan.nodes // 2 - 1
+        undetected = await self.wait_while(
+            DETECTION_TIMEOUT_S, lambda _, each: each["peers"] > local_peers
+        )
+        if undetected:
+            self.record.failures.append(
+                f"{', '.join(undetected)} did not declare the other region failed"
+            )
         await asyncio.sleep(heals_at - time.monotonic())
-        self.record.unaware = await self.still(
-            NOTICING_S, lambda _, each: each["health"] == "healthy"
+        self.record.healthy_when_cut = await self.wait_while(
+            DETECTION_TIMEOUT_S, lambda _, each: each["health"] == "healthy"
         )
 
     async def loss(self):
-        self.say(f"loss: the border loses {LOSS:.0%} of all packets")
-        self.border.weather(lose(LOSS))
+        self.report(f"loss: the border loses {LOSS:.0%} of all packets")
+        self.border.set_rules(lose(LOSS))
         await asyncio.sleep(self.plan.seconds)
 
     async def slow(self):
-        self.say(f"slow: the border carries {SLOW_KBYTES_PER_S} KB/s each way")
-        self.border.weather(limit(SLOW_KBYTES_PER_S))
+        self.report(f"slow: the border carries {SLOW_KBYTES_PER_S} KB/s each way")
+        self.border.set_rules(limit(SLOW_KBYTES_PER_S))
         await asyncio.sleep(self.plan.seconds)
 
 
-async def run(plan, say=lambda text: None, keep=None):
-    """Go through all phases, or up to what fails; return the record."""
+async def run(plan, report=lambda text: None, keep=None):
+    """Run the phases until all finish or one fails, and return the record."""
     regions = plan.regions()
     record = Crossing(names=[name for nodes in regions.values() for name in nodes])
-    async with two_regions(regions, DELAY_MS, JITTER_MS) as (border, made):
-        await _Regions(plan, made, border, record, say).finish(plan.limit_s, keep)
+    async with two_regions(regions, DELAY_MS, JITTER_MS) as (border, cluster):
+        await _Regions(plan, cluster, border, record, report).finish(plan.limit_s, keep)
     return record
 
 
 def main():
-    about = (
-        "Two regions of real node processes under load, and a border that is cut, loses packets "
+    description = (
+        "Run two regions of node processes under load, over a border that is cut, loses packets "
         "and becomes slow. Needs root, vde2, nftables and iproute2."
     )
     try:
-        return soak.command("regions", about, Plan(), run)
+        return soak.command("regions", description, Plan(), run)
     except BorderError as error:
         print(f"error: {error}", file=sys.stderr)
         return 2

@@ -1,11 +1,11 @@
-"""A UDP relay between real node processes: loses, delays, reorders, repeats, replays and cuts.
+"""A UDP relay between nodes that drops, delays, reorders, duplicates and replays datagrams.
 
-Each node has one relay address, which it advertises. What node A sends to the relay address of B
-reaches B from the relay address of A, so that both only ever see relay addresses. Faults are drawn
-from a seeded generator and can be changed while it runs. It knows nothing of what it carries.
+Each node advertises one relay address. A datagram that node A sends to B's relay address reaches B
+from A's relay address, so both see only relay addresses. Faults are drawn from a seeded generator
+and can be changed at run time. The relay never inspects the datagrams.
 
-Within a test: ``async with Relay(seed=1) as relay``. In a process of its own, told by JSON lines:
-``python -m tests.rigs.relay --seed 1 --life 60``.
+Use ``async with Relay(seed=1) as relay`` within a test. To run it in a separate process, controlled
+by JSON lines, use ``python -m tests.rigs.relay --seed 1 --lifetime 60``.
 """
 
 import argparse
@@ -22,17 +22,20 @@ import attrs
 
 ROOT = Path(__file__).parents[2]
 DATAGRAMS_PER_WAKE_UP = 64
-HELD_MAX = 50_000
-REPLAY_MEMORY = 64
-REPLAY_LATER_S = (0.2, 2.0)
+DELAYED_MAX = 50_000
+REPLAY_HISTORY = 64
+REPLAY_DELAY_S = (0.2, 2.0)
 
 
 @attrs.frozen(kw_only=True)
 class Faults:
-    """What happens to a datagram. Shares are probabilities; jitter (which reorders) comes on top.
+    """The faults to apply to each datagram.
 
-    duplicate: sent twice. replay: an older datagram of the same pair is sent again, 0.2 to 2 s
-    later.
+    Attributes:
+        loss: the probability of dropping it.
+        jitter_s: the maximum random delay added to `delay_s`, which reorders datagrams.
+        duplicate: the probability of sending it twice.
+        replay: the probability of resending an earlier datagram of the same pair 0.2 to 2 s later.
     """
 
     loss: float = 0.0
@@ -43,39 +46,39 @@ class Faults:
 
 
 def free_port(host):
-    """A UDP port of `host` that nobody has at the moment."""
+    """Return a UDP port on `host` that is currently unused."""
     with socket.socket(socket.AF_INET, socket.SOCK_DGRAM) as probe:
         probe.bind((host, 0))
         return probe.getsockname()[1]
 
 
 class Relay:
-    """Relay addresses on the running loop. `counts` says what happened; `life_s` bounds it."""
+    """A relay on the running event loop. It keeps `counts`, and closes after `lifetime_s`."""
 
-    def __init__(self, *, seed, faults=None, life_s=120.0):
+    def __init__(self, *, seed, faults=None, lifetime_s=120.0):
         self.faults = faults if faults is not None else Faults()
         self.counts = Counter()
         self._rng = random.Random(seed)
-        self._life_s = life_s
+        self._lifetime_s = lifetime_s
         self._sockets = {}
         self._real = {}
         self._names = {}
         self._cuts = set()
-        self._past = {}
-        self._held = 0
+        self._history = {}
+        self._delayed = 0
         self._loop = None
-        self._end = None
+        self._close_timer = None
 
     async def __aenter__(self):
         self._loop = asyncio.get_running_loop()
-        self._end = self._loop.call_later(self._life_s, self.close)
+        self._close_timer = self._loop.call_later(self._lifetime_s, self.close)
         return self
 
     async def __aexit__(self, *_):
         self.close()
 
     def add(self, name, real):
-        """Give the node `name`, bound to `real`, a relay address; return it as host:port."""
+        """Assign a relay address to the node bound to `real`, and return it as host:port."""
         host, _, port = real.rpartition(":")
         real = (host, int(port))
         sock = socket.socket(socket.AF_INET, socket.SOCK_DGRAM)
@@ -88,11 +91,11 @@ class Relay:
         return "{}:{}".format(*sock.getsockname())
 
     def cut(self, source, target):
-        """Nothing that `source` sends reaches `target` any more: one way."""
+        """Drop all datagrams from `source` to `target`, in that direction only."""
         self._cuts.add((source, target))
 
     def part(self, some, others):
-        """Nothing passes between these two groups any more: a partition."""
+        """Partition two groups of nodes from each other."""
         for one in some:
             for other in others:
                 self._cuts |= {(one, other), (other, one)}
@@ -102,9 +105,9 @@ class Relay:
         self._cuts.clear()
 
     def close(self):
-        """Free the addresses; what is still on its way is lost."""
-        if self._end is not None:
-            self._end.cancel()
+        """Close the sockets. Delayed datagrams are lost."""
+        if self._close_timer is not None:
+            self._close_timer.cancel()
         for sock in self._sockets.values():
             self._loop.remove_reader(sock.fileno())
             sock.close()
@@ -120,41 +123,41 @@ class Relay:
                 continue
             source = self._names.get(address)
             if source is None:
-                self.counts["strangers"] += 1
+                self.counts["unknown_source"] += 1
                 continue
-            self._carry(source, target, data)
+            self._forward(source, target, data)
 
-    def _carry(self, source, target, data):
+    def _forward(self, source, target, data):
         faults, rng = self.faults, self._rng
         self.counts["datagrams"] += 1
         if (source, target) in self._cuts:
             self.counts["cut"] += 1
             return
-        past = self._past.setdefault((source, target), deque(maxlen=REPLAY_MEMORY))
-        past.append(data)
+        history = self._history.setdefault((source, target), deque(maxlen=REPLAY_HISTORY))
+        history.append(data)
         if rng.random() < faults.replay:
             self.counts["replayed"] += 1
-            self._later(rng.uniform(*REPLAY_LATER_S), source, target, rng.choice(past))
+            self._send_after(rng.uniform(*REPLAY_DELAY_S), source, target, rng.choice(history))
         if rng.random() < faults.loss:
             self.counts["lost"] += 1
             return
         copies = 1 + (rng.random() < faults.duplicate)
         self.counts["duplicated"] += copies - 1
         for _ in range(copies):
-            self._later(faults.delay_s + rng.uniform(0, faults.jitter_s), source, target, data)
+            self._send_after(faults.delay_s + rng.uniform(0, faults.jitter_s), source, target, data)
 
-    def _later(self, delay_s, source, target, data):
+    def _send_after(self, delay_s, source, target, data):
         if delay_s <= 0:
             self._send(source, target, data)
             return
-        if self._held >= HELD_MAX:
+        if self._delayed >= DELAYED_MAX:
             self.counts["overflowed"] += 1
             return
-        self._held += 1
-        self._loop.call_later(delay_s, self._send_held, source, target, data)
+        self._delayed += 1
+        self._loop.call_later(delay_s, self._send_delayed, source, target, data)
 
-    def _send_held(self, source, target, data):
-        self._held -= 1
+    def _send_delayed(self, source, target, data):
+        self._delayed -= 1
         self._send(source, target, data)
 
     def _send(self, source, target, data):
@@ -162,17 +165,17 @@ class Relay:
         if sock is None or (source, target) in self._cuts:
             return
         with contextlib.suppress(OSError):
-            # A full or closed port loses it, as any network would.
+            # As in any network, a datagram to a full or closed port is lost.
             sock.sendto(data, self._real[target])
 
 
 class RelayProcess:
-    """A relay in a process of its own, so that a busy test does not hold up its datagrams."""
+    """A relay in a separate process, so that a busy test does not delay its datagrams."""
 
-    def __init__(self, *, seed, life_s):
-        self._arguments = ["--seed", str(seed), "--life", str(life_s)]
-        # Answers come in the order of the orders.
-        self._turn = asyncio.Lock()
+    def __init__(self, *, seed, lifetime_s):
+        self._arguments = ["--seed", str(seed), "--lifetime", str(lifetime_s)]
+        # Responses arrive in the order of the commands.
+        self._lock = asyncio.Lock()
         self.process = None
 
     async def __aenter__(self):
@@ -187,14 +190,14 @@ class RelayProcess:
         )
         return self
 
-    async def ask(self, op, **fields):
-        """Give an order and return the answer. Raises ConnectionError when the relay has ended."""
-        async with self._turn:
+    async def call(self, op, **fields):
+        """Send a command and return the response. Raises ConnectionError if the relay exited."""
+        async with self._lock:
             self.process.stdin.write(json.dumps({"op": op, **fields}).encode() + b"\n")
             await self.process.stdin.drain()
             line = await self.process.stdout.readline()
         if not line:
-            raise ConnectionError("the relay has ended")
+            raise ConnectionError("the relay has exited")
         return json.loads(line)
 
     async def __aexit__(self, *_):
@@ -206,18 +209,18 @@ class RelayProcess:
             await self.process.wait()
 
 
-async def serve(seed, life_s):
-    """Obey JSON lines on standard input until it ends: add, faults, cut, part, heal, counts."""
+async def serve(seed, lifetime_s):
+    """Execute JSON commands from stdin until EOF: add, faults, cut, part, heal, counts."""
     reader = asyncio.StreamReader()
     loop = asyncio.get_running_loop()
     await loop.connect_read_pipe(lambda: asyncio.StreamReaderProtocol(reader), sys.stdin)
-    async with Relay(seed=seed, life_s=life_s) as relay, asyncio.timeout(life_s):
+    async with Relay(seed=seed, lifetime_s=lifetime_s) as relay, asyncio.timeout(lifetime_s):
         while line := await reader.readline():
             request = json.loads(line)
-            answer = {"op": request["op"]}
+            response = {"op": request["op"]}
             match request.pop("op"):
                 case "add":
-                    answer["address"] = relay.add(request["name"], request["real"])
+                    response["address"] = relay.add(request["name"], request["real"])
                 case "faults":
                     relay.faults = Faults(**request)
                 case "cut":
@@ -227,17 +230,17 @@ async def serve(seed, life_s):
                 case "heal":
                     relay.heal()
                 case "counts":
-                    answer["counts"] = dict(relay.counts)
-            print(json.dumps(answer), flush=True)
+                    response["counts"] = dict(relay.counts)
+            print(json.dumps(response), flush=True)
 
 
 def main():
-    parser = argparse.ArgumentParser(description="A UDP relay with faults.")
+    parser = argparse.ArgumentParser(description="A UDP relay that injects faults.")
     parser.add_argument("--seed", type=int, default=1)
-    parser.add_argument("--life", type=float, default=60.0, help="seconds after which it ends")
+    parser.add_argument("--lifetime", type=float, default=60.0, help="seconds until it exits")
     options = parser.parse_args()
     with contextlib.suppress(TimeoutError):
-        asyncio.run(serve(options.seed, options.life))
+        asyncio.run(serve(options.seed, options.lifetime))
 
 
 if __name__ == "__main__":

@@ -1,9 +1,9 @@
-"""A rolling update under load: each node is restarted in turn, and nobody misses anything.
+"""A rolling restart under load, in which no node may miss a message.
 
 ``python -m tests.rigs.rolling`` (``scripts/soak rolling``) starts node processes with stores, which
-publish at a steady rate and read everything. One after the other leaves and is started again, and
-the next one when the cluster has converged. At the end the logs of all nodes are judged
-(verdict.py); and no node may ever have been worse than degraded once it had joined.
+publish at a steady rate and subscribe to everything. They are restarted one at a time, and the
+cluster must converge in between. Finally all logs are checked (verdict.py). In addition, no node
+may become unhealthy once it has joined.
 """
 
 import sys
@@ -18,45 +18,46 @@ from tests.rigs.verdict import Health, Record
 
 @attrs.frozen(kw_only=True)
 class Plan(soak.Plan):
-    rate: float = option(200.0, "messages a second, of all nodes together")
-    rounds: int = option(1, "how often each node is restarted")
+    rate: float = option(200.0, "total messages per second")
+    rounds: int = option(1, "restarts per node")
 
 
 class Update(Record):
-    def broken_by_plan(self):
+    def broken_scenario_rules(self):
         joined, broken = set(), []
         for name, each in self.each(Health):
             if each.status != "unhealthy":
-                joined.add((name, each.life))
-            elif (name, each.life) in joined:
+                joined.add((name, each.generation))
+            elif (name, each.generation) in joined:
                 broken.append(
-                    f"{name} was unhealthy in life {each.life}: {'; '.join(each.reasons)}"
+                    f"{name} was unhealthy in generation {each.generation}: "
+                    + "; ".join(each.reasons)
                 )
         return broken
 
 
 class Rolling(Fleet):
     def options(self, name):
-        # A node that waits for this is killed long before, which breaks a rule.
+        # A node that waits out this timeout is killed long before, which fails the run.
         return {"preset": "lan", "settings": {"shutdown_timeout": 60.0}}
 
-    async def go(self):
-        await self.place()
+    async def execute(self):
+        await self.assign_addresses()
         await self.start()
         self.publish_all()
-        await self.phase("rolling", lambda: self.roll(self.record.names * self.plan.rounds))
-        await self.hush()
-        await self.agree()
+        await self.phase("rolling", lambda: self.restart_each(self.record.names * self.plan.rounds))
+        await self.stop_publishing()
+        await self.wait_for_delivery()
 
 
-async def run(plan, say=lambda text: None, keep=None):
+async def run(plan, report=lambda text: None, keep=None):
     record = Update(names=[f"n{number}" for number in range(plan.nodes)])
-    return await run_fleet(Rolling, plan, record, say, keep, relayed=False)
+    return await run_fleet(Rolling, plan, record, report, keep, relayed=False)
 
 
 def main():
-    about = "Real node processes with stores that are restarted in turn while all publish."
-    return soak.command("rolling", about, Plan(), run)
+    description = "Restart node processes with stores one at a time while all of them publish."
+    return soak.command("rolling", description, Plan(), run)
 
 
 if __name__ == "__main__":

@@ -1,8 +1,8 @@
-"""One identity that grows and shrinks under load: nobody misses anything.
+"""Scales the instances of one identity up and down under load, without losing a message.
 
-``python -m tests.rigs.scaling`` (``scripts/soak scaling``) starts a few processes with one
-certificate, which publish at a steady rate and read everything. More of them join, and leave again.
-At the end the logs of all are judged (verdict.py).
+``python -m tests.rigs.scaling`` (``scripts/soak scaling``) starts a few processes that share a
+certificate, publish at a steady rate and subscribe to everything. More join and then leave again.
+Finally all logs are checked (verdict.py).
 """
 
 import sys
@@ -19,67 +19,69 @@ IDENTITY = "shop"
 
 @attrs.frozen(kw_only=True)
 class Plan(soak.Plan):
-    nodes: int = option(10, "processes at the most")
+    nodes: int = option(10, "maximum number of processes")
     least: int = option(3, "processes at the start and at the end")
-    rate: float = option(50.0, "messages a second, of all processes together")
+    rate: float = option(50.0, "total messages per second")
 
 
 @attrs.define(kw_only=True)
-class Scaled(Record):
-    """What happened. left: processes that were told to end, so they miss what came after."""
+class ScalingRecord(Record):
+    """The record of a scaling run. The processes in `left` need not receive later messages."""
 
     left: set[str] = attrs.field(factory=set)
     have_stores: bool = False
 
-    def living(self):
-        return [name for name in super().living() if name not in self.left]
+    def survivors(self):
+        return [name for name in super().survivors() if name not in self.left]
 
 
 class _Scaling(Fleet):
     def prepare(self, name, real, advertised):
         super().prepare(name, real, advertised)
         if name == self.record.names[0]:
-            self.made.ca.issue(IDENTITY)
+            self.cluster.ca.issue(IDENTITY)
 
     def options(self, name):
-        made = self.made.directory
+        directory = self.cluster.directory
         return {
             "preset": "lan",
             "settings": {"shutdown_timeout": 60.0},
             "instance": "auto",
-            "cert": str(made / f"{IDENTITY}.crt"),
-            "key": str(made / f"{IDENTITY}.key"),
+            "cert": str(directory / f"{IDENTITY}.crt"),
+            "key": str(directory / f"{IDENTITY}.key"),
             "seeds": [self.addresses[each] for each in self.record.names[: self.plan.least]],
         }
 
-    async def go(self):
-        few, more = self.record.names[: self.plan.least], self.record.names[self.plan.least :]
-        await self.place()
-        await self.start(few)
+    async def execute(self):
+        initial, added = self.record.names[: self.plan.least], self.record.names[self.plan.least :]
+        await self.assign_addresses()
+        await self.start(initial)
         self.publish_all()
-        await self.phase("more", lambda: self.start(more))
-        await self.phase("fewer", lambda: self.end(more))
-        await self.hush()
-        await self.agree()
+        await self.phase("scale up", lambda: self.start(added))
+        await self.phase("scale down", lambda: self.stop(added))
+        await self.stop_publishing()
+        await self.wait_for_delivery()
 
-    async def end(self, names):
+    async def stop(self, names):
         for name in names:
-            self.say(f"fewer: {name} leaves")
+            self.report(f"scale down: {name} is leaving")
             worker = self.running.pop(name)
             self.record.left.add(name)
             await worker.close()
             if worker.process.returncode:
-                self.record.unmet.append(f"{name} did not leave by itself: {await worker.why()}")
+                self.record.failures.append(
+                    f"{name} did not leave cleanly: {await worker.exit_reason()}"
+                )
 
 
-async def run(plan, say=lambda text: None, keep=None):
-    record = Scaled(names=[f"n{number}" for number in range(plan.nodes)])
-    return await run_fleet(_Scaling, plan, record, say, keep, relayed=False)
+async def run(plan, report=lambda text: None, keep=None):
+    record = ScalingRecord(names=[f"n{number}" for number in range(plan.nodes)])
+    return await run_fleet(_Scaling, plan, record, report, keep, relayed=False)
 
 
 def main():
-    about = "Processes with one certificate that become more and fewer while all publish."
-    return soak.command("scaling", about, Plan(), run)
+    description = "Scale processes that share a certificate up and down while all of them publish."
+    return soak.command("scaling", description, Plan(), run)
 
 
 if __name__ == "__main__":

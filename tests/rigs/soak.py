@@ -1,4 +1,4 @@
-"""`scripts/soak`: a plan from the options, and what a run of it says and prints."""
+"""The command-line options and the output shared by the `scripts/soak` scenarios."""
 
 import argparse
 import asyncio
@@ -12,43 +12,40 @@ from rich.table import Table
 
 from tests.rigs.verdict import COUNTERS, broken_rules, lacking
 
-TOLD_MAX = 20
+PRINTED_RULES_MAX = 20
 
 
 def option(default, text):
-    """A field of a plan that is an option of its command as well; `_s` is not part of its name."""
+    """Return a plan field that is also a command-line option, named without the `_s` suffix."""
     return attrs.field(default=default, metadata={"help": text})
 
 
 @attrs.frozen(kw_only=True)
 class Plan:
-    """What to go through, and how long to wait.
-
-    start_s: how long the start of a node, or any of its answers, may take.
-    """
+    """A scenario's parameters. `start_timeout_s` limits a node's startup and each response."""
 
     nodes: int = option(7, "node processes")
-    rate: float = option(10.0, "messages a second, of all nodes together")
-    seed: int = option(1, "decides what happens, and when")
-    patience_s: float = option(60.0, "seconds to wait for anything that must happen")
-    start_s: float = 60.0
+    rate: float = option(10.0, "total messages per second")
+    seed: int = option(1, "determines the faults and their timing")
+    timeout_s: float = option(60.0, "seconds to wait for each expected event")
+    start_timeout_s: float = 60.0
 
     def __attrs_post_init__(self):
         if not 3 <= self.nodes <= 64 or self.rate <= 0:
-            raise ValueError("--nodes: 3 to 64; --rate: more than nothing")
+            raise ValueError("--nodes must be between 3 and 64, and --rate must be positive")
 
     @property
     def limit_s(self):
-        """How long all of it may take."""
-        return self.start_s + (self.nodes + 10) * self.patience_s
+        """The time limit for the whole run."""
+        return self.start_timeout_s + (self.nodes + 10) * self.timeout_s
 
 
 def summary(plan, record):
-    """Everything that was measured, and the verdict, as one object."""
+    """Return the measurements and the broken rules as one object."""
     return {
         "plan": attrs.asdict(plan),
         "broken_rules": broken_rules(record),
-        "lacking": sum(len(ids) for _, ids in lacking(record)),
+        "missing": sum(len(ids) for _, ids in lacking(record)),
         "counters": {
             name: sum(each.get(name, 0) for each in record.counters.values()) for name in COUNTERS
         },
@@ -57,12 +54,12 @@ def summary(plan, record):
 
 
 def phase_table(phases):
-    """Return a table of what `phase_figures` found."""
+    """Format the result of `phase_figures` as a table."""
     columns = (
         "phase", "lasted", "converged after", "all arrived after", "accepted", "broadcast() took",
         "delivered after", "and afterwards", "declared failed", "left behind",
     )  # fmt: skip
-    table = Table(*columns, caption="seconds; median / 99th percentile / most")
+    table = Table(*columns, caption="seconds; median / 99th percentile / maximum")
     for name, each in phases.items():
         cells = [
             " / ".join(f"{part:.2f}" for part in value.values())
@@ -91,14 +88,14 @@ def show(console, result):
     console.print(table)
 
 
-def command(name, about, plan, run):
-    """`scripts/soak NAME`: go through the plan that the options make of `plan`, and judge it.
+def command(name, description, plan, run):
+    """Run `scripts/soak NAME`: apply the command-line options to `plan`, run it and check it.
 
-    Returns the exit status, which is 1 when a rule was broken.
+    Returns the exit status, which is 1 if a rule was broken.
     """
     parser = argparse.ArgumentParser(
         prog=f"scripts/soak {name}",
-        description=about,
+        description=description,
         formatter_class=argparse.ArgumentDefaultsHelpFormatter,
     )
     flags = {
@@ -109,8 +106,10 @@ def command(name, about, plan, run):
     for field, flag in flags.items():
         default, text = getattr(plan, field), getattr(attrs.fields(type(plan)), field).metadata
         parser.add_argument(flag, dest=field, type=type(default), default=default, **text)
-    parser.add_argument("--keep", type=Path, help="where logs and stores go when a rule was broken")
-    parser.add_argument("--json", action="store_true", help="one object, the last line of stdout")
+    parser.add_argument(
+        "--keep", type=Path, help="where to save logs and stores if a rule is broken"
+    )
+    parser.add_argument("--json", action="store_true", help="print the result as a JSON object")
     options = vars(parser.parse_args())
     keep, as_json = options.pop("keep"), options.pop("json")
     try:
@@ -118,13 +117,13 @@ def command(name, about, plan, run):
     except ValueError as error:
         parser.error(str(error))
     console = Console(stderr=True, highlight=False, markup=False, soft_wrap=True)
-    began = time.monotonic()
+    started = time.monotonic()
 
-    def say(text):
-        console.print(f"[{time.monotonic() - began:6.1f} s] {text}")
+    def report(text):
+        console.print(f"[{time.monotonic() - started:6.1f} s] {text}")
 
     try:
-        record = asyncio.run(run(plan, say, keep))
+        record = asyncio.run(run(plan, report, keep))
     except KeyboardInterrupt:
         return 130
     result = summary(plan, record)
@@ -135,12 +134,12 @@ def command(name, about, plan, run):
     for node, lines in result.get("logged", {}).items():
         console.print(f"{node} logged {len(lines)} lines, the last one: {lines[-1]}")
     broken = result["broken_rules"]
-    for each in broken[:TOLD_MAX]:
+    for each in broken[:PRINTED_RULES_MAX]:
         console.print(f"BROKEN: {each}")
-    if len(broken) > TOLD_MAX:
-        console.print(f"... and {len(broken) - TOLD_MAX} more broken rules")
+    if len(broken) > PRINTED_RULES_MAX:
+        console.print(f"... and {len(broken) - PRINTED_RULES_MAX} more broken rules")
     if not broken:
         console.print("no rule was broken")
-    words = " ".join(f"{flag} {options[field]:.15g}" for field, flag in flags.items())
-    console.print(f"the same once more: scripts/soak {name} {words}")
+    arguments = " ".join(f"{flag} {options[field]:.15g}" for field, flag in flags.items())
+    console.print(f"to repeat this run: scripts/soak {name} {arguments}")
     return 1 if broken else 0

@@ -1,6 +1,7 @@
-"""A released version is upgraded under load, and then shares one identity by instances.
+"""Upgrades a cluster from a released version under load, and then enables instances.
 
-Each node is restarted with this version, and then with `instance`. See rolling.py for the rules.
+Each node is restarted once with this version, and again with `instance`. The rules are those of
+rolling.py.
 """
 
 import sys
@@ -12,23 +13,23 @@ from tests.rigs.rolling import Rolling, Update
 
 
 class _Upgrade(Rolling):
-    """released: the environment of a process that runs that release."""
+    """Runs each node's first generation in the environment `released`."""
 
     def __init__(self, released, *others):
         super().__init__(*others)
         self.released = released
 
     def command(self, name):
-        if self.lives[name] > 1:
+        if self.generations[name] > 1:
             return super().command(name)
-        # As a script, so that it does not find the package in the working directory.
+        # Run it as a script, so that it does not import the package from the working directory.
         return (sys.executable, str(Path(__file__).with_name("chaos_worker.py"))), self.released
 
     def options(self, name):
-        return super().options(name) | ({"instance": "auto"} if self.lives[name] > 2 else {})
+        return super().options(name) | ({"instance": "auto"} if self.generations[name] > 2 else {})
 
 
-async def run(plan, released, say=lambda text: None, keep=None):
-    """Go through `plan`, whose rounds should be two."""
+async def run(plan, released, report=lambda text: None, keep=None):
+    """Run `plan`, which should have two rounds."""
     record = Update(names=[f"n{number}" for number in range(plan.nodes)])
-    return await run_fleet(partial(_Upgrade, released), plan, record, say, keep, relayed=False)
+    return await run_fleet(partial(_Upgrade, released), plan, record, report, keep, relayed=False)

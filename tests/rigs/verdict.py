@@ -1,4 +1,4 @@
-"""What node processes wrote down (chaos_worker.py), and which rules they broke by it."""
+"""Parses the logs of node processes (chaos_worker.py) and checks the delivery guarantees."""
 
 import contextlib
 import json
@@ -8,42 +8,42 @@ from collections import Counter, defaultdict
 
 import attrs
 
-# A publisher counts on a new member this long after it has heard of it.
-JOINING_S = 2.0
-# Events of a member (chaos_worker.py) after which publishers count on it.
-COUNTED_ON = ("joined", "caught up")
-# Counters of the last lives that are shown; the first ones must be 0 among honest nodes.
+# A new member must receive the messages published at least this long after its join was seen.
+JOIN_GRACE_S = 2.0
+# The membership events after which a publisher must deliver to that member.
+RECEIVING_EVENTS = ("joined", "caught up")
+# Counters that must be 0 among honest nodes.
 NEVER = ("errors", "strikes", "tree_equivocations")
-# Counters of frames and links that a node refuses because a peer sends too much.
+# Counters of frames and links that were rejected because a peer exceeded its quota.
 QUOTAS = ("frames_throttled", "peers_demoted", "peers_cut")
 COUNTERS = (*NEVER, *QUOTAS, "tree_ids_lost", "order_gaps", "order_late", "repairs_from_store")
 
 
-# --- what the nodes wrote down ------------------------------------------------------------------
+# --- log entries ----------------------------------------------------------------------------------
 
 
 @attrs.frozen
 class Life:
-    """One start of a node, under this epoch."""
+    """The node started with this epoch."""
 
-    life: int
+    generation: int
     epoch: int
     at: float
 
 
 @attrs.frozen
 class Tried:
-    """Somebody is about to broadcast what has this digest."""
+    """The node is about to broadcast the payload with this digest."""
 
-    life: int
+    generation: int
     digest: str
 
 
 @attrs.frozen
 class Accepted:
-    """broadcast() returned, after took_s."""
+    """broadcast() returned after `took_s`."""
 
-    life: int
+    generation: int
     epoch: int
     seq: int
     digest: str
@@ -53,9 +53,9 @@ class Accepted:
 
 @attrs.frozen
 class Got:
-    """A message was handed over. origin: the name of its node."""
+    """A message was delivered. `origin` is the publisher's name."""
 
-    life: int
+    generation: int
     origin: str
     epoch: int
     seq: int
@@ -70,9 +70,9 @@ class Got:
 
 @attrs.frozen
 class Acked:
-    """Its acknowledgement was safe."""
+    """A message's acknowledgment became durable."""
 
-    life: int
+    generation: int
     origin: str
     epoch: int
     seq: int
@@ -80,9 +80,9 @@ class Acked:
 
 @attrs.frozen
 class Hole:
-    """The ordered subscription said that first .. last will not come."""
+    """The ordered subscription reported that messages `first` to `last` are lost."""
 
-    life: int
+    generation: int
     origin: str
     epoch: int
     first: int
@@ -91,9 +91,9 @@ class Hole:
 
 @attrs.frozen
 class Member:
-    """The node learned something about another member. origin: that member; event: see EVENTS."""
+    """A membership event about `origin`. See MEMBER_EVENTS in chaos_worker.py."""
 
-    life: int
+    generation: int
     origin: str
     event: str
     at: float
@@ -101,9 +101,9 @@ class Member:
 
 @attrs.frozen
 class Health:
-    """The health of the node changed to `status`."""
+    """The node's health changed to `status`."""
 
-    life: int
+    generation: int
     status: str
     reasons: list[str]
     at: float
@@ -111,17 +111,17 @@ class Health:
 
 @attrs.frozen
 class Failed:
-    """Reading or publishing ended with an error."""
+    """Subscribing or publishing raised an error."""
 
-    life: int
+    generation: int
     text: str
 
 
 ENTRIES = {
-    "life": Life,
-    "tried": Tried,
+    "started": Life,
+    "attempted": Tried,
     "accepted": Accepted,
-    "got": Got,
+    "delivered": Got,
     "acked": Acked,
     "gap": Hole,
     "member": Member,
@@ -131,7 +131,7 @@ ENTRIES = {
 
 
 class Log:
-    """A node's log, read on as it grows. torn: lines that a kill had left half written."""
+    """Reads a node's log incrementally. `torn` counts the partial lines left by kills."""
 
     def __init__(self, path, name_of):
         self._path, self._name_of = path, name_of
@@ -139,20 +139,20 @@ class Log:
         self.entries = []
         self.torn = 0
 
-    def read_on(self):
-        """Take the whole lines that were added."""
+    def read_new(self):
+        """Parse the complete lines that were appended since the last call."""
         with contextlib.suppress(FileNotFoundError), self._path.open("rb") as file:
             file.seek(self._offset)
-            whole = file.read().rpartition(b"\n")[0]
-            self._offset += len(whole)
-            for line in whole.splitlines():
+            complete = file.read().rpartition(b"\n")[0]
+            self._offset += len(complete)
+            for line in complete.splitlines():
                 if line:
-                    self._take(line)
+                    self._parse(line)
 
-    def _take(self, line):
+    def _parse(self, line):
         try:
-            what, *fields = json.loads(line)
-            entry = ENTRIES[what](*fields)
+            kind, *fields = json.loads(line)
+            entry = ENTRIES[kind](*fields)
         except (ValueError, TypeError, KeyError):
             self.torn += 1
             return
@@ -163,31 +163,36 @@ class Log:
 
 @attrs.frozen
 class Phase:
-    """A part of the run, from `began` to `ended`. From `cleared` on, nothing was wrong any more.
+    """One phase of a run. Its fault lasted from `started` to `cleared`.
 
-    converged_s, arrived_s: seconds from `cleared` until the cluster had converged, and until every
-    node had every message; None if the run did not wait that long. unsettled: {node: what it still
-    waited for then}. lacking: {node: number of messages that it should have had by then}.
+    Attributes:
+        converged_s: seconds from `cleared` until the cluster converged, or None on timeout.
+        arrived_s: seconds from `cleared` until every node had every message, or None on timeout.
+        unsettled: by node, the reasons why it had not converged by the timeout.
+        missing: by node, the number of required messages that it did not have by the timeout.
     """
 
     name: str
-    began: float
+    started: float
     cleared: float
     ended: float
     converged_s: float | None = None
     arrived_s: float | None = None
     unsettled: dict[str, list[str]] = attrs.field(factory=dict)
-    lacking: dict[str, int] = attrs.field(factory=dict)
+    missing: dict[str, int] = attrs.field(factory=dict)
 
 
 @attrs.define(kw_only=True)
 class Record:
-    """What happened; `broken_rules` judges it.
+    """Everything that happened in a run, as input for `broken_rules`.
 
-    logs: by node, the entries of all of its lives in order. counters: of each node's last life.
-    killed: when nodes were killed that do not come back. unmet: what did not come about.
-    have_stores: whether nodes remember what an earlier life was given; their readers are ordered,
-    then. never: counters that must be 0.
+    Attributes:
+        logs: by node, the entries of all its generations in order.
+        counters: by node, the counters of its last generation.
+        killed: the time of death of each node that is never restarted.
+        failures: the steps of the scenario that failed.
+        have_stores: whether nodes keep messages across restarts and use ordered subscriptions.
+        zero_counters: the counters that must be 0.
     """
 
     names: list[str]
@@ -195,268 +200,274 @@ class Record:
     counters: dict[str, dict[str, int]] = attrs.field(factory=dict)
     killed: dict[str, float] = attrs.field(factory=dict)
     phases: list[Phase] = attrs.field(factory=list)
-    unmet: list[str] = attrs.field(factory=list)
+    failures: list[str] = attrs.field(factory=list)
     figures: dict = attrs.field(factory=dict)
     have_stores: bool = True
-    never: tuple[str, ...] = (*NEVER, *QUOTAS)
+    zero_counters: tuple[str, ...] = (*NEVER, *QUOTAS)
 
     def each(self, kind):
-        """(node, entry) of all entries of this kind."""
+        """Yield (node, entry) for all entries of this kind."""
         for name in self.names:
             for entry in self.logs.get(name, ()):
                 if isinstance(entry, kind):
                     yield name, entry
 
-    def living(self):
+    def survivors(self):
         return [name for name in self.names if name not in self.killed]
 
     def accepted(self, until=math.inf):
-        """{id: entry} of what broadcast() has accepted, but for publishers that were killed."""
+        """Return {id: entry} of the messages that surviving publishers accepted before `until`."""
         return {
             (name, each.epoch, each.seq): each
             for name, each in self.each(Accepted)
             if name not in self.killed and each.at < until
         }
 
-    def owed(self, name, ids):
-        """Return those of `ids` that the node `name` must be given.
+    def required(self, name, ids):
+        """Return the subset of `ids` that the node `name` must receive.
 
-        With stores, these are all. Without, they are those whose publisher has counted on the node
-        since it sent them.
+        With stores, that is all of them. Without, it is those whose publisher has considered the
+        node alive and caught up ever since it sent them.
         """
         if self.have_stores:
             return ids
-        lives = [each.at for each in self.logs.get(name, ()) if isinstance(each, Life)]
-        owed, views = set(), {}
-        for origin in {identity[0] for identity in ids}:
+        starts = [each.at for each in self.logs.get(name, ()) if isinstance(each, Life)]
+        required, views = set(), {}
+        for origin in {message_id[0] for message_id in ids}:
             log = self.logs.get(origin, ())
             views[origin] = [e for e in log if isinstance(e, Member) and e.origin == name]
         accepted = self.accepted()
-        for identity in ids & accepted.keys():
-            each = accepted[identity]
-            if lives[-1] > each.at:
+        for message_id in ids & accepted.keys():
+            each = accepted[message_id]
+            if starts[-1] > each.at:
                 continue
-            seen = [view for view in views[identity[0]] if view.life == each.life]
+            seen = [view for view in views[message_id[0]] if view.generation == each.generation]
             before = [view for view in seen if view.at <= each.at]
-            is_known = before and before[-1].event in COUNTED_ON
+            is_known = before and before[-1].event in RECEIVING_EVENTS
             if (
                 is_known
-                and before[-1].at + JOINING_S <= each.at
-                and all(view.event in COUNTED_ON for view in seen[len(before) :])
+                and before[-1].at + JOIN_GRACE_S <= each.at
+                and all(view.event in RECEIVING_EVENTS for view in seen[len(before) :])
             ):
-                owed.add(identity)
-        return owed
+                required.add(message_id)
+        return required
 
-    def under_way(self, until):
-        """Count the deliveries that are missing of messages accepted before `until`.
+    def in_flight(self, until):
+        """Count the outstanding deliveries of messages accepted before `until`.
 
-        Messages that a node need not get count as well, except those from before its current life.
+        This includes messages that are not required, unless they predate the node's last start.
         """
         accepted = self.accepted(until)
         count = 0
-        for name in self.living():
+        for name in self.survivors():
             log = self.logs.get(name, ())
-            since = max((e.at for e in log if isinstance(e, Life)), default=0.0) + JOINING_S
-            has = {each.id for each in log if isinstance(each, Got)}
+            since = max((e.at for e in log if isinstance(e, Life)), default=0.0) + JOIN_GRACE_S
+            received = {each.id for each in log if isinstance(each, Got)}
             count += sum(
-                each.at >= since and key[0] != name and key not in has
+                each.at >= since and key[0] != name and key not in received
                 for key, each in accepted.items()
             )
         return count
 
-    def lacked_before(self, until):
-        """Return how many messages from before `until` each node lacks that must have them."""
+    def missing_before(self, until):
+        """Return, by node, how many required messages accepted before `until` are missing."""
         ids = set(self.accepted(until))
         return {name: len(missing) for name, missing in lacking(self, ids)}
 
-    def is_far(self, name, origin):
-        """Whether the time from `origin` to `name` is one of the figures of a phase."""
+    def counts_for_latency(self, name, origin):
+        """Return whether deliveries from `origin` to `name` count toward a phase's latency."""
         return True
 
-    def broken_by_plan(self):
-        """Sentences about rules that only one plan has."""
+    def broken_scenario_rules(self):
+        """Return a description of each broken rule that is specific to this scenario."""
         return []
 
 
-# --- the verdict --------------------------------------------------------------------------------
+# --- rules ----------------------------------------------------------------------------------------
 
 
-def spoken(identity):
-    return "{}/{}/{}".format(*identity)
+def format_id(message_id):
+    return "{}/{}/{}".format(*message_id)
 
 
 def lacking(record, ids=None):
-    """(node, ids) of what was accepted and is not in the log of a node that it was owed to."""
+    """Return (node, ids) for each node that is missing required messages."""
     ids = set(record.accepted()) if ids is None else ids
     found = []
-    for name in record.living():
-        has = {each.id for each in record.logs.get(name, ()) if isinstance(each, Got)}
-        missing = {identity for identity in ids - has if identity[0] != name}
-        missing = missing and record.owed(name, missing)
+    for name in record.survivors():
+        received = {each.id for each in record.logs.get(name, ()) if isinstance(each, Got)}
+        missing = {message_id for message_id in ids - received if message_id[0] != name}
+        missing = missing and record.required(name, missing)
         if missing:
             found.append((name, sorted(missing)))
     return found
 
 
 def broken_rules(record):
-    """What went against the rules, in sentences; none when all went well."""
-    broken = record.unmet + record.broken_by_plan()
+    """Return a description of each broken rule."""
+    broken = record.failures + record.broken_scenario_rules()
     broken += [
-        f"{name} had not converged after the phase {phase.name}: {'; '.join(waits)}"
+        f"{name} had not converged after phase {phase.name}: {'; '.join(reasons)}"
         for phase in record.phases
-        for name, waits in phase.unsettled.items()
+        for name, reasons in phase.unsettled.items()
     ]
-    # Restarted nodes do not get these messages any more, so that the end cannot tell.
+    # Check this per phase, because a later restart excuses the node from these messages.
     broken += [
-        f"{name} lacked {count} accepted messages after the phase {phase.name}"
+        f"{name} was missing {count} accepted messages after phase {phase.name}"
         for phase in record.phases
-        for name, count in phase.lacking.items()
+        for name, count in phase.missing.items()
     ]
     if not record.accepted():
         broken.append("no message was accepted")
     for name, missing in lacking(record):
-        shown = ", ".join(map(spoken, missing[:5])) + (", ..." if len(missing) > 5 else "")
-        broken.append(f"{name} lacks {len(missing)} accepted messages: {shown}")
+        shown = ", ".join(map(format_id, missing[:5])) + (", ..." if len(missing) > 5 else "")
+        broken.append(f"{name} is missing {len(missing)} accepted messages: {shown}")
     for name in record.names:
-        broken += _wrong_in(name, record)
-    broken += _wrong_names(record)
+        broken += _check_deliveries(name, record)
+    broken += _check_ids(record)
     accepted = defaultdict(set)
     for origin, epoch, seq in record.accepted():
         accepted[origin, epoch].add(seq)
-    for name, hole in record.each(Hole):
-        # Whoever waits as long as it takes has no excuse: what was accepted comes.
-        lost = accepted[hole.origin, hole.epoch] & set(range(hole.first, hole.last + 1))
-        ids = {(hole.origin, hole.epoch, seq) for seq in lost}
-        lost = sorted(seq for _, _, seq in record.owed(name, ids))
+    for name, gap in record.each(Hole):
+        # The gap timeout is longer than the run, so a gap must never cover an accepted message.
+        lost = accepted[gap.origin, gap.epoch] & set(range(gap.first, gap.last + 1))
+        ids = {(gap.origin, gap.epoch, seq) for seq in lost}
+        lost = sorted(seq for _, _, seq in record.required(name, ids))
         if lost:
             broken.append(
-                f"{name} was told in life {hole.life} that {len(lost)} accepted messages of "
-                f"{hole.origin}/{hole.epoch} will not come, such as {lost[0]}"
+                f"{name} reported in generation {gap.generation} that {len(lost)} accepted "
+                f"messages of {gap.origin}/{gap.epoch} are lost, such as {lost[0]}"
             )
     for name, failure in record.each(Failed):
-        broken.append(f"{name} failed in life {failure.life}: {failure.text}")
+        broken.append(f"{name} failed in generation {failure.generation}: {failure.text}")
     for name, counters in record.counters.items():
         broken += [
             f"{name} counted {counters[each]} {each} among honest nodes"
-            for each in record.never
+            for each in record.zero_counters
             if counters.get(each)
         ]
     return broken
 
 
-def _wrong_in(name, record):
-    """What one log breaks by itself: repetitions, and the order of things."""
+def _check_deliveries(name, record):
+    """Check one node's log for duplicate and out-of-order deliveries."""
     broken = []
-    acked, got, newest, life = set(), {}, {}, None
+    acked, delivered, newest, generation = set(), {}, {}, None
     for each in record.logs.get(name, ()):
         if isinstance(each, Acked):
             acked.add((each.origin, each.epoch, each.seq))
             continue
         if not isinstance(each, Got):
             continue
-        if each.life != life:
-            life, newest = each.life, {}
-        what = f"{name} was given {spoken(each.id)}"
+        if each.generation != generation:
+            generation, newest = each.generation, {}
+        prefix = f"{name} received {format_id(each.id)}"
         if each.origin == name:
-            broken.append(f"{what}, its own message")
-        before = got.get(each.id)
-        if before == life:
-            broken.append(f"{what} a second time in life {life}")
+            broken.append(f"{prefix}, its own message")
+        before = delivered.get(each.id)
+        if before == generation:
+            broken.append(f"{prefix} twice in generation {generation}")
         elif not record.have_stores:
-            pass  # a new life knows nothing of the one before
+            pass  # without a store, nothing is remembered across restarts
         elif each.id in acked:
-            broken.append(f"{what} in life {life}, though it had acknowledged it")
+            broken.append(f"{prefix} in generation {generation}, after acknowledging it")
         elif before is not None and not each.redelivered:
-            broken.append(f"{what} in lives {before} and {life}, and not as redelivered")
+            broken.append(
+                f"{prefix} in generations {before} and {generation}, not marked redelivered"
+            )
         if record.have_stores and (each.epoch, each.seq) < newest.get(each.origin, (0, 0)):
-            last = spoken((each.origin, *newest[each.origin]))
-            broken.append(f"{what} after {last} in life {life}")
-        got[each.id] = life
+            last = format_id((each.origin, *newest[each.origin]))
+            broken.append(f"{prefix} after {last} in generation {generation}")
+        delivered[each.id] = generation
         newest[each.origin] = max(newest.get(each.origin, (0, 0)), (each.epoch, each.seq))
     return broken
 
 
-def _wrong_names(record):
-    """Messages that nobody broadcast, and numbers that stand for more than one message."""
-    tried = defaultdict(set)
+def _check_ids(record):
+    """Check that delivered messages were broadcast, and that IDs and payloads map one to one."""
+    attempted = defaultdict(set)
     for name, each in record.each(Tried):
-        tried[name].add(each.digest)
+        attempted[name].add(each.digest)
     broken = []
     digests = defaultdict(set)
     for name, each in record.each(Accepted):
         digests[name, each.epoch, each.seq].add(each.digest)
     for name, each in record.each(Got):
         digests[each.id].add(each.digest)
-        if each.digest not in tried[each.origin]:
-            broken.append(f"{name} was given {spoken(each.id)}, which nobody had broadcast")
+        if each.digest not in attempted[each.origin]:
+            broken.append(f"{name} received {format_id(each.id)}, which was never broadcast")
     ids = defaultdict(set)
-    for identity, contents in digests.items():
+    for message_id, contents in digests.items():
         if len(contents) > 1:
-            broken.append(f"{spoken(identity)} names {len(contents)} different messages")
+            broken.append(f"{format_id(message_id)} identifies {len(contents)} different messages")
         for digest in contents:
-            ids[digest].add(identity)
+            ids[digest].add(message_id)
     broken += [
-        f"one message has {len(names)} names: {', '.join(map(spoken, sorted(names)))}"
+        f"one message has {len(names)} IDs: {', '.join(map(format_id, sorted(names)))}"
         for names in ids.values()
         if len(names) > 1
     ]
     return broken
 
 
-# --- figures ------------------------------------------------------------------------------------
+# --- statistics -----------------------------------------------------------------------------------
 
 
 def percentiles(values, digits=3):
-    """Median, 99th percentile and largest, or None of nothing."""
+    """Return the median, 99th percentile and maximum, or None if there are no values."""
     if not values:
         return None
     ordered = sorted(values)
     return {
         "median": round(statistics.median(ordered), digits),
         "p99": round(ordered[min(len(ordered) - 1, int(len(ordered) * 0.99))], digits),
-        "most": round(ordered[-1], digits),
+        "max": round(ordered[-1], digits),
     }
 
 
-def catch_ups(record):
-    """For each restart: seconds until the node had what was accepted before it and it had not."""
+def catch_up_durations(record):
+    """Return, for each restart, the seconds until the node had caught up on earlier messages."""
     accepted_at = {(name, each.epoch, each.seq): each.at for name, each in record.each(Accepted)}
-    out = []
+    durations = []
     for name in record.names:
         log = record.logs.get(name, ())
-        first_got = {}
+        first_delivered = {}
         for each in log:
             if isinstance(each, Got):
-                first_got.setdefault(each.id, each.at)
+                first_delivered.setdefault(each.id, each.at)
         starts = [each.at for each in log if isinstance(each, Life)]
         for at, until in zip(starts[1:], [*starts[2:], math.inf], strict=False):
-            owed = [
-                first_got.get(identity, math.inf)
-                for identity, then in accepted_at.items()
-                if then < at and identity[0] != name and first_got.get(identity, math.inf) > at
+            catch_up_times = [
+                first_delivered.get(message_id, math.inf)
+                for message_id, accepted_time in accepted_at.items()
+                if accepted_time < at
+                and message_id[0] != name
+                and first_delivered.get(message_id, math.inf) > at
             ]
-            # Killed before it had it all: the next life's.
-            if owed and max(owed) < until:
-                out.append(max(owed) - at)
-    return out
+            # If it was killed before it caught up, count the next generation instead.
+            if catch_up_times and max(catch_up_times) < until:
+                durations.append(max(catch_up_times) - at)
+    return durations
 
 
 def figures_of(record):
-    """What the logs say beside the verdict."""
+    """Return statistics about the logs."""
     accepted = record.accepted()
-    given = Counter(each.id for _, each in record.each(Got))
+    delivered = Counter(each.id for _, each in record.each(Got))
     accepted_at = {(name, each.epoch, each.seq): each.at for name, each in record.each(Accepted)}
-    untold = {identity for identity in given if identity not in accepted}
+    unconfirmed = {message_id for message_id in delivered if message_id not in accepted}
     return {
         "accepted": len(accepted),
-        "deliveries": sum(given.values()),
-        "lives": sum(1 for _ in record.each(Life)),
+        "deliveries": sum(delivered.values()),
+        "starts": sum(1 for _ in record.each(Life)),
         "redelivered": sum(each.redelivered for _, each in record.each(Got)),
-        "given_again": sum(given.values()) - len({(n, e.id) for n, e in record.each(Got)}),
+        "repeated": sum(delivered.values()) - len({(n, e.id) for n, e in record.each(Got)}),
         "acked": sum(1 for _ in record.each(Acked)),
         "gaps": sum(1 for _ in record.each(Hole)),
-        "delivered_though_broadcast_did_not_return": len(untold),
-        "of_these_not_at_everybody": len({i for _, ids in lacking(record, untold) for i in ids}),
+        "delivered_unconfirmed": len(unconfirmed),
+        "delivered_unconfirmed_partially": len(
+            {i for _, ids in lacking(record, unconfirmed) for i in ids}
+        ),
         "accept_s": percentiles([each.took_s for _, each in record.each(Accepted)]),
         "latency_s": percentiles(
             [
@@ -465,17 +476,17 @@ def figures_of(record):
                 if each.id in accepted_at and not each.redelivered
             ]
         ),
-        "catch_up_s": percentiles(catch_ups(record)),
+        "catch_up_s": percentiles(catch_up_durations(record)),
     }
 
 
 def phase_figures(record):
-    """Return for each phase how much was accepted, and how long it took to arrive."""
+    """Return each phase's message count and latencies."""
     accepted = record.accepted()
     arrived = [
         (accepted[each.id].at, each.at - accepted[each.id].at)
         for name, each in record.each(Got)
-        if each.id in accepted and record.is_far(name, each.origin)
+        if each.id in accepted and record.counts_for_latency(name, each.origin)
     ]
 
     def latency_s(since, until):
@@ -483,17 +494,17 @@ def phase_figures(record):
 
     figures = {}
     for phase in record.phases:
-        took_s = [e.took_s for e in accepted.values() if phase.began <= e.at < phase.ended]
+        took_s = [e.took_s for e in accepted.values() if phase.started <= e.at < phase.ended]
         events = Counter(
-            each.event for _, each in record.each(Member) if phase.began <= each.at < phase.ended
+            each.event for _, each in record.each(Member) if phase.started <= each.at < phase.ended
         )
         figures[phase.name] = {
-            "seconds": round(phase.cleared - phase.began, 1),
+            "seconds": round(phase.cleared - phase.started, 1),
             "converged_s": phase.converged_s,
             "arrived_s": phase.arrived_s,
             "accepted": len(took_s),
             "accept_s": percentiles(took_s),
-            "latency_s": latency_s(phase.began, phase.cleared),
+            "latency_s": latency_s(phase.started, phase.cleared),
             "latency_afterwards_s": latency_s(phase.cleared, phase.ended),
             "declared_failed": events["failed"],
             "left_behind": events["left behind"],
