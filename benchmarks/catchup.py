@@ -1,19 +1,19 @@
-"""A node comes back after 100,000 messages: how long it takes, and what the others feel of it.
+"""Catch-up after 100,000 missed messages: its duration, and its effect on other nodes' latency.
 
-    python -m benchmarks.catchup            five processes; the one that is away has a disk
+    python -m benchmarks.catchup            five processes; the offline one has a disk store
     python -m benchmarks.catchup --passed-at 1000
-                                            what it missed came one by one, each signed by itself
+                                            missed messages were sent and signed one at a time
     python -m benchmarks.catchup --large 64 --rate 100
-                                            what it missed is one message of 64 MiB
-    python -m benchmarks.catchup --json     one object on the last line
+                                            the node missed one message of 64 MiB
+    python -m benchmarks.catchup --json     print a JSON object on the last line
 
-One of the nodes is killed (-9). The others pass `--messages` of `--size` bytes as fast as they go,
-or one large message, and then `--rate` a second for `--seconds`, whose latencies are the measure.
-Then the node is started again, on the same store, and the same paced messages go on for as long as
-it takes to have everything, and no longer. Latencies are those of the other nodes, from the call of
-`broadcast` to their `async for`. Five processes that do nothing but take 200 messages a second are
-most of what two processors can do, so a node that is merely there shows in the others' p99: the
-same is measured before it goes, and once more when it has everything.
+One node is killed with SIGKILL. The others exchange `--messages` of `--size` bytes at full speed
+(or one large message), then `--rate` messages per second for `--seconds`. The node then restarts on
+the same store, and the paced traffic continues until it has caught up.
+
+Latency is measured at the other nodes, from `broadcast` to `async for`. Five processes receiving
+200 messages per second nearly saturate two cores, so even an idle extra node raises the p99. For
+comparison, latency is also measured before the kill and after the catch-up.
 """
 
 import argparse
@@ -27,15 +27,15 @@ from rich.table import Table
 
 from plumtree_quic.cli.bench.cluster import local_cluster, percentile_ms
 
-PATIENCE_S = 180.0
+TIMEOUT_S = 180.0
 PERCENTILES = (0.5, 0.99)
 
 
 class Bench:
-    """The processes, and where the publisher's numbers have got to."""
+    """The worker processes and the publisher's last sequence number."""
 
-    def __init__(self, made, options):
-        self.made = made
+    def __init__(self, cluster, options):
+        self.cluster = cluster
         self.options = options
         self.seq = 0
 
@@ -46,100 +46,102 @@ class Bench:
             "max_messages": 4 * self.options.messages,
             "max_bytes": max(256 << 20, 2 * large_bytes),
         }
-        # What is in memory is lost with the process. The others have no disk to wait for, so that
-        # one publisher alone can pass so many messages within seconds.
-        is_away = name == f"n{self.options.nodes - 1}"
-        state_dir = str(self.made.directory / f"state-{name}") if is_away else None
+        # Only the node that is killed needs a disk store. The others use memory, so that one
+        # publisher can send this many messages within seconds.
+        goes_offline = name == f"n{self.options.nodes - 1}"
+        state_dir = str(self.cluster.directory / f"state-{name}") if goes_offline else None
         config = {"max_message_size": max(65_536, large_bytes)}
         return {"storage": storage, "state_dir": state_dir, "config": config}
 
     async def start(self):
         names = [f"n{number}" for number in range(self.options.nodes)]
-        workers = [await self.made.spawn(name, **self.settings(name)) for name in names]
+        workers = [await self.cluster.spawn(name, **self.settings(name)) for name in names]
         for worker in workers:
-            worker.tell("join", seeds=[each.address for each in workers[:3]])
-        await self.made.converge(len(workers))
-        self.publisher, *self.others, self.away = workers
+            worker.send("join", seeds=[each.address for each in workers[:3]])
+        await self.cluster.converge(len(workers))
+        self.publisher, *self.others, self.offline = workers
 
     async def expect(self, worker, count, base, publisher=None):
-        worker.forget("done", "report", "expecting", "published")
+        worker.clear_events("done", "report", "expecting", "published")
         origin = (publisher or self.publisher).node_id
-        worker.tell("expect", expected={origin: count}, base={origin: base}, warm={origin: 0})
+        worker.send("expect", expected={origin: count}, base={origin: base}, warm={origin: 0})
         await worker.wait("expecting")
 
     async def publish(self, count, rate):
-        """Latencies at the other nodes, when all have all; the longest; and how long that took."""
+        """Publish and wait for delivery. Return the latencies, their maximum and the duration."""
         workers = (self.publisher, *self.others)
         for worker in workers:
             await self.expect(worker, count, self.seq)
-        began = time.monotonic()
-        self.publisher.tell("publish", count=count, size=self.options.size, rate=rate)
+        started_at = time.monotonic()
+        self.publisher.send("publish", count=count, size=self.options.size, rate=rate)
         for worker in workers:
-            await worker.wait("done", timeout_s=PATIENCE_S)
-        took_s = time.monotonic() - began
-        published = await self.publisher.wait("published", timeout_s=PATIENCE_S)
+            await worker.wait("done", timeout_s=TIMEOUT_S)
+        took_s = time.monotonic() - started_at
+        published = await self.publisher.wait("published", timeout_s=TIMEOUT_S)
         self.seq = published["last_seq"]
         latencies, longest_s = Counter(), 0.0
         for worker in self.others:
-            worker.tell("report")
+            worker.send("report")
             report = await worker.wait("report")
             latencies += Counter({int(k): v for k, v in report["latencies"].items()})
             longest_s = max(longest_s, report["latency_max_s"])
         return latencies, longest_s, took_s
 
-    async def paced(self, enough):
-        """p50 and p99 of `--rate` messages a second, a second at a time until `enough()`."""
+    async def paced(self, is_done):
+        """Publish at `--rate`, one second at a time, until `is_done()`. Return p50 and p99."""
         latencies, longest_s = Counter(), 0.0
-        while not enough():
+        while not is_done():
             more, longest_now_s, _ = await self.publish(int(self.options.rate), self.options.rate)
             latencies += more
             longest_s = max(longest_s, longest_now_s)
-        return [percentile_ms(latencies, share, longest_s) for share in PERCENTILES]
+        return [percentile_ms(latencies, quantile, longest_s) for quantile in PERCENTILES]
 
-    async def calm(self):
-        """The same for `--seconds`."""
+    async def steady_state(self):
+        """Publish at `--rate` for `--seconds`. Return p50 and p99."""
         end = time.monotonic() + self.options.seconds
         return await self.paced(lambda: time.monotonic() >= end)
 
-    async def pass_large(self):
-        """One large message, of a node that sends nothing else; how long until all have it."""
+    async def publish_large(self):
+        """Publish one large message from an otherwise silent node. Return the delivery time."""
         workers, publisher = (self.publisher, *self.others), self.others[0]
         for worker in workers:
             await self.expect(worker, 1, 0, publisher)
-        began = time.monotonic()
-        publisher.tell("publish", count=1, size=self.options.large << 20)
+        started_at = time.monotonic()
+        publisher.send("publish", count=1, size=self.options.large << 20)
         for worker in workers:
-            await worker.wait("done", timeout_s=PATIENCE_S)
-        return time.monotonic() - began
+            await worker.wait("done", timeout_s=TIMEOUT_S)
+        return time.monotonic() - started_at
 
     async def run(self):
         options = self.options
         await self.start()
         await self.publish(100, 100.0)
-        # The others of all five, of the four that are left, while the fifth catches up, and after.
-        all_there = await self.calm()
+        # Four phases: all nodes up, one offline, that one catching up, and all up again.
+        all_there = await self.steady_state()
         base = self.seq
-        await self.away.kill()
+        await self.offline.kill()
         if options.large:
-            passed_s = await self.pass_large()
+            passed_s = await self.publish_large()
         else:
             *_, passed_s = await self.publish(options.messages, options.passed_at)
-        one_away = await self.calm()
-        back_at = time.monotonic()
-        again = await self.made.spawn(
-            self.away.name, listen=self.away.address, **self.settings(self.away.name)
+        one_away = await self.steady_state()
+        restarted_at = time.monotonic()
+        restarted = await self.cluster.spawn(
+            self.offline.name, listen=self.offline.address, **self.settings(self.offline.name)
         )
         missed = 1 if options.large else self.seq - base
         if options.large:
-            await self.expect(again, missed, 0, self.others[0])
+            await self.expect(restarted, missed, 0, self.others[0])
         else:
-            await self.expect(again, missed, base)
-        again.tell("join", seeds=[each.address for each in self.others])
-        catching_up = await self.paced(lambda: again.latest("done") or gave_up(back_at))
-        done_s = again.latest("done")["at"] - back_at
-        again.tell("report")
-        report = await again.wait("report")
-        all_back = await self.calm()
+            await self.expect(restarted, missed, base)
+        restarted.send("join", seeds=[each.address for each in self.others])
+        catching_up = await self.paced(
+            lambda: restarted.latest("done") or check_timeout(restarted_at)
+        )
+        done_s = restarted.latest("done")["at"] - restarted_at
+        restarted.send("report")
+        report = await restarted.wait("report")
+        all_back = await self.steady_state()
         return {
             "nodes": options.nodes,
             "missed": missed,
@@ -152,15 +154,16 @@ class Bench:
             "one_away_ms": named(one_away),
             "catching_up_ms": named(catching_up),
             "all_back_ms": named(all_back),
-            # Of catching up alone; and with what one process more costs this machine.
+            # The first ratio isolates the catch-up. The second includes the load of one more
+            # process.
             "p99_ratio_all_there": round(catching_up[1] / all_there[1], 2),
             "p99_ratio_one_away": round(catching_up[1] / one_away[1], 2),
         }
 
 
-def gave_up(began):
-    if time.monotonic() - began > PATIENCE_S:
-        raise TimeoutError(f"it does not have everything after {PATIENCE_S:.0f} s")
+def check_timeout(started_at):
+    if time.monotonic() - started_at > TIMEOUT_S:
+        raise TimeoutError(f"the node did not catch up within {TIMEOUT_S:.0f} s")
     return False
 
 
@@ -169,8 +172,8 @@ def named(percentiles):
 
 
 async def measure(options):
-    async with local_cluster() as made:
-        return await Bench(made, options).run()
+    async with local_cluster() as cluster:
+        return await Bench(cluster, options).run()
 
 
 def main():
@@ -179,18 +182,20 @@ def main():
     parser.add_argument("--messages", type=int, default=100_000)
     parser.add_argument("--size", type=int, default=256)
     parser.add_argument("--large", type=int, default=0, metavar="MIB")
-    parser.add_argument("--passed-at", type=float, metavar="RATE", help="while it is away")
+    parser.add_argument(
+        "--passed-at", type=float, metavar="RATE", help="publish rate while it is offline"
+    )
     parser.add_argument("--rate", type=float, default=200.0)
     parser.add_argument("--seconds", type=float, default=15.0)
     parser.add_argument("--json", action="store_true")
     options = parser.parse_args()
-    found = asyncio.run(measure(options))
-    table = Table(title="A node comes back", show_header=False)
-    for name, value in found.items():
+    results = asyncio.run(measure(options))
+    table = Table(title="Catch-up after a restart", show_header=False)
+    for name, value in results.items():
         table.add_row(name, str(value))
     Console(stderr=options.json).print(table)
     if options.json:
-        print(json.dumps(found))
+        print(json.dumps(results))
 
 
 if __name__ == "__main__":

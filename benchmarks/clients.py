@@ -1,10 +1,9 @@
-"""How many messages a second a program exchanges with the node of its host, over its socket.
+"""Throughput between a local client and its node, over the control socket.
 
     python -m benchmarks.clients [--count 20000] [--size 100] [--rounds 3] [--json]
 
-The node runs alone in a process of its own, and the client in this one. Each figure is the best of
-several rounds, because other work of the machine only lowers it. "cpu" is what one message costs
-both processes together.
+The node runs in its own process and the client in this one. Each result is the best of several
+rounds, because background load can only lower it. CPU is per message, for both processes together.
 """
 
 import argparse
@@ -22,40 +21,40 @@ from plumtree_quic import AsyncClient, Client, Node, PlumtreeConfig, QuicConfig
 from plumtree_quic.admin.control_server import ControlServer
 from plumtree_quic.security.certs import DevCa
 
-AT_ONCE = 64
-LIMIT_S = 120.0
+CONCURRENCY = 64
+TIMEOUT_S = 120.0
 
 
-async def serve(folder: str, orders: Connection) -> None:
-    """Run a node. Each order is how many messages of which size to broadcast."""
-    authority = DevCa.create(folder, trust_domain="bench")
+async def serve(directory: str, commands: Connection) -> None:
+    """Run a node. Each command gives the count and size of messages to broadcast."""
+    authority = DevCa.create(directory, trust_domain="bench")
     cert = authority.issue("a")
-    quic = QuicConfig(cert.cert_path, cert.key_path, Path(folder) / "ca.crt")
+    quic = QuicConfig(cert.cert_path, cert.key_path, Path(directory) / "ca.crt")
     async with Node(quic, PlumtreeConfig.lan(), listen="127.0.0.1:0") as node:
-        control = ControlServer(node, folder)
+        control = ControlServer(node, directory)
         await control.start()
-        orders.send(os.getpid())
-        while order := await asyncio.to_thread(orders.recv):
-            count, size = order
+        commands.send(os.getpid())
+        while command := await asyncio.to_thread(commands.recv):
+            count, size = command
             await node.broadcast_many([bytes(size)] * count, "out")
         await control.close()
 
 
-def run_node(folder: str, orders: Connection) -> None:
-    asyncio.run(serve(folder, orders))
+def run_node(directory: str, commands: Connection) -> None:
+    asyncio.run(serve(directory, commands))
 
 
 def cpu_s(process: int) -> float:
-    """Return the processor time that this process and `process` have used."""
+    """Return the CPU time used by this process and `process`."""
     fields = Path(f"/proc/{process}/stat").read_text().rpartition(")")[2].split()
     other = (int(fields[11]) + int(fields[12])) / os.sysconf("SC_CLK_TCK")
     return time.process_time() + other
 
 
 def cases(
-    client: Client, orders: Connection, count: int, size: int
+    client: Client, commands: Connection, count: int, size: int
 ) -> Iterator[tuple[str, int, Callable[[], object]]]:
-    """Return what is measured: a name, how many messages, and the work."""
+    """Yield each case's name, message count and workload."""
     payload = bytes(size)
     few = max(1, count // 10)
 
@@ -63,35 +62,39 @@ def cases(
         for _ in range(few):
             client.broadcast(payload, "in")
 
-    def beside_a_subscription() -> None:
+    def while_subscribed() -> None:
         with Client(client._directory) as other, other.subscribe("idle"):
             for _ in range(few):
                 other.broadcast(payload, "in")
 
-    async def at_once() -> None:
+    async def concurrent() -> None:
         async with AsyncClient(client._directory) as other:
 
             async def send() -> None:
-                for _ in range(few // AT_ONCE):
+                for _ in range(few // CONCURRENCY):
                     await other.broadcast(payload, "in")
 
-            await asyncio.gather(*(send() for _ in range(AT_ONCE)))
+            await asyncio.gather(*(send() for _ in range(CONCURRENCY)))
 
     def read() -> None:
         with client.subscribe("out") as messages:
-            orders.send((count, size))
+            commands.send((count, size))
             for _ in range(count):
-                messages.get(LIMIT_S)
+                messages.get(TIMEOUT_S)
 
     async def read_async() -> None:
         async with AsyncClient(client._directory) as other, other.subscribe("out") as messages:
-            orders.send((count, size))
+            commands.send((count, size))
             for _ in range(count):
                 await anext(messages)
 
     yield "broadcast, one thread", few, one_by_one
-    yield "broadcast, while subscribed", few, beside_a_subscription
-    yield f"broadcast, {AT_ONCE} at once", few // AT_ONCE * AT_ONCE, lambda: asyncio.run(at_once())
+    yield "broadcast, while subscribed", few, while_subscribed
+    yield (
+        f"broadcast, {CONCURRENCY} at once",
+        few // CONCURRENCY * CONCURRENCY,
+        lambda: asyncio.run(concurrent()),
+    )
     if hasattr(client, "broadcast_many"):
         yield "broadcast_many", count, lambda: client.broadcast_many([payload] * count, "in")
     yield "subscription, one thread", count, read
@@ -100,40 +103,40 @@ def cases(
 
 def measure(args: argparse.Namespace) -> list[dict]:
     spawn = multiprocessing.get_context("spawn")
-    ours, theirs = spawn.Pipe()
+    parent_end, child_end = spawn.Pipe()
     rows = []
-    with tempfile.TemporaryDirectory(prefix="plumtree-") as folder:
-        node = spawn.Process(target=run_node, args=(folder, theirs))
+    with tempfile.TemporaryDirectory(prefix="plumtree-") as directory:
+        node = spawn.Process(target=run_node, args=(directory, child_end))
         node.start()
-        process = ours.recv()
-        with Client(folder, timeout=LIMIT_S) as client:
-            for name, count, work in cases(client, ours, args.count, args.size):
+        process = parent_end.recv()
+        with Client(directory, timeout=TIMEOUT_S) as client:
+            for name, count, work in cases(client, parent_end, args.count, args.size):
                 best = {"case": name, "per_s": 0.0, "cpu_us": 0.0}
                 for _ in range(args.rounds):
-                    began, cpu = time.perf_counter(), cpu_s(process)
+                    started_at, cpu = time.perf_counter(), cpu_s(process)
                     work()
-                    rate = count / (time.perf_counter() - began)
+                    rate = count / (time.perf_counter() - started_at)
                     used_us = 1e6 * (cpu_s(process) - cpu) / count
                     if rate > best["per_s"]:
                         best |= {"per_s": round(rate), "cpu_us": round(used_us, 1)}
                 rows.append(best)
-        ours.send(None)
+        parent_end.send(None)
         node.join()
     return rows
 
 
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__.splitlines()[0])
-    parser.add_argument("--count", type=int, default=20_000, help="messages a round")
-    parser.add_argument("--size", type=int, default=100, help="bytes of a message")
+    parser.add_argument("--count", type=int, default=20_000, help="messages per round")
+    parser.add_argument("--size", type=int, default=100, help="message size in bytes")
     parser.add_argument("--rounds", type=int, default=3)
-    parser.add_argument("--json", action="store_true", help="one object on the last line")
+    parser.add_argument("--json", action="store_true", help="print JSON on the last line")
     args = parser.parse_args()
     rows = measure(args)
     if args.json:
         print(json.dumps(rows))
         return
-    print(f"messages of {args.size} B              a second   cpu of one")
+    print(f"messages of {args.size} B            per second      cpu/msg")
     for row in rows:
         print(f"  {row['case']:<28}{row['per_s']:>8,} {row['cpu_us']:>9,.1f} µs")
 

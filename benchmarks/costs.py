@@ -1,10 +1,10 @@
-"""A table of docs/sizing.md: what one delivery costs, by size, rate, packet engine and `linger`.
+"""Cost per delivery by size, rate, packet engine and `linger`: a table in docs/sizing.md.
 
     python -m benchmarks.costs                                   seven minutes
     python -m benchmarks.costs --engines aioquic --repeats 1     one minute
 
-Eight processes on this machine, one of which publishes; packets are as large as on an Ethernet.
-Each figure is the median of the repeats. Let nothing else run meanwhile.
+Runs eight local processes, one of which publishes, with Ethernet-sized packets. Each result is the
+median of the repeats. Keep the machine otherwise idle.
 """
 
 import argparse
@@ -21,7 +21,7 @@ ENGINES = ("aioquic", "qh3")
 
 
 async def cost(engine: str) -> dict[tuple[Case, float], Result]:
-    """What each row of the table is about, with this engine."""
+    """Measure each row of the table with this engine."""
     found = {}
     for linger, cases in ((0.0, CASES), (LINGER_S, (LINGERING,))):
         options = {"engine": engine, "between_machines": True, "linger": linger}
@@ -32,9 +32,9 @@ async def cost(engine: str) -> dict[tuple[Case, float], Result]:
 
 async def cost_all(engines: list[str], repeats: int) -> dict[str, dict[tuple, Result]]:
     runs: dict[str, list] = {engine: [] for engine in engines}
-    for turn in range(repeats):
-        for engine in engines if turn % 2 == 0 else reversed(engines):
-            print(f"{turn + 1} of {repeats}: {engine}", file=sys.stderr)
+    for repeat in range(repeats):
+        for engine in engines if repeat % 2 == 0 else reversed(engines):
+            print(f"{repeat + 1} of {repeats}: {engine}", file=sys.stderr)
             runs[engine].append(await cost(engine))
     return {
         engine: {row: median([each[row] for each in found]) for row in found[0]}
@@ -44,7 +44,7 @@ async def cost_all(engines: list[str], repeats: int) -> dict[str, dict[tuple, Re
 
 def cell(case: Case, result: Result) -> str:
     cpu = f"{result.cpu_us:,.0f} µs"
-    # At full speed a message mostly waits for those before it.
+    # At full speed, latency is mostly queueing delay.
     return cpu if case.rate is None else f"{cpu}, {result.last_ms_p50:.1f} ms"
 
 
@@ -54,23 +54,25 @@ def main() -> None:
         description=__doc__,
         formatter_class=argparse.RawDescriptionHelpFormatter,
     )
-    parser.add_argument("--engines", default=",".join(ENGINES), help="of: %(default)s")
+    parser.add_argument("--engines", default=",".join(ENGINES), help="any of: %(default)s")
     parser.add_argument("--repeats", type=int, default=3)
     options = parser.parse_args()
     engines = options.engines.split(",")
     if unknown := set(engines) - set(ENGINES):
-        parser.error(f"no engine {', '.join(sorted(unknown))}; there are {', '.join(ENGINES)}")
+        parser.error(
+            f"unknown engine {', '.join(sorted(unknown))}; choose from {', '.join(ENGINES)}"
+        )
     found = asyncio.run(cost_all(engines, options.repeats))
     print("| messages | " + " | ".join(f'`engine="{engine}"`' for engine in engines) + " |")
     print("| --- |" + " --- |" * len(engines))
     for case, linger in sorted(found[engines[0]], key=lambda row: CASES.index(row[0])):
-        what = f"{case}, `linger={linger:g}`" if linger else str(case)
+        label = f"{case}, `linger={linger:g}`" if linger else str(case)
         cells = (cell(case, found[engine][case, linger]) for engine in engines)
-        print(f"| {what} | " + " | ".join(cells) + " |")
+        print(f"| {label} | " + " | ".join(cells) + " |")
     for engine, rows in found.items():
         for (case, _), result in rows.items():
             if result.lost or result.twice:
-                sys.exit(f"{engine}, {case}: {result.lost} lost, {result.twice} twice")
+                sys.exit(f"{engine}, {case}: {result.lost} lost, {result.twice} duplicated")
 
 
 if __name__ == "__main__":

@@ -1,19 +1,18 @@
-"""Counts what one message costs a publisher and a reader, and what a request costs: the same on any
-machine, busy or not.
+"""Deterministic operation counts per message and per request, independent of machine and load.
 
-    python -m benchmarks.counts            counts, and says what has changed since the baseline
-    python -m benchmarks.counts --write    makes what it counts the new baseline
+    python -m benchmarks.counts            count, and report changes against the baseline
+    python -m benchmarks.counts --write    store the counts as the new baseline
 
-One node publishes or asks, and three read or answer, in one process, on a clock that jumps from one
-timer to the next, with a network in memory and seeded chance. Every figure is for one message, or
-one request with its reply, and one node:
+One node publishes or sends requests, and three subscribe or reply. All run in one process, with
+virtual time, an in-memory network and seeded randomness. Each count is per node, for one message or
+one request with its reply:
 
-    datagrams          that it sent
-    turns              how often its event loop woke up
-    signed, verified   signatures
-    calls              of functions, in Python and built in, with the loop that publishes or reads:
-                       a measure of CPU
-    kept               small blocks of memory still in use after the last message, all nodes alike
+    datagrams          datagrams sent
+    turns              event loop wakeups
+    signed, verified   signature operations
+    calls              Python and built-in function calls, including the application's loop
+                       (a proxy for CPU time)
+    kept               small memory blocks still allocated after the last message (mean of nodes)
 """
 
 import argparse
@@ -44,7 +43,7 @@ WRITE = "python -m benchmarks.counts --write"
 
 @attrs.frozen
 class Requests(Case):
-    """Requests to the readers in turn, instead of broadcasts. at_once: how many are under way."""
+    """Round-robin requests instead of broadcasts, with `at_once` in flight."""
 
     at_once: int = 1
 
@@ -65,13 +64,13 @@ CASES = {
     "qh3": (Case(100, 200, 100.0), Case(1_024, 2_000)),
 }
 READERS = 3
-WARM = 100
+WARM_UP_MESSAGES = 100
 SETTLE_S = 2.0
-ARRIVE_S = 0.1
-# Between any two nodes: so the publisher's tree is a star, whatever chance has in store.
-CROSSING_S = 0.0005
-# The same code counts the same, but for a few turns with qh3. Other random numbers, or another
-# version of Python, change less than this: a share of a count, and a little beside.
+DRAIN_S = 0.1
+# The same between all nodes, so that the publisher's tree is always a star.
+LATENCY_S = 0.0005
+# (relative, absolute) tolerances. Counts are reproducible except for a few turns with qh3. Other
+# random seeds or Python versions change them by less than this.
 TOLERANCES = {
     "datagrams": (0.05, 0.002),
     "turns": (0.1, 0.006),
@@ -82,11 +81,11 @@ TOLERANCES = {
 }
 
 Counts = dict[str, dict[str, float]]
-"""By node (publisher, reader, each), then by what was counted."""
+"""Counts by role (publisher, reader, each), then by metric."""
 
 
 class Clock(selectors.DefaultSelector):
-    """Time passes while the event loop would sleep, and takes none."""
+    """A selector that advances virtual time instead of sleeping."""
 
     def __init__(self) -> None:
         super().__init__()
@@ -99,8 +98,8 @@ class Clock(selectors.DefaultSelector):
             self.now += timeout or 0.0
         return ready
 
-    def rule(self) -> None:
-        """Let this process have no other clock."""
+    def install(self) -> None:
+        """Replace the clocks of this process with the virtual one."""
         time.monotonic = lambda: self.now
         time.clock_gettime = lambda _: self.now
         time.time = lambda: self._wall + self.now
@@ -108,7 +107,7 @@ class Clock(selectors.DefaultSelector):
 
 
 class Tally:
-    """Counts what one node does, by the callbacks of the event loop that run in its context."""
+    """Counts one node's operations in the event loop callbacks that run in its context."""
 
     current: contextvars.ContextVar["Tally"] = contextvars.ContextVar("tally")
 
@@ -118,8 +117,8 @@ class Tally:
         self._clock, self._turn = clock, 0
 
     @classmethod
-    def watch(cls) -> None:
-        """Count what every callback does from now on."""
+    def patch_event_loop(cls) -> None:
+        """Start attributing every callback to the current tally."""
         run = asyncio.Handle._run
 
         def _run(handle: asyncio.Handle) -> None:
@@ -137,7 +136,7 @@ class Tally:
 
         asyncio.Handle._run = _run
 
-    def figures(self) -> dict[str, int]:
+    def totals(self) -> dict[str, int]:
         found = {"datagrams": self.datagrams, "turns": self.turns}
         found |= dict.fromkeys(("signed", "verified", "calls"), 0)
         for entry in self.calls.getstats():
@@ -152,7 +151,7 @@ class Tally:
 
 
 class Socket:
-    """In place of `UdpSocket`. What arrives at one time is handed over together."""
+    """In-memory replacement for `UdpSocket`. Simultaneous datagrams arrive as one batch."""
 
     is_loopback = False
     dropped = 0
@@ -171,18 +170,18 @@ class Socket:
 
     def send(self, datagrams: list) -> None:
         self._tally.datagrams += len(datagrams)
-        # The calls of a network in memory are nobody's.
+        # Do not count the in-memory network's own calls.
         counting = Tally.current.get(None)
         if counting is not None:
             counting.calls.disable()
         for data, to in datagrams:
-            self.all[to]._carry(data, self.address)
+            self.all[to]._enqueue(data, self.address)
         if counting is not None:
             counting.calls.enable()
 
-    def _carry(self, data: bytes, source: tuple[str, int]) -> None:
+    def _enqueue(self, data: bytes, source: tuple[str, int]) -> None:
         loop = asyncio.get_running_loop()
-        at = loop.time() + CROSSING_S
+        at = loop.time() + LATENCY_S
         if at not in self._arriving:
             self._arriving[at] = []
             loop.call_at(at, self._arrive, at, context=self._context)
@@ -196,15 +195,15 @@ class Socket:
 
 
 def count(engine: str, cases: Sequence[Case]) -> dict[str, Counts]:
-    """Count one case after the other, in a process that was made for it and does nothing else."""
+    """Count each case in order. This patches globals, so it needs a dedicated process."""
     clock = Clock()
-    clock.rule()
+    clock.install()
     os.urandom = Random(1).randbytes
     gc.disable()
-    Tally.watch()
-    from plumtree_quic.node import instance as place
+    Tally.patch_event_loop()
+    from plumtree_quic.node import instance
 
-    place.UdpSocket = Socket
+    instance.UdpSocket = Socket
     loop = asyncio.SelectorEventLoop(clock)
     with tempfile.TemporaryDirectory() as keys:
         return loop.run_until_complete(_count(engine, cases, clock, keys))
@@ -217,10 +216,10 @@ async def _count(engine: str, cases: Sequence[Case], clock: Clock, keys: str) ->
 
     authority, nodes, arrived = DevCa.create(keys), [], 0
 
-    async def live(number: int) -> None:
+    async def run_node(number: int) -> None:
         nonlocal arrived
         Tally.current.set(tallies[number])
-        # The signatures of these keys are all of one length.
+        # Ed25519 signatures have a fixed length.
         authority.issue(name := f"node{number}", key_type="ed25519")
         quic = QuicConfig(f"{keys}/{name}.crt", f"{keys}/{name}.key", f"{keys}/ca.crt")
         nodes.append(node := Node(quic, protocol(engine), listen="127.0.0.1:0"))
@@ -234,7 +233,7 @@ async def _count(engine: str, cases: Sequence[Case], clock: Clock, keys: str) ->
     async def echo(request: Request) -> bytes:
         return request.payload
 
-    async def ask(numbers: Iterator[int], payload: bytes) -> None:
+    async def send_requests(numbers: Iterator[int], payload: bytes) -> None:
         nonlocal arrived
         for each in numbers:
             reader = nodes[1 + each % READERS]
@@ -245,41 +244,43 @@ async def _count(engine: str, cases: Sequence[Case], clock: Clock, keys: str) ->
         Tally.current.set(tallies[0])
         if isinstance(case, Requests):
             numbers = iter(range(number))
-            await asyncio.gather(*(ask(numbers, bytes(case.size)) for _ in range(case.at_once)))
+            await asyncio.gather(
+                *(send_requests(numbers, bytes(case.size)) for _ in range(case.at_once))
+            )
             return
-        begun, payload = clock.now, bytes(case.size)
+        started_at, payload = clock.now, bytes(case.size)
         for each in range(number):
             if case.rate is not None:
-                await asyncio.sleep(begun + each / case.rate - clock.now)
+                await asyncio.sleep(started_at + each / case.rate - clock.now)
             await nodes[0].broadcast(payload)
 
-    def look() -> tuple[list[dict[str, int]], int]:
-        figures = [each.figures() for each in tallies]
+    def snapshot() -> tuple[list[dict[str, int]], int]:
+        totals = [each.totals() for each in tallies]
         gc.collect()
-        return figures, sys.getallocatedblocks()
+        return totals, sys.getallocatedblocks()
 
     tallies = [Tally(clock) for _ in range(1 + READERS)]
-    living = [asyncio.create_task(live(number)) for number in range(1 + READERS)]
+    tasks = [asyncio.create_task(run_node(number)) for number in range(1 + READERS)]
     await asyncio.sleep(SETTLE_S)
     found = {}
     for case in cases:
-        await asyncio.create_task(publish(case, WARM))
+        await asyncio.create_task(publish(case, WARM_UP_MESSAGES))
         await asyncio.sleep(SETTLE_S)
-        before, blocks_before = look()
+        before, blocks_before = snapshot()
         arrived = 0
         await asyncio.create_task(publish(case, case.count))
-        await asyncio.sleep(ARRIVE_S)
-        after, blocks = look()
+        await asyncio.sleep(DRAIN_S)
+        after, blocks = snapshot()
         if arrived != READERS * case.count:
             raise RuntimeError(f"{case}: {arrived} deliveries, not {READERS * case.count}")
         pairs = zip(before, after, strict=True)
-        spent = [{what: new[what] - old[what] for what in new} for old, new in pairs]
+        spent = [{metric: new[metric] - old[metric] for metric in new} for old, new in pairs]
         found[f"{engine}, {case}"] = {
             "publisher": _mean(spent[:1], case.count),
             "reader": _mean(spent[1:], case.count),
             "each": {"kept": (blocks - blocks_before) / case.count / len(nodes)},
         }
-    for each in living:
+    for each in tasks:
         each.cancel()
     for node in nodes:
         await node.shutdown()
@@ -287,11 +288,13 @@ async def _count(engine: str, cases: Sequence[Case], clock: Clock, keys: str) ->
 
 
 def _mean(nodes: list[dict[str, int]], messages: int) -> dict[str, float]:
-    return {what: sum(each[what] for each in nodes) / len(nodes) / messages for what in nodes[0]}
+    return {
+        metric: sum(each[metric] for each in nodes) / len(nodes) / messages for metric in nodes[0]
+    }
 
 
 def count_all() -> dict[str, Counts]:
-    # The order of a set of texts is chance, too, and set before a process begins.
+    # Set order depends on the hash seed, which must be fixed before a process starts.
     os.environ["PYTHONHASHSEED"] = "0"
     context = multiprocessing.get_context("spawn")
     with ProcessPoolExecutor(2, context, max_tasks_per_child=1) as pool:
@@ -300,19 +303,19 @@ def count_all() -> dict[str, Counts]:
 
 
 def compare(stored: dict[str, Counts], found: dict[str, Counts]) -> tuple[list[str], list[str]]:
-    """A sentence for each count that rose, and for each that fell, by more than its tolerance."""
+    """Describe each count that rose, and each that fell, by more than its tolerance."""
     rose, fell = [], []
     for case, nodes in found.items():
         for node, counts in nodes.items():
-            for what, now in counts.items():
-                before = stored.get(case, {}).get(node, {}).get(what, 0.0)
-                change = f"{case}, {node}: {what} from {before:.4g} to {now:.4g} a message"
-                share, little = TOLERANCES[what]
-                room = share * before + little
-                if now > before + room:
+            for metric, now in counts.items():
+                before = stored.get(case, {}).get(node, {}).get(metric, 0.0)
+                change = f"{case}, {node}: {metric} from {before:.4g} to {now:.4g} per message"
+                relative, absolute = TOLERANCES[metric]
+                tolerance = relative * before + absolute
+                if now > before + tolerance:
                     rose.append(change)
-                # A gain is stored when it is sure to be one.
-                elif now < before - 2 * room:
+                # Report only improvements that are clearly not noise.
+                elif now < before - 2 * tolerance:
                     fell.append(change)
     return rose, fell
 
@@ -326,15 +329,17 @@ def main() -> None:
     parser.add_argument("--write", action="store_true", help=f"write {BASELINE.name}")
     options = parser.parse_args()
     found = count_all()
-    print(f"{'a message and node':43}" + "".join(f"{what:>10}" for what in TOLERANCES))
+    print(f"{'per message and node':43}" + "".join(f"{metric:>10}" for metric in TOLERANCES))
     for case, nodes in found.items():
         for node, counts in nodes.items():
-            cells = (f"{counts[what]:10.4g}" if what in counts else " " * 10 for what in TOLERANCES)
+            cells = (
+                f"{counts[metric]:10.4g}" if metric in counts else " " * 10 for metric in TOLERANCES
+            )
             print(f"{f'{case}, {node}':43}" + "".join(cells))
     if options.write:
         rounded = {
             case: {
-                node: {what: float(f"{it:.4g}") for what, it in counts.items()}
+                node: {metric: float(f"{value:.4g}") for metric, value in counts.items()}
                 for node, counts in nodes.items()
             }
             for case, nodes in found.items()

@@ -1,13 +1,13 @@
-"""What a large message costs small ones: their p99 alone, and while 16 MiB pass, in one run.
+"""Effect of a 16 MiB message on the p99 latency of concurrent small messages.
 
-    python -m benchmarks.large                  5 processes, 10,000 small ones at 1,000/s
-    python -m benchmarks.large --same           the large message comes from who sends the small
-    python -m benchmarks.large --json           one object on the last line
+    python -m benchmarks.large                  5 processes, 10,000 small messages at 1,000/s
+    python -m benchmarks.large --same           one node sends both large and small messages
+    python -m benchmarks.large --json           print a JSON object on the last line
 
-Each node is a process with its own certificate, all on loopback, and signs. Small messages have 256
-bytes and come from one node. Latency is from the call of `broadcast` to the subscriber's
-`async for`, over all other nodes. What is measured alone is measured before and after what is
-measured together, so that the machine's other work does not count for one of them only.
+Each node is a process on loopback with its own certificate, and signs its messages. One node sends
+the small messages, of 256 bytes. Latency is measured from `broadcast` to `async for` on all other
+nodes. The baseline is measured before and after the mixed phase, so that background load affects
+both alike.
 """
 
 import argparse
@@ -31,11 +31,9 @@ def main():
     parser = argparse.ArgumentParser(description=__doc__.partition("\n")[0])
     parser.add_argument("--nodes", type=int, default=5)
     parser.add_argument("--messages", type=int, default=10_000)
-    parser.add_argument("--rate", type=float, default=1_000.0, help="small messages a second")
+    parser.add_argument("--rate", type=float, default=1_000.0, help="small messages per second")
     parser.add_argument("--mib", type=float, default=16.0)
-    parser.add_argument(
-        "--same", action="store_true", help="one node sends the small and the large"
-    )
+    parser.add_argument("--same", action="store_true", help="send both sizes from one node")
     parser.add_argument("--rounds", type=int, default=1)
     parser.add_argument("--json", action="store_true")
     options = parser.parse_args()
@@ -51,34 +49,36 @@ def main():
 
 
 def measure(options, directory):
-    """Start the nodes, run the phases, and return what each came to."""
+    """Start the nodes, run the phases, and return their results."""
     ca = DevCa.create(directory / "certs", trust_domain="bench")
     context = multiprocessing.get_context("spawn")
     pipes, processes = [], []
     for number in range(options.nodes):
         ca.issue(f"n{number}")
-        ours, theirs = context.Pipe()
+        parent_end, child_end = context.Pipe()
         paths = [
             str(directory / "certs" / each)
             for each in (f"n{number}.crt", f"n{number}.key", "ca.crt")
         ]
-        process = context.Process(target=work, args=(theirs, paths, int(options.mib * (1 << 20))))
+        process = context.Process(
+            target=work, args=(child_end, paths, int(options.mib * (1 << 20)))
+        )
         process.start()
-        pipes.append(ours)
+        pipes.append(parent_end)
         processes.append(process)
     try:
         addresses = [pipe.recv() for pipe in pipes]
-        ask(pipes, [("join", addresses[0], options.nodes - 1)] * options.nodes)
+        call_all(pipes, [("join", addresses[0], options.nodes - 1)] * options.nodes)
         phase(options, pipes, large=False, count=500)
         latencies = {"alone": [], "together": []}
         large_s = []
         for _ in range(options.rounds):
             latencies["alone"] += phase(options, pipes, large=False)[0]
-            small, taken = phase(options, pipes, large=True)
+            small, large_latency = phase(options, pipes, large=True)
             latencies["together"] += small
-            large_s += taken
+            large_s += large_latency
             latencies["alone"] += phase(options, pipes, large=False)[0]
-        stats = ask(pipes, [("stats",)] * options.nodes)
+        stats = call_all(pipes, [("stats",)] * options.nodes)
     finally:
         for pipe, process in zip(pipes, processes, strict=True):
             pipe.send(("stop",))
@@ -92,7 +92,7 @@ def measure(options, directory):
     return out
 
 
-def ask(pipes, requests):
+def call_all(pipes, requests):
     for pipe, request in zip(pipes, requests, strict=True):
         pipe.send(request)
     return [pipe.recv() for pipe in pipes]
@@ -101,14 +101,14 @@ def ask(pipes, requests):
 def phase(options, pipes, *, large, count=None):
     count = count or options.messages
     sender = 0 if options.same else 1
-    answers = ask(
+    replies = call_all(
         pipes,
         [
             ("phase", count, options.rate, number == 0, large, large and number == sender)
             for number in range(options.nodes)
         ],
     )
-    return [each for small, _ in answers for each in small], [t for _, t in answers if t]
+    return [each for small, _ in replies for each in small], [t for _, t in replies if t]
 
 
 def summary(latencies):
@@ -121,14 +121,14 @@ def summary(latencies):
     }
 
 
-# --- one node -----------------------------------------------------------------------------------
+# --- worker process -------------------------------------------------------------------------------
 
 
 def work(pipe, paths, large_bytes):
     cert, key, ca = paths
     quic = QuicConfig(cert_path=cert, key_path=key, ca_path=ca)
     config = PlumtreeConfig.lan(max_message_size=max(65_536, large_bytes))
-    # Made before anything is measured: that is the application's work, and no node's.
+    # Generate the payload up front, so that the measurement excludes it.
     large = os.urandom(large_bytes)
     asyncio.run(serve(pipe, Node(quic, config, listen="127.0.0.1:0"), large))
 
@@ -154,15 +154,15 @@ async def serve(pipe, node, large):
 
 
 async def run_phase(node, messages, payload, count, rate, sends, large, sends_large):
-    """Returns the latencies of the small messages of others, and how long the large one took."""
+    """Return the latencies of other nodes' small messages, and that of the large message."""
     tasks = []
     if sends:
         tasks.append(asyncio.create_task(send_small(node, count, rate)))
     if sends_large:
         tasks.append(asyncio.create_task(send_large(node, payload, count / rate / 10)))
-    small, taken = [], 0.0
-    left, wanted = count, large
-    while left or wanted:
+    small, large_latency = [], 0.0
+    left, awaits_large = count, large
+    while left or awaits_large:
         message = await anext(messages)
         seconds = (time.monotonic_ns() - int.from_bytes(message.payload[:STAMP_BYTES])) / 1e9
         if len(message.payload) == SMALL_BYTES:
@@ -170,11 +170,11 @@ async def run_phase(node, messages, payload, count, rate, sends, large, sends_la
             if message.origin != node.id:
                 small.append(seconds)
         else:
-            wanted = False
+            awaits_large = False
             if message.origin != node.id:
-                taken = seconds
+                large_latency = seconds
     await asyncio.gather(*tasks)
-    return small, taken
+    return small, large_latency
 
 
 def stamp():
@@ -182,9 +182,9 @@ def stamp():
 
 
 async def send_small(node, count, rate):
-    began = time.monotonic()
+    started_at = time.monotonic()
     for number in range(count):
-        pause = began + number / rate - time.monotonic()
+        pause = started_at + number / rate - time.monotonic()
         if pause > 0:
             await asyncio.sleep(pause)
         await node.broadcast(stamp() + bytes(SMALL_BYTES - STAMP_BYTES))

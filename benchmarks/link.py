@@ -1,13 +1,13 @@
-"""What one link costs: bytes/s, packets and CPU, beside plain aioquic.asyncio at the same size.
+"""Throughput, packets and CPU of one link, compared with plain aioquic.asyncio.
 
     python -m benchmarks.link            ours in memory, ours over UDP, plain aioquic over UDP
-    python -m benchmarks.link --json     one object on the last line
+    python -m benchmarks.link --json     print a JSON object on the last line
     python -m benchmarks.link --seconds 60 --check
-                                         both directions full; every lane in order, memory flat
+                                         saturate both directions; check order and memory
 
-Both ends of a link live in this process and on one loop, in our form as in the plain one, so that
-CPU is the cost of a link's two ends. Windows are alike: 1 MiB. Each form runs several times, by
-turns; the best one counts, for the machine's other work only ever adds.
+In every variant both ends share this process and one event loop, so CPU covers both ends. All use a
+1 MiB window. Runs are interleaved and the best one counts, because background load can only add
+time.
 """
 
 import argparse
@@ -41,11 +41,11 @@ from plumtree_quic.wire import build_bundle, build_record
 WINDOW_BYTES = 1 << 20
 BULK_BYTES = 16_384
 SMALL_BYTES = 100
-WARM_SHARE = 0.1
+WARM_UP_FRACTION = 0.1
 LATENCY_S = 0.000_1
-AIM_RATIO, MUST_RATIO = 0.5, 0.7
+TARGET_RATIO, REQUIRED_RATIO = 0.5, 0.7
 RSS_GROWTH_MIB_MAX = 4.0
-"""What the resident size may grow in the second half of a --check run (a guess)."""
+"""Allowed RSS growth in the second half of a --check run (an estimate)."""
 
 
 @attrs.frozen
@@ -60,17 +60,17 @@ class Keys:
 def certificates():
     with tempfile.TemporaryDirectory(prefix="plumtree-link-") as directory:
         ca = DevCa.create(Path(directory) / "certs", trust_domain="bench")
-        made = {}
+        credentials = {}
         for name in ("a", "b"):
             ca.issue(name)
             at = ca.directory
             quic = QuicConfig(at / f"{name}.crt", at / f"{name}.key", at / "ca.crt")
-            made[name] = quic.credentials
-        yield Keys(ca.directory, made)
+            credentials[name] = quic.credentials
+        yield Keys(ca.directory, credentials)
 
 
 class End:
-    """One end of our link, without membership or trees: sends what it is asked to, and counts."""
+    """One end of a link, without membership or broadcast trees. Sends and counts frames."""
 
     def __init__(self, credentials, packet_bytes, *, lanes=(Lane.DIRECT,), seed=1):
         record = build_record(
@@ -94,7 +94,7 @@ class End:
         self.got_bytes = 0
         self.disordered = 0
 
-    def take_events(self):
+    def poll_events(self):
         for event in self.endpoint.poll():
             if isinstance(event, FrameReceived):
                 self._on_received(event.message)
@@ -114,13 +114,13 @@ class End:
         self.got_bytes += size
 
     def fill(self):
-        """Queue as much as there is room for."""
+        """Queue frames until the send window is full."""
         link = self.link
         if link is None or not self.to_send:
             return
         self.endpoint.link(link.peer)
         for lane in self.lanes:
-            while self.to_send and link.room(lane) > 0:
+            while self.to_send and link.send_capacity(lane) > 0:
                 self.to_send -= 1
                 self.sent[lane] += 1
                 link.send(self._message(lane, self.sent[lane]))
@@ -133,7 +133,7 @@ class End:
 
 
 class MemoryWire:
-    """Two ends and the virtual time between them."""
+    """Connects two ends in memory, in virtual time."""
 
     def __init__(self, a, b):
         self.ends = {("192.0.2.1", 1): a, ("192.0.2.2", 2): b}
@@ -143,7 +143,7 @@ class MemoryWire:
         self.run(None, settle_s=0.5)
 
     def run(self, done, *, settle_s=None):
-        """Until done() holds, or for settle_s of virtual time."""
+        """Run until `done()` is true, or for `settle_s` of virtual time."""
         end = None if settle_s is None else self.now + settle_s
         while not done() if end is None else self.now < end:
             moved = False
@@ -151,7 +151,7 @@ class MemoryWire:
                 deadline = side.endpoint.next_deadline()
                 if deadline is not None and deadline <= self.now:
                     side.endpoint.advance(self.now)
-                side.take_events()
+                side.poll_events()
                 side.fill()
                 for data, to in side.endpoint.transmit(self.now):
                     moved = True
@@ -197,7 +197,7 @@ class UdpWire:
         deadline = endpoint.next_deadline()
         if deadline is not None and deadline <= now:
             endpoint.advance(now)
-        side.take_events()
+        side.poll_events()
         side.fill()
         datagrams = endpoint.transmit(now)
         if datagrams:
@@ -229,8 +229,8 @@ class UdpWire:
 
 
 @attrs.define
-class Clock:
-    """Wall and CPU time since it was made."""
+class Stopwatch:
+    """Measures wall and CPU time since its creation."""
 
     wall: float = attrs.field(factory=time.perf_counter)
     cpu: float = attrs.field(factory=time.process_time)
@@ -239,7 +239,7 @@ class Clock:
         return time.perf_counter() - self.wall, time.process_time() - self.cpu
 
 
-def figures(frames, frame_bytes, packets, wall_s, cpu_s):
+def summarize(frames, frame_bytes, packets, wall_s, cpu_s):
     mib = frames * frame_bytes / (1 << 20)
     return {
         "frames": frames,
@@ -267,13 +267,13 @@ def packets_of(*sides):
 def ours_in_memory(keys, packet_bytes, frames, frame_bytes):
     a, b = ends(keys, packet_bytes, bytes(frame_bytes))
     wire = MemoryWire(a, b)
-    warm = int(frames * WARM_SHARE)
+    warm = int(frames * WARM_UP_FRACTION)
     a.to_send = warm
     wire.run(lambda: b.got[Lane.DIRECT] >= warm)
-    before, clock = packets_of(a, b), Clock()
+    before, clock = packets_of(a, b), Stopwatch()
     a.to_send = frames
     wire.run(lambda: b.got[Lane.DIRECT] >= warm + frames)
-    result = figures(frames, frame_bytes, packets_of(a, b) - before, *clock.read())
+    result = summarize(frames, frame_bytes, packets_of(a, b) - before, *clock.read())
     assert b.disordered == 0
     return result
 
@@ -283,13 +283,13 @@ async def ours_over_udp(keys, packet_bytes, frames, frame_bytes):
     wire = UdpWire(a, b)
     try:
         await wire.run(lambda: a.link is not None and b.link is not None)
-        warm = int(frames * WARM_SHARE)
+        warm = int(frames * WARM_UP_FRACTION)
         a.to_send = warm
         await wire.run(lambda: b.got[Lane.DIRECT] >= warm)
-        before, clock = packets_of(a, b), Clock()
+        before, clock = packets_of(a, b), Stopwatch()
         a.to_send = frames
         await wire.run(lambda: b.got[Lane.DIRECT] >= warm + frames)
-        result = figures(frames, frame_bytes, packets_of(a, b) - before, *clock.read())
+        result = summarize(frames, frame_bytes, packets_of(a, b) - before, *clock.read())
         assert b.disordered == 0
     finally:
         wire.close()
@@ -297,10 +297,10 @@ async def ours_over_udp(keys, packet_bytes, frames, frame_bytes):
 
 
 async def plain_over_udp(keys, packet_bytes, frames, frame_bytes):
-    """The usual way: serve(), connect(), a StreamWriter and a StreamReader."""
+    """Use aioquic's standard API: serve(), connect(), a StreamWriter and a StreamReader."""
 
     def configuration(name, is_client):
-        made = QuicConfiguration(
+        config = QuicConfiguration(
             is_client=is_client,
             alpn_protocols=["bench"],
             max_datagram_size=packet_bytes,
@@ -308,8 +308,8 @@ async def plain_over_udp(keys, packet_bytes, frames, frame_bytes):
             max_stream_data=WINDOW_BYTES,
             verify_mode=ssl.CERT_NONE,
         )
-        made.load_cert_chain(keys.directory / f"{name}.crt", keys.directory / f"{name}.key")
-        return made
+        config.load_cert_chain(keys.directory / f"{name}.crt", keys.directory / f"{name}.key")
+        return config
 
     reading = asyncio.get_running_loop().create_future()
     server = await serve(
@@ -320,20 +320,20 @@ async def plain_over_udp(keys, packet_bytes, frames, frame_bytes):
     )
     port = server._transport.get_extra_info("sockname")[1]
     packets = 0
-    got = 0
+    received = 0
     changed = asyncio.Event()
     small = frame_bytes < BULK_BYTES
 
     async def receive(reader):
-        nonlocal got
+        nonlocal received
         while True:
             if small:
-                # Framed, as ours are: a length and a body.
+                # Length-prefixed, like our frames.
                 size = int.from_bytes(await reader.readexactly(2), "big")
                 await reader.readexactly(size)
-                got += 2 + size
+                received += 2 + size
             else:
-                got += len(await reader.read(65_536))
+                received += len(await reader.read(65_536))
             changed.set()
 
     async def send(writer, count):
@@ -342,11 +342,11 @@ async def plain_over_udp(keys, packet_bytes, frames, frame_bytes):
         for _ in range(count):
             writer.write(frame)
             sent += len(frame)
-            # Its drain() never waits: without this bound it would buffer everything.
-            while sent - got > WINDOW_BYTES:
+            # aioquic's drain() never blocks, so without this bound everything would be buffered.
+            while sent - received > WINDOW_BYTES:
                 changed.clear()
                 await changed.wait()
-        while got < sent:
+        while received < sent:
             changed.clear()
             await changed.wait()
 
@@ -369,18 +369,18 @@ async def plain_over_udp(keys, packet_bytes, frames, frame_bytes):
             writer.write(b"\0\0")
             sent += 2
             task = asyncio.create_task(receive(await reading))
-            warm = max(1, int(frames * WARM_SHARE))
+            warm = max(1, int(frames * WARM_UP_FRACTION))
             await send(writer, warm)
-            before, clock = packets, Clock()
+            before, clock = packets, Stopwatch()
             await send(writer, frames)
-            result = figures(frames, frame_bytes, packets - before, *clock.read())
+            result = summarize(frames, frame_bytes, packets - before, *clock.read())
             task.cancel()
             await asyncio.gather(task, return_exceptions=True)
     server.close()
     return result
 
 
-# --- both directions full ---
+# --- soak test ------------------------------------------------------------------------------------
 
 
 def rss_mib():
@@ -389,9 +389,9 @@ def rss_mib():
 
 
 def soak(keys, seconds, packet_bytes=1_452, *, clock=time.monotonic):
-    """Both directions of three lanes full for so long, in memory: what came, in order, memory.
+    """Saturate three lanes in both directions, in memory. Report volume, order and memory use.
 
-    Memory is looked at in the second half: resident size, and what the links themselves hold.
+    Memory use is the RSS growth in the second half of the run, and the bytes that links buffer.
     """
     lanes = (Lane.GOSSIP, Lane.SYNC, Lane.DIRECT)
     a, b = (
@@ -401,10 +401,10 @@ def soak(keys, seconds, packet_bytes=1_452, *, clock=time.monotonic):
     a.payload = b.payload = bytes(1_000)
     wire = MemoryWire(a, b)
     a.to_send = b.to_send = 1 << 60
-    began = clock()
+    started_at = clock()
     held, sizes, objects = [], [], []
     rounds = 0
-    while clock() - began < seconds:
+    while clock() - started_at < seconds:
         target = a.got_bytes + b.got_bytes + (1 << 20)
         wire.run(lambda target=target: a.got_bytes + b.got_bytes >= target)
         rounds += 1
@@ -417,7 +417,7 @@ def soak(keys, seconds, packet_bytes=1_452, *, clock=time.monotonic):
     wire.run(lambda: a.got.total() == b.sent.total() and b.got.total() == a.sent.total())
     half = len(sizes) // 2
     return {
-        "seconds": round(clock() - began, 1),
+        "seconds": round(clock() - started_at, 1),
         "mib": round((a.got_bytes + b.got_bytes) / (1 << 20), 1),
         "frames": a.got.total() + b.got.total(),
         "frames_by_lane": {lane.name: a.got[lane] + b.got[lane] for lane in lanes},
@@ -431,21 +431,21 @@ def soak(keys, seconds, packet_bytes=1_452, *, clock=time.monotonic):
     }
 
 
-def verdict(result):
-    """What is wrong with a soak, as a list of sentences."""
-    wrong = []
+def find_problems(result):
+    """Return the problems in a soak result, as a list of messages."""
+    problems = []
     if result["disordered"]:
-        wrong.append(f"{result['disordered']} frames out of order")
+        problems.append(f"{result['disordered']} frames out of order")
     if result["rss_mib_growth_second_half"] > RSS_GROWTH_MIB_MAX:
-        wrong.append(f"memory grew by {result['rss_mib_growth_second_half']} MiB")
+        problems.append(f"memory grew by {result['rss_mib_growth_second_half']} MiB")
     if not result["lanes_full"]:
-        wrong.append("a lane starved")
+        problems.append("a lane starved")
     if result["held_bytes_max"] > 4 * WINDOW_BYTES:
-        wrong.append(f"a link held {result['held_bytes_max']} bytes")
-    return wrong
+        problems.append(f"a link held {result['held_bytes_max']} bytes")
+    return problems
 
 
-# --- the table ---
+# --- comparison -----------------------------------------------------------------------------------
 
 
 def best(runs):
@@ -471,21 +471,23 @@ def compare(keys, packet_bytes, frames, frame_bytes, repeat):
 
 def main():
     parser = argparse.ArgumentParser(description=__doc__.splitlines()[0])
-    parser.add_argument("--mib", type=float, default=16.0, help="per run of large frames")
-    parser.add_argument("--frames", type=int, default=30_000, help="per run of small frames")
+    parser.add_argument("--mib", type=float, default=16.0, help="MiB per run with large frames")
+    parser.add_argument(
+        "--frames", type=int, default=30_000, help="frames per run with small frames"
+    )
     parser.add_argument("--repeat", type=int, default=3)
     parser.add_argument("--packet", type=int, action="append", help="UDP payload; may be repeated")
     parser.add_argument("--json", action="store_true")
-    parser.add_argument("--seconds", type=float, help="both directions full for so long")
-    parser.add_argument("--check", action="store_true", help="exit with 1 when a figure is missed")
+    parser.add_argument("--seconds", type=float, help="run the soak test for this long")
+    parser.add_argument("--check", action="store_true", help="exit with 1 if a limit is exceeded")
     options = parser.parse_args()
     started = datetime.datetime.now(datetime.UTC).isoformat(timespec="seconds")
     with certificates() as keys:
         if options.seconds:
             result = soak(keys, options.seconds)
-            wrong = verdict(result)
-            print(json.dumps({"started": started, **result, "wrong": wrong}))
-            return 1 if options.check and wrong else 0
+            problems = find_problems(result)
+            print(json.dumps({"started": started, **result, "wrong": problems}))
+            return 1 if options.check and problems else 0
         rows = []
         for packet_bytes in options.packet or (1_452, 16_000):
             for frames, frame_bytes in (
@@ -496,9 +498,13 @@ def main():
                 if not options.json:
                     show(rows[-1])
     missed = [row for row in rows if row["frame_bytes"] == BULK_BYTES]
-    missed = [row for row in missed if row["cpu_ratio"] > MUST_RATIO]
+    missed = [row for row in missed if row["cpu_ratio"] > REQUIRED_RATIO]
     if options.json:
-        print(json.dumps({"started": started, "rows": rows, "must": MUST_RATIO, "aim": AIM_RATIO}))
+        print(
+            json.dumps(
+                {"started": started, "rows": rows, "must": REQUIRED_RATIO, "aim": TARGET_RATIO}
+            )
+        )
     return 1 if options.check and missed else 0
 
 

@@ -1,12 +1,11 @@
-"""What a node takes of memory: at rest, beside a process that has only imported the same libraries,
-and with a cache that fills.
+"""Memory use of a node: idle, relative to its libraries alone, and as its cache fills.
 
     python -m benchmarks.memory                 10,000 and 20,000 messages of 1 KiB
-    python -m benchmarks.memory 50000 --json    another count; one object on the last line
+    python -m benchmarks.memory 50000 --json    another count; JSON on the last line
 
-The measured node is a process of its own, without extras, that receives from another one. Each
-message travels alone, so that each has a header and a signature of its own: many that share one
-take less. Memory is resident memory (Linux).
+The measured node runs in its own process, without extras, and receives from a second node. Each
+message is its own bundle, with its own header and signature; batched messages need less. Memory is
+RSS (Linux only).
 """
 
 import argparse
@@ -22,12 +21,12 @@ from plumtree_quic import Node, PlumtreeConfig, QuicConfig
 
 COUNTS = (10_000, 20_000)
 PAYLOAD_BYTES = 1_024
-# More than its bytes allow (64 MiB), and longer than a run takes: nothing leaves the cache.
+# Nothing is evicted: the count exceeds what the 64 MiB limit allows, and the TTL outlasts a run.
 CONFIG = PlumtreeConfig.lan(message_cache_max_size=100_000, message_cache_ttl=3_600.0)
-# What `pip install plumtree-quic` brings, and no more.
+# Exactly the dependencies of `pip install plumtree-quic`.
 LIBRARIES = "aioquic.quic.connection, asyncio, attrs, cryptography.x509, msgpack, zstandard"
-# Of broadcasts that the other has yet to get: no link is ever without room.
-AHEAD = 200
+# Wait for coverage after this many broadcasts, so that no send window fills.
+UNCONFIRMED_MAX = 200
 
 
 def resident_mb():
@@ -41,7 +40,7 @@ def _resident_mb(status):
 
 
 def libraries_mb():
-    """The same of a process that imports the libraries, and nothing of this project."""
+    """Return the RSS of a process that imports only the libraries."""
     code = f"import {LIBRARIES}; print(open('/proc/self/status').read())"
     done = subprocess.run([sys.executable, "-c", code], capture_output=True, text=True, check=True)
     return _resident_mb(done.stdout)
@@ -53,7 +52,7 @@ def _node(directory, name):
 
 
 async def measured(directory, seed, counts):
-    """The node that is measured: says what it takes at rest, and then at each count."""
+    """Run the measured node. Print its RSS when idle, and then at each count."""
     async with _node(Path(directory), "b") as node:
         print(resident_mb(), flush=True)
         await node.join([seed])
@@ -70,24 +69,26 @@ async def _run(directory, counts):
             *("--measured", str(directory), node.address),
             stdout=asyncio.subprocess.PIPE,
         )
-        found = [float(await process.stdout.readline())]
+        readings = [float(await process.stdout.readline())]
         await node.wait_for_peers(1)
         sent = 0
         for count in counts:
             while sent < count:
                 receipt = await node.broadcast(bytes(PAYLOAD_BYTES))
-                await asyncio.sleep(0)  # the end of a bundle
+                await asyncio.sleep(0)  # flush the bundle
                 sent += 1
-                if sent % AHEAD == 0:
+                if sent % UNCONFIRMED_MAX == 0:
                     await receipt.covered(timeout=60)
-            found.append(float(await process.stdout.readline()))
+            readings.append(float(await process.stdout.readline()))
         await process.wait()
-    return found
+    return readings
 
 
 def main():
     parser = argparse.ArgumentParser(description=__doc__.partition("\n\n")[0])
-    parser.add_argument("counts", type=int, nargs="*", default=COUNTS, help="messages, rising")
+    parser.add_argument(
+        "counts", type=int, nargs="*", default=COUNTS, help="ascending message counts"
+    )
     parser.add_argument("--json", action="store_true")
     parser.add_argument("--measured", nargs=2, help=argparse.SUPPRESS)
     options = parser.parse_args()
@@ -103,8 +104,8 @@ def main():
     print(f"a process with the same libraries  {libraries:6.1f} MB")
     print(f"an idle node                       {idle:6.1f} MB, {idle - libraries:.1f} more")
     for count, mb in growth.items():
-        share = mb * 1e6 / (count * PAYLOAD_BYTES)
-        print(f"{count:6,} messages of 1 KiB          {mb:+6.1f} MB, {share:.2f} times the payload")
+        ratio = mb * 1e6 / (count * PAYLOAD_BYTES)
+        print(f"{count:6,} messages of 1 KiB          {mb:+6.1f} MB, {ratio:.2f} times the payload")
     if options.json:
         print(json.dumps({"libraries_mb": libraries, "idle_mb": idle, "growth_mb": growth}))
 

@@ -1,9 +1,9 @@
-"""What metrics cost: for each bundle that is delivered, and for each scrape.
+"""Cost of metrics per delivered bundle and per scrape.
 
     python -m benchmarks.metrics
 
-A lone node on loopback is given the same bundle again and again, at the places where its messages
-are measured. Each figure is the best of several rounds, for the machine's other work only adds.
+Calls the instrumentation points of a single loopback node repeatedly with the same bundle. Each
+result is the best of several rounds, because background load can only add time.
 """
 
 import asyncio
@@ -22,10 +22,10 @@ ROUNDS = 20
 
 
 async def main():
-    with tempfile.TemporaryDirectory() as folder:
-        ca = DevCa.create(Path(folder), trust_domain="bench")
+    with tempfile.TemporaryDirectory() as directory:
+        ca = DevCa.create(Path(directory), trust_domain="bench")
         cert = ca.issue("a")
-        quic = QuicConfig(cert.cert_path, cert.key_path, Path(folder) / "ca.crt")
+        quic = QuicConfig(cert.cert_path, cert.key_path, Path(directory) / "ca.crt")
         async with Node(quic, PlumtreeConfig.lan(), listen="127.0.0.1:0") as node:
             report(node)
 
@@ -39,27 +39,27 @@ def report(node):
         messages=[("orders", b"x" * 100)],
         signed_at=time.time_ns() // 1_000_000 + 1,
     )
-    kept = Kept(0, bundle, 2, origin)
-    driver = node._life.parts.driver
+    stored = Kept(0, bundle, 2, origin)
+    driver = node._lifecycle.parts.driver
     endpoint, tree = driver.endpoint.counters, driver.core.broadcasts.counters
 
-    def of_a_bundle():
-        # As in Endpoint.receive and .transmit, Driver._on_bundle and Alarm.look_at_clocks.
+    def record_bundle():
+        # Mirrors the counters in the endpoint, the driver's bundle path and its timer.
         endpoint.bytes_in += len(bundle.raw)
         endpoint.bytes_out += sum([len(data) for data, _ in [(bundle.raw, None)]])
         duplicates = tree.tree_duplicates + tree.tree_repairs_late
         if tree.tree_duplicates + tree.tree_repairs_late > duplicates:
             raise AssertionError
         driver.measures.loop_lag.observe(0.001)
-        node._life.parts.delivery._measure(kept, bundle.count)
+        node._lifecycle.parts.delivery._measure(stored, bundle.count)
 
-    for what, work in (
-        ("a delivered bundle", of_a_bundle),
+    for label, work in (
+        ("a delivered bundle", record_bundle),
         ("a broadcast", lambda: driver.measures.message_size.observe(100)),
-        ("what health() looks back at, once a second", node._life.parts.status.look),
+        ("the sample for health(), once per second", node._lifecycle.parts.status.sample),
         ("a scrape", lambda: render(node)),
     ):
-        print(f"{what}: {best_us(work, ROUNDS):,.1f} µs")
+        print(f"{label}: {best_us(work, ROUNDS):,.1f} µs")
 
 
 if __name__ == "__main__":

@@ -1,9 +1,9 @@
-"""What the live page costs a node of a hundred members: its data, and a request for it.
+"""Cost of the dashboard in a cluster of 100 members: building its data, and serving a request.
 
     python -m benchmarks.page
 
-The node is a real one on loopback; its members, links and trees are made up. The best of several
-rounds, for the machine's other work only adds.
+The node is real and runs on loopback; its members, links and trees are fake. Each result is the
+best of several rounds, because background load can only add time.
 """
 
 import asyncio
@@ -23,8 +23,8 @@ from plumtree_quic.security.certs import DevCa
 MEMBERS, LINKS, REQUESTS = 100, 16, 500
 
 
-class Crowded(Node):
-    """A node that believes to be one of a hundred."""
+class LargeClusterNode(Node):
+    """A node that reports 100 members."""
 
     others = tuple(NodeId(f"spiffe://bench/node/n{number}") for number in range(1, MEMBERS))
 
@@ -46,24 +46,24 @@ class Crowded(Node):
 
 
 async def main():
-    with tempfile.TemporaryDirectory() as folder:
-        ca = DevCa.create(Path(folder), trust_domain="bench")
+    with tempfile.TemporaryDirectory() as directory:
+        ca = DevCa.create(Path(directory), trust_domain="bench")
         cert = ca.issue("a")
-        quic = QuicConfig(cert.cert_path, cert.key_path, Path(folder) / "ca.crt")
-        async with Crowded(quic, PlumtreeConfig.lan(), listen="127.0.0.1:0") as node:
+        quic = QuicConfig(cert.cert_path, cert.key_path, Path(directory) / "ca.crt")
+        async with LargeClusterNode(quic, PlumtreeConfig.lan(), listen="127.0.0.1:0") as node:
             recorder = Recorder(node)
-            for what, work in (
-                ("data of the page", lambda: view(node, recorder)),
+            for label, work in (
+                ("dashboard data", lambda: view(node, recorder)),
                 ("/status", lambda: status(node)),
             ):
-                print(f"{what}: {best_us(work, rounds=20):.0f} µs")
+                print(f"{label}: {best_us(work, rounds=20):.0f} µs")
             server = HttpServer(node, "127.0.0.1:0")
             await server.start()
-            began = time.process_time()
+            started_at = time.process_time()
             for _ in range(REQUESTS):
                 await request(server.address)
-            each_us = (time.process_time() - began) / REQUESTS * 1e6
-            print(f"a request for it, kept answers and this client included: {each_us:.0f} µs")
+            each_us = (time.process_time() - started_at) / REQUESTS * 1e6
+            print(f"HTTP request, with response cache, including the client: {each_us:.0f} µs")
             await server.close()
 
 

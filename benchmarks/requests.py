@@ -1,11 +1,11 @@
-"""What requests between seven processes take, here and with NATS, side by side in one run.
+"""RPC throughput and latency among seven processes, in plumtree-quic and in NATS.
 
     python -m benchmarks.requests
     python -m benchmarks.requests --askers 1 --repeats 1 --systems plumtree
 
-Seven processes on 127.0.0.1, with mutual TLS, answer requests. All of them ask, or the first ones
-alone (`--askers`), and any other process may reply. NATS has its server besides, and its clients
-share the work in a queue group. The systems take turns. Each figure is the median of the repeats.
+Seven processes on 127.0.0.1 serve requests over mutual TLS. All of them send requests, or only the
+first `--askers`, and any other process may reply. NATS also runs its server, and its clients form a
+queue group. Runs are interleaved, and each result is the median of the repeats.
 """
 
 import argparse
@@ -25,12 +25,12 @@ from rich.table import Table
 from benchmarks.compare.__main__ import SYSTEMS
 from benchmarks.compare.run import Process, System, cpu_s, make_keys, server
 
-WARM = {"count": 700, "at_once": 7, "size": 100}
+WARM_UP = {"count": 700, "at_once": 7, "size": 100}
 
 
 @attrs.frozen
 class Load:
-    """How much is asked: by all askers together, for `count` and `at_once`."""
+    """A workload. `count` and `at_once` are totals over all callers."""
 
     count: int
     at_once: int
@@ -40,8 +40,9 @@ class Load:
 
 @attrs.frozen
 class Result:
-    """CPU of all processes, a server included. lost: requests without the right reply. twice: how
-    many requests were answered more than once.
+    """The results. CPU covers all processes, including any server.
+
+    `lost` counts requests without the correct reply, and `twice` those handled more than once.
     """
 
     per_s: float
@@ -57,54 +58,58 @@ async def measure(system: System, processes: int, load: Load) -> Result:
     with tempfile.TemporaryDirectory() as scratch:
         directory = Path(scratch)
         make_keys(system, directory, names)
-        async with server(system, directory) as (servers, given):
+        async with server(system, directory) as (servers, server_options):
             members: list[Process] = []
             address = None
             try:
                 for name in names:
-                    own = given | {"certs": scratch, "name": name, "address": address}
-                    members.append(await Process.start(system, "worker", own))
-                    at = await members[-1].hear("address")
+                    member_options = server_options | {
+                        "certs": scratch,
+                        "name": name,
+                        "address": address,
+                    }
+                    members.append(await Process.start(system, "worker", member_options))
+                    at = await members[-1].receive("address")
                     address = address or at
                 for each in members:
-                    each.tell("settle", others=processes - 1)
-                    await each.hear("settled")
-                await ask(members, [], attrs.evolve(load, **WARM), directory)
+                    each.send("settle", others=processes - 1)
+                    await each.receive("settled")
+                await run_load(members, [], attrs.evolve(load, **WARM_UP), directory)
                 pids = [*servers, *(each.pid for each in members)]
-                return await ask(members, pids, load, directory)
+                return await run_load(members, pids, load, directory)
             finally:
-                await asyncio.gather(*(each.end() for each in members))
+                await asyncio.gather(*(each.stop() for each in members))
 
 
 def share(total: int, parts: int, number: int) -> int:
-    """What the part `number` gets of a total."""
+    """Return the size of part `number` when `total` is split evenly."""
     return total * (number + 1) // parts - total * number // parts
 
 
-async def ask(members: list[Process], pids: list[int], load: Load, directory: Path) -> Result:
+async def run_load(members: list[Process], pids: list[int], load: Load, directory: Path) -> Result:
     for each in members:
-        each.tell("expect", count=load.count)
-        await each.hear("expecting")
+        each.send("expect", count=load.count)
+        await each.receive("expecting")
     askers = members[: load.askers]
-    before, begun, first = sum(map(cpu_s, pids)), time.monotonic(), 0
+    before, started_at, first = sum(map(cpu_s, pids)), time.monotonic(), 0
     for number, each in enumerate(askers):
         count = share(load.count, load.askers, number)
         at_once = share(load.at_once, load.askers, number)
-        each.tell("ask", first=first, count=count, size=load.size, at_once=at_once)
+        each.send("ask", first=first, count=count, size=load.size, at_once=at_once)
         first += count
     for each in askers:
-        await each.hear("asked")
-    took_s, spent_s = time.monotonic() - begun, sum(map(cpu_s, pids)) - before
+        await each.receive("asked")
+    took_s, spent_s = time.monotonic() - started_at, sum(map(cpu_s, pids)) - before
     times = array.array("d")
     for each in askers:
-        each.tell("times", path=str(directory / "times"))
-        await each.hear("written")
+        each.send("times", path=str(directory / "times"))
+        await each.receive("written")
         times.frombytes((directory / "times").read_bytes())
-    answered = 0
+    handled = 0
     for each in members:
-        each.tell("arrived", within_s=0)
-        counted = await each.hear("counted")
-        answered += load.count - counted["lost"] + counted["twice"]
+        each.send("arrived", within_s=0)
+        counted = await each.receive("counted")
+        handled += load.count - counted["lost"] + counted["twice"]
     replied = sorted(filter(None, times))
     return Result(
         per_s=len(replied) / took_s,
@@ -112,33 +117,33 @@ async def ask(members: list[Process], pids: list[int], load: Load, directory: Pa
         p99_ms=1e3 * replied[int(0.99 * len(replied))],
         cpu_us=1e6 * spent_s / load.count,
         lost=load.count - len(replied),
-        twice=max(0, answered - load.count),
+        twice=max(0, handled - load.count),
     )
 
 
 async def compare(names: list[str], processes: int, repeats: int, load: Load) -> Table:
     runs: dict[str, list[Result]] = {name: [] for name in names}
-    for turn in range(repeats):
-        for name in names if turn % 2 == 0 else reversed(names):
-            print(f"{turn + 1} of {repeats}: {SYSTEMS[name].title}", file=sys.stderr)
+    for repeat in range(repeats):
+        for name in names if repeat % 2 == 0 else reversed(names):
+            print(f"{repeat + 1} of {repeats}: {SYSTEMS[name].title}", file=sys.stderr)
             runs[name].append(await measure(SYSTEMS[name], processes, load))
-    made = Table(box=box.SIMPLE_HEAD, padding=(0, 1, 0, 0))
-    made.add_column("", no_wrap=True)
+    table = Table(box=box.SIMPLE_HEAD, padding=(0, 1, 0, 0))
+    table.add_column("", no_wrap=True)
     for title in (
-        "requests\na second",
+        "requests\nper second",
         "p50\nms",
         "p99\nms",
-        "CPU a\nrequest, µs",
+        "CPU per\nrequest, µs",
         "lost",
         "twice",
     ):
-        made.add_column(title, justify="right")
+        table.add_column(title, justify="right")
     for name, results in runs.items():
         fields = ("per_s", "p50_ms", "p99_ms", "cpu_us")
-        middle = [statistics.median(getattr(each, field) for each in results) for field in fields]
+        medians = [statistics.median(getattr(each, field) for each in results) for field in fields]
         bad = [sum(getattr(each, field) for each in results) for field in ("lost", "twice")]
-        made.add_row(name, *(f"{each:,.0f}" for each in (*middle, *bad)))
-    return made
+        table.add_row(name, *(f"{each:,.0f}" for each in (*medians, *bad)))
+    return table
 
 
 def main() -> None:
@@ -147,9 +152,9 @@ def main() -> None:
         description=__doc__,
         formatter_class=argparse.RawTextHelpFormatter,
     )
-    parser.add_argument("--systems", default="plumtree,nats", help="by default: %(default)s")
+    parser.add_argument("--systems", default="plumtree,nats", help="default: %(default)s")
     parser.add_argument("--processes", type=int, default=7)
-    parser.add_argument("--askers", type=int, help="how many of them ask; by default all")
+    parser.add_argument("--askers", type=int, help="processes that send requests (default: all)")
     parser.add_argument("--requests", type=int, default=10_000)
     parser.add_argument("--at-once", type=int, default=100)
     parser.add_argument("--size", type=int, default=100, help="bytes of request and reply")
@@ -158,10 +163,10 @@ def main() -> None:
     names = options.systems.split(",")
     known = [name for name, each in SYSTEMS.items() if each.module in ("plumtree", "nats")]
     if unknown := set(names) - set(known):
-        parser.error(f"no system {', '.join(sorted(unknown))}; there are {', '.join(known)}")
+        parser.error(f"unknown system {', '.join(sorted(unknown))}; choose from {', '.join(known)}")
     askers = options.askers or options.processes
     if not 1 <= askers <= options.processes or options.processes < 2:
-        parser.error("two processes or more, of which one or more ask")
+        parser.error("--processes must be at least 2, and --askers from 1 to --processes")
     load = Load(options.requests, options.at_once, options.size, askers)
     Console(highlight=False).print(
         asyncio.run(compare(names, options.processes, options.repeats, load))

@@ -1,11 +1,11 @@
-"""What signed bundles cost: signing, verifying and learning a certificate, by kind of key.
+"""Cost of signing, verifying and caching a certificate, by key type.
 
-    python -m benchmarks.signatures            a table
-    python -m benchmarks.signatures --json     one object on the last line
+    python -m benchmarks.signatures            print a table
+    python -m benchmarks.signatures --json     print a JSON object on the last line
 
-A bundle is signed once by its origin and verified once by each receiver, however many messages
-are in it; so what a message costs falls with their number. Each figure is the best of several
-rounds, for the machine's other work only ever adds. One core, one process.
+The origin signs a bundle once and each receiver verifies it once, so the cost per message falls
+with the bundle size. Each result is the best of several single-core rounds, because background load
+can only add time.
 """
 
 import argparse
@@ -31,11 +31,14 @@ ROUND_S = 0.05
 
 @attrs.frozen
 class Cost:
-    """Microseconds and bytes for one kind of key; by number of messages in a bundle.
+    """Microseconds and bytes for one key type. The dicts are keyed by messages per bundle.
 
-    sign, verify: a header and body of 100 bytes. learn: a certificate that is new. origin_us,
-    receiver_us: what signing adds for the origin, and all that the key ring does for a receiver,
-    per message. bytes: what signing adds to a bundle on the wire, per message.
+    Attributes:
+        sign_us, verify_us: One signature over 100 bytes.
+        learn_us: Validating and caching a new certificate.
+        origin_us: Signing time per message.
+        receiver_us: All checks by the certificate cache, per message.
+        bytes: Wire overhead of the signature, per message.
     """
 
     key_type: str
@@ -48,7 +51,7 @@ class Cost:
 
 
 def best_us(work, rounds):
-    """The shortest mean time of `work` over a round, in microseconds."""
+    """Return the lowest mean time of `work` in any round, in microseconds."""
     best = float("inf")
     for _ in range(rounds):
         count, started = 0, time.perf_counter()
@@ -63,14 +66,14 @@ def best_us(work, rounds):
 def measure(key_type, rounds):
     with tempfile.TemporaryDirectory(prefix="plumtree-signatures-") as directory:
         ca = DevCa.create(Path(directory), trust_domain="bench")
-        made = {}
+        credentials = {}
         for name in ("origin", "receiver"):
             ca.issue(name, key_type=key_type)
             at = ca.directory
             quic = QuicConfig(at / f"{name}.crt", at / f"{name}.key", at / "ca.crt")
-            made[name] = quic.credentials
-    signer, origin = Signer(made["origin"]), member_key(made["origin"].node_id)
-    public_key = made["origin"].key.public_key()
+            credentials[name] = quic.credentials
+    signer, origin = Signer(credentials["origin"]), member_key(credentials["origin"].node_id)
+    public_key = credentials["origin"].key.public_key()
     prefix, sign = (
         signing_context(SignatureKind.BUNDLE, "bench", "default"),
         signer.sign(SignatureKind.BUNDLE),
@@ -85,14 +88,14 @@ def measure(key_type, rounds):
         assert verify(public_key, signer.algorithm, prefix, b"", payload, signature)
 
     def learn():
-        ring = CertificateCache(made["receiver"], wall_ms=wall_ms, retention_s=60.0)
-        assert ring.add_chain(signer.chain, 0.0)
+        cache = CertificateCache(credentials["receiver"], wall_ms=wall_ms, retention_s=60.0)
+        assert cache.add_chain(signer.chain, 0.0)
 
-    def own_ring():
-        CertificateCache(made["receiver"], wall_ms=wall_ms, retention_s=60.0)
+    def create_cache():
+        CertificateCache(credentials["receiver"], wall_ms=wall_ms, retention_s=60.0)
 
-    ring = CertificateCache(made["receiver"], wall_ms=wall_ms, retention_s=3600.0)
-    assert ring.add_chain(signer.chain, 0.0)
+    cache = CertificateCache(credentials["receiver"], wall_ms=wall_ms, retention_s=3600.0)
+    assert cache.add_chain(signer.chain, 0.0)
     signed = {
         "algorithm": signer.algorithm,
         "key_id": signer.key_id,
@@ -103,23 +106,23 @@ def measure(key_type, rounds):
         key_type=key_type,
         sign_us=best_us(lambda: sign(b"", payload), rounds),
         verify_us=best_us(check, rounds),
-        learn_us=best_us(learn, rounds) - best_us(own_ring, rounds),
+        learn_us=best_us(learn, rounds) - best_us(create_cache, rounds),
         origin_us={},
         receiver_us={},
         bytes={},
     )
     for count in MESSAGES:
-        plain = {"origin": origin, "epoch": 1, "first": 1, "messages": [("", payload)] * count}
-        bundle = parse_bundle(build_bundle(**plain, **signed).raw)
-        bare = build_bundle(**plain)
+        fields = {"origin": origin, "epoch": 1, "first": 1, "messages": [("", payload)] * count}
+        bundle = parse_bundle(build_bundle(**fields, **signed).raw)
+        unsigned = build_bundle(**fields)
         header, body = bundle.signed_parts
 
-        def judge(bundle=bundle):
-            assert ring.check_bundle(bundle, 0.0) is SignatureVerdict.GOOD
+        def check_bundle(bundle=bundle):
+            assert cache.check_bundle(bundle, 0.0) is SignatureVerdict.GOOD
 
         cost.origin_us[count] = best_us(lambda h=header, b=body: sign(h, b), rounds) / count
-        cost.receiver_us[count] = best_us(judge, rounds) / count
-        cost.bytes[count] = (len(bundle.raw) - len(bare.raw)) / count
+        cost.receiver_us[count] = best_us(check_bundle, rounds) / count
+        cost.bytes[count] = (len(bundle.raw) - len(unsigned.raw)) / count
     return cost
 
 
@@ -129,7 +132,7 @@ def table(costs):
         "",
         f"{'key':<8} {'sign':>7} {'verify':>7} {'learn':>7}   per message, signed + verified once",
         f"{'':<8} {'':>7} {'':>7} {'':>7}   "
-        + " ".join(f"{f'{n} a bundle':>16}" for n in MESSAGES),
+        + " ".join(f"{f'{n} per bundle':>16}" for n in MESSAGES),
     ]
     for cost in costs:
         each = " ".join(
@@ -148,8 +151,8 @@ def table(costs):
 
 def main():
     parser = argparse.ArgumentParser(description=__doc__.splitlines()[0])
-    parser.add_argument("--rounds", type=int, default=7, help="of which the best counts")
-    parser.add_argument("--json", action="store_true", help="one object on the last line")
+    parser.add_argument("--rounds", type=int, default=7, help="the best round is reported")
+    parser.add_argument("--json", action="store_true", help="print JSON on the last line")
     options = parser.parse_args()
     costs = [measure(key_type, options.rounds) for key_type in KEY_TYPES]
     print(table(costs))

@@ -1,17 +1,16 @@
-"""The table of docs/sizing.md: what a node takes of CPU, memory and network, by size and rate.
+"""CPU, memory and traffic of a node by cluster size and message rate: the table in docs/sizing.md.
 
     python -m benchmarks.sizing                             the whole table
     python -m benchmarks.sizing --nodes 50 --rates 500      one row, for your own cluster
 
-The nodes have the preset `lan`, and take other settings from PLUMTREE_ variables.
+Nodes use the `lan` preset, and read other settings from PLUMTREE_ environment variables.
 
-All nodes of a row run in one process, on a clock that jumps from one timer to the next. So a small
-machine can measure a cluster that needs many cores. Packets pass real sockets on 127.0.0.1, and are
-as large as on an Ethernet.
+All nodes of a row run in one process in virtual time, so a small machine can measure a cluster that
+needs many cores. Ethernet-sized packets go through real sockets on 127.0.0.1.
 
-CPU and traffic are those of the node that takes most. Memory is that of a program with one node and
-nothing else, when its message cache is as full as it gets: the run fills a part of the cache, and
-the rest is calculated from that.
+CPU and traffic are those of the busiest node. Memory is that of a process with a single node whose
+message cache has reached its steady size. The run fills part of the cache, and the rest is
+extrapolated.
 """
 
 import argparse
@@ -32,21 +31,21 @@ from typing import TYPE_CHECKING
 
 import attrs
 
-from benchmarks.counts import CROSSING_S, Clock
+from benchmarks.counts import LATENCY_S, Clock
 
 if TYPE_CHECKING:
     from plumtree_quic import Node
 
 NODES = (3, 10, 50)
 RATES = (0.0, 10.0, 100.0, 500.0, 1_000.0)
-# Unless variables say otherwise.
+# Defaults, which the environment overrides.
 SETTINGS = {"PLUMTREE_PRESET": "lan", "PLUMTREE_ENGINE": "aioquic"}
-# Each publisher's first messages make its tree.
+# Each publisher's first messages build its tree.
 WARM_MESSAGES, WARM_RATE = 5, 200.0
-SETTLE_S, ARRIVE_S = 10.0, 0.5
-# A busy machine needs longer. So often the benchmark looks whether all messages have arrived.
-LOOKS = 20
-# A run has so many messages, or those of so many seconds, and at least two of each publisher.
+SETTLE_S, POLL_INTERVAL_S = 10.0, 0.5
+# How often to check for complete delivery. A busy machine needs several attempts.
+POLLS_MAX = 20
+# A run ends after RUN_MESSAGES or RUN_S, but has at least two messages per publisher.
 RUN_MESSAGES, RUN_S, IDLE_S = 500, 10.0, 60.0
 COLUMNS = ("nodes", "messages a second", "CPU", "memory", "links", "received", "sent")
 
@@ -55,10 +54,10 @@ _NODE: contextvars.ContextVar[int] = contextvars.ContextVar("node")
 
 @attrs.frozen
 class Load:
-    """One row.
+    """The workload of one row.
 
-    rate: messages a second of all publishers together. config: a pickled PlumtreeConfig, because a
-    process sets its clock before it imports that.
+    `rate` is in messages per second over all publishers. `config` is a pickled PlumtreeConfig,
+    because a process must install its clock before it imports that class.
     """
 
     nodes: int
@@ -69,8 +68,8 @@ class Load:
 
 
 @attrs.frozen
-class Taken:
-    """What a node takes. received and sent: bytes of UDP payload a second."""
+class Usage:
+    """Resource usage of a node. `received` and `sent` are UDP payload bytes per second."""
 
     cores: float
     memory_bytes: float
@@ -79,7 +78,7 @@ class Taken:
     sent: float
 
     def cells(self) -> list[str]:
-        """Return what stands behind the size and the rate in a row of the table."""
+        """Return the table cells that follow the size and the rate."""
         traffic = (f"{each / 1e3:,.{each < 1e4:d}f} KB/s" for each in (self.received, self.sent))
         memory = f"{self.memory_bytes / 1e6:.0f} MB"
         cores = f"{self.cores:.2f}" if self.cores >= 0.01 else "< 0.01"
@@ -87,20 +86,19 @@ class Taken:
 
 
 def _work_s() -> float:
-    """Return the CPU time that a fixed piece of work takes now."""
-    begun, total = time.thread_time(), 0
+    """Return the current CPU time of a fixed reference workload."""
+    started_at, total = time.thread_time(), 0
     for each in range(1_000):
         total += len(str(each))
-    return time.thread_time() - begun
+    return time.thread_time() - started_at
 
 
 class Meter:
-    """Counts the CPU time of each node, by the callbacks that run in its context.
+    """Measures each node's CPU time in the callbacks that run in its context.
 
-    On a busy machine the same work takes more CPU time. So a fixed piece of work is timed again and
-    again, and all times are converted to those of a machine that does nothing else.
-
-    busy_until: when each node has done its work, if it has a core for itself.
+    The same work takes more CPU time on a busy machine, so all times are scaled to an idle machine
+    using a reference workload. `busy_until` is when each node would finish its work on a dedicated
+    core.
     """
 
     def __init__(self, clock: Clock) -> None:
@@ -111,16 +109,16 @@ class Meter:
         run, spent = asyncio.Handle._run, time.thread_time
 
         def _run(handle: asyncio.Handle) -> None:
-            begun = spent()
+            started_at = spent()
             run(handle)
-            node, took_s = handle._context.get(_NODE, -1), (spent() - begun) * self._speed
+            node, took_s = handle._context.get(_NODE, -1), (spent() - started_at) * self._speed
             spent_s[node] += took_s
             busy_until[node] = max(busy_until[node], clock.now) + took_s
 
         asyncio.Handle._run = _run
 
-    async def watch(self) -> None:
-        """Find out how fast this machine is at the moment, as long as this runs."""
+    async def calibrate(self) -> None:
+        """Keep measuring the current speed of this machine."""
         newest: deque[float] = deque(maxlen=50)
         while True:
             newest.append(_work_s())
@@ -128,13 +126,13 @@ class Meter:
             await asyncio.sleep(0.01)
 
 
-class Calendar:
-    """In place of the module `datetime`: the date by the clock that jumps."""
+class VirtualDatetime:
+    """Replaces the `datetime` module, so that dates follow the virtual clock."""
 
     UTC = datetime.UTC
 
     class datetime:  # noqa: N801
-        """Only what is asked of it."""
+        """The subset of `datetime.datetime` that the engine uses."""
 
         @staticmethod
         def now(zone: datetime.tzinfo) -> datetime.datetime:
@@ -142,26 +140,26 @@ class Calendar:
 
 
 def resident_bytes() -> int:
-    """Memory of this process (Linux)."""
+    """Return the RSS of this process (Linux only)."""
     gc.collect()
     pages = Path("/proc/self/statm").read_text(encoding="ascii").split()[1]
     return int(pages) * os.sysconf("SC_PAGE_SIZE")
 
 
-def measure(load: Load) -> Taken:
-    """Measure one row, in a process that was made for it and does nothing else."""
+def measure(load: Load) -> Usage:
+    """Measure one row. This patches globals, so it needs a dedicated process."""
     clock = Clock()
-    # Before anything of plumtree_quic takes a clock.
-    clock.rule()
+    # Must precede the imports of plumtree_quic, which capture the clocks.
+    clock.install()
     meter = Meter(clock)
     from plumtree_quic.net import engine
     from plumtree_quic.net.udp import UdpSocket
-    from plumtree_quic.node import instance as place
+    from plumtree_quic.node import instance
 
     class Socket(UdpSocket):
-        """Packets take a moment between machines, and wait while the node is busy."""
+        """Delays packets by the network latency, and while the node is busy."""
 
-        # Then packets are as large as on an Ethernet.
+        # Use Ethernet-sized packets.
         is_loopback = False
 
         def __init__(self, bound: object, on_datagrams: Callable[[list], None]) -> None:
@@ -169,26 +167,26 @@ def measure(load: Load) -> Taken:
 
             def arrive(datagrams: list) -> None:
                 if not waiting:
-                    loop.call_at(meter.busy_until[node], hand_over)
+                    loop.call_at(meter.busy_until[node], deliver)
                 waiting.extend(datagrams)
 
-            def hand_over() -> None:
+            def deliver() -> None:
                 datagrams = waiting.copy()
                 waiting.clear()
                 on_datagrams(datagrams)
 
-            super().__init__(bound, lambda each: loop.call_later(CROSSING_S, arrive, each))
+            super().__init__(bound, lambda each: loop.call_later(LATENCY_S, arrive, each))
 
-    place.UdpSocket = Socket
-    # Otherwise the nodes see that the two clocks differ more and more.
-    engine.datetime = Calendar
+    instance.UdpSocket = Socket
+    # Otherwise the nodes would see the wall clock drift from the monotonic clock.
+    engine.datetime = VirtualDatetime
     loop = asyncio.SelectorEventLoop(clock)
     with tempfile.TemporaryDirectory() as keys:
         return loop.run_until_complete(Cluster(load, clock, meter, keys).measure())
 
 
 class Cluster:
-    """The nodes of one row. keys: a directory for their certificates."""
+    """The nodes of one row. `keys` is a directory for their certificates."""
 
     def __init__(self, load: Load, clock: Clock, meter: Meter, keys: str) -> None:
         from plumtree_quic.security.certs import DevCa
@@ -199,18 +197,18 @@ class Cluster:
         self._nodes: list[Node] = []
         self._arrived = 0
 
-    async def measure(self) -> Taken:
-        """Start the nodes, let them carry the load, and return what the busiest one took."""
-        # The first node loads the code that all share.
+    async def measure(self) -> Usage:
+        """Start the nodes, apply the load, and return the usage of the busiest node."""
+        # A throwaway node loads the code that all nodes share.
         first = self._make_node(self._load.nodes)
         await first.start()
         await first.shutdown()
-        load, program_bytes = self._load, resident_bytes()
-        living = [asyncio.create_task(self._meter.watch())]
+        load, baseline_bytes = self._load, resident_bytes()
+        tasks = [asyncio.create_task(self._meter.calibrate())]
         for number in range(load.nodes):
-            living.append(asyncio.create_task(self._live(number)))
+            tasks.append(asyncio.create_task(self._run_node(number)))
             await asyncio.sleep(0.1)
-        # A node that still joins may take the first messages for older than itself.
+        # A node that is still joining may count the first messages as part of its baseline.
         while any(node.peer_count() < load.nodes - 1 or node.unsettled() for node in self._nodes):
             await asyncio.sleep(0.1)
         if load.rate:
@@ -228,15 +226,15 @@ class Cluster:
             max(new - old for old, new in zip(*pair, strict=True)) / run_s
             for pair in zip(before, self._read(), strict=True)
         ]
-        nodes_bytes = resident_bytes() - program_bytes
-        memory_bytes = program_bytes + nodes_bytes / load.nodes + self._to_come_bytes()
+        nodes_bytes = resident_bytes() - baseline_bytes
+        memory_bytes = baseline_bytes + nodes_bytes / load.nodes + self._cache_growth_bytes()
         links = max(len(node.peers()) for node in self._nodes)
-        for each in living:
+        for each in tasks:
             each.cancel()
         for node in self._nodes:
             await node.shutdown()
         cores, received, sent = most
-        return Taken(cores, memory_bytes, links, received, sent)
+        return Usage(cores, memory_bytes, links, received, sent)
 
     def _make_node(self, number: int) -> "Node":
         from plumtree_quic import Node, QuicConfig
@@ -245,7 +243,7 @@ class Cluster:
         files = (f"{self._keys}/{each}" for each in (f"{name}.crt", f"{name}.key", "ca.crt"))
         return Node(QuicConfig(*files), self._config, listen="127.0.0.1:0")
 
-    async def _live(self, number: int) -> None:
+    async def _run_node(self, number: int) -> None:
         _NODE.set(number)
         node = self._make_node(number)
         self._nodes.append(node)
@@ -257,30 +255,30 @@ class Cluster:
             self._arrived += 1
 
     async def _publish(self, count: int, rate: float) -> float:
-        """Let each publisher send `count` messages. Return the seconds that this takes."""
+        """Send `count` messages from each publisher. Return the duration in seconds."""
         load, clock = self._load, self._clock
-        self._arrived, begun = 0, clock.now
+        self._arrived, started_at = 0, clock.now
 
         async def publish(number: int) -> None:
             _NODE.set(number)
             for each in range(count):
-                # The publishers take turns.
-                turn = number + each * load.publishers
-                await asyncio.sleep(begun + turn / rate - clock.now)
+                # Publishers send round-robin.
+                slot = number + each * load.publishers
+                await asyncio.sleep(started_at + slot / rate - clock.now)
                 await self._nodes[number].broadcast(os.urandom(load.size))
 
         await asyncio.gather(*map(publish, range(load.publishers)))
-        due = count * load.publishers * (load.nodes - 1)
-        for _ in range(LOOKS):
-            await asyncio.sleep(ARRIVE_S)
-            if self._arrived == due:
+        expected = count * load.publishers * (load.nodes - 1)
+        for _ in range(POLLS_MAX):
+            await asyncio.sleep(POLL_INTERVAL_S)
+            if self._arrived == expected:
                 break
-        if self._arrived != due:
-            raise RuntimeError(f"{load}: {self._arrived} deliveries, not {due}")
+        if self._arrived != expected:
+            raise RuntimeError(f"{load}: {self._arrived} deliveries, not {expected}")
         return count * load.publishers / rate
 
     def _read(self) -> tuple[list[float], list[int], list[int]]:
-        """Return what each node has taken until now: seconds of CPU, bytes received and sent."""
+        """Return each node's CPU seconds, bytes received and bytes sent so far."""
         stats = [node.stats() for node in self._nodes]
         return (
             [self._meter.spent_s[number] for number in range(self._load.nodes)],
@@ -288,8 +286,8 @@ class Cluster:
             [each["net_bytes_out"] for each in stats],
         )
 
-    def _to_come_bytes(self) -> float:
-        """Return what the cache of a node will take in the end beside what it has."""
+    def _cache_growth_bytes(self) -> float:
+        """Return how much a node's cache will still grow before it reaches its steady size."""
         from plumtree_quic.proto.broadcast.cache import CACHE_BYTES_MAX
         from plumtree_quic.proto.broadcast.plumtree import REPAIR_WINDOW_S
 
@@ -297,15 +295,15 @@ class Cluster:
         if not rate:
             return 0.0
         most = max(config.message_cache_max_size, rate * REPAIR_WINDOW_S)
-        kept = min(rate * config.message_cache_ttl, most)
+        cached = min(rate * config.message_cache_ttl, most)
         each_bytes = stats["cache_bytes"] / stats["cache_messages"]
-        return max(0.0, min(kept * each_bytes, CACHE_BYTES_MAX) - stats["cache_bytes"])
+        return max(0.0, min(cached * each_bytes, CACHE_BYTES_MAX) - stats["cache_bytes"])
 
 
-def _from(least: float, most: float, kind: type = int) -> Callable[[str], float]:
+def _in_range(least: float, most: float, kind: type = int) -> Callable[[str], float]:
     def number(text: str) -> float:
         if not least <= (value := kind(text)) <= most:
-            raise argparse.ArgumentTypeError(f"{text} is not from {least:,} to {most:,}")
+            raise argparse.ArgumentTypeError(f"{text} is not between {least:,} and {most:,}")
         return value
 
     return number
@@ -321,17 +319,22 @@ def main() -> None:
         formatter_class=argparse.RawDescriptionHelpFormatter,
     )
     add = parser.add_argument
-    add("--nodes", type=_from(2, 500), nargs="+", default=NODES, help="default: %(default)s")
+    add("--nodes", type=_in_range(2, 500), nargs="+", default=NODES, help="default: %(default)s")
     add(
         "--rates",
-        type=_from(0, 100_000, float),
+        type=_in_range(0, 100_000, float),
         nargs="+",
         default=RATES,
         help="default: %(default)s",
     )
-    add("--size", type=_from(0, 65_536), default=1_024, help="bytes of a message (%(default)s)")
-    add("--publishers", type=_from(1, 500), help="so many nodes publish (all)")
-    given = parser.parse_args()
+    add(
+        "--size",
+        type=_in_range(0, 65_536),
+        default=1_024,
+        help="message size in bytes (default: %(default)s)",
+    )
+    add("--publishers", type=_in_range(1, 500), help="number of publishing nodes (default: all)")
+    options = parser.parse_args()
     try:
         config = pickle.dumps(PlumtreeConfig.from_env(SETTINGS | os.environ))
     except ConfigError as error:
@@ -339,10 +342,10 @@ def main() -> None:
     print(f"| {' | '.join(COLUMNS)} |\n|{' --- |' * len(COLUMNS)}", flush=True)
     context = multiprocessing.get_context("spawn")
     with ProcessPoolExecutor(1, context, max_tasks_per_child=1) as pool:
-        for nodes in given.nodes:
-            for rate in given.rates:
-                publishers = min(given.publishers or nodes, nodes)
-                load = Load(nodes, rate, given.size, publishers, config)
+        for nodes in options.nodes:
+            for rate in options.rates:
+                publishers = min(options.publishers or nodes, nodes)
+                load = Load(nodes, rate, options.size, publishers, config)
                 cells = pool.submit(measure, load).result().cells()
                 print(f"| {nodes} | {rate:,.9g} | {' | '.join(cells)} |", flush=True)
 

@@ -1,12 +1,13 @@
-"""What a store on a disk costs: bundles put and committed a second, read back, and opened again.
+"""Performance of the disk store: writing, reading and reopening.
 
-    python -m benchmarks.store                      in a new directory under the working one
-    python -m benchmarks.store --directory /mnt/x   on the disk that is meant
-    python -m benchmarks.store --json               one object on the last line
+    python -m benchmarks.store                      use a new directory under the current one
+    python -m benchmarks.store --directory /mnt/x   measure another disk
+    python -m benchmarks.store --json               print a JSON object on the last line
 
-One thread puts and takes what is posted, as an event loop does, with at most 8 MiB that wait; the
-store's own two write and read. Each way to write is measured with small bundles and with large
-ones. "one at a time" waits for each commit before the next put: what a disk's flush takes.
+One thread plays the event loop: it puts bundles, with at most 8 MiB pending, and runs the store's
+callbacks. The store's two threads write and read. Each `synchronous` mode is measured with small
+and large bundles. "one at a time" waits for each commit before the next put, and so measures the
+disk's flush latency.
 """
 
 import argparse
@@ -30,7 +31,7 @@ PAGE_BYTES = 1 << 20
 
 
 class Loop:
-    """A store, and what it posts, taken by this thread."""
+    """A store whose callbacks run on this thread."""
 
     def __init__(self, path, synchronous):
         self.store = SqliteStore(
@@ -38,9 +39,9 @@ class Loop:
         )
         self.posted = queue.SimpleQueue()
         self.through = 0
-        began = time.perf_counter()
+        started_at = time.perf_counter()
         self.recovered = self.store.open(parse_bundle, 0)
-        self.opened_s = time.perf_counter() - began
+        self.opened_s = time.perf_counter() - started_at
         self.store.attach(self.posted.put, self._on_commit)
 
     def _on_commit(self, committed):
@@ -54,13 +55,13 @@ class Loop:
             self.step()
         return self.store.put(bundle, ORIGIN, 1, 0)[0]
 
-    def settle(self, ticket):
+    def wait_for_commit(self, ticket):
         while self.through < ticket:
             self.step()
 
-    def page(self, ask):
+    def page(self, request):
         pages = []
-        ask(pages.append)
+        request(pages.append)
         while not pages:
             self.step()
         return pages[0]
@@ -82,59 +83,59 @@ def rate(count, size, seconds):
 
 
 def write(path, synchronous, count, payload_bytes, single):
-    """Put `count` bundles, and then `single` more, each committed before the next one."""
+    """Put `count` bundles, then `single` more with a commit after each."""
     loop = Loop(path, synchronous)
-    made = bundles(1, count + single, payload_bytes)
-    size = len(made[0].raw)
-    began = time.perf_counter()
-    for bundle in made[:count]:
+    prepared = bundles(1, count + single, payload_bytes)
+    size = len(prepared[0].raw)
+    started_at = time.perf_counter()
+    for bundle in prepared[:count]:
         ticket = loop.put(bundle)
-    loop.settle(ticket)
+    loop.wait_for_commit(ticket)
     result = {
         "synchronous": synchronous,
         "payload_bytes": payload_bytes,
-        **rate(count, size, time.perf_counter() - began),
+        **rate(count, size, time.perf_counter() - started_at),
         "per_commit": round(count / loop.store.stats()["store_commits"], 1),
     }
     times = []
-    for bundle in made[count:]:
-        began = time.perf_counter()
-        loop.settle(loop.put(bundle))
-        times.append(time.perf_counter() - began)
+    for bundle in prepared[count:]:
+        started_at = time.perf_counter()
+        loop.wait_for_commit(loop.put(bundle))
+        times.append(time.perf_counter() - started_at)
     result["one_at_a_time_ms"] = round(statistics.median(times) * 1e3, 2)
     loop.store.close()
     return result
 
 
 def read(path, payload_bytes):
-    """Read all of a store page by page: by its only stream, and by arrival."""
+    """Read the whole store page by page: by its only stream, then by store offset."""
     loop = Loop(path, "normal")
     last = loop.store.head - 1
     rows = []
-    for how in ("stream", "arrival"):
+    for order in ("stream", "arrival"):
         at, count, size = 1, 0, 0
-        began = time.perf_counter()
+        started_at = time.perf_counter()
         while at <= last:
-            if how == "stream":
-                ask = lambda done: loop.store.read((KEY, 1), at, last, PAGE_BYTES, done)  # noqa: B023, E731
+            if order == "stream":
+                request = lambda done: loop.store.read((KEY, 1), at, last, PAGE_BYTES, done)  # noqa: B023, E731
             else:
-                ask = lambda done: loop.store.read_from(at, PAGE_BYTES, done)  # noqa: B023, E731
-            page = loop.page(ask)
+                request = lambda done: loop.store.read_from(at, PAGE_BYTES, done)  # noqa: B023, E731
+            page = loop.page(request)
             count += len(page.kept)
             size = len(page.kept[-1].bundle.raw)
             at = page.kept[-1].next_at
-        took = time.perf_counter() - began
-        rows.append({"by": how, "payload_bytes": payload_bytes, **rate(count, size, took)})
+        took = time.perf_counter() - started_at
+        rows.append({"by": order, "payload_bytes": payload_bytes, **rate(count, size, took)})
     loop.store.close()
     return rows
 
 
 def show(result):
-    print("put, in groups as they come                            one at a time")
+    print("put, with group commit                                   one at a time")
     for row in result["writes"]:
         print(
             f"  {row['synchronous']:<7}{row['payload_bytes']:>7,} B {row['per_s']:>8,}/s"
-            f" {row['mb_per_s']:>7.1f} MB/s {row['per_commit']:>9,.1f} a commit"
+            f" {row['mb_per_s']:>7.1f} MB/s {row['per_commit']:>9,.1f} per commit"
             f" {row['one_at_a_time_ms']:>9.2f} ms"
         )
     print(f"read, pages of {PAGE_BYTES >> 20} MiB, decoded")
@@ -145,7 +146,7 @@ def show(result):
         )
     opened = result["open"]
     print(
-        f"open {opened['messages']:,} messages, all of them checked: {opened['seconds']:.2f} s"
+        f"open {opened['messages']:,} messages, with validation: {opened['seconds']:.2f} s"
         f" ({opened['file_mb']:.0f} MB)",
         flush=True,
     )
@@ -155,8 +156,8 @@ def main():
     parser = argparse.ArgumentParser(description=__doc__.splitlines()[0])
     parser.add_argument("--small", type=int, default=100_000, help="small bundles")
     parser.add_argument("--large", type=int, default=2_000, help="large bundles")
-    parser.add_argument("--single", type=int, default=200, help="puts one at a time")
-    parser.add_argument("--directory", type=Path, default=Path(), help="where the files go")
+    parser.add_argument("--single", type=int, default=200, help="individually committed puts")
+    parser.add_argument("--directory", type=Path, default=Path(), help="directory for the files")
     parser.add_argument("--json", action="store_true")
     options = parser.parse_args()
     sizes = {SMALL_BYTES: options.small, LARGE_BYTES: options.large}

@@ -1,13 +1,13 @@
-"""What tracing costs a message, at its origin and at a node that it reaches.
+"""Cost of tracing per message, at the publisher and at a receiver.
 
     python -m benchmarks.tracing
 
-Microseconds of one core, by what the node has (no tracer, a tracer) and what the message has (no
-trace, one that is not sampled, a sampled one). One node without links: what `broadcast` and the
-hand-over of a bundle of one message cost, and nothing else. Each figure is the best of several
-rounds, taken in turns, for the machine's other work only ever adds. No node makes more than
-SPANS_PER_SECOND_MAX spans of what it is brought, so that `deliver` of sampled ones is a mean over
-few that have a span.
+Reports single-core microseconds, with and without a tracer, for messages with no trace, an
+unsampled trace and a sampled one. The node has no links, so this measures only `broadcast` and the
+local delivery of a one-message bundle. Each result is the best of several interleaved rounds,
+because background load can only add time. A node creates at most SPANS_PER_SECOND_MAX spans for
+received messages, so `deliver` for sampled messages is a mean over calls of which few create a
+span.
 """
 
 import asyncio
@@ -64,20 +64,19 @@ def deliver_us(node, span):
     bundle = wire.build_bundle(
         origin=member_key(SENDER), epoch=1, first=1, messages=[("t", b"x" * 100)], traces=traces
     )
-    kept = Kept(0, bundle, 1, SENDER)
-    hand_over = node._life.parts.driver.ledger.hand_over
+    stored = Kept(0, bundle, 1, SENDER)
+    deliver_now = node._lifecycle.parts.driver.persistence.deliver_now
     started = time.perf_counter()
     for _ in range(MESSAGES):
-        hand_over(kept)
+        deliver_now(stored)
     return (time.perf_counter() - started) / MESSAGES * 1e6
 
 
-async def main():
+async def main(directory):
     tracer = TracerProvider(shutdown_on_exit=False).get_tracer("bench")
     config = PlumtreeConfig.lan()
     best = {}
-    with tempfile.TemporaryDirectory() as directory:
-        identities = [credentials(directory, name) for name in ("plain", "traced")]
+    identities = [credentials(directory, name) for name in ("plain", "traced")]
     async with (
         Node(identities[0], config, listen="127.0.0.1:0") as plain,
         Node(identities[1], config, listen="127.0.0.1:0", tracer=tracer) as traced,
@@ -97,4 +96,5 @@ async def main():
 
 
 if __name__ == "__main__":
-    asyncio.run(main())
+    with tempfile.TemporaryDirectory() as certs:
+        asyncio.run(main(certs))

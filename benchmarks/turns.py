@@ -1,11 +1,11 @@
-"""What a few messages a second cost a node: turns of the driver by cause, frames, datagrams, CPU.
+"""Cost of light traffic per node: driver turns by cause, frames, datagrams and CPU.
 
     python -m benchmarks.turns [--nodes 8] [--rate 100] [--count 1000] [--size 256] [--json]
-    python -m benchmarks.turns --idle 60    no messages; figures for one second
+    python -m benchmarks.turns --idle 60    no messages; results are per second
 
-All nodes run in this process on a clock that jumps from one timer to the next, with a network in
-memory. So the counts don't depend on how busy the machine is, and the times tell what messages wait
-for beside the processor. All figures are for one message and one node; one node publishes.
+All nodes run in this process, in virtual time and on an in-memory network. Counts therefore do not
+depend on machine load, and latencies exclude CPU time. One node publishes. Results are per message
+and node.
 """
 
 import argparse
@@ -26,17 +26,17 @@ from plumtree_quic.driver.driver import Driver
 from plumtree_quic.net.engine.aioquic import AioquicEngine
 from plumtree_quic.net.lanes import SendingLanes
 from plumtree_quic.net.settings import NetSettings
-from plumtree_quic.node import instance as place
+from plumtree_quic.node import instance
 from plumtree_quic.security.certs import DevCa
 
-# What a datagram takes from one process to the next, with their turns: about that of one machine.
-CROSSING_S = (0.0002, 0.001)
+# Typical latency between two processes on one machine, including their processing time.
+LATENCY_S = (0.0002, 0.001)
 SETTLE_S = 5.0
 NAMES = ("publisher", "reader")
 
 
 class Clock(selectors.DefaultSelector):
-    """Time passes while the event loop would sleep, and takes none."""
+    """A selector that advances virtual time instead of sleeping."""
 
     now = 1_000.0
 
@@ -48,7 +48,7 @@ class Clock(selectors.DefaultSelector):
 
 
 class Network:
-    """UDP in memory; `bind` takes the place of `UdpSocket.bind`."""
+    """In-memory UDP. `bind` replaces `UdpSocket.bind`."""
 
     dropped = 0
     is_loopback = True
@@ -63,8 +63,8 @@ class Network:
         return self._sockets[address]
 
     def carry(self, data: bytes, source: tuple[str, int], to: tuple[str, int]) -> None:
-        crossing_s = self._rng.uniform(*CROSSING_S)
-        asyncio.get_running_loop().call_later(crossing_s, self._sockets[to].receive, (data, source))
+        latency_s = self._rng.uniform(*LATENCY_S)
+        asyncio.get_running_loop().call_later(latency_s, self._sockets[to].receive, (data, source))
 
 
 class Socket:
@@ -94,11 +94,11 @@ class Socket:
 
 
 class Causes:
-    """Counts what turns and datagrams are for, of each driver and each link."""
+    """Counts turns, frames and datagrams by cause, for each driver and link."""
 
     def __init__(self) -> None:
         self.of: dict[object, Counter[str]] = {}
-        self._cause = "asked for"
+        self._cause = "requested"
         on_timer, on_datagrams, turn = Driver._on_timer, Driver._on_datagrams, Driver._turn
         enqueue, to_send = SendingLanes.add, AioquicEngine.datagrams_to_send
 
@@ -110,9 +110,9 @@ class Causes:
         def _on_timer(self: Driver) -> None:
             causes._cause = f"timer: {_due(self)}"
             on_timer(self)
-            if causes._cause != "asked for":
-                count(self, "timer for nothing, no turn")
-                causes._cause = "asked for"
+            if causes._cause != "requested":
+                count(self, "spurious timer, no turn")
+                causes._cause = "requested"
 
         def _on_datagrams(self: Driver, datagrams: list) -> None:
             causes._cause = "packets"
@@ -120,7 +120,7 @@ class Causes:
 
         def _turn(self: Driver) -> None:
             count(self, f"turn, {causes._cause}")
-            causes._cause = "asked for"
+            causes._cause = "requested"
             turn(self)
 
         def _enqueue(self: SendingLanes, message: object) -> None:
@@ -128,10 +128,10 @@ class Causes:
             enqueue(self, message)
 
         def datagrams_to_send(self: AioquicEngine, now: float) -> list:
-            before = self.ack_only
+            before = self.ack_only_packets
             datagrams = to_send(self, now)
             if datagrams:
-                kind = "acknowledgement alone" if self.ack_only > before else "other"
+                kind = "ACK only" if self.ack_only_packets > before else "other"
                 count(self, f"datagram, {kind}", len(datagrams))
             return datagrams
 
@@ -146,7 +146,7 @@ class Causes:
 
 
 def _due(driver: Driver) -> str:
-    """What the timer fired for."""
+    """Return the reason why the driver's timer fired."""
     now, core, tree = driver._loop.time(), driver.core, driver.core.broadcasts
 
     def due(when: float | None) -> bool:
@@ -154,13 +154,13 @@ def _due(driver: Driver) -> str:
 
     engines = [each.engine for each in driver.endpoint.links() if due(each.next_deadline())]
     causes = {
-        "acknowledgement": any(due(each._spaces[Epoch.ONE_RTT].ack_at) for each in engines),
-        "probe or pace of a link": engines,
-        "link that has nothing due": due(driver.endpoint.next_deadline()),
-        "announcements": due(tree._announcer.next_deadline()),
-        "repair, comparison": due(tree.next_deadline()),
-        "members": due(core.swim.wake_at),
-        "flow": due(core.tracker.flow.next_deadline()),
+        "ACK": any(due(each._spaces[Epoch.ONE_RTT].ack_at) for each in engines),
+        "QUIC probe or pacing": engines,
+        "endpoint, no link due": due(driver.endpoint.next_deadline()),
+        "IHAVE": due(tree._announcer.next_deadline()),
+        "repair, anti-entropy": due(tree.next_deadline()),
+        "membership": due(core.swim.wake_at),
+        "flow control": due(core.tracker.flow.next_deadline()),
         "core, other": due(core.next_deadline()),
     }
     return next((cause for cause, is_due in causes.items() if is_due), "nothing due")
@@ -168,16 +168,16 @@ def _due(driver: Driver) -> str:
 
 async def run(args: argparse.Namespace, keys: str) -> dict:
     loop, causes = asyncio.get_running_loop(), Causes()
-    came: list[list[float]] = [[] for _ in range(args.count)]
+    arrivals: list[list[float]] = [[] for _ in range(args.count)]
 
     async def read(node: Node) -> None:
         async for message in node.subscribe():
-            came[int.from_bytes(message.payload[:NUMBER_BYTES], "big")].append(loop.time())
+            arrivals[int.from_bytes(message.payload[:NUMBER_BYTES], "big")].append(loop.time())
 
     async def publish(count: int) -> list[float]:
-        begun, sent = loop.time(), []
+        started_at, sent = loop.time(), []
         for number in range(count):
-            await asyncio.sleep(begun + number / args.rate - loop.time())
+            await asyncio.sleep(started_at + number / args.rate - loop.time())
             sent.append(loop.time())
             await nodes[0].broadcast(number.to_bytes(NUMBER_BYTES, "big").ljust(args.size, b"."))
         await asyncio.sleep(0.5)
@@ -195,15 +195,15 @@ async def run(args: argparse.Namespace, keys: str) -> dict:
     for node in nodes:
         await node.wait_for_peers(args.nodes - 1)
     reading = [asyncio.create_task(read(node)) for node in nodes[1:]]
-    # The first messages make the tree.
+    # The first messages build the tree.
     await publish(min(args.count, 300))
     await asyncio.sleep(SETTLE_S)
-    for times in came:
+    for times in arrivals:
         times.clear()
     causes.of.clear()
     cpu_s = time.process_time()
     if args.idle:
-        came.clear()
+        arrivals.clear()
         await asyncio.sleep(args.idle)
     sent = [] if args.idle else await publish(args.count)
     cpu_s = time.process_time() - cpu_s
@@ -212,28 +212,30 @@ async def run(args: argparse.Namespace, keys: str) -> dict:
         task.cancel()
     for node in nodes:
         await node.shutdown()
-    last_ms = sorted(1e3 * (max(at) - begun) for begun, at in zip(sent, came, strict=True) if at)
+    last_ms = sorted(
+        1e3 * (max(at) - started_at) for started_at, at in zip(sent, arrivals, strict=True) if at
+    )
     times = args.idle or args.count
     result: dict = {"cpu_ms": 1e3 * cpu_s / times / args.nodes}
     if last_ms:
         result["last_ms_p50"] = statistics.median(last_ms)
         result["last_ms_p99"] = last_ms[int(0.99 * len(last_ms))]
-        result["lost_or_twice"] = sum(len(at) != args.nodes - 1 for at in came)
+        result["lost_or_twice"] = sum(len(at) != args.nodes - 1 for at in arrivals)
     for name, group in zip(NAMES, (counted[:1], counted[1:]), strict=True):
         counts = sum(group, Counter())
-        share = 1 / times / len(group)
+        scale = 1 / times / len(group)
         result[name] = {}
-        for kind in ("turn", "timer for nothing", "datagram", "frame"):
+        for kind in ("turn", "spurious timer", "datagram", "frame"):
             of_kind = {key: value for key, value in counts.items() if key.startswith(kind)}
-            result[name][f"{kind}s"] = share * sum(of_kind.values())
-            result[name] |= {key: share * of_kind[key] for key in sorted(of_kind)}
+            result[name][f"{kind}s"] = scale * sum(of_kind.values())
+            result[name] |= {key: scale * of_kind[key] for key in sorted(of_kind)}
     return result
 
 
 def show(result: dict) -> None:
     publisher, reader = (result.pop(name) for name in NAMES)
     print("  ".join(f"{name} {value:.3g}" for name, value in result.items()))
-    print(f"{'a message (or idle second) and node':44}{NAMES[0]:>10}{NAMES[1]:>10}")
+    print(f"{'per message (or idle second) and node':44}{NAMES[0]:>10}{NAMES[1]:>10}")
     for key in dict.fromkeys((*publisher, *reader)):
         print(f"{key:44}{publisher.get(key, 0):10.3f}{reader.get(key, 0):10.3f}")
 
@@ -245,15 +247,15 @@ if __name__ == "__main__":
     parser.add_argument("--count", type=int, default=1_000)
     parser.add_argument("--size", type=int, default=256)
     parser.add_argument("--idle", type=float, default=0.0)
-    parser.add_argument("--packet-bytes", type=int, help="as on a real path: 1452")
+    parser.add_argument("--packet-bytes", type=int, help="packet size; 1452 for Ethernet")
     parser.add_argument("--json", action="store_true")
-    given = parser.parse_args()
-    if given.packet_bytes:
-        NetSettings.packet_bytes = property(lambda _: given.packet_bytes)
+    options = parser.parse_args()
+    if options.packet_bytes:
+        NetSettings.packet_bytes = property(lambda _: options.packet_bytes)
     clock = Clock()
     event_loop = asyncio.SelectorEventLoop(clock)
     event_loop.time = lambda: clock.now
-    place.UdpSocket = Network()
+    instance.UdpSocket = Network()
     with tempfile.TemporaryDirectory() as directory:
-        outcome = event_loop.run_until_complete(run(given, directory))
-    print(json.dumps(outcome, indent=2)) if given.json else show(outcome)
+        outcome = event_loop.run_until_complete(run(options, directory))
+    print(json.dumps(outcome, indent=2)) if options.json else show(outcome)

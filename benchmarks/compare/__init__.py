@@ -1,1 +1,1 @@
-"""The same broadcasts through plumtree-quic and through other encrypted systems, by turns."""
+"""Runs the same broadcast workload on plumtree-quic and on other encrypted messaging systems."""

@@ -1,12 +1,12 @@
-"""What a broadcast costs here and elsewhere: CPU and latency, side by side, in one run.
+"""CPU cost and latency of a broadcast in plumtree-quic and in other systems, side by side.
 
     python -m benchmarks.compare                       all systems, about ten minutes
     python -m benchmarks.compare --systems plumtree,zenoh --repeats 1
     python -m benchmarks.compare --json figures.json --plot figures.png
 
-One process publishes and seven read, each in Python, all on this machine with encryption and
-proved identities on every connection. The systems take turns, and each figure is the median of the
-repeats. Compare ratios: they depend far less on the machine than the figures do.
+One Python process publishes and seven subscribe, all on this machine, with encryption and mutual
+authentication on every connection. Runs of the systems are interleaved, and each result is the
+median of the repeats. Compare ratios: they depend far less on the machine than absolute numbers.
 """
 
 import argparse
@@ -50,41 +50,41 @@ CASES = (
 
 
 def short(value: float) -> str:
-    """Two digits or more, and no more decimals than that takes."""
+    """Format with at least two significant digits and no needless decimals."""
     return f"{value:,.0f}" if value >= 99.5 else f"{value:,.1f}" if value >= 1 else f"{value:.2f}"
 
 
 def table(title: str, found: dict[str, list[Result]], show: object) -> Table:
-    """Narrow enough for 80 columns."""
-    made = Table(title=title, title_justify="left", box=box.SIMPLE_HEAD, padding=(0, 1, 0, 0))
-    made.add_column("", no_wrap=True)
+    """Build a table that fits in 80 columns."""
+    rendered = Table(title=title, title_justify="left", box=box.SIMPLE_HEAD, padding=(0, 1, 0, 0))
+    rendered.add_column("", no_wrap=True)
     for case in CASES:
         speed = "full speed" if case.rate is None else f"{case.rate:,.0f}/s"
-        made.add_column(f"{case.size:,} B\n{speed}", justify="right")
+        rendered.add_column(f"{case.size:,} B\n{speed}", justify="right")
     for name, results in found.items():
-        made.add_row(name, *(show(*each) for each in enumerate(results)))
-    return made
+        rendered.add_row(name, *(show(*each) for each in enumerate(results)))
+    return rendered
 
 
 def plot(found: dict[str, list[Result]], path: str) -> None:
     from matplotlib import pyplot
 
     figure, axes = pyplot.subplots(1, 2, figsize=(14, 5), layout="constrained")
-    for axis, field, what in (
-        (axes[0], "cpu_us", "CPU a delivery, all processes (µs)"),
-        (axes[1], "last_ms_p50", "until the last reader has it, median (ms)"),
+    for axis, field, label in (
+        (axes[0], "cpu_us", "CPU per delivery, all processes (µs)"),
+        (axes[1], "last_ms_p50", "latency to the last subscriber, median (ms)"),
     ):
         width = 0.8 / len(found)
         for number, (name, results) in enumerate(found.items()):
-            at = [place + number * width for place in range(len(CASES))]
+            at = [index + number * width for index in range(len(CASES))]
             axis.bar(
                 at, [getattr(each, field) for each in results], width, label=SYSTEMS[name].title
             )
-        middle = [place + 0.4 - width / 2 for place in range(len(CASES))]
+        middle = [index + 0.4 - width / 2 for index in range(len(CASES))]
         axis.set_xticks(middle, [str(each).replace(", ", "\n") for each in CASES])
         axis.set_yscale("log")
         axis.yaxis.set_major_formatter("{x:,g}")
-        axis.set_title(what)
+        axis.set_title(label)
     names = axes[0].get_legend_handles_labels()
     figure.legend(*names, loc="outside lower center", ncols=3)
     pyplot.savefig(path, dpi=120)
@@ -92,9 +92,9 @@ def plot(found: dict[str, list[Result]], path: str) -> None:
 
 async def compare(names: list[str], readers: int, repeats: int) -> dict[str, list[Result]]:
     runs: dict[str, list[list[Result]]] = {name: [] for name in names}
-    for turn in range(repeats):
-        for name in names if turn % 2 == 0 else reversed(names):
-            print(f"{turn + 1} of {repeats}: {SYSTEMS[name].title}", file=sys.stderr)
+    for repeat in range(repeats):
+        for name in names if repeat % 2 == 0 else reversed(names):
+            print(f"{repeat + 1} of {repeats}: {SYSTEMS[name].title}", file=sys.stderr)
             runs[name].append(await measure(SYSTEMS[name], readers, CASES))
     return {
         name: [median(list(each)) for each in zip(*results, strict=True)]
@@ -108,8 +108,8 @@ def main() -> None:
         description=__doc__,
         formatter_class=argparse.RawTextHelpFormatter,
     )
-    parser.add_argument("--systems", default=",".join(SYSTEMS), help="of: %(default)s")
-    parser.add_argument("--against", default="zenoh", help="what ratios compare with")
+    parser.add_argument("--systems", default=",".join(SYSTEMS), help="any of: %(default)s")
+    parser.add_argument("--against", default="zenoh", help="baseline system for ratios")
     parser.add_argument("--readers", type=int, default=7)
     parser.add_argument("--repeats", type=int, default=3)
     parser.add_argument("--json", metavar="FILE", type=Path)
@@ -117,30 +117,38 @@ def main() -> None:
     options = parser.parse_args()
     names = options.systems.split(",")
     if unknown := set(names) - set(SYSTEMS):
-        parser.error(f"no system {', '.join(sorted(unknown))}; there are {', '.join(SYSTEMS)}")
+        parser.error(
+            f"unknown system {', '.join(sorted(unknown))}; choose from {', '.join(SYSTEMS)}"
+        )
     found = asyncio.run(compare(names, options.readers, options.repeats))
     console = Console(highlight=False)
     for name in found:
         console.print(f"{name}: {SYSTEMS[name].title}")
     base = found.get(options.against)
     if base is not None:
-        title = f"CPU a delivery, in times that of {options.against}"
-        console.print(table(title, found, lambda at, it: f"{it.cpu_us / base[at].cpu_us:.2f}"))
-    console.print(table("CPU a delivery, µs", found, lambda _, it: short(it.cpu_us)))
+        title = f"CPU per delivery, relative to {options.against}"
+        console.print(
+            table(title, found, lambda at, result: f"{result.cpu_us / base[at].cpu_us:.2f}")
+        )
+    console.print(table("CPU per delivery, µs", found, lambda _, result: short(result.cpu_us)))
     for title, field in (
-        ("until the last reader has a message, median, ms", "last_ms_p50"),
-        ("until the last reader has a message, p99, ms", "last_ms_p99"),
-        ("deliveries a second", "deliveries_per_s"),
+        ("latency to the last subscriber, median, ms", "last_ms_p50"),
+        ("latency to the last subscriber, p99, ms", "last_ms_p99"),
+        ("deliveries per second", "deliveries_per_s"),
     ):
-        console.print(table(title, found, lambda _, it, field=field: short(getattr(it, field))))
+        console.print(
+            table(title, found, lambda _, result, field=field: short(getattr(result, field)))
+        )
     for name, results in found.items():
-        for case, it in zip(CASES, results, strict=True):
-            if it.lost or it.twice:
-                console.print(f"{name}, {case}: {it.lost} lost, {it.twice} twice")
+        for case, result in zip(CASES, results, strict=True):
+            if result.lost or result.twice:
+                console.print(f"{name}, {case}: {result.lost} lost, {result.twice} duplicated")
     if options.json:
-        figures = {name: [attrs.asdict(each) for each in it] for name, it in found.items()}
+        by_system = {
+            name: [attrs.asdict(each) for each in result] for name, result in found.items()
+        }
         cases = [attrs.asdict(each) for each in CASES]
-        options.json.write_text(json.dumps({"cases": cases, "systems": figures}, indent=1) + "\n")
+        options.json.write_text(json.dumps({"cases": cases, "systems": by_system}, indent=1) + "\n")
     if options.plot:
         plot(found, options.plot)
 

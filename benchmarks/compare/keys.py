@@ -15,18 +15,20 @@ DAY = datetime.timedelta(days=1)
 def issue(directory: Path, names: list[str]) -> None:
     """Write ca.crt, and NAME.crt and NAME.key for each name. They are valid for 127.0.0.1."""
     ca_key, ca_name = ec.generate_private_key(ec.SECP256R1()), _name("compared CA")
-    limits = x509.BasicConstraints(ca=True, path_length=0)
-    ca = _builder(ca_name, ca_name, ca_key).add_extension(limits, critical=True)
+    constraints = x509.BasicConstraints(ca=True, path_length=0)
+    ca = _builder(ca_name, ca_name, ca_key).add_extension(constraints, critical=True)
     ca = ca.add_extension(_usage(key_cert_sign=True, crl_sign=True), critical=True)
     _write(directory / "ca.crt", ca.sign(ca_key, hashes.SHA256()))
-    where = x509.SubjectAlternativeName(
+    alt_names = x509.SubjectAlternativeName(
         [x509.DNSName("localhost"), x509.IPAddress(ipaddress.ip_address("127.0.0.1"))]
     )
-    both = x509.ExtendedKeyUsage([ExtendedKeyUsageOID.CLIENT_AUTH, ExtendedKeyUsageOID.SERVER_AUTH])
+    extended_usage = x509.ExtendedKeyUsage(
+        [ExtendedKeyUsageOID.CLIENT_AUTH, ExtendedKeyUsageOID.SERVER_AUTH]
+    )
     for name in names:
         key = ec.generate_private_key(ec.SECP256R1())
-        leaf = _builder(_name(name), ca_name, key).add_extension(where, critical=False)
-        leaf = leaf.add_extension(both, critical=False)
+        leaf = _builder(_name(name), ca_name, key).add_extension(alt_names, critical=False)
+        leaf = leaf.add_extension(extended_usage, critical=False)
         leaf = leaf.add_extension(_usage(digital_signature=True), critical=True)
         _write(directory / f"{name}.crt", leaf.sign(ca_key, hashes.SHA256()))
         (directory / f"{name}.key").write_bytes(
@@ -51,12 +53,12 @@ def _builder(
     )
 
 
-def _usage(**wanted: bool) -> x509.KeyUsage:
+def _usage(**enabled: bool) -> x509.KeyUsage:
     names = (
         "digital_signature", "content_commitment", "key_encipherment", "data_encipherment",
         "key_agreement", "key_cert_sign", "crl_sign", "encipher_only", "decipher_only",
     )  # fmt: skip
-    return x509.KeyUsage(**dict.fromkeys(names, False) | wanted)
+    return x509.KeyUsage(**dict.fromkeys(names, False) | enabled)
 
 
 def _write(path: Path, certificate: x509.Certificate) -> None:

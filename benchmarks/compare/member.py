@@ -1,10 +1,9 @@
-"""One process of a compared system: it publishes, reads, or asks. Standard library alone.
+"""One process of a compared system: a publisher, subscriber or RPC worker. Standard library only.
 
-    PYTHON member.py SYSTEM ROLE JSON     (started by `run`, in the environment of that system)
+    PYTHON member.py SYSTEM ROLE JSON     (started by `run`, in that system's environment)
 
-Every system publishes, asks and counts with the code in this file, so a difference between two
-systems is theirs. Orders come on standard input, answers leave on standard output, a JSON object a
-line.
+All systems share this load generator and counting code, so any difference comes from the system
+itself. Commands arrive on stdin and replies go to stdout, as one JSON object per line.
 """
 
 import array
@@ -18,12 +17,12 @@ from collections.abc import AsyncIterator, Awaitable, Callable
 from pathlib import Path
 from typing import Any
 
-# A message begins with its number.
+# Each message starts with its sequence number.
 NUMBER_BYTES = 4
 
 
 class Arrivals:
-    """When each message came, by its number, and how many came twice."""
+    """Records the arrival time of each message, and counts duplicates."""
 
     def __init__(self, count: int) -> None:
         self.at = array.array("d", bytes(8 * count))
@@ -32,8 +31,8 @@ class Arrivals:
         self.complete = asyncio.Event()
         self._loop = asyncio.get_running_loop()
 
-    def take(self, payload: bytes) -> None:
-        """Count one message; from any thread, but always from the same one."""
+    def on_message(self, payload: bytes) -> None:
+        """Count one message. Any thread may call this, but always the same one."""
         number = int.from_bytes(payload[:NUMBER_BYTES], "big")
         if self.at[number]:
             self.twice += 1
@@ -47,48 +46,49 @@ class Arrivals:
 async def publish(
     send: Callable[[bytes], Awaitable[object]], count: int, size: int, rate: float | None
 ) -> array.array:
-    """Publish `rate` messages a second, or as many as are taken. Returns when each was begun."""
-    rest, sent, begun = bytes(size - NUMBER_BYTES), array.array("d"), time.monotonic()
+    """Publish at `rate` per second, or at full speed if None. Return the send times."""
+    padding, sent, started_at = bytes(size - NUMBER_BYTES), array.array("d"), time.monotonic()
     for number in range(count):
         if rate is not None:
-            early_s = begun + number / rate - time.monotonic()
-            if early_s > 0:
-                await asyncio.sleep(early_s)
+            delay_s = started_at + number / rate - time.monotonic()
+            if delay_s > 0:
+                await asyncio.sleep(delay_s)
         sent.append(time.monotonic())
-        await send(number.to_bytes(NUMBER_BYTES, "big") + rest)
+        await send(number.to_bytes(NUMBER_BYTES, "big") + padding)
     return sent
 
 
-async def ask(
+async def send_requests(
     request: Callable[[bytes], Awaitable[bytes]], first: int, count: int, size: int, at_once: int
 ) -> array.array:
-    """Ask `count` requests, `at_once` of them at a time, numbered from `first`. Returns how long
-    each took; 0 for one without the right reply.
+    """Send `count` requests numbered from `first`, with `at_once` in flight.
+
+    Returns the latency of each request, or 0 if it did not get the correct reply.
     """
-    rest, took = bytes(size - NUMBER_BYTES), array.array("d", bytes(8 * count))
+    padding, latencies = bytes(size - NUMBER_BYTES), array.array("d", bytes(8 * count))
     numbers = iter(range(count))
 
-    async def ask_on() -> None:
+    async def request_loop() -> None:
         for number in numbers:
-            payload = (first + number).to_bytes(NUMBER_BYTES, "big") + rest
-            begun = time.monotonic()
+            payload = (first + number).to_bytes(NUMBER_BYTES, "big") + padding
+            started_at = time.monotonic()
             try:
-                is_right = await request(payload) == payload
+                is_correct = await request(payload) == payload
             except Exception as error:
                 print(f"request {first + number}: {error!r}", file=sys.stderr)
-                is_right = False
-            if is_right:
-                took[number] = time.monotonic() - begun
+                is_correct = False
+            if is_correct:
+                latencies[number] = time.monotonic() - started_at
 
-    await asyncio.gather(*(ask_on() for _ in range(at_once)))
-    return took
+    await asyncio.gather(*(request_loop() for _ in range(at_once)))
+    return latencies
 
 
-def say(**fields: object) -> None:
+def reply(**fields: object) -> None:
     print(json.dumps(fields), flush=True)
 
 
-async def orders() -> AsyncIterator[dict[str, Any]]:
+async def commands() -> AsyncIterator[dict[str, Any]]:
     loop, lines = asyncio.get_running_loop(), asyncio.StreamReader()
     await loop.connect_read_pipe(lambda: asyncio.StreamReaderProtocol(lines), sys.stdin)
     while line := await lines.readline():
@@ -96,37 +96,37 @@ async def orders() -> AsyncIterator[dict[str, Any]]:
 
 
 async def main(system: str, role: str, options: dict[str, str]) -> None:
-    """Obey the orders of `run.one` or `requests.ask`, with `Member` of the system's module."""
+    """Run commands from `run.py` or `requests.py` on the system's `Member`."""
     arrivals = Arrivals(0)
 
-    def take(payload: bytes) -> None:
-        arrivals.take(payload)
+    def on_message(payload: bytes) -> None:
+        arrivals.on_message(payload)
 
-    member = importlib.import_module(f"systems.{system}").Member(role, options, take)
-    say(address=await member.start())
+    member = importlib.import_module(f"systems.{system}").Member(role, options, on_message)
+    reply(address=await member.start())
     times = array.array("d")
-    async for order in orders():
-        match order.pop("do"):
+    async for command in commands():
+        match command.pop("do"):
             case "settle":
-                await member.settle(order["others"])
-                say(settled=True)
+                await member.settle(command["others"])
+                reply(settled=True)
             case "expect":
-                arrivals = Arrivals(order["count"])
+                arrivals = Arrivals(command["count"])
                 times = arrivals.at
-                say(expecting=True)
+                reply(expecting=True)
             case "arrived":
                 with contextlib.suppress(TimeoutError):
-                    await asyncio.wait_for(arrivals.complete.wait(), order["within_s"])
-                say(counted={"lost": arrivals.left, "twice": arrivals.twice})
+                    await asyncio.wait_for(arrivals.complete.wait(), command["within_s"])
+                reply(counted={"lost": arrivals.left, "twice": arrivals.twice})
             case "publish":
-                times = await publish(member.send, **order)
-                say(published=len(times))
+                times = await publish(member.send, **command)
+                reply(published=len(times))
             case "ask":
-                times = await ask(member.request, **order)
-                say(asked=len(times))
+                times = await send_requests(member.request, **command)
+                reply(asked=len(times))
             case "times":
-                Path(order["path"]).write_bytes(times.tobytes())
-                say(written=True)
+                Path(command["path"]).write_bytes(times.tobytes())
+                reply(written=True)
     await member.stop()
 
 

@@ -1,4 +1,4 @@
-"""One system's processes: started, told what to do, and what they cost meanwhile."""
+"""Starts and controls the processes of one system, and measures their cost."""
 
 import array
 import asyncio
@@ -19,15 +19,15 @@ from benchmarks.compare import keys
 
 HERE = Path(__file__).parent
 ENVIRONMENTS = HERE.parents[1] / "build/compared"
-WARM = {"count": 300, "size": 100, "rate": 300.0}
-ARRIVAL_S = 60.0
-PATIENCE_S = 180.0
+WARM_UP = {"count": 300, "size": 100, "rate": 300.0}
+DELIVERY_TIMEOUT_S = 60.0
+REPLY_TIMEOUT_S = 180.0
 TICKS_PER_S = os.sysconf("SC_CLK_TCK")
 
 
 @attrs.frozen
 class System:
-    """What is compared. package: of PyPI, installed into an environment of its own."""
+    """A system under test. `package` is installed from PyPI into its own virtual environment."""
 
     title: str
     module: str
@@ -37,7 +37,7 @@ class System:
 
 @attrs.frozen
 class Case:
-    """Messages of one size. rate: how many a second; None: as many as are taken."""
+    """A workload. `rate` is in messages per second, or None for full speed."""
 
     size: int
     count: int
@@ -50,7 +50,7 @@ class Case:
 
 @attrs.frozen
 class Result:
-    """Of all processes, a server included. last_ms: until the last reader had a message."""
+    """Results over all processes, including any server. `last_ms` is the slowest subscriber's."""
 
     cpu_us: float
     deliveries_per_s: float
@@ -61,13 +61,13 @@ class Result:
 
 
 def median(results: list[Result]) -> Result:
-    """Each figure's median; what was lost or came twice is added up."""
+    """Return the median of each metric, and the sum of lost and duplicated messages."""
     rows = [attrs.asdict(each) for each in results]
-    figures = {name: [row[name] for row in rows] for name in rows[0]}
+    columns = {name: [row[name] for row in rows] for name in rows[0]}
     return Result(
         **{
             name: sum(values) if name in ("lost", "twice") else statistics.median(values)
-            for name, values in figures.items()
+            for name, values in columns.items()
         }
     )
 
@@ -86,18 +86,18 @@ class Process:
             )
         )
 
-    async def hear(self, key: str) -> object:
-        async with asyncio.timeout(PATIENCE_S):
+    async def receive(self, key: str) -> object:
+        async with asyncio.timeout(REPLY_TIMEOUT_S):
             line = await self._process.stdout.readline()
         if not line:
             status = await self._process.wait()
-            raise SystemExit(f"error: a process ended with {status}; what it said stands above")
+            raise SystemExit(f"error: a process exited with status {status}; see its output above")
         return json.loads(line)[key]
 
-    def tell(self, what: str, **fields: object) -> None:
-        self._process.stdin.write(json.dumps({"do": what, **fields}).encode() + b"\n")
+    def send(self, command_name: str, **fields: object) -> None:
+        self._process.stdin.write(json.dumps({"do": command_name, **fields}).encode() + b"\n")
 
-    async def end(self) -> None:
+    async def stop(self) -> None:
         self._process.stdin.close()
         with contextlib.suppress(TimeoutError):
             async with asyncio.timeout(10):
@@ -112,13 +112,13 @@ class Process:
 
 
 def cpu_s(pid: int) -> float:
-    """Of all threads of a process, in user and in system mode."""
+    """Return the user and system CPU time of all threads of a process."""
     fields = Path(f"/proc/{pid}/stat").read_text().rpartition(") ")[2].split()
     return (int(fields[11]) + int(fields[12])) / TICKS_PER_S
 
 
 def python_of(system: System) -> str:
-    """The interpreter that has this system; its environment is made when it is missing."""
+    """Return the interpreter for this system, creating its environment if necessary."""
     if not system.package:
         return sys.executable
     home = ENVIRONMENTS / system.package
@@ -129,7 +129,7 @@ def python_of(system: System) -> str:
         try:
             subprocess.run([sys.executable, "-m", "venv", "--clear", home], check=True)
             subprocess.run([*pip, system.package], check=True)
-        except BaseException:  # half an environment would be taken for a whole one
+        except BaseException:  # a partial environment would later look complete
             shutil.rmtree(home, ignore_errors=True)
             raise
     return str(python)
@@ -137,13 +137,13 @@ def python_of(system: System) -> str:
 
 @contextlib.asynccontextmanager
 async def server(system: System, directory: Path) -> AsyncIterator[tuple[list[int], dict]]:
-    """What a system needs beside its members: pids, and options for the members."""
+    """Run the system's server, if it has one. Yield its pids and the options for members."""
     if system.module != "nats":
         yield [], {}
         return
-    program = shutil.which("nats-server")
-    if program is None:
-        raise SystemExit("error: no nats-server here (Debian: apt install nats-server)")
+    executable = shutil.which("nats-server")
+    if executable is None:
+        raise SystemExit("error: nats-server not found (Debian: apt install nats-server)")
     ports = directory / "ports"
     ports.mkdir()
     (directory / "nats.conf").write_text(
@@ -152,7 +152,7 @@ async def server(system: System, directory: Path) -> AsyncIterator[tuple[list[in
         f'ca_file: "{directory}/ca.crt", verify: true }}\n'
     )
     started = await asyncio.create_subprocess_exec(
-        program, "-c", str(directory / "nats.conf"), stderr=asyncio.subprocess.DEVNULL
+        executable, "-c", str(directory / "nats.conf"), stderr=asyncio.subprocess.DEVNULL
     )
     try:
         async with asyncio.timeout(10):
@@ -170,24 +170,28 @@ async def measure(system: System, readers: int, cases: list[Case]) -> list[Resul
     with tempfile.TemporaryDirectory() as scratch:
         directory = Path(scratch)
         make_keys(system, directory, names)
-        async with server(system, directory) as (servers, given):
+        async with server(system, directory) as (servers, server_options):
             members: list[Process] = []
             address = None
             try:
                 for name in names:
                     role = "reader" if members else "publisher"
-                    own = given | {"certs": scratch, "name": name, "address": address}
-                    members.append(await Process.start(system, role, own))
-                    at = await members[-1].hear("address")
+                    member_options = server_options | {
+                        "certs": scratch,
+                        "name": name,
+                        "address": address,
+                    }
+                    members.append(await Process.start(system, role, member_options))
+                    at = await members[-1].receive("address")
                     address = address or at
                 pids = [*servers, *(each.pid for each in members)]
                 for each in members:
-                    each.tell("settle", others=readers)
-                    await each.hear("settled")
-                await one(members, [], Case(**WARM), directory)
-                return [await one(members, pids, each, directory) for each in cases]
+                    each.send("settle", others=readers)
+                    await each.receive("settled")
+                await run_case(members, [], Case(**WARM_UP), directory)
+                return [await run_case(members, pids, each, directory) for each in cases]
             finally:
-                await asyncio.gather(*(each.end() for each in members))
+                await asyncio.gather(*(each.stop() for each in members))
 
 
 def make_keys(system: System, directory: Path, names: list[str]) -> None:
@@ -207,31 +211,31 @@ def make_keys(system: System, directory: Path, names: list[str]) -> None:
         keys.issue(directory, [*names, "server"])
 
 
-async def one(members: list[Process], pids: list[int], case: Case, directory: Path) -> Result:
+async def run_case(members: list[Process], pids: list[int], case: Case, directory: Path) -> Result:
     publisher, *readers = members
     for each in readers:
-        each.tell("expect", count=case.count)
-        await each.hear("expecting")
+        each.send("expect", count=case.count)
+        await each.receive("expecting")
     before = sum(map(cpu_s, pids))
-    publisher.tell("publish", **attrs.asdict(case))
-    await publisher.hear("published")
+    publisher.send("publish", **attrs.asdict(case))
+    await publisher.receive("published")
     for each in readers:
-        each.tell("arrived", within_s=ARRIVAL_S)
-    counted = [await each.hear("counted") for each in readers]
+        each.send("arrived", within_s=DELIVERY_TIMEOUT_S)
+    counted = [await each.receive("counted") for each in readers]
     spent_s = sum(map(cpu_s, pids)) - before
     times = []
     for each in members:
-        each.tell("times", path=str(directory / "times"))
-        await each.hear("written")
+        each.send("times", path=str(directory / "times"))
+        await each.receive("written")
         times.append(array.array("d", (directory / "times").read_bytes()))
-    sent, *came = times
-    # A message that some reader lacks has no last reader.
-    arrived = [(begun, *at) for begun, *at in zip(sent, *came, strict=True) if all(at)]
-    last = sorted(max(at) - begun for begun, *at in arrived)
+    sent, *received = times
+    # Latency to the last subscriber is undefined for a message that one of them missed.
+    arrived = [(sent_at, *at) for sent_at, *at in zip(sent, *received, strict=True) if all(at)]
+    last = sorted(max(at) - sent_at for sent_at, *at in arrived)
     deliveries = case.count * len(readers)
     return Result(
         cpu_us=1e6 * spent_s / deliveries,
-        deliveries_per_s=deliveries / (max(map(max, came)) - sent[0]),
+        deliveries_per_s=deliveries / (max(map(max, received)) - sent[0]),
         last_ms_p50=1e3 * statistics.median(last),
         last_ms_p99=1e3 * last[int(0.99 * len(last))],
         lost=sum(each["lost"] for each in counted),

@@ -11,7 +11,7 @@ REPLY_S = 60.0
 
 
 def protocol(engine, **settings):
-    """The protocol's settings for a link engine; releases that have one alone have no setting."""
+    """Return the config for a packet engine. Older releases have no `engine` setting."""
     if "engine" in attrs.fields_dict(PlumtreeConfig):
         return PlumtreeConfig.lan(engine=engine, **settings)
     if engine != "aioquic":
@@ -20,9 +20,9 @@ def protocol(engine, **settings):
 
 
 class Member:
-    def __init__(self, role, options, take):
+    def __init__(self, role, options, on_message):
         if options.get("between_machines"):
-            # Packets of 1,452 B at most, and no link takes it for granted that they pass.
+            # Limit packets to 1,452 B, and make links run path MTU discovery.
             UdpSocket.is_loopback = property(lambda _: False)
         files = (
             options["certs"] + end
@@ -30,20 +30,20 @@ class Member:
         )
         config = protocol(options["engine"], linger=options.get("linger", 0.0))
         self._node = Node(QuicConfig(*files), config, listen="127.0.0.1:0")
-        self._take = take if role == "reader" else None
+        self._on_message = on_message if role == "reader" else None
         if role == "worker":
 
             @self._node.handler("echo")
             async def echo(request):
-                take(request.payload)
+                on_message(request.payload)
                 return request.payload
 
         self._seed = options.get("address")
 
     async def start(self):
         await self._node.start()
-        if self._take is not None:
-            self._reading = asyncio.create_task(self._read(self._take))
+        if self._on_message is not None:
+            self._reading = asyncio.create_task(self._read(self._on_message))
         if self._seed:
             await self._node.join([self._seed])
         return self._node.address
@@ -51,9 +51,9 @@ class Member:
     async def settle(self, others):
         await self._node.wait_for_peers(others)
 
-    async def _read(self, take):
+    async def _read(self, on_message):
         async for message in self._node.subscribe():
-            take(message.payload)
+            on_message(message.payload)
 
     async def send(self, payload):
         await self._node.broadcast(payload)

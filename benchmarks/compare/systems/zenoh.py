@@ -1,4 +1,4 @@
-"""Zenoh: peers over QUIC with mutual TLS; the publisher has a link to each reader."""
+"""Zenoh: peers over QUIC with mutual TLS. The publisher has a link to each subscriber."""
 
 import asyncio
 import json
@@ -10,7 +10,7 @@ KEY = "compared"
 
 
 class Member:
-    def __init__(self, role, options, take):
+    def __init__(self, role, options, on_message):
         own = f"{options['certs']}/{options['name']}"
         settings = {
             "mode": "peer",
@@ -35,13 +35,13 @@ class Member:
         self._config = zenoh.Config()
         for name, value in settings.items():
             self._config.insert_json5(name, json.dumps(value))
-        self._take = take if role == "reader" else None
+        self._on_message = on_message if role == "reader" else None
 
     async def start(self):
         self._session = await asyncio.to_thread(zenoh.open, self._config)
-        if self._take is not None:
+        if self._on_message is not None:
             self._subscriber = self._session.declare_subscriber(
-                KEY, lambda sample: self._take(sample.payload.to_bytes())
+                KEY, lambda sample: self._on_message(sample.payload.to_bytes())
             )
         else:
             self._publisher = self._session.declare_publisher(
@@ -52,7 +52,7 @@ class Member:
         return self._address
 
     async def settle(self, others):
-        others = others if self._take is None else 1
+        others = others if self._on_message is None else 1
         while len(list(self._session.info.peers_zid())) < others:
             await asyncio.sleep(0.05)
 

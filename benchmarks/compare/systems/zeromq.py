@@ -1,4 +1,4 @@
-"""ZeroMQ: the publisher's socket sends to each reader, encrypted and authenticated by CURVE."""
+"""ZeroMQ: the publisher sends to each subscriber, encrypted and authenticated with CURVE."""
 
 import asyncio
 import contextlib
@@ -9,12 +9,12 @@ import zmq
 from zmq.auth import load_certificate
 from zmq.auth.thread import ThreadAuthenticator
 
-# Messages that may wait for one reader; then the publisher waits, instead of dropping some.
+# High-water mark per subscriber. Beyond it, the publisher blocks instead of dropping messages.
 QUEUE_MESSAGES = 10_000
 
 
 class Member:
-    def __init__(self, role, options, take):
+    def __init__(self, role, options, on_message):
         keys = Path(options["certs"])
         self._context = zmq.Context()
         self._is_publisher = role == "publisher"
@@ -22,14 +22,14 @@ class Member:
         own = load_certificate(keys / f"{options['name']}.key_secret")
         self._socket.curve_publickey, self._socket.curve_secretkey = own
         self._socket.sndhwm = self._socket.rcvhwm = QUEUE_MESSAGES
-        self._keys, self._take, self._address = keys, take, options.get("address")
+        self._keys, self._on_message, self._address = keys, on_message, options.get("address")
 
     async def start(self):
         if self._is_publisher:
-            # Readers are let in by their keys, as with mutual TLS.
-            self._door = ThreadAuthenticator(self._context)
-            self._door.start()
-            self._door.configure_curve(domain="*", location=str(self._keys))
+            # Authenticate subscribers by key, as mutual TLS does.
+            self._authenticator = ThreadAuthenticator(self._context)
+            self._authenticator.start()
+            self._authenticator.configure_curve(domain="*", location=str(self._keys))
             self._socket.curve_server = True
             self._socket.setsockopt(zmq.XPUB_NODROP, 1)
             self._socket.setsockopt(zmq.XPUB_VERBOSE, 1)
@@ -43,10 +43,10 @@ class Member:
     def _read(self):
         with contextlib.suppress(zmq.ContextTerminated):
             while True:
-                self._take(self._socket.recv())
+                self._on_message(self._socket.recv())
 
     async def settle(self, others):
-        # The publisher is told of each subscription.
+        # XPUB receives one message for each subscription.
         for _ in range(others if self._is_publisher else 0):
             await asyncio.to_thread(self._socket.recv)
 
@@ -55,5 +55,5 @@ class Member:
 
     async def stop(self):
         if self._is_publisher:
-            self._door.stop()
+            self._authenticator.stop()
             self._context.destroy(linger=0)
