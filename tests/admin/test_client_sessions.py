@@ -1,4 +1,4 @@
-"""What a program can do to the node that it uses: nothing that others would notice."""
+"""A misbehaving local client cannot affect the node or its other clients."""
 
 import asyncio
 import contextlib
@@ -8,10 +8,7 @@ import os
 import pytest
 
 from plumtree_quic import AsyncClient, MemoryStore, Node, PlumtreeConfig, ReplyLost
-from plumtree_quic.admin import client_feed as forwarding
-from plumtree_quic.admin import client_quota as budget
-from plumtree_quic.admin import client_sessions as programs
-from plumtree_quic.admin import permissions as rights
+from plumtree_quic.admin import client_feed, client_quota, client_sessions, permissions
 from plumtree_quic.admin.control_server import ControlServer
 from plumtree_quic.client.frames import HEADER_BYTES_MAX, FrameReader, control_socket_path, pack
 from tests.rigs import inside, nodes
@@ -31,17 +28,17 @@ async def node(pki, tmp_path):
 
 
 @contextlib.asynccontextmanager
-async def program(state_dir):
-    """A program that has said its version, and does as the test likes."""
+async def raw_client(state_dir):
+    """A raw connection that has exchanged versions, for the test to send any frames on."""
     reader, writer = await asyncio.open_unix_connection(str(control_socket_path(state_dir)))
     writer.write(pack({"version": 1}))
     frames = FrameReader(reader, 65_536)
     assert (await frames.next())[0]["version"] == 1
     yield frames, writer
-    writer.transport.abort()  # without what it has not sent
+    writer.transport.abort()  # discards unsent data
 
 
-async def is_ended(frames):
+async def read_until_closed(frames):
     """Read until the node closes the connection."""
     async with asyncio.timeout(WAIT_S):
         with contextlib.suppress(ConnectionError, EOFError):
@@ -65,14 +62,14 @@ async def is_ended(frames):
     ],
     ids=repr,
 )
-async def test_a_malformed_frame_ends_the_connection_of_its_program_alone(node, tmp_path, frame):
-    async with AsyncClient(tmp_path) as other, program(tmp_path) as (frames, writer):
+async def test_malformed_frame_closes_only_its_own_connection(node, tmp_path, frame):
+    async with AsyncClient(tmp_path) as other, raw_client(tmp_path) as (frames, writer):
         await other.members()
         writer.write(frame)
-        await is_ended(frames)
+        await read_until_closed(frames)
         async with other.subscribe(own=True) as messages:
-            await other.broadcast(b"goes on")
-            assert (await anext(messages)).payload == b"goes on"
+            await other.broadcast(b"still works")
+            assert (await anext(messages)).payload == b"still works"
 
 
 @pytest.mark.parametrize(
@@ -92,20 +89,20 @@ async def test_a_malformed_frame_ends_the_connection_of_its_program_alone(node, 
     ],
     ids=repr,
 )
-async def test_a_wrong_call_is_answered_and_the_next_one_carried_out(node, tmp_path, call):
-    async with program(tmp_path) as (frames, writer):
+async def test_invalid_call_gets_an_error_and_the_next_one_works(node, tmp_path, call):
+    async with raw_client(tmp_path) as (frames, writer):
         writer.write(pack({"number": 1, **call}))
-        answer, _ = await frames.next()
-        assert answer["number"] == 1
-        assert all(isinstance(each, str) for each in answer["error"])
+        reply, _ = await frames.next()
+        assert reply["number"] == 1
+        assert all(isinstance(each, str) for each in reply["error"])
         writer.write(pack({"number": 1, **MEMBERS}))
-        answer, members = await frames.next()
-        assert answer["answer"] == {}
+        reply, members = await frames.next()
+        assert reply["answer"] == {}
         assert [each["node_id"] for each in json.loads(members)] == [node.id]
 
 
-async def test_literal_topics_alone_are_not_all_topics(node, tmp_path):
-    async with program(tmp_path) as (frames, writer):
+async def test_literal_topics_alone_do_not_match_all_topics(node, tmp_path):
+    async with raw_client(tmp_path) as (frames, writer):
         writer.write(pack({"number": 1, "op": "subscribe", "literal_topics": ["a.*"], "own": True}))
         await frames.next()
         await node.broadcast(b"other", "a.b")
@@ -113,17 +110,17 @@ async def test_literal_topics_alone_are_not_all_topics(node, tmp_path):
         assert (await frames.next())[1] == b"wanted"
 
 
-async def test_a_program_of_another_version_is_told_ours(node, tmp_path):
+async def test_client_with_another_version_receives_ours(node, tmp_path):
     reader, writer = await asyncio.open_unix_connection(str(control_socket_path(tmp_path)))
     frames = FrameReader(reader, 0)
     writer.write(pack({"version": 2}))
     assert (await frames.next())[0]["version"] == 1
-    await is_ended(frames)
+    await read_until_closed(frames)
     writer.close()
 
 
-async def is_refused(writer):
-    """Send harmless frames, and read nothing, until the node has closed the connection."""
+async def write_until_closed(writer):
+    """Send harmless frames without reading, until the node closes the connection."""
 
     def is_closed():
         writer.write(pack({"number": 0, "op": "cancel"}))
@@ -132,81 +129,81 @@ async def is_refused(writer):
     await until(is_closed)
 
 
-async def test_a_subscriber_that_never_reads_loses_its_connection(node, tmp_path, monkeypatch):
-    monkeypatch.setattr(programs, "MESSAGES_MAX", 10)
-    monkeypatch.setattr(forwarding, "_POLL_INTERVAL_S", 0.01)
-    async with AsyncClient(tmp_path) as other, program(tmp_path) as (frames, writer):
+async def test_subscriber_that_never_reads_is_disconnected(node, tmp_path, monkeypatch):
+    monkeypatch.setattr(client_sessions, "MESSAGES_MAX", 10)
+    monkeypatch.setattr(client_feed, "_POLL_INTERVAL_S", 0.01)
+    async with AsyncClient(tmp_path) as other, raw_client(tmp_path) as (frames, writer):
         writer.write(pack({"number": 1, "op": "subscribe", "topics": ["large"]}))
         assert (await frames.next())[0] == {"number": 1, "answer": {}}
         async with other.subscribe("small") as messages:
             (stuck,) = [each for each in inside.readers(node) if each.topic == ("large",)]
             while stuck.is_open:
                 await node.broadcast(bytes(60_000), "large")
-            await is_refused(writer)
-            await node.broadcast(b"goes on", "small")
-            assert (await anext(messages)).payload == b"goes on"
+            await write_until_closed(writer)
+            await node.broadcast(b"still works", "small")
+            assert (await anext(messages)).payload == b"still works"
 
 
-async def test_a_program_that_reads_no_replies_loses_its_connection(node, tmp_path, monkeypatch):
-    monkeypatch.setattr(budget, "_FRAME_BYTES_MIN", 1)
+async def test_client_that_reads_no_replies_is_disconnected(node, tmp_path, monkeypatch):
+    monkeypatch.setattr(client_quota, "_FRAME_BYTES_MIN", 1)
     node.handler("large", lambda _request: bytes(60_000))
-    async with AsyncClient(tmp_path) as other, program(tmp_path) as (_, writer):
+    async with AsyncClient(tmp_path) as other, raw_client(tmp_path) as (_, writer):
         for number in range(1, 65):
             writer.write(pack({"number": number, "op": "request_any", "handler": "large"}))
-        await is_refused(writer)
+        await write_until_closed(writer)
         assert len(await other.request_any(b"", handler="large")) == 60_000
 
 
-async def test_a_program_cannot_hold_memory_by_announcing_a_frame(pki, tmp_path, monkeypatch):
-    monkeypatch.setattr(programs, "upload_timeout", lambda _size: 0.01)
+async def test_client_cannot_hold_memory_by_announcing_a_frame(pki, tmp_path, monkeypatch):
+    monkeypatch.setattr(client_sessions, "upload_timeout", lambda _size: 0.01)
     config = PlumtreeConfig.lan(max_message_size=10_000_000)
     async with (
         serving(pki, tmp_path, config=config),
         AsyncClient(tmp_path) as other,
         other.subscribe(own=True) as messages,
     ):
-        for _ in range(20):  # more than the node has memory for
-            async with program(tmp_path) as (frames, writer):
+        for _ in range(20):  # more than the node's memory budget
+            async with raw_client(tmp_path) as (frames, writer):
                 writer.write((9_000_000).to_bytes(4, "big") + b"{")
-                await is_ended(frames)
+                await read_until_closed(frames)
         monkeypatch.undo()
         await other.broadcast(bytes(9_000_000))
         assert len((await anext(messages)).payload) == 9_000_000
 
 
 async def test_large_calls_wait_for_memory_in_order():
-    shared = budget.MemoryBudget(1)
+    shared = client_quota.MemoryBudget(1)
     size = shared._available // 2
     await shared.acquire(size)
-    takes = [asyncio.create_task(shared.acquire(each)) for each in (2 * size, size, size)]
+    waiters = [asyncio.create_task(shared.acquire(each)) for each in (2 * size, size, size)]
     await asyncio.sleep(0)
-    assert not any(each.done() for each in takes)
-    takes[0].cancel()
-    await takes[1]
-    assert not takes[2].done()
+    assert not any(each.done() for each in waiters)
+    waiters[0].cancel()
+    await waiters[1]
+    assert not waiters[2].done()
     shared.release(size)
-    await takes[2]
+    await waiters[2]
     shared.release(2 * size)
     assert shared._available == 2 * size
 
 
-async def test_a_flood_of_calls_whose_answers_nobody_reads_waits_in_the_socket(node, tmp_path):
-    async with AsyncClient(tmp_path) as other, program(tmp_path) as (_, writer):
+async def test_flood_of_calls_with_unread_replies_gets_backpressure(node, tmp_path):
+    async with AsyncClient(tmp_path) as other, raw_client(tmp_path) as (_, writer):
         sent = 0
-        # The node takes no more when the program's own buffer stays full for many turns.
-        turns = 0
-        while turns < 100:
+        # The node has stopped reading once the client's write buffer stays full for many polls.
+        polls = 0
+        while polls < 100:
             if writer.transport.get_write_buffer_size() == 0:
-                turns = 0
+                polls = 0
                 writer.write(pack({"number": (sent := sent + 1), **MEMBERS}, bytes(10_000)))
-                assert sent < 10_000, "the node takes calls without end"
-            turns += 1
+                assert sent < 10_000, "the node never stops reading"
+            polls += 1
             await asyncio.sleep(0.001)
         assert [each.node_id for each in await other.members()] == [node.id]
 
 
-async def test_a_subscription_ends_when_it_is_cancelled_or_its_program_goes(node, tmp_path):
-    async with program(tmp_path) as (frames, writer):
+async def test_subscription_ends_on_cancel_or_disconnect(node, tmp_path):
+    async with raw_client(tmp_path) as (frames, writer):
         for number in (1, 2):
             writer.write(pack({"number": number, "op": "subscribe", "topics": None}))
             await frames.next()
@@ -217,23 +214,23 @@ async def test_a_subscription_ends_when_it_is_cancelled_or_its_program_goes(node
 
 
 async def test_another_user_cannot_use_the_node(node, tmp_path, monkeypatch):
-    stranger = rights.PeerUser(os.getuid() + 1, frozenset())
-    monkeypatch.setattr(rights, "get_peer_user", lambda _connection: stranger)
+    other_user = permissions.PeerUser(os.getuid() + 1, frozenset())
+    monkeypatch.setattr(permissions, "get_peer_user", lambda _connection: other_user)
     reader, writer = await asyncio.open_unix_connection(str(control_socket_path(tmp_path)))
     assert await reader.read() == b""
     writer.close()
 
 
-async def test_only_so_many_programs_are_served(node, tmp_path, monkeypatch, caplog):
-    monkeypatch.setattr(programs, "CLIENTS_MAX", 1)
-    async with program(tmp_path):
+async def test_client_connections_are_limited(node, tmp_path, monkeypatch, caplog):
+    monkeypatch.setattr(client_sessions, "CLIENTS_MAX", 1)
+    async with raw_client(tmp_path):
         reader, writer = await asyncio.open_unix_connection(str(control_socket_path(tmp_path)))
         assert await reader.read() == b""
         writer.close()
-    assert "another one was refused" in caplog.text
+    assert "refused a connection: 1 clients are already connected" in caplog.text
 
 
-async def test_slow_requests_block_no_other_call_and_cancelling_frees_them(node, tmp_path):
+async def test_slow_requests_block_no_other_call_and_can_be_canceled(node, tmp_path):
     running = set()
 
     async def slow(request):
@@ -246,7 +243,7 @@ async def test_slow_requests_block_no_other_call_and_cancelling_frees_them(node,
     node.handler("slow", slow, concurrency=1_000)
     node.handler("quick", lambda _request: b"quick")
     async with AsyncClient(tmp_path, timeout=WAIT_S) as client:
-        count = 2 * programs.CALLS_MAX
+        count = 2 * client_sessions.CALLS_MAX
         calls = [asyncio.create_task(client.request_any(b"", handler="slow")) for _ in range(count)]
         await until(lambda: len(running) > 200)
         await client.broadcast(b"")
@@ -257,7 +254,7 @@ async def test_slow_requests_block_no_other_call_and_cancelling_frees_them(node,
         await until(lambda: not running)
 
 
-async def test_an_unexpected_error_is_logged_and_answered(node, tmp_path, monkeypatch, caplog):
+async def test_unexpected_error_is_logged_and_returned(node, tmp_path, monkeypatch, caplog):
     monkeypatch.setattr(Node, "members", lambda *_, **__: 1 / 0)
     async with AsyncClient(tmp_path, timeout=WAIT_S) as client:
         with pytest.raises(ReplyLost, match="ZeroDivisionError"):
@@ -265,20 +262,23 @@ async def test_an_unexpected_error_is_logged_and_answered(node, tmp_path, monkey
     assert [each.event for each in caplog.records if each.exc_info] == ["program.error"]
 
 
-async def test_an_ack_counts_if_its_program_disconnects_at_once(pki, tmp_path):
+async def test_ack_counts_even_if_the_client_disconnects_immediately(pki, tmp_path):
     store = MemoryStore()
-    async with serving(pki, tmp_path, store=store) as node, program(tmp_path) as (frames, writer):
+    async with (
+        serving(pki, tmp_path, store=store) as node,
+        raw_client(tmp_path) as (frames, writer),
+    ):
         writer.write(pack({"number": 1, "op": "subscribe", "ack": "manual", "name": "till"}))
         await frames.next()
         await node.broadcast(b"")
         await frames.next()
         ack = pack({"number": 2, "op": "ack", "subscription": 1, "place": 1})
         writer.write(ack + pack({"number": "ends the connection"}))
-        await is_ended(frames)
+        await read_until_closed(frames)
     assert store.reader("till").acked
 
 
-async def test_a_stopping_node_waits_for_all_acks(pki, tmp_path):
+async def test_stopping_node_waits_for_all_acks(pki, tmp_path):
     async with nodes.node(pki, store=MemoryStore()) as node, AsyncClient(tmp_path) as client:
         control = ControlServer(node, tmp_path)
         await control.start()

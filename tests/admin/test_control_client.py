@@ -1,4 +1,4 @@
-"""What a command says of a node that does not answer: which process, and what to look at."""
+"""Errors for an unresponsive node: they name the process and suggest how to diagnose it."""
 
 import os
 import signal
@@ -9,7 +9,7 @@ import threading
 
 import pytest
 
-from plumtree_quic.admin import control_client as client
+from plumtree_quic.admin import control_client
 from plumtree_quic.admin.control_client import (
     NodeFrozen,
     check_condition,
@@ -19,7 +19,7 @@ from plumtree_quic.admin.control_client import (
 )
 from plumtree_quic.errors import ConfigError, LinkError
 
-LISTENS = """
+SILENT_LISTENER = """
 import socket, sys
 listening = socket.socket(socket.AF_UNIX)
 listening.bind(sys.argv[1])
@@ -31,10 +31,11 @@ sys.stdin.read()
 
 @pytest.fixture
 def silent(tmp_path, monkeypatch):
-    """A process that has the socket of a node and never answers."""
-    monkeypatch.setattr(client, "PING_TIMEOUT_S", 0.05)
+    """A process that listens on a node's socket and never responds."""
+    monkeypatch.setattr(control_client, "PING_TIMEOUT_S", 0.05)
+    monkeypatch.setattr(control_client._connect, "__defaults__", (0.05,))
     path = tmp_path / "admin.sock"
-    command = [sys.executable, "-c", LISTENS, str(path)]
+    command = [sys.executable, "-c", SILENT_LISTENER, str(path)]
     with subprocess.Popen(command, stdin=subprocess.PIPE, stdout=subprocess.PIPE) as process:
         assert process.stdout.readline() == b"listens\n"
         yield path, process.pid
@@ -43,47 +44,47 @@ def silent(tmp_path, monkeypatch):
 
 
 @pytest.mark.parametrize(
-    "question",
+    "call",
     [
         lambda path: send_request(path, {"op": "status"}),
         leave,
         lambda path: next(stream(path, None)),
     ],
-    ids=["ask", "leave", "subscribe"],
+    ids=["request", "leave", "subscribe"],
 )
-def test_a_process_that_does_not_answer_is_named_with_what_shows_why(silent, question):
+def test_unresponsive_process_is_named_with_a_diagnostic_hint(silent, call):
     path, pid = silent
     with pytest.raises(
-        NodeFrozen, match=rf"\(process {pid}\) has not answered.*--pid {pid}"
-    ) as said:
-        question(path)
-    assert not said.value.is_stopped
+        NodeFrozen, match=rf"\(process {pid}\) has not responded.*--pid {pid}"
+    ) as raised:
+        call(path)
+    assert not raised.value.is_stopped
 
 
-def test_a_process_that_was_stopped_is_told_apart(silent):
+def test_stopped_process_is_recognized(silent):
     path, pid = silent
     os.kill(pid, signal.SIGSTOP)
     os.waitid(os.P_PID, pid, os.WSTOPPED | os.WNOWAIT)
-    with pytest.raises(NodeFrozen, match=f"it is stopped.*kill -CONT {pid}") as said:
+    with pytest.raises(NodeFrozen, match=f"it was stopped.*kill -CONT {pid}") as raised:
         send_request(path, {"op": "status"})
-    assert said.value.is_stopped
+    assert raised.value.is_stopped
 
 
-def test_a_node_that_was_killed_has_not_just_never_run(tmp_path):
+def test_stale_socket_is_distinguished_from_a_missing_one(tmp_path):
     path = tmp_path / "admin.sock"
     with pytest.raises(LinkError, match="start one with"):
         send_request(path, {"op": "status"})
     with socket.socket(socket.AF_UNIX) as former:
         former.bind(str(path))
-    with pytest.raises(LinkError, match="was killed, or crashed"):
+    with pytest.raises(LinkError, match="crashed or was killed"):
         send_request(path, {"op": "status"})
 
 
-def test_a_node_of_an_older_version_is_answered_by(tmp_path):
-    """It does not know the question for a sign of life, and says so."""
+def test_older_node_without_ping_is_supported(tmp_path):
+    """It replies to the ping with an error, which still shows that it is alive."""
     path = tmp_path / "admin.sock"
 
-    def answer(listening):
+    def respond(listening):
         connection, _ = listening.accept()
         with connection, connection.makefile("rb") as lines:
             lines.readline()
@@ -94,30 +95,30 @@ def test_a_node_of_an_older_version_is_answered_by(tmp_path):
     with socket.socket(socket.AF_UNIX) as listening:
         listening.bind(str(path))
         listening.listen()
-        thread = threading.Thread(target=answer, args=(listening,))
+        thread = threading.Thread(target=respond, args=(listening,))
         thread.start()
         assert send_request(path, {"op": "status"}) == {"node_id": "a"}
         thread.join()
 
 
 @pytest.mark.parametrize("text", ["healthy", "ready", "converged", "peers=0", "peers=12"])
-def test_what_can_be_waited_for_is_taken(text):
+def test_valid_condition_is_accepted(text):
     check_condition(text)
 
 
 @pytest.mark.parametrize("text", ["helthy", "", "peers=N", "peers=", "Ready"])
-def test_a_misspelt_condition_is_refused_before_anybody_waits(text):
-    with pytest.raises(ConfigError, match="must be healthy, converged or peers=N"):
+def test_misspelled_condition_is_rejected(text):
+    with pytest.raises(ConfigError, match="must be healthy, ready, converged or peers=N"):
         check_condition(text)
 
 
 @pytest.mark.parametrize("crashed", [False, True])
-def test_without_an_answer_the_directories_of_other_workers_are_named(tmp_path, crashed):
+def test_connection_error_lists_the_directories_of_other_workers(tmp_path, crashed):
     path = tmp_path / "admin.sock"
     if crashed:
         with socket.socket(socket.AF_UNIX) as gone:
             gone.bind(str(path))
-    with pytest.raises(LinkError, match="no node answers") as alone:
+    with pytest.raises(LinkError, match="no node is listening") as alone:
         send_request(path, {"op": "status"})
     assert "there are nodes" not in str(alone.value)
     (tmp_path / "7947").mkdir()

@@ -1,4 +1,4 @@
-"""A node that failed for what passes by itself is started again; a wrongly set one is not."""
+"""Exit codes: systemd restarts a node after a transient failure, but not a misconfigured one."""
 
 import errno
 import os
@@ -20,7 +20,7 @@ from tests.deploy.test_host import unit
 
 
 def caused_by(number, kind=ConfigError):
-    """As the package raises it: in words, while the system's error is handled."""
+    """Return an error raised while handling an OSError, as the package raises them."""
     try:
         try:
             raise OSError(number, os.strerror(number))
@@ -49,22 +49,22 @@ def caused_by(number, kind=ConfigError):
         (IdentityConflict("another process"), CONFLICT),
     ],
 )
-def test_systemd_starts_again_what_may_pass_by_itself(error, status):
+def test_systemd_restarts_only_after_transient_errors(error, status):
     assert exit_status(error) == status
     (never,) = unit()["RestartPreventExitStatus"]
     assert (str(status) in never.split()) == (status != FAILED)
 
 
-def test_systemd_does_not_give_up_on_what_takes_long():
+def test_systemd_never_stops_restarting():
     assert unit()["Restart"] == ["on-failure"]
     assert unit()["StartLimitIntervalSec"] == ["0"]
 
 
-def test_a_state_directory_on_a_full_disk_is_tried_again(tmp_path, monkeypatch):
+def test_full_disk_under_the_state_directory_is_transient(tmp_path, monkeypatch):
     def full(*_):
         raise OSError(errno.ENOSPC, "No space left on device")
 
     monkeypatch.setattr("plumtree_quic.system.sync", full)
-    with pytest.raises(ConfigError, match="No space left") as said:
+    with pytest.raises(ConfigError, match="No space left") as raised:
         StateDir(tmp_path, "test", "default").begin_epoch(1)
-    assert exit_status(said.value) == FAILED
+    assert exit_status(raised.value) == FAILED

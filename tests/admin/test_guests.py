@@ -21,9 +21,7 @@ from plumtree_quic import (
     SqliteStore,
     StoreError,
 )
-from plumtree_quic.admin import client_quota as budget
-from plumtree_quic.admin import client_sessions as programs
-from plumtree_quic.admin import permissions as rights
+from plumtree_quic.admin import client_quota, client_sessions, permissions
 from plumtree_quic.admin.control_client import socket_path
 from plumtree_quic.admin.control_server import ControlServer
 from plumtree_quic.admin.peercred import NO_ID, PeerUser
@@ -59,7 +57,7 @@ class Host:
 
     def become(self, uid):
         self.monkeypatch.setattr(
-            rights, "get_peer_user", lambda _: PeerUser(uid, frozenset([GROUP]))
+            permissions, "get_peer_user", lambda _: PeerUser(uid, frozenset([GROUP]))
         )
 
     @contextlib.asynccontextmanager
@@ -148,7 +146,7 @@ async def test_open_name_blocks_only_its_own_user(host):
             await create(bob)
         await create(node)
         node.forget_reader("billing")
-        with pytest.raises(LocalProtocolError, match="named 'billing' is open"):
+        with pytest.raises(LocalProtocolError, match="named 'billing' is already open"):
             await create(alice)
         with pytest.raises(LocalProtocolError, match="named 'billing' is open"):
             node.forget_reader("billing", uid=ALICE)
@@ -170,8 +168,8 @@ async def test_forged_frames_do_not_acknowledge_or_cancel_for_another_user(host)
     async with host.node() as node, host.raw(OWNER) as owner, host.raw(ALICE) as alice:
         assert "answer" in await call(owner, **subscribe)
         await node.broadcast(b"1")
-        place = (await owner[0].next())[0]["message"]["place"]
-        ack = {"op": "ack", "subscription": 1, "place": place, "name": "billing", "uid": None}
+        ack_id = (await owner[0].next())[0]["message"]["place"]
+        ack = {"op": "ack", "subscription": 1, "place": ack_id, "name": "billing", "uid": None}
         assert "error" in await call(alice, number=2, **ack)
         assert "answer" in await call(alice, **subscribe, uid=None)
         assert "error" in await call(alice, number=3, **ack)
@@ -232,7 +230,7 @@ async def test_custom_store_serves_the_owner_and_gives_guests_no_names(host):
         await create(owner)
         await node.broadcast(b"1")
         async with host.client(ALICE) as alice:
-            with pytest.raises(StoreError, match="Custom does not keep"):
+            with pytest.raises(StoreError, match="Custom does not isolate"):
                 await create(alice)
             async with alice.subscribe(since=0) as messages:
                 assert (await read(messages)).payload == b"1"
@@ -246,17 +244,17 @@ async def test_unmapped_users_get_no_names(host):
 
 
 async def test_guest_cannot_hold_the_connections_of_others(host, monkeypatch):
-    monkeypatch.setattr(rights, "GUEST_CONNECTIONS_MAX", 3)
-    monkeypatch.setattr(programs, "CLIENTS_MAX", 1)
+    monkeypatch.setattr(permissions, "GUEST_CONNECTIONS_MAX", 3)
+    monkeypatch.setattr(client_sessions, "CLIENTS_MAX", 1)
     async with host.node(), contextlib.AsyncExitStack() as stack:
-        *kept, newest = [await stack.enter_async_context(host.raw(ALICE)) for _ in range(3)]
-        kept += [await stack.enter_async_context(host.raw(uid)) for uid in (BOB, OWNER)]
+        *survivors, newest = [await stack.enter_async_context(host.raw(ALICE)) for _ in range(3)]
+        survivors += [await stack.enter_async_context(host.raw(uid)) for uid in (BOB, OWNER)]
         with pytest.raises((EOFError, ConnectionError)):
             await asyncio.wait_for(newest[0].next(), WAIT_S)
         for uid in (ALICE, BOB):  # both have their share now
             with pytest.raises((EOFError, ConnectionError)):
                 await stack.enter_async_context(host.raw(uid))
-        for each in kept:
+        for each in survivors:
             assert "answer" in await call(each, number=1, op="members")
 
 
@@ -264,16 +262,18 @@ async def test_guest_cannot_keep_an_uncounted_socket_by_not_reading(host):
     async with host.node() as node:
         await node.broadcast_many([os.urandom(60_000) for _ in range(40)])
         host.become(ALICE)
-        with socket.socket(socket.AF_UNIX) as deaf:
-            deaf.connect(str(control_socket_path(host.state_dir)))
-            deaf.sendall(pack({"version": 1}) + pack({"number": 1, "op": "subscribe", "since": 0}))
-            deaf.setblocking(False)
-            await until(lambda: unread_bytes(deaf) > 50_000)
-            for _ in range(100):  # one turn for each message that fits into the buffers
+        with socket.socket(socket.AF_UNIX) as non_reader:
+            non_reader.connect(str(control_socket_path(host.state_dir)))
+            non_reader.sendall(
+                pack({"version": 1}) + pack({"number": 1, "op": "subscribe", "since": 0})
+            )
+            non_reader.setblocking(False)
+            await until(lambda: unread_bytes(non_reader) > 50_000)
+            for _ in range(100):  # one loop iteration for each message that fits in the buffers
                 await asyncio.sleep(0)
-            deaf.shutdown(socket.SHUT_WR)
+            non_reader.shutdown(socket.SHUT_WR)
             hangup = select.poll()
-            hangup.register(deaf, select.POLLHUP)
+            hangup.register(non_reader, select.POLLHUP)
             await until(lambda: hangup.poll(0))
 
 
@@ -285,18 +285,18 @@ def unread_bytes(connection):
 
 async def test_stalled_uploads_of_a_guest_do_not_hold_up_the_owner(host, monkeypatch):
     size = 8 << 20
-    monkeypatch.setattr(programs, "upload_timeout", lambda _size: None)
+    monkeypatch.setattr(client_sessions, "upload_timeout", lambda _size: None)
     config = PlumtreeConfig.lan(max_message_size=size)
     async with host.node(MemoryStore(), config=config), contextlib.AsyncExitStack() as stack:
         for _ in range(9):
             _, writer = await stack.enter_async_context(host.raw(ALICE))
             writer.write(size.to_bytes(4, "big"))
         async with host.client(OWNER) as owner:
-            await owner.broadcast(bytes(2 * budget.LARGE_BYTES))
+            await owner.broadcast(bytes(2 * client_quota.LARGE_BYTES))
 
 
 async def test_budget_survives_a_waiter_that_is_cancelled_as_memory_is_freed():
-    shared = budget.MemoryBudget(0)
+    shared = client_quota.MemoryBudget(0)
     await shared.acquire(64 << 20)
     cancelled, waiting = (asyncio.create_task(shared.acquire(1)) for _ in range(2))
     await asyncio.sleep(0)

@@ -1,4 +1,4 @@
-"""A scrape of a running node: what Prometheus is told is what happened."""
+"""The Prometheus metrics of a running node match what happened."""
 
 import asyncio
 
@@ -19,7 +19,7 @@ from tests.rigs.waiting import linked, until
 
 
 def scrape(node):
-    """Sample name and labels -> value."""
+    """Return a mapping from (sample name, *label values) to the value."""
     body, content_type = render(node)
     assert content_type.startswith("text/plain")
     return {
@@ -29,7 +29,7 @@ def scrape(node):
     }
 
 
-async def test_two_nodes_of_one_process_count_for_themselves(pki):
+async def test_nodes_in_one_process_have_separate_metrics(pki):
     async with cluster(pki, "ab") as (a, b):
         for _ in range(5):
             await a.broadcast(b"x" * 300)
@@ -45,8 +45,8 @@ async def test_two_nodes_of_one_process_count_for_themselves(pki):
     assert of_a["plumtree_message_size_bytes_bucket", "1024.0"] == 5
 
 
-async def test_no_label_names_a_member_however_many_instances_there_are(pki):
-    """Each name would be another series for Prometheus, and names are free."""
+async def test_labels_never_name_a_member(pki):
+    """Each name would add a time series, and instance names are unbounded."""
     async with node(pki, "api", instance="a") as a:
         alone = set(scrape(a))
         async with node(pki, "api", instance="b") as b, node(pki, "api", instance="c") as c:
@@ -56,7 +56,7 @@ async def test_no_label_names_a_member_however_many_instances_there_are(pki):
             assert set(scrape(a)) == alone
 
 
-async def test_copies_are_what_was_delivered_and_the_duplicates(pki):
+async def test_received_copies_equal_deliveries_plus_duplicates(pki):
     async with cluster(pki, "abc") as nodes:
         for number in range(20):
             await nodes[number % 3].broadcast(b"x")
@@ -65,7 +65,7 @@ async def test_copies_are_what_was_delivered_and_the_duplicates(pki):
         def total(name, *labels):
             return sum(scrape(each)[f"plumtree_messages_{name}_total", *labels] for each in nodes)
 
-        # The last copies may still be on their way.
+        # The last copies may still be in flight.
         await until(
             lambda: (
                 total("duplicate") > 0
@@ -75,11 +75,11 @@ async def test_copies_are_what_was_delivered_and_the_duplicates(pki):
         )
 
 
-async def test_what_was_not_pushed_is_grafted_and_measured(pki):
+async def test_grafted_messages_are_counted_and_timed(pki):
     config = PlumtreeConfig.lan(sync=SyncConfig(sync_interval=0.1))
     async with cluster(pki, "ab", config) as (a, b):
         inside.driver(a)._push = lambda effect, now: None
-        await a.broadcast(b"nobody is pushed this")
+        await a.broadcast(b"this is never pushed")
         await until(lambda: b.stats()["messages_delivered"] == 1)
         of_a, of_b = scrape(a), scrape(b)
     assert of_b["plumtree_messages_received_total", "sync"] == 1
@@ -88,12 +88,12 @@ async def test_what_was_not_pushed_is_grafted_and_measured(pki):
     assert of_b["plumtree_graft_latency_seconds_count",] == 1
     assert of_a["plumtree_graft_received_total",] >= 1
     assert of_a["plumtree_sync_repairs_sent_total", "cache"] >= 1
-    assert of_b["plumtree_lane_received_bytes_total", "sync"] > len(b"nobody is pushed this")
+    assert of_b["plumtree_lane_received_bytes_total", "sync"] > len(b"this is never pushed")
 
 
-async def test_announcements_are_counted_by_frame_and_by_number(pki):
+async def test_ihave_batch_sizes_add_up_to_the_ihaves_sent(pki):
     async with cluster(pki, "abc") as nodes:
-        # The tree of one sender leaves at least one link to which all is only announced.
+        # A single sender's tree leaves at least one lazy link.
         for _ in range(20):
             await nodes[0].broadcast(b"x")
             await until(lambda: all(not each.stats()["announcements_owed"] for each in nodes))
@@ -103,7 +103,7 @@ async def test_announcements_are_counted_by_frame_and_by_number(pki):
             assert values["plumtree_ihave_batch_size_sum",] == values["plumtree_ihave_sent_total",]
 
 
-async def test_counters_of_links_stay_when_the_links_are_gone(pki):
+async def test_link_counters_survive_the_link(pki):
     async with node(pki, "a") as a:
         async with node(pki, "b") as b:
             await b.join([a.address])
@@ -122,27 +122,27 @@ async def test_counters_of_links_stay_when_the_links_are_gone(pki):
             assert after[name] >= value, name
 
 
-async def test_who_is_refused_is_counted_on_both_sides(pki):
+async def test_rejected_handshake_is_counted_on_both_sides(pki):
     other = Pki("test")
     cert = other.node("b")
-    # It trusts us, and nobody here trusts its CA.
+    # It trusts our CA, but we do not trust its CA.
     ca = pki.ca_pem + other.ca_pem
     quic = QuicConfig.from_pem(cert=cert.cert_pem, key=cert.key_pem, ca=ca)
-    async with node(pki, "a") as a, Node(quic, listen="127.0.0.1:0") as stranger:
+    async with node(pki, "a") as a, Node(quic, listen="127.0.0.1:0") as untrusted:
         with pytest.raises(JoinError):
-            await stranger.join([a.address], timeout=0.1)
-        await until(lambda: scrape(stranger)["plumtree_dials_failed_total", "refused"] > 0)
-        assert scrape(stranger)["plumtree_handshakes_refused_total", "by_peer"] > 0
+            await untrusted.join([a.address], timeout=0.1)
+        await until(lambda: scrape(untrusted)["plumtree_dials_failed_total", "refused"] > 0)
+        assert scrape(untrusted)["plumtree_handshakes_refused_total", "by_peer"] > 0
         assert scrape(a)["plumtree_handshakes_refused_total", "untrusted"] > 0
         assert scrape(a)["plumtree_handshakes_total",] == 0
 
 
-def test_every_step_of_the_check_has_a_reason_of_its_own():
+def test_every_validation_step_has_its_own_reason():
     assert list(_REASON_BY_STEP) == [check.step for check in CHECKS]
     assert len(set(REJECTION_REASONS)) == len(REJECTION_REASONS)
 
 
-async def test_a_store_has_metrics_and_who_has_none_says_nothing_of_it(pki, tmp_path):
+async def test_store_metrics_exist_only_with_a_store(pki, tmp_path):
     async with node(pki, "a", store=SqliteStore(tmp_path / "messages.db")) as a:
         await a.broadcast(b"kept")
         values = scrape(a)
@@ -153,7 +153,7 @@ async def test_a_store_has_metrics_and_who_has_none_says_nothing_of_it(pki, tmp_
         assert not any(name[0].startswith("plumtree_store") for name in scrape(a))
 
 
-async def test_an_origin_whose_clock_is_ahead_counts_as_quick_and_history_not_at_all(pki):
+async def test_latency_clamps_clock_skew_and_ignores_old_messages(pki):
     async with cluster(pki, "ab") as (a, b):
         real = inside.author(a).signing_args
         for offset_ms in (5_000, -3_600_000):
@@ -169,7 +169,7 @@ async def test_an_origin_whose_clock_is_ahead_counts_as_quick_and_history_not_at
     assert values["plumtree_delivery_latency_seconds_count",] == 1
 
 
-async def test_a_node_that_does_not_run_tells_its_health_alone(pki):
+async def test_stopped_node_exports_only_its_health(pki):
     a = node(pki, "a")
     assert {name for name, *_ in scrape(a) if name.startswith("plumtree_")} == {
         "plumtree_health_status"
@@ -179,7 +179,7 @@ async def test_a_node_that_does_not_run_tells_its_health_alone(pki):
     assert scrape(a)["plumtree_health_status",] == 2
 
 
-async def test_prometheus_may_ask_for_openmetrics(pki):
+async def test_openmetrics_format_is_supported(pki):
     async with node(pki, "a") as a:
         body, content_type = render(
             a, "application/openmetrics-text;version=1.0.0,text/plain;q=0.5"
@@ -192,17 +192,17 @@ async def test_prometheus_may_ask_for_openmetrics(pki):
 @pytest.mark.parametrize(
     "accept", ["*/*", ";;,=", "text/plain;version=x", "application/openmetrics-text;version=1.."]
 )
-async def test_an_accept_header_that_says_nothing_gets_the_text_format(pki, accept):
+async def test_unusable_accept_header_gets_the_text_format(pki, accept):
     body, content_type = render(node(pki, "a"), accept)
     assert content_type == "text/plain; version=0.0.4; charset=utf-8"
     assert b"plumtree_health_status 2.0" in body
 
 
-async def test_an_application_may_have_it_in_its_own_registry(pki):
+async def test_collector_works_in_an_application_registry(pki):
     async with node(pki, "a") as a:
         registry = CollectorRegistry(auto_describe=True)
         registry.register(NodeMetrics(a))
         assert registry.get_sample_value("plumtree_members", {"state": "alive"}) == 1
-        # Two nodes in one registry could not be told apart.
+        # Two nodes in one registry would be indistinguishable.
         with pytest.raises(ValueError, match="plumtree_messages_broadcast"):
             registry.register(NodeMetrics(a))

@@ -1,7 +1,6 @@
-"""The live page in a real browser: what an operator sees of a real cluster, and what a hostile
-member can do to the page (nothing).
+"""The live page in a real browser: what an operator sees, and that members cannot inject markup.
 
-Pictures of it are kept in the test's directory, and in $PLUMTREE_ARTEFACTS when that is set.
+Screenshots are saved in the test's directory, and in $PLUMTREE_ARTEFACTS if that is set.
 """
 
 import os
@@ -17,11 +16,14 @@ from tests.rigs.nodes import joined, node
 from tests.rigs.pki import utc
 from tests.rigs.waiting import until
 
-pytestmark = pytest.mark.skipif(CHROMIUM is None, reason="Chromium is not installed")
+pytestmark = [
+    pytest.mark.slow,
+    pytest.mark.skipif(CHROMIUM is None, reason="Chromium is not installed"),
+]
 
-# An image that does not load runs what is in onerror; both fit a zone's 64 bytes.
+# An image that fails to load runs its onerror handler. This fits in a zone's 64 bytes.
 MARKUP = "<img src=x onerror=document.title='hit'><b>zone</b>"
-# Two others, of whom one has failed; the node is asked no more. Gives the texts that are cut.
+# Stops polling, adds one failed and one live member, and returns the labels that are clipped.
 ONE_FAILED = """(() => {
   refresh = async () => {};
   const other = (name, state) =>
@@ -29,13 +31,13 @@ ONE_FAILED = """(() => {
   view.members.push(other("b", "dead"), other("c", "alive"));
   view.members_known = 3;
   draw();
-  const graph = at("graph").getBoundingClientRect();
+  const graph = byId("graph").getBoundingClientRect();
   return [...document.querySelectorAll("#graph text")].filter((text) => {
     const box = text.getBoundingClientRect();
     return box.left < graph.left || box.right > graph.right;
   }).map((text) => text.textContent);
 })()"""
-# Of a member that may not publish here, so that its topic stands in a security event.
+# Mallory may not publish, so her topic appears in a security event.
 POLICY = """
 [[allow]]
 identities = ["/node/*"]
@@ -54,15 +56,15 @@ def make_node(pki, name, zone="", policy=None):
 
 
 @pytest.fixture
-def pictures(tmp_path):
+def screenshots(tmp_path):
     folder = tmp_path / "pictures"
     folder.mkdir()
     yield folder
-    if kept := os.environ.get("PLUMTREE_ARTEFACTS"):
-        shutil.copytree(folder, Path(kept), dirs_exist_ok=True)
+    if target := os.environ.get("PLUMTREE_ARTEFACTS"):
+        shutil.copytree(folder, Path(target), dirs_exist_ok=True)
 
 
-async def test_the_page_shows_the_cluster_and_takes_nothing_for_markup(pki, tmp_path, pictures):
+async def test_page_shows_the_cluster_and_escapes_markup(pki, tmp_path, screenshots):
     policy = tmp_path / "policy.toml"
     policy.write_text(POLICY)
     async with (
@@ -85,43 +87,44 @@ async def test_the_page_shows_the_cluster_and_takes_nothing_for_markup(pki, tmp_
             for width, dark in ((1280, False), (1280, True), (360, False), (360, True)):
                 await tab.show(f"http://{server.address}/", width=width, dark=dark)
                 await tab.wait_for("document.querySelectorAll('#members tr').length === 3")
-                colours = "dark" if dark else "light"
-                await tab.picture(pictures / f"page-{width}-{colours}.png")
-                wide = await tab.value("document.documentElement.scrollWidth")
-                assert wide <= width, "nothing is beside the window"
+                theme = "dark" if dark else "light"
+                await tab.screenshot(screenshots / f"page-{width}-{theme}.png")
+                page_width = await tab.value("document.documentElement.scrollWidth")
+                assert page_width <= width, "no horizontal overflow"
 
             text = await tab.value("document.body.textContent")
             assert all(name in text for name in ("alice", "bob", "mallory", "✓ Healthy"))
-            # The zone, the topic in a security event, and member data: there to be read, and text.
+            # The zone, the topic in the security event and the metadata all appear as plain text.
             assert MARKUP in text
             assert f"note={MARKUP}, long=xxx" in text
             assert text.count("onerror") > 1
             assert await tab.value("document.querySelectorAll('img, main b b, script').length") == 1
             assert await tab.value("document.title") == "alice: healthy"
 
-            # The way that a sender's messages took is drawn when it is chosen.
-            assert await tab.value("document.querySelectorAll('#graph .way').length") == 0
+            # Selecting a sender draws the route of its messages.
+            assert await tab.value("document.querySelectorAll('#graph .route').length") == 0
             await tab.value("document.querySelector('[data-origin$=bob]').click()")
-            assert await tab.value("document.querySelectorAll('#graph .way').length") > 0
-            assert "Messages from bob: came directly" in await tab.value(
+            assert await tab.value("document.querySelectorAll('#graph .route').length") > 0
+            assert "Messages from bob: received directly" in await tab.value(
                 "document.querySelector('#links-text').textContent"
             )
             assert tab.problems == []
 
-            # What is old is said to be old.
+            # Stale data is marked.
             await server.close()
             await tab.wait_for("!document.querySelector('#stale').hidden")
-            assert "has not answered since" in await tab.value(
+            assert "has not responded since" in await tab.value(
                 "document.querySelector('#stale').textContent"
             )
             badge = await tab.value("document.querySelector('#health').textContent")
-            assert (badge, await tab.value("document.title")) == ("? No answer", "alice: no answer")
-    assert len(list(pictures.iterdir())) == 4
+            assert (badge, await tab.value("document.title")) == (
+                "? No response",
+                "alice: no response",
+            )
+    assert len(list(screenshots.iterdir())) == 4
 
 
-async def test_instances_of_one_identity_are_told_apart_and_long_names_are_shortened(
-    pki, tmp_path, pictures
-):
+async def test_instances_are_distinguished_and_long_names_are_elided(pki, tmp_path, screenshots):
     pod = f"api-{'7d9f8b6c5d-' * 4}x2k4j"
     async with (
         node(pki, "api", instance=pod) as a,
@@ -137,7 +140,7 @@ async def test_instances_of_one_identity_are_told_apart_and_long_names_are_short
             for width in (1280, 360):
                 await tab.show(f"http://{server.address}/", width=width)
                 await tab.wait_for("document.querySelectorAll('#members tr').length === 3")
-                await tab.picture(pictures / f"page-{width}-instances.png")
+                await tab.screenshot(screenshots / f"page-{width}-instances.png")
                 assert await tab.value("document.documentElement.scrollWidth") <= width
                 names = await tab.value(
                     "[...document.querySelectorAll('#members td:first-child')]"
@@ -151,9 +154,7 @@ async def test_instances_of_one_identity_are_told_apart_and_long_names_are_short
         await server.close()
 
 
-async def test_on_a_phone_the_word_failed_is_whole_and_a_node_alone_misses_nobody(
-    pki, tmp_path, pictures
-):
+async def test_phone_layout_shows_a_lone_node_and_unclipped_labels(pki, tmp_path, screenshots):
     async with make_node(pki, "alice") as alice:
         server = HttpServer(alice, "127.0.0.1:0")
         await server.start()
@@ -161,9 +162,9 @@ async def test_on_a_phone_the_word_failed_is_whole_and_a_node_alone_misses_nobod
             await tab.show(f"http://{server.address}/", width=390)
             await tab.wait_for("document.querySelectorAll('#members tr').length === 1")
             figures = await tab.value("document.querySelector('#figures').textContent")
-            assert "this node knows of no other" in figures
+            assert "no other members known" in figures
             assert await tab.value(ONE_FAILED) == []
             assert "bfailed" in await tab.value("document.querySelector('#graph').textContent")
-            await tab.picture(pictures / "page-390-failed.png")
+            await tab.screenshot(screenshots / "page-390-failed.png")
             assert tab.problems == []
         await server.close()

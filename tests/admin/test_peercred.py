@@ -22,7 +22,7 @@ from tests.rigs.waiting import WAIT_S
 NODE = """
 import asyncio, json, os, subprocess, sys, tempfile
 from plumtree_quic import AsyncClient, ConfigError, Node, QuicConfig
-from plumtree_quic.admin.control_client import NodeFrozen, ask
+from plumtree_quic.admin.control_client import NodeFrozen, send_request
 from plumtree_quic.admin.control_server import ControlServer
 
 CONNECT = '''
@@ -43,13 +43,13 @@ async def main(state):
             found["socket_group"] = str(error)
         control = ControlServer(node, state)
         await control.start()
-        paths = control.path, control.programs_path
+        paths = control.path, control.client_socket_path
         found["modes"] = [each.stat().st_mode & 0o777 for each in paths]
         found["errno"] = [subprocess.call([sys.executable, "-Sc", CONNECT, x]) for x in paths]
         async with AsyncClient(state) as client:
             found["members"] = len(await client.members())
         try:
-            ask(control.path, {"op": "status"}, patience_s=0.05)  # blocks the node's event loop
+            send_request(control.path, {"op": "status"}, timeout_s=0.05)  # blocks the event loop
         except NodeFrozen as error:
             found["frozen"] = str(error)
         await control.close()
@@ -66,8 +66,8 @@ from plumtree_quic.admin import peercred
 first, second = socket.socketpair()
 if ctypes.CDLL(None).unshare(0x10000000):
     sys.exit(77)
-peer = peercred.peer_of(first)
-print(json.dumps([peercred.why_untrusted(), peer.uid, sorted(peer.gids)]))
+peer = peercred.get_peer_user(first)
+print(json.dumps([peercred.untrusted_reason(), peer.uid, sorted(peer.gids)]))
 """
 
 
@@ -75,6 +75,7 @@ def run(*command):
     return subprocess.run(command, capture_output=True, text=True, check=False)
 
 
+@pytest.mark.slow
 @pytest.mark.skipif(not (IS_ROOT and shutil.which("runsc")), reason="needs root and runsc")
 @pytest.mark.linux
 def test_under_gvisor_sockets_are_private_and_socket_group_is_rejected(files, tmp_path):
@@ -94,22 +95,24 @@ def test_linux_credentials_are_trusted():
     assert peercred.untrusted_reason() == ""
 
 
+@pytest.mark.slow
 @pytest.mark.skipif(not IS_ROOT, reason="needs root")
 @pytest.mark.parametrize("uid", [UID, 2**31 + 5])
 def test_peer_uid_is_read_unsigned(uid):
     code = f"""
 import os, socket
-from plumtree_quic.admin.peercred import peer_of
+from plumtree_quic.admin.peercred import get_peer_user
 os.seteuid({uid})
 first, second = socket.socketpair()
 os.seteuid(0)
-print(peer_of(first).uid)
+print(get_peer_user(first).uid)
 """
     assert run(sys.executable, "-c", code).stdout == f"{uid}\n"
 
 
+@pytest.mark.slow
 @pytest.mark.linux
-def test_unmapped_ids_in_a_user_namespace_identify_nobody():
+def test_unmapped_ids_in_a_user_namespace_are_not_trusted():
     done = run(sys.executable, "-c", UNMAPPED)
     if done.returncode == 77:
         pytest.skip("needs root or unprivileged user namespaces")

@@ -1,4 +1,4 @@
-"""What a node tells its operator: whom to update first, and what lacks until all is settled."""
+"""Reports for operators: the rolling-restart order and the unmet conditions of `wait`."""
 
 import pytest
 
@@ -8,8 +8,8 @@ from plumtree_quic.admin.reports import unmet_conditions, update_order
 ME, A, B, C, SEED = (NodeId(f"spiffe://test/node/{name}") for name in ("me", "a", "b", "c", "seed"))
 
 
-class Seen:
-    """A node that has seen this."""
+class FakeNode:
+    """A node with fixed trees and member states."""
 
     def __init__(self, *branches, states=None):
         self.id = ME
@@ -33,25 +33,25 @@ def branch(origin, parent, *children):
     return Branch(origin, parent, children, 1, 0.0)
 
 
-def test_who_relays_least_is_updated_first_and_seeds_last():
-    # a brings c's and b's messages; b brings the seed's; we pass on a's.
-    seen = Seen(
+def test_update_order_starts_with_leaves_and_ends_with_seeds():
+    # a relays for c and b, b relays for the seed, and this node relays for a.
+    node = FakeNode(
         branch(C, A), branch(B, A), branch(SEED, B), branch(A, A, C), branch(ME, None, A, B)
     )
-    assert update_order(seen) == [C, B, ME, A, SEED]
+    assert update_order(node) == [C, B, ME, A, SEED]
 
 
-def test_who_is_gone_is_not_updated():
+def test_update_order_omits_dead_and_departed_members():
     states = {A: MemberState.DEAD, B: MemberState.LEFT, C: MemberState.SUSPECT}
-    assert update_order(Seen(states=states)) == [C]
+    assert update_order(FakeNode(states=states)) == [C]
 
 
-def test_what_lacks_is_counted():
-    assert unmet_conditions(Seen(), "peers=2") == []
-    assert unmet_conditions(Seen(), "peers=3") == ["2 of 3 other members are alive"]
+def test_unmet_peer_count_is_reported():
+    assert unmet_conditions(FakeNode(), "peers=2") == []
+    assert unmet_conditions(FakeNode(), "peers=3") == ["2 of 3 other members are alive"]
 
 
-@pytest.mark.parametrize("wanted", ["", "None", "peers", "peers=²", "links=3"])
-def test_an_unknown_condition_is_refused(wanted):
-    with pytest.raises(ConfigError, match="healthy, converged or peers=N"):
-        unmet_conditions(Seen(), wanted)
+@pytest.mark.parametrize("condition", ["", "None", "peers", "peers=²", "links=3"])
+def test_unknown_condition_is_rejected(condition):
+    with pytest.raises(ConfigError, match="healthy, ready, converged or peers=N"):
+        unmet_conditions(FakeNode(), condition)

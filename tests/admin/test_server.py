@@ -1,4 +1,4 @@
-"""What a node serves to its operator as its settings say, in a service as in the node command."""
+"""`AdminServer` starts the socket and HTTP servers that the settings ask for."""
 
 import asyncio
 import contextlib
@@ -6,7 +6,7 @@ import contextlib
 import pytest
 
 from plumtree_quic import ConfigError, Node
-from plumtree_quic.admin import control_client as client
+from plumtree_quic.admin import control_client
 from plumtree_quic.admin.server import AdminServer
 from plumtree_quic.config import Settings
 from plumtree_quic.security.certs import DevCa
@@ -18,7 +18,7 @@ from tests.rigs.waiting import ASIDE, WAIT_S
 
 @pytest.fixture
 def read(tmp_path):
-    """Settings as a service's environment has them."""
+    """Read settings from environment variables, as a service does."""
     DevCa.create(tmp_path).issue("a")
     files = {"CERT": "a.crt", "KEY": "a.key", "CA": "ca.crt"}
 
@@ -30,9 +30,11 @@ def read(tmp_path):
     return read
 
 
-async def test_an_embedded_node_answers_probes_the_page_and_commands(read, tmp_path):
-    here = "127.0.0.1:0"
-    settings = read(HTTP=here, HTTP_PROBES=here, HTTP_NAMES="a.example", STATE_DIR=str(tmp_path))
+async def test_embedded_node_serves_probes_the_page_and_commands(read, tmp_path):
+    any_port = "127.0.0.1:0"
+    settings = read(
+        HTTP=any_port, HTTP_PROBES=any_port, HTTP_NAMES="a.example", STATE_DIR=str(tmp_path)
+    )
     node = Node.from_settings(settings)
     async with AdminServer(node, settings) as admin, node:
         await admin.start()
@@ -40,19 +42,19 @@ async def test_an_embedded_node_answers_probes_the_page_and_commands(read, tmp_p
         assert (await ask(probes, "/readyz", hosts=["a.example"])).json()["ready"] is True
         assert (await ask(probes, "/status")).status == 404
         assert (await ask(page, "/status")).json()["node_id"] == node.id
-        told = await asyncio.to_thread(
-            client.send_request, client.socket_path(tmp_path), {"op": "status"}
+        status = await asyncio.to_thread(
+            control_client.send_request, control_client.socket_path(tmp_path), {"op": "status"}
         )
-        assert told["node_id"] == node.id
+        assert status["node_id"] == node.id
 
 
-async def test_whoever_has_a_node_leave_waits_until_it_has_ended(read, tmp_path):
+async def test_leave_returns_only_after_the_server_has_closed(read, tmp_path):
     settings = read(HTTP_PROBES="127.0.0.1:0", STATE_DIR=str(tmp_path))
-    node, path = Node.from_settings(settings), client.socket_path(tmp_path)
+    node, path = Node.from_settings(settings), control_client.socket_path(tmp_path)
     async with AdminServer(node, settings) as admin:
         async with node:
             await admin.start()
-            leaving = asyncio.create_task(asyncio.to_thread(client.leave, path))
+            leaving = asyncio.create_task(asyncio.to_thread(control_client.leave, path))
             await admin.leave_asked.wait()
         assert (await ask(admin.http[0].address, "/readyz")).status == 503
         assert not leaving.done()
@@ -60,13 +62,13 @@ async def test_whoever_has_a_node_leave_waits_until_it_has_ended(read, tmp_path)
     assert not path.exists()
 
 
-async def test_a_child_of_the_service_keeps_no_connection_and_no_address_of_it(read, tmp_path):
+async def test_forked_child_holds_no_connection_or_address(read, tmp_path):
     settings = read(HTTP_PROBES="127.0.0.1:0", STATE_DIR=str(tmp_path))
-    node, path = Node.from_settings(settings), client.socket_path(tmp_path)
+    node, path = Node.from_settings(settings), control_client.socket_path(tmp_path)
     async with AdminServer(node, settings) as admin, node:
         await admin.start()
         address = admin.http[0].address
-        leaving = asyncio.create_task(asyncio.to_thread(client.leave, path))
+        leaving = asyncio.create_task(asyncio.to_thread(control_client.leave, path))
         await admin.leave_asked.wait()
         with idle_child():
             await node.shutdown()
@@ -78,7 +80,7 @@ async def test_a_child_of_the_service_keeps_no_connection_and_no_address_of_it(r
                 await other.start()
 
 
-async def test_a_service_ends_when_its_node_has_ended_by_itself(read):
+async def test_leave_is_signaled_when_the_node_stops_by_itself(read):
     settings = read()
     node = Node.from_settings(settings)
     async with AdminServer(node, settings) as admin, node:
@@ -87,7 +89,7 @@ async def test_a_service_ends_when_its_node_has_ended_by_itself(read):
         await asyncio.wait_for(admin.leave_asked.wait(), WAIT_S)
 
 
-async def test_nothing_is_served_unless_it_is_asked_for(read):
+async def test_nothing_is_served_by_default(read):
     settings = read()
     node = Node.from_settings(settings)
     async with AdminServer(node, settings) as admin, node:
@@ -96,15 +98,13 @@ async def test_nothing_is_served_unless_it_is_asked_for(read):
         assert not admin.leave_asked.is_set()
 
 
-async def test_a_wrong_address_is_told_before_the_node_starts(read):
+async def test_invalid_address_is_reported_before_the_node_starts(read):
     settings = read(HTTP_PROBES="9464")
     with pytest.raises(ConfigError, match="PLUMTREE_HTTP_PROBES: '9464' is not host:port"):
         AdminServer(Node.from_settings(settings), settings)
 
 
-async def test_workers_with_the_same_settings_each_have_their_socket_and_their_ports(
-    read, tmp_path
-):
+async def test_workers_with_the_same_settings_get_their_own_socket_and_ports(read, tmp_path):
     state, port = tmp_path / "state", free_port(ASIDE)
     settings = read(
         LISTEN=f"{ASIDE}:{port}",
@@ -119,14 +119,14 @@ async def test_workers_with_the_same_settings_each_have_their_socket_and_their_p
         for node, admin in zip(nodes, servers, strict=True):
             await stack.enter_async_context(node)
             await admin.start()
-            answer = (await ask(admin.http[0].address, "/status")).json()
-            assert answer["node_id"] == node.id
+            response = (await ask(admin.http[0].address, "/status")).json()
+            assert response["node_id"] == node.id
         first, second = nodes
         assert first.address == f"{ASIDE}:{port}"
         own = second.address.rpartition(":")[2]
         for node, directory in ((first, state), (second, state / own)):
-            path = client.socket_path(directory)
-            answer = await asyncio.to_thread(client.send_request, path, {"op": "status"})
-            assert answer["node_id"] == node.id
+            path = control_client.socket_path(directory)
+            response = await asyncio.to_thread(control_client.send_request, path, {"op": "status"})
+            assert response["node_id"] == node.id
         assert len({each.address for admin in servers for each in admin.http}) == 4
     assert not list(state.rglob("*.sock"))

@@ -1,4 +1,4 @@
-"""`plumtree-quic certs` as people call it: what it writes, says and returns."""
+"""`plumtree-quic certs`: the files it writes, its output and its exit codes."""
 
 import datetime
 import importlib.util
@@ -27,13 +27,13 @@ def names(directory):
 
 
 def one_line(text):
-    """The one line that an error is."""
+    """Assert that `text` is a one-line error, and return it."""
     assert text.startswith("error: ")
     assert text.count("\n") == 1
     return text
 
 
-def test_one_command_makes_a_ca_and_certificates(out, capsys):
+def test_one_command_creates_a_ca_and_certificates(out, capsys):
     assert run(["certs", "--out", str(out), "a", "b"]) == 0
     assert names(out) == ["a.crt", "a.key", "b.crt", "b.key", "ca.crt", "ca.key"]
     for name in ("a", "b", "ca"):
@@ -43,13 +43,13 @@ def test_one_command_makes_a_ca_and_certificates(out, capsys):
     assert quic.node_id == "spiffe://dev/node/b"
 
 
-def test_the_default_directory_is_certs_dev(tmp_path, monkeypatch):
+def test_default_directory_is_certs_dev(tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)
     assert run(["certs", "a"]) == 0
     assert names(tmp_path / "certs" / "dev") == ["a.crt", "a.key", "ca.crt", "ca.key"]
 
 
-def test_a_second_run_uses_the_same_ca(out):
+def test_second_run_reuses_the_ca(out):
     assert run(["certs", "--out", str(out), "--trust-domain", "shop", "a"]) == 0
     ca = (out / "ca.crt").read_bytes()
     assert run(["certs", "--out", str(out), "b"]) == 0
@@ -66,7 +66,7 @@ def test_every_key_type(out, key_type, capsys):
     assert shown[key_type] in capsys.readouterr().out
 
 
-def test_what_was_issued_is_kept_and_told_until_force(out, capsys):
+def test_existing_certificates_are_kept_unless_forced(out, capsys):
     assert run(["certs", "--out", str(out), "a"]) == 0
     (first, _) = capsys.readouterr().out.splitlines()
     before = (out / "a.crt").read_bytes(), (out / "a.key").read_bytes()
@@ -80,21 +80,21 @@ def test_what_was_issued_is_kept_and_told_until_force(out, capsys):
     assert (out / "a.key").read_bytes() != before[1]
 
 
-def lose_the_key(out):
+def delete_key(out):
     (out / "a.key").unlink()
 
 
-def take_the_key_of_another(out):
+def replace_key(out):
     run(["certs", "--out", str(out), "c"])
     (out / "a.key").write_bytes((out / "c.key").read_bytes())
 
 
-def take_the_pair_of_another(out):
-    take_the_key_of_another(out)
+def replace_key_and_certificate(out):
+    replace_key(out)
     (out / "a.crt").write_bytes((out / "c.crt").read_bytes())
 
 
-def begin_a_new_ca(out):
+def delete_ca(out):
     for name in ("ca.crt", "ca.key"):
         (out / name).unlink()
 
@@ -104,24 +104,24 @@ def revoke(out):
 
 
 @pytest.mark.parametrize(
-    ("harm", "why"),
+    ("damage", "why"),
     [
-        (lose_the_key, "a.key (key_path) does not exist"),
-        (take_the_key_of_another, "a.key"),
-        (take_the_pair_of_another, "a.crt is that of spiffe://dev/node/c"),
-        (begin_a_new_ca, "a.crt"),
+        (delete_key, "a.key (key_path) does not exist"),
+        (replace_key, "a.key"),
+        (replace_key_and_certificate, "a.crt belongs to spiffe://dev/node/c"),
+        (delete_ca, "a.crt"),
         (revoke, "a.crt is revoked"),
     ],
 )
-def test_what_no_node_could_use_is_neither_kept_nor_overwritten(out, capsys, harm, why):
+def test_unusable_files_are_reported_and_not_overwritten(out, capsys, damage, why):
     run(["certs", "--out", str(out), "a"])
-    harm(out)
+    damage(out)
     before = (out / "a.crt").read_bytes()
     capsys.readouterr()
     assert run(["certs", "--out", str(out), "b", "a"]) == 1
-    told = one_line(capsys.readouterr().err)
-    assert why in told
-    assert told.endswith("; --force issues another pair for a, or leave it out\n")
+    error = one_line(capsys.readouterr().err)
+    assert why in error
+    assert error.endswith("; use --force to reissue it, or omit a\n")
     assert (out / "a.crt").read_bytes() == before
     assert "b.crt" not in names(out)
 
@@ -142,18 +142,18 @@ def test_what_no_node_could_use_is_neither_kept_nor_overwritten(out, capsys, har
     ],
     ids=lambda value: " ".join(value) if isinstance(value, list) else "",
 )
-def test_a_wrong_call_is_one_line_and_exit_code_2(out, capsys, arguments, named):
+def test_usage_error_is_one_line_with_exit_code_2(out, capsys, arguments, named):
     assert run(["certs", "--out", str(out), *arguments]) == 2
     assert named in one_line(capsys.readouterr().err)
     assert not out.exists()
 
 
-def test_without_a_name_it_says_how_to_call_it(capsys):
+def test_missing_name_prints_the_usage(capsys):
     assert run(["certs"]) == 2
     assert "NAME" in capsys.readouterr().err
 
 
-def test_inspect_says_who_it_is_and_that_a_node_would_accept_it(out, capsys):
+def test_inspect_shows_the_identity_and_that_nodes_accept_it(out, capsys):
     run(["certs", "--out", str(out), "a"])
     capsys.readouterr()
     assert run(["certs", "inspect", str(out / "a.crt"), str(out / "ca.crt")]) == 0
@@ -162,7 +162,7 @@ def test_inspect_says_who_it_is_and_that_a_node_would_accept_it(out, capsys):
     assert "serverAuth, clientAuth, digitalSignature" in text
     assert "days left" in text
     assert "accepted by every node" in text
-    assert "this is a CA's certificate" in text
+    assert "this is a CA certificate" in text
 
 
 # --- revoke -------------------------------------------------------------------------------------
@@ -177,7 +177,7 @@ def revoked(out, name):
     return credentials.revocation.check(credentials.path, now).is_rejected
 
 
-def test_revoke_puts_certificates_on_the_list_that_nodes_read_and_takes_none_off(out, capsys):
+def test_revoke_only_adds_certificates_to_the_crl(out, capsys):
     assert run(["certs", "--out", str(out), "a", "b", "c"]) == 0
     assert run(["certs", "revoke", "--out", str(out), "a"]) == 0
     assert f"{out / 'ca.crl'}: revoked a\n" in capsys.readouterr().out
@@ -190,31 +190,33 @@ def test_revoke_puts_certificates_on_the_list_that_nodes_read_and_takes_none_off
     )
 
 
-def test_a_new_certificate_of_a_revoked_name_is_good(out):
+def test_reissued_certificate_of_a_revoked_name_is_valid(out):
     run(["certs", "--out", str(out), "a"])
     run(["certs", "revoke", "--out", str(out), "a"])
     assert run(["certs", "--out", str(out), "--force", "a"]) == 0
     assert not revoked(out, "a")
 
 
-def test_revoke_without_a_name_renews_the_list_or_writes_a_first_one(out, capsys):
+def test_revoke_without_a_name_creates_or_renews_the_crl(out, capsys):
     run(["certs", "--out", str(out), "a", "b"])
     seen = []
     for arguments in ([], ["--days", "3", "a"], ["--days", "9"]):
         assert run(["certs", "revoke", "--out", str(out), *arguments]) == 0
         crl = x509.load_pem_x509_crl((out / "ca.crl").read_bytes())
         number = crl.extensions.get_extension_for_class(x509.CRLNumber).value.crl_number
-        lasts = crl.next_update_utc - crl.last_update_utc
-        seen.append((number, len(list(crl)), lasts.days))
+        validity = crl.next_update_utc - crl.last_update_utc
+        seen.append((number, len(list(crl)), validity.days))
     assert seen == [(1, 0, 30), (2, 1, 3), (3, 1, 9)]
     assert "renewed" in capsys.readouterr().out
 
 
 @pytest.mark.parametrize(
-    ("content", "said"),
-    [(b"nonsense", "is damaged"), (b"another CA's", "is not the list of")],
+    ("content", "expected"),
+    [(b"nonsense", "is damaged"), (b"another CA's", "was not signed by")],
 )
-def test_revoke_overwrites_no_list_that_it_did_not_write(out, tmp_path, capsys, content, said):
+def test_revoke_does_not_overwrite_a_damaged_or_foreign_crl(
+    out, tmp_path, capsys, content, expected
+):
     run(["certs", "--out", str(out), "a"])
     if content != b"nonsense":
         run(["certs", "--out", str(tmp_path / "other"), "b"])
@@ -223,11 +225,11 @@ def test_revoke_overwrites_no_list_that_it_did_not_write(out, tmp_path, capsys, 
     (out / "ca.crl").write_bytes(content)
     capsys.readouterr()
     assert run(["certs", "revoke", "--out", str(out), "a"]) == 1
-    assert said in one_line(capsys.readouterr().err)
+    assert expected in one_line(capsys.readouterr().err)
     assert (out / "ca.crl").read_bytes() == content
 
 
-def test_revoke_of_an_unknown_name_is_one_line_and_revokes_none_of_the_others(out, capsys):
+def test_revoke_with_an_unknown_name_revokes_nothing(out, capsys):
     run(["certs", "--out", str(out), "a"])
     capsys.readouterr()
     assert run(["certs", "revoke", "--out", str(out), "a", "nobody"]) == 1
@@ -236,7 +238,7 @@ def test_revoke_of_an_unknown_name_is_one_line_and_revokes_none_of_the_others(ou
 
 
 @pytest.mark.parametrize("arguments", [["--days", "0", "a"], ["--bad", "a"], ["ca"], ["../a"]])
-def test_a_wrong_call_of_revoke_is_one_line(out, capsys, arguments):
+def test_revoke_usage_error_is_one_line(out, capsys, arguments):
     run(["certs", "--out", str(out), "a"])
     capsys.readouterr()
     assert run(["certs", "revoke", "--out", str(out), *arguments]) in (1, 2)
@@ -244,25 +246,25 @@ def test_a_wrong_call_of_revoke_is_one_line(out, capsys, arguments):
     assert "ca.crl" not in names(out)
 
 
-def test_revoke_says_how_to_call_it(capsys):
+def test_revoke_help_explains_the_workflow(capsys):
     assert run(["certs", "revoke", "--help"]) == 0
     text = " ".join(capsys.readouterr().out.split())
-    for said in ("--crl DIR/ca.crl", "before you issue NAME again", "--days"):
-        assert said in text
+    for expected in ("--crl DIR/ca.crl", "before reissuing NAME", "--days"):
+        assert expected in text
 
 
 # --- inspect ------------------------------------------------------------------------------------
 
 
-def test_inspect_shows_what_a_deny_list_asks_for(out, capsys):
+def test_inspect_shows_the_values_that_deny_rules_need(out, capsys):
     run(["certs", "--out", str(out), "a"])
     capsys.readouterr()
     run(["certs", "inspect", str(out / "a.crt")])
     text = capsys.readouterr().out
-    shown = dict(re.findall(r"^ *(issuer|serial|SHA-256|of its key) +(.+)$", text, re.MULTILINE))
+    shown = dict(re.findall(r"^ *(issuer|serial|SHA-256|key SHA-256) +(.+)$", text, re.MULTILINE))
     for rule in (
         f'[deny_certificates]\nsha256 = ["{shown["SHA-256"]}"]\n',
-        f'[deny_certificates]\nspki_sha256 = ["{shown["of its key"]}"]\n',
+        f'[deny_certificates]\nspki_sha256 = ["{shown["key SHA-256"]}"]\n',
         f'[[deny_certificates.serials]]\nissuer = "{shown["issuer"]}"\n'
         f'serials = ["{shown["serial"]}"]\n',
     ):
@@ -283,25 +285,27 @@ def test_inspect_shows_what_a_deny_list_asks_for(out, capsys):
     ],
     ids=["key", "expired", "usages", "self_signed", "two_identities"],
 )
-def test_inspect_names_the_step_that_refuses(tmp_path, capsys, wrong, step):
+def test_inspect_names_the_step_that_rejects(tmp_path, capsys, wrong, step):
     pki = Pki("test")
     pki.ca.write(tmp_path, "ca")
     path, _ = pki.node("a", **wrong).write(tmp_path, "a")
     assert run(["certs", "inspect", str(path)]) == 1
     text = capsys.readouterr().out
-    assert f"REFUSED at {step}" in text
+    assert f"REJECTED at {step}" in text
     assert str(path) in text.splitlines()[-1]
 
 
 @pytest.mark.parametrize(
     ("intermediates", "extra_bytes", "why"),
     [
-        (4, 0, "holds 5 certificates; at most 4 are sent"),
-        (0, 4_000, "the certificate takes 4"),
-        (2, 3_000, "our own record takes 1"),
+        (4, 0, "contains 5 certificates; at most 4 can be sent"),
+        (0, 4_000, "the certificate is 4"),
+        (2, 3_000, "this node's record is 1"),
     ],
 )
-def test_inspect_refuses_what_no_node_can_send(tmp_path, capsys, intermediates, extra_bytes, why):
+def test_inspect_rejects_chains_that_a_node_cannot_send(
+    tmp_path, capsys, intermediates, extra_bytes, why
+):
     pki = Pki("test")
     (tmp_path / "ca.crt").write_bytes(pki.ca_pem)
     extra = x509.UnrecognizedExtension(x509.ObjectIdentifier("1.2.3"), bytes(extra_bytes))
@@ -313,7 +317,7 @@ def test_inspect_refuses_what_no_node_can_send(tmp_path, capsys, intermediates, 
     assert why in capsys.readouterr().out.splitlines()[-1]
 
 
-def test_inspect_takes_another_ca_and_a_trust_domain(tmp_path, capsys):
+def test_inspect_accepts_a_ca_and_a_trust_domain(tmp_path, capsys):
     pki, other = Pki("test"), Pki("test", common_name="other CA")
     (tmp_path / "right.crt").write_bytes(pki.ca_pem)
     (tmp_path / "wrong.crt").write_bytes(other.ca_pem)
@@ -326,7 +330,7 @@ def test_inspect_takes_another_ca_and_a_trust_domain(tmp_path, capsys):
     assert run([*call, "--ca", str(tmp_path / "right.crt"), "--trust-domain", "prod"]) == 1
 
 
-def test_inspect_without_a_ca_refuses_what_no_ca_could_save(tmp_path, capsys):
+def test_inspect_without_a_ca_still_rejects_an_invalid_leaf(tmp_path, capsys):
     pki = Pki("test")
     for number, wrong in enumerate(
         ({"not_after": utc(seconds=-1)}, {"key_usage": None}, {"uris": ("http://a",)}, {})
@@ -334,11 +338,11 @@ def test_inspect_without_a_ca_refuses_what_no_ca_could_save(tmp_path, capsys):
         path, _ = pki.node("a", **wrong).write(tmp_path, f"a{number}")
         assert run(["certs", "inspect", str(path)]) == (1 if wrong else 0)
         text = capsys.readouterr().out
-        assert ("REFUSED" in text) == bool(wrong)
-        assert ("name the CA with --ca FILE" in text) != bool(wrong)
+        assert ("REJECTED" in text) == bool(wrong)
+        assert ("specify the CA with --ca FILE" in text) != bool(wrong)
 
 
-def test_inspect_says_what_is_revoked(out, tmp_path, capsys):
+def test_inspect_reports_revocation(out, tmp_path, capsys):
     run(["certs", "--out", str(out), "a", "b"])
     run(["certs", "revoke", "--out", str(out), "a"])
     capsys.readouterr()
@@ -346,9 +350,9 @@ def test_inspect_says_what_is_revoked(out, tmp_path, capsys):
     assert "accepted by every node" in capsys.readouterr().out
     assert run(["certs", "inspect", str(out / "a.crt")]) == 1
     text = capsys.readouterr().out
-    assert "REFUSED at step 11" in text
+    assert "REJECTED at step 11" in text
     assert f"--crl {out / 'ca.crl'}" in text
-    # Another list than the one beside the CA; one that says nothing of use is told.
+    # An invalid CRL next to the CA is reported, and --crl selects another file.
     (tmp_path / "other.crl").write_bytes((out / "ca.crl").read_bytes())
     (out / "ca.crl").write_bytes(b"nonsense")
     assert run(["certs", "inspect", str(out / "a.crt")]) == 0
@@ -359,7 +363,7 @@ def test_inspect_says_what_is_revoked(out, tmp_path, capsys):
     assert "nowhere.crl" in one_line(capsys.readouterr().err)
 
 
-def test_inspect_escapes_what_a_certificate_says_to_the_terminal(tmp_path, capsys):
+def test_inspect_escapes_terminal_control_characters(tmp_path, capsys):
     pki = Pki("test")
     path, _ = pki.node("\x1b[31mred", uris=("spiffe://test/\x1b[2J",)).write(tmp_path, "a")
     run(["certs", "inspect", str(path)])
@@ -367,7 +371,7 @@ def test_inspect_escapes_what_a_certificate_says_to_the_terminal(tmp_path, capsy
 
 
 @pytest.mark.parametrize("content", [None, b"", b"text", b"-----BEGIN CERTIFICATE-----\nx"])
-def test_inspect_of_what_is_no_certificate_is_one_line_and_exit_code_1(tmp_path, capsys, content):
+def test_inspect_of_a_non_certificate_is_a_one_line_error(tmp_path, capsys, content):
     path = tmp_path / "file.crt"
     if content is not None:
         path.write_bytes(content)
@@ -375,18 +379,18 @@ def test_inspect_of_what_is_no_certificate_is_one_line_and_exit_code_1(tmp_path,
     assert str(path) in one_line(capsys.readouterr().err)
 
 
-# --- the group ----------------------------------------------------------------------------------
+# --- the command group ----------------------------------------------------------------------------
 
 
-def test_help_names_every_command_that_is_there_and_no_other(capsys):
+def test_help_lists_exactly_the_available_commands(capsys):
     assert run(["--help"]) == 0
     text = capsys.readouterr().out
     for name, (target, _) in COMMANDS.items():
-        there = importlib.util.find_spec(target.partition(":")[0]) is not None
-        assert (f"\n  {name} " in text) == there
+        exists = importlib.util.find_spec(target.partition(":")[0]) is not None
+        assert (f"\n  {name} " in text) == exists
 
 
-def test_a_command_whose_module_is_missing_does_not_exist(capsys, monkeypatch):
+def test_command_with_a_missing_module_is_hidden(capsys, monkeypatch):
     monkeypatch.setitem(COMMANDS, "later", ("plumtree_quic.cli.later:later", "Not yet."))
     assert run(["--help"]) == 0
     assert "later" not in capsys.readouterr().out
@@ -394,7 +398,7 @@ def test_a_command_whose_module_is_missing_does_not_exist(capsys, monkeypatch):
     assert "later" in one_line(capsys.readouterr().err)
 
 
-def test_an_unknown_command_is_one_line_and_exit_code_2(capsys):
+def test_unknown_command_is_one_line_with_exit_code_2(capsys):
     assert run(["cretificates"]) == 2
     assert "cretificates" in one_line(capsys.readouterr().err)
 
@@ -422,7 +426,7 @@ def test_certs_loads_no_quic_stack():
     assert python("-c", program).stderr.strip() == "set()"
 
 
-def test_without_the_extra_it_says_what_to_install():
+def test_missing_cli_extra_is_reported():
     program = (
         "import importlib.util, sys\n"
         "found = importlib.util.find_spec\n"
@@ -436,7 +440,7 @@ def test_without_the_extra_it_says_what_to_install():
     assert "pip install 'plumtree-quic[cli]'" in done.stderr
 
 
-def test_the_reader_may_go_away(out):
+def test_closed_pipe_causes_no_traceback(out):
     done = subprocess.run(
         [
             "bash",
@@ -452,11 +456,11 @@ def test_the_reader_may_go_away(out):
     assert "Exception ignored" not in done.stderr
 
 
-def test_inspect_opens_pkcs12_with_the_password_that_a_node_takes(tmp_path, monkeypatch):
+def test_inspect_opens_pkcs12_with_the_key_password(tmp_path, monkeypatch):
     pki = Pki("test")
-    a, how = pki.node("a"), BestAvailableEncryption(b"secret")
-    own = pkcs12.serialize_key_and_certificates(b"a", a.key, a.cert, None, how)
-    cas = pkcs12.serialize_key_and_certificates(None, None, None, [pki.ca.cert], how)
+    a, encryption = pki.node("a"), BestAvailableEncryption(b"secret")
+    own = pkcs12.serialize_key_and_certificates(b"a", a.key, a.cert, None, encryption)
+    cas = pkcs12.serialize_key_and_certificates(None, None, None, [pki.ca.cert], encryption)
     (tmp_path / "a.p12").write_bytes(own)
     (tmp_path / "ca.p12").write_bytes(cas)
     monkeypatch.chdir(tmp_path)

@@ -1,4 +1,4 @@
-"""`plumtree-quic config show` and `config check`: each line fails once, by a real condition."""
+"""`plumtree-quic config show` and `config check`. Each check is made to fail by a real fault."""
 
 import asyncio
 import contextlib
@@ -34,33 +34,33 @@ from tests.rigs.waiting import ASIDE, WAIT_S
 
 @pytest.fixture(autouse=True)
 def ca(tmp_path, monkeypatch):
-    """A CA with two nodes, and settings that leave nothing to complain of."""
-    made = DevCa.create(tmp_path / "certs", trust_domain="test")
+    """A CA with two nodes, and settings that pass every check."""
+    authority = DevCa.create(tmp_path / "certs", trust_domain="test")
     for name in "ab":
-        made.issue(name)
+        authority.issue(name)
     monkeypatch.chdir(tmp_path)
     for name, value in identity("a").items():
         monkeypatch.setenv(f"PLUMTREE_{name.upper()}", value)
     monkeypatch.setenv("PLUMTREE_LISTEN", "127.0.0.1:0")
     monkeypatch.setenv("PLUMTREE_STATE_DIR", "state")
-    return made
+    return authority
 
 
 def identity(name):
     return {"cert": f"certs/{name}.crt", "key": f"certs/{name}.key", "ca": "certs/ca.crt"}
 
 
-def checked(capsys, *arguments):
-    """What each check found: its verdicts, with what is said and how it is mended."""
+def run_check(capsys, *arguments):
+    """Run `config check`. Return a list of (verdict, "message; fix") for each check."""
     code = run(["config", "check", "--json", "--timeout", str(WAIT_S), *arguments])
-    answer = json.loads(capsys.readouterr().out)
+    result = json.loads(capsys.readouterr().out)
     findings = defaultdict(list)
-    for each in answer["findings"]:
+    for each in result["findings"]:
         assert bool(each["fix"]) == (each["verdict"] != "pass"), each
         findings[each["check"]].append((each["verdict"], f"{each['said']}; {each['fix']}"))
     # Warnings do not fail the command.
     failed = any(verdict == "failure" for found in findings.values() for verdict, _ in found)
-    assert (answer["ok"], code) == (not failed, int(failed))
+    assert (result["ok"], code) == (not failed, int(failed))
     return findings
 
 
@@ -73,111 +73,111 @@ async def node_of(name="b", listen="127.0.0.1:0", **options):
 # --- check: files ---------------------------------------------------------------------------------
 
 
-def test_what_is_right_passes_and_nothing_is_left_behind(capsys, tmp_path):
+def test_valid_settings_pass_and_leave_no_files_behind(capsys, tmp_path):
     before = sorted(tmp_path.rglob("*"))
-    findings = checked(capsys, "--security-log", "security.log")
-    # Buffers, open files and the clock are this machine's.
-    for mine in ("certificate", "CA", "key file", "settings", "security log", "port", "state_dir"):
-        assert {verdict for verdict, _ in findings[mine]} == {"pass"}, mine
+    findings = run_check(capsys, "--security-log", "security.log")
+    # The buffer, open file and clock checks depend on the machine.
+    for check in ("certificate", "CA", "key file", "settings", "security log", "port", "state_dir"):
+        assert {verdict for verdict, _ in findings[check]} == {"pass"}, check
     assert "failure" not in {verdict for found in findings.values() for verdict, _ in found}
     assert sorted(tmp_path.rglob("*")) == before
 
 
 @pytest.mark.parametrize(
-    ("not_after", "verdict", "says"),
+    ("not_after", "verdict", "expected_text"),
     [
         ({"seconds": -60}, "failure", "expired"),
         ({"days": 20}, "warning", "19 days left; renew it"),
         ({"days": 60}, "pass", "59 days left"),
     ],
 )
-def test_a_certificate_fails_when_expired_and_warns_30_days_before(
-    capsys, not_after, verdict, says
+def test_certificate_fails_when_expired_and_warns_30_days_before(
+    capsys, not_after, verdict, expected_text
 ):
     pki = Pki("test", not_after=utc(days=900))
     pki.node("x", not_after=utc(**not_after), not_before=utc(days=-1)).write(".", "x")
     Path("ca.crt").write_bytes(pki.ca_pem)
-    findings = checked(capsys, "--cert", "x.crt", "--key", "x.key", "--ca", "ca.crt")
+    findings = run_check(capsys, "--cert", "x.crt", "--key", "x.key", "--ca", "ca.crt")
     [(found, text)] = findings["certificate"]
     assert found == verdict
-    assert says in text
+    assert expected_text in text
 
 
-def test_a_key_of_another_certificate_a_missing_file_and_a_foreign_ca_fail(capsys, tmp_path):
+def test_mismatched_key_missing_file_and_foreign_ca_fail(capsys, tmp_path):
     DevCa.create(tmp_path / "other", trust_domain="strange")
-    for flags, says in (
-        (("--key", "certs/b.key"), "certs/b.key is not the key of certs/a.crt"),
+    for flags, expected_text in (
+        (("--key", "certs/b.key"), "certs/b.key does not match certs/a.crt"),
         (("--cert", "nowhere.crt"), "nowhere.crt (cert_path) does not exist"),
         (("--ca", "other/ca.crt"), "which is not in other/ca.crt"),
         (("--cert", ""), "PLUMTREE_CERT is not set"),
     ):
-        [(verdict, text)] = checked(capsys, *flags)["certificate"]
+        [(verdict, text)] = run_check(capsys, *flags)["certificate"]
         assert verdict == "failure"
-        assert says in text
+        assert expected_text in text
 
 
-def test_a_ca_that_ends_soon_warns(capsys):
+def test_ca_that_expires_soon_warns(capsys):
     pki = Pki("test", not_after=utc(days=10))
     pki.node("x").write(".", "x")
     Path("ca.crt").write_bytes(pki.ca_pem)
-    findings = checked(capsys, "--cert", "x.crt", "--key", "x.key", "--ca", "ca.crt")
+    findings = run_check(capsys, "--cert", "x.crt", "--key", "x.key", "--ca", "ca.crt")
     [(verdict, text)] = findings["CA"]
     assert verdict == "warning"
-    assert "9 days left; put the next CA beside it" in text
+    assert "9 days left; add the new CA to that file" in text
 
 
-def test_a_bundle_with_a_ca_that_has_ended_and_a_damaged_one_warns_of_both(capsys):
+def test_expired_and_damaged_cas_in_a_bundle_both_warn(capsys):
     pki, old = Pki("test", not_after=utc(days=99)), Pki("test", common_name="old", not_after=utc())
     pki.node("x").write(".", "x")
     damaged = pki.ca_pem[:200] + pki.ca_pem[204:]
     Path("ca.crt").write_bytes(old.ca_pem + damaged + pki.ca_pem)
-    findings = checked(capsys, "--cert", "x.crt", "--key", "x.key", "--ca", "ca.crt")
-    ended, broken = [text for verdict, text in findings["CA"] if verdict == "warning"]
-    assert "CN=old" in ended
+    findings = run_check(capsys, "--cert", "x.crt", "--key", "x.key", "--ca", "ca.crt")
+    expired, broken = [text for verdict, text in findings["CA"] if verdict == "warning"]
+    assert "CN=old" in expired
     assert "line" in broken
 
 
-def test_a_key_that_others_can_read_warns(capsys):
+def test_world_readable_key_warns(capsys):
     Path("certs/a.key").chmod(0o644)
-    [(verdict, text)] = checked(capsys)["key file"]
+    [(verdict, text)] = run_check(capsys)["key file"]
     assert verdict == "warning"
     assert "chmod 600 certs/a.key" in text
 
 
 @pytest.mark.filterwarnings("ignore:.*too large to sign with")
 @pytest.mark.parametrize(("sign", "expected"), [("all", "failure"), ("off", "warning")])
-def test_a_certificate_too_large_to_sign_with_is_reported(capsys, sign, expected):
+def test_certificate_too_large_to_sign_with_is_reported(capsys, sign, expected):
     pki = Pki("test")
     names = [x509.DNSName(f"host-{each}.shop.prod.svc.cluster.example") for each in range(120)]
     pki.node("a", sans=names).write("certs", "a")
     Path("certs/ca.crt").write_bytes(pki.ca_pem)
-    verdict, text = checked(capsys, "--set", f"sign={sign}")["certificate"][-1]
+    verdict, text = run_check(capsys, "--set", f"sign={sign}")["certificate"][-1]
     assert verdict == expected
     assert "too large to sign with" in text
 
 
-def test_a_pattern_in_another_syntax_is_reported(capsys):
+def test_policy_pattern_in_a_foreign_syntax_warns(capsys):
     rule = '[[deny]]\nidentities = ["/node/b"]\nmay = ["publish"]\ntopics = ["audit.>"]\n'
     Path("policy.toml").write_text(ALL + rule)
-    [(verdict, text)] = checked(capsys, "--policy", "policy.toml")["policy"]
+    [(verdict, text)] = run_check(capsys, "--policy", "policy.toml")["policy"]
     assert verdict == "warning"
     assert text.endswith("write 'audit.**'")
 
 
-def test_a_certificate_that_its_own_lists_revoke_fails(capsys, ca):
+def test_revoked_certificate_fails(capsys, ca):
     ca.revoke("b")
-    assert checked(capsys, "--crl", "certs/ca.crl")["revocation"][0][0] == "pass"
+    assert run_check(capsys, "--crl", "certs/ca.crl")["revocation"][0][0] == "pass"
     ca.revoke("a")
-    assert checked(capsys, "--crl", "certs/ca.crl")["revocation"] == [
+    assert run_check(capsys, "--crl", "certs/ca.crl")["revocation"] == [
         ("failure", "certs/ca.crl revokes the certificate; issue a new one")
     ]
 
 
-def test_a_closed_node_is_told_which_list_is_no_good_and_not_that_it_is_revoked(capsys, ca):
+def test_fail_closed_reports_the_invalid_crl_and_not_a_revocation(capsys, ca):
     Path("lists").mkdir()
     Path("lists/ca.crl").write_bytes(ca.revoke().read_bytes())
     Path("lists/next.crl").write_text("<html>404")
-    findings = checked(capsys, "--crl", "lists", "--crl-on-stale", "closed")
+    findings = run_check(capsys, "--crl", "lists", "--crl-on-stale", "closed")
     [(verdict, text)] = findings["revocation"]
     assert verdict == "failure"
     assert "lists/next.crl" in text
@@ -185,159 +185,165 @@ def test_a_closed_node_is_told_which_list_is_no_good_and_not_that_it_is_revoked(
 
 
 @pytest.mark.parametrize(("on_stale", "expected"), [("open", "warning"), ("closed", "failure")])
-def test_an_issuer_without_a_crl_is_reported(capsys, on_stale, expected):
+def test_issuer_without_a_crl_is_reported(capsys, on_stale, expected):
     Path("other.crl").write_bytes(DevCa.create("other").revoke().read_bytes())
-    findings = checked(capsys, "--crl", "other.crl", "--crl-on-stale", on_stale)
+    findings = run_check(capsys, "--crl", "other.crl", "--crl-on-stale", on_stale)
     verdict, text = findings["revocation"][0]
     assert verdict == expected
     assert text.startswith("no usable CRL from 'CN=test CA'")
 
 
-def test_lists_that_cannot_be_used_warn(capsys):
+def test_invalid_crl_warns(capsys):
     Path("lists.crl").write_text("nonsense")
-    assert checked(capsys, "--crl", "lists.crl")["revocation"][0][0] == "warning"
+    assert run_check(capsys, "--crl", "lists.crl")["revocation"][0][0] == "warning"
 
 
-def test_a_wrong_policy_and_an_address_that_nobody_can_dial_fail(capsys):
+def test_invalid_policy_and_wildcard_address_fail(capsys):
     Path("policy.toml").write_text("allow = 3")
-    for flags, says in ((("--policy", "policy.toml"), "policy.toml"), (("--listen", ":0"), "dial")):
-        [(verdict, text)] = checked(capsys, *flags)["settings"]
+    for flags, expected_text in (
+        (("--policy", "policy.toml"), "policy.toml"),
+        (("--listen", ":0"), "dial"),
+    ):
+        [(verdict, text)] = run_check(capsys, *flags)["settings"]
         assert verdict == "failure"
-        assert says in text
+        assert expected_text in text
 
 
 # --- check: this machine --------------------------------------------------------------------------
 
 
-def test_a_policy_that_denies_the_certificate_itself_fails(capsys):
+def test_policy_that_denies_our_own_certificate_fails(capsys):
     with open("certs/a.crt", "rb") as file:
         denied = x509.load_pem_x509_certificate(file.read()).fingerprint(hashes.SHA256()).hex()
     Path("policy.toml").write_text(
         '[[allow]]\nidentities = ["/node/*"]\nmay = ["join"]\n'
         f'[deny_certificates]\nsha256 = ["{denied}"]\n'
     )
-    [found] = checked(capsys, "--policy", "policy.toml")["policy"]
-    assert found == ("failure", "policy.toml denies our own certificate; issue another one")
+    [found] = run_check(capsys, "--policy", "policy.toml")["policy"]
+    assert found == ("failure", "policy.toml denies our own certificate; issue a new certificate")
 
 
-def test_a_policy_that_may_deny_something_else_than_is_meant_warns(capsys):
+def test_ambiguous_deny_rule_warns(capsys):
     rules = '[[allow]]\nidentities = ["/node/*"]\nmay = ["join", "relay", "publish"]\n'
     Path("policy.toml").write_text(
         f"{rules}[[deny_certificates.serials]]\nissuer = 'CN=prod CA'\nserials = ['1000']\n"
     )
-    (first, both), (second, strange) = checked(capsys, "--policy", "policy.toml")["policy"]
+    (first, both), (second, unknown_issuer) = run_check(capsys, "--policy", "policy.toml")["policy"]
     assert first == second == "warning"
     assert "'1000' may be hex or decimal" in both
-    assert "no CA here has that name" in strange
+    assert "no known CA has that name" in unknown_issuer
     Path("policy.toml").write_text(rules)
-    assert checked(capsys, "--policy", "policy.toml")["policy"] == []
+    assert run_check(capsys, "--policy", "policy.toml")["policy"] == []
 
 
-def test_an_empty_configuration_file_warns(capsys):
+def test_empty_configuration_file_warns(capsys):
     Path("node.toml").write_text("")
-    (verdict, text), _ = checked(capsys, "--config", "node.toml")["settings"]
+    (verdict, text), _ = run_check(capsys, "--config", "node.toml")["settings"]
     assert verdict == "warning"
     assert "node.toml is empty, so it sets nothing" in text
 
 
-def test_a_port_that_is_taken_fails(capsys):
+def test_port_in_use_fails(capsys):
     with socket.socket(socket.AF_INET, socket.SOCK_DGRAM) as taken:
         taken.bind(("127.0.0.1", 0))
-        findings = checked(capsys, "--listen", f"127.0.0.1:{taken.getsockname()[1]}")
+        findings = run_check(capsys, "--listen", f"127.0.0.1:{taken.getsockname()[1]}")
     [(verdict, text)] = findings["port"]
     assert verdict == "failure"
-    assert "in use by another process; stop that one" in text
+    assert "in use by another process; stop that process" in text
 
 
-def test_what_a_flag_needs_and_is_not_installed_fails(capsys, monkeypatch):
+def test_missing_optional_packages_fail(capsys, monkeypatch):
     for module in ("prometheus_client", "opentelemetry"):
         monkeypatch.setitem(sys.modules, module, None)
-    assert checked(capsys, "--http", ":0", "--tracing", "otlp")["packages"] == [
+    assert run_check(capsys, "--http", ":0", "--tracing", "otlp")["packages"] == [
         ("failure", "prometheus_client not installed; pip install 'plumtree-quic[admin]'"),
         ("failure", "opentelemetry not installed; pip install 'plumtree-quic[tracing]'"),
     ]
 
 
-def test_an_exporter_that_is_not_installed_fails(capsys):
-    [(verdict, text)] = checked(capsys, "--tracing", "nosuch")["tracing"]
+def test_missing_exporter_fails(capsys):
+    [(verdict, text)] = run_check(capsys, "--tracing", "nosuch")["tracing"]
     assert verdict == "failure"
     assert text.startswith("--tracing: no exporter named 'nosuch' is installed")
-    assert checked(capsys, "--tracing", "console")["tracing"][0][0] == "pass"
+    assert run_check(capsys, "--tracing", "console")["tracing"][0][0] == "pass"
 
 
-def test_one_port_for_both_addresses_of_http_fails(capsys):
+def test_same_port_for_page_and_probes_fails(capsys):
     with socket.create_server((ASIDE, 0)) as free:
         port = free.getsockname()[1]
-    findings = checked(capsys, "--http", f"{ASIDE}:{port}", "--http-probes", f":{port}")
+    findings = run_check(capsys, "--http", f"{ASIDE}:{port}", "--http-probes", f":{port}")
     assert findings["http"][0][0] == "pass"
     [(verdict, text)] = findings["http_probes"]
     assert verdict == "failure"
     assert "Address already in use" in text
 
 
-def test_a_host_for_http_that_does_not_resolve_fails_in_the_resolvers_words(capsys):
-    with pytest.raises(socket.gaierror) as said:
+def test_unresolvable_http_host_fails_with_the_resolver_error(capsys):
+    with pytest.raises(socket.gaierror) as detail:
         socket.getaddrinfo("nosuch.invalid", 80)
-    [(verdict, text)] = checked(capsys, "--http", "nosuch.invalid:80")["http"]
+    [(verdict, text)] = run_check(capsys, "--http", "nosuch.invalid:80")["http"]
     assert verdict == "failure"
-    assert text.startswith(f"HTTP cannot be served at nosuch.invalid:80: {said.value.strerror}; ")
+    assert text.startswith(f"cannot serve HTTP at nosuch.invalid:80: {detail.value.strerror}; ")
 
 
-def test_an_address_for_http_that_is_taken_or_none_fails(capsys):
+def test_http_address_that_is_in_use_or_invalid_fails(capsys):
     with socket.create_server(("127.0.0.1", 0)) as taken:
         port = taken.getsockname()[1]
         for flag, key in (("--http", "http"), ("--http-probes", "http_probes")):
-            for address, says in ((f"127.0.0.1:{port}", "Address already in use"), ("x", flag)):
-                [(verdict, text)] = checked(capsys, flag, address)[key]
+            for address, expected_text in (
+                (f"127.0.0.1:{port}", "Address already in use"),
+                ("x", flag),
+            ):
+                [(verdict, text)] = run_check(capsys, flag, address)[key]
                 assert verdict == "failure"
-                assert says in text
-            assert checked(capsys, flag, ":0")[key][0][0] == "pass"
+                assert expected_text in text
+            assert run_check(capsys, flag, ":0")[key][0][0] == "pass"
 
 
 @pytest.mark.linux
-def test_a_directory_that_cannot_be_written_fails(capsys):
-    # Not by its mode, which means nothing to root.
+def test_unwritable_directory_fails(capsys):
+    # File modes would not stop root.
     Path("file").touch()
     for directory in ("/proc/plumtree", "file/state"):
         flags = ("--state-dir", directory, "--security-log", f"{directory}/x.log")
-        findings = checked(capsys, *flags)
+        findings = run_check(capsys, *flags)
         assert findings["state_dir"][0][0] == "failure"
         assert findings["security log"][0][0] == "failure"
 
 
-def test_a_security_log_that_is_a_directory_fails_and_one_that_is_there_stays(capsys):
+def test_security_log_must_be_a_file_and_is_left_unchanged(capsys):
     Path("logs").mkdir()
-    [(verdict, text)] = checked(capsys, "--security-log", "logs")["security log"]
+    [(verdict, text)] = run_check(capsys, "--security-log", "logs")["security log"]
     assert verdict == "failure"
     assert text.startswith("logs cannot be written: Is a directory; ")
     Path("logs/security.log").write_text("{}\n")
-    findings = checked(capsys, "--security-log", "logs/security.log")
+    findings = run_check(capsys, "--security-log", "logs/security.log")
     assert findings["security log"][0][0] == "pass"
     assert Path("logs/security.log").read_text() == "{}\n"
 
 
-def test_a_path_too_long_for_a_socket_fails_and_no_directory_warns(capsys):
+def test_overlong_state_dir_fails_and_missing_one_warns(capsys):
     for directory, verdict in (("s" * 120, "failure"), ("", "warning")):
-        assert checked(capsys, "--state-dir", directory)["state_dir"][0][0] == verdict
+        assert run_check(capsys, "--state-dir", directory)["state_dir"][0][0] == verdict
 
 
 @pytest.mark.linux
-def test_a_group_that_cannot_use_the_sockets_fails(capsys):
+def test_unusable_socket_group_fails(capsys):
     group = str(os.getegid())
-    for flags, verdict, said in (
-        (("--state-dir", "state", "--socket-group", group), "pass", "can use the sockets"),
+    for flags, verdict, detail in (
+        (("--state-dir", "state", "--socket-group", group), "pass", "can use the node's sockets"),
         (("--state-dir", "state", "--socket-group", "no-such"), "failure", "groupadd no-such"),
         (("--state-dir", "", "--socket-group", group), "failure", "set state_dir"),
     ):
-        [found] = checked(capsys, *flags)["socket_group"]
+        [found] = run_check(capsys, *flags)["socket_group"]
         assert found[0] == verdict
-        assert said in found[1]
+        assert detail in found[1]
 
 
 @pytest.mark.linux
 def test_socket_group_fails_without_peer_credentials(capsys, monkeypatch):
     monkeypatch.delattr(socket, "SO_PEERCRED")
-    [(verdict, text)] = checked(capsys, "--socket-group", str(os.getegid()))["socket_group"]
+    [(verdict, text)] = run_check(capsys, "--socket-group", str(os.getegid()))["socket_group"]
     assert verdict == "failure"
     assert "needs peer credentials" in text
 
@@ -346,23 +352,23 @@ def test_writable_state_directory_warns_and_oversized_epoch_file_fails(capsys):
     Path("state").mkdir()
     Path("state").chmod(0o777)
     Path("state/epoch").write_bytes(bytes(5_000))
-    warning, failure = checked(capsys)["state_dir"]
+    warning, failure = run_check(capsys)["state_dir"]
     assert (warning[0], failure[0]) == ("warning", "failure")
     assert "(mode 0777) is writable by all users; run `chmod go-w " in warning[1]
     assert "limit of 4,096 bytes" in failure[1]
 
 
 @pytest.mark.linux
-def test_a_store_that_may_outgrow_the_disk_warns(capsys):
-    # In memory: no machine has a TiB of it free there.
+def test_store_that_may_outgrow_the_disk_warns(capsys):
+    # /dev/shm is in memory, so it never has a TiB free.
     with tempfile.TemporaryDirectory(dir="/dev/shm") as small:
         flags = ("--set", "storage.enabled=true", "--set", f"storage.max_bytes={1 << 40}")
-        [(verdict, text)] = checked(capsys, "--state-dir", small, *flags)["state_dir"]
+        [(verdict, text)] = run_check(capsys, "--state-dir", small, *flags)["state_dir"]
     assert verdict == "warning"
-    assert "make room" in text
+    assert "free up disk space" in text
 
 
-def test_a_store_that_the_node_would_refuse_fails_and_stays_as_it_is(capsys, tmp_path):
+def test_damaged_store_fails_and_is_left_unchanged(capsys, tmp_path):
     state, flags = tmp_path / "state", ("--set", "storage.enabled=true")
     config = PlumtreeConfig(storage=StorageConfig(enabled=True))
 
@@ -372,33 +378,35 @@ def test_a_store_that_the_node_would_refuse_fails_and_stays_as_it_is(capsys, tmp
 
     asyncio.run(fill())
     before = sorted(state.iterdir())
-    [(verdict, _)] = checked(capsys, *flags)["store"]
+    [(verdict, _)] = run_check(capsys, *flags)["store"]
     assert verdict == "pass"
     file = state / "messages.db"
     whole = file.read_bytes()
     damaged = whole[:5_000] + bytes(8_000) + whole[13_000:]
-    for content, says in ((damaged, "damaged"), (b"scrap", "no database")):
+    for content, expected_text in ((damaged, "damaged"), (b"scrap", "not a database")):
         file.write_bytes(content)
-        [(verdict, text)] = checked(capsys, *flags)["store"]
+        [(verdict, text)] = run_check(capsys, *flags)["store"]
         assert verdict == "failure"
-        assert says in text
+        assert expected_text in text
         assert "move it away" in text
         assert file.read_bytes() == content
     assert sorted(state.iterdir()) == before
-    assert "store" not in checked(capsys)  # which no node of these settings opens
+    assert "store" not in run_check(capsys)  # storage is disabled by default
 
 
-async def test_a_state_directory_that_another_node_uses_fails(capsys):
+async def test_state_dir_of_another_node_fails(capsys):
     async with node_of(state_dir="state") as node:
         control = ControlServer(node, "state")
         await control.start()
         try:
-            findings = await asyncio.to_thread(checked, capsys)
+            findings = await asyncio.to_thread(run_check, capsys)
         finally:
             await control.close()
     [(verdict, text)] = findings["state_dir"]
     assert verdict == "failure"
-    assert text.startswith("spiffe://test/node/b runs with state; give every node a directory")
+    assert text.startswith(
+        "spiffe://test/node/b is already using state; give each node its own directory"
+    )
 
 
 async def test_changed_settings_can_be_checked_while_the_node_runs(capsys):
@@ -409,18 +417,18 @@ async def test_changed_settings_can_be_checked_while_the_node_runs(capsys):
         await control.start()
         await http.start()
         try:
-            findings = await asyncio.to_thread(checked, capsys, *flags)
+            findings = await asyncio.to_thread(run_check, capsys, *flags)
         finally:
             await http.close()
             await control.close()
     for check in ("state_dir", "port", "http"):
         [(verdict, text)] = findings[check]
         assert verdict == "warning"
-        assert "this node" in text
+        assert ("this node" if check == "state_dir" else "the running node") in text
 
 
-async def test_what_a_sibling_has_taken_is_no_failure_for_a_worker(capsys):
-    """Each of several processes with the same settings finds a place of its own."""
+async def test_resources_used_by_a_sibling_do_not_fail_a_worker(capsys):
+    """Workers with the same settings each pick their own directory and ports."""
     listen = f"{ASIDE}:{free_port(ASIDE)}"
     flags = ("--listen", listen, "--http", listen)
     async with node_of(listen=listen, state_dir="state", instance="auto") as node:
@@ -428,20 +436,20 @@ async def test_what_a_sibling_has_taken_is_no_failure_for_a_worker(capsys):
         await control.start()
         await http.start()
         try:
-            alone = await asyncio.to_thread(checked, capsys, *flags)
-            worker = await asyncio.to_thread(checked, capsys, *flags, "--instance", "auto")
+            alone = await asyncio.to_thread(run_check, capsys, *flags)
+            worker = await asyncio.to_thread(run_check, capsys, *flags, "--instance", "auto")
         finally:
             await http.close()
             await control.close()
     for check in ("state_dir", "port", "http"):
         assert [verdict for verdict, _ in alone[check]] == ["failure"]
-        [(verdict, said)] = worker[check]
+        [(verdict, detail)] = worker[check]
         assert verdict == "pass"
-        assert listen not in said
+        assert listen not in detail
 
 
 @pytest.mark.linux
-def test_buffers_smaller_than_asked_for_warn_with_the_line_that_mends_it():
+def test_small_socket_buffers_warn_with_the_sysctl_command():
     large = (1 << 31) - 1
     findings = list(check_socket_buffers(large))
     assert [each.severity for each in findings] == [Severity.WARNING, Severity.WARNING]
@@ -453,11 +461,11 @@ def test_buffers_smaller_than_asked_for_warn_with_the_line_that_mends_it():
     ]
 
 
-def test_few_open_files_warn(capsys):
+def test_low_open_file_limit_warns(capsys):
     soft, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
     resource.setrlimit(resource.RLIMIT_NOFILE, (200, hard))
     try:
-        [(verdict, text)] = checked(capsys)["open files"]
+        [(verdict, text)] = run_check(capsys)["open files"]
     finally:
         resource.setrlimit(resource.RLIMIT_NOFILE, (soft, hard))
     assert verdict == "warning"
@@ -465,42 +473,43 @@ def test_few_open_files_warn(capsys):
 
 
 @pytest.mark.linux
-def test_a_clock_that_nothing_keeps_right_warns():
+def test_unsynchronized_clock_warns():
     assert check_clock(True).severity is Severity.PASSED
-    for untold in (False, None):
-        assert check_clock(untold).severity is Severity.WARNING
-        assert "chrony" in check_clock(untold).fix
+    for is_synchronized in (False, None):
+        assert check_clock(is_synchronized).severity is Severity.WARNING
+        assert "chrony" in check_clock(is_synchronized).fix
 
 
-def test_a_packet_engine_that_is_not_installed_fails(capsys, monkeypatch):
-    monkeypatch.setattr(f"{qh3.__name__}.shortcoming", lambda: "qh3 is not installed (pip)")
-    [(verdict, text)] = checked(capsys, "--set", "engine=qh3")["packages"]
+def test_missing_packet_engine_fails(capsys, monkeypatch):
+    monkeypatch.setattr(f"{qh3.__name__}.unavailable_reason", lambda: "qh3 is not installed (pip)")
+    [(verdict, text)] = run_check(capsys, "--set", "engine=qh3")["packages"]
     assert verdict == "failure"
     assert "qh3 is not installed" in text
-    assert "packages" not in checked(capsys)  # aioquic does it
+    assert "packages" not in run_check(capsys)  # the default falls back to aioquic
 
 
-# --- check: others --------------------------------------------------------------------------------
+# --- check: seeds ---------------------------------------------------------------------------------
 
 
-async def test_a_seed_that_answers_passes_and_timeouts_are_held_against_its_round_trip(capsys):
-    async with node_of() as node, Slow(node.address, delay_s=0.15) as slow:
+@pytest.mark.slow
+async def test_timeouts_are_checked_against_the_seed_round_trip_time(capsys):
+    async with node_of() as node, DelayingProxy(node.address, delay_s=0.15) as slow:
         flags = ("--seed", node.address, "--seed", slow.address)
-        lan = await asyncio.to_thread(checked, capsys, "--preset", "lan", *flags)
+        lan = await asyncio.to_thread(run_check, capsys, "--preset", "lan", *flags)
         wan = await asyncio.to_thread(
-            checked, capsys, *flags, "--preset", "wan", "--set", "graft_timeout=60"
+            run_check, capsys, *flags, "--preset", "wan", "--set", "graft_timeout=60"
         )
         assert node.peers() == []
     assert [verdict for verdict, _ in lan["seed"]] == ["pass", "pass"]
     graft, probe, announce = lan["timeouts"]
-    assert graft[0] == "failure"  # its answer takes 0.3 s, and is waited for for 0.2 s
+    assert graft[0] == "failure"  # the round trip takes 0.3 s and the timeout is 0.2 s
     assert "graft_timeout is 200 ms" in graft[1]
     assert (probe[0], announce[0]) == ("warning", "warning")
     assert wan["timeouts"][0][0] == "pass"
 
 
-class Slow:
-    """Brings datagrams to an address, and what comes back to who sent last, each `delay_s` late."""
+class DelayingProxy:
+    """A UDP proxy for one client that delays each datagram by `delay_s`."""
 
     def __init__(self, real, *, delay_s):
         host, _, port = real.rpartition(":")
@@ -533,11 +542,11 @@ class Slow:
 
 
 @pytest.mark.linux
-def test_a_seed_that_does_not_resolve_fails_and_one_that_is_not_up_yet_warns(capsys):
+def test_unresolvable_seed_fails_and_closed_port_warns(capsys):
     with socket.socket(socket.AF_INET, socket.SOCK_DGRAM) as probe:
         probe.bind(("127.0.0.2", 0))
         closed = f"127.0.0.2:{probe.getsockname()[1]}"
-    findings = checked(capsys, "--seed", "nobody.invalid:7946", "--seed", closed)
+    findings = run_check(capsys, "--seed", "nobody.invalid:7946", "--seed", closed)
     unresolved, silent = findings["seed"]
     assert unresolved[0] == "failure"
     assert "does not resolve" in unresolved[1]
@@ -555,62 +564,63 @@ def test_a_seed_that_does_not_resolve_fails_and_one_that_is_not_up_yet_warns(cap
         ("--listen", "127.0.0.1:0", "--advertise", "{own}"),
     ],
 )
-def test_our_own_address_among_the_seeds_passes(capsys, flags):
+def test_own_address_among_the_seeds_passes(capsys, flags):
     with socket.socket(socket.AF_INET, socket.SOCK_DGRAM) as free:
         free.bind((ASIDE, 0))
         port = free.getsockname()[1]
     own = f"{ASIDE}:{port}"
     flags = [each.format(own=own, port=port) for each in flags]
-    findings = checked(capsys, *flags, "--seed", own)
-    assert findings["seed"] == [("pass", f"{own} is our own address: a node passes over it; ")]
+    findings = run_check(capsys, *flags, "--seed", own)
+    assert findings["seed"] == [("pass", f"{own} is our own address and will be skipped; ")]
 
 
-async def test_a_seed_in_a_cluster_that_does_not_sign_passes_for_a_node_that_does_not(capsys):
+async def test_unsigned_seed_passes_only_for_an_unsigned_node(capsys):
     async with node_of(config=PlumtreeConfig(sign="off")) as node:
         seed = ("--seed", node.address)
-        signs = await asyncio.to_thread(checked, capsys, *seed)
-        does_not = await asyncio.to_thread(checked, capsys, *seed, "--set", "sign=off")
+        signs = await asyncio.to_thread(run_check, capsys, *seed)
+        does_not_sign = await asyncio.to_thread(run_check, capsys, *seed, "--set", "sign=off")
     assert [verdict for verdict, _ in signs["seed"]] == ["failure"]
-    assert [verdict for verdict, _ in does_not["seed"]] == ["pass"]
+    assert [verdict for verdict, _ in does_not_sign["seed"]] == ["pass"]
 
 
-async def test_a_seed_that_refuses_us_or_is_ourselves_fails(capsys):
+async def test_seed_that_rejects_us_or_has_our_identity_fails(capsys):
     async with node_of() as node:
-        for flags, says in (
+        for flags, expected_text in (
             (("--cluster", "other"), f"plumtree-quic connect {node.address}"),
             (
                 ("--cert", "certs/b.crt", "--key", "certs/b.key"),
-                "runs as spiffe://test/node/b, and so would we",
+                "has the same identity as this node, spiffe://test/node/b",
             ),
         ):
-            findings = await asyncio.to_thread(checked, capsys, "--seed", node.address, *flags)
+            findings = await asyncio.to_thread(run_check, capsys, "--seed", node.address, *flags)
             [(verdict, text)] = findings["seed"]
             assert verdict == "failure"
-            assert says in text
+            assert expected_text in text
 
 
-# --- what people read -----------------------------------------------------------------------------
+# --- output ---------------------------------------------------------------------------------------
 
 
-def test_a_terminal_gets_a_line_each_with_the_fix_below(capsys):
+def test_text_output_has_one_line_per_finding_and_its_fix(capsys):
     assert run(["config", "check", "--seed", "nobody.invalid:1"]) == 1
     out = capsys.readouterr().out
     assert "pass  certificate     spiffe://test/node/a" in out
     assert "FAIL  seed            'nobody.invalid' does not resolve" in out
-    assert "fix:  check the name, or give an IP address\n" in out
+    assert "fix:  check the name or use an IP address\n" in out
     assert out.endswith(" 1 failed\n")
 
 
-def test_on_a_terminal_each_text_stays_in_its_column():
-    ours, its = pty.openpty()
+@pytest.mark.slow
+def test_terminal_output_wraps_within_its_column():
+    controller, device = pty.openpty()
     command = [sys.executable, "-m", "plumtree_quic", "config", "check", "--cert", "certs/none.crt"]
-    process = subprocess.Popen(command, stdout=its, env={**os.environ, "COLUMNS": "60"})
-    os.close(its)
+    process = subprocess.Popen(command, stdout=device, env={**os.environ, "COLUMNS": "60"})
+    os.close(device)
     text = b""
-    with contextlib.suppress(OSError):  # what Linux says when the other end is closed
-        while chunk := os.read(ours, 65_536):
+    with contextlib.suppress(OSError):  # Linux raises EIO when the other end is closed
+        while chunk := os.read(controller, 65_536):
             text += chunk
-    os.close(ours)
+    os.close(controller)
     assert process.wait(WAIT_S) == 1
     *findings, _count = click.unstyle(text.decode()).splitlines()
     assert max(map(len, findings)) <= 60
@@ -618,12 +628,12 @@ def test_on_a_terminal_each_text_stays_in_its_column():
     assert {line[20:22] for line in findings} == {"  "}
 
 
-def test_an_address_that_is_none_is_a_wrong_call(capsys):
+def test_invalid_seed_is_a_usage_error(capsys):
     assert run(["config", "check", "--seed", "x"]) == 2
     assert capsys.readouterr().err.startswith("error: --seed: 'x' is not host:port")
 
 
-def test_what_show_prints_is_a_file_that_says_the_same(capsys, monkeypatch):
+def test_show_prints_an_equivalent_configuration_file(capsys, monkeypatch):
     monkeypatch.setenv("PLUMTREE_KEY_PASSWORD", "hunter2")
     nasty = 'a "b" \\ \x1b[31m ä'
     flags = ["--preset", "wan", "--seed", "a:1", "--policy", nasty, "--set", "linger=3ms"]
@@ -654,19 +664,19 @@ def test_what_show_prints_is_a_file_that_says_the_same(capsys, monkeypatch):
     assert tables["node"]["policy"]["from"] == "node.toml [node] policy"
 
 
-async def test_a_worker_may_join_through_a_process_with_its_certificate(capsys):
+async def test_worker_may_join_through_a_process_with_its_certificate(capsys):
     async with node_of("a") as node:
         seed = ("--seed", node.address)
-        alone = await asyncio.to_thread(checked, capsys, *seed)
-        worker = await asyncio.to_thread(checked, capsys, *seed, "--instance", "auto")
+        alone = await asyncio.to_thread(run_check, capsys, *seed)
+        worker = await asyncio.to_thread(run_check, capsys, *seed, "--instance", "auto")
     assert [verdict for verdict, _ in alone["seed"]] == ["failure"]
     assert [verdict for verdict, _ in worker["seed"]] == ["pass"]
 
 
-async def test_a_worker_takes_the_first_one_for_a_seed_and_not_for_itself(capsys):
+async def test_worker_treats_the_first_worker_as_a_seed(capsys):
     listen = f"{ASIDE}:{free_port(ASIDE)}"
     async with node_of(listen=listen):
         flags = ("--listen", listen, "--seed", listen, "--instance", "auto")
-        [(verdict, text)] = (await asyncio.to_thread(checked, capsys, *flags))["seed"]
+        [(verdict, text)] = (await asyncio.to_thread(run_check, capsys, *flags))["seed"]
     assert verdict == "pass"
-    assert text.startswith(f"{listen} is spiffe://test/node/b and lets us in")
+    assert text.startswith(f"{listen} is spiffe://test/node/b and accepts us")

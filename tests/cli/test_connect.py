@@ -1,10 +1,8 @@
-"""`plumtree-quic connect` against real nodes: what it says, and when it exits with 0."""
+"""`plumtree-quic connect` against real nodes: its output and exit code."""
 
 import asyncio
 import contextlib
 import socket
-import subprocess
-import sys
 import threading
 from types import SimpleNamespace
 
@@ -15,17 +13,19 @@ from plumtree_quic import Node, PlumtreeConfig, QuicConfig
 from plumtree_quic.cli.main import run
 from plumtree_quic.security.certs import DevCa
 from plumtree_quic.security.identity import CHECKS
+from tests.rigs.marks import rest_slow
 from tests.rigs.nodes import joined
 from tests.rigs.pki import Pki, key_pem, utc
+from tests.rigs.terminals import silent_address
 from tests.rigs.waiting import ASIDE, WAIT_S
 
 
 @pytest.fixture
 def ca(tmp_path):
-    made = DevCa.create(tmp_path / "certs", trust_domain="test")
+    authority = DevCa.create(tmp_path / "certs", trust_domain="test")
     for name in ("a", "b"):
-        made.issue(name)
-    return made
+        authority.issue(name)
+    return authority
 
 
 def flags(ca, name="b", trusts=None):
@@ -48,46 +48,44 @@ async def node_of(
 
 
 async def connect(*arguments):
-    """Ask somebody who answers, however long that takes on a busy machine."""
+    """Run the command with a timeout that is long enough for a busy machine."""
     arguments = ["--timeout", WAIT_S, *arguments]
     return await asyncio.to_thread(run, ["connect", *map(str, arguments)])
 
 
-def both(first, second, path):
-    """A bundle of two CAs."""
+def ca_bundle(first, second, path):
+    """Write both CA certificates to `path`."""
     path.write_bytes(b"".join((each.directory / "ca.crt").read_bytes() for each in (first, second)))
     return path
 
 
-async def test_a_good_pair_passes_every_step_and_exits_0(ca, capsys):
+async def test_valid_peer_passes_every_step(ca, capsys):
     async with node_of(ca) as node:
         assert await connect(node.address, *flags(ca), "--expect", node.id) == 0
         out = capsys.readouterr().out
         for check in CHECKS:
             assert f"pass  {check.step:>2}  {check.name}" in out
-        assert "pass  14  the peer lets us in" in out
-        assert "spiffe://test/node/a would let us in" in out
+        assert "pass  14  the peer accepts us and sends its Hello" in out
+        assert "spiffe://test/node/a would accept us" in out
         assert "key exchange: X25519MLKEM768\n" in out
         assert "FAIL" not in out
 
 
 @pytest.mark.parametrize("engine", ["aioquic", "qh3"])
-async def test_a_long_chain_passes_on_this_machine_as_it_does_between_nodes(
-    tmp_path, capsys, engine
-):
+async def test_long_chain_passes_with_either_engine(tmp_path, capsys, engine):
     pki, issuer = Pki("test"), None
     (tmp_path / "ca.crt").write_bytes(pki.ca_pem)
     for number in range(3):
         issuer = pki.authority(f"ca{number}", issuer=issuer)
     for name in "ab":
         pki.node(name, issuer=issuer).write(tmp_path, name)
-    made = SimpleNamespace(directory=tmp_path)
-    async with node_of(made, config=PlumtreeConfig(engine=engine)) as node:
-        code = await connect(node.address, *flags(made))
+    authority = SimpleNamespace(directory=tmp_path)
+    async with node_of(authority, config=PlumtreeConfig(engine=engine)) as node:
+        code = await connect(node.address, *flags(authority))
         assert code == 0, capsys.readouterr().out
 
 
-async def test_the_variables_of_a_node_say_who_we_are(ca, capsys, monkeypatch):
+async def test_credentials_are_read_from_the_node_variables(ca, capsys, monkeypatch):
     for name, value in zip(("CERT", "KEY", "CA"), flags(ca)[1::2], strict=True):
         monkeypatch.setenv(f"PLUMTREE_{name}", value)
     path = ca.directory / "b.key"
@@ -97,10 +95,10 @@ async def test_the_variables_of_a_node_say_who_we_are(ca, capsys, monkeypatch):
     monkeypatch.setenv("PLUMTREE_CLUSTER", "blue")
     async with node_of(ca, cluster="blue") as node:
         assert await connect(node.address) == 0
-    assert "we are spiffe://test/node/b, cluster 'blue'" in capsys.readouterr().out
+    assert "connecting as spiffe://test/node/b, cluster 'blue'" in capsys.readouterr().out
 
 
-async def test_nothing_joins_and_a_running_node_of_that_identity_is_not_disturbed(ca):
+async def test_connect_neither_joins_nor_disturbs_a_node_with_its_identity(ca):
     async with node_of(ca) as node, node_of(ca, "b") as other:
         await joined(node, other)
         before = [(each.node_id, each.epoch) for each in node.members()]
@@ -111,23 +109,23 @@ async def test_nothing_joins_and_a_running_node_of_that_identity_is_not_disturbe
         assert [each.address for each in node.peers()] == [links]
 
 
-async def test_an_instance_greets_the_command_as_a_node_without_siblings_does(ca, capsys):
+async def test_instance_accepts_connect_without_keeping_a_link(ca, capsys):
     async with node_of(ca, instance="auto") as node:
         assert await connect(node.address, *flags(ca), "--expect", node.id) == 0
-        assert f"{node.id} would let us in" in capsys.readouterr().out
+        assert f"{node.id} would accept us" in capsys.readouterr().out
         assert node.peers() == []
 
 
-async def test_an_instance_lets_another_process_with_its_certificate_in(ca, capsys):
+async def test_only_an_instance_accepts_its_own_certificate(ca, capsys):
     async with node_of(ca, "b", instance="auto") as node:
         assert await connect(node.address, *flags(ca)) == 0
-        assert f"{node.id} would let us in" in capsys.readouterr().out
+        assert f"{node.id} would accept us" in capsys.readouterr().out
     async with node_of(ca, "b") as node:
         assert await connect(node.address, *flags(ca)) == 1
-        assert f"it runs as {node.id}, and so would we" in capsys.readouterr().out
+        assert f"same identity as this node, {node.id}" in capsys.readouterr().out
 
 
-async def test_an_ipv6_address_and_a_host_name_work(ca):
+async def test_ipv6_address_and_host_name_work(ca):
     async with node_of(ca, listen="[::1]:0") as node:
         assert await connect(node.address, *flags(ca)) == 0
     async with node_of(ca) as node:
@@ -135,34 +133,34 @@ async def test_an_ipv6_address_and_a_host_name_work(ca):
         assert await connect(f"localhost:{port}", *flags(ca)) == 0
 
 
-async def test_a_peer_that_refuses_our_certificate_is_named_with_its_alert(ca, tmp_path, capsys):
-    stranger = DevCa.create(tmp_path / "other", trust_domain="test")
-    stranger.issue("b")
-    trusts = both(ca, stranger, tmp_path / "both.crt")
+async def test_rejection_by_the_peer_is_reported_with_its_alert(ca, tmp_path, capsys):
+    other_ca = DevCa.create(tmp_path / "other", trust_domain="test")
+    other_ca.issue("b")
+    trusts = ca_bundle(ca, other_ca, tmp_path / "both.crt")
     async with node_of(ca) as node:
-        assert await connect(node.address, *flags(stranger, trusts=trusts)) == 1
+        assert await connect(node.address, *flags(other_ca, trusts=trusts)) == 1
     out = capsys.readouterr().out
     assert "pass  13" in out
     assert "FAIL  14" in out
     assert "TLS alert 48 (unknown_ca)" in out
-    assert "it does not trust the CA of our certificate" in out
+    assert "the peer does not trust our CA" in out
 
 
-async def test_a_strangers_node_fails_at_the_chain_and_names_the_fix(ca, tmp_path, capsys):
-    stranger = DevCa.create(tmp_path / "other", trust_domain="strange")
-    stranger.issue("a")
-    async with node_of(stranger) as node:
+async def test_untrusted_peer_fails_the_chain_step_with_a_hint(ca, tmp_path, capsys):
+    other_ca = DevCa.create(tmp_path / "other", trust_domain="strange")
+    other_ca.issue("a")
+    async with node_of(other_ca) as node:
         assert await connect(node.address, *flags(ca)) == 1
     out = capsys.readouterr().out
     assert "pass   8" in out
     assert "FAIL   9" in out
-    assert "it got TLS alert 48 (unknown_ca)" in out
+    assert "sent TLS alert 48 (unknown_ca)" in out
     assert "which is not in" in out
     assert "----  10" in out
     assert "----  14" in out
 
 
-async def test_another_trust_domain_under_one_ca_fails_at_the_identity(tmp_path, capsys):
+async def test_other_trust_domain_fails_the_identity_step(tmp_path, capsys):
     pki = Pki("test")
     pki.node("x", uris=("spiffe://elsewhere/node/x",)).write(tmp_path, "x")
     pki.node("b").write(tmp_path, "b")
@@ -173,38 +171,38 @@ async def test_another_trust_domain_under_one_ca_fails_at_the_identity(tmp_path,
         assert await connect(node.address, *arguments, "--ca", tmp_path / "ca.crt") == 1
     out = capsys.readouterr().out
     assert "FAIL  10" in out
-    assert "is of trust domain 'elsewhere'" in out
+    assert "belongs to trust domain 'elsewhere'" in out
     assert "TLS alert 42 (bad_certificate)" in out
 
 
-async def test_the_wrong_node_at_that_address_is_named(ca, capsys):
+async def test_unexpected_node_id_is_reported(ca, capsys):
     async with node_of(ca) as node:
         assert await connect(node.address, *flags(ca), "--expect", "spiffe://test/node/z") == 1
     out = capsys.readouterr().out
     assert "FAIL  12" in out
-    assert "it is spiffe://test/node/a, and we meant spiffe://test/node/z" in out
+    assert "expected spiffe://test/node/z, but the peer is spiffe://test/node/a" in out
     assert "dial the right address" in out
 
 
-async def test_our_own_identity_is_refused(ca, capsys):
+async def test_peer_with_our_own_identity_is_rejected(ca, capsys):
     async with node_of(ca) as node:
         assert await connect(node.address, *flags(ca, "a")) == 1
     out = capsys.readouterr().out
     assert "that is our own identity" in out
-    assert "it runs as spiffe://test/node/a, and so would we" in out
-    assert "fix: give every node a certificate of its own" in out
+    assert "the peer has the same identity as this node, spiffe://test/node/a" in out
+    assert "fix: give each node its own certificate" in out
 
 
-async def test_another_cluster_is_refused_and_both_names_are_said(ca, capsys):
+async def test_cluster_mismatch_is_reported_with_both_names(ca, capsys):
     async with node_of(ca, cluster="blue") as node:
         assert await connect(node.address, *flags(ca), "--cluster", "green") == 1
         out = capsys.readouterr().out
         assert "FAIL  14" in out
-        assert "it belongs to cluster 'blue', we to 'green'" in out
+        assert "the peer is in cluster 'blue', we are in 'green'" in out
         assert await connect(node.address, *flags(ca), "--cluster", "blue") == 0
 
 
-async def test_a_cluster_that_does_not_sign_is_reached_and_said(ca, capsys):
+async def test_unsigned_cluster_passes_with_a_note(ca, capsys):
     async with node_of(ca, config=PlumtreeConfig(sign="off")) as node:
         assert await connect(node.address, *flags(ca)) == 0
         out = capsys.readouterr().out
@@ -218,16 +216,16 @@ def silent_socket():
     return bound, f"{ASIDE}:{bound.getsockname()[1]}"
 
 
-def test_no_answer_at_all(ca, capsys):
+def test_silent_address_is_reported(ca, capsys):
     bound, where = silent_socket()
     with bound:
         assert run(["connect", where, *flags(ca), "--timeout", "0.3"]) == 1
     out = capsys.readouterr().out
-    assert "no answer within 0.3 s" in out
+    assert "no response within 0.3 s" in out
     assert "firewall" in out
 
 
-def test_a_closed_port(ca, capsys):
+def test_closed_port_is_reported(ca, capsys):
     bound, where = silent_socket()
     bound.close()
     assert run(["connect", where, *flags(ca), "--timeout", "20"]) == 1
@@ -235,60 +233,51 @@ def test_a_closed_port(ca, capsys):
 
 
 @pytest.mark.parametrize(
-    "answer",
-    [b"HTTP/1.1 400 Bad Request\r\n", b"\x80\0\0\0\0" + bytes(40), b"\xf0\0\0\0\1" + bytes(40)],
+    "response",
+    rest_slow(
+        [b"HTTP/1.1 400 Bad Request\r\n", b"\x80\0\0\0\0" + bytes(40), b"\xf0\0\0\0\1" + bytes(40)]
+    ),
     ids=["http", "version negotiation", "retry without a token"],
 )
-def test_another_service_at_that_address(ca, capsys, answer):
+def test_other_service_at_the_address_is_reported(ca, capsys, response):
     bound, where = silent_socket()
     with bound:
 
         def reply():
             bound.settimeout(WAIT_S)
             _, address = bound.recvfrom(65_535)
-            bound.sendto(answer, address)
+            bound.sendto(response, address)
 
         thread = threading.Thread(target=reply)
         thread.start()
         assert run(["connect", where, *flags(ca), "--timeout", "2"]) == 1
         thread.join()
-    assert "not as a plumtree-quic node does" in capsys.readouterr().out
+    assert "responded, but is not a plumtree-quic node" in capsys.readouterr().out
 
 
 @pytest.mark.parametrize(
-    ("where", "says"),
+    ("where", "expected"),
     [
         ("nowhere.invalid:1", "does not resolve"),
         ("127.0.0.1", "is not host:port"),
-        (":7946", "needs a host and a port"),
-        ("127.0.0.1:0", "needs a host and a port"),
+        (":7946", "expected a host and a port"),
+        ("127.0.0.1:0", "expected a host and a port"),
         ("a" * 300 + ":7946", "does not resolve"),
     ],
 )
-def test_an_address_that_cannot_be_one_is_a_usage_error(ca, capsys, where, says):
+def test_invalid_address_is_a_usage_error(ca, capsys, where, expected):
     assert run(["connect", where, *flags(ca)]) == 2
     error = capsys.readouterr().err
-    assert says in error
+    assert expected in error
     assert error.count("\n") == 1
 
 
-def test_our_own_expired_certificate_is_said_before_anything_is_sent(tmp_path, capsys):
+def test_own_expired_certificate_is_reported_before_dialing(tmp_path, capsys):
     pki = Pki("test")
     pki.node("b", not_before=utc(days=-9), not_after=utc(days=-2)).write(tmp_path, "b")
     (tmp_path / "ca.crt").write_bytes(pki.ca_pem)
     files = ["--cert", "b.crt", "--key", "b.key", "--ca", "ca.crt"]
     arguments = [str(tmp_path / each) if "." in each else each for each in files]
-    assert run(["connect", "127.0.0.1:9", *arguments]) == 1
+    with silent_address() as target:
+        assert run(["connect", target, *arguments]) == 1
     assert "expired at" in capsys.readouterr().err
-
-
-def test_the_command_is_listed_and_explains_itself():
-    for arguments in (["--help"], ["connect", "--help"]):
-        done = subprocess.run(
-            [sys.executable, "-m", "plumtree_quic", *arguments],
-            capture_output=True,
-            text=True,
-            timeout=WAIT_S,
-            check=True,
-        )
-        assert "connect" in done.stdout

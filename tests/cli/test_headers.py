@@ -12,7 +12,7 @@ from tests.rigs.nodes import cluster
 from tests.rigs.waiting import until
 
 
-async def test_headers_travel_from_one_command_to_the_other(pki, tmp_path, capsys):
+async def test_headers_pass_from_publish_to_subscribe(pki, tmp_path, capsys):
     async with cluster(pki, "ab") as nodes:
         servers = [ControlServer(each, tmp_path / each.id.name) for each in nodes]
         for each in servers:
@@ -30,11 +30,11 @@ async def test_headers_travel_from_one_command_to_the_other(pki, tmp_path, capsy
             await each.close()
 
 
-@pytest.mark.parametrize(("given", "said"), [
+@pytest.mark.parametrize(("options", "expected"), [
     (["--header=a"], "must be NAME=VALUE"),
     (["--header=a=1", "--header=a=2"], "is given twice"),
-    (["--header=A=1"], "write 'a'"),
+    (["--header=A=1"], "use 'a'"),
 ])  # fmt: skip
-def test_a_wrong_header_is_refused_before_a_node_is_asked(given, said, tmp_path, capsys):
-    assert run(("publish", *given, f"--state-dir={tmp_path}", "hello")) == 2
-    assert said in capsys.readouterr().err
+def test_invalid_header_is_rejected_before_contacting_the_node(options, expected, tmp_path, capsys):
+    assert run(("publish", *options, f"--state-dir={tmp_path}", "hello")) == 2
+    assert expected in capsys.readouterr().err

@@ -1,4 +1,4 @@
-"""What `plumtree-quic node` logs: in its format, and nothing that is secret."""
+"""The log of `plumtree-quic node`: its format, and the absence of secrets."""
 
 import asyncio
 import contextlib
@@ -14,23 +14,24 @@ import pytest
 from cryptography.hazmat.primitives.serialization import load_pem_private_key
 
 from plumtree_quic import Node, PlumtreeConfig, QuicConfig
+from tests.rigs.marks import rest_slow
 from tests.rigs.pki import Pki, key_pem
-from tests.rigs.terminals import identity
-from tests.rigs.waiting import ASIDE, WAIT_S
+from tests.rigs.terminals import PROGRAM, identity, patched_program, silent_address
+from tests.rigs.waiting import WAIT_S
 
 PASSWORD = "open-sesame-4711"
 PAYLOAD = "marked-payload-0815"
 JSON = ("--log-format", "json")
 
 
-class Running:
-    """One node; what it logs is in a file."""
+class NodeProcess:
+    """A node process that logs to a file."""
 
-    def __init__(self, files, name, *arguments, env=None):
+    def __init__(self, files, name, *arguments, env=None, program=PROGRAM):
         self.log = files / f"{name}.{time.monotonic_ns()}.log"
         with self.log.open("w") as log:
             self.process = subprocess.Popen(
-                [sys.executable, "-m", "plumtree_quic", "node", "--listen", "127.0.0.1:0", "-v",
+                [*program, "node", "--listen", "127.0.0.1:0", "-v",
                  *identity(files, name), *arguments],
                 stdin=subprocess.PIPE, stdout=subprocess.PIPE, stderr=log,
                 env={**os.environ, **(env or {})}, text=True,
@@ -54,7 +55,7 @@ class Running:
 
 @contextlib.contextmanager
 def running(*arguments, **options):
-    started = Running(*arguments, **options)
+    started = NodeProcess(*arguments, **options)
     try:
         yield started
     finally:
@@ -63,10 +64,10 @@ def running(*arguments, **options):
 
 @pytest.fixture
 def files(tmp_path):
-    ours, theirs = Pki("test"), Pki("test")
-    (tmp_path / "ca.crt").write_bytes(ours.ca_pem)
-    (tmp_path / "both.crt").write_bytes(theirs.ca_pem + ours.ca_pem)
-    for pki, names in ((ours, "ab"), (theirs, "x")):
+    trusted, foreign = Pki("test"), Pki("test")
+    (tmp_path / "ca.crt").write_bytes(trusted.ca_pem)
+    (tmp_path / "both.crt").write_bytes(foreign.ca_pem + trusted.ca_pem)
+    for pki, names in ((trusted, "ab"), (foreign, "x")):
         for name in names:
             pki.node(name).write(tmp_path, name)
     key = load_pem_private_key((tmp_path / "a.key").read_bytes(), None)
@@ -81,19 +82,19 @@ def address_of(node):
     raise AssertionError
 
 
-def test_no_log_holds_a_payload_a_key_or_its_password(files):
+def test_logs_contain_no_payload_key_or_password(files):
     secret = {"PLUMTREE_KEY_PASSWORD": PASSWORD}
     arguments = ("--log-format", "json", "--stdin", "--set", "max_message_size=4096")
     with running(files, "a", *arguments, env=secret) as a:
         seed = address_of(a)
         with running(files, "b", "--print", "--seed", seed) as b:
-            a.until("spiffe://test/node/b is here")
-            # Signed by a CA that only it trusts.
+            a.until("spiffe://test/node/b joined")
+            # Its certificate comes from a CA that only it trusts.
             both = str(files / "both.crt")
-            with running(files, "x", "--seed", seed, "--ca", both) as stranger:
+            with running(files, "x", "--seed", seed, "--ca", both) as untrusted:
                 a.until("handshake.rejected")
-                stranger.until("dial failed")
-            # Too long: it is refused with a reason.
+                untrusted.until("dial failed")
+            # The second line is too long, so the node logs why it was rejected.
             a.process.stdin.write(f"{PAYLOAD}\n{PAYLOAD * 1_000}\n")
             a.process.stdin.flush()
             a.until("not sent")
@@ -114,23 +115,30 @@ def test_no_log_holds_a_payload_a_key_or_its_password(files):
     assert joined["peer"] == "spiffe://test/node/b"
 
 
-def test_that_no_seed_answers_is_a_warning_with_an_event_of_its_own(files):
-    def told(node):
-        return next(
-            line for line in node.until("none of 1 seeds").splitlines() if "none of 1 seeds" in line
-        )
+@pytest.mark.slow
+def test_join_failure_is_a_warning_with_its_own_event(files):
+    def failure_line(node):
+        lines = node.until("could not join").splitlines()
+        return next(line for line in lines if "could not join" in line)
 
-    seed = ("--seed", f"{ASIDE}:9")
-    with running(files, "b", *seed) as text, running(files, "b", *seed, *JSON) as lines:
-        assert " WARNING join.failed: none of 1 seeds answered within 6 s: " in told(text)
-        record = json.loads(told(lines))
+    program = patched_program(
+        "from plumtree_quic.cli import node; node._JOIN_TIMEOUTS_S = (0.2, 60)"
+    )
+    with (
+        silent_address() as seed,
+        running(files, "b", "--seed", seed, program=program) as text,
+        running(files, "b", "--seed", seed, *JSON, program=program) as lines,
+    ):
+        expected = f"could not join through {seed} within 0.2 s (1 seeds tried): "
+        assert f" WARNING join.failed: {expected}" in failure_line(text)
+        record = json.loads(failure_line(lines))
     assert (record["level"], record["event"]) == ("WARNING", "join.failed")
-    assert record["message"].startswith("none of 1 seeds answered within 6 s: ")
+    assert record["message"].startswith(expected)
 
 
-STAMPED = re.compile(r"\d{4}-\d\d-\d\dT\d\d:\d\d:\d\d\.\d{3}Z [A-Z]+ [\w.]+: .+")
-# What a service's own code may do beside the node: a warning, a thread and a task that fail.
-TROUBLE = """
+LOG_LINE = re.compile(r"\d{4}-\d\d-\d\dT\d\d:\d\d:\d\d\.\d{3}Z [A-Z]+ [\w.]+: .+")
+# Application code next to the node that issues a warning and fails in a thread and in a task.
+FAULTY_SERVICE = """
 import asyncio, gc, sys, threading, warnings
 from plumtree_quic.__main__ import main
 from plumtree_quic.cli import node
@@ -141,24 +149,24 @@ async def fail():
 def stop():
     raise ValueError("of a thread")
 
-async def until_closed(running, stop_, real=node._until_closed):
-    warnings.warn("old news", DeprecationWarning)
+async def stop_when_closed(running, stop_, real=node._stop_when_closed):
+    warnings.warn("a warning", DeprecationWarning)
     threading.Thread(target=stop).start()
     asyncio.create_task(fail())
     await asyncio.sleep(0)
     gc.collect()
     await real(running, stop_)
 
-node._until_closed = until_closed
+node._stop_when_closed = stop_when_closed
 warnings.simplefilter("always")
 sys.exit(main())
 """
 
 
-def lines_of(files, name, *arguments):
-    """What a node logs in which all of this goes wrong."""
+def faulty_service_log(files, name, *arguments):
+    """Run FAULTY_SERVICE, and return the lines of its log."""
     log = files / f"{name}.trouble"
-    command = [sys.executable, "-c", TROUBLE, "node", "--listen", "127.0.0.1:0"]
+    command = [sys.executable, "-c", FAULTY_SERVICE, "node", "--listen", "127.0.0.1:0"]
     with log.open("w") as errors:
         process = subprocess.Popen(
             [*command, *identity(files, name), *arguments],
@@ -168,7 +176,9 @@ def lines_of(files, name, *arguments):
         )
     try:
         deadline = time.monotonic() + WAIT_S
-        while not all(each in log.read_text() for each in ("of a task", "of a thread", "old news")):
+        while not all(
+            each in log.read_text() for each in ("of a task", "of a thread", "a warning")
+        ):
             assert time.monotonic() < deadline, log.read_text()
             time.sleep(0.02)
     finally:
@@ -177,13 +187,14 @@ def lines_of(files, name, *arguments):
     return log.read_text().splitlines()
 
 
-def test_whatever_goes_wrong_in_the_process_is_logged_in_one_format(files):
-    first, *text = lines_of(files, "b")
+@pytest.mark.slow
+def test_warnings_and_uncaught_errors_use_the_log_format(files):
+    first, *text = faulty_service_log(files, "b")
     assert first.startswith("spiffe://test/node/b listens on ")
-    # Those of a traceback are indented.
-    assert [line for line in text if not line.startswith("  ") and not STAMPED.match(line)] == []
-    records = [json.loads(line) for line in lines_of(files, "b", *JSON)]
-    words = {tuple(line.split(" ")[1:3]) for line in text if STAMPED.match(line)}
+    # Traceback lines are indented.
+    assert [line for line in text if not line.startswith("  ") and not LOG_LINE.match(line)] == []
+    records = [json.loads(line) for line in faulty_service_log(files, "b", *JSON)]
+    words = {tuple(line.split(" ")[1:3]) for line in text if LOG_LINE.match(line)}
     assert {(each["level"], f"{each['event']}:") for each in records[1:]} == words
     assert ("CRITICAL", "uncaught:") in words
     assert ("WARNING", "py.warnings:") in words
@@ -192,20 +203,22 @@ def test_whatever_goes_wrong_in_the_process_is_logged_in_one_format(files):
 
 @pytest.mark.parametrize(
     ("arguments", "status"),
-    [
-        (("--set", "eager_fanuot=3"), 2),
-        (("--http", "9464"), 2),
-        (("--cert", "none.crt"), 1),
-    ],
+    rest_slow(
+        [
+            (("--set", "eager_fanuot=3"), 2),
+            (("--http", "9464"), 2),
+            (("--cert", "none.crt"), 1),
+        ]
+    ),
 )
-def test_a_node_that_cannot_start_says_so_in_json_when_its_log_is_json(files, arguments, status):
-    with running(files, "b", *JSON, *arguments) as refused:
-        assert refused.process.wait(WAIT_S) == status
-        (line,) = refused.log.read_text().splitlines()
+def test_startup_failure_is_logged_as_json(files, arguments, status):
+    with running(files, "b", *JSON, *arguments) as failed:
+        assert failed.process.wait(WAIT_S) == status
+        (line,) = failed.log.read_text().splitlines()
     assert json.loads(line)["event"] == "node.failed"
 
 
-def test_spans_go_to_the_exporter_that_is_named(files):
+def test_spans_go_to_the_configured_exporter(files):
     async def publish(seed):
         quic = QuicConfig(files / "b.crt", files / "b.key", files / "ca.crt")
         async with Node(quic, PlumtreeConfig.lan(), listen="127.0.0.1:0") as b:
@@ -221,7 +234,8 @@ def test_spans_go_to_the_exporter_that_is_named(files):
     assert '"service.name": "orders"' in spans
 
 
-def test_an_exporter_that_is_not_installed_is_told_at_the_start(files):
-    with running(files, "b", "--tracing", "nobody-has-this") as refused:
-        refused.until("error: --tracing: no exporter named 'nobody-has-this' is installed")
-        assert refused.process.wait(WAIT_S) == 2
+@pytest.mark.slow
+def test_missing_exporter_is_reported_at_startup(files):
+    with running(files, "b", "--tracing", "nobody-has-this") as failed:
+        failed.until("error: --tracing: no exporter named 'nobody-has-this' is installed")
+        assert failed.process.wait(WAIT_S) == 2

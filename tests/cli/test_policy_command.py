@@ -56,17 +56,17 @@ def explain(tmp_path, capsys):
         ("/node/a call payments", 0, "call 'payments': allowed (the handler is not private)"),
     ],
 )
-def test_it_prints_the_verdict_and_the_deciding_rule(explain, words, status, verdict):
+def test_explain_prints_the_verdict_and_the_deciding_rule(explain, words, status, verdict):
     got, lines, _ = explain(words)
     assert (got, lines[0]) == (status, verdict)
 
 
-def test_it_says_whether_a_handler_is_private(explain):
+def test_explain_shows_whether_a_handler_is_private(explain):
     assert explain("/node/a call payments.x")[1][1] == "handler 'payments.x' is private"
     assert explain("/node/a call payments.x.y")[1][1] == "handler 'payments.x.y' is not private"
 
 
-def test_without_an_action_it_lists_everything_that_applies(explain):
+def test_explain_without_an_action_lists_all_matching_rules(explain):
     assert explain("/node/web-1")[1] == [
         "join: allowed (allow[0])",
         "relay: allowed (allow[0])",
@@ -77,13 +77,13 @@ def test_without_an_action_it_lists_everything_that_applies(explain):
     ]
 
 
-def test_it_shows_the_warnings_of_the_file(explain):
+def test_explain_shows_policy_warnings(explain):
     status, _, err = explain("/node/web-1 publish audit.x", POLICY.replace("audit.**", "audit.>"))
     assert status == 0
     assert "write 'audit.**'" in err
 
 
 @pytest.mark.parametrize("words", ["/node/a publish", "/node/a join x", "/node/a read x", "web-1"])
-def test_an_error_is_neither_allowed_nor_denied(explain, words):
+def test_invalid_input_exits_with_2_and_no_verdict(explain, words):
     assert explain(words)[:2] == (2, [])
     assert explain("/node/a", "[[allow")[:2] == (2, [])

@@ -14,8 +14,8 @@ from tests.rigs.waiting import until
 
 
 @pytest.fixture
-async def ask(pki, tmp_path):
-    """Runs the command beside node a. Nodes a and b have handlers."""
+async def request_command(pki, tmp_path):
+    """Run the command against node a. Both a and b have handlers."""
 
     def fail(_request):
         raise ValueError("no such item")
@@ -39,31 +39,32 @@ async def ask(pki, tmp_path):
         yield run_it
 
 
-async def test_the_reply_is_printed_as_it_came(ask, capfdbinary):
-    assert await ask("coffee", "--handler=price") == 0
+async def test_reply_is_printed_verbatim(request_command, capfdbinary):
+    assert await request_command("coffee", "--handler=price") == 0
     assert capfdbinary.readouterr().out == b"COFFEE\n\x00"
-    assert await ask("x", "--handler=header", "--header=a=1", "--to=spiffe://test/node/b") == 0
+    assert (
+        await request_command("x", "--handler=header", "--header=a=1", "--to=spiffe://test/node/b")
+        == 0
+    )
     assert capfdbinary.readouterr().out == b"1"
-    assert await ask("x", "--handler=header", "--header=a=2", "--to=b") == 0
+    assert await request_command("x", "--handler=header", "--header=a=2", "--to=b") == 0
     assert capfdbinary.readouterr().out == b"2"
 
 
-async def test_a_reply_cannot_command_a_terminal(ask, capfd, monkeypatch):
+async def test_reply_is_escaped_on_a_terminal(request_command, capfd, monkeypatch):
     monkeypatch.setattr("sys.stdout.isatty", lambda: True)
-    assert await ask("\x1b[31m", "--handler=price") == 0
+    assert await request_command("\x1b[31m", "--handler=price") == 0
     assert capfd.readouterr().out == "\\x1b[31M\n\\x00\n"
 
 
-async def test_all_members_are_asked_and_the_silent_ones_are_named(ask, capfd):
-    assert await ask("x", "--handler=both", "--all") == 0
-    said = capfd.readouterr()
-    assert said.out == "spiffe://test/node/a here\n"
-    assert "spiffe://test/node/b: ValueError: no such item" in said.err
+async def test_all_calls_every_member_and_reports_failures(request_command, capfd):
+    assert await request_command("x", "--handler=both", "--all") == 0
+    output = capfd.readouterr()
+    assert output.out == "spiffe://test/node/a here\n"
+    assert "spiffe://test/node/b: ValueError: no such item" in output.err
 
 
-async def test_members_show_who_has_which_handlers_and_can_be_chosen_by_a_short_name(
-    ask, tmp_path, capfd
-):
+async def test_members_lists_handlers_and_filters_by_short_name(request_command, tmp_path, capfd):
     async def members(*options):
         command = ("members", "--state-dir", str(tmp_path), *options)
         assert await asyncio.to_thread(run, command) == 0
@@ -78,22 +79,22 @@ async def test_members_show_who_has_which_handlers_and_can_be_chosen_by_a_short_
         assert found.split()[1:] == b.split()[1:]
 
 
-@pytest.mark.parametrize(("options", "status", "said"), [
-    (["--handler=nobody"], 1, "no living member has a handler 'nobody'"),
-    (["--handler=nobody", "--all"], 1, "no living member has a handler 'nobody'"),
+@pytest.mark.parametrize(("options", "status", "output"), [
+    (["--handler=nobody"], 1, "no live member has a handler 'nobody'"),
+    (["--handler=nobody", "--all"], 1, "no live member has a handler 'nobody'"),
     (["--handler=fail"], 1, "ValueError: no such item"),
-    (["--handler=fail", "--all"], 1, "none of 1 members has answered"),
+    (["--handler=fail", "--all"], 1, "none of the 1 members replied"),
     (["--handler=price", "--to=spiffe://test/node/a"], 1, "does not exist"),
-    (["--handler=both", "--to=spiffe://test/node/a", "--all"], 2, "give one of them"),
+    (["--handler=both", "--to=spiffe://test/node/a", "--all"], 2, "mutually exclusive"),
     (["--handler=price", "--to=a"], 1, "does not exist"),
-    (["--handler=price", "--to=c"], 2, "no member is called 'c'"),
+    (["--handler=price", "--to=c"], 2, "no member is named 'c'"),
     (["--handler=both", "--timeout=2h"], 2, "not in the range"),
     (["--handler=both", "--timeout=0"], 2, "not in the range"),
-    (["--handler=no name"], 2, "a name has 1 to 63 of"),
+    (["--handler=no name"], 2, "must have 1 to 63 characters from"),
 ])  # fmt: skip
-async def test_without_an_answer_the_exit_status_says_so(ask, capfd, options, status, said):
-    assert await ask("x", *options) == status
-    assert said in capfd.readouterr().err
+async def test_failed_request_sets_the_exit_code(request_command, capfd, options, status, output):
+    assert await request_command("x", *options) == status
+    assert output in capfd.readouterr().err
 
 
 @pytest.mark.parametrize(("name", "found"), [
@@ -103,9 +104,7 @@ async def test_without_an_answer_the_exit_status_says_so(ask, capfd, options, st
     ("bill#1", "spiffe://test/node/bill#1"),
     ("hop", None),
 ])  # fmt: skip
-def test_a_worker_is_found_by_the_name_of_its_service_if_it_is_the_only_one(
-    monkeypatch, tmp_path, name, found
-):
+def test_service_name_resolves_only_if_it_has_one_worker(monkeypatch, tmp_path, name, found):
     ids = [f"spiffe://test/node/{each}" for each in ("shop#7946", "bill#1", "bill#2")]
     monkeypatch.setattr(
         names, "send_request", lambda *_: {"members": [{"node_id": each} for each in ids]}

@@ -1,4 +1,4 @@
-"""How a node process ends: in time whoever is silent, at once when told twice."""
+"""Shutdown of a node process: bounded by shutdown_timeout, and immediate on a second signal."""
 
 import contextlib
 import os
@@ -8,41 +8,43 @@ import sys
 
 import pytest
 
-from tests.rigs.terminals import address_of, identity, terminal
+from tests.rigs.marks import rest_slow
+from tests.rigs.terminals import address_of, local_peer, started
 from tests.rigs.waiting import WAIT_S
 
 
 @contextlib.contextmanager
-def before_a_silent_peer(files, shutdown_timeout):
-    """A node that has sent something to a peer whose process stands still."""
+def node_with_stopped_peer(files, shutdown_timeout):
+    """Yield a node that has sent a message to a peer whose process is stopped."""
     options = ("--stdin", "--set", f"shutdown_timeout={shutdown_timeout}")
-    common = ("node", "--listen", "127.0.0.1:0")
     with (
-        terminal(*common, *options, *identity(files, "a")) as a,
-        terminal(*common, "--print", "--seed", address_of(a), *identity(files, "b")) as b,
+        started(files, "a", *options) as a,
+        started(files, "b", "--print", "--seed", address_of(a)) as b,
     ):
-        a.until("node/b is here")
-        a.type("heard")
-        b.until("a: heard")
+        a.until("node/b joined")
+        a.type("delivered")
+        b.until("a: delivered")
         os.kill(b.process.pid, signal.SIGSTOP)
         try:
-            a.type("not heard")
+            a.type("not delivered")
             yield a
         finally:
-            os.kill(b.process.pid, signal.SIGCONT)
+            # A graceful exit would wait for a, which is gone.
+            b.process.kill()
 
 
-def test_leaving_fits_shutdown_timeout_when_a_peer_is_silent(files):
-    with before_a_silent_peer(files, "8s") as a:
+@pytest.mark.slow
+def test_leave_meets_shutdown_timeout_despite_a_silent_peer(files):
+    with node_with_stopped_peer(files, "8s") as a:
         a.process.send_signal(signal.SIGTERM)
-        a.until("is acknowledged by spiffe://test/node/b")
-        # What does not fit is cut off, with another exit code.
+        a.until("is still unacknowledged by spiffe://test/node/b")
+        # Exceeding the timeout would force an exit with another code.
         assert a.process.wait(WAIT_S) == 0
-    assert "ended after" not in a.text
+    assert "forced exit" not in a.text
 
 
-def test_a_second_signal_ends_a_node_at_once_and_says_what_was_not_sent(files):
-    with before_a_silent_peer(files, "300s") as a:
+def test_second_signal_forces_an_exit_and_reports_unsent_bytes(files):
+    with node_with_stopped_peer(files, "300s") as a:
         a.process.send_signal(signal.SIGTERM)
         a.until("leaving")
         while a.process.poll() is None:
@@ -50,34 +52,34 @@ def test_a_second_signal_ends_a_node_at_once_and_says_what_was_not_sent(files):
             with contextlib.suppress(subprocess.TimeoutExpired):
                 a.process.wait(0.1)
         assert a.process.returncode == 128 + signal.SIGTERM
-        a.until("ended at once, with 0 bytes unsent")
+        a.until("forced exit with 0 bytes unsent")
 
 
-@pytest.mark.parametrize("prints", [(), ("--print",)], ids=["silent", "prints"])
-def test_of_two_with_one_certificate_the_earlier_ends_with_a_status_of_its_own(files, prints):
-    common = ("node", "--listen", "127.0.0.1:0")
-    with terminal(*common, *prints, *identity(files, "a")) as first:
-        seed = ("--seed", address_of(first))
-        with terminal(*common, *seed, *identity(files, "b")) as b:
-            b.until("node/a is here")
-            with terminal(*common, "--seed", address_of(b), *identity(files, "a")) as second:
-                assert first.process.wait(WAIT_S) == 3
-                first.until("ERROR identity.conflict: another process runs as spiffe://test/")
-                first.until(f"node/a at {address_of(second)}")
-                assert first.text.count(" ERROR ") == 1
-                assert second.process.poll() is None
+@pytest.mark.parametrize("options", rest_slow([[], ["--print"]]), ids=["silent", "prints"])
+def test_older_process_with_the_same_certificate_exits_with_3(files, options):
+    with (
+        started(files, "a", *options) as first,
+        local_peer(files, "b", address_of(first)) as b,
+        started(files, "a", "--seed", b.address) as second,
+    ):
+        assert first.process.wait(WAIT_S) == 3
+        first.until("ERROR identity.conflict: another process is running as spiffe://test/")
+        first.until(f"node/a at {address_of(second)}")
+        assert first.text.count(" ERROR ") == 1
+        assert second.process.poll() is None
 
 
-def test_a_process_that_hangs_is_ended_after_shutdown_timeout():
+@pytest.mark.slow
+def test_hung_process_is_forced_to_exit_after_shutdown_timeout():
     script = (
         "import threading\n"
-        "from plumtree_quic.cli.shutdown import Ending\n"
-        "with Ending() as ending:\n"
-        "    ending.begin(0.1)\n"
+        "from plumtree_quic.cli.shutdown import SignalHandler\n"
+        "with SignalHandler() as signals:\n"
+        "    signals.start_deadline(0.1)\n"
         "    threading.Event().wait()\n"
     )
     done = subprocess.run(
         [sys.executable, "-c", script], stderr=subprocess.PIPE, timeout=WAIT_S, check=False
     )
     assert done.returncode == 1
-    assert b"ended after shutdown_timeout (0.1 s)" in done.stderr
+    assert b"forced exit after shutdown_timeout (0.1 s)" in done.stderr

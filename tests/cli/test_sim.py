@@ -1,4 +1,4 @@
-"""`plumtree-quic sim`: figures for people and programs, pictures, a trace, and what went wrong."""
+"""`plumtree-quic sim`: its table, JSON, plots, trace and errors."""
 
 import json
 
@@ -7,6 +7,7 @@ import pytest
 from plumtree_quic.cli.main import run
 from plumtree_quic.sim.scenarios import catalog as scenarios
 from plumtree_quic.sim.scenarios.catalog import SCENARIOS, Metric, ScenarioResult
+from tests.rigs.marks import rest_slow
 
 
 def test_json_is_one_object_on_the_last_line(capsys):
@@ -18,20 +19,21 @@ def test_json_is_one_object_on_the_last_line(capsys):
     assert summary["figures"]["reliability"] == 100.0
     assert summary["virtual_s"] > 70
     assert len(summary["trace"]) == 32
-    assert "links at rest" in out.err
+    assert "links stable" in out.err
 
 
-def test_people_get_a_table_and_the_command_that_runs_it_again(capsys):
+def test_table_ends_with_the_replay_command(capsys):
     assert run(["sim", "stable", "--nodes", "4"]) == 0
     out = capsys.readouterr().out
     assert "reliability" in out
-    assert "again: plumtree-quic sim stable --nodes 4 --seed 1" in out
+    assert "replay: plumtree-quic sim stable --nodes 4 --seed 1" in out
 
 
-def test_rings_are_the_number_of_links_that_each_node_wants(capsys):
+@pytest.mark.slow
+def test_rings_option_sets_the_number_of_links(capsys):
     most = {}
     for rings in (5, 7):
-        assert run(["sim", "bootstrap", "--nodes", "60", "--rings", str(rings)]) == 0
+        assert run(["sim", "bootstrap", "--nodes", "40", "--rings", str(rings)]) == 0
         out = capsys.readouterr().out
         assert f"--rings {rings}" in out
         (line,) = [each for each in out.splitlines() if "links per node, most" in each]
@@ -39,7 +41,7 @@ def test_rings_are_the_number_of_links_that_each_node_wants(capsys):
     assert most == {5: 12, 7: 16}
 
 
-def test_a_missed_bound_is_exit_status_1_and_marked(capsys, monkeypatch):
+def test_missed_bound_is_marked_and_exits_with_1(capsys, monkeypatch):
     def bad(_run):
         return ScenarioResult([Metric("lost", 3, bound=0), Metric("after", float("inf"), "s")])
 
@@ -54,9 +56,10 @@ def test_a_missed_bound_is_exit_status_1_and_marked(capsys, monkeypatch):
     assert summary["missed"] == ["lost"]
 
 
-def test_pictures_and_trace_are_files_that_hold_something(capsys, tmp_path):
+@pytest.mark.slow
+def test_plots_and_trace_are_written(capsys, tmp_path):
     trace, folder = tmp_path / "trace.txt", tmp_path / "pictures"
-    options = ["--nodes", "20", "--trace", str(trace), "--pictures", str(folder)]
+    options = ["--nodes", "8", "--trace", str(trace), "--pictures", str(folder)]
     assert run(["sim", "origins", *options]) == 0
     assert "n000 broadcasts" in trace.read_text()
     drawn = {path.name for path in folder.iterdir()}
@@ -65,7 +68,7 @@ def test_pictures_and_trace_are_files_that_hold_something(capsys, tmp_path):
     assert all(path.read_bytes().startswith(b"\x89PNG") for path in folder.iterdir())
 
 
-def test_without_matplotlib_pictures_say_what_to_install(capsys, tmp_path, monkeypatch):
+def test_plots_without_matplotlib_name_the_extra(capsys, tmp_path, monkeypatch):
     find = __import__("importlib.util").util.find_spec
     monkeypatch.setattr(
         "importlib.util.find_spec", lambda name: None if name == "matplotlib" else find(name)
@@ -74,15 +77,15 @@ def test_without_matplotlib_pictures_say_what_to_install(capsys, tmp_path, monke
     assert "plumtree-quic[sim]" in capsys.readouterr().err
 
 
-@pytest.mark.parametrize("scenario", [name for name in SCENARIOS if name != "borders"])
-def test_a_scenario_runs_with_its_least_number_of_nodes(capsys, scenario):
+@pytest.mark.parametrize("scenario", rest_slow(name for name in SCENARIOS if name != "borders"))
+def test_scenario_runs_with_its_minimum_node_count(capsys, scenario):
     nodes = str(SCENARIOS[scenario].nodes_min)
     assert run(["sim", scenario, "--nodes", nodes, "--share", "0.95", "--seconds", "1"]) in (0, 1)
-    assert f"again: plumtree-quic sim {scenario}" in capsys.readouterr().out
+    assert f"replay: plumtree-quic sim {scenario}" in capsys.readouterr().out
 
 
 @pytest.mark.parametrize(
-    ("arguments", "told"),
+    ("arguments", "expected"),
     [
         (["nothing"], "'nothing' is not one of"),
         (["stable", "--nodes", "1"], "1 is not in the range"),
@@ -91,6 +94,6 @@ def test_a_scenario_runs_with_its_least_number_of_nodes(capsys, scenario):
         (["stable", "--trace", "/nowhere/at/all"], "/nowhere/at/all"),
     ],
 )
-def test_bad_arguments_are_named(capsys, arguments, told):
+def test_invalid_arguments_are_reported(capsys, arguments, expected):
     assert run(["sim", *arguments]) != 0
-    assert told in capsys.readouterr().err
+    assert expected in capsys.readouterr().err

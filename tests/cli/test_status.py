@@ -1,6 +1,7 @@
-"""What the commands that look at a running node print, and the exit codes of those that wait."""
+"""Output and exit codes of the commands that inspect or wait for a running node."""
 
 import asyncio
+import contextlib
 import json
 import os
 import pty
@@ -8,6 +9,7 @@ import select
 import subprocess
 import termios
 import time
+from concurrent.futures import ThreadPoolExecutor
 
 import pytest
 from cryptography.hazmat.primitives.hashes import SHA256
@@ -18,70 +20,80 @@ from plumtree_quic.cli.main import run
 from plumtree_quic.cli.status import elide, name_shortener
 from plumtree_quic.cli.top import compute_rates, render_screen
 from plumtree_quic.security.certs import DevCa
-from tests.rigs.terminals import PROGRAM, address_of, identity, terminal
+from tests.rigs.marks import rest_slow
+from tests.rigs.pki import Pki
+from tests.rigs.terminals import PROGRAM, address_of, started
 from tests.rigs.waiting import WAIT_S
 
 
-@pytest.fixture
-def pair(files):
-    """State directories of two nodes that know one another; b was given a as its seed."""
-    listen = ("node", "--listen", "127.0.0.1:0")
+@contextlib.contextmanager
+def node_pair(files):
+    """Run two nodes and yield their state directories. Node b has a as its seed."""
+    at_a, at_b = str(files / "sa"), str(files / "sb")
     with (
-        terminal(*listen, "--state-dir", str(files / "sa"), *identity(files, "a")) as a,
-        terminal(
-            *listen, "--state-dir", str(files / "sb"), "--seed", address_of(a),
-            *identity(files, "b"),
-        ) as b,
-    ):  # fmt: skip
-        a.until("node/b is here")
-        b.until("node/a is here")
-        yield str(files / "sa"), str(files / "sb")
+        started(files, "a", "--state-dir", at_a) as a,
+        started(files, "b", "--state-dir", at_b, "--seed", address_of(a)) as b,
+    ):
+        a.until("node/b joined")
+        b.until("node/a joined")
+        yield at_a, at_b
 
 
-def said(capsys, *arguments):
+@pytest.fixture(scope="module")
+def pair(tmp_path_factory):
+    """Two nodes, shared by the tests that leave them running."""
+    files, pki = tmp_path_factory.mktemp("pair"), Pki("test")
+    (files / "ca.crt").write_bytes(pki.ca_pem)
+    for name in "ab":
+        pki.node(name).write(files, name)
+    with node_pair(files) as directories:
+        yield directories
+
+
+def output_of(capsys, *arguments):
     assert run(arguments) == 0
     return capsys.readouterr().out
 
 
-def test_every_command_answers_with_one_json_object_on_one_line(pair, capsys):
+def test_json_output_is_one_object_on_one_line(pair, capsys):
     _, b = pair
-    said(capsys, "publish", "--state-dir", b, "hello")
+    output_of(capsys, "publish", "--state-dir", b, "hello")
     for command, key in {
         "status": "health", "members": "members", "peers": "peers", "tree": "branches",
         "top": "per_second",
     }.items():  # fmt: skip
-        (line,) = said(capsys, command, "--state-dir", b, "--json").splitlines()
+        (line,) = output_of(capsys, command, "--state-dir", b, "--json").splitlines()
         assert key in json.loads(line), command
-    (line,) = said(capsys, "wait", "peers=1", "--state-dir", b, "--json").splitlines()
+    (line,) = output_of(capsys, "wait", "peers=1", "--state-dir", b, "--json").splitlines()
     assert json.loads(line)["reached"] is True
 
 
 def test_members_shows_the_policy_digest(pair, capsys):
     _, b = pair
-    found = json.loads(said(capsys, "members", "--state-dir", b, "--json"))["members"]
+    found = json.loads(output_of(capsys, "members", "--state-dir", b, "--json"))["members"]
     [digest] = {each["policy_digest"] for each in found}
-    header, *rows = said(capsys, "members", "--state-dir", b).splitlines()
+    header, *rows = output_of(capsys, "members", "--state-dir", b).splitlines()
     assert "policy" in header.split()
     assert [digest[:8] in row.split() for row in rows] == [True, True]
 
 
-def test_what_is_printed_fits_80_columns_and_names_everybody(pair, capsys):
+def test_tables_fit_80_columns_and_list_every_member(pair, capsys):
     _, b = pair
-    said(capsys, "publish", "--state-dir", b, "hello")
+    output_of(capsys, "publish", "--state-dir", b, "hello")
     for command in ("status", "members", "peers", "top"):
-        lines = said(capsys, command, "--state-dir", b).splitlines()
+        lines = output_of(capsys, command, "--state-dir", b).splitlines()
         assert max(map(len, lines)) <= 80
         assert any(line.split()[0] == "a" for line in lines if line), command
-    assert "self" in said(capsys, "tree", "--state-dir", b)
+    assert "self" in output_of(capsys, "tree", "--state-dir", b)
 
 
 def test_seeds_are_updated_last(pair, capsys):
     _, b = pair
-    order = said(capsys, "members", "--update-order", "--state-dir", b).splitlines()
+    order = output_of(capsys, "members", "--update-order", "--state-dir", b).splitlines()
     assert order == ["spiffe://test/node/b", "spiffe://test/node/a"]
 
 
-def test_wait_says_what_lacks_when_time_is_over(pair, capsys):
+def test_wait_reports_unmet_conditions_on_timeout(pair, capsys):
     _, b = pair
     assert run(("wait", "converged", "--state-dir", b, "--timeout", str(WAIT_S))) == 0
     assert run(("wait", "peers=7", "--state-dir", b, "--timeout", "200ms")) == 1
@@ -89,32 +101,33 @@ def test_wait_says_what_lacks_when_time_is_over(pair, capsys):
 
 
 @pytest.mark.parametrize("condition", ["happy", "peers=", "peers=-1", "peers=x"])
-def test_wait_refuses_what_it_does_not_know(pair, capsys, condition):
+def test_wait_rejects_an_unknown_condition(pair, capsys, condition):
     _, b = pair
     assert run(("wait", "--state-dir", b, "--", condition)) == 2
-    assert "must be healthy, converged or peers=N" in capsys.readouterr().err
+    assert "must be healthy, ready, converged or peers=N" in capsys.readouterr().err
 
 
+@pytest.mark.slow
 def test_wait_waits_for_a_node_that_has_not_started(files, capsys):
-    state = str(files / "s")
-    waiting = subprocess.Popen([*PROGRAM, "wait", "healthy", "--state-dir", state])
-    listen = ("node", "--listen", "127.0.0.1:0", "--state-dir", state)
-    with terminal(*listen, *identity(files, "a")):
-        assert waiting.wait(WAIT_S) == 0
-    assert run(("wait", "healthy", "--state-dir", state, "--timeout", "0")) == 1
-    assert "no node answers" in capsys.readouterr().err
+    state = ("--state-dir", str(files / "s"))
+    with ThreadPoolExecutor() as pool:
+        waiting = pool.submit(run, ("wait", "healthy", *state, "--timeout", str(WAIT_S)))
+        with started(files, "a", *state):
+            assert waiting.result() == 0
+    assert run(("wait", "healthy", *state, "--timeout", "0")) == 1
+    assert "no node is listening" in capsys.readouterr().err
 
 
-def test_drain_and_leave_say_what_became_of_them(pair, capsys):
-    a, b = pair
-    assert json.loads(said(capsys, "drain", "--state-dir", b, "--json")) == {"drained": True}
-    assert run(("publish", "--state-dir", b, "late")) == 1
-    assert "draining" in capsys.readouterr().err
-    assert json.loads(said(capsys, "leave", "--state-dir", b, "--json")) == {"left": True}
-    states = {
-        each["node_id"]: each["state"]
-        for each in json.loads(said(capsys, "members", "--state-dir", a, "--json"))["members"]
-    }
+def test_drain_and_leave_report_their_outcome(files, capsys):
+    with node_pair(files) as (a, b):
+        assert json.loads(output_of(capsys, "drain", "--state-dir", b, "--json")) == {
+            "drained": True
+        }
+        assert run(("publish", "--state-dir", b, "late")) == 1
+        assert "draining" in capsys.readouterr().err
+        assert json.loads(output_of(capsys, "leave", "--state-dir", b, "--json")) == {"left": True}
+        members = json.loads(output_of(capsys, "members", "--state-dir", a, "--json"))["members"]
+    states = {each["node_id"]: each["state"] for each in members}
     assert states["spiffe://test/node/b"] == "left"
 
 
@@ -122,10 +135,8 @@ def sha256(ca):
     return ca.cert.fingerprint(SHA256()).hex()
 
 
-async def test_reload_says_which_certificate_counts_and_why_a_new_one_does_not(
-    tmp_path, monkeypatch, capsys
-):
-    # By itself a node looks once a second.
+async def test_reload_reports_the_certificate_in_use_or_the_error(tmp_path, monkeypatch, capsys):
+    # Otherwise the node would reload the files itself, once per second.
     monkeypatch.setattr("plumtree_quic.node.lifecycle.CHECK_INTERVAL_S", 3600.0)
     ca = DevCa.create(tmp_path)
     ca.issue("a", days=5)
@@ -138,46 +149,49 @@ async def test_reload_says_which_certificate_counts_and_why_a_new_one_does_not(
     async with Node(quic, listen="127.0.0.1:0") as node:
         control = ControlServer(node, tmp_path)
         await control.start()
-        code, told = await reload()
-        ends = quic.credentials.leaf.not_valid_after_utc.isoformat()
-        own = f"CA in use: CN=dev CA, SHA-256 {sha256(ca)[:16]}\n"
+        code, result = await reload()
+        expiry = quic.credentials.leaf.not_valid_after_utc.isoformat()
+        ca_line = f"CA in use: CN=dev CA, SHA-256 {sha256(ca)[:16]}\n"
 
-        def mine():
+        def leaf_line():
             leaf = quic.credentials.leaf.fingerprint(SHA256()).hex()
             return f"certificate in use: SHA-256 {leaf[:16]}\n"
 
-        same = "nothing new: the node has read these files"
-        assert (code, told.out) == (0, f"{same}; the certificate in use ends {ends}\n{mine()}{own}")
-        ends = ca.issue("a", days=9, force=True).not_after.replace(microsecond=0).isoformat()
-        code, told = await reload()
-        assert (code, told.out) == (
+        same = "unchanged: these files are already loaded"
+        assert (code, result.out) == (
             0,
-            f"reloaded; the certificate in use ends {ends}\n{mine()}{own}",
+            f"{same}; the certificate in use expires {expiry}\n{leaf_line()}{ca_line}",
         )
-        # While one CA replaces another, both are named.
+        expiry = ca.issue("a", days=9, force=True).not_after.replace(microsecond=0).isoformat()
+        code, result = await reload()
+        assert (code, result.out) == (
+            0,
+            f"reloaded; the certificate in use expires {expiry}\n{leaf_line()}{ca_line}",
+        )
+        # During a CA rotation, both CAs are listed.
         other = DevCa.create(tmp_path / "other")
         with (tmp_path / "ca.crt").open("ab") as file:
             file.write((tmp_path / "other" / "ca.crt").read_bytes())
-        code, told = await reload()
-        both = f"{own}CA in use: CN=dev CA, SHA-256 {sha256(other)[:16]}\n"
-        assert (code, told.out) == (
+        code, result = await reload()
+        both = f"{ca_line}CA in use: CN=dev CA, SHA-256 {sha256(other)[:16]}\n"
+        assert (code, result.out) == (
             0,
-            f"reloaded; the certificate in use ends {ends}\n{mine()}{both}",
+            f"reloaded; the certificate in use expires {expiry}\n{leaf_line()}{both}",
         )
-        code, told = await reload("--json")
+        code, result = await reload("--json")
         cas = [{"subject": "CN=dev CA", "sha256": sha256(each)} for each in (ca, other)]
         leaf = quic.credentials.leaf.fingerprint(SHA256()).hex()
-        answer = {"reloaded": False, "not_after": ends, "sha256": leaf, "cas": cas}
-        assert (code, json.loads(told.out)) == (0, answer)
+        expected_json = {"reloaded": False, "not_after": expiry, "sha256": leaf, "cas": cas}
+        assert (code, json.loads(result.out)) == (0, expected_json)
         (tmp_path / "a.crt").write_text("half a file")
-        code, told = await reload()
-        assert (code, told.out) == (1, "")
-        assert told.err.startswith(f"error: {tmp_path / 'a.crt'}")
-        assert quic.credentials.leaf.not_valid_after_utc.isoformat() == ends
+        code, result = await reload()
+        assert (code, result.out) == (1, "")
+        assert result.err.startswith(f"error: {tmp_path / 'a.crt'}")
+        assert quic.credentials.leaf.not_valid_after_utc.isoformat() == expiry
         await control.close()
 
 
-async def test_reload_fails_while_a_revocation_list_is_no_good(tmp_path, monkeypatch, capsys):
+async def test_reload_fails_while_a_crl_is_invalid(tmp_path, monkeypatch, capsys):
     monkeypatch.setattr("plumtree_quic.node.lifecycle.CHECK_INTERVAL_S", 3600.0)
     ca = DevCa.create(tmp_path)
     for name in "ab":
@@ -197,38 +211,38 @@ async def test_reload_fails_while_a_revocation_list_is_no_good(tmp_path, monkeyp
         await control.close()
 
 
-@pytest.mark.parametrize("status", [0, 143], ids=["q", "SIGTERM"])
+@pytest.mark.parametrize("status", rest_slow([0, 143]), ids=["q", "SIGTERM"])
 def test_top_is_live_in_a_terminal_and_restores_it(pair, status):
     _, b = pair
-    ours, its = pty.openpty()
-    process = subprocess.Popen([*PROGRAM, "top", "--state-dir", b], stdin=its, stdout=its)
-    os.close(its)
+    controller, device = pty.openpty()
+    process = subprocess.Popen([*PROGRAM, "top", "--state-dir", b], stdin=device, stdout=device)
+    os.close(device)
     text, deadline = b"", time.monotonic() + WAIT_S
     while text.count(b"members: 2 alive") < 2:
-        assert select.select([ours], [], [], max(0.0, deadline - time.monotonic()))[0], text
-        text += os.read(ours, 65_536)
+        assert select.select([controller], [], [], max(0.0, deadline - time.monotonic()))[0], text
+        text += os.read(controller, 65_536)
     if status:
         process.terminate()
     else:
-        os.write(ours, b"q")
+        os.write(controller, b"q")
     while process.poll() is None:
-        # Whoever leaves the alternate screen has something to write.
-        if select.select([ours], [], [], 0.05)[0]:
+        # Keep reading, because the command writes when it leaves the alternate screen.
+        if select.select([controller], [], [], 0.05)[0]:
             try:
-                os.read(ours, 65_536)
+                os.read(controller, 65_536)
             except OSError:
                 break
     assert process.wait(WAIT_S) == status
-    assert termios.tcgetattr(ours)[3] & termios.ECHO
-    os.close(ours)
+    assert termios.tcgetattr(controller)[3] & termios.ECHO
+    os.close(controller)
 
 
-def pulse(at, delivered, within_5_ms, dropped=0):
+def sample(at, delivered, within_5_ms, dropped=0):
     stats = dict.fromkeys(
         ("messages_accepted", "messages_duplicate", "grafts_sent", "net_bytes_in", "net_bytes_out"),
         0,
     )
-    loss = {"reason": "order_gaps", "count": dropped, "final": True, "what": "a gap was told"}
+    loss = {"reason": "order_gaps", "count": dropped, "final": True, "what": "a gap was reported"}
     return {
         "node_id": "spiffe://t/node/a", "address": "x:1", "health": "degraded",
         "reasons": ["few [links]"], "peers": [], "members": {"alive": 1}, "at": at,
@@ -238,34 +252,34 @@ def pulse(at, delivered, within_5_ms, dropped=0):
     }  # fmt: skip
 
 
-def test_rates_and_latencies_are_those_between_two_pulses():
-    told = compute_rates(pulse(10.0, 1_000, 0), pulse(12.0, 1_100, 60))
-    assert told["per_second"]["delivered"] == 50.0
-    assert told["latency_ms"] == {"p50": 5.0, "p99": 100.0}
-    assert compute_rates(pulse(0.0, 5, 5), pulse(1.0, 5, 5))["latency_ms"]["p50"] is None
+def test_rates_and_latencies_are_computed_between_two_samples():
+    result = compute_rates(sample(10.0, 1_000, 0), sample(12.0, 1_100, 60))
+    assert result["per_second"]["delivered"] == 50.0
+    assert result["latency_ms"] == {"p50": 5.0, "p99": 100.0}
+    assert compute_rates(sample(0.0, 5, 5), sample(1.0, 5, 5))["latency_ms"]["p50"] is None
 
 
-def test_top_shows_reasons_and_losses_that_count_up(capsys):
+def test_top_shows_health_reasons_and_growing_losses(capsys):
     from rich.console import Console
 
     name = f"spiffe://t/node/{'long-' * 20}13"
     link = {"node_id": name, "zone": "z", "address": "x:1", "eager": True, "rtt_ms": 1.0}
-    last = {**pulse(1.0, 0, 0, 5), "peers": [link]}
-    Console(width=80).print(render_screen(pulse(0.0, 0, 0, 2), last, 9))
+    last = {**sample(1.0, 0, 0, 5), "peers": [link]}
+    Console(width=80).print(render_screen(sample(0.0, 0, 0, 2), last, 9))
     out = capsys.readouterr().out
     assert max(map(len, out.splitlines())) <= 80
     assert "g-13  z " in out
     assert "few [links]" in out
-    assert "lost: 5 (+3) a gap was told" in out
+    assert "lost: 5 (+3) a gap was reported" in out
 
 
-def test_shortened_names_keep_their_end():
+def test_elided_names_keep_their_end():
     assert [elide("orders-13", most) for most in (9, 8, 5, 2, 1)] == [
         "orders-13", "ord…s-13", "or…13", "…3", "…"
     ]  # fmt: skip
 
 
-def test_names_are_cut_where_they_are_the_same():
+def test_common_prefix_is_removed_from_names():
     name = name_shortener(["spiffe://t/ns/x/a", "spiffe://t/ns/xy/b"])
     assert name("spiffe://t/ns/x/a") == "x/a"
     assert name_shortener(["spiffe://t/node/a"])("spiffe://t/node/a") == "a"

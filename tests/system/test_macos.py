@@ -36,17 +36,18 @@ with Client(sys.argv[2]) as client, client.subscribe("large") as messages:
 """
 
 
+@pytest.mark.slow
 def test_nodes_serve_both_clients_and_every_command(files):
-    here, there = ("--state-dir", str(files / "a")), ("--state-dir", str(files / "b"))
+    at_a, at_b = ("--state-dir", str(files / "a")), ("--state-dir", str(files / "b"))
     # A group is accepted only if peer credentials work.
     options = ("--socket-group", str(os.getegid()), "--set", "compression.enabled=false")
     stored = ("--set", "storage.enabled=true")
     with (
-        started(files, "a", *here, *options, env=MACOS) as a,
-        started(files, "b", *there, "--seed", address_of(a), *stored, env=MACOS) as b,
+        started(files, "a", *at_a, *options, env=MACOS) as a,
+        started(files, "b", *at_b, "--seed", address_of(a), *stored, env=MACOS) as b,
     ):
-        b.until("node/a is here")
-        assert python(MACOS, "-c", CLIENTS, here[1], there[1]) == "51200\n"
+        b.until("node/a joined")
+        assert python(MACOS, "-c", CLIENTS, at_a[1], at_b[1]) == "51200\n"
         # One process runs them all, because each start takes half a second.
         lines = [
             "wait peers=1", "publish hello", "status", "members", "peers", "tree", "top",
@@ -54,32 +55,34 @@ def test_nodes_serve_both_clients_and_every_command(files):
         ]  # fmt: skip
         script = (
             "import sys; from plumtree_quic.cli.main import run\n"
-            f"print([run([*line.split(), *{here}]) for line in {lines}])"
+            f"print([run([*line.split(), *{at_a}]) for line in {lines}])"
         )
         output = python(MACOS, "-c", script)
         assert output.endswith("[0, 0, 0, 0, 0, 0, 0, 0, 0, 1, 0]\n"), output
         assert re.search("error: .*handler 'missing'", output)
-        assert "hello" in command("subscribe", "--since=all", "--count=2", *there)
+        assert "hello" in command("subscribe", "--since=all", "--count=2", *at_b)
         assert "node/a" in command("connect", address_of(a), *identity(files, "c"))
         os.kill(b.process.pid, signal.SIGSTOP)
         try:
-            frozen = command("status", *there, status=1)
+            frozen = command("status", *at_b, status=1)
         finally:
             os.kill(b.process.pid, signal.SIGCONT)
         assert f"`kill -CONT {b.process.pid}`" in frozen
-        command("leave", *here)
+        command("leave", *at_a)
         assert a.end() == 0
 
 
+@pytest.mark.slow
 def test_config_check_passes_and_suggests_macos_commands(files):
     check = ("config", "check", "--listen", "127.0.0.1:0", *identity(files, "a"))
     output = command(*check, "--state-dir", files / "state")
-    assert "does not tell" not in output
+    assert "cannot be checked on this system" not in output
     assert not re.search("net.core|systemd-timesyncd", output)
     output = command(*check, "--state-dir", files / "state", "--socket-group=nope", status=1)
     assert "dseditgroup -o create nope" in " ".join(output.split())
 
 
+@pytest.mark.slow
 def test_cluster_and_sim_report_memory_in_megabytes():
     for arguments in ("cluster --nodes 2 --messages 20 --size 60000", "sim stable --nodes 5"):
         line = command(*arguments.split(), "--json").splitlines()[-1]
@@ -133,15 +136,16 @@ def test_syncs_datagrams_and_clocks_use_the_macos_variants(tmp_path):
     }
 
 
+@pytest.mark.slow
 @pytest.mark.skipif(not IS_ROOT, reason="needs root")
-def test_the_peer_is_identified_with_its_groups():
+def test_peer_is_identified_with_its_groups():
     script = """
 import os, socket
-from plumtree_quic.admin.peercred import peer_of
+from plumtree_quic.admin.peercred import get_peer_user
 os.setgroups([61003]); os.setegid(61002); os.seteuid(61001)
 first, second = socket.socketpair()
 os.seteuid(0); os.setegid(0)
-peer = peer_of(first)
+peer = get_peer_user(first)
 print(peer.uid, sorted(peer.gids))
 """
     assert python(MACOS, "-c", script) == "61001 [61002, 61003]\n"
@@ -152,7 +156,7 @@ def xucred(version=0, count=1):
 
 
 @pytest.mark.parametrize(
-    ("answer", "why"),
+    ("reply", "why"),
     [
         (xucred(), "does not report the real peer"),  # also for a socket without a peer
         (xucred(version=1), "unknown format"),
@@ -162,10 +166,10 @@ def xucred(version=0, count=1):
     ],
     ids=["constant", "version", "no groups", "17 groups", "short"],
 )
-def test_implausible_credentials_are_not_trusted(monkeypatch, answer, why):
-    answers = {1: answer, 2: struct.pack("i", os.getpid())}
+def test_implausible_credentials_are_not_trusted(monkeypatch, reply, why):
+    replies = {1: reply, 2: struct.pack("i", os.getpid())}
     monkeypatch.setattr(system, "_IS_MACOS", True)
-    monkeypatch.setattr(socket.socket, "getsockopt", lambda _, level, option, size: answers[option])
+    monkeypatch.setattr(socket.socket, "getsockopt", lambda _, level, option, size: replies[option])
     assert why in peercred.untrusted_reason()
 
 

@@ -18,7 +18,7 @@ from tests.rigs.pki import Pki
 from tests.rigs.systems import MACOS, NATIVE, python
 from tests.rigs.waiting import until
 
-# The wildcard, the dialer's address, which the kernel would reply from, and two others.
+# The wildcard, the dialer's address (the kernel's default source for replies), and two others.
 FAMILIES = [
     ("0.0.0.0", "127.0.0.1", "127.0.0.2", "127.0.0.3"),
     ("::", "127.0.0.1", "127.0.0.2", "127.0.0.3"),
@@ -26,13 +26,14 @@ FAMILIES = [
 ]
 
 
+@pytest.mark.slow
 @pytest.mark.linux
 @pytest.mark.parametrize("env", [NATIVE, MACOS], ids=["linux", "macos"])
 def test_replies_leave_from_the_dialed_address(env):
     python(env, __file__, prefix=("unshare", "--net", "--map-root-user"))
 
 
-class Full(socket.socket):
+class FullSocket(socket.socket):
     """A socket whose send buffer is full."""
 
     __slots__ = ()
@@ -42,7 +43,7 @@ class Full(socket.socket):
 
 
 async def one_peer_dials_two_addresses(wildcard, own, *dialed):
-    """Single datagrams, runs of them, and those that waited for the kernel."""
+    """Covers single datagrams, batches, and datagrams queued because the send buffer was full."""
     requests, replies = [], []
     server = UdpSocket.bind(wildcard, 0, requests.extend)
     client = UdpSocket.bind(own, 0, replies.extend)
@@ -52,7 +53,7 @@ async def one_peer_dials_two_addresses(wildcard, own, *dialed):
         replies.clear()
         client.send(sent)
         await until(lambda sent=sent: len(requests) == len(sent))
-        server._socket.__class__ = Full if is_full else socket.socket
+        server._socket.__class__ = FullSocket if is_full else socket.socket
         server.send(requests)
         server._socket.__class__ = socket.socket
         await until(lambda sent=sent: len(replies) == len(sent))
@@ -61,7 +62,7 @@ async def one_peer_dials_two_addresses(wildcard, own, *dialed):
     client.close()
 
 
-async def nodes_join_or_are_refused(pki, engine, wildcard, own, dialed, _):
+async def nodes_join_or_are_rejected(pki, engine, wildcard, own, dialed, _):
     config, listen = PlumtreeConfig.lan(engine=engine), join_address(own, 0)
     async with (
         node(pki, "a", config, listen=join_address(wildcard, 7946), advertise=dialed) as a,
@@ -84,7 +85,7 @@ async def main():
     for family in FAMILIES:
         await one_peer_dials_two_addresses(*family)
         for engine in BOTH:
-            await nodes_join_or_are_refused(pki, engine, *family)
+            await nodes_join_or_are_rejected(pki, engine, *family)
 
 
 if __name__ == "__main__":

@@ -26,7 +26,7 @@ def test_imports_name_wsl_but_the_pytest_plugin_loads():
     python(NATIVE, "-c", WINDOWS + IMPORTS)
 
 
-def test_a_command_names_wsl_in_one_line():
+def test_command_names_wsl_in_one_line():
     script = WINDOWS + "runpy.run_module('plumtree_quic', run_name='__main__')"
     [line] = python(NATIVE, "-c", script, "node", status=1).splitlines()
     assert line.startswith("error: ")

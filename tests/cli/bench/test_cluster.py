@@ -1,4 +1,4 @@
-"""`plumtree-quic cluster` without any node: what ends them, what it says, how it exits."""
+"""`plumtree-quic cluster` without real nodes: cleanup, output and exit codes."""
 
 import asyncio
 import json
@@ -40,7 +40,7 @@ RESULT = {
         ({"duplicates": 1}, 1),
     ],
 )
-def test_it_exits_with_1_unless_all_was_delivered_once(monkeypatch, arguments, changes, code):
+def test_exit_code_is_1_unless_delivery_was_exactly_once(monkeypatch, arguments, changes, code):
     async def run(nodes, run, preset):
         return RESULT | changes
 
@@ -52,44 +52,44 @@ def test_it_exits_with_1_unless_all_was_delivered_once(monkeypatch, arguments, c
         assert json.loads(line) == RESULT | changes
 
 
-async def test_a_second_sigterm_does_not_cut_the_cleaning_up_short(monkeypatch):
+async def test_second_sigterm_does_not_interrupt_cleanup(monkeypatch):
     closed = []
 
-    async def close(one):
+    async def close(instance):
         os.kill(os.getpid(), signal.SIGTERM)
         await asyncio.sleep(0.05)
-        closed.append(one)
+        closed.append(instance)
 
     monkeypatch.setattr(LocalCluster, "close", close)
-    made = []
+    created = []
 
     async def terminated():
-        async with local_cluster() as one:
-            made.append(one)
+        async with local_cluster() as instance:
+            created.append(instance)
             os.kill(os.getpid(), signal.SIGTERM)
             await asyncio.sleep(60)
 
-    with pytest.raises(SystemExit) as ended:
+    with pytest.raises(SystemExit) as raised:
         await terminated()
-    assert ended.value.code == 128 + signal.SIGTERM
-    assert closed == made
-    assert not made[0].directory.exists()
+    assert raised.value.code == 128 + signal.SIGTERM
+    assert closed == created
+    assert not created[0].directory.exists()
 
 
-def test_no_percentile_is_above_the_longest_latency():
-    longest_s = 0.2054  # its bucket's middle is 0.2055
+def test_no_percentile_exceeds_the_maximum_latency():
+    longest_s = 0.2054  # the midpoint of its bucket is 0.2055
     latencies = Counter([bucket_of(0.009), bucket_of(longest_s)])
     assert percentile_ms(latencies, 0.99, longest_s) == 205.4
     assert percentile_ms(latencies, 0.50, longest_s) == pytest.approx(9, rel=0.01)
 
 
-def test_the_flags_of_what_was_received_are_told_as_ranges():
+def test_received_flags_are_reported_as_ranges():
     assert ranges_of(bytearray(5)) == []
     assert ranges_of(bytearray([1, 1, 0, 1, 0, 1])) == [(1, 2), (4, 4), (6, 6)]
 
 
-async def test_a_process_that_logs_much_is_not_held_up_and_its_last_words_are_kept():
-    # More than a pipe holds: who writes to a full one stands still.
+async def test_verbose_worker_does_not_block_and_its_last_line_is_kept():
+    # More than a pipe can hold, so the worker would block if its stderr were not read.
     script = (
         "import sys; sys.stderr.write('a warning\\n' * 100_000 + 'the end\\n'); sys.stderr.flush()"
         '; print(\'{"event": "ready"}\', flush=True)'
@@ -101,7 +101,7 @@ async def test_a_process_that_logs_much_is_not_held_up_and_its_last_words_are_ke
     )  # fmt: skip
     worker = WorkerProcess("talker", process)
     await worker.wait("ready")
-    with pytest.raises(PlumtreeError, match="node process talker ended: the end"):
-        await worker.wait("never said")
+    with pytest.raises(PlumtreeError, match="node process talker exited: the end"):
+        await worker.wait("never sent")
     assert worker.stderr_lines[-1] == "the end"
     await worker.close()

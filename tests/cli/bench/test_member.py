@@ -1,4 +1,4 @@
-"""`plumtree-quic cluster-member` as processes, and what `cluster --merge` makes of their lines."""
+"""`plumtree-quic cluster-member` processes, and `cluster --merge` on their output."""
 
 import json
 import os
@@ -22,7 +22,7 @@ NAMES = ("a", "b", "c")
 
 @pytest.fixture(scope="module")
 def outputs(tmp_path_factory):
-    """Three members, as on three machines: each knows its own files and one address of another."""
+    """The output of three members. As on separate hosts, each knows its files and one seed."""
     folder = tmp_path_factory.mktemp("members")
     pki = Pki("test")
     (folder / "ca.crt").write_bytes(pki.ca_pem)
@@ -58,8 +58,9 @@ def outputs(tmp_path_factory):
     return texts
 
 
-def test_the_reports_of_all_members_add_up_to_what_one_machine_would_have_said(outputs, tmp_path):
-    # Logs as `kubectl logs` gives them: all in one, with what was said on standard error.
+@pytest.mark.slow
+def test_merged_reports_match_a_single_host_summary(outputs, tmp_path):
+    # Like the output of `kubectl logs`: all members in one file, including stderr.
     (tmp_path / "all.log").write_text("".join(outputs))
     done = CliRunner().invoke(cluster, ["--merge", "--json", str(tmp_path / "all.log")])
     assert done.exit_code == 0, done.output
@@ -72,18 +73,19 @@ def test_the_reports_of_all_members_add_up_to_what_one_machine_would_have_said(o
     assert result["clock_error_ms"] > 0
     shown = CliRunner().invoke(cluster, ["--merge", "-"], input="".join(outputs))
     assert "600 of 600" in shown.stdout
-    assert "latencies may be wrong by" in shown.stdout
+    assert "latency error from clock offsets" in shown.stdout
 
 
-def test_no_sum_is_made_of_reports_that_do_not_belong_together(outputs):
+@pytest.mark.slow
+def test_inconsistent_reports_are_not_merged(outputs):
     reports = [line for text in outputs for line in text.splitlines() if line.startswith("{")]
-    with pytest.raises(ConfigError, match="2 reports of 3 members"):
+    with pytest.raises(ConfigError, match="reports from 2 of 3 members"):
         merge_reports(reports[:2])
-    with pytest.raises(ConfigError, match="two reports are of spiffe://test/node/"):
+    with pytest.raises(ConfigError, match="two reports from spiffe://test/node/"):
         merge_reports([*reports, reports[0]])
     with pytest.raises(ConfigError, match="no report to merge"):
-        merge_reports(["all 3 members are here"])
-    with pytest.raises(ConfigError, match="cut off"):
+        merge_reports(["all 3 members joined"])
+    with pytest.raises(ConfigError, match="truncated"):
         merge_reports([reports[0][:500], *reports[1:]])
     other = reports[2].replace('"messages": 300', '"messages": 301')
     assert other != reports[2]
@@ -102,20 +104,20 @@ def test_no_sum_is_made_of_reports_that_do_not_belong_together(outputs):
         ', "node_id": ' + "[" * 100_000,
     ],
 )
-def test_a_report_that_no_member_wrote_is_an_error_of_one_plain_line(more):
+def test_malformed_report_gives_a_printable_one_line_error(more):
     with pytest.raises(ConfigError) as caught:
         merge_reports([f'{{"event": "member"{more}}}'])
     assert str(caught.value).isprintable()
 
 
-def test_a_member_that_waits_ends_when_it_is_told_to(files):
+def test_waiting_member_exits_on_sigterm(files):
     options = ("--nodes=2", "--listen=127.0.0.1:0", *identity(files, "a"))
     with subprocess.Popen(
         [sys.executable, "-m", "plumtree_quic", "cluster-member", *options],
         stderr=subprocess.PIPE,
         text=True,
     ) as process:
-        assert "waits for 2 members" in process.stderr.readline()
+        assert "is waiting for 2 members" in process.stderr.readline()
         process.terminate()
         assert process.wait(WAIT_S) == 128 + signal.SIGTERM
 
@@ -123,13 +125,13 @@ def test_a_member_that_waits_ends_when_it_is_told_to(files):
 @pytest.mark.parametrize(
     "option", ["--http", "--http-probes", "--http-names", "--log-format", "--tracing"]
 )
-def test_what_a_member_does_not_do_is_no_option_of_it(option):
+def test_member_rejects_unsupported_node_options(option):
     done = CliRunner().invoke(member, ["--nodes=2", option, "x"])
     assert done.exit_code == 2
     assert "No such option" in done.output
 
 
-def test_files_without_merge_are_not_passed_over(tmp_path):
+def test_files_without_merge_are_rejected(tmp_path):
     (tmp_path / "a.log").write_text("")
     done = CliRunner().invoke(cluster, [str(tmp_path / "a.log")])
     assert isinstance(done.exception, ConfigError)
