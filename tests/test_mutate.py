@@ -1,14 +1,26 @@
-"""scripts/mutate can begin: each check that it is to take out is still in the source."""
+"""scripts/mutate still matches the source. It takes half an hour and is only run manually."""
 
-from tests.rigs.mutate import ROOT, TARGETS, WIRED, mutations
+import pytest
 
+from tests.rigs.mutate import ALSO, LISTED_ONLY, ROOT, TARGETS, mutations
 
-def test_each_check_that_mutate_takes_out_is_in_the_source():
-    # It runs for half an hour, by hand; a line that was renamed since would end it at its start.
-    checks = [what for path in TARGETS | WIRED for what, _ in mutations(ROOT, path)]
-    assert len(checks) > 200
+FILES = TARGETS | LISTED_ONLY
 
 
-def test_each_test_file_that_mutate_runs_is_there():
-    named = {test for tests in (TARGETS | WIRED).values() for test in tests}
+def test_each_listed_check_occurs_once_in_a_mutated_file():
+    assert {path for path, _, _ in ALSO} <= set(FILES)
+    sources = {path: (ROOT / path).read_text() for path in FILES}
+    assert [(path, text) for path, text, _ in ALSO if sources[path].count(text) != 1] == []
+
+
+def test_each_listed_test_file_exists():
+    named = {test for tests in FILES.values() for test in tests}
     assert [test for test in named if not (ROOT / test.partition("::")[0]).exists()] == []
+
+
+@pytest.mark.slow
+def test_all_checks_are_found_and_their_mutants_compile():
+    mutants = [(path, source) for path in FILES for _, source in mutations(ROOT, path)]
+    assert len(mutants) > 300
+    for path, source in mutants:
+        compile(source, path, "exec")
