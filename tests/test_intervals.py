@@ -1,4 +1,4 @@
-"""Intervals against a plain set of integers."""
+"""`Intervals`, checked against a set of integers."""
 
 from itertools import pairwise
 
@@ -25,7 +25,7 @@ def build(steps):
 
 
 @given(STEPS)
-def test_intervals_hold_what_a_set_would_hold(steps):
+def test_intervals_match_a_set(steps):
     runs, model = build(steps)
     assert {n for first, last in runs.ranges() for n in range(first, last + 1)} == model
     assert runs.highest == max(model, default=0)
@@ -39,9 +39,9 @@ def test_runs_are_sorted_disjoint_and_never_adjacent(steps):
 
 
 @given(STEPS, RANGES)
-def test_questions_about_a_range_agree_with_a_set(steps, asked):
+def test_range_queries_match_a_set(steps, query):
     runs, model = build(steps)
-    first, last = asked
+    first, last = query
     numbers = set(range(first, last + 1))
     assert runs.covers(first, last) == (numbers <= model)
     assert runs.overlaps(first, last) == bool(numbers & model)
@@ -54,7 +54,7 @@ def test_questions_about_a_range_agree_with_a_set(steps, asked):
 
 
 @given(st.lists(RANGES))
-def test_a_set_made_of_ranges_holds_them_all(ranges):
+def test_of_includes_every_range(ranges):
     runs = Intervals.of(ranges)
     numbers = {n for first, last in ranges for n in range(first, last + 1)}
     assert {n for first, last in runs.ranges() for n in range(first, last + 1)} == numbers
@@ -62,10 +62,10 @@ def test_a_set_made_of_ranges_holds_them_all(ranges):
 
 
 @given(STEPS, RANGES)
-def test_gaps_count_the_holes_below_the_highest_number(steps, new):
+def test_gaps_are_counted_below_the_highest_number(steps, new):
     runs, model = build(steps)
-    holes = [n for n in range(1, runs.highest + 1) if n not in model]
-    starts = [n for n in holes if n - 1 not in holes]
+    absent = [n for n in range(1, runs.highest + 1) if n not in model]
+    starts = [n for n in absent if n - 1 not in absent]
     assert runs.gaps == len(starts)
     lowest = runs.lowest_gap()
     assert (lowest[0] if lowest else None) == (starts[0] if starts else None)
@@ -76,7 +76,7 @@ def test_gaps_count_the_holes_below_the_highest_number(steps, new):
         assert opens == (runs.gaps > before)
 
 
-def test_a_stream_in_order_stays_one_run():
+def test_consecutive_numbers_stay_one_run():
     runs = Intervals()
     for n in range(1, 1000):
         runs.add(n, n)

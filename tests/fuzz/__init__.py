@@ -1,1 +1,1 @@
-"""Fuzz targets, their corpus, and the run with atheris (scripts/soak fuzz)."""
+"""Fuzz targets, their corpus, and the atheris runner (scripts/soak fuzz)."""

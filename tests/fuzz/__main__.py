@@ -1,7 +1,7 @@
 """python -m tests.fuzz TARGET SECONDS [SEED]: fuzz one target with atheris (scripts/soak fuzz).
 
-New inputs that reach something are kept in a temporary folder, the smallest of them in the corpus
-at the end; a finding is written to the current directory and ends the run with an error.
+Inputs that add coverage are collected in a temporary directory, and the smallest are added to the
+corpus afterwards. A crash is written to the current directory and fails the run.
 """
 
 import hashlib
@@ -16,25 +16,25 @@ with atheris.instrument_imports(include=["plumtree_quic", "aioquic"]):
     from tests.fuzz.corpus import FOLDER, made
     from tests.fuzz.targets import TARGETS
 
-KEPT_FILES_MAX = 60
+CORPUS_FILES_MAX = 60
 FILE_BYTES_MAX = 1_024
 
 
-def keep(target: str, found: Path) -> None:
-    """Keep the smallest inputs that reached something new: few, for they are run with the suite."""
-    kept = FOLDER / target
-    kept.mkdir(parents=True, exist_ok=True)
-    files = sorted((*kept.iterdir(), *found.iterdir()), key=lambda path: path.stat().st_size)
-    contents = {path.read_bytes() for path in files[: 2 * KEPT_FILES_MAX]}
-    for old in kept.iterdir():
+def update_corpus(target: str, found: Path) -> None:
+    """Keep only the smallest inputs in the corpus, because the test suite runs all of them."""
+    corpus_dir = FOLDER / target
+    corpus_dir.mkdir(parents=True, exist_ok=True)
+    files = sorted((*corpus_dir.iterdir(), *found.iterdir()), key=lambda path: path.stat().st_size)
+    contents = {path.read_bytes() for path in files[: 2 * CORPUS_FILES_MAX]}
+    for old in corpus_dir.iterdir():
         old.unlink()
-    for data in sorted(contents, key=lambda data: (len(data), data))[:KEPT_FILES_MAX]:
+    for data in sorted(contents, key=lambda data: (len(data), data))[:CORPUS_FILES_MAX]:
         if len(data) <= FILE_BYTES_MAX:
-            (kept / hashlib.sha1(data).hexdigest()[:12]).write_bytes(data)
+            (corpus_dir / hashlib.sha1(data).hexdigest()[:12]).write_bytes(data)
 
 
 def main(target: str, *rest: str) -> None:
-    """See the module."""
+    """Fuzz `target` in a subprocess, then update its corpus."""
     seconds, seed = rest[0], rest[1] if len(rest) > 1 else "1"
     with tempfile.TemporaryDirectory() as folder:
         found = Path(folder)
@@ -46,15 +46,15 @@ def main(target: str, *rest: str) -> None:
             [sys.executable, "-m", "tests.fuzz", target, "run", str(found), *options], check=False
         ).returncode
         if code == 0:
-            keep(target, found)
+            update_corpus(target, found)
         sys.exit(code)
 
 
 def run(target: str, *arguments: str) -> None:
-    """The fuzzer itself, which never returns."""
-    kept = FOLDER / target
-    kept.mkdir(parents=True, exist_ok=True)
-    atheris.Setup([sys.argv[0], arguments[0], str(kept), *arguments[1:]], TARGETS[target])
+    """Run the fuzzer in this process. Never returns."""
+    corpus_dir = FOLDER / target
+    corpus_dir.mkdir(parents=True, exist_ok=True)
+    atheris.Setup([sys.argv[0], arguments[0], str(corpus_dir), *arguments[1:]], TARGETS[target])
     atheris.Fuzz()
 
 

@@ -1,4 +1,4 @@
-"""The corpus: valid examples to begin with, made here, and what was found, kept in files."""
+"""The fuzz corpus: generated seed inputs, and saved inputs from earlier runs."""
 
 import os
 from pathlib import Path
@@ -19,7 +19,7 @@ FOLDER = Path(__file__).parent / "corpus"
 
 
 def made(target: str) -> list[bytes]:
-    """Well-formed inputs of a target."""
+    """Return well-formed inputs for a target."""
     bodies = [body for each in golden().values() for body in each]
     match target:
         case "tls":
@@ -55,7 +55,7 @@ def made(target: str) -> list[bytes]:
 
 
 def kept(target: str) -> list[bytes]:
-    """What earlier runs found and minimized."""
+    """Return the inputs saved by earlier runs."""
     folder = FOLDER / target
     if not folder.is_dir():
         return []

@@ -1,6 +1,7 @@
-"""What a peer's bytes may do to us, one target each: nothing but the errors that are meant for it.
+"""Fuzz targets for untrusted input from peers.
 
-A target takes bytes and returns, or raises: then it has found a bug. No network, no clock.
+A target takes bytes and handles the expected errors, so any exception is a bug. Targets use neither
+the network nor the clock.
 """
 
 import math
@@ -46,7 +47,7 @@ PATH = ("192.0.2.1", 4433)
 
 
 def tls(data: bytes) -> None:
-    """Certificates as they come, and handshake messages in Initials, which anybody can write."""
+    """Fuzz certificate chains, and handshake messages in unauthenticated Initial packets."""
     kind, data = data[:1], data[1:]
     if kind < b"\x80":
         cut = int.from_bytes(data[:2], "big")
@@ -66,7 +67,7 @@ def tls(data: bytes) -> None:
         for number, at in enumerate(range(0, min(len(data), 4_000), 1_000)):
             part = data[at : at + 1_000]
             frames = crypto_frame(part, at) if kind < b"\xf0" else part
-            packet = keys.packet(frames, to=cid, source=b"stranger", number=number, size=1_200)
+            packet = keys.packet(frames, to=cid, source=b"attacker", number=number, size=1_200)
             acceptor.receive_datagram(packet, PATH, 1.0 + number)
             acceptor.datagrams_to_send(1.0 + number)
     except EngineFailed:
@@ -75,7 +76,7 @@ def tls(data: bytes) -> None:
 
 
 def frame(data: bytes) -> None:
-    """What a stream carries: lane, lengths, bodies; and datagrams."""
+    """Fuzz stream framing, frame bodies and datagrams."""
     if not data:
         return
     lane = Lane(data[0] % len(Lane))
@@ -84,7 +85,7 @@ def frame(data: bytes) -> None:
     try:
         for part in (data[1:cut], data[cut:]):
             for body, _ in reader.feed(part):
-                _again(lane, decoder.decode(lane, body))
+                _check_round_trip(lane, decoder.decode(lane, body))
         assert reader.buffered <= FRAME_BYTES_MAX_BY_LANE[lane] + 8
     except WireError:
         pass
@@ -94,14 +95,14 @@ def frame(data: bytes) -> None:
         pass
 
 
-def _again(lane: Lane, message: object) -> None:
-    """What was decoded is encoded to something that decodes to the same."""
+def _check_round_trip(lane: Lane, message: object) -> None:
+    """Check that a decoded frame survives re-encoding."""
     body = b"".join(wire.LinkEncoder().encode(message))
     assert wire.LinkDecoder().decode(lane, body) == message
 
 
 def bundle(data: bytes) -> None:
-    """A bundle: header, signature, body, compressed or not; and its verdict."""
+    """Fuzz bundle parsing, verification and decompression."""
     try:
         parsed = wire.parse_bundle(data)
     except WireError:
@@ -110,7 +111,7 @@ def bundle(data: bytes) -> None:
     assert header + body
     assert parsed.has_same_content(wire.parse_bundle(parsed.raw))
     lane = Lane.BULK if parsed.is_chunk else Lane.GOSSIP
-    _gate().admit(OTHER, wire.decode(lane, bytes(((lane << 4) + 1, 1)) + data), 1.0)
+    _verifier().admit(OTHER, wire.decode(lane, bytes(((lane << 4) + 1, 1)) + data), 1.0)
     try:
         if parsed.is_chunk:
             first, end = chunk_span(parsed.chunk_index, parsed.chunk_count, parsed.chunk_bytes)
@@ -123,33 +124,33 @@ def bundle(data: bytes) -> None:
 
 
 def record(data: bytes) -> None:
-    """Records, facts and hello, and their verdicts."""
-    gate = _gate()
+    """Fuzz the parsing and verification of records, state updates and Hello frames."""
+    verifier = _verifier()
     try:
         parsed = wire.parse_record(data)
     except WireError:
         pass
     else:
         hello = Hello(1, 0, 0, "c", parsed, 1_200, bytes(16), True, b"", parsed)
-        gate.check_hello(ME, hello, 1.0)
+        verifier.check_hello(ME, hello, 1.0)
     for lane, kind in ((Lane.CONTROL, 0x01), (Lane.CONTROL, 0x04), (Lane.CONTROL, 0x07),
                        (Lane.SYNC, 0x46)):  # fmt: skip
         try:
             message = wire.decode(lane, bytes((kind,)) + data)
         except WireError:
             continue
-        gate.admit(OTHER, message, 1.0)
+        verifier.admit(OTHER, message, 1.0)
 
 
-def _gate() -> MessageVerifier:
-    ring = CertificateCache(CREDENTIALS, wall_ms=lambda: NOW_MS, retention_s=60.0)
-    gate = MessageVerifier(ring, seen=lambda _: False, differs=lambda _: False)
-    gate.link_up(OTHER)
-    return gate
+def _verifier() -> MessageVerifier:
+    cache = CertificateCache(CREDENTIALS, wall_ms=lambda: NOW_MS, retention_s=60.0)
+    verifier = MessageVerifier(cache, seen=lambda _: False, differs=lambda _: False)
+    verifier.link_up(OTHER)
+    return verifier
 
 
 def digest(data: bytes) -> None:
-    """What is announced, asked and pruned, on two links of a core, in virtual time."""
+    """Fuzz a Plumtree core with IHAVE, graft, prune and sync frames on two links."""
     core = Plumtree(member_key(ME), 1, PlumtreeConfig.lan(), Random(1), wire.parse_bundle)
     links = (OTHER, THIRD)
     decoders = {peer: wire.LinkDecoder() for peer in links}

@@ -1,43 +1,43 @@
-"""What a path loses, and what that costs a frame."""
+"""Packet loss estimation, and its effect on the expected latency of a frame."""
 
 import pytest
 
 from plumtree_quic.proto.path_cost import LOSS_MAX, LossMeter, expected_latency_s
 
 
-def test_without_loss_a_frame_takes_half_a_round_trip():
+def test_lossless_latency_is_half_the_rtt():
     assert expected_latency_s(0.1, 0.4, 0.0) == 0.05
 
 
-def test_each_loss_costs_a_pto_rfc_9002_section_6_2():
-    # Lost every second time: one loss in the mean, before it comes.
+def test_each_loss_costs_one_pto():
+    # At 50% loss, one loss precedes each delivery on average (RFC 9002, section 6.2).
     assert expected_latency_s(0.1, 0.4, 0.5) == pytest.approx(0.05 + 0.4)
     assert expected_latency_s(0.1, 0.4, 0.2) == pytest.approx(0.05 + 0.4 / 4)
 
 
 @pytest.mark.parametrize("loss", [LOSS_MAX, 0.99, 1.0])
-def test_a_path_that_loses_nearly_all_takes_long_and_not_for_ever(loss):
+def test_latency_is_finite_at_total_loss(loss):
     assert expected_latency_s(0.1, 0.4, loss) == pytest.approx(0.05 + 9 * 0.4)
 
 
-def test_a_few_packets_say_nothing_of_a_path():
+def test_loss_rate_needs_at_least_32_packets():
     meter = LossMeter()
     assert meter.update(31, 31) == 0.0
     assert meter.update(32, 31) > 0.0
 
 
-def test_the_share_of_lost_packets_follows_recent_losses():
+def test_loss_rate_follows_recent_losses():
     meter = LossMeter()
-    for look in range(1, 40):
-        meter.update(100 * look, 20 * look)
+    for sample in range(1, 40):
+        meter.update(100 * sample, 20 * sample)
     assert meter.loss_rate == pytest.approx(0.2, abs=0.001)
-    for look in range(1, 40):
-        meter.update(3_900 + 100 * look, 780)
+    for sample in range(1, 40):
+        meter.update(3_900 + 100 * sample, 780)
     assert meter.loss_rate < 0.001
 
 
-def test_no_more_than_all_packets_count_as_lost():
+def test_loss_rate_never_exceeds_one():
     meter = LossMeter()
-    # Packets that were sent before the last look, and declared lost after it.
+    # Packets sent before the previous sample can be declared lost after it.
     meter.update(100, 0)
     assert meter.update(132, 90) <= 1.0

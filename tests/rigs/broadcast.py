@@ -1,10 +1,11 @@
-"""Broadcast cores on links that only deliver, drop or end: virtual time, no signatures.
+"""Plumtree cores on simulated links, in virtual time and without signatures.
 
-`bundle` makes unsigned bundles of any origin; `Net` runs many cores and remembers what each did.
+`bundle` builds unsigned bundles for any origin. `Net` runs many cores and records their effects.
 """
 
 import heapq
 import itertools
+from collections import defaultdict
 from random import Random
 
 from plumtree_quic.config import PlumtreeConfig
@@ -38,9 +39,9 @@ def core(name="me", *, config=None, seed=0, epoch=1):
 
 
 class Net:
-    """Cores by name. Frames of one link arrive in order, `latency_s` after they were sent.
+    """A network of named cores. Each link delivers frames in order, after `latency_s`.
 
-    codec: every frame passes through the bytes that it would be on the wire.
+    With `codec`, every frame is also encoded and decoded.
     """
 
     def __init__(self, config=None, *, seed=0, latency_s=0.0, codec=False):
@@ -52,10 +53,10 @@ class Net:
         self.links = {}
         self.delivered = {}
         self.copies = 0
-        self.facts = []
+        self.events = []
         self.sent_hook = None
         self.codec = codec
-        self._codecs = {}
+        self._codecs = defaultdict(lambda: (LinkEncoder(), LinkDecoder()))
         self._queue = []
         self._order = itertools.count()
         self._next = {}
@@ -75,8 +76,8 @@ class Net:
             self.perform(x, self.cores[x].link_up(node(y), self.now))
             self.cores[x].links.on_activity(node(y), self.now, 2 * latency_s, 10.0)
 
-    def cut(self, a, b):
-        """What is on its way is lost."""
+    def disconnect(self, a, b):
+        """Take the link down, dropping the frames in flight."""
         for x, y in ((a, b), (b, a)):
             self.links.pop((x, y), None)
         for x, y in ((a, b), (b, a)):
@@ -87,33 +88,33 @@ class Net:
         peers = [y for x, y in list(self.links) if x == name]
         del self.cores[name]
         for peer in peers:
-            self.cut(name, peer)
+            self.disconnect(name, peer)
 
-    def neighbours(self, name):
+    def neighbors(self, name):
         return [y for x, y in self.links if x == name]
 
     def publish(self, name, count=1):
-        made = bundle(self._next[name], origin=name, count=count)
+        built = bundle(self._next[name], origin=name, count=count)
         self._next[name] += count
-        self.perform(name, self.cores[name].broadcast(made, self.now))
-        return made
+        self.perform(name, self.cores[name].broadcast(built, self.now))
+        return built
 
     def perform(self, name, effects):
         for effect in effects:
             match effect:
-                case Deliver(made):
-                    self.delivered[name].append((made.origin, made.epoch, made.first))
+                case Deliver(built):
+                    self.delivered[name].append((built.origin, built.epoch, built.first))
                 case Push(peers, message):
                     for peer in peers:
                         self._send(name, peer.name, message)
                 case Send(peer, message):
                     self._send(name, peer.name, message)
                 case _:
-                    self.facts.append((name, effect))
+                    self.events.append((name, effect))
 
     def _send(self, name, peer, message):
         link = self.links.get((name, peer))
-        assert link is not None, f"{name} sends to {peer}, to whom it has no link"
+        assert link is not None, f"{name} sends to {peer} without a link"
         if self.sent_hook is not None:
             self.sent_hook(name, peer, message)
         if self.codec:
@@ -124,10 +125,10 @@ class Net:
         )
 
     def run(self, seconds):
-        """Let `seconds` pass."""
+        """Advance virtual time by `seconds`."""
         end = self.now + seconds
         while True:
-            when, who = min(
+            when, due_name = min(
                 ((c.next_deadline() or float("inf"), n) for n, c in self.cores.items()),
                 default=(float("inf"), ""),
             )
@@ -138,20 +139,18 @@ class Net:
                 self._arrive()
             else:
                 self.now = max(self.now, when)
-                self.perform(who, self.cores[who].advance(self.now))
-                after = self.cores[who].next_deadline()
+                self.perform(due_name, self.cores[due_name].advance(self.now))
+                after = self.cores[due_name].next_deadline()
                 assert after is None or after > self.now - 1e-9
         self.now = end
 
     def settle(self):
-        """Let all frames arrive, with no time passing but theirs."""
+        """Deliver all frames in flight without firing timers."""
         while self._queue:
             self._arrive()
 
     def _through_codec(self, name, peer, generation, message):
-        encoder, decoder = self._codecs.setdefault(
-            (name, peer, generation), (LinkEncoder(), LinkDecoder())
-        )
+        encoder, decoder = self._codecs[name, peer, generation]
         body = b"".join(encoder.encode(message))
         assert len(body) <= FRAME_BYTES_MAX
         decoded = decoder.decode(LANE_OF[type(message)], body)
@@ -170,12 +169,12 @@ class Net:
 
 
 def random_mesh(net, names, links_each):
-    """A ring, so that it is connected, and random links beside it."""
+    """Link the nodes in a ring, which guarantees connectivity, then add random links."""
     for a, b in zip(names, names[1:] + names[:1], strict=True):
         if (a, b) not in net.links:
             net.link(a, b)
     for a in names:
-        while len(net.neighbours(a)) < links_each:
+        while len(net.neighbors(a)) < links_each:
             b = net.rng.choice(names)
             if b != a and (a, b) not in net.links:
                 net.link(a, b)

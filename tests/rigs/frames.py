@@ -1,8 +1,8 @@
-"""Cuts the bytes of a lane into frames, without the library's own reader."""
+"""Splits a lane's bytes into frames, independently of the library's reader."""
 
 
 def frame_types(data):
-    """The type byte of each complete frame on a stream that begins with its lane byte."""
+    """Return the type byte of each complete frame in a stream that starts with its lane byte."""
     at, found = 1, []
     while at < len(data):
         size_bytes = 1 << (data[at] >> 6)

@@ -1,4 +1,4 @@
-"""Frames that a hostile peer may write: random ones, and valid ones damaged a little."""
+"""Hostile frames: random bytes, and valid frames with small mutations."""
 
 import argparse
 import random
@@ -15,7 +15,7 @@ INTERESTING = (*INTERESTING, 0xDE, 0xDF, 0xFE, 0xFF)
 
 
 def hostile_frames(seed: int) -> Iterator[bytes]:
-    """Yield frames without end; the same ones for the same seed."""
+    """Yield an endless sequence of frames, determined by the seed."""
     rng = random.Random(seed)
     seeds = [body for bodies in golden().values() for body in bodies]
     while True:
@@ -49,16 +49,16 @@ def damage(rng: random.Random, body: bytearray, seeds: list[bytes]) -> None:
 
 
 def fuzz(seed: int, count: int) -> Counter[str]:
-    """Decode `count` hostile frames on links that live as long as they may.
+    """Decode `count` hostile frames, keeping each decoder until its first error.
 
-    Counts what became of them. Anything but a message or a WireError is raised.
+    Returns a count per outcome. Any exception other than WireError propagates.
     """
     outcomes: Counter[str] = Counter()
     decoder = LinkDecoder()
     stream = hostile_frames(seed)
     for _ in range(count):
         body = next(stream)
-        # The lane is the peer's choice; mostly the one on which the type belongs.
+        # The peer chooses the lane. Use the one that matches the type, where there is one.
         lane = Lane((body[0] >> 4) % 7 if body else 0)
         try:
             message = decode_datagram(body) if body[:1] >= b"\x70" else decoder.decode(lane, body)
@@ -67,7 +67,7 @@ def fuzz(seed: int, count: int) -> Counter[str]:
                 if message.bundle.is_chunk:
                     open_chunk(message.bundle)
         except WireError:
-            outcomes["refused"] += 1
+            outcomes["rejected"] += 1
             decoder = LinkDecoder()
         else:
             outcomes[type(message).__name__] += 1
@@ -75,7 +75,9 @@ def fuzz(seed: int, count: int) -> Counter[str]:
 
 
 if __name__ == "__main__":
-    parser = argparse.ArgumentParser(description="Decode hostile frames; a crash names its seed.")
+    parser = argparse.ArgumentParser(
+        description="Decode hostile frames; the seed reproduces a crash."
+    )
     parser.add_argument("--seed", type=int, default=0)
     parser.add_argument("--count", type=int, default=1_000_000)
     options = parser.parse_args()

@@ -1,4 +1,4 @@
-"""Unsigned records, facts and greetings of members, by their names."""
+"""Builders for unsigned member records, state updates and Hello frames."""
 
 from plumtree_quic import wire
 from plumtree_quic.ids import NodeId, member_key

@@ -1,4 +1,4 @@
-"""One node's membership with hand-made peers, in virtual time."""
+"""A single SWIM instance with scripted peers, in virtual time."""
 
 from random import Random
 
@@ -11,7 +11,7 @@ from plumtree_quic.proto.membership.members import MemberTable
 from plumtree_quic.proto.membership.swim import Swim
 from tests.rigs.membership import DAY_MS, WALL_MS, hello, node_id, record
 
-# With the LAN preset an accused has this long to answer before the application hears of it.
+# With the LAN preset, a suspect has this long to refute before the application is notified.
 ANSWER_S = 0.25
 ALIVE, SUSPECT = MemberState.ALIVE, MemberState.SUSPECT
 DEAD, LEFT = MemberState.DEAD, MemberState.LEFT
@@ -22,7 +22,7 @@ def key(name):
 
 
 class Rig:
-    """The membership of a node named m. `out` collects its effects, with their times."""
+    """The SWIM state of a node named "m". `out` collects its effects as (time, effect)."""
 
     def __init__(self, *peers, seed=1, monitors=None, near=None, **config):
         self.wall = WALL_MS
@@ -35,8 +35,8 @@ class Rig:
             self.table,
             self.config,
             Random(seed),
-            lambda incarnation: record("m", incarnation=incarnation, valid_until=self.valid()),
-            self.make_fact,
+            lambda incarnation: record("m", incarnation=incarnation, valid_until=self.expiry_ms()),
+            self.make_update,
             lambda watcher, _watched: self.monitors is None or watcher.name in self.monitors,
             lambda keys: [each for each in keys if near is None or each in map(key, near)],
         )
@@ -46,37 +46,37 @@ class Rig:
             self.link(peer)
         self.flush()
 
-    def valid(self):
+    def expiry_ms(self):
         return self.wall + DAY_MS
 
-    def make_fact(self, subject, epoch, incarnation, state):
+    def make_update(self, subject, epoch, incarnation, state):
         return wire.build_update(
             subject=subject, epoch=epoch, incarnation=incarnation, state=state, signer=key("m")
         )
 
-    def take(self, effects):
+    def collect(self, effects):
         self.out += [(self.now, each) for each in effects]
         return list(effects)
 
-    def link(self, peer, **greeting):
-        greeting.setdefault("of", record(peer))
-        return self.take(self.swim.link_up(node_id(peer), hello(**greeting), self.now))
+    def link(self, peer, **options):
+        options.setdefault("of", record(peer))
+        return self.collect(self.swim.link_up(node_id(peer), hello(**options), self.now))
 
     def receive(self, peer, message):
-        return self.take(self.swim.receive(node_id(peer), message, self.now))
+        return self.collect(self.swim.receive(node_id(peer), message, self.now))
 
-    def facts(self, peer, *facts):
-        return self.receive(peer, StateUpdates(facts))
+    def updates(self, peer, *updates):
+        return self.receive(peer, StateUpdates(updates))
 
-    def hear(self, *peers):
+    def mark_active(self, *peers):
         for peer in peers:
             self.swim.on_activity(node_id(peer), self.now, 0.05)
 
     def flush(self):
-        return self.take(self.swim.advance(self.now))
+        return self.collect(self.swim.advance(self.now))
 
     def run(self, seconds, alive=(), step=0.1):
-        """Let time pass, while something fresh comes from the `alive` peers all the time."""
+        """Advance time, with continuous activity from the `alive` peers."""
         first = len(self.out)
         end = self.now + seconds
         while self.now < end - 1e-9:
@@ -85,17 +85,17 @@ class Rig:
                 self.now = max(self.now, due)
                 self.flush()
             self.now = until
-            self.hear(*alive)
+            self.mark_active(*alive)
         return [each for _, each in self.out[first:]]
 
     def state(self, name):
         return self.table.state_of(key(name))
 
-    def know(self, *names):
-        """Make these members known through the first link. They have no links of their own."""
+    def introduce(self, *names):
+        """Introduce these members through the first link, without linking to them."""
         peer = next(iter(self.swim._prober.links))
         for name in names:
-            self.take(self.swim.receive(peer, Records((record(name),)), self.now))
+            self.collect(self.swim.receive(peer, Records((record(name),)), self.now))
         self.flush()
 
 
@@ -125,5 +125,5 @@ def rows(*names):
 
 def members(rig, *names):
     for name in names:
-        rig.know(name)
+        rig.introduce(name)
     return names

@@ -1,4 +1,4 @@
-"""One core of the broadcast tree: what its links bring it, and what it answers."""
+"""Helpers to feed frames to a single Plumtree core and inspect its effects."""
 
 from plumtree_quic.config import PlumtreeConfig, SyncConfig
 from plumtree_quic.messages import (
@@ -20,13 +20,13 @@ ORIGIN = key("o")
 P = [node(f"p{i}") for i in range(40)]
 
 
-def has_seen(me, made):
-    """Whether it wants no copy of this bundle."""
-    return me.streams.seen_through(made.origin, made.epoch, made.first) >= made.last
+def has_seen(me, built):
+    """Whether the core has seen every message of the bundle."""
+    return me.streams.seen_through(built.origin, built.epoch, built.first) >= built.last
 
 
 def up(links=4, *, config=LAN, now=0.0, seed=0, mesh=True):
-    """A core with links to P[0], P[1], ... that has had its greeting and found nothing in it."""
+    """Return a core linked to P[0], P[1], ... whose first sync has finished and was empty."""
     me = core(config=config, seed=seed)
     me.set_overlay((), mesh=mesh)
     for peer in P[:links]:
@@ -36,8 +36,8 @@ def up(links=4, *, config=LAN, now=0.0, seed=0, mesh=True):
     return me
 
 
-def gossip(first, *, hop=1, **what):
-    return Gossip(hop, bundle(first, **what))
+def gossip(first, *, hop=1, **options):
+    return Gossip(hop, bundle(first, **options))
 
 
 def ihave(first, last=None, *, hop=1, origin="o", epoch=1):
@@ -50,7 +50,7 @@ def sent(effects, kind):
 
 
 def grafts(effects):
-    """(peer, ranges, promote) of each entry."""
+    """Return (peer, ranges, promote) for each graft entry."""
     return [
         (peer, entry.ranges, entry.promote)
         for peer, graft in sent(effects, Graft)
@@ -67,14 +67,14 @@ def delivered(effects):
 
 
 def grow(me, *, parent=P[0], first=1, count=1, now=0.0, origin="o"):
-    """`parent` brings some bundles and becomes the parent; the announcements go out."""
+    """Receive bundles from `parent`, making it the parent, and flush the IHAVEs."""
     for seq in range(first, first + count):
         me.receive(parent, gossip(seq, origin=origin), now)
     me.advance(now + LAN.ihave_interval)
 
 
 def announced(effects):
-    """{peer: [(first, last, hop)]}"""
+    """Return the IHAVEs as {peer: [(first, last, hop)]}."""
     return {
         peer: [(a.first, a.last, a.hop) for a in message.announcements]
         for peer, message in sent(effects, IHave)
@@ -82,7 +82,7 @@ def announced(effects):
 
 
 def pruned(links, *, seed=0):
-    """A core in a full mesh that gets an origin from P[0] and pushes it to nobody."""
+    """Return a core in a full mesh whose parent is P[0] and whose other links are all lazy."""
     me = up(links, seed=seed)
     grow(me)
     for peer in P[1:links]:

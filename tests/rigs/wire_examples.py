@@ -1,7 +1,7 @@
-"""One of every message, with contents that never change: what the golden bytes are made of.
+"""A fixed example of every frame type, from which the golden bytes are generated.
 
-The golden file is written by ``python -m tests.rigs.wire_examples --write`` and by nothing else:
-once a version is released its bytes stay as they are.
+Only ``python -m tests.rigs.wire_examples --write`` writes the golden file. The bytes of a released
+version must never change.
 """
 
 import json
@@ -140,7 +140,7 @@ FIRST_TRACED_BUNDLE = build_bundle(
     previous=(EPOCH - 1, 7),
     traces=[(0, TRACE)],
 )
-HEADED_BUNDLE = build_bundle(
+HEADERS_BUNDLE = build_bundle(
     origin=KEY_A,
     epoch=EPOCH,
     first=50,
@@ -158,7 +158,7 @@ KEY_I = member_key(INSTANCE)
 INSTANCE_RECORD = build_record(
     node_id=INSTANCE, epoch=EPOCH, incarnation=0, addresses=(), valid_until=EPOCH + 2, minor=2
 )
-INSTANCE_FACT = build_update(
+INSTANCE_UPDATE = build_update(
     subject=KEY_B,
     epoch=EPOCH,
     incarnation=7,
@@ -170,8 +170,8 @@ INSTANCE_BUNDLE = build_bundle(
     origin=KEY_I, epoch=EPOCH, first=1, messages=[("", b"hello")], instance=INSTANCE.instance
 )
 
-# name -> messages that one side writes, in order, on one link. What zstd packs to depends on its
-# version, so those bytes are only read, never compared with what is packed today.
+# Golden name -> the frames that one side writes on a link, in order. Compressed output varies
+# between zstd versions, so those bytes are only decoded, never compared.
 STREAMS: dict[str, tuple[Frame, ...]] = {
     "hello": (Hello(1, 0, 0, "default", BARE_RECORD, 1_472, b"L" * 16, True),),
     "hello with all": (
@@ -209,7 +209,7 @@ STREAMS: dict[str, tuple[Frame, ...]] = {
     ),
     "gossip": (Gossip(1, BUNDLE), Gossip(2, BARE_BUNDLE)),
     "gossip with traces": (Gossip(1, TRACED_BUNDLE), Gossip(1, FIRST_TRACED_BUNDLE)),
-    "gossip with headers": (Gossip(1, HEADED_BUNDLE),),
+    "gossip with headers": (Gossip(1, HEADERS_BUNDLE),),
     "gossip zstd": (Gossip(255, ZSTD_BUNDLE),),
     "gossip of an instance": (Gossip(1, INSTANCE_BUNDLE),),
     "repair": (Repair(3, BUNDLE),),
@@ -264,7 +264,7 @@ STREAMS: dict[str, tuple[Frame, ...]] = {
         Records((RECORD, BARE_RECORD), (LEFT,), ("10.0.0.9:7946",)),
         Records(()),
     ),
-    "records of instances": (Records((INSTANCE_RECORD,), (INSTANCE_FACT,)),),
+    "records of instances": (Records((INSTANCE_RECORD,), (INSTANCE_UPDATE,)),),
     "direct": (
         Direct(DirectKind.MESSAGE, 1, b"for you alone"),
         Direct(DirectKind.REQUEST, 70_000, b""),
@@ -321,14 +321,14 @@ def read(bodies: list[bytes]) -> tuple[Frame, ...]:
 
 
 def golden() -> dict[str, list[bytes]]:
-    """Return the bytes that version 1.0 of the wire has, by name of the stream."""
+    """Return the golden bytes of wire version 1, by example name."""
     stored = json.loads(GOLDEN.read_text())
     return {name: [bytes.fromhex(each) for each in bodies] for name, bodies in stored.items()}
 
 
 if __name__ == "__main__":
     if sys.argv[1:] != ["--write"]:
-        sys.exit("nothing done; --write replaces the golden bytes")
+        sys.exit("Pass --write to replace the golden bytes.")
     GOLDEN.write_text(
         json.dumps(
             {

@@ -1,4 +1,4 @@
-"""docs/wire.md says what the code does."""
+"""docs/wire.md matches the code."""
 
 import re
 from pathlib import Path
@@ -18,12 +18,12 @@ def rows(pattern):
     return found
 
 
-def test_the_lanes_are_those_of_the_code():
+def test_lanes_match_the_code():
     table = {name.upper(): int(number) for name, number in rows(r"^\| ([a-z]+) \| (\d) \|")}
     assert table == {lane.name: lane.value for lane in messages.Lane}
 
 
-def test_the_types_are_those_of_the_code():
+def test_frame_types_match_the_code():
     found = rows(r"^\| (0x\d\d) \| ([A-Z]\w+) \|")
     table = {name: int(kind, 16) for kind, name in found if not name.isupper()}
     assert table == {
@@ -33,27 +33,27 @@ def test_the_types_are_those_of_the_code():
     }
 
 
-def test_the_limits_are_those_of_the_code():
+def test_limits_match_the_code():
     table = {name: int(value.replace(",", "")) for name, value in rows(r"^\| (\w+) \| ([\d,]+) \|")
              if name.isupper()}  # fmt: skip
-    spoken = ("SEQ_MAX", "EPOCH_MAX", "INCARNATION_MAX", "MILLISECONDS_MAX", "HOP_MAX")
+    in_prose = ("SEQ_MAX", "EPOCH_MAX", "INCARNATION_MAX", "MILLISECONDS_MAX", "HOP_MAX")
     in_code = {
         name: value
         for module in (bundles, calls, frames, headers, origins, signed, values)
         for name, value in vars(module).items()
         if re.fullmatch(r"[A-Z][A-Z_]+_MAX", name)
     }
-    assert {name: value for name, value in in_code.items() if name not in spoken} == table
-    assert [in_code[name] for name in spoken] == [
+    assert {name: value for name, value in in_code.items() if name not in in_prose} == table
+    assert [in_code[name] for name in in_prose] == [
         2**62 - 1, 2**48 - 1, 2**48 - 1, 2**48 - 1, 255
     ]  # fmt: skip
 
 
-def test_the_close_codes_are_those_of_the_code():
+def test_close_codes_match_the_code():
     table = {name: int(code, 16) for code, name in rows(r"^\| (0x1\d) \| ([A-Z_]+) \|")}
     in_code = {name: code for name, code in vars(CloseCode).items() if name.isupper()}
     assert table == in_code
 
 
-def test_the_version_is_the_codes():
+def test_version_matches_the_code():
     assert f"Version {values.MAJOR}.{values.MINOR}." in TEXT

@@ -1,4 +1,4 @@
-"""The bytes of version 1.0 of the wire: a change here breaks running clusters."""
+"""The golden bytes of the wire format. A change here breaks running clusters."""
 
 import pytest
 
@@ -12,10 +12,10 @@ GOLDEN = golden()
 
 
 @pytest.mark.parametrize("name", EXAMPLES)
-def test_a_message_has_its_golden_bytes(name):
+def test_frame_encodes_to_its_golden_bytes(name):
     written = frames(EXAMPLES[name])
     if name == "gossip zstd":
-        # What zstd makes of a body differs between its versions; the header may not.
+        # Compressed output varies between zstd versions, so compare the contents.
         assert wire.open_bundle(read(written)[0].bundle) == wire.open_bundle(
             read(GOLDEN[name])[0].bundle
         )
@@ -24,7 +24,7 @@ def test_a_message_has_its_golden_bytes(name):
 
 
 @pytest.mark.parametrize("name", EXAMPLES)
-def test_golden_bytes_decode_to_their_message(name):
+def test_golden_bytes_decode_to_their_frame(name):
     decoded = read(GOLDEN[name])
     if name == "gossip zstd":
         assert wire.open_bundle(decoded[0].bundle) == [("log", b"again " * 100)]
@@ -32,23 +32,23 @@ def test_golden_bytes_decode_to_their_message(name):
         assert decoded == EXAMPLES[name]
 
 
-def test_every_message_has_golden_bytes():
+def test_every_frame_type_has_golden_bytes():
     assert set(GOLDEN) == set(EXAMPLES)
     shown = {type(message) for messages in EXAMPLES.values() for message in messages}
     assert shown == set(LANE_OF) | set(DATAGRAM_TYPES)
 
 
 @pytest.mark.parametrize("name", STREAMS)
-def test_a_message_on_another_lane_is_refused(name):
+def test_frame_on_the_wrong_lane_is_rejected(name):
     for body in GOLDEN[name]:
         for lane in set(Lane) - {lane_of(body)}:
             with pytest.raises(WireError):
                 wire.LinkDecoder().decode(lane, body)
 
 
-def test_a_datagram_type_on_a_lane_is_refused():
+def test_datagram_type_on_a_lane_is_rejected():
     for name in DATAGRAMS:
         for body in GOLDEN[name]:
             for lane in Lane:
-                with pytest.raises(WireError, match="unknown message type"):
+                with pytest.raises(WireError, match="unknown frame type"):
                     wire.decode(lane, body)

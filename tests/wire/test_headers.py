@@ -1,4 +1,4 @@
-"""Headers of messages: what an application may pass, and what a receiver makes of any bytes."""
+"""Message headers: validation when sending, and tolerant parsing when receiving."""
 
 import struct
 
@@ -14,43 +14,44 @@ from plumtree_quic.wire.headers import read_runs
 from tests.rigs.wire_examples import EPOCH, KEY_A, TRACE
 from tests.wire.test_traces import read_by_1_0
 
-FITTING = HEADERS_BYTES_MAX - len("a:\n")
+VALUE_BYTES_MAX = HEADERS_BYTES_MAX - len("a:\n")
 
 
 @pytest.mark.parametrize("headers", [
-    {}, {"content-type": "application/json"}, {"a": "", "b.c_d-9": "x:y=z é"}, {"a": "x" * FITTING},
+    {}, {"content-type": "application/json"}, {"a": "", "b.c_d-9": "x:y=z é"},
+    {"a": "x" * VALUE_BYTES_MAX},
 ], ids=lambda each: repr(each)[:40])  # fmt: skip
-def test_headers_arrive_as_they_were_given(headers):
+def test_headers_round_trip(headers):
     assert read_headers(pack_headers(headers)) == headers
 
 
-def test_no_headers_take_no_bytes():
+def test_empty_headers_take_no_bytes():
     assert pack_headers(None) == pack_headers({}) == b""
 
 
-@pytest.mark.parametrize(("headers", "said"), [
-    ({"Content-Type": "x"}, "write 'content-type'"),
-    ({"": "x"}, "is no name"),
-    ({"a b": "x"}, "is no name"),
-    ({"a\n": "x"}, "is no name"),
-    ({"é": "x"}, "is no name"),
-    ({5: "x"}, "is no name"),
-    ({"a": 5}, "of type int: must be a text"),
+@pytest.mark.parametrize(("headers", "message"), [
+    ({"Content-Type": "x"}, "use 'content-type'"),
+    ({"": "x"}, "invalid name"),
+    ({"a b": "x"}, "invalid name"),
+    ({"a\n": "x"}, "invalid name"),
+    ({"é": "x"}, "invalid name"),
+    ({5: "x"}, "invalid name"),
+    ({"a": 5}, "of type int: must be a string"),
     ({"a": None}, "of type NoneType"),
     ({"a": b"x"}, "of type bytes"),
     ({"a": "x\ny"}, "control characters"),
     ({"a": "\ud800"}, "Unicode"),
-    ({"a": "x" * (FITTING + 1)}, "1025 bytes, and 1024 are allowed"),
+    ({"a": "x" * (VALUE_BYTES_MAX + 1)}, "1025 bytes long, the limit is 1024"),
     ({"a": "é" * 400, "b": "é" * 400}, "1606 bytes"),
-    ("a:b", "a dict of texts"),
-    ([("a", "b")], "a dict of texts"),
+    ("a:b", "a dict of strings"),
+    ([("a", "b")], "a dict of strings"),
 ], ids=lambda each: repr(each)[:40])  # fmt: skip
-def test_headers_that_break_a_rule_are_the_callers_error(headers, said):
-    with pytest.raises(ConfigError, match=said):
+def test_invalid_headers_raise_config_error(headers, message):
+    with pytest.raises(ConfigError, match=message):
         pack_headers(headers)
 
 
-def test_an_error_shows_no_value_of_a_header():
+def test_error_does_not_reveal_the_header_value():
     with pytest.raises(ConfigError) as error:
         pack_headers({"authorization": "secret\n"})
     assert "secret" not in str(error.value)
@@ -60,12 +61,12 @@ def test_an_error_shows_no_value_of_a_header():
     b"a:b", b"a\n", b":b\n", b"A:b\n", b"a:b\na:c\n", b"a:b\n\n", b"a:\xff\n", b"a:\x00\n",
     b"a:" + b"x" * HEADERS_BYTES_MAX + b"\n",
 ], ids=lambda each: repr(each)[:40])  # fmt: skip
-def test_headers_that_break_a_rule_are_left_out_where_they_arrive(packed):
+def test_invalid_headers_are_dropped_on_receipt(packed):
     assert read_headers(packed) == {}
 
 
 @given(st.binary(max_size=40) | st.from_regex(rb"([a-z:]{1,4}:?[a-z:]*\n){1,3}"))
-def test_a_receiver_takes_only_headers_that_it_could_send(packed):
+def test_receiver_accepts_only_headers_it_could_send(packed):
     headers = read_headers(packed)
     assert pack_headers(headers) == (packed if headers else b"")
 
@@ -80,55 +81,55 @@ def bundle(headers, messages=FOUR, **more):
 
 
 def test_each_message_of_a_bundle_has_its_own_headers():
-    made = bundle([(0, 1, PLAIN), (3, 3, JSON)])
-    parsed = wire.parse_bundle(made.raw)
-    assert parsed == made
+    built = bundle([(0, 1, PLAIN), (3, 3, JSON)])
+    parsed = wire.parse_bundle(built.raw)
+    assert parsed == built
     assert wire.headers_of(parsed) == {5: PLAIN, 6: PLAIN, 8: JSON}
 
 
-def test_without_headers_a_bundle_has_the_bytes_of_before():
+def test_empty_header_list_does_not_change_the_bundle():
     assert bundle([]) == wire.build_bundle(origin=KEY_A, epoch=EPOCH, first=5, messages=FOUR)
 
 
-def test_version_1_0_reads_what_has_headers():
-    made = bundle([(0, 1, PLAIN)])
-    fields, previous = read_by_1_0(made.raw)
-    assert fields[2:5] == (made.first, made.count, made.topics)
+def test_version_1_0_can_read_a_bundle_with_headers():
+    built = bundle([(0, 1, PLAIN)])
+    fields, previous = read_by_1_0(built.raw)
+    assert fields[2:5] == (built.first, built.count, built.topics)
     assert previous is None
 
 
-def test_headers_are_in_what_the_origin_signs():
+def test_headers_are_signed():
     signed = []
     bundle([(0, 0, PLAIN)], sign=lambda header, body: signed.append(header) or b"")
     assert PLAIN in signed[0]
 
 
-def row(first, last, packed, size=None):
+def run(first, last, packed, size=None):
     return struct.pack(">HHH", first, last, len(packed) if size is None else size) + packed
 
 
-@pytest.mark.parametrize("rows", [
-    None, 5, "text", b"", b"x", row(0, 0, PLAIN)[:-1], row(0, 0, PLAIN, 99), row(1, 0, PLAIN),
-    row(0, 4, PLAIN), row(9, 9, PLAIN), (PLAIN,),
+@pytest.mark.parametrize("runs", [
+    None, 5, "text", b"", b"x", run(0, 0, PLAIN)[:-1], run(0, 0, PLAIN, 99), run(1, 0, PLAIN),
+    run(0, 4, PLAIN), run(9, 9, PLAIN), (PLAIN,),
 ], ids=repr)  # fmt: skip
-def test_what_are_no_headers_is_left_out_and_the_message_stays(rows):
-    header = msgpack.packb((KEY_A, EPOCH, 5, 4, ("t",), 0, 1, 0, 0, 12, 0, b"", 0, (b"", "", rows)))
+def test_malformed_header_runs_are_dropped_and_the_messages_kept(runs):
+    header = msgpack.packb((KEY_A, EPOCH, 5, 4, ("t",), 0, 1, 0, 0, 12, 0, b"", 0, (b"", "", runs)))
     body = b"".join(b"\x00\x01" + payload for _, payload in FOUR)
     parsed = wire.parse_bundle(len(header).to_bytes(2, "big") + header + b"\x00\x00" + body)
     assert wire.headers_of(parsed) == {}
     assert wire.open_bundle(parsed) == FOUR
 
 
-def test_a_message_gets_headers_once():
-    """Otherwise a small bundle could make its readers work for long."""
-    rows = row(0, 2, PLAIN) + row(2, 3, JSON) + row(3, 3, JSON)
-    assert read_runs(rows, 4) == dict.fromkeys(range(3), PLAIN)
+def test_overlapping_header_runs_are_dropped():
+    """Otherwise a small bundle could cause a lot of work for its receivers."""
+    runs = run(0, 2, PLAIN) + run(2, 3, JSON) + run(3, 3, JSON)
+    assert read_runs(runs, 4) == dict.fromkeys(range(3), PLAIN)
 
 
-def test_the_largest_message_with_all_that_it_may_have_fits_a_frame():
+def test_largest_message_with_all_options_fits_a_frame():
     name = "i" * 63
-    most = bundle(
-        [(0, 0, pack_headers({"a": "x" * FITTING}))],
+    largest = bundle(
+        [(0, 0, pack_headers({"a": "x" * VALUE_BYTES_MAX}))],
         [("t" * wire.TOPIC_BYTES_MAX, bytes(wire.PAYLOAD_BYTES_MAX))],
         first=1,
         previous=(EPOCH - 1, wire.SEQ_MAX),
@@ -138,6 +139,6 @@ def test_the_largest_message_with_all_that_it_may_have_fits_a_frame():
         signed_at=EPOCH,
         sign=lambda _header, _body: bytes(wire.SIGNATURE_BYTES_MAX),
     )
-    frame = wire.encode(Gossip(1, most))
+    frame = wire.encode(Gossip(1, largest))
     assert len(frame) <= wire.FRAME_BYTES_MAX
-    assert wire.decode(Lane.GOSSIP, frame) == Gossip(1, most)
+    assert wire.decode(Lane.GOSSIP, frame) == Gossip(1, largest)

@@ -1,4 +1,4 @@
-"""Each limit is reached, and one beyond it is refused."""
+"""Each wire limit can be reached, and exceeding it by one is rejected."""
 
 import msgpack
 import pytest
@@ -17,9 +17,8 @@ from plumtree_quic.messages import (
 )
 from plumtree_quic.net import framing
 from plumtree_quic.proto.broadcast.sync import anti_entropy
-from plumtree_quic.proto.membership import dissemination as news
-from plumtree_quic.proto.membership import push_pull as comparing
-from plumtree_quic.security import verifier as gate
+from plumtree_quic.proto.membership import dissemination, push_pull
+from plumtree_quic.security import verifier
 from tests.rigs.wire_examples import ALIVE, BUNDLE, EPOCH, KEY_A, KEY_B, RECORD, frames, read
 
 
@@ -60,7 +59,7 @@ def bundle(topics=("t",), signature=b"", body=b"\x00\x00", body_bytes=None, comp
 
 
 def largest_body(spare):
-    """Bytes that make a bundle of the largest size; a relay does not open it."""
+    """Return a body that fills the largest bundle. Relays do not decode it."""
     empty = len(bundle(body=b"", body_bytes=1, compression=1))
     return bytes(wire.BUNDLE_BYTES_MAX + 1_024 - empty + spare)
 
@@ -78,7 +77,7 @@ def sync(body):
 
 
 LIMITS = {
-    # what: (most, how to decode that many)
+    # name: (limit, function that returns a decoder for an input of that size)
     "bytes of a cluster's name": (64, lambda n: control(hello("c" * n))),
     "bytes of a zone": (64, lambda n: lambda: wire.parse_record(record(zone="z" * n))),
     "bytes of meta": (512, lambda n: lambda: wire.parse_record(record(meta=bytes(n)))),
@@ -105,7 +104,7 @@ LIMITS = {
         wire.HELLO_BYTES_MAX,
         lambda n: control(hello("c", b"L" * 16, b"", bytes(n - len(hello("c")) - 5))),
     ),
-    "facts in a frame": (4_096, lambda n: control(b"\x04" + pack(*[ALIVE.raw] * n))),
+    "updates in a frame": (4_096, lambda n: control(b"\x04" + pack(*[ALIVE.raw] * n))),
     "origins in a graft": (64, lambda n: graft(b"\x11" + pack(*[(KEY_A, 1, (), True)] * n))),
     "ranges in a graft": (
         64,
@@ -118,7 +117,7 @@ LIMITS = {
         ),
     ),
     "origins in a prune": (4_096, lambda n: graft(b"\x12" + KEY_A * n)),
-    "ranges in a refused graft": (
+    "ranges in a GraftRefused": (
         64,
         lambda n: graft(
             b"\x13" + pack(KEY_A, 1, tuple((each, each) for each in range(1, n + 1)), 1)
@@ -128,15 +127,15 @@ LIMITS = {
     "records in a frame": (256, lambda n: sync(b"\x46" + pack((record(),) * n, (), ()))),
     "busy addresses": (16, lambda n: sync(b"\x46" + pack((), (), ("a",) * n))),
     "bytes of a busy address": (262, lambda n: sync(b"\x46" + pack((), (), ("a" * n,)))),
-    "rows": (4_096, lambda n: sync(b"\x44" + pack(b"", ((KEY_A, 1, 0, 0),) * n, True))),
+    "member entries": (4_096, lambda n: sync(b"\x44" + pack(b"", ((KEY_A, 1, 0, 0),) * n, True))),
     "buckets": (256, lambda n: sync(b"\x44" + pack(bytes(n), (), True))),
-    "rows in a digest": (
+    "entries in a digest": (
         4_096,
         lambda n: sync(
             b"\x42\x01" + (b"\x00" + KEY_A + bytes(5) + b"\x01\x00") + b"\x02\x00" * (n - 1)
         ),
     ),
-    "ranges in a digest's row": (
+    "ranges in a digest entry": (
         4_096,
         lambda n: sync(
             b"\x42\x01\x00" + KEY_A + bytes(5) + b"\x01" + wire.varint(n) + b"\x02\x00" * n
@@ -155,7 +154,7 @@ LIMITS = {
             )
         ),
     ),
-    "facts on a probe": (
+    "updates on a probe": (
         32,
         lambda n: lambda: wire.decode_datagram(b"\x71" + bytes(8) + pack(*[ALIVE.raw] * n)),
     ),
@@ -192,12 +191,12 @@ LIMITS = {
 }
 
 
-@pytest.mark.parametrize("what", LIMITS)
-def test_a_limit_is_reached_and_one_more_is_refused(what):
-    most, decode = LIMITS[what]
-    decode(most)()
+@pytest.mark.parametrize("name", LIMITS)
+def test_limit_is_accepted_and_one_more_is_rejected(name):
+    limit, decode = LIMITS[name]
+    decode(limit)()
     with pytest.raises(WireError):
-        decode(most + 1)()
+        decode(limit + 1)()
 
 
 @pytest.mark.parametrize(
@@ -213,50 +212,50 @@ def test_a_limit_is_reached_and_one_more_is_refused(what):
         (wire.SEQ_MAX, 8),
     ],
 )
-def test_a_varint_takes_as_few_bytes_as_rfc_9000_allows(value, size):
+def test_varint_uses_the_shortest_rfc_9000_encoding(value, size):
     assert len(wire.varint(value)) == size
     credit = Credit(((Lane.GOSSIP, value),))
     assert read(frames((credit,))) == (credit,)
 
 
-def test_a_varint_is_never_negative():
+def test_negative_varint_is_rejected():
     with pytest.raises(OverflowError):
         wire.varint(-1)
 
 
 @pytest.mark.parametrize("cut", range(1, 8))
-def test_a_number_that_ends_early_is_refused(cut):
-    with pytest.raises(WireError, match="inside a number"):
+def test_truncated_varint_is_rejected(cut):
+    with pytest.raises(WireError, match="truncated varint"):
         wire.decode(Lane.CONTROL, b"\x02\x03" + wire.varint(wire.SEQ_MAX)[:cut])
-    with pytest.raises(WireError, match="inside a number"):
+    with pytest.raises(WireError, match="truncated varint"):
         wire.decode(Lane.CONTROL, b"\x02\x03")
 
 
-def test_a_member_key_more_or_less_is_no_prune():
+def test_key_list_with_a_partial_key_is_rejected():
     for size in (0, 1, 15, 17, 31, 33):
         for lane, kind in ((Lane.GRAFT, b"\x12"), (Lane.SYNC, b"\x45")):
             with pytest.raises(WireError):
                 wire.decode(lane, kind + bytes(size))
 
 
-def test_a_digest_has_flags():
-    with pytest.raises(WireError, match="flags"):
+def test_digest_without_flags_is_rejected():
+    with pytest.raises(WireError, match="truncated digest"):
         wire.LinkDecoder().decode(Lane.SYNC, b"\x42")
 
 
-def test_an_announcement_ends_with_its_hops():
+def test_announcement_without_a_hop_count_is_rejected():
     whole = frames((IHave((Announcement(KEY_A, EPOCH, 1, 1, 3),)),))[0]
-    with pytest.raises(WireError, match="cut off"):
+    with pytest.raises(WireError, match=r"announcement is .*truncated"):
         wire.LinkDecoder().decode(Lane.IHAVE, whole[:-1])
 
 
 @pytest.mark.parametrize("data", [b"", b"x"])
-def test_an_extension_of_msgpack_is_refused_even_in_a_field_of_a_later_version(data):
+def test_msgpack_extension_is_rejected_even_in_an_unknown_field(data):
     with pytest.raises(WireError):
         wire.parse_record(record(more=(1, "", msgpack.ExtType(5, data))))
 
 
-def test_a_node_makes_no_record_that_has_no_room_in_a_hello():
+def test_building_a_record_too_large_for_a_hello_fails():
     def build(chain_bytes):
         return wire.build_record(
             node_id=NodeId("spiffe://test/node/a"),
@@ -268,13 +267,13 @@ def test_a_node_makes_no_record_that_has_no_room_in_a_hello():
             sign=lambda _header, _body: bytes(64),
         )
 
-    rest = len(build(7_000).raw) - 7_000
-    assert len(build(8_000 - rest).raw) == 8_000
-    with pytest.raises(ConfigError, match="takes 8001 bytes"):
-        build(8_001 - rest)
+    overhead = len(build(7_000).raw) - 7_000
+    assert len(build(8_000 - overhead).raw) == 8_000
+    with pytest.raises(ConfigError, match="is 8001 bytes long"):
+        build(8_001 - overhead)
 
 
-def test_a_frame_of_records_is_refused_above_its_limit():
+def test_oversized_records_frame_is_rejected():
     record = wire.build_record(
         node_id=NodeId("spiffe://test/node/a"),
         epoch=1,
@@ -286,20 +285,20 @@ def test_a_frame_of_records_is_refused_above_its_limit():
     fits = (wire.RECORDS_FRAME_BYTES_MAX - 64) // (len(record.raw) + 3)
     body = wire.encode(Records((record,) * fits))
     assert len(wire.decode(Lane.SYNC, body).records) == fits
-    with pytest.raises(WireError, match="records is too long"):
+    with pytest.raises(WireError, match="Records frame is too large"):
         wire.decode(Lane.SYNC, wire.encode(Records((record,) * (fits + 1))))
 
 
-def test_a_frame_of_certificates_is_refused_above_its_limit():
+def test_oversized_certificates_frame_is_rejected():
     chain = (bytes(3_000),)
     fits = (wire.CERTIFICATES_FRAME_BYTES_MAX - 8) // 3_004
     body = wire.encode(Certificates((chain,) * fits))
     assert len(wire.decode(Lane.CONTROL, body).chains) == fits
-    with pytest.raises(WireError, match="certificates is too long"):
+    with pytest.raises(WireError, match="Certificates frame is too large"):
         wire.decode(Lane.CONTROL, wire.encode(Certificates((chain,) * (fits + 1))))
 
 
-def test_a_chain_of_certificates_has_one_to_four_of_them():
+def test_certificate_chain_has_one_to_four_entries():
     assert wire.decode(Lane.CONTROL, wire.encode(Certificates(((b"x",) * 4,))))
     for chain in ((), (b"x",) * 5, (b"",), (bytes(wire.CERTIFICATE_BYTES_MAX + 1),)):
         with pytest.raises(WireError):
@@ -307,36 +306,36 @@ def test_a_chain_of_certificates_has_one_to_four_of_them():
 
 
 @pytest.mark.parametrize("count", [0, wire.CERTIFICATES_PER_REQUEST_MAX + 1])
-def test_wanted_certificates_are_1_to_64_key_ids(count):
-    with pytest.raises(WireError, match="key ids"):
+def test_certificates_request_has_1_to_64_key_ids(count):
+    with pytest.raises(WireError, match="key ID list"):
         wire.decode(Lane.CONTROL, wire.encode(CertificatesRequest((bytes(16),) * count)))
-    with pytest.raises(WireError, match="key ids"):
+    with pytest.raises(WireError, match="key ID list"):
         wire.decode(Lane.CONTROL, wire.encode(CertificatesRequest((bytes(15),))))
 
 
 @pytest.mark.parametrize("thing", [RECORD, ALIVE, BUNDLE], ids=lambda each: type(each).__name__)
-def test_what_is_signed_is_what_the_signer_was_given(thing):
+def test_signed_parts_exclude_the_signature(thing):
     header, body = thing.signed_parts
     assert header in thing.raw
     assert thing.raw.endswith(body)
     assert thing.signature not in header + body or not thing.signature
 
 
-def test_the_gate_asks_and_answers_within_the_wires_limits():
-    assert gate.REQUESTED_MAX == wire.CERTIFICATES_PER_REQUEST_MAX
-    assert gate.CERTIFICATES_BYTES_MAX == wire.CERTIFICATES_FRAME_BYTES_MAX
+def test_verifier_limits_match_the_wire_limits():
+    assert verifier.REQUESTED_MAX == wire.CERTIFICATES_PER_REQUEST_MAX
+    assert verifier.CERTIFICATES_BYTES_MAX == wire.CERTIFICATES_FRAME_BYTES_MAX
 
 
-def test_what_a_node_writes_in_one_frame_is_within_what_the_lane_takes():
-    """A frame above its lane's limit costs the link: a page of facts once was."""
+def test_sender_frame_sizes_fit_the_lane_limits():
+    """A frame over its lane's limit closes the link."""
     control, sync = (
         framing.FRAME_BYTES_MAX_BY_LANE[Lane.CONTROL],
         framing.FRAME_BYTES_MAX_BY_LANE[Lane.SYNC],
     )
-    assert control > news.BATCH_BYTES_MAX + wire.UPDATE_BYTES_MAX
+    assert control > dissemination.BATCH_BYTES_MAX + wire.UPDATE_BYTES_MAX
     assert control > wire.CERTIFICATES_FRAME_BYTES_MAX
     assert 2 * wire.RECORD_BYTES_MAX < wire.HELLO_BYTES_MAX < control
-    assert comparing.RECORDS_BYTES_MAX < wire.RECORDS_FRAME_BYTES_MAX < sync
+    assert push_pull.RECORDS_BYTES_MAX < wire.RECORDS_FRAME_BYTES_MAX < sync
     assert sync > anti_entropy.DIGEST_PAGE_BYTES
-    row_bytes = 16 + 9 + 9 + 3
-    assert comparing.ENTRIES_PER_FRAME_MAX * row_bytes + 300 < sync
+    entry_bytes = 16 + 9 + 9 + 3
+    assert push_pull.ENTRIES_PER_FRAME_MAX * entry_bytes + 300 < sync

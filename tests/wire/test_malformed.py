@@ -1,4 +1,4 @@
-"""Hostile frames raise WireError and nothing else, and cost little memory."""
+"""Malformed frames raise only WireError and use little memory."""
 
 import math
 import tracemalloc
@@ -27,6 +27,7 @@ from plumtree_quic.messages import (
     Repair,
 )
 from tests.rigs.fuzz import fuzz
+from tests.rigs.marks import rest_slow
 from tests.rigs.wire_examples import (
     ALIVE,
     BUNDLE,
@@ -43,7 +44,7 @@ from tests.rigs.wire_examples import (
 )
 
 GOLDEN = golden()
-PACKED = {  # type byte -> fields of one valid message that is a msgpack array
+PACKED = {  # type byte -> the fields of a valid frame that is a msgpack array
     0x01: (1, 0, 0, "default", RECORD.raw, 1_472, b"L" * 16, True, b"", b""),
     0x05: (0, ""),
     0x13: (KEY_A, EPOCH, ((1, 2),), 1),
@@ -54,9 +55,9 @@ PACKED = {  # type byte -> fields of one valid message that is a msgpack array
     0x44: (b"\x01", ((KEY_A, EPOCH, 1, 0),), True),
     0x46: ((RECORD.raw,), (ALIVE.raw,), ("10.0.0.1:1",)),
 }
-# With the fields that may be left out: what a newer minor appends stands behind them.
+# Including the optional fields. A newer minor version appends after them.
 COMPLETE = {**PACKED, 0x01: (*PACKED[0x01], b"\x00"), 0x15: (*PACKED[0x15], 1)}
-LISTS = {  # type byte -> one item of a message that is a list of items
+LISTS = {  # type byte -> one item of a frame that is a list
     0x04: ALIVE.raw,
     0x07: (b"leaf", b"intermediate"),
     0x11: (KEY_A, EPOCH, ((1, 2),), True),
@@ -72,13 +73,13 @@ def decode(kind, value):
     return wire.decode(lane_for(kind), bytes((kind,)) + body)
 
 
-def refused(kind, value):
+def assert_rejected(kind, value):
     with pytest.raises(WireError):
         decode(kind, value)
 
 
 def peak_bytes(work):
-    """Bytes allocated at the peak of `work`, which must end in a WireError."""
+    """Return the peak bytes allocated by `work`, which must raise WireError."""
     tracemalloc.start()
     try:
         with pytest.raises(WireError):
@@ -95,7 +96,7 @@ def signed_blob(fields, signature=b"", more=()):
 
 
 RECORD_FIELDS = ("spiffe://d.test/n", EPOCH, 0, ("a:1",), "z", b"m", 9, (b"c",), 0, b"", 0)
-FACT_FIELDS = (KEY_A, EPOCH, 0, 1, KEY_B, 0, b"", 0)
+UPDATE_FIELDS = (KEY_A, EPOCH, 0, 1, KEY_B, 0, b"", 0)
 BUNDLE_FIELDS = (KEY_A, EPOCH, 1, 1, ("t",), 0, 1, 0, 0, 4, 0, b"", 0)
 
 
@@ -110,33 +111,33 @@ def with_field(fields, index, value):
     return (*fields[:index], value, *fields[index + 1 :])
 
 
-def test_the_hand_made_parts_of_these_tests_are_valid():
+def test_fixtures_are_valid():
     assert wire.open_bundle(wire.parse_bundle(bundle())) == [("t", b"hi")]
     assert wire.parse_record(signed_blob(RECORD_FIELDS)).zone == "z"
     for kind, fields in PACKED.items():
         decode(kind, fields)
     for kind, item in LISTS.items():
         decode(kind, (item,))
-    assert decode(0x04, (signed_blob(FACT_FIELDS),)).updates[0].signer == KEY_B
+    assert decode(0x04, (signed_blob(UPDATE_FIELDS),)).updates[0].signer == KEY_B
 
 
-# --- random and cut-off frames --------------------------------------------------------------------
+# --- random and truncated frames ------------------------------------------------------------------
 
 
-@pytest.mark.parametrize("seed", range(4))
-def test_hostile_frames_raise_nothing_but_wire_errors(seed):
+@pytest.mark.parametrize("seed", rest_slow(range(4)))
+def test_hostile_frames_raise_only_wire_errors(seed):
     outcomes = fuzz(seed, 10_000)
-    assert outcomes["refused"] > 1_000
-    # The damage is small enough that a good part still passes the first checks.
+    assert outcomes["rejected"] > 1_000
+    # The mutations are small enough that many frame types still decode.
     assert len(outcomes) > 15
 
 
 @pytest.mark.parametrize("name", [*STREAMS, *DATAGRAMS])
-def test_a_frame_cut_at_any_byte_delivers_nothing(name):
+def test_truncated_frame_never_decodes_to_the_original(name):
     whole = STREAMS.get(name) or DATAGRAMS[name]
     for body, message in zip(GOLDEN[name], whole, strict=True):
         if body is not GOLDEN[name][0] and body[0] in (0x21, 0x42):
-            continue  # uses indexes that the frames before it defined
+            continue  # uses indexes defined by earlier frames
         for cut in range(len(body)):
             try:
                 (got,) = read([body[:cut]]) if cut else (wire.decode(Lane.CONTROL, b""),)
@@ -144,7 +145,7 @@ def test_a_frame_cut_at_any_byte_delivers_nothing(name):
                     wire.open_bundle(got.bundle)
             except WireError:
                 continue
-            # A list without count or a payload without length may end earlier, never differ.
+            # Only frames that end in an uncounted list or payload can decode when truncated.
             assert type(got) is type(message)
             assert got != message
             assert body[0] in (0x02, 0x06, 0x12, 0x21, 0x42, 0x45, 0x51, 0x62)
@@ -158,18 +159,18 @@ LENGTH_BOMBS = {
     "array32 cap+1": b"\xdd\x00\x00\x10\x01\x00\x00\x00\x00",
     "array16": b"\xdc\xff\xff",
     "map32": b"\xdf\xff\xff\xff\xff",
-    "map of nothing": b"\x80",
+    "empty map": b"\x80",
     "bin32": b"\x91\xc6\xff\xff\xff\xff",
     "str32": b"\x91\xdb\xff\xff\xff\xff",
     "ext32": b"\x91\xc9\xff\xff\xff\xff\x01",
-    "ext of nothing": b"\xc7\x00\x05",
+    "empty ext": b"\xc7\x00\x05",
     "timestamp": b"\x91\xd6\xff\x00\x00\x00\x00",
 }
 
 
 @pytest.mark.parametrize("bomb", LENGTH_BOMBS.values(), ids=LENGTH_BOMBS)
 @pytest.mark.parametrize("kind", [*PACKED, *LISTS], ids=hex)
-def test_a_declared_length_that_is_not_there_costs_nothing(kind, bomb):
+def test_false_declared_length_allocates_little(kind, bomb):
     assert peak_bytes(lambda: decode(kind, bomb)) < 256 * 1024
 
 
@@ -186,11 +187,11 @@ def test_a_declared_length_that_is_not_there_costs_nothing(kind, bomb):
     ],
     ids=["header", "header and 9 bytes", "signature", "long signature", "all", "empty", "one"],
 )
-def test_a_bundle_with_a_wrong_length_is_refused(raw):
+def test_bundle_with_a_wrong_length_is_rejected(raw):
     with pytest.raises(WireError):
         wire.parse_bundle(raw)
     for kind in (0x31, 0x41, 0x61):
-        refused(kind, b"\x01" + raw)
+        assert_rejected(kind, b"\x01" + raw)
 
 
 @pytest.mark.parametrize(
@@ -207,23 +208,23 @@ def test_a_bundle_with_a_wrong_length_is_refused(raw):
     ],
     ids=["2^62-1", "64 KiB + 1", "5 of 2", "topic", "left over", "short", "no length", "half"],
 )
-def test_a_body_that_does_not_add_up_is_refused(body):
+def test_body_with_inconsistent_lengths_is_rejected(body):
     parsed = wire.parse_bundle(bundle(with_field(BUNDLE_FIELDS, 9, len(body)), body))
     assert peak_bytes(lambda: wire.open_bundle(parsed)) < 4096
 
 
 @pytest.mark.parametrize("count", [1 << 31, (1 << 62) - 1, wire.ITEMS_MAX + 1])
-def test_a_digest_of_too_many_ranges_is_refused_at_its_count(count):
+def test_digest_with_an_excessive_range_count_is_rejected_early(count):
     body = b"\x42\x01\x00" + KEY_A + EPOCH.to_bytes(6, "big") + wire.varint(count) + b"\x01\x00" * 9
     assert peak_bytes(lambda: wire.LinkDecoder().decode(Lane.SYNC, body)) < 16_384
 
 
-def test_a_digest_with_a_flag_that_has_no_meaning_is_refused():
+def test_digest_with_an_unknown_flag_is_rejected():
     with pytest.raises(WireError, match="flag"):
         wire.LinkDecoder().decode(Lane.SYNC, b"\x42\x02")
 
 
-def test_more_items_than_a_frame_may_hold_are_refused():
+def test_too_many_items_are_rejected():
     over = wire.ITEMS_MAX + 1
     origin = b"\x00" + KEY_A + EPOCH.to_bytes(6, "big")
     decoder = wire.LinkDecoder()
@@ -232,27 +233,27 @@ def test_more_items_than_a_frame_may_hold_are_refused():
     with pytest.raises(WireError, match="too many"):
         decoder.decode(Lane.SYNC, b"\x42\x01" + origin + b"\x00" + b"\x02\x00" * over)
     for kind in (0x12, 0x45):
-        refused(kind, KEY_A * over)
-        refused(kind, b"")
-        refused(kind, KEY_A[:-1])
-    refused(0x11, ((KEY_A, EPOCH, (), False),) * (wire.RANGES_MAX + 1))
-    refused(0x11, ((KEY_A, EPOCH, tuple((n, n) for n in range(1, 34)), False),) * 2)
-    refused(0x13, (KEY_A, EPOCH, tuple((n, n) for n in range(1, 66)), 1))
-    refused(0x44, (b"", ((KEY_A, EPOCH, 1, 0),) * over, True))
-    refused(0x44, (bytes(257), (), True))
-    refused(0x46, ((RECORD.raw,) * 257, (), ()))
-    refused(0x46, ((), (), ("a:1",) * 17))
-    refused(0x02, b"\x00\x00" * 8)
-    refused(0x43, bytes(2_047))
-    refused(0x43, bytes(2_049))
+        assert_rejected(kind, KEY_A * over)
+        assert_rejected(kind, b"")
+        assert_rejected(kind, KEY_A[:-1])
+    assert_rejected(0x11, ((KEY_A, EPOCH, (), False),) * (wire.RANGES_MAX + 1))
+    assert_rejected(0x11, ((KEY_A, EPOCH, tuple((n, n) for n in range(1, 34)), False),) * 2)
+    assert_rejected(0x13, (KEY_A, EPOCH, tuple((n, n) for n in range(1, 66)), 1))
+    assert_rejected(0x44, (b"", ((KEY_A, EPOCH, 1, 0),) * over, True))
+    assert_rejected(0x44, (bytes(257), (), True))
+    assert_rejected(0x46, ((RECORD.raw,) * 257, (), ()))
+    assert_rejected(0x46, ((), (), ("a:1",) * 17))
+    assert_rejected(0x02, b"\x00\x00" * 8)
+    assert_rejected(0x43, bytes(2_047))
+    assert_rejected(0x43, bytes(2_049))
     for keys in (b"7 bytes", b"9 bytes. ", bytes(8 * wire.COVERAGE_KEYS_MAX + 8)):
-        refused(0x16, (KEY_A, EPOCH, 1, 1, keys, True))
-        refused(0x17, (KEY_A, EPOCH, 1, 1, keys))
-    refused(0x17, (KEY_A, EPOCH, 1, 1, b""))
-    refused(0x15, (*PACKED[0x15], 2))
-    refused(0x14, b"")
-    refused(0x14, bytes(2_048))
-    refused(0x14, bytes(2_050))
+        assert_rejected(0x16, (KEY_A, EPOCH, 1, 1, keys, True))
+        assert_rejected(0x17, (KEY_A, EPOCH, 1, 1, keys))
+    assert_rejected(0x17, (KEY_A, EPOCH, 1, 1, b""))
+    assert_rejected(0x15, (*PACKED[0x15], 2))
+    assert_rejected(0x14, b"")
+    assert_rejected(0x14, bytes(2_048))
+    assert_rejected(0x14, bytes(2_050))
     with pytest.raises(WireError):
         wire.decode_datagram(b"\x71" + bytes(8) + msgpack.packb((ALIVE.raw,) * 33))
     for index, value in ((3, ("a:1",) * 9), (7, (b"c",) * 5)):
@@ -263,21 +264,27 @@ def test_more_items_than_a_frame_may_hold_are_refused():
         wire.parse_bundle(bundle(with_field(BUNDLE_FIELDS, 4, topics)))
 
 
-@pytest.mark.parametrize(
-    "item",
-    [b"\x90", b"\x91\x00", b"\xa2ab", b"\xc4\x01a", b"\xcb" + bytes(8), b"\xcf" + b"\xff" * 8],
-    ids=["empty array", "array", "text", "bytes", "float", "integer"],
-)
+TINY_ITEMS = {
+    "array": b"\x91\x00",
+    "empty array": b"\x90",
+    "text": b"\xa2ab",
+    "bytes": b"\xc4\x01a",
+    "float": b"\xcb" + bytes(8),
+    "integer": b"\xcf" + b"\xff" * 8,
+}
+
+
+@pytest.mark.parametrize("item", rest_slow(TINY_ITEMS.values()), ids=TINY_ITEMS)
 @pytest.mark.parametrize("kind", [*PACKED, *LISTS], ids=hex)
-def test_a_frame_of_the_smallest_items_never_becomes_a_mountain_of_objects(kind, item):
-    # As many as fit a frame, in arrays of as many as are allowed.
+def test_frame_full_of_tiny_items_uses_bounded_memory(kind, item):
+    # Fill a frame with arrays of the maximum length.
     count = wire.FRAME_BYTES_MAX // len(item)
     arrays, rest = divmod(count, wire.ITEMS_MAX)
     inner = b"\xdc\x0f\xff" + item * (wire.ITEMS_MAX - 1)
     body = bytes((0x90 + min(arrays, 15),)) + inner * min(arrays, 15)
     if arrays == 0:
         body = b"\xdc" + rest.to_bytes(2, "big") + item * rest
-    # Four times the largest message; a frame is 16 times smaller.
+    # Four times the largest message, which is 16 times the size of a frame.
     assert peak_bytes(lambda: decode(kind, body)) < 4 * 1024 * 1024
 
 
@@ -290,25 +297,25 @@ def nested(levels):
 
 @pytest.mark.parametrize("levels", [8, 9, 100])
 @pytest.mark.parametrize("kind", PACKED, ids=hex)
-def test_nesting_deeper_than_8_is_refused_where_a_newer_minor_appends(kind, levels):
-    # The message itself is one level.
+def test_nesting_deeper_than_8_is_rejected_in_appended_fields(kind, levels):
+    # The frame itself is one level.
     fields = (*COMPLETE[kind], nested(levels))
     if levels < wire.NESTING_MAX:
         decode(kind, fields)
     else:
-        refused(kind, fields)
+        assert_rejected(kind, fields)
     decode(kind, (*COMPLETE[kind], nested(wire.NESTING_MAX - 1)))
 
 
 @pytest.mark.parametrize("levels", [9, 512, 60_000])
 @pytest.mark.parametrize("kind", [*PACKED, *LISTS], ids=hex)
-def test_nesting_is_refused_before_it_becomes_recursion(kind, levels):
-    refused(kind, b"\x91" * levels + b"\x00")
-    refused(kind, b"\x92\x00" + b"\x91" * levels + b"\x00")
+def test_deep_nesting_is_rejected_without_recursion(kind, levels):
+    assert_rejected(kind, b"\x91" * levels + b"\x00")
+    assert_rejected(kind, b"\x92\x00" + b"\x91" * levels + b"\x00")
 
 
-def test_nesting_inside_an_item_is_refused_too():
-    refused(0x11, ((*LISTS[0x11], nested(7)),))
+def test_deep_nesting_inside_an_item_is_rejected():
+    assert_rejected(0x11, ((*LISTS[0x11], nested(7)),))
     decode(0x11, ((*LISTS[0x11], nested(6)),))
     with pytest.raises(WireError):
         wire.parse_record(signed_blob((*RECORD_FIELDS, nested(8))))
@@ -316,13 +323,13 @@ def test_nesting_inside_an_item_is_refused_too():
         wire.parse_bundle(bundle((*BUNDLE_FIELDS, nested(8))))
 
 
-# --- zstd, written by hand (RFC 8878) -------------------------------------------------------------
+# --- raw zstd frames (RFC 8878) -------------------------------------------------------------------
 
 BLOCK = 128 * 1024
 
 
 def run_of_zeros(size, *, last):
-    """An RLE block: 4 bytes that stand for up to 128 KiB."""
+    """Return an RLE block: 4 bytes that expand to as much as 128 KiB."""
     return ((size << 3) | (1 << 1) | last).to_bytes(3, "little") + b"\x00"
 
 
@@ -330,10 +337,10 @@ def raw_block(data, *, last=True):
     return ((len(data) << 3) | last).to_bytes(3, "little") + data
 
 
-def zstd_frame(blocks, *, states=None, window_log=None, checksum=b"", dictionary=b""):
-    """A frame with the header fields that are given."""
+def zstd_frame(blocks, *, content_size=None, window_log=None, checksum=b"", dictionary=b""):
+    """Return a zstd frame with the given header fields."""
     descriptor = 0
-    if states is not None:
+    if content_size is not None:
         descriptor |= 3 << 6
     if window_log is None:
         descriptor |= 1 << 5
@@ -345,8 +352,8 @@ def zstd_frame(blocks, *, states=None, window_log=None, checksum=b"", dictionary
     if window_log is not None:
         out += bytes(((window_log - 10) << 3,))
     out += dictionary
-    if states is not None:
-        out += states.to_bytes(8, "little")
+    if content_size is not None:
+        out += content_size.to_bytes(8, "little")
     return out + b"".join(blocks) + checksum
 
 
@@ -357,32 +364,32 @@ def zeros(size):
 
 
 HALF_GIB = 512 << 20
-GOOD = zstd_frame([raw_block(b"\x00\x02hi")], states=4)
+GOOD = zstd_frame([raw_block(b"\x00\x02hi")], content_size=4)
 BOMBS = {
-    "512 MiB, size stated": (zstd_frame(zeros(HALF_GIB), states=HALF_GIB), 4),
+    "512 MiB, size stated": (zstd_frame(zeros(HALF_GIB), content_size=HALF_GIB), 4),
     "512 MiB, size not stated": (zstd_frame(zeros(HALF_GIB), window_log=17), 4),
-    "512 MiB, small size stated": (zstd_frame(zeros(HALF_GIB), states=4), 4),
+    "512 MiB, small size stated": (zstd_frame(zeros(HALF_GIB), content_size=4), 4),
     "512 MiB, the cap stated": (
-        zstd_frame(zeros(HALF_GIB), states=wire.BUNDLE_BYTES_MAX),
+        zstd_frame(zeros(HALF_GIB), content_size=wire.BUNDLE_BYTES_MAX),
         wire.BUNDLE_BYTES_MAX,
     ),
-    "less than stated": (zstd_frame([raw_block(b"\x00\x02hi")], states=60_000), 60_000),
-    "window of 2 GiB": (zstd_frame([raw_block(b"\x00\x02hi")], states=4, window_log=31), 4),
-    "window of 256 KiB": (zstd_frame([raw_block(b"\x00\x02hi")], states=4, window_log=18), 4),
+    "less than stated": (zstd_frame([raw_block(b"\x00\x02hi")], content_size=60_000), 60_000),
+    "window of 2 GiB": (zstd_frame([raw_block(b"\x00\x02hi")], content_size=4, window_log=31), 4),
+    "window of 256 KiB": (zstd_frame([raw_block(b"\x00\x02hi")], content_size=4, window_log=18), 4),
     "two frames": (GOOD + GOOD, 4),
     "two frames, sum stated": (GOOD + GOOD, 8),
     "trailing bytes": (GOOD + b"\x00", 4),
     "skippable frame first": (b"\x50\x2a\x4d\x18\x04\x00\x00\x00abcd" + GOOD, 4),
     "skippable frame behind": (GOOD + b"\x50\x2a\x4d\x18\x04\x00\x00\x00abcd", 4),
     "only a skippable frame": (b"\x50\x2a\x4d\x18\x04\x00\x00\x00abcd", 4),
-    "wrong checksum": (zstd_frame([raw_block(b"\x00\x02hi")], states=4, checksum=b"bad!"), 4),
-    "dictionary": (zstd_frame([raw_block(b"\x00\x02hi")], states=4, dictionary=b"dict"), 4),
+    "wrong checksum": (zstd_frame([raw_block(b"\x00\x02hi")], content_size=4, checksum=b"bad!"), 4),
+    "dictionary": (zstd_frame([raw_block(b"\x00\x02hi")], content_size=4, dictionary=b"dict"), 4),
     "cut off": (GOOD[:-1], 4),
     "header alone": (GOOD[:13], 4),
     "nothing": (b"", 4),
     "not zstd": (b"\x1f\x8b\x08\x00" + bytes(20), 4),
-    "reserved block": (zstd_frame([b"\x07\x00\x00"], states=4), 4),
-    "stated as unknown": (zstd_frame([raw_block(b"\x00\x02hi")], states=(1 << 64) - 1), 4),
+    "reserved block": (zstd_frame([b"\x07\x00\x00"], content_size=4), 4),
+    "stated as unknown": (zstd_frame([raw_block(b"\x00\x02hi")], content_size=(1 << 64) - 1), 4),
 }
 
 
@@ -391,29 +398,29 @@ def zstd_bundle(packed, body_bytes):
     return wire.parse_bundle(bundle(fields, packed))
 
 
-def test_the_frames_of_these_tests_are_zstd():
+def test_zstd_fixtures_are_valid():
     assert zstandard.ZstdDecompressor().decompress(GOOD) == b"\x00\x02hi"
     assert len(BOMBS["512 MiB, size stated"][0]) < 16_402
     assert wire.open_bundle(zstd_bundle(GOOD, 4)) == [("t", b"hi")]
 
 
 @pytest.mark.parametrize("packed", BOMBS.values(), ids=BOMBS)
-def test_a_zstd_frame_is_never_unpacked_beyond_its_bundles_stated_size(packed):
+def test_decompression_is_bounded_by_the_declared_size(packed):
     opened = zstd_bundle(*packed)
     assert peak_bytes(lambda: wire.open_bundle(opened)) < 2 * wire.BUNDLE_BYTES_MAX
 
 
 @pytest.mark.parametrize("size", [0, wire.BUNDLE_BYTES_MAX + 1, HALF_GIB, -1])
-def test_a_bundle_that_states_a_size_over_the_cap_is_refused_by_its_header(size):
+def test_declared_size_out_of_range_is_rejected_in_the_header(size):
     with pytest.raises(WireError):
         zstd_bundle(GOOD, size)
 
 
-def test_an_unpacked_body_has_the_length_that_the_header_states():
+def test_uncompressed_body_must_match_the_declared_size():
     for stated in (3, 5):
-        with pytest.raises(WireError, match="not as long"):
+        with pytest.raises(WireError, match="does not match its declared size"):
             wire.parse_bundle(bundle(with_field(BUNDLE_FIELDS, 9, stated)))
-    refused(0x31, b"\x01" + bundle(with_field(BUNDLE_FIELDS, 8, max(Compression) + 1)))
+    assert_rejected(0x31, b"\x01" + bundle(with_field(BUNDLE_FIELDS, 8, max(Compression) + 1)))
 
 
 # --- text -----------------------------------------------------------------------------------------
@@ -433,13 +440,13 @@ BAD_TEXTS = {
 }
 
 
-def text_places(text):
-    """Every place of the wire that takes a text."""
+def text_fields(text):
+    """Yield (name, decoder) for every text field of the wire format, set to `text`."""
     hello = PACKED[0x01]
     blob = text if isinstance(text, bytes) else msgpack.packb(text)
 
     def packed(fields, index):
-        """Like `fields` with the raw msgpack `blob` at `index`."""
+        """Pack `fields` with the raw msgpack `blob` at `index`."""
         parts = [msgpack.packb(each, use_bin_type=True) for each in fields]
         parts[index] = blob
         return b"\xdc" + len(parts).to_bytes(2, "big") + b"".join(parts)
@@ -460,7 +467,7 @@ def text_places(text):
     yield "busy address", lambda: decode(0x46, busy)
 
 
-def takes(work):
+def accepts(work):
     try:
         work()
     except WireError:
@@ -468,16 +475,16 @@ def takes(work):
     return True
 
 
-def test_good_text_passes_in_all_the_places_of_these_tests():
-    refusing = [place for place, work in text_places("注文:1") if not takes(work)]
-    assert refusing == ["identity"]
-    refusing = [place for place, work in text_places("spiffe://d.test/m") if not takes(work)]
-    assert refusing == []
+def test_valid_text_is_accepted_in_every_field():
+    rejecting = [field for field, work in text_fields("注文:1") if not accepts(work)]
+    assert rejecting == ["identity"]
+    rejecting = [field for field, work in text_fields("spiffe://d.test/m") if not accepts(work)]
+    assert rejecting == []
 
 
 @pytest.mark.parametrize("text", BAD_TEXTS.values(), ids=BAD_TEXTS)
-def test_text_that_could_forge_a_log_line_is_refused_everywhere(text):
-    assert [place for place, work in text_places(text) if takes(work)] == []
+def test_text_that_could_forge_a_log_line_is_rejected_everywhere(text):
+    assert [field for field, work in text_fields(text) if accepts(work)] == []
 
 
 @pytest.mark.parametrize(
@@ -485,11 +492,11 @@ def test_text_that_could_forge_a_log_line_is_refused_everywhere(text):
     [b"\xa1\xff", b"\xa2\xc0\x80", b"\xa3\xed\xa0\x80", b"\xa4\xf4\x90\x80\x80", b"\xc4\x01a"],
     ids=["not UTF-8", "overlong NUL", "surrogate", "beyond Unicode", "bytes instead"],
 )
-def test_text_that_is_not_utf8_is_refused_everywhere(blob):
-    assert [place for place, work in text_places(blob) if takes(work)] == []
+def test_invalid_utf8_is_rejected_everywhere(blob):
+    assert [field for field, work in text_fields(blob) if accepts(work)] == []
 
 
-def test_a_publisher_is_held_to_the_same_rule():
+def test_check_text_applies_the_same_rule_when_sending():
     for text in [*BAD_TEXTS.values(), "\ud800"]:
         with pytest.raises(ConfigError):
             wire.check_text(text, wire.TOPIC_BYTES_MAX)
@@ -500,7 +507,7 @@ def test_a_publisher_is_held_to_the_same_rule():
     "subject",
     ["", "spiffe://", "spiffe://D.test/n", "https://d.test/n", "spiffe://d.test/n/../m", "x" * 129],
 )
-def test_a_record_of_an_identity_that_nobody_can_have_is_refused(subject):
+def test_record_with_an_invalid_identity_is_rejected(subject):
     with pytest.raises(WireError):
         wire.parse_record(signed_blob(with_field(RECORD_FIELDS, 0, subject)))
 
@@ -509,14 +516,14 @@ def test_a_record_of_an_identity_that_nobody_can_have_is_refused(subject):
 
 NUMBERS = (-1, -(1 << 63), (1 << 64) - 1, math.nan, math.inf, -math.inf, 1.0, True, None, b"", "1")
 RECORD_NUMBERS = {
-    # field: (index, least, most)
+    # field: (index, minimum, maximum)
     "epoch": (1, 1, wire.EPOCH_MAX),
     "incarnation": (2, 0, wire.INCARNATION_MAX),
     "valid_until": (6, 0, wire.MILLISECONDS_MAX),
     "algorithm": (8, 0, 5),
     "signed_at": (10, 0, wire.MILLISECONDS_MAX),
 }
-FACT_NUMBERS = {
+UPDATE_NUMBERS = {
     "epoch": (1, 1, wire.EPOCH_MAX),
     "incarnation": (2, 0, wire.INCARNATION_MAX),
     "state": (3, 0, 1),
@@ -546,24 +553,24 @@ def check_numbers(parse, fields, limits):
                 parse(with_field(fields, index, value))
 
 
-def test_the_numbers_of_a_record_have_bounds():
+def test_record_numbers_are_bounded():
     check_numbers(lambda f: wire.parse_record(signed_blob(f)), RECORD_FIELDS, RECORD_NUMBERS)
 
 
-def test_the_numbers_of_a_fact_have_bounds():
-    check_numbers(lambda f: decode(0x04, (signed_blob(f),)), FACT_FIELDS, FACT_NUMBERS)
+def test_state_update_numbers_are_bounded():
+    check_numbers(lambda f: decode(0x04, (signed_blob(f),)), UPDATE_FIELDS, UPDATE_NUMBERS)
 
 
-def test_the_numbers_of_a_bundle_have_bounds():
+def test_bundle_numbers_are_bounded():
     check_numbers(lambda f: wire.parse_bundle(bundle(f)), BUNDLE_FIELDS, BUNDLE_NUMBERS)
 
 
-def test_the_epoch_before_a_bundles_own_has_bounds():
+def test_previous_epoch_of_a_bundle_is_bounded():
     limits = {"previous epoch": (13, 1, EPOCH - 1), "previous last": (14, 1, wire.SEQ_MAX)}
     check_numbers(lambda f: wire.parse_bundle(bundle(f)), (*BUNDLE_FIELDS, 1, 1), limits)
 
 
-def test_the_numbers_of_other_messages_have_bounds():
+def test_numbers_in_other_frames_are_bounded():
     limits = {
         0x01: {"major": (0, 0, 255), "minor": (1, 0, 255), "features": (2, 0, (1 << 62) - 1),
                "datagram_bytes_max": (5, 1_200, 65_527)},
@@ -579,9 +586,9 @@ def test_the_numbers_of_other_messages_have_bounds():
     }  # fmt: skip
     for kind, each in limits.items():
         check_numbers(lambda f, kind=kind: decode(kind, f), PACKED[kind], each)
-    row = {"epoch": (1, 1, wire.EPOCH_MAX), "incarnation": (2, 0, wire.INCARNATION_MAX),
+    member_entry = {"epoch": (1, 1, wire.EPOCH_MAX), "incarnation": (2, 0, wire.INCARNATION_MAX),
            "state": (3, 0, max(MemberState))}  # fmt: skip
-    check_numbers(lambda f: decode(0x44, (b"", (f,), True)), (KEY_A, EPOCH, 1, 0), row)
+    check_numbers(lambda f: decode(0x44, (b"", (f,), True)), (KEY_A, EPOCH, 1, 0), member_entry)
     entry = {"epoch": (1, 1, wire.EPOCH_MAX)}
     check_numbers(lambda f: decode(0x11, (f,)), LISTS[0x11], entry)
 
@@ -603,14 +610,14 @@ def test_the_numbers_of_other_messages_have_bounds():
         None,
     ],
 )
-def test_ranges_ascend_and_do_not_touch_each_other_or_the_bounds(ranges):
-    refused(0x11, ((KEY_A, EPOCH, ranges, True),))
-    refused(0x13, (KEY_A, EPOCH, ranges, 1))
+def test_ranges_must_be_ascending_disjoint_and_in_bounds(ranges):
+    assert_rejected(0x11, ((KEY_A, EPOCH, ranges, True),))
+    assert_rejected(0x13, (KEY_A, EPOCH, ranges, 1))
 
 
-def test_the_end_of_a_bundle_or_an_announcement_is_within_bounds_too():
+def test_last_sequence_number_is_bounded():
     last = with_field(with_field(BUNDLE_FIELDS, 2, wire.SEQ_MAX), 3, 2)
-    with pytest.raises(WireError, match="beyond the last"):
+    with pytest.raises(WireError, match="sequence number overflow"):
         wire.parse_bundle(bundle(last))
     origin = b"\x00" + KEY_A + EPOCH.to_bytes(6, "big")
     top = wire.varint(wire.SEQ_MAX)
@@ -626,7 +633,7 @@ def test_the_end_of_a_bundle_or_an_announcement_is_within_bounds_too():
             wire.LinkDecoder().decode(lane, body)
 
 
-def test_a_request_to_a_handler_is_refused_when_a_part_is_out_of_range():
+def test_call_with_a_field_out_of_range_is_rejected():
     name, end = b"\x05price", b"\x00coffee"
     assert wire.decode(Lane.DIRECT, b"\x51\x04\x01\x01" + name + end).seq == 1
     for call in (
@@ -640,10 +647,10 @@ def test_a_request_to_a_handler_is_refused_when_a_part_is_out_of_range():
         b"\x01" + name + wire.varint(1_025) + bytes(1_025),
         b"\x01" + name + b"\x00" + bytes(65_537),
     ):
-        refused(0x51, b"\x04\x01" + call)
+        assert_rejected(0x51, b"\x04\x01" + call)
 
 
-def test_what_offers_a_large_call_or_reply_is_refused_when_a_part_is_out_of_range():
+def test_large_payload_offer_with_a_field_out_of_range_is_rejected():
     call, size = b"\x01\x05price\x00", wire.varint(70_000)
     assert wire.decode(Lane.DIRECT, b"\x51\x07\x01" + size + call).seq == 1
     for kind, payload in (
@@ -658,52 +665,52 @@ def test_what_offers_a_large_call_or_reply_is_refused_when_a_part_is_out_of_rang
         (9, b""),
         (9, b"\x02"),
     ):
-        refused(0x51, bytes((kind, 1)) + payload)
+        assert_rejected(0x51, bytes((kind, 1)) + payload)
 
 
-def test_a_piece_of_a_call_has_1_to_32768_bytes():
+def test_piece_has_1_to_32768_bytes():
     start = b"\x00\x01\x00"
     assert len(decode(0x62, start + bytes(wire.PIECE_BYTES)).payload) == 32_768
     for body in (b"", b"\x00\x01", start, b"\x02\x01\x00x", start + bytes(wire.PIECE_BYTES + 1)):
-        refused(0x62, body)
+        assert_rejected(0x62, body)
 
 
-def test_a_refusal_that_a_newer_version_has_added_still_says_that_nothing_started():
+def test_unknown_reject_reason_is_read_as_leaving():
     assert wire.read_refusal(b"\x63") is wire.read_refusal(b"") is RejectReason.LEAVING
 
 
-def test_kinds_lanes_and_flags_that_do_not_exist_are_refused():
-    refused(0x51, bytes((max(DirectKind) + 1, 0)))
-    refused(0x02, b"\x07\x00")
-    refused(0x03, b"\x02")
-    refused(0x03, b"")
+def test_unknown_kinds_lanes_and_flags_are_rejected():
+    assert_rejected(0x51, bytes((max(DirectKind) + 1, 0)))
+    assert_rejected(0x02, b"\x07\x00")
+    assert_rejected(0x03, b"\x02")
+    assert_rejected(0x03, b"")
     for flag in (0, 1, None, b"\x01"):
-        refused(0x01, with_field(PACKED[0x01], 7, flag))
-        refused(0x11, ((KEY_A, EPOCH, (), flag),))
-        refused(0x44, (b"", (), flag))
+        assert_rejected(0x01, with_field(PACKED[0x01], 7, flag))
+        assert_rejected(0x11, ((KEY_A, EPOCH, (), flag),))
+        assert_rejected(0x44, (b"", (), flag))
     for wrong in (b"short", b"L" * 17, "L" * 16, None):
-        refused(0x01, with_field(PACKED[0x01], 6, wrong))
-        refused(0x01, with_field(PACKED[0x01], 8, wrong))
-        refused(0x13, with_field(PACKED[0x13], 0, wrong))
+        assert_rejected(0x01, with_field(PACKED[0x01], 6, wrong))
+        assert_rejected(0x01, with_field(PACKED[0x01], 8, wrong))
+        assert_rejected(0x13, with_field(PACKED[0x13], 0, wrong))
         with pytest.raises(WireError):
             wire.parse_bundle(bundle(with_field(BUNDLE_FIELDS, 11, wrong)))
-    refused(0x01, (*PACKED[0x01][:-1], b"not a record"))
-    refused(0x01, (*PACKED[0x01], bytes(wire.HELLO_BYTES_MAX)))
+    assert_rejected(0x01, (*PACKED[0x01][:-1], b"not a record"))
+    assert_rejected(0x01, (*PACKED[0x01], bytes(wire.HELLO_BYTES_MAX)))
 
 
-def test_a_direct_message_over_the_limit_is_refused():
-    refused(0x51, b"\x00\x01" + bytes(wire.PAYLOAD_BYTES_MAX + 1))
+def test_oversized_direct_message_is_rejected():
+    assert_rejected(0x51, b"\x00\x01" + bytes(wire.PAYLOAD_BYTES_MAX + 1))
     assert len(decode(0x51, b"\x00\x01" + bytes(wire.PAYLOAD_BYTES_MAX)).payload) == 65_536
 
 
-def test_topics_of_a_bundle_are_named_once_and_at_least_one():
+def test_bundle_topics_must_be_unique_and_nonempty():
     for topics in ((), ("a", "a"), "t", (b"t",), ("x" * 256,)):
         with pytest.raises(WireError):
             wire.parse_bundle(bundle(with_field(BUNDLE_FIELDS, 4, topics)))
 
 
-def piece(index, count, total, first=5_000, body=b"\x00\x02hi", **others):
-    """A bundle whose header says that it is a piece of a message of `total` bytes."""
+def chunk(index, count, total, first=5_000, body=b"\x00\x02hi", **others):
+    """Return a bundle whose header declares a chunk of a message of `total` bytes."""
     fields = [*BUNDLE_FIELDS]
     fields[2], fields[5], fields[6], fields[7], fields[9] = first, index, count, total, len(body)
     for name, value in others.items():
@@ -711,61 +718,61 @@ def piece(index, count, total, first=5_000, body=b"\x00\x02hi", **others):
     return bundle(tuple(fields), body)
 
 
-def test_a_chunk_index_is_below_the_chunk_count():
-    most = wire.CHUNKS_MAX
-    assert wire.parse_bundle(piece(most - 1, most, 2 * most)).chunk_count == 4_096
+def test_chunk_index_must_be_below_the_chunk_count():
+    limit = wire.CHUNKS_MAX
+    assert wire.parse_bundle(chunk(limit - 1, limit, 2 * limit)).chunk_count == 4_096
     for index, count in ((1, 1), (4_096, 4_096), (3, 2), (0, 0), (0, 4_097)):
         with pytest.raises(WireError):
-            wire.parse_bundle(piece(index, count, 2 * count))
+            wire.parse_bundle(chunk(index, count, 2 * count))
 
 
-def test_a_piece_holds_one_payload_of_one_topic_and_of_the_length_that_its_header_implies():
-    assert wire.open_chunk(wire.parse_bundle(piece(0, 3, 6))) == b"hi"
-    assert wire.open_chunk(wire.parse_bundle(piece(2, 3, 6))) == b"hi"
-    assert wire.open_chunk(wire.parse_bundle(piece(2, 3, 5, body=b"\x00\x01h"))) == b"h"
+def test_chunk_has_one_payload_of_the_length_its_header_implies():
+    assert wire.open_chunk(wire.parse_bundle(chunk(0, 3, 6))) == b"hi"
+    assert wire.open_chunk(wire.parse_bundle(chunk(2, 3, 6))) == b"hi"
+    assert wire.open_chunk(wire.parse_bundle(chunk(2, 3, 5, body=b"\x00\x01h"))) == b"h"
     for raw in (
-        piece(0, 3, 6, count_=2),
-        piece(0, 3, 6, topics=("a", "b")),
-        piece(0, 3, 7),  # two bytes where three must be
-        piece(2, 3, 5),  # two where one must be
-        piece(0, 3, 4),  # the last one would be empty
-        piece(0, 3, 0),
-        piece(0, 2, wire.MESSAGE_BYTES_MAX + 1),
-        piece(0, 1, 2),  # a whole one that says how long its pieces are
-        piece(2, 3, 6, first=2),  # the first one would have number 0
-        piece(0, 3, 6, first=wire.SEQ_MAX - 1),
+        chunk(0, 3, 6, count_=2),
+        chunk(0, 3, 6, topics=("a", "b")),
+        chunk(0, 3, 7),  # two bytes instead of three
+        chunk(2, 3, 5),  # two bytes instead of one
+        chunk(0, 3, 4),  # the last chunk would be empty
+        chunk(0, 3, 0),
+        chunk(0, 2, wire.MESSAGE_BYTES_MAX + 1),
+        chunk(0, 1, 2),  # an unchunked message with a total size
+        chunk(2, 3, 6, first=2),  # the first chunk would have sequence number 0
+        chunk(0, 3, 6, first=wire.SEQ_MAX - 1),
     ):
         with pytest.raises(WireError):
             wire.parse_bundle(raw)
 
 
 @pytest.mark.parametrize("body", [b"\x01\x02hi", b"\x00\x01hi", b"\x00\x03hi"])
-def test_a_piece_whose_body_is_not_what_its_header_says_is_refused_when_it_is_opened(body):
-    parsed = wire.parse_bundle(piece(0, 3, 6, body=body))
+def test_chunk_body_that_contradicts_its_header_fails_to_open(body):
+    parsed = wire.parse_bundle(chunk(0, 3, 6, body=body))
     with pytest.raises(WireError):
         wire.open_chunk(parsed)
     with pytest.raises(WireError):
         wire.open_bundle(parsed)
 
 
-def test_pieces_travel_on_the_bulk_lane_alone_and_nothing_else_does():
-    small, large = bundle(), piece(0, 3, 6)
+def test_chunks_and_only_chunks_are_pushed_on_the_bulk_lane():
+    small, large = bundle(), chunk(0, 3, 6)
     assert type(decode(0x31, b"\x01" + small)) is Gossip
     assert type(decode(0x61, b"\x01" + large)) is Chunk
     for raw in (small, large):
         assert type(decode(0x41, b"\x01" + raw)) is Repair
-    refused(0x31, b"\x01" + large)
-    refused(0x61, b"\x01" + small)
+    assert_rejected(0x31, b"\x01" + large)
+    assert_rejected(0x61, b"\x01" + small)
     for kind, lane in ((0x61, Lane.GOSSIP), (0x31, Lane.BULK)):
         with pytest.raises(WireError):
             wire.decode(lane, bytes((kind, 1)) + (large if kind == 0x61 else small))
     for body in (b"", b"\x01"):
-        refused(0x61, body)
+        assert_rejected(0x61, body)
 
 
-def test_nobody_may_declare_another_dead():
-    with pytest.raises(WireError, match="dead"):
-        decode(0x04, (signed_blob(with_field(FACT_FIELDS, 3, MemberState.DEAD)),))
+def test_dead_state_update_is_rejected():
+    with pytest.raises(WireError, match="DEAD is not allowed"):
+        decode(0x04, (signed_blob(with_field(UPDATE_FIELDS, 3, MemberState.DEAD)),))
 
 
 # --- datagrams ------------------------------------------------------------------------------------
@@ -773,14 +780,14 @@ def test_nobody_may_declare_another_dead():
 
 @pytest.mark.parametrize("size", [0, 1, 1_100, 1_200])
 @pytest.mark.parametrize("first", [0x00, 0x01, 0x31, 0x70, 0x73, 0x7F, 0xFF])
-def test_a_datagram_of_an_unknown_type_is_dropped_not_refused(size, first):
+def test_datagram_of_an_unknown_type_is_silently_dropped(size, first):
     assert wire.decode_datagram(bytes((first,)) * size) is None
 
 
 @pytest.mark.parametrize(
     "body", [b"\x71", b"\x71" + bytes(7), b"\x71" + bytes(8), b"\x72" + bytes(1_099)]
 )
-def test_a_known_datagram_type_with_a_wrong_body_is_refused(body):
+def test_known_datagram_with_a_malformed_body_is_rejected(body):
     with pytest.raises(WireError):
         wire.decode_datagram(body)
 
@@ -789,40 +796,42 @@ def test_a_known_datagram_type_with_a_wrong_body_is_refused(body):
 
 
 @pytest.mark.parametrize(("major", "minor"), [(1, 0), (1, 1), (1, 255), (2, 0), (0, 9)])
-def test_a_hello_of_another_version_is_readable_so_that_it_can_be_answered(major, minor):
+def test_hello_of_any_version_can_be_decoded(major, minor):
     hello = decode(0x01, (major, minor, *COMPLETE[0x01][2:], "of a later version", (1, 2)))
     assert isinstance(hello, Hello)
     assert (hello.major, hello.minor) == (major, minor)
 
 
 @pytest.mark.parametrize("kind", PACKED, ids=hex)
-def test_fields_that_a_newer_minor_appends_are_ignored(kind):
+def test_fields_appended_by_a_newer_minor_are_ignored(kind):
     more = (*COMPLETE[kind], 5, "text", b"bytes", (1, (2, 3)), None, 1.5, False)
     assert decode(kind, more) == decode(kind, COMPLETE[kind])
 
 
 @pytest.mark.parametrize("minors", ["1", 1, None, (0,), bytes(255)])
-def test_further_majors_are_bytes_and_end_at_255(minors):
+def test_additional_majors_are_bytes_and_end_at_255(minors):
     decode(0x01, (*PACKED[0x01], bytes(254)))
-    refused(0x01, (*PACKED[0x01], minors))
+    assert_rejected(0x01, (*PACKED[0x01], minors))
 
 
-def test_a_bundle_may_say_nothing_of_the_epoch_before_and_more_behind_that():
+def test_previous_epoch_may_be_null_before_appended_fields():
     known = wire.parse_bundle(bundle((*BUNDLE_FIELDS, None, None, "new")))
     assert known.previous is None
     with pytest.raises(WireError):
         wire.parse_bundle(bundle((*BUNDLE_FIELDS, None, 1)))
 
 
-def test_fields_appended_to_items_of_a_list_are_ignored():
+def test_fields_appended_to_list_items_are_ignored():
     more = (*LISTS[0x11], "more", (1,))
     assert decode(0x11, (more,)) == decode(0x11, (LISTS[0x11],))
-    row = (KEY_A, EPOCH, 1, 0)
-    assert decode(0x44, (b"", ((*row, 9, (9,)),), True)) == decode(0x44, (b"", (row,), True))
+    member_entry = (KEY_A, EPOCH, 1, 0)
+    assert decode(0x44, (b"", ((*member_entry, 9, (9,)),), True)) == decode(
+        0x44, (b"", (member_entry,), True)
+    )
     assert decode(0x03, b"\x01more") == decode(0x03, b"\x01")
 
 
-def test_what_is_signed_is_forwarded_with_fields_that_are_not_known():
+def test_signed_data_is_forwarded_with_its_unknown_fields():
     raw = signed_blob((*RECORD_FIELDS, 1, "", "new", (1, 2)), b"sig", more=("outside", 3))
     record = wire.parse_record(raw)
     assert record.raw == raw
@@ -831,9 +840,9 @@ def test_what_is_signed_is_forwarded_with_fields_that_are_not_known():
     hello = decode(0x01, with_field(PACKED[0x01], 4, raw))
     assert raw in frames((hello,))[0]
 
-    raw = signed_blob((*FACT_FIELDS, "", "new"), b"sig", more=(1,))
-    facts = decode(0x04, (raw,))
-    assert raw in frames((facts,))[0]
+    raw = signed_blob((*UPDATE_FIELDS, "", "new"), b"sig", more=(1,))
+    updates = decode(0x04, (raw,))
+    assert raw in frames((updates,))[0]
 
     raw = bundle((*BUNDLE_FIELDS, 1, 2, "new", (b"x",)), signature=b"sig")
     gossip = decode(0x31, b"\x01" + raw)
@@ -841,25 +850,25 @@ def test_what_is_signed_is_forwarded_with_fields_that_are_not_known():
     assert wire.open_bundle(gossip.bundle) == [("t", b"hi")]
 
 
-def test_missing_fields_are_refused():
+def test_missing_fields_are_rejected():
     for kind, fields in PACKED.items():
         for count in range(len(fields)):
-            refused(kind, fields[:count])
+            assert_rejected(kind, fields[:count])
     for count in range(len(LISTS[0x11])):
-        refused(0x11, (LISTS[0x11][:count],))
+        assert_rejected(0x11, (LISTS[0x11][:count],))
     for count in range(4):
-        refused(0x44, (b"", ((KEY_A, EPOCH, 1, 0)[:count],), True))
+        assert_rejected(0x44, (b"", ((KEY_A, EPOCH, 1, 0)[:count],), True))
     for fields in (RECORD_FIELDS[:-1], RECORD_FIELDS[:1], ()):
         with pytest.raises(WireError):
             wire.parse_record(signed_blob(fields))
     for fields in (BUNDLE_FIELDS[:-1], ()):
         with pytest.raises(WireError):
             wire.parse_bundle(bundle(fields))
-    refused(0x04, (signed_blob(FACT_FIELDS[:-1]),))
-    refused(0x04, (msgpack.packb((b"alone",)),))
+    assert_rejected(0x04, (signed_blob(UPDATE_FIELDS[:-1]),))
+    assert_rejected(0x04, (msgpack.packb((b"alone",)),))
 
 
-def test_a_type_that_is_not_known_is_refused():
+def test_unknown_frame_type_is_rejected():
     known = {frame[0] for bodies in GOLDEN.values() for frame in bodies}
     for kind in set(range(256)) - known:
         for lane in Lane:
@@ -867,13 +876,13 @@ def test_a_type_that_is_not_known_is_refused():
                 wire.LinkDecoder().decode(lane, bytes((kind,)) + bytes(40))
 
 
-def test_the_high_nibble_of_a_type_is_its_lane():
+def test_high_nibble_of_the_type_is_the_lane():
     for messages in STREAMS.values():
         for message, body in zip(messages, frames(messages), strict=True):
             assert lane_of(body) is LANE_OF[type(message)]
 
 
-def test_origins_by_index_need_the_links_own_codec():
+def test_indexed_origins_require_a_link_encoder():
     with pytest.raises(AssertionError):
         wire.encode(IHave(()))
     assert wire.encode(Prune((KEY_A,))) == b"\x12" + KEY_A
@@ -882,6 +891,6 @@ def test_origins_by_index_need_the_links_own_codec():
 
 
 @pytest.mark.parametrize("name", ["d.test", "a.b-c_d"])
-def test_a_record_carries_any_well_formed_identity(name):
+def test_record_accepts_any_well_formed_identity(name):
     record = wire.parse_record(signed_blob(with_field(RECORD_FIELDS, 0, f"spiffe://{name}/n")))
     assert record.node_id == NodeId.parse(f"spiffe://{name}/n")

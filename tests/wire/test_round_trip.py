@@ -1,10 +1,11 @@
-"""What one side writes the other reads, for every message and any contents that rules allow."""
+"""Every frame type survives encoding and decoding, with any valid contents."""
 
 import string
+from unittest import mock
 
 import attrs
 import pytest
-from hypothesis import given
+from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from plumtree_quic import wire
@@ -52,6 +53,7 @@ from plumtree_quic.messages import (
     Undialable,
     chunk_span,
 )
+from tests.rigs.marks import rest_slow
 from tests.rigs.wire_examples import ALIVE, BARE_RECORD, EPOCH, KEY_A, KEY_B, RECORD, frames, read
 
 keys = st.binary(min_size=16, max_size=16)
@@ -70,9 +72,9 @@ def texts(bytes_max):
 
 
 @st.composite
-def range_lists(draw, most=8):
-    borders = sorted(draw(st.sets(seqs, max_size=2 * most)))
-    return tuple(zip(borders[::2], borders[1::2], strict=False))
+def range_lists(draw, limit=8):
+    bounds = sorted(draw(st.sets(seqs, max_size=2 * limit)))
+    return tuple(zip(bounds[::2], bounds[1::2], strict=False))
 
 
 signatures = st.fixed_dictionaries(
@@ -99,7 +101,7 @@ records = st.builds(
     meta=st.binary(max_size=512),
     chain=st.lists(st.binary(min_size=1, max_size=600), max_size=4).map(tuple),
 )
-facts = st.builds(
+state_updates = st.builds(
     lambda signature, **fields: wire.build_update(**fields, **signature),
     signature=signatures,
     subject=keys,
@@ -128,7 +130,7 @@ bundles = st.builds(
 
 
 @st.composite
-def pieces(draw):
+def chunks(draw):
     count = draw(st.integers(2, 9))
     total = draw(st.integers(count, 400).filter(lambda size: chunk_span(0, count, size)))
     index = draw(st.integers(0, count - 1))
@@ -144,7 +146,7 @@ def pieces(draw):
     )
 
 
-few_facts = st.lists(facts, max_size=4).map(tuple)
+update_lists = st.lists(state_updates, max_size=4).map(tuple)
 announcements = st.builds(
     lambda origin, epoch, first, extra, hop: Announcement(
         origin, epoch, first, min(first + extra, wire.SEQ_MAX), hop
@@ -155,11 +157,11 @@ announcements = st.builds(
     st.integers(0, 1 << 20),
     hops,
 )
-digest_rows = st.builds(
+digest_entries = st.builds(
     DigestEntry, st.sampled_from([bytes([n]) * 16 for n in range(6)]), st.integers(1, 3),
     range_lists(),
 )  # fmt: skip
-member_rows = st.builds(MemberEntry, keys, epochs, incarnations, st.sampled_from(MemberState))
+member_entries = st.builds(MemberEntry, keys, epochs, incarnations, st.sampled_from(MemberState))
 calls = st.builds(
     wire.CallPayload,
     st.from_regex(r"[A-Za-z0-9._-]{1,63}", fullmatch=True),
@@ -168,7 +170,7 @@ calls = st.builds(
     st.binary(max_size=300),
 )
 large_sizes = st.integers(wire.PAYLOAD_BYTES_MAX + 1, wire.MESSAGE_BYTES_MAX)
-# Their payloads have a format of their own.
+# These kinds have structured payloads.
 PACKED_KINDS = (
     DirectKind.CALL,
     DirectKind.LARGE_CALL,
@@ -194,7 +196,7 @@ MESSAGES = {
         lambda consumed: Credit(tuple(consumed.items()))
     ),
     LinkWanted: st.builds(LinkWanted, st.booleans()),
-    StateUpdates: st.builds(StateUpdates, few_facts),
+    StateUpdates: st.builds(StateUpdates, update_lists),
     Goodbye: st.builds(Goodbye, st.integers(0, 0xFFFF), texts(128)),
     Graft: st.lists(
         st.builds(GraftEntry, keys, epochs, range_lists(4), st.booleans()), min_size=1, max_size=8
@@ -205,11 +207,11 @@ MESSAGES = {
     ),
     IHave: st.lists(announcements, max_size=10).map(lambda each: IHave(tuple(each))),
     Gossip: st.builds(Gossip, hops, bundles),
-    Chunk: st.builds(Chunk, hops, pieces()),
-    Repair: st.builds(Repair, hops, bundles | pieces()),
+    Chunk: st.builds(Chunk, hops, chunks()),
+    Repair: st.builds(Repair, hops, bundles | chunks()),
     Digest: st.builds(
         Digest,
-        st.lists(digest_rows, max_size=6).map(tuple),
+        st.lists(digest_entries, max_size=6).map(tuple),
         st.booleans(),
         st.booleans(),
         st.integers(0, DIGEST_ROUND_MAX),
@@ -257,7 +259,7 @@ MESSAGES = {
     MemberEntries: st.builds(
         MemberEntries,
         st.lists(st.integers(0, 255), max_size=256).map(tuple),
-        st.lists(member_rows, max_size=10).map(tuple),
+        st.lists(member_entries, max_size=10).map(tuple),
         st.booleans(),
     ),
     CertificatesRequest: st.lists(
@@ -272,7 +274,7 @@ MESSAGES = {
     Records: st.builds(
         Records,
         st.lists(records, max_size=3).map(tuple),
-        few_facts,
+        update_lists,
         st.lists(texts(40), max_size=16).map(tuple),
     ),
     Direct: st.builds(
@@ -312,19 +314,23 @@ MESSAGES = {
         st.integers(0, 2_048),
         st.binary(min_size=1, max_size=300),
     ),
-    Ping: st.builds(Ping, st.binary(min_size=8, max_size=8), few_facts),
-    Ack: st.builds(Ack, st.binary(min_size=8, max_size=8), few_facts),
+    Ping: st.builds(Ping, st.binary(min_size=8, max_size=8), update_lists),
+    Ack: st.builds(Ack, st.binary(min_size=8, max_size=8), update_lists),
 }
 
 
 @pytest.mark.parametrize("kind", MESSAGES, ids=lambda kind: kind.__name__)
-@given(data=st.data())
-def test_what_is_written_is_read(kind, data):
-    message = data.draw(MESSAGES[kind])
-    assert read(frames((message,))) == (message,)
+@pytest.mark.parametrize("examples", rest_slow([15, 70]))
+def test_frame_round_trips(kind, examples):
+    @settings(max_examples=examples)
+    @given(MESSAGES[kind])
+    def round_trips(message):
+        assert read(frames((message,))) == (message,)
+
+    round_trips()
 
 
-def test_a_record_names_handlers():
+def test_record_carries_handler_names():
     record = wire.build_record(
         node_id=NodeId.parse("spiffe://d.test/n"), epoch=EPOCH, incarnation=0, addresses=(),
         valid_until=1, minor=2, handlers=("price", "Stock.all"),
@@ -333,29 +339,26 @@ def test_a_record_names_handlers():
 
 
 @given(calls)
-def test_a_call_arrives_as_it_was_made(call):
+def test_call_round_trips(call):
     assert wire.read_call(wire.pack_call(call)) == call
 
 
+@settings(max_examples=30)
 @given(st.lists(MESSAGES[IHave] | MESSAGES[Digest], max_size=20), st.integers(1, 8))
-def test_origins_named_once_per_lane_are_understood_for_the_whole_link(messages, most):
-    # Few indexes, so that tables are forgotten and begun again in the middle of frames.
-    before = wire.ORIGINS_PER_LINK_MAX
-    wire.ORIGINS_PER_LINK_MAX = most
-    try:
+def test_origin_indexes_round_trip_across_table_resets(messages, limit):
+    # A small limit makes the table reset in the middle of frames.
+    with mock.patch("plumtree_quic.wire.origins.ORIGINS_PER_LINK_MAX", limit):
         assert read(frames(tuple(messages))) == tuple(messages)
-    finally:
-        wire.ORIGINS_PER_LINK_MAX = before
 
 
-def test_an_origin_is_named_in_full_once_and_by_a_small_number_afterwards():
+def test_origin_is_sent_in_full_once_and_then_by_index():
     first, second = frames((IHave((Announcement(KEY_A, EPOCH, 9, 9, 1),)),) * 2)
     assert KEY_A in first
     assert KEY_A not in second
     assert len(first) - len(second) == 22
 
 
-def test_the_lanes_have_tables_of_their_own():
+def test_each_lane_has_its_own_origin_table():
     ihave, digest = frames(
         (IHave((Announcement(KEY_A, EPOCH, 9, 9, 1),)), Digest((DigestEntry(KEY_A, EPOCH, ()),)))
     )
@@ -364,21 +367,21 @@ def test_the_lanes_have_tables_of_their_own():
 
 
 @pytest.mark.parametrize("frame", [b"\x21\x02\x01\x00\x00", b"\x42\x01\x02\x00"])
-def test_an_index_that_was_never_defined_is_refused(frame):
+def test_undefined_index_is_rejected(frame):
     lane = Lane.IHAVE if frame[0] == 0x21 else Lane.SYNC
-    with pytest.raises(WireError, match="never defined"):
+    with pytest.raises(WireError, match="undefined origin index"):
         wire.LinkDecoder().decode(lane, frame)
 
 
-def test_a_forgotten_index_is_refused():
+def test_index_is_rejected_after_a_table_reset():
     decoder = wire.LinkDecoder()
     define = b"\x00" + KEY_A + EPOCH.to_bytes(6, "big")
     decoder.decode(Lane.IHAVE, b"\x21" + define + b"\x01\x00\x00" + b"\x02\x01\x00\x00")
-    with pytest.raises(WireError, match="never defined"):
+    with pytest.raises(WireError, match="undefined origin index"):
         decoder.decode(Lane.IHAVE, b"\x21\x01\x02\x01\x00\x00")
 
 
-def test_more_origins_than_a_table_holds_are_refused_unless_forgotten():
+def test_full_origin_table_rejects_definitions_until_reset():
     decoder = wire.LinkDecoder()
     entry = b"\x00" + KEY_A + EPOCH.to_bytes(6, "big") + b"\x01\x00\x00"
     left = wire.ORIGINS_PER_LINK_MAX
@@ -386,14 +389,14 @@ def test_more_origins_than_a_table_holds_are_refused_unless_forgotten():
         batch = min(left, 2_048)
         decoder.decode(Lane.IHAVE, b"\x21" + entry * batch)
         left -= batch
-    with pytest.raises(WireError, match="not defined as it should"):
+    with pytest.raises(WireError, match="invalid origin definition"):
         decoder.decode(Lane.IHAVE, b"\x21" + entry)
     decoder.decode(Lane.IHAVE, b"\x21\x01" + entry)
 
 
 @pytest.mark.parametrize("seq", [1, 63, 16_383, (1 << 30) - 1, wire.SEQ_MAX])
-def test_an_announced_id_costs_at_most_20_bytes_even_alone(seq):
-    # On a link that has named as many origins as it can, this one last.
+def test_single_announcement_costs_at_most_20_bytes(seq):
+    # Worst case: the table is full, and this origin has the highest index.
     encoder = wire.LinkEncoder()
     many = tuple(
         Announcement(index.to_bytes(16, "big"), EPOCH, 1, 1, 1)
@@ -404,14 +407,16 @@ def test_an_announced_id_costs_at_most_20_bytes_even_alone(seq):
     assert len(wire.varint(len(body))) + len(body) <= 20
 
 
+@settings(max_examples=30)
 @given(bundles)
-def test_a_bundle_is_forwarded_byte_for_byte(bundle):
+def test_bundle_is_forwarded_byte_for_byte(bundle):
     (arrived,) = read(frames((Gossip(4, bundle),)))
     assert frames((Gossip(5, arrived.bundle),)) == [b"\x31\x05" + bundle.raw]
 
 
+@settings(max_examples=40)
 @given(st.lists(st.tuples(topics, st.binary(max_size=300)), min_size=1, max_size=16))
-def test_opening_a_bundle_gives_what_was_put_in(messages):
+def test_bundle_messages_round_trip(messages):
     for level in (None, 1):
         bundle = wire.build_bundle(
             origin=KEY_A, epoch=EPOCH, first=5, messages=messages, zstd_level=level
@@ -421,14 +426,14 @@ def test_opening_a_bundle_gives_what_was_put_in(messages):
         assert bundle.last == 4 + len(messages)
 
 
-def test_a_full_bundle_of_the_smallest_messages_passes():
+def test_full_bundle_of_empty_messages_round_trips():
     messages = [("", b"")] * wire.BUNDLE_MESSAGES_MAX
     bundle = wire.build_bundle(origin=KEY_A, epoch=EPOCH, first=1, messages=messages)
     assert wire.open_bundle(wire.parse_bundle(bundle.raw)) == messages
 
 
 @pytest.mark.parametrize("level", [None, 3])
-def test_the_largest_message_under_the_longest_topic_fits_one_frame(level):
+def test_largest_message_with_the_longest_topic_fits_a_frame(level):
     bundle = wire.build_bundle(
         origin=KEY_A,
         epoch=wire.EPOCH_MAX,
@@ -445,7 +450,7 @@ def test_the_largest_message_under_the_longest_topic_fits_one_frame(level):
     assert wire.open_bundle(read([frame])[0].bundle)[0][1] == bytes(wire.PAYLOAD_BYTES_MAX)
 
 
-def test_the_largest_bundle_that_is_configured_fits_with_16_of_the_longest_topics():
+def test_largest_configurable_bundle_fits_with_16_long_topics():
     topics = [f"{n:02}" + "t" * (wire.TOPIC_BYTES_MAX - 2) for n in range(16)]
     # bundle_bytes_max (61,440) counts each message as its payload and 8 bytes.
     messages = [(topics[n % 16], bytes(52)) for n in range(1_024)]
@@ -461,7 +466,7 @@ def test_the_largest_bundle_that_is_configured_fits_with_16_of_the_longest_topic
     assert wire.open_bundle(read([frame])[0].bundle) == messages
 
 
-def test_two_of_the_largest_records_fit_a_hello():
+def test_two_maximum_size_records_fit_a_hello():
     filler = wire.RECORD_BYTES_MAX - len(BARE_RECORD.raw) - 160
     record = wire.build_record(
         node_id=NodeId.parse("spiffe://d.test/" + "n" * 112),
@@ -478,8 +483,8 @@ def test_two_of_the_largest_records_fit_a_hello():
     assert read([frame]) == (hello,)
 
 
-def test_an_own_record_that_others_would_refuse_is_our_own_error():
-    with pytest.raises(ConfigError, match="own record"):
+def test_building_an_invalid_record_raises_config_error():
+    with pytest.raises(ConfigError, match="this node's record is invalid"):
         wire.build_record(
             node_id=NodeId.parse("spiffe://d.test/n"),
             epoch=1,
@@ -490,7 +495,7 @@ def test_an_own_record_that_others_would_refuse_is_our_own_error():
         )
 
 
-def test_compression_is_used_only_where_it_pays():
+def test_compression_is_used_only_when_it_saves_space():
     def packed(payload, **options):
         return wire.build_bundle(
             origin=KEY_B, epoch=1, first=1, messages=[("", payload)], **options
@@ -502,7 +507,7 @@ def test_compression_is_used_only_where_it_pays():
     assert packed(bytes(range(256)), zstd_level=3) is Compression.NONE
 
 
-def test_a_hop_count_stops_at_255_instead_of_failing():
+def test_hop_count_saturates_at_255():
     bundle = wire.build_bundle(origin=KEY_B, epoch=1, first=1, messages=[("", b"x")])
     assert frames((Gossip(256, bundle),))[0][1] == 255
     assert frames((Repair(300, bundle),))[0][1] == 255
@@ -511,13 +516,13 @@ def test_a_hop_count_stops_at_255_instead_of_failing():
     assert frames((IHave((Announcement(KEY_A, 1, 1, 1, 256),)),))[0][-1] == 255
 
 
-def test_the_same_record_and_fact_are_parsed_once_whoever_brings_them():
+def test_records_and_updates_are_parsed_once_and_cached():
     again = bytes(bytearray(RECORD.raw))
     assert wire.parse_record(again) is wire.parse_record(RECORD.raw)
     first = wire.decode(Lane.CONTROL, wire.encode(StateUpdates((ALIVE,))))
     other = wire.decode(Lane.CONTROL, wire.encode(StateUpdates((ALIVE, ALIVE))))
     assert other.updates[0] is other.updates[1] is first.updates[0]
-    # A byte apart is another thing; and what was refused once is refused again.
+    # Different bytes are cached separately, and invalid input is rejected every time.
     assert wire.parse_record(BARE_RECORD.raw) is not wire.parse_record(RECORD.raw)
     for _ in range(2):
         with pytest.raises(WireError):

@@ -1,4 +1,4 @@
-"""Trace contexts in bundles: none costs nothing, wrong ones are left out, version 1.0 reads on."""
+"""Trace contexts in bundles: free when absent, dropped when malformed, readable by version 1.0."""
 
 import msgpack
 import pytest
@@ -23,7 +23,7 @@ def header_of(raw):
 
 
 def read_by_1_0(raw):
-    """The rule by which version 1.0 reads a header: 13 fields, and from 15 on the epoch before."""
+    """Parse a header as version 1.0 does: 13 fields, and the previous epoch if there are 15."""
     fields = header_of(raw)
     if len(fields) < 15:
         return fields[:13], None
@@ -34,24 +34,24 @@ def read_by_1_0(raw):
     return fields[:13], (epoch, last)
 
 
-def test_without_a_trace_a_bundle_has_the_bytes_of_version_1_0():
+def test_untraced_bundle_has_the_bytes_of_version_1_0():
     messages = [("t", b"hi"), ("t", b"ho")]
     built = wire.build_bundle(origin=KEY_A, epoch=EPOCH, first=5, messages=messages)
     assert built.raw == bundle(FIELDS)
     assert wire.traces_of(built) == {}
 
 
-def test_version_1_0_reads_what_has_traces():
-    for frame, made in zip(
+def test_version_1_0_can_read_a_traced_bundle():
+    for frame, traced in zip(
         golden()["gossip with traces"], (TRACED_BUNDLE, FIRST_TRACED_BUNDLE), strict=True
     ):
         fields, previous = read_by_1_0(frame[2:])
-        assert fields[2:5] == (made.first, made.count, made.topics)
-        assert previous == made.previous
-        assert wire.open_bundle(made) == wire.open_bundle(wire.parse_bundle(frame[2:]))
+        assert fields[2:5] == (traced.first, traced.count, traced.topics)
+        assert previous == traced.previous
+        assert wire.open_bundle(traced) == wire.open_bundle(wire.parse_bundle(frame[2:]))
 
 
-def test_a_trace_costs_30_bytes_at_most():
+def test_trace_costs_30_bytes():
     for size in (1, 60_000):
         plain, traced = (
             wire.build_bundle(
@@ -62,7 +62,7 @@ def test_a_trace_costs_30_bytes_at_most():
         assert len(traced.raw) - len(plain.raw) == 30
 
 
-def test_traces_are_in_what_the_origin_signs():
+def test_traces_are_signed():
     signed = []
     wire.build_bundle(
         origin=KEY_A, epoch=EPOCH, first=5, messages=[("t", b"x")], traces=[(0, TRACE)],
@@ -71,36 +71,36 @@ def test_traces_are_in_what_the_origin_signs():
     assert TRACE in signed[0]
 
 
-def test_a_full_bundle_of_traced_messages_is_read():
+def test_full_bundle_of_traced_messages_round_trips():
     messages = [("t", b"")] * wire.BUNDLE_MESSAGES_MAX
-    traces = [(place, TRACE) for place in range(len(messages))]
-    made = wire.build_bundle(origin=KEY_A, epoch=EPOCH, first=5, messages=messages, traces=traces)
-    parsed = wire.parse_bundle(made.raw)
-    assert parsed == made
+    traces = [(index, TRACE) for index in range(len(messages))]
+    traced = wire.build_bundle(origin=KEY_A, epoch=EPOCH, first=5, messages=messages, traces=traces)
+    parsed = wire.parse_bundle(traced.raw)
+    assert parsed == traced
     assert wire.traces_of(parsed) == dict.fromkeys(range(5, 5 + len(messages)), TRACE)
 
 
-ROW = b"\x00\x01" + TRACE
+ENTRY = b"\x00\x01" + TRACE
 
 
 @pytest.mark.parametrize("more", [
-    None, 5, "text", ROW, (), (None,), ("text",), (5, ""), (ROW[:-1],), (ROW + b"x",),
-    (ROW * 3,), (b"\x00\x02" + TRACE,), (b"\xff\xff" + TRACE,),
+    None, 5, "text", ENTRY, (), (None,), ("text",), (5, ""), (ENTRY[:-1],), (ENTRY + b"x",),
+    (ENTRY * 3,), (b"\x00\x02" + TRACE,), (b"\xff\xff" + TRACE,),
     (b"\x00\x01" + bytes(16) + TRACE[16:],), (b"\x00\x01" + TRACE[:16] + bytes(8) + b"\x01",),
 ], ids=repr)  # fmt: skip
-def test_what_is_no_trace_is_left_out_and_the_message_stays(more):
+def test_malformed_traces_are_dropped_and_the_messages_kept(more):
     for fields in ((*FIELDS, more), (*FIELDS, 1, 2, more)):
         parsed = wire.parse_bundle(bundle(fields))
         assert wire.traces_of(parsed) == {}
         assert wire.open_bundle(parsed) == [("t", b"hi"), ("t", b"ho")]
 
 
-def test_a_later_version_may_append_behind_the_traces():
-    for fields in ((*FIELDS, (ROW, "", "later")), (*FIELDS, 1, 2, (ROW, "", 5), "later")):
+def test_later_version_may_append_after_the_traces():
+    for fields in ((*FIELDS, (ENTRY, "", "later")), (*FIELDS, 1, 2, (ENTRY, "", 5), "later")):
         assert wire.traces_of(wire.parse_bundle(bundle(fields))) == {6: TRACE}
 
 
-@pytest.mark.parametrize(("text", "kept"), [
+@pytest.mark.parametrize(("text", "expected"), [
     (TEXT, TEXT),
     (TEXT[:-2] + "ff", TEXT[:-2] + "03"),
     ("cc" + TEXT[2:] + "-what-may-come", TEXT),
@@ -113,13 +113,13 @@ def test_a_later_version_may_append_behind_the_traces():
     (TEXT[:36] + "0" * 16 + "-01", None),
     ("", None),
 ])  # fmt: skip
-def test_a_traceparent_is_read_as_w3c_says(text, kept):
+def test_traceparent_is_parsed_according_to_w3c(text, expected):
     packed = wire.pack_trace(text)
     assert len(packed) in (0, wire.TRACE_BYTES)
-    assert (wire.traceparent(packed) if packed else None) == kept
+    assert (wire.traceparent(packed) if packed else None) == expected
 
 
 @given(st.text(max_size=80) | st.from_regex(r"[0-9a-f]{2}-[0-9a-f]{32}-[0-9a-f]{16}-[0-9a-f]{2}.*"))
-def test_no_text_is_an_error(text):
+def test_pack_trace_accepts_any_text(text):
     packed = wire.pack_trace(text)
     assert not packed or wire.pack_trace(wire.traceparent(packed)) == wire.pack_trace(text)

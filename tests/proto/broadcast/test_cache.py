@@ -1,4 +1,4 @@
-"""The cache's three bounds, and finding by sequence number after any order of coming and going."""
+"""The message cache: its three limits, and lookup after any order of insertion and eviction."""
 
 import tracemalloc
 
@@ -12,69 +12,69 @@ from tests.rigs.broadcast import bundle
 
 
 def held(first, at=0.0, count=1, payload=b"x"):
-    made = bundle(first, count=count, payload=payload)
-    return CachedBundle(made.raw, made.first, made.count, 1, at, None)
+    built = bundle(first, count=count, payload=payload)
+    return CachedBundle(built.raw, built.first, built.count, 1, at, None)
 
 
-def test_a_bundle_is_found_by_any_of_its_numbers():
-    cache, shelf = Cache(60, 100, 1), BundleIndex()
-    cache.put(shelf, held(5, count=3))
-    assert [shelf.find(n) is not None for n in (4, 5, 7, 8)] == [False, True, True, False]
+def test_bundle_is_found_by_any_of_its_sequence_numbers():
+    cache, index = Cache(60, 100, 1), BundleIndex()
+    cache.put(index, held(5, count=3))
+    assert [index.find(n) is not None for n in (4, 5, 7, 8)] == [False, True, True, False]
 
 
-def test_message_cache_max_size_counts_messages_and_evicts_the_oldest():
-    cache, shelf = Cache(60, 10, 1.0), BundleIndex()
+def test_size_limit_counts_messages_and_evicts_the_oldest():
+    cache, index = Cache(60, 10, 1.0), BundleIndex()
     for n in range(10):
-        cache.put(shelf, held(1 + 2 * n, at=float(n * 5), count=2))
+        cache.put(index, held(1 + 2 * n, at=float(n * 5), count=2))
     assert cache.messages == 10
-    assert shelf.held.ranges() == [(11, 20)]
+    assert index.held.ranges() == [(11, 20)]
 
 
-def test_bundles_that_a_graft_may_still_ask_for_outlive_the_size_limit():
-    cache, shelf = Cache(60, 4, 5.0), BundleIndex()
+def test_recent_bundles_are_exempt_from_the_size_limit():
+    cache, index = Cache(60, 4, 5.0), BundleIndex()
     for n in range(10):
-        cache.put(shelf, held(n + 1, at=float(n) / 10))
+        cache.put(index, held(n + 1, at=float(n) / 10))
     assert cache.messages == 10
     cache.expire(5.5)
-    # 1 .. 6 came at 0.0 .. 0.5 and are older than 5 s now.
-    assert shelf.held.ranges() == [(7, 10)]
+    # Bundles 1 to 6 arrived at 0.0 to 0.5 s and are now 5 s old or more.
+    assert index.held.ranges() == [(7, 10)]
 
 
-def test_bytes_are_bounded_however_young_the_bundles_are():
+def test_byte_limit_applies_to_recent_bundles_too():
     one = len(held(1, payload=b"y" * 1000).raw) + ENTRY_OVERHEAD_BYTES
-    cache, shelf = Cache(60, 1000, 100.0, bytes_max=5 * one), BundleIndex()
+    cache, index = Cache(60, 1000, 100.0, bytes_max=5 * one), BundleIndex()
     for n in range(20):
-        cache.put(shelf, held(n + 1, payload=b"y" * 1000))
+        cache.put(index, held(n + 1, payload=b"y" * 1000))
     assert cache.bytes <= 5 * one
     assert len(cache) == 5
 
 
-def test_a_bundle_takes_no_more_memory_than_is_counted_for_it():
-    cache, shelf = Cache(60, 1000, 1), BundleIndex()
-    made = [bundle(n + 1, payload=bytes(1024)).raw for n in range(1000)]
+def test_accounted_bytes_cover_actual_memory_use():
+    cache, index = Cache(60, 1000, 1), BundleIndex()
+    built = [bundle(n + 1, payload=bytes(1024)).raw for n in range(1000)]
     tracemalloc.start()
     try:
-        for n, raw in enumerate(made):
+        for n, raw in enumerate(built):
             parsed = parse_bundle(bytes(bytearray(raw)))
             cache.put(
-                shelf, CachedBundle(parsed.raw, parsed.first, parsed.count, 1, float(n), None)
+                index, CachedBundle(parsed.raw, parsed.first, parsed.count, 1, float(n), None)
             )
-        taken, _ = tracemalloc.get_traced_memory()
+        allocated, _ = tracemalloc.get_traced_memory()
     finally:
         tracemalloc.stop()
-    assert 0.8 * cache.bytes < taken < cache.bytes
+    assert 0.8 * cache.bytes < allocated < cache.bytes
 
 
 @given(st.permutations(list(range(1, 30))), st.integers(0, 29))
-def test_a_shelf_serves_exactly_the_bundles_that_came_and_did_not_leave(order, evictions):
-    cache, shelf = Cache(1000, 10_000, 1), BundleIndex()
+def test_index_holds_exactly_the_bundles_not_yet_evicted(order, evictions):
+    cache, index = Cache(1000, 10_000, 1), BundleIndex()
     for at, n in enumerate(order):
-        cache.put(shelf, held(n, at=float(at)))
+        cache.put(index, held(n, at=float(at)))
     cache = _expire(cache, evictions)
     left = set(order[evictions:])
-    assert {n for n in range(0, 31) if shelf.find(n)} == left
-    assert [e.first for e in shelf.between(5, 20)] == sorted(left & set(range(5, 21)))
-    assert {n for a, b in shelf.held.ranges() for n in range(a, b + 1)} == left
+    assert {n for n in range(0, 31) if index.find(n)} == left
+    assert [e.first for e in index.between(5, 20)] == sorted(left & set(range(5, 21)))
+    assert {n for a, b in index.held.ranges() for n in range(a, b + 1)} == left
 
 
 def _expire(cache, evictions):

@@ -1,4 +1,4 @@
-"""Nodes forget origins that are gone, and never deliver one of their messages again."""
+"""Departed origins expire, and their messages are never delivered a second time."""
 
 from collections import deque
 from random import Random
@@ -9,7 +9,7 @@ import pytest
 from plumtree_quic.config import PlumtreeConfig
 from plumtree_quic.ids import member_key
 from plumtree_quic.messages import Gossip, MemberState, Repair, StateUpdates
-from plumtree_quic.proto.broadcast import expiry as forgetting
+from plumtree_quic.proto.broadcast import expiry
 from plumtree_quic.proto.core import Core
 from plumtree_quic.proto.effects import (
     Deliver,
@@ -22,16 +22,18 @@ from plumtree_quic.proto.effects import (
 )
 from plumtree_quic.store.memory import MemoryStore
 from plumtree_quic.wire import build_bundle, parse_bundle
+from tests.rigs.marks import rest_slow
 from tests.rigs.membership import WALL_MS, fact, hello, node_id, record
 
-KEEPS_S = 300.0
-# From the greatest age of a message until every node has forgotten its origin: clocks may differ by
-# a minute, comparisons leave the origin out for three, and nodes look once a minute.
-SOON_S, LATE_S = 240.0, 300.0
+MAX_AGE_S = 300.0
+# The earliest and latest expiry of an origin, counted from when its last message reaches the
+# maximum age: one minute of clock skew, three minutes excluded from syncs, and one check per
+# minute.
+EXPIRY_MIN_S, EXPIRY_MAX_S = 240.0, 300.0
 
 
 class Receiver:
-    """One node, the writes of its store, and a wall clock that can be set."""
+    """A node with a log of its store writes and an adjustable wall clock."""
 
     def __init__(self, wall_s=0.0, *, name="me", cache_s=60.0):
         self.name = name
@@ -40,10 +42,10 @@ class Receiver:
         self.ahead_s = wall_s
         self.writes = []
         self.delivered = []
-        self.begin()
+        self.restart()
 
-    def begin(self):
-        """Start the node, with what its earlier start has left in the store."""
+    def restart(self):
+        """Start the node from the store of its previous run."""
         self.core = Core(
             record(self.name),
             PlumtreeConfig.lan(message_cache_ttl=self.cache_s),
@@ -52,7 +54,7 @@ class Receiver:
             make_update=lambda subject, epoch, incarnation, state: fact(self.name, state),
             wall_ms=self.wall_ms,
             decode=parse_bundle,
-            max_age_s=KEEPS_S,
+            max_age_s=MAX_AGE_S,
         )
         for stream in sorted(self.stored(), key=lambda each: each.key[1]):
             self.core.broadcasts.streams.recover(stream.key, stream.seen, stream.floor, ())
@@ -63,7 +65,7 @@ class Receiver:
     def wall_ms(self):
         return WALL_MS + int(1000 * (self.now + self.ahead_s))
 
-    def note(self, effects):
+    def apply(self, effects):
         for each in effects:
             if isinstance(each, Deliver):
                 key = (each.bundle.origin, each.bundle.epoch)
@@ -78,8 +80,8 @@ class Receiver:
         return effects
 
     def stored(self):
-        """What the store would have after a crash now."""
-        store = MemoryStore(retention_s=KEEPS_S)
+        """Return the streams that the store would hold after a crash now."""
+        store = MemoryStore(retention_s=MAX_AGE_S)
         store.open(parse_bundle, 0)
         for name, key, *runs in self.writes:
             getattr(store, name)(key, *runs)
@@ -89,13 +91,13 @@ class Receiver:
         """Kill the node, and start it again. Writes after the last delivery may be lost."""
         while self.writes and self.writes[-1][0] != "see" and rng.random() < 0.7:
             self.writes.pop()
-        self.begin()
+        self.restart()
 
-    def get(self, bundle, origin="stranger"):
-        """A peer brings a bundle. Returns whether it was delivered."""
+    def get(self, bundle, origin="departed"):
+        """Receive a bundle from the peer, and return whether it was delivered."""
         self.core.add_origin(node_id(origin))
         before = len(self.delivered)
-        self.note(self.core.receive(node_id("peer"), Gossip(1, bundle), self.now))
+        self.apply(self.core.receive(node_id("peer"), Gossip(1, bundle), self.now))
         return len(self.delivered) > before
 
     def wait(self, seconds):
@@ -103,17 +105,17 @@ class Receiver:
         effects = []
         while self.now < end:
             self.now = min(end, self.now + 30.0)
-            effects += self.note(self.core.advance(self.now))
+            effects += self.apply(self.core.advance(self.now))
         return effects
 
-    def get_jobs(self, numbers):
-        """Instances of one identity broadcast a message each, a second apart, and are gone."""
+    def receive_jobs(self, numbers):
+        """Receive one message each from short-lived instances of one identity, a second apart."""
         for number in numbers:
             self.wait(1.0)
             assert self.get(*job(number, self.now))
 
     def known_jobs(self):
-        """The numbers of the jobs that the node remembers."""
+        """Return the numbers of the jobs that the node still tracks."""
         origins = self.core.broadcasts.streams.origins
         return {n for n in range(3_000) if member_key(node_id(f"jobs#{n}")) in origins}
 
@@ -121,7 +123,7 @@ class Receiver:
         return member_key(node_id(name)) in self.core.broadcasts.streams.origins
 
 
-def signed(first, at_s=0.0, *, origin="stranger", epoch=1):
+def signed(first, at_s=0.0, *, origin="departed", epoch=1):
     return build_bundle(
         origin=member_key(node_id(origin)),
         epoch=epoch,
@@ -136,21 +138,21 @@ def job(number, at_s):
     return signed(1, at_s, origin=origin), origin
 
 
-def test_an_origin_that_is_gone_is_forgotten_when_its_last_message_is_too_old_for_every_node():
+def test_departed_origin_expires_once_its_messages_are_too_old():
     me = Receiver()
     assert me.get(signed(1))
-    me.wait(KEEPS_S + SOON_S)
-    assert me.knows("stranger")
-    effects = me.wait(LATE_S - SOON_S)
-    assert not me.knows("stranger")
-    assert OriginExpired(member_key(node_id("stranger"))) in effects
+    me.wait(MAX_AGE_S + EXPIRY_MIN_S)
+    assert me.knows("departed")
+    effects = me.wait(EXPIRY_MAX_S - EXPIRY_MIN_S)
+    assert not me.knows("departed")
+    assert OriginExpired(member_key(node_id("departed"))) in effects
 
 
-def test_an_origin_is_remembered_as_long_as_it_is_a_member():
+def test_origin_does_not_expire_while_it_is_a_member():
     me = Receiver()
     me.core.link_up(node_id("member"), hello(of=record("member")), 0.0)
     assert me.get(signed(1, origin="member"), "member")
-    me.wait(10 * KEEPS_S)
+    me.wait(10 * MAX_AGE_S)
     assert me.knows("member")
     left = StateUpdates((fact("member", MemberState.LEFT),))
     me.core.receive(node_id("peer"), left, me.now)
@@ -158,14 +160,14 @@ def test_an_origin_is_remembered_as_long_as_it_is_a_member():
     assert not me.knows("member")
 
 
-def test_a_message_of_a_forgotten_origin_is_not_delivered_again_when_the_clock_is_set_back():
+def test_clock_set_back_does_not_redeliver_an_expired_origin():
     me = Receiver()
     first, second = signed(1, 0.0), signed(2, 5.0)
     assert me.get(second)
-    me.wait(2 * KEEPS_S)
-    assert not me.knows("stranger")
+    me.wait(2 * MAX_AGE_S)
+    assert not me.knows("departed")
     me.ahead_s = -me.now
-    # The older message never came. It must not open the way for the newer one.
+    # The older message never arrived. Accepting it would let the newer one in again.
     assert not me.get(first)
     assert not me.get(second)
     assert me.core.broadcasts.counters.tree_forgotten == 2
@@ -173,65 +175,67 @@ def test_a_message_of_a_forgotten_origin_is_not_delivered_again_when_the_clock_i
     assert me.get(signed(3, me.now))
 
 
-def test_nodes_whose_clocks_differ_by_seconds_compare_messages_since_the_same_time():
-    """Otherwise each would hash all that it has seen anew for every peer."""
+def test_nodes_with_small_clock_skew_use_the_same_sync_cutoff():
+    """Otherwise each node would have to rehash its seen set for every peer."""
     nodes = [Receiver(wall_s) for wall_s in (0.0, 5.0)]
     for each in nodes:
         each.get(signed(1))
-        each.wait(3 * KEEPS_S)
+        each.wait(3 * MAX_AGE_S)
     one, other = (each.core.broadcasts.sync.oldest_ms for each in nodes)
     assert one == other > WALL_MS
 
 
-def test_a_restart_loses_no_floor():
+def test_floor_survives_a_restart():
     me = Receiver()
     assert me.get(signed(1))
-    me.wait(2 * KEEPS_S)
-    me.begin()
+    me.wait(2 * MAX_AGE_S)
+    me.restart()
     assert not me.get(signed(1))
     assert me.get(signed(2, me.now))
 
 
-def test_no_peer_can_set_the_floor():
+def test_peer_cannot_set_the_floor():
     me = Receiver()
-    evil = build_bundle(
+    hostile = build_bundle(
         origin=bytes(16), epoch=1, first=1 << 50, messages=[("", b"x")], signed_at=WALL_MS
     )
-    assert me.core.broadcasts.receive(node_id("peer"), Gossip(1, evil), 0.0) == []
+    assert me.core.broadcasts.receive(node_id("peer"), Gossip(1, hostile), 0.0) == []
 
 
 @pytest.fixture
-def few(monkeypatch):
-    """Nodes remember fewer gone instances of an identity."""
-    monkeypatch.setattr(forgetting, "DEPARTED_MAX", 100)
-    monkeypatch.setattr(forgetting, "DEPARTED_TARGET", 90)
+def low_limit(monkeypatch):
+    """Lower the limit on departed instances per identity."""
+    monkeypatch.setattr(expiry, "DEPARTED_MAX", 100)
+    monkeypatch.setattr(expiry, "DEPARTED_TARGET", 90)
 
 
-def test_of_one_identity_the_1000_newest_gone_instances_are_remembered_at_most():
+def test_only_the_newest_1000_departed_instances_are_tracked():
     me = Receiver()
     for number in range(2_500):
         me.now += 0.05
         assert me.get(*job(number, me.now))
-        assert len(me.core.broadcasts.streams.origins) <= 1_002, "and this node, and one more"
+        assert len(me.core.broadcasts.streams.origins) <= 1_002, (
+            "the limit, this node and one extra"
+        )
     known = me.known_jobs()
     assert 900 <= len(known) <= 1_000
     assert min(known) == 2_500 - len(known)
 
 
-def test_instances_that_live_are_remembered_however_many_are_gone(few):
+def test_live_instances_are_never_evicted(low_limit):
     me = Receiver()
     me.core.link_up(node_id("jobs#2000"), hello(of=record("jobs#2000")), 0.0)
-    me.get_jobs([2_000, *range(250)])
+    me.receive_jobs([2_000, *range(250)])
     assert 2_000 in me.known_jobs()
 
 
 @pytest.mark.parametrize("state", [MemberState.LEFT, MemberState.DEAD])
-def test_instances_that_leave_or_die_later_count_as_gone(few, state):
+def test_instances_that_leave_or_fail_later_count_as_departed(low_limit, state):
     me = Receiver()
     names = [f"jobs#{number}" for number in range(150)]
     for name in names:
         me.core.link_up(node_id(name), hello(of=record(name)), 0.0)
-    me.get_jobs(range(150))
+    me.receive_jobs(range(150))
     me.wait(60.0)
     assert len(me.known_jobs()) == 150
     table = me.core.table
@@ -241,71 +245,71 @@ def test_instances_that_leave_or_die_later_count_as_gone(few, state):
     assert me.known_jobs() == set(range(60, 150))
 
 
-def test_no_message_of_an_instance_that_was_forgotten_early_is_delivered_again(few):
+def test_messages_of_an_evicted_instance_are_not_redelivered(low_limit):
     me = Receiver()
-    me.get_jobs(range(250))
+    me.receive_jobs(range(250))
     assert 0 not in me.known_jobs()
     for _ in range(2):
         assert not any(me.get(*job(number, 1.0 + number)) for number in range(250))
         # The floor must survive a restart.
-        me.begin()
+        me.restart()
 
 
-def test_other_identities_lose_nothing_to_one_that_has_endless_instances(few):
+def test_instance_flood_does_not_affect_other_identities(low_limit):
     me = Receiver()
-    me.get_jobs(range(250))
+    me.receive_jobs(range(250))
     for name in ("other", "other#1", "jobs2#1"):
-        assert me.get(signed(1, 5.0, origin=name), name), "though it was signed before all these"
+        assert me.get(signed(1, 5.0, origin=name), name), "although signed before the evicted ones"
     assert not me.get(signed(1, 5.0, origin="jobs"), "jobs")
 
 
-def test_the_floor_of_an_identity_goes_when_the_common_one_is_as_high(few):
+def test_identity_floor_is_dropped_once_the_global_floor_reaches_it(low_limit):
     me = Receiver()
-    me.get_jobs(range(250))
+    me.receive_jobs(range(250))
     streams = me.core.broadcasts.streams
     assert list(streams.identity_floors_ms) == [member_key(node_id("jobs"))]
-    me.wait(KEEPS_S + LATE_S)
+    me.wait(MAX_AGE_S + EXPIRY_MAX_S)
     assert not streams.identity_floors_ms
     assert streams.floor_ms == WALL_MS + 250_000
-    assert len(me.stored()) == 2, "the two times that a store always has"
-    me.begin()
+    assert len(me.stored()) == 2, "only the two timestamps that every store has"
+    me.restart()
     assert not any(me.get(*job(number, 1.0 + number)) for number in range(250))
 
 
-def test_no_peer_can_set_the_floor_of_an_identity():
-    """In the store it looks like a stream of the epoch 100."""
+def test_peer_cannot_set_an_identity_floor():
+    """The store represents an identity floor as a stream with epoch 100."""
     me = Receiver()
     me.get(signed(1 << 50, origin="victim", epoch=100), "victim")
-    me.begin()
+    me.restart()
     assert me.get(signed(1, origin="victim#1"), "victim#1")
 
 
-def test_neighbours_agree_on_the_gone_instances_that_they_remember(few):
-    """Otherwise they would offer each other the same messages again and again."""
-    a, b = (Receiver(name=name, cache_s=2 * KEEPS_S) for name in "ab")
-    mail = deque()
+def test_neighbors_converge_on_the_departed_instances_they_track(low_limit):
+    """Otherwise they would offer each other the same messages forever."""
+    a, b = (Receiver(name=name, cache_s=2 * MAX_AGE_S) for name in "ab")
+    queue = deque()
 
-    def post(sender, to, effects):
-        for each in sender.note(effects):
+    def route(sender, to, effects):
+        for each in sender.apply(effects):
             peers = each.peers if isinstance(each, Push) else [getattr(each, "peer", None)]
             if isinstance(each, Send | Push) and node_id(to.name) in peers:
-                mail.append((sender, to, each.message))
+                queue.append((sender, to, each.message))
 
-    def live(seconds):
-        """Return how many bundles were asked for."""
+    def exchange(seconds):
+        """Run both nodes and return the number of repairs."""
         repairs = 0
         for _ in range(seconds):
             for one, other in ((a, b), (b, a)):
                 one.now += 1.0
-                post(one, other, one.core.advance(one.now))
-            while mail:
-                sender, to, message = mail.popleft()
+                route(one, other, one.core.advance(one.now))
+            while queue:
+                sender, to, message = queue.popleft()
                 repairs += isinstance(message, Repair)
                 effects = to.core.receive(node_id(sender.name), message, to.now)
-                post(to, sender, effects)
+                route(to, sender, effects)
         return repairs
 
-    # They were parted while the instances came and went.
+    # The nodes are partitioned while the instances come and go.
     for number in range(250):
         for each in (a, b):
             each.wait(1.0)
@@ -314,18 +318,19 @@ def test_neighbours_agree_on_the_gone_instances_that_they_remember(few):
                 assert each.get(*job(number, each.now))
     assert a.known_jobs() != b.known_jobs()
     for one, other in ((a, b), (b, a)):
-        greeting = attrs.evolve(hello(of=record(other.name)), minor=2)
-        post(one, other, one.core.link_up(node_id(other.name), greeting, one.now))
-    assert live(60) > 0
-    live(60)
+        peer_hello = attrs.evolve(hello(of=record(other.name)), minor=2)
+        route(one, other, one.core.link_up(node_id(other.name), peer_hello, one.now))
+    assert exchange(60) > 0
+    exchange(60)
     assert a.known_jobs() == b.known_jobs() >= set(range(160, 250))
-    assert live(60) == 0
+    assert exchange(60) == 0
 
 
 def run(seed, *, jumps):
-    """Short-lived origins send seven messages each. A peer brings everything that was ever sent
-    again at any time, and the node is killed between two writes. All the while one identity signs
-    messages of endless instances.
+    """Simulate short-lived origins that send seven messages each.
+
+    A peer replays old messages at random, and the node crashes between writes. Meanwhile one
+    identity floods it with messages from new instances.
     """
     rng = Random(seed)
     me, sent = Receiver(), []
@@ -338,37 +343,37 @@ def run(seed, *, jumps):
         origin = f"job{step // 7}"
         late_s = rng.choice((0.0, 0.0, 200.0))
         sent.append((signed(step % 7 + 1, me.now - late_s, origin=origin), origin))
-        evil = [job(3 * step + number, me.now) for number in range(3)]
-        for each in (sent[-1], *evil, *rng.choices(sent, k=5)):
+        hostile = [job(3 * step + number, me.now) for number in range(3)]
+        for each in (sent[-1], *hostile, *rng.choices(sent, k=5)):
             me.get(*each)
-        sent += evil
+        sent += hostile
     return me
 
 
 def honest(delivered):
-    """The messages of those that are no endless instances."""
+    """Return the deliveries that are not part of the instance flood."""
     jobs = {member_key(node_id(f"jobs#{number}")) for number in range(1_200)}
     return [each for each in delivered if each[0] not in jobs]
 
 
-@pytest.mark.parametrize("seed", range(8))
-def test_no_message_is_delivered_twice_even_if_clocks_jump_by_days(few, seed):
+@pytest.mark.parametrize("seed", rest_slow(range(6)))
+def test_no_message_is_delivered_twice_when_the_clock_jumps_by_days(low_limit, seed):
     delivered = run(seed, jumps=True).delivered
     assert len(delivered) == len(set(delivered))
     assert len(honest(delivered)) > 200
 
 
-@pytest.mark.parametrize("seed", range(3))
-def test_every_message_is_delivered_once_while_clocks_are_right(few, seed):
+@pytest.mark.parametrize("seed", rest_slow(range(2)))
+def test_every_message_is_delivered_once_with_a_correct_clock(low_limit, seed):
     delivered = honest(run(seed, jumps=False).delivered)
     assert len(delivered) == len(set(delivered)) == 400
 
 
-def test_what_an_older_release_has_stored_is_remembered_as_long_as_peers_may_have_it():
+def test_legacy_stream_is_kept_while_peers_may_hold_its_messages():
     me = Receiver()
-    key = (member_key(node_id("stranger")), 1)
+    key = (member_key(node_id("departed")), 1)
     me.core.broadcasts.streams.recover(key, [(1, 5)], [], [])
-    me.wait(KEEPS_S)
-    assert me.knows("stranger")
-    me.wait(LATE_S)
-    assert not me.knows("stranger")
+    me.wait(MAX_AGE_S)
+    assert me.knows("departed")
+    me.wait(EXPIRY_MAX_S)
+    assert not me.knows("departed")

@@ -1,4 +1,4 @@
-"""How a node gets announced bundles that do not come: when it asks, whom, and how often."""
+"""Grafting: when, from which peer and how often a node requests announced bundles."""
 
 import attrs
 import pytest
@@ -22,7 +22,7 @@ from tests.rigs.effects import shows_effect_of
 from tests.rigs.tree import LAN, ORIGIN, P, delivered, gossip, grafts, grow, ihave, sent, up
 
 
-def test_a_node_waits_for_the_push_of_an_announced_bundle_while_its_parent_is_up():
+def test_graft_waits_for_the_timeout_while_the_parent_is_up():
     me = up()
     grow(me)
     assert grafts(me.receive(P[1], ihave(2), 1.0)) == []
@@ -35,7 +35,7 @@ def test_a_node_waits_for_the_push_of_an_announced_bundle_while_its_parent_is_up
 
 @shows_effect_of("graft_timeout")
 @pytest.mark.parametrize("timeout", [0.1, 1.0])
-def test_graft_timeout_is_the_time_that_a_push_has(timeout):
+def test_graft_timeout_sets_the_wait_for_a_push(timeout):
     me = up(config=attrs.evolve(LAN, graft_timeout=timeout))
     grow(me)
     me.receive(P[1], ihave(2), 1.0)
@@ -43,11 +43,11 @@ def test_graft_timeout_is_the_time_that_a_push_has(timeout):
     assert grafts(me.advance(1.0 + timeout)) != []
 
 
-def test_without_a_parent_an_announced_bundle_is_asked_for_at_once():
+def test_graft_is_immediate_without_a_parent():
     assert grafts(up().receive(P[1], ihave(5, 9), 0.0)) == [(P[1], ((5, 9),), True)]
 
 
-def test_a_bundle_that_comes_in_time_is_not_asked_for():
+def test_bundle_that_arrives_in_time_is_not_grafted():
     me = up()
     grow(me)
     me.receive(P[1], ihave(2), 1.0)
@@ -56,7 +56,7 @@ def test_a_bundle_that_comes_in_time_is_not_asked_for():
     assert me.missing_count() == 0
 
 
-def test_a_parent_that_fell_silent_is_not_waited_for():
+def test_silent_parent_shortens_the_wait():
     me = up()
     grow(me)
     me.links.on_activity(P[0], 1.0, 0.01, 0.05)
@@ -65,7 +65,7 @@ def test_a_parent_that_fell_silent_is_not_waited_for():
     assert grafts(me.advance(1.05)) == [(P[1], ((2, 2),), True)]
 
 
-def test_a_parent_that_is_heard_meanwhile_keeps_its_time():
+def test_active_parent_gets_the_full_timeout():
     me = up()
     grow(me)
     me.links.on_activity(P[0], 1.0, 0.01, 0.05)
@@ -76,20 +76,20 @@ def test_a_parent_that_is_heard_meanwhile_keeps_its_time():
     assert grafts(me.advance(1.2)) == [(P[1], ((2, 2),), True)]
 
 
-def test_a_parent_that_announces_a_bundle_is_asked_for_it_at_once():
+def test_ihave_from_the_parent_is_grafted_immediately():
     me = up()
     grow(me)
     assert grafts(me.receive(P[0], ihave(2), 1.0)) == [(P[0], ((2, 2),), True)]
 
 
-def test_one_graft_is_outstanding_per_interval():
+def test_only_one_graft_is_outstanding_per_range():
     me = up()
     assert len(grafts(me.receive(P[1], ihave(1), 0.0))) == 1
     assert grafts(me.receive(P[2], ihave(1), 0.0)) == []
     assert grafts(me.advance(LAN.graft_timeout / 2)) == []
 
 
-def test_silence_turns_to_the_next_announcer():
+def test_unanswered_graft_fails_over_to_the_next_announcer():
     me = up()
     me.receive(P[1], ihave(1), 0.0)
     me.receive(P[2], ihave(1), 0.0)
@@ -98,7 +98,7 @@ def test_silence_turns_to_the_next_announcer():
 
 
 @pytest.mark.parametrize("reason", [GraftRefusedReason.BUSY, GraftRefusedReason.GONE])
-def test_a_refusal_turns_to_the_next_announcer_long_before_the_timeout(reason):
+def test_rejected_graft_fails_over_before_the_timeout(reason):
     me = up()
     me.receive(P[1], ihave(1), 0.0)
     me.receive(P[2], ihave(1), 0.0)
@@ -107,7 +107,7 @@ def test_a_refusal_turns_to_the_next_announcer_long_before_the_timeout(reason):
     assert [(peer, ranges) for peer, ranges, _ in grafts(effects)] == [(P[2], ((1, 1),))]
 
 
-def test_a_peer_that_no_longer_has_a_bundle_is_not_asked_again():
+def test_peer_that_replied_gone_is_not_grafted_again():
     me = up()
     me.receive(P[1], ihave(1), 0.0)
     effects = me.receive(P[1], GraftRefused(ORIGIN, 1, ((1, 1),), GraftRefusedReason.GONE), 0.01)
@@ -115,7 +115,7 @@ def test_a_peer_that_no_longer_has_a_bundle_is_not_asked_again():
     assert me.next_deadline() is None
 
 
-def test_a_full_peer_still_serves_but_is_no_parent_and_is_not_asked_to_push_again():
+def test_full_peer_still_repairs_but_is_not_promoted():
     me = up()
     grow(me, parent=P[0])
     me.link_down(P[0], 1.0)
@@ -125,7 +125,7 @@ def test_a_full_peer_still_serves_but_is_no_parent_and_is_not_asked_to_push_agai
     assert grafts(me.receive(P[2], ihave(3), 1.0)) == [(P[2], ((3, 3),), True)]
 
 
-def test_a_full_peer_may_be_asked_to_push_again_later():
+def test_full_peer_may_be_promoted_again_later():
     me = up()
     me.receive(P[0], Repair(1, bundle(1)), 0.0)
     me.receive(P[1], GraftRefused(ORIGIN, 1, (), GraftRefusedReason.FULL), 1.0)
@@ -134,7 +134,7 @@ def test_a_full_peer_may_be_asked_to_push_again_later():
     assert grafts(me.receive(P[1], ihave(3), 11.1)) == [(P[1], ((3, 3),), True)]
 
 
-def test_a_parent_whose_pushes_are_usually_late_is_waited_for_longer():
+def test_timeout_adapts_to_a_parent_whose_pushes_are_late():
     me = up()
     grow(me)
     late = LAN.graft_timeout * 0.9
@@ -142,12 +142,12 @@ def test_a_parent_whose_pushes_are_usually_late_is_waited_for_longer():
     me.receive(P[0], gossip(2), 1.0 + late)
     me.receive(P[1], ihave(3), 2.0)
     assert grafts(me.advance(2.0 + LAN.graft_timeout)) == []
-    # late + 4 deviations, and the first deviation is half of it (RFC 6298, section 2.2).
+    # The mean plus four deviations; the first deviation is half the mean (RFC 6298, section 2.2).
     assert grafts(me.advance(2.0 + 3 * late - 0.001)) == []
     assert [ranges for _, ranges, _ in grafts(me.advance(2.0 + 3 * late))] == [((3, 3),)]
 
 
-def test_a_push_that_comes_after_the_graft_teaches_patience():
+def test_push_that_arrives_after_the_graft_extends_the_timeout():
     me = up()
     grow(me)
     me.receive(P[1], ihave(2), 1.0)
@@ -161,8 +161,8 @@ def test_a_push_that_comes_after_the_graft_teaches_patience():
 
 
 @pytest.mark.parametrize("late", [1, 2, 3])
-def test_most_parents_must_be_late_before_any_is_waited_for_longer(late):
-    """One that sits on what it should push teaches nobody patience; a slow machine does."""
+def test_timeout_grows_only_if_most_parents_are_late(late):
+    """A slow machine extends the timeout, but one parent that delays its pushes does not."""
     me = up()
     origins = ["o", "p", "q"]
     for parent, origin in zip(P, origins, strict=False):
@@ -178,11 +178,11 @@ def test_most_parents_must_be_late_before_any_is_waited_for_longer(late):
                 me.receive(parent, gossip(seq, origin=origin), now + delay)
             now += 1.0
     me.receive(P[3], ihave(6), now)
-    asked = grafts(me.advance(now + LAN.graft_timeout))
-    assert [ranges for _, ranges, _ in asked] == ([((6, 6),)] if late == 1 else [])
+    requested = grafts(me.advance(now + LAN.graft_timeout))
+    assert [ranges for _, ranges, _ in requested] == ([((6, 6),)] if late == 1 else [])
 
 
-def test_patience_ends_after_five_graft_timeouts():
+def test_adaptive_timeout_is_capped_at_five_graft_timeouts():
     me = up()
     grow(me)
     me.receive(P[1], ihave(2), 1.0)
@@ -197,17 +197,17 @@ def test_at_most_one_promotion_per_origin_and_graft_timeout():
     me.receive(P[0], gossip(1), 0.0)
     me.link_down(P[0], 1.0)
     me.advance(1.0)
-    wanted = []
+    requests = []
     for seq in range(2, 12):
-        wanted += grafts(me.receive(P[1 + seq % 3], ihave(seq), 1.0 + seq / 1000))
-    wanted += grafts(me.advance(1.0 + LAN.graft_timeout * 0.9))
-    assert sum(len(ranges) for _, ranges, _ in wanted) > 1
-    assert [promote for _, _, promote in wanted].count(True) == 1
+        requests += grafts(me.receive(P[1 + seq % 3], ihave(seq), 1.0 + seq / 1000))
+    requests += grafts(me.advance(1.0 + LAN.graft_timeout * 0.9))
+    assert sum(len(ranges) for _, ranges, _ in requests) > 1
+    assert [promote for _, _, promote in requests].count(True) == 1
     later = grafts(me.advance(1.0 + LAN.graft_timeout * 1.9))
     assert [promote for _, _, promote in later].count(True) == 1
 
 
-def test_a_parent_that_goes_on_pushing_is_not_replaced_for_one_hole():
+def test_active_parent_is_not_replaced_for_one_gap():
     me = up()
     grow(me)
     me.receive(P[1], ihave(2), 1.0)
@@ -218,22 +218,22 @@ def test_a_parent_that_goes_on_pushing_is_not_replaced_for_one_hole():
 
 @shows_effect_of("graft_max_retries")
 @pytest.mark.parametrize("retries", [1, 3])
-def test_graft_max_retries_then_it_failed(retries):
+def test_graft_fails_after_graft_max_retries(retries):
     me = up(config=attrs.evolve(LAN, graft_max_retries=retries))
     effects = me.receive(P[1], ihave(1), 0.0)
-    asks, now = len(grafts(effects)), 0.0
+    attempts, now = len(grafts(effects)), 0.0
     while GraftFailed(ORIGIN, 1, (1, 1)) not in effects:
         now = me.next_deadline()
         effects = me.advance(now)
-        asks += len(grafts(effects))
-    assert asks == 1 + retries
+        attempts += len(grafts(effects))
+    assert attempts == 1 + retries
     # 1 + 2 + 4 + ... graft_timeouts: exponential backoff.
     assert now == pytest.approx(LAN.graft_timeout * (2 ** (retries + 1) - 1))
     assert me.missing_count() == 0
     assert me.stats()["grafts_failed"] == 1
 
 
-def test_a_range_that_failed_is_asked_for_again_when_a_digest_names_it():
+def test_failed_range_is_requested_again_when_a_digest_lists_it():
     me = up()
     me.receive(P[1], ihave(1), 0.0)
     me.receive(P[1], GraftRefused(ORIGIN, 1, ((1, 1),), GraftRefusedReason.GONE), 0.01)
@@ -241,7 +241,7 @@ def test_a_range_that_failed_is_asked_for_again_when_a_digest_names_it():
     assert grafts(effects) == [(P[2], ((1, 1),), False)]
 
 
-def test_a_range_that_no_peer_served_leads_to_a_comparison():
+def test_failed_range_triggers_a_sync():
     me = up(config=attrs.evolve(LAN, sync=SyncConfig(enabled=True, sync_interval=30.0)))
     me.receive(P[1], ihave(1), 0.0)
     me.receive(P[1], GraftRefused(ORIGIN, 1, ((1, 1),), GraftRefusedReason.GONE), 0.01)
@@ -249,44 +249,44 @@ def test_a_range_that_no_peer_served_leads_to_a_comparison():
     assert len(sent(effects, DigestHashes)) == 1
 
 
-def test_when_all_tries_are_used_up_the_announcer_itself_is_asked_for_a_digest():
+def test_exhausted_retries_trigger_a_sync_with_the_announcer():
     me = up(config=attrs.evolve(LAN, sync=SyncConfig(enabled=True, sync_interval=3600.0)))
     me.receive(P[2], ihave(1), 0.0)
-    asked = []
-    while not asked and (now := me.next_deadline()) is not None and now < 60.0:
-        asked = sent(me.advance(now), DigestHashes)
-    assert [peer for peer, _ in asked] == [P[2]]
-    # It still holds it: the tries begin again.
+    requested = []
+    while not requested and (now := me.next_deadline()) is not None and now < 60.0:
+        requested = sent(me.advance(now), DigestHashes)
+    assert [peer for peer, _ in requested] == [P[2]]
+    # The announcer still holds the bundle, so the retries start over.
     effects = me.receive(P[2], Digest((DigestEntry(ORIGIN, 1, ((1, 1),)),)), now)
     assert grafts(effects) == [(P[2], ((1, 1),), False)]
 
 
 @pytest.mark.parametrize("preset", [PlumtreeConfig.lan, PlumtreeConfig.wan])
-def test_a_fast_sender_does_not_push_out_bundles_that_a_late_node_still_asks_for(preset):
+def test_fast_sender_does_not_evict_bundles_a_slow_peer_may_graft(preset):
     me = up(config=preset(message_cache_max_size=10, sync=SyncConfig(enabled=False)))
     for number in range(1, 201):
         me.broadcast(bundle(number, origin="me"), number * 0.05)
-    asked = Graft((GraftEntry(key("me"), 1, ((1, 1),), False),))
-    (answer,) = sent(me.receive(P[1], asked, 14.0), Repair)
-    assert answer[1].bundle.first == 1
+    requested = Graft((GraftEntry(key("me"), 1, ((1, 1),), False),))
+    (reply,) = sent(me.receive(P[1], requested, 14.0), Repair)
+    assert reply[1].bundle.first == 1
 
 
 @shows_effect_of("message_cache_max_size")
-def test_while_a_peer_asks_for_missing_bundles_none_leaves_the_cache_early():
+def test_cache_size_limit_is_suspended_while_a_peer_is_grafting():
     config = PlumtreeConfig.lan(message_cache_max_size=10, sync=SyncConfig(enabled=False))
     me = up(config=config)
-    asked = Graft((GraftEntry(key("me"), 1, ((1, 1),), False),))
+    requested = Graft((GraftEntry(key("me"), 1, ((1, 1),), False),))
     for number in range(1, 51):
         me.broadcast(bundle(number, origin="me"), number * 0.5)
         if number % 25 == 0:
-            me.receive(P[1], asked, number * 0.5)
-    assert len(sent(me.receive(P[1], asked, 29.0), Repair)) == 1
-    # Nobody has asked for 15 s: the bound holds again.
+            me.receive(P[1], requested, number * 0.5)
+    assert len(sent(me.receive(P[1], requested, 29.0), Repair)) == 1
+    # After 15 s without grafts, the limit applies again.
     me.broadcast(bundle(51, origin="me"), 45.0)
     assert me.cache_messages() == 10
 
 
-def test_ranges_due_together_leave_in_one_frame_per_peer():
+def test_ranges_due_together_share_one_frame_per_peer():
     me = up()
     grow(me, origin="a")
     grow(me, origin="b")
@@ -299,7 +299,7 @@ def test_ranges_due_together_leave_in_one_frame_per_peer():
     assert [entry.ranges for entry in graft.entries] == [((3, 4), (6, 6)), ((3, 4), (6, 6))]
 
 
-def test_a_graft_frame_names_at_most_64_ranges():
+def test_graft_frame_holds_at_most_64_ranges():
     me = up()
     grow(me)
     entries = tuple(Announcement(ORIGIN, 1, 3 + 2 * n, 3 + 2 * n, 1) for n in range(150))
@@ -309,7 +309,7 @@ def test_a_graft_frame_names_at_most_64_ranges():
     assert [e.promote for g in frames for e in g.entries] == [True, False, False]
 
 
-def test_the_most_reliable_then_nearest_announcer_is_asked():
+def test_announcers_are_ranked_by_reliability_then_latency():
     me = up()
     grow(me)
     for peer, rtt in ((P[1], 0.2), (P[2], 0.01), (P[3], 0.1)):
@@ -317,7 +317,7 @@ def test_the_most_reliable_then_nearest_announcer_is_asked():
         me.receive(peer, ihave(2), 1.0)
     assert grafts(me.advance(1.2))[0][0] == P[2]
     assert grafts(me.advance(2.0))[0][0] == P[3]
-    # P[2] did not answer once: the other two come first from now on.
+    # P[2] has missed a reply, so the other two now rank higher.
     for peer in P[1:4]:
         me.receive(peer, ihave(9), 2.0)
     assert P[2] not in {peer for peer, _, _ in grafts(me.advance(2.2))}
@@ -332,14 +332,14 @@ def test_at_most_1000_announced_ids_are_outstanding_per_peer():
     assert me.stats()["announcements_clipped"] > 0
 
 
-def test_a_million_unknown_ids_in_one_announcement_take_one_range():
+def test_huge_announcement_costs_one_range():
     me = up()
     me.receive(P[1], ihave(1, 1 << 61), 0.0)
     assert me.stats()["missing_ranges"] == 1
     assert me._missing.announced_ids(P[1]) == 1000
 
 
-def test_announcements_of_origins_that_do_not_exist_leave_nothing_behind():
+def test_announcements_of_nonexistent_origins_leave_no_state():
     me = up()
     now = 0.0
     for n in range(2000):
@@ -354,7 +354,7 @@ def test_announcements_of_origins_that_do_not_exist_leave_nothing_behind():
     assert len(me.streams.pending_parents) < 1000
 
 
-def test_ids_withheld_by_their_announcer_still_come_by_others():
+def test_ids_withheld_by_one_announcer_arrive_from_another():
     me = up()
     now = 0.0
     for seq in range(1, 30):
@@ -367,7 +367,7 @@ def test_ids_withheld_by_their_announcer_still_come_by_others():
     assert me.stats()["grafts_failed"] == 0
 
 
-def test_an_announcement_far_above_what_was_seen_is_left_to_a_digest():
+def test_announcement_far_ahead_triggers_a_sync_instead_of_a_graft():
     me = up(config=attrs.evolve(LAN, sync=SyncConfig(enabled=True)))
     grow(me)
     me.receive(P[1], ihave(1_000_000), 1.0)

@@ -1,4 +1,4 @@
-"""Announcements that a node owes its peers: to whom, when, and when not any more."""
+"""Pending IHAVEs: which links get them, when they are sent, and when they are canceled."""
 
 import attrs
 import pytest
@@ -22,7 +22,7 @@ from tests.rigs.tree import (
 )
 
 
-def test_every_link_without_a_push_is_owed_an_announcement():
+def test_every_lazy_link_gets_an_ihave():
     me = up()
     grow(me)
     for peer in (P[1], P[2]):
@@ -35,7 +35,7 @@ def test_every_link_without_a_push_is_owed_an_announcement():
 
 @shows_effect_of("ihave_interval")
 @pytest.mark.parametrize("interval", [0.05, 2.0])
-def test_an_announcement_leaves_within_ihave_interval_and_not_before_half_of_it(interval):
+def test_ihave_is_sent_in_the_second_half_of_ihave_interval(interval):
     me = up(20, config=attrs.evolve(LAN, ihave_interval=interval), mesh=False)
     me.broadcast(bundle(1, origin="me"), 1.0)
     assert announced(me.advance(1.0 + 0.49 * interval)) == {}
@@ -44,13 +44,13 @@ def test_an_announcement_leaves_within_ihave_interval_and_not_before_half_of_it(
 
 @shows_effect_of("ihave_batch_size")
 @pytest.mark.parametrize("size", [1, 4, 64])
-def test_ihave_batch_size_announcements_leave_before_their_time(size):
+def test_full_batch_is_sent_immediately(size):
     me = up(20, config=attrs.evolve(LAN, ihave_batch_size=size), mesh=False)
-    leave = [announced(me.receive(P[0], gossip(1, origin=f"o{n}"), 1.0)) for n in range(size)]
-    assert [bool(each) for each in leave] == [False] * (size - 1) + [True]
+    flushed = [announced(me.receive(P[0], gossip(1, origin=f"o{n}"), 1.0)) for n in range(size)]
+    assert [bool(each) for each in flushed] == [False] * (size - 1) + [True]
 
 
-def test_a_bundle_is_owed_an_announcement_whatever_its_link_becomes_later():
+def test_later_prune_does_not_change_pending_ihaves():
     me = up()
     grow(me)
     me.receive(P[1], Prune((ORIGIN,)), 1.0)
@@ -59,7 +59,7 @@ def test_a_bundle_is_owed_an_announcement_whatever_its_link_becomes_later():
     assert announced(me.advance(2.0)) == {P[1]: [(2, 2, 1)]}
 
 
-def test_announcements_in_a_mesh_wait_for_times_of_their_own_so_that_one_end_of_a_link_is_first():
+def test_mesh_ihave_delays_are_randomized_so_one_end_goes_first():
     waits = set()
     for seed in range(20):
         me = up(seed=seed)
@@ -74,58 +74,58 @@ def test_announcements_in_a_mesh_wait_for_times_of_their_own_so_that_one_end_of_
     assert max(waits) - min(waits) > 0.1 * late_interval_s(LAN)
 
 
-def run_out(me, now):
-    """{peer: (when, what)} of all announcements that wait at `now`."""
+def flush_ihaves(me, now):
+    """Flush all pending IHAVEs and return {peer: (time, ranges)}."""
     out = {}
     while me.stats()["announcements_owed"]:
         now = max(now, me.next_deadline())
-        out |= {peer: (now, what) for peer, what in announced(me.advance(now)).items()}
+        out |= {peer: (now, ranges) for peer, ranges in announced(me.advance(now)).items()}
     return out
 
 
-def test_in_a_full_mesh_every_link_hears_late_and_in_time():
+def test_mesh_ihaves_reach_every_link_within_the_late_interval():
     for seed in range(10):
         me = pruned(8, seed=seed)
         me.receive(P[0], gossip(2), 2.0)
         me.receive(P[0], gossip(3), 2.001)
-        heard = run_out(me, 2.001)
-        assert heard.keys() == set(P[1:8])
-        assert all(what == [(2, 3, 1)] for _, what in heard.values())
-        times = sorted(at - 2.0 for at, _ in heard.values())
+        ihaves = flush_ihaves(me, 2.001)
+        assert ihaves.keys() == set(P[1:8])
+        assert all(ranges == [(2, 3, 1)] for _, ranges in ihaves.values())
+        times = sorted(at - 2.0 for at, _ in ihaves.values())
         assert LAN.ihave_interval < times[0]
         assert times[-1] <= late_interval_s(LAN)
 
 
-def test_in_a_full_mesh_one_announcement_puts_off_those_of_the_others_and_drops_none():
+def test_received_mesh_ihave_defers_pending_ones_but_drops_none():
     me = pruned(8)
     me.receive(P[0], gossip(2), 2.0)
     me.receive(P[0], gossip(3), 2.05)
     me.receive(P[1], ihave(2), 2.09)
-    heard = run_out(me, 2.09)
-    # Nobody has announced the newer one: it is due as if nothing had been said.
-    assert all(at <= 2.05 + late_interval_s(LAN) for at, _ in heard.values())
-    assert heard[P[1]][1] == [(3, 3, 1)]
-    assert heard[P[2]][1] == [(2, 3, 1)]
+    ihaves = flush_ihaves(me, 2.09)
+    # No peer has announced the newer bundle, so its deadline is unchanged.
+    assert all(at <= 2.05 + late_interval_s(LAN) for at, _ in ihaves.values())
+    assert ihaves[P[1]][1] == [(3, 3, 1)]
+    assert ihaves[P[2]][1] == [(2, 3, 1)]
     me.receive(P[0], gossip(4), 5.0)
     me.receive(P[1], ihave(4), 5.1)
-    # Before it comes, too.
+    # The same applies if the IHAVE arrives before the bundle.
     me.receive(P[1], ihave(5), 5.1)
     me.receive(P[0], gossip(5), 5.101)
     assert me.next_deadline() > 5.1 + 5 * late_interval_s(LAN)
-    heard = run_out(me, 5.101)
-    assert heard.keys() == set(P[2:8])
-    assert all(what == [(4, 5, 1)] for _, what in heard.values())
-    assert all(at <= 5.1 + max_ihave_delay_s(LAN) for at, _ in heard.values())
+    ihaves = flush_ihaves(me, 5.101)
+    assert ihaves.keys() == set(P[2:8])
+    assert all(ranges == [(4, 5, 1)] for _, ranges in ihaves.values())
+    assert all(at <= 5.1 + max_ihave_delay_s(LAN) for at, _ in ihaves.values())
 
 
-def test_a_peer_that_announces_first_needs_no_announcement_later():
+def test_peer_that_announces_first_gets_no_ihave():
     me = pruned(8)
     me.receive(P[0], gossip(2), 2.0)
     me.receive(P[1], ihave(2), 2.06)
-    assert run_out(me, 2.06).keys() == set(P[2:8])
+    assert flush_ihaves(me, 2.06).keys() == set(P[2:8])
 
 
-def test_a_child_whose_push_had_no_room_hears_soon():
+def test_congested_child_gets_an_urgent_ihave():
     for child in P[1:8]:
         me = pruned(8)
         me.receive(child, ask(promote=True), 1.0)
@@ -134,7 +134,7 @@ def test_a_child_whose_push_had_no_room_hears_soon():
         assert child in announced(me.advance(2.0 + LAN.ihave_interval))
 
 
-def test_an_own_message_without_any_push_is_announced_soon_on_all_links():
+def test_own_message_without_a_push_is_announced_urgently():
     me = up(8)
     for peer in P[:8]:
         me.links.mark_congested(peer)
@@ -142,7 +142,7 @@ def test_an_own_message_without_any_push_is_announced_soon_on_all_links():
     assert announced(me.advance(2.0 + LAN.ihave_interval)).keys() == set(P[:8])
 
 
-def test_a_lost_link_makes_a_node_announce_soon_on_all_other_links():
+def test_link_failure_expedites_ihaves_on_all_other_links():
     me = pruned(8)
     me.receive(P[0], gossip(2), 2.0)
     me.link_down(P[0], 2.001)
@@ -150,7 +150,7 @@ def test_a_lost_link_makes_a_node_announce_soon_on_all_other_links():
 
 
 @pytest.mark.parametrize("how", ["announces", "sends"])
-def test_a_link_that_had_it_meanwhile_is_owed_nothing(how):
+def test_ihave_is_canceled_once_the_peer_has_the_bundle(how):
     me = up(3)
     grow(me)
     for peer in P[1:3]:
@@ -158,12 +158,12 @@ def test_a_link_that_had_it_meanwhile_is_owed_nothing(how):
     for seq in (2, 3, 4):
         me.receive(P[0], gossip(seq), 1.0)
     me.receive(P[1], ihave(3) if how == "announces" else gossip(3), 1.0)
-    told = announced(me.advance(2.0))
-    assert sorted(told[P[1]]) == [(2, 2, 1), (4, 4, 1)]
-    assert told[P[2]] == [(2, 4, 1)]
+    ihaves = announced(me.advance(2.0))
+    assert sorted(ihaves[P[1]]) == [(2, 2, 1), (4, 4, 1)]
+    assert ihaves[P[2]] == [(2, 4, 1)]
 
 
-def test_an_announcer_whose_bundle_comes_by_another_link_gets_neither_push_nor_announcement():
+def test_announcer_gets_neither_push_nor_ihave_for_its_bundle():
     me = up(3)
     grow(me)
     me.receive(P[1], ihave(2), 1.0)

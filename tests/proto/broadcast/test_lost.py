@@ -1,4 +1,4 @@
-"""What passed while a node was away is counted when nobody offers it any more."""
+"""Messages missed while offline are counted once no peer offers them any more."""
 
 from types import SimpleNamespace
 
@@ -13,7 +13,7 @@ TTL_S = PlumtreeConfig.lan().message_cache_ttl
 
 
 def pair():
-    """Two nodes, "a" and "b", that have met."""
+    """Return a network of two linked nodes, "a" and "b"."""
     net = Net(PlumtreeConfig.lan(), latency_s=0.005)
     for name in "ab":
         net.add(name)
@@ -22,15 +22,15 @@ def pair():
     return net
 
 
-def away(seconds, *, messages=100, is_first=False):
-    """Two nodes; "a" is cut off while "b" publishes, and for so long."""
+def after_outage(seconds, *, messages=100, is_first=False):
+    """Return a pair in which "a" was disconnected for `seconds` while "b" published."""
     net = pair()
     if is_first:
         net.run(2 * TTL_S)
     else:
         net.publish("b")
     net.run(1.0)
-    net.cut("a", "b")
+    net.disconnect("a", "b")
     for _ in range(messages):
         net.publish("b")
     net.run(seconds)
@@ -42,24 +42,24 @@ def missed(net):
     return net.cores["a"].stats()["tree_ids_missed"]
 
 
-def test_messages_missed_during_a_long_absence_are_counted_once():
-    net = away(2 * TTL_S)
+def test_messages_missed_during_a_long_outage_are_counted_once():
+    net = after_outage(2 * TTL_S)
     net.run(5.0)
-    assert missed(net) == 0, "nothing shows yet that there was anything"
+    assert missed(net) == 0, "no later message has revealed the gap yet"
     for _ in range(3):
         net.publish("b")
         net.run(5 * TTL_S)
         assert missed(net) == 100
 
 
-def test_missed_messages_are_counted_if_they_were_the_first_ones_of_the_cluster():
-    net = away(2 * TTL_S, is_first=True)
+def test_missed_first_messages_of_a_cluster_are_counted():
+    net = after_outage(2 * TTL_S, is_first=True)
     net.publish("b")
     net.run(5 * TTL_S)
     assert missed(net) == 100
 
 
-def test_nodes_that_met_each_other_just_before_the_cluster_do_not_count_its_old_messages():
+def test_nodes_that_meet_just_before_joining_ignore_old_messages():
     net = pair()
     for _ in range(100):
         net.publish("b")
@@ -75,16 +75,16 @@ def test_nodes_that_met_each_other_just_before_the_cluster_do_not_count_its_old_
     assert net.cores["c"].stats()["tree_ids_missed"] == 0
 
 
-def test_an_idle_node_stops_looking():
-    net = away(2 * TTL_S)
+def test_idle_node_stops_checking():
+    net = after_outage(2 * TTL_S)
     net.publish("b")
     net.run(10 * TTL_S)
     assert net.cores["a"]._lost.check_at == float("inf")
 
 
 @pytest.mark.parametrize("seconds", [1.0, TTL_S / 2])
-def test_messages_that_peers_still_have_are_fetched_and_not_counted(seconds):
-    net = away(seconds)
+def test_messages_still_cached_by_peers_are_fetched_not_counted(seconds):
+    net = after_outage(seconds)
     for _ in range(20):
         net.publish("b")
         net.run(TTL_S / 4)
@@ -92,8 +92,8 @@ def test_messages_that_peers_still_have_are_fetched_and_not_counted(seconds):
     assert missed(net) == 0
 
 
-def test_a_joiner_does_not_count_messages_that_its_peers_had_missed():
-    net = away(2 * TTL_S)
+def test_joiner_does_not_count_messages_its_peers_missed():
+    net = after_outage(2 * TTL_S)
     net.publish("b")
     net.run(5 * TTL_S)
     net.add("new")
@@ -107,7 +107,7 @@ def test_a_joiner_does_not_count_messages_that_its_peers_had_missed():
     assert net.cores["new"].stats()["tree_ids_missed"] == 0
 
 
-def test_two_joiners_that_meet_each_other_first_have_missed_nothing():
+def test_two_joiners_that_meet_first_count_nothing():
     net = pair()
     for _ in range(100):
         net.publish("b")
@@ -124,21 +124,21 @@ def test_two_joiners_that_meet_each_other_first_have_missed_nothing():
     assert [net.cores[name].stats()["tree_ids_missed"] for name in "ij"] == [0, 0]
 
 
-def test_the_rest_of_a_large_message_is_not_missed_while_pieces_come():
-    stream = SimpleNamespace(seen=Intervals.of([(1, 10), (500, 510)]), past=Intervals())
-    holes, streams = LostMessages(TTL_S, is_joining=False), {(key("o"), 1): stream}
-    for piece in range(11, 20):
-        holes.on_chunk((key("o"), 1))
-        stream.seen.add(piece, piece)
-        assert holes.check(streams, lambda _: False, piece * TTL_S) == 0
-    assert holes.check(streams, lambda _: False, 20 * TTL_S) == 480
+def test_large_message_is_not_counted_while_chunks_arrive():
+    stream = SimpleNamespace(seen=Intervals.of([(1, 10), (500, 510)]), history=Intervals())
+    lost, streams = LostMessages(TTL_S, is_joining=False), {(key("o"), 1): stream}
+    for chunk in range(11, 20):
+        lost.on_chunk((key("o"), 1))
+        stream.seen.add(chunk, chunk)
+        assert lost.check(streams, lambda _: False, chunk * TTL_S) == 0
+    assert lost.check(streams, lambda _: False, 20 * TTL_S) == 480
 
 
-def test_a_missed_message_that_comes_after_all_is_not_counted_again():
-    stream = SimpleNamespace(seen=Intervals.of([(1, 10), (21, 30)]), past=Intervals())
-    holes, streams = LostMessages(TTL_S, is_joining=False), {(key("o"), 1): stream}
+def test_missed_message_that_arrives_later_is_not_counted_again():
+    stream = SimpleNamespace(seen=Intervals.of([(1, 10), (21, 30)]), history=Intervals())
+    lost, streams = LostMessages(TTL_S, is_joining=False), {(key("o"), 1): stream}
     found = []
     for now, run in enumerate([(30, 30), (30, 30), (11, 15), (32, 40), (41, 41)]):
         stream.seen.add(*run)
-        found.append(holes.check(streams, lambda _: False, now * TTL_S))
+        found.append(lost.check(streams, lambda _: False, now * TTL_S))
     assert found == [0, 10, 0, 0, 1]

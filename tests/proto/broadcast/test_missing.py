@@ -1,4 +1,4 @@
-"""Gaps against a plain dictionary: id -> who announced it."""
+"""`MissingRanges`, checked against a model that maps each id to its announcers."""
 
 from hypothesis import given
 from hypothesis import strategies as st
@@ -29,7 +29,7 @@ def announce(missing, run, peer, *, hop=1, due=1.0, now=0.0):
 
 
 @given(STEPS)
-def test_ranges_and_announcers_are_those_that_a_dictionary_of_ids_would_hold(steps):
+def test_ranges_and_announcers_match_the_model(steps):
     missing, model, now = MissingRanges(0.2), {}, 0.0
     for kind, (first, last), peer in steps:
         now += 0.05
@@ -80,11 +80,11 @@ def check(missing, model):
         assert missing.digest_ranges(peer) == ranges
         ids = sum(g.last - g.first + 1 for g in gaps if g.announcers.get(peer) == DIGEST)
         assert missing.digest_ids(peer) == ids
-    # Nothing waits for ever.
+    # Every gap has a deadline.
     assert not gaps or missing.next_deadline() is not None
 
 
-def test_at_most_1000_ids_of_one_peer_and_the_rest_is_left_out():
+def test_announced_ids_are_clipped_at_1000_per_peer():
     missing = MissingRanges(0.2)
     assert announce(missing, (1, 600), PEERS[0])
     assert not announce(missing, (601, 1200), PEERS[0])
@@ -94,7 +94,7 @@ def test_at_most_1000_ids_of_one_peer_and_the_rest_is_left_out():
     assert announce(missing, (1001, 1200), PEERS[0])
 
 
-def test_ranges_out_of_digests_are_not_counted_as_announced():
+def test_digest_ranges_do_not_count_as_announced():
     missing = MissingRanges(0.2)
     assert announce(missing, (1, 100_000), PEERS[0], hop=DIGEST)
     assert missing.announced_ids(PEERS[0]) == 0
@@ -102,7 +102,7 @@ def test_ranges_out_of_digests_are_not_counted_as_announced():
     assert missing.digest_ids(PEERS[0]) == 100_000
 
 
-def test_a_part_that_was_served_puts_off_when_the_rest_is_asked_for_again():
+def test_partial_repair_postpones_the_retry():
     missing = MissingRanges(0.2)
     announce(missing, (1, 900), PEERS[0], due=0.0)
     (gap,) = missing.pop_due(0.0)
@@ -112,12 +112,12 @@ def test_a_part_that_was_served_puts_off_when_the_rest_is_asked_for_again():
         now = first / 100
         missing.fill(STREAM, first, first + 2, now, PEERS[0])
         assert missing.pop_due(now + 0.19) == []
-    # Of another it is none of the doing of who was asked.
+    # A repair from a peer other than the grafted one does not postpone it.
     missing.fill(STREAM, 301, 303, 3.1, PEERS[1])
     assert missing.next_deadline() == 2.98 + 0.2
 
 
-def test_claims_of_a_peer_about_a_stream_can_be_forgotten():
+def test_digest_ranges_of_a_peer_can_be_discarded():
     missing = MissingRanges(0.2)
     announce(missing, (1, 9), PEERS[0], hop=DIGEST, due=5.0)
     announce(missing, (5, 9), PEERS[1], due=5.0)
@@ -127,7 +127,7 @@ def test_claims_of_a_peer_about_a_stream_can_be_forgotten():
     assert missing.digest_ids(PEERS[0]) == missing.digest_ranges(PEERS[0]) == 0
 
 
-def test_the_wait_doubles_with_each_try_up_to_a_limit():
+def test_timeout_doubles_with_each_retry_up_to_a_limit():
     missing = MissingRanges(0.2)
     announce(missing, (1, 1), PEERS[0])
     (gap,) = missing.gaps(STREAM)
@@ -137,7 +137,7 @@ def test_the_wait_doubles_with_each_try_up_to_a_limit():
     assert waits == [0.2, 0.4, 0.8, 1.6, 3.2, BACKOFF_S_MAX, BACKOFF_S_MAX, BACKOFF_S_MAX]
 
 
-def test_a_later_announcer_may_bring_the_moment_forward_but_never_back():
+def test_later_announcer_can_only_bring_the_deadline_forward():
     missing = MissingRanges(0.2)
     announce(missing, (1, 9), PEERS[0], due=5.0)
     announce(missing, (1, 9), PEERS[1], due=7.0)
@@ -146,7 +146,7 @@ def test_a_later_announcer_may_bring_the_moment_forward_but_never_back():
     assert [(g.first, g.last) for g in missing.pop_due(2.0)] == [(4, 6)]
 
 
-def test_refusals_one_by_one_are_due_together():
+def test_separate_busy_replies_are_retried_together():
     missing = MissingRanges(0.2)
     for peer in PEERS[:2]:
         announce(missing, (1, 20), peer, due=0.0)

@@ -1,4 +1,4 @@
-"""Which link is the parent of an origin, and what makes another one take its place."""
+"""Parent selection: which link is an origin's parent, and when it is replaced."""
 
 import attrs
 import pytest
@@ -26,13 +26,13 @@ from tests.rigs.tree import (
 # --- parents and prunes ---------------------------------------------------------------------------
 
 
-def test_the_first_link_to_bring_an_origin_is_its_parent():
+def test_first_link_to_push_an_origin_becomes_its_parent():
     me = up()
     me.receive(P[2], gossip(1), 0.0)
     assert me.trees.parent(ORIGIN) == P[2]
 
 
-def test_the_first_link_that_pushes_an_origin_is_its_parent_even_after_a_graft_to_another():
+def test_first_push_wins_over_an_earlier_graft():
     me = up()
     assert grafts(me.receive(P[1], ihave(1), 0.0)) == [(P[1], ((1, 1),), True)]
     effects = me.receive(P[2], gossip(1), 0.01)
@@ -40,14 +40,14 @@ def test_the_first_link_that_pushes_an_origin_is_its_parent_even_after_a_graft_t
     assert sent(effects, Prune) == [(P[1], Prune((ORIGIN,)))]
 
 
-def test_the_parent_is_pushed_nothing_of_its_origin():
+def test_parent_is_not_an_eager_peer():
     me = up()
     me.receive(P[2], gossip(1), 0.0)
     me.receive(P[1], ihave(2), 0.0)
     assert P[2] not in me.trees.eager_peers(ORIGIN)
 
 
-def test_a_pushed_duplicate_is_pruned_at_once():
+def test_pushed_duplicate_is_pruned_immediately():
     me = up()
     me.receive(P[0], gossip(1), 0.0)
     effects = me.receive(P[1], gossip(1), 0.0)
@@ -56,7 +56,7 @@ def test_a_pushed_duplicate_is_pruned_at_once():
     assert delivered(effects) == []
 
 
-def test_the_parent_is_never_pruned():
+def test_parent_is_never_pruned():
     me = up()
     me.receive(P[0], gossip(1), 0.0)
     me.receive(P[1], gossip(2), 0.0)
@@ -64,7 +64,7 @@ def test_the_parent_is_never_pruned():
     assert sent(me.receive(P[0], gossip(1), 0.0), Prune) == []
 
 
-def test_duplicates_on_their_way_when_the_prune_left_need_no_second_one():
+def test_duplicates_in_flight_cause_no_second_prune():
     me = up()
     for seq in (1, 2, 3):
         me.receive(P[0], gossip(seq), 0.0)
@@ -73,15 +73,15 @@ def test_duplicates_on_their_way_when_the_prune_left_need_no_second_one():
     assert sent(me.receive(P[1], gossip(3), 0.0 + LAN.graft_timeout), Prune)
 
 
-def test_a_node_has_no_parent_for_its_own_origin_and_prunes_peers_that_push_it():
+def test_own_origin_has_no_parent_and_prunes_pushers():
     me = up()
-    made = bundle(1, origin="me")
-    me.broadcast(made, 0.0)
-    assert sent(me.receive(P[1], Gossip(2, made), 0.0), Prune) == [(P[1], Prune((key("me"),)))]
+    built = bundle(1, origin="me")
+    me.broadcast(built, 0.0)
+    assert sent(me.receive(P[1], Gossip(2, built), 0.0), Prune) == [(P[1], Prune((key("me"),)))]
     assert me.trees.parent(key("me")) is None
 
 
-def test_another_link_becomes_the_parent_when_it_was_first_three_times_in_a_row():
+def test_link_that_is_first_three_times_in_a_row_becomes_the_parent():
     me = up()
     grow(me)
     for seq in (2, 3, 4):
@@ -90,7 +90,7 @@ def test_another_link_becomes_the_parent_when_it_was_first_three_times_in_a_row(
     assert me.trees.parent(ORIGIN) == P[1]
 
 
-def test_a_bundle_that_the_parent_brings_first_breaks_the_row():
+def test_first_copy_from_the_parent_resets_the_streak():
     me = up()
     grow(me)
     for seq, peer in enumerate((P[1], P[1], P[0], P[1], P[1]), start=2):
@@ -98,7 +98,7 @@ def test_a_bundle_that_the_parent_brings_first_breaks_the_row():
     assert me.trees.parent(ORIGIN) == P[0]
 
 
-def test_a_prune_ends_our_pushes_and_says_nothing_of_the_other_direction():
+def test_prune_affects_only_outgoing_pushes():
     me = up()
     grow(me, parent=P[0])
     me.receive(P[1], Prune((ORIGIN,)), 1.0)
@@ -109,13 +109,13 @@ def test_a_prune_ends_our_pushes_and_says_nothing_of_the_other_direction():
     assert delivered(me.receive(P[1], gossip(2), 1.0)) == [2]
 
 
-def test_a_prune_of_an_unknown_origin_changes_nothing():
+def test_prune_of_an_unknown_origin_is_ignored():
     me = up()
-    assert me.receive(P[0], Prune((key("nobody"),)), 0.0) == []
+    assert me.receive(P[0], Prune((key("unknown"),)), 0.0) == []
     assert me.stats()["streams"] == 0
 
 
-def test_a_peer_is_eager_while_at_least_one_origin_is_pushed_to_it():
+def test_peer_is_eager_while_any_origin_is_pushed_to_it():
     me = up(2)
     one = me.receive(P[0], gossip(1, origin="a"), 0.0)
     assert PeerPromoted(P[1]) in one
@@ -126,7 +126,7 @@ def test_a_peer_is_eager_while_at_least_one_origin_is_pushed_to_it():
     assert not me.links.by_peer[P[1]].is_eager
 
 
-def test_an_origin_unheard_for_ten_minutes_starts_again():
+def test_tree_is_reset_after_ten_idle_minutes():
     me = up()
     grow(me)
     for peer in P[1:4]:
@@ -138,7 +138,7 @@ def test_an_origin_unheard_for_ten_minutes_starts_again():
     assert me.trees.parent(ORIGIN) == P[3]
 
 
-def test_rebalance_starts_every_tree_again():
+def test_rebalance_resets_every_tree():
     me = up()
     grow(me)
     for peer in P[1:4]:
@@ -147,10 +147,10 @@ def test_rebalance_starts_every_tree_again():
     assert pushed_to(me.receive(P[0], gossip(2), 2.0)) == P[1:4]
 
 
-# --- links that go down ---------------------------------------------------------------------------
+# --- link failures --------------------------------------------------------------------------------
 
 
-def test_orphaned_origins_are_grafted_at_once_in_one_frame_from_the_best_other_link():
+def test_orphaned_origins_are_grafted_in_one_frame_to_the_best_link():
     me = up()
     for name in "abc":
         grow(me, origin=name)
@@ -165,25 +165,25 @@ def test_orphaned_origins_are_grafted_at_once_in_one_frame_from_the_best_other_l
     assert [me.trees.parent(key(n)) for n in "abc"] == [P[2]] * 3
 
 
-def test_an_orphans_new_parent_is_the_one_whose_frames_come_soonest_losses_included():
+def test_orphan_picks_the_lowest_latency_including_packet_loss():
     me = up()
     grow(me)
     for peer in P[1:4]:
         me.receive(peer, Prune((ORIGIN,)), 0.5)
-    for peer, rtt, takes in ((P[1], 0.01, 0.2), (P[2], 0.05, 0.025), (P[3], 0.1, 0.05)):
-        me.links.on_activity(peer, 1.0, rtt, 10.0, takes)
+    for peer, rtt, latency_s in ((P[1], 0.01, 0.2), (P[2], 0.05, 0.025), (P[3], 0.1, 0.05)):
+        me.links.on_activity(peer, 1.0, rtt, 10.0, latency_s)
     ((peer, _),) = sent(me.link_down(P[0], 1.0), Graft)
     assert peer == P[2]
 
 
-def test_an_orphan_is_not_grafted_from_a_link_that_has_it_from_us():
+def test_orphan_is_not_grafted_to_its_own_child():
     me = up(2)
     grow(me)
     assert me.trees.eager_peers(ORIGIN) == (P[1],)
     assert sent(me.link_down(P[0], 1.0), Graft) == []
 
 
-def test_a_request_on_a_lost_link_goes_to_another_peer_at_once():
+def test_graft_on_a_failed_link_fails_over_immediately():
     me = up()
     me.receive(P[1], ihave(1), 0.0)
     me.receive(P[2], ihave(1), 0.0)
@@ -191,7 +191,7 @@ def test_a_request_on_a_lost_link_goes_to_another_peer_at_once():
     assert (P[2], ((1, 1),)) in [(peer, ranges) for peer, ranges, _ in grafts(effects)]
 
 
-def test_a_new_link_takes_nothing_over_from_the_one_whose_place_it_gets():
+def test_new_link_inherits_no_state_from_a_reused_slot():
     me = up(3)
     grow(me)
     me.receive(P[1], Prune((ORIGIN,)), 1.0)
@@ -206,7 +206,7 @@ def test_a_new_link_takes_nothing_over_from_the_one_whose_place_it_gets():
     assert announced(me.advance(3.0)) == {P[9]: [(3, 3, 1)], P[8]: [(3, 3, 1)]}
 
 
-def test_a_link_that_comes_up_mid_life_is_compared_with_and_then_gets_every_announcement():
+def test_late_link_is_synced_and_then_gets_every_ihave():
     me = up(2)
     grow(me, count=3)
     ((peer, hashes),) = sent(me.link_up(P[5], 1.0), DigestHashes)
@@ -224,7 +224,7 @@ def test_a_link_that_comes_up_mid_life_is_compared_with_and_then_gets_every_anno
 @pytest.mark.parametrize(
     ("threshold", "hop", "swaps"), [(2, 6, True), (2, 7, False), (6, 3, False)]
 )
-def test_optimization_threshold_is_how_many_hops_a_swap_must_save(threshold, hop, swaps):
+def test_optimization_threshold_is_the_hops_a_swap_must_save(threshold, hop, swaps):
     me = up(config=attrs.evolve(LAN, optimization_threshold=threshold))
     grow(me)
     me.receive(P[1], Prune((ORIGIN,)), 0.5)
@@ -240,7 +240,7 @@ def test_optimization_threshold_is_how_many_hops_a_swap_must_save(threshold, hop
         assert me.trees.parent(ORIGIN) == P[0]
 
 
-def test_hops_are_hearsay_a_late_announcement_swaps_nothing():
+def test_late_ihave_causes_no_swap_whatever_its_hop_count():
     me = up()
     grow(me)
     me.receive(P[1], Prune((ORIGIN,)), 0.5)
@@ -249,11 +249,11 @@ def test_hops_are_hearsay_a_late_announcement_swaps_nothing():
     assert me.receive(P[1], ihave(2, hop=1), 1.06) == []
 
 
-# --- settling -------------------------------------------------------------------------------------
+# --- convergence ----------------------------------------------------------------------------------
 
 
 def ring(links=6):
-    """In an overlay of rings, with a parent; of the second bundle on, its tree settles."""
+    """Return a core on rings, with a parent. Its tree converges from the second bundle on."""
     me = up(links, mesh=False)
     grow(me)
     for peer in P[1:links]:
@@ -261,27 +261,27 @@ def ring(links=6):
     return me
 
 
-def test_a_new_tree_announces_its_next_bundles_at_once_and_later_ones_in_batches():
+def test_converging_tree_announces_immediately_then_in_batches():
     me = ring()
-    at_once = []
+    immediate = []
     for seq in range(2, CONVERGENCE_BUNDLES + 5):
         effects = me.receive(P[0], gossip(seq), float(seq))
-        at_once.append(bool(announced(effects)))
+        immediate.append(bool(announced(effects)))
         me.advance(seq + 0.5)
-    assert at_once == [True] * CONVERGENCE_BUNDLES + [False] * 3
+    assert immediate == [True] * CONVERGENCE_BUNDLES + [False] * 3
 
 
-def test_the_first_bundle_is_announced_with_the_batch_for_nobody_has_a_parent_yet():
+def test_first_bundle_is_announced_in_a_batch():
     assert announced(up(6, mesh=False).receive(P[0], gossip(1), 0.0)) == {}
 
 
-def test_a_burst_announces_one_bundle_an_interval_at_once():
+def test_burst_causes_one_immediate_ihave_per_interval():
     me = ring()
     effects = [me.receive(P[0], gossip(seq), 1.0 + seq / 1000) for seq in range(2, 40)]
     assert [bool(announced(each)) for each in effects].count(True) == 1
 
 
-def test_a_peer_that_announces_before_the_parent_pushes_replaces_it_while_the_tree_settles():
+def test_faster_announcer_replaces_the_parent_during_convergence():
     me = ring()
     me.receive(P[1], ihave(2), 1.0)
     effects = me.receive(P[0], gossip(2), 1.02)
@@ -291,14 +291,14 @@ def test_a_peer_that_announces_before_the_parent_pushes_replaces_it_while_the_tr
 
 
 @pytest.mark.parametrize("lead_s", [0.0, 0.05 / 9])
-def test_a_lead_of_less_than_an_eighth_of_the_round_trip_is_jitter(lead_s):
+def test_lead_below_an_eighth_of_the_rtt_is_ignored_as_jitter(lead_s):
     me = ring()
     me.receive(P[1], ihave(2), 1.0)
     me.receive(P[0], gossip(2), 1.0 + lead_s)
     assert me.trees.parent(ORIGIN) == P[0]
 
 
-def test_a_settled_tree_is_changed_by_no_announcement_however_early():
+def test_early_ihave_does_not_change_a_converged_tree():
     me = ring()
     for seq in range(2, CONVERGENCE_BUNDLES + 2):
         me.receive(P[0], gossip(seq), float(seq))
@@ -307,7 +307,7 @@ def test_a_settled_tree_is_changed_by_no_announcement_however_early():
     assert me.trees.parent(ORIGIN) == P[0]
 
 
-def test_in_a_full_mesh_nothing_settles_for_every_node_is_next_to_the_origin():
+def test_full_mesh_has_no_convergence_phase():
     me = up(6)
     grow(me)
     assert announced(me.receive(P[0], gossip(2), 1.0)) == {}
@@ -316,10 +316,10 @@ def test_in_a_full_mesh_nothing_settles_for_every_node_is_next_to_the_origin():
     assert me.trees.parent(ORIGIN) == P[0]
 
 
-def test_a_peer_that_announced_and_did_not_serve_replaces_no_parent():
+def test_announcer_that_failed_to_repair_does_not_become_the_parent():
     me = ring()
     me.receive(P[1], ihave(2), 1.0)
-    # The parent is silent; the announcer is asked, and does not answer.
+    # The parent is silent, and the announcer ignores the graft.
     me.advance(1.0 + LAN.graft_timeout)
     me.advance(1.0 + 4 * LAN.graft_timeout)
     me.receive(P[0], gossip(2), 3.0)
@@ -332,7 +332,7 @@ def test_a_peer_that_announced_and_did_not_serve_replaces_no_parent():
     assert me.trees.parent(ORIGIN) == P[0]
 
 
-def test_a_torn_tree_settles_again():
+def test_broken_tree_converges_again():
     me = ring()
     for seq in range(2, CONVERGENCE_BUNDLES + 3):
         me.receive(P[0], gossip(seq), float(seq))
@@ -343,10 +343,10 @@ def test_a_torn_tree_settles_again():
     assert announced(me.receive(parent, gossip(40), 51.0))
 
 
-# --- peers above their limits ---------------------------------------------------------------------
+# --- demoted peers --------------------------------------------------------------------------------
 
 
-def test_a_demoted_peer_is_no_parent_and_another_takes_its_place_at_once():
+def test_demoted_parent_is_replaced_immediately():
     me = up(3)
     me.receive(P[0], gossip(1), 0.0)
     assert me.trees.parent(ORIGIN) == P[0]
@@ -357,7 +357,7 @@ def test_a_demoted_peer_is_no_parent_and_another_takes_its_place_at_once():
     assert [each.peer for each in effects if isinstance(each, GraftSent)] == [P[1]]
 
 
-def test_pushes_of_a_demoted_peer_are_delivered_and_answered_with_a_prune():
+def test_pushes_from_a_demoted_peer_are_delivered_and_pruned():
     me = up(3)
     me.demote(P[0], 0.0)
     for first in (1, 2, 3, 4):
@@ -367,7 +367,7 @@ def test_pushes_of_a_demoted_peer_are_delivered_and_answered_with_a_prune():
         assert [each.peer for each in effects if isinstance(each, PruneSent)] == [P[0]]
 
 
-def test_a_demoted_peer_is_asked_for_what_it_alone_announces_and_becomes_no_parent():
+def test_demoted_sole_announcer_is_grafted_but_not_promoted():
     me = up(3)
     me.receive(P[0], gossip(1), 0.0)
     me.demote(P[1], 1.0)
@@ -376,7 +376,7 @@ def test_a_demoted_peer_is_asked_for_what_it_alone_announces_and_becomes_no_pare
     assert me.trees.parent(ORIGIN) == P[0]
 
 
-def test_a_demoted_peer_is_asked_last():
+def test_demoted_peer_is_grafted_last():
     me = up(3)
     me.demote(P[1], 0.0)
     me.receive(P[1], ihave(1), 0.0)

@@ -1,4 +1,4 @@
-"""The broadcast tree, a test for each rule: what a core does with a bundle, and what it tells."""
+"""A single Plumtree core: how it delivers, forwards and announces bundles."""
 
 import attrs
 import pytest
@@ -37,7 +37,7 @@ from tests.rigs.tree import (
 # --- first copies ---------------------------------------------------------------------------------
 
 
-def test_a_first_copy_is_delivered_before_it_is_pushed():
+def test_first_copy_is_delivered_before_it_is_pushed():
     effects = up().receive(P[1], gossip(1, hop=4), 0.0)
     assert isinstance(effects[0], Deliver)
     assert (effects[0].hop, effects[0].peer) == (4, P[1])
@@ -46,39 +46,39 @@ def test_a_first_copy_is_delivered_before_it_is_pushed():
     assert push.message.hop == 5
 
 
-def test_a_bundle_is_relayed_byte_for_byte():
-    made = bundle(1, count=3)
-    effects = up().receive(P[0], Gossip(1, made), 0.0)
+def test_bundle_is_relayed_byte_for_byte():
+    built = bundle(1, count=3)
+    effects = up().receive(P[0], Gossip(1, built), 0.0)
     (push,) = [e for e in effects if isinstance(e, Push)]
-    assert push.message.bundle.raw is made.raw
+    assert push.message.bundle.raw is built.raw
 
 
-def test_hops_stop_at_255():
+def test_hop_count_saturates_at_255():
     effects = up().receive(P[0], gossip(1, hop=255), 0.0)
     assert next(e for e in effects if isinstance(e, Push)).message.hop == 255
 
 
-def test_our_own_bundle_is_pushed_and_not_delivered():
+def test_own_bundle_is_pushed_but_not_delivered():
     effects = up().broadcast(bundle(1, origin="me"), 0.0)
     assert delivered(effects) == []
     assert pushed_to(effects) == P[:4]
 
 
-def test_in_a_full_mesh_a_new_origin_starts_on_every_link():
+def test_new_origin_is_eager_on_every_link_of_a_full_mesh():
     assert pushed_to(up(16).receive(P[0], gossip(1), 0.0)) == P[1:16]
 
 
 @shows_effect_of("eager_fanout")
 @pytest.mark.parametrize("fanout", [2, 5])
-def test_eager_fanout_is_where_a_new_origin_starts_outside_of_a_full_mesh(fanout):
+def test_eager_fanout_sets_the_initial_eager_links_outside_a_mesh(fanout):
     me = up(12, config=attrs.evolve(LAN, eager_fanout=fanout), mesh=False)
     peers = pushed_to(me.receive(P[0], gossip(1), 0.0))
     assert len(set(peers) - {P[0]}) == fanout
 
 
 @pytest.mark.parametrize("mesh", [False, True])
-def test_an_origin_does_not_start_on_a_link_that_has_announced_it(mesh):
-    """Its push would be kept back this time, and be a duplicate with the next bundle."""
+def test_link_that_announced_a_new_origin_starts_lazy(mesh):
+    """Otherwise this push would be skipped, and the next one would be a duplicate."""
     config = attrs.evolve(LAN, eager_fanout=3)
     me = up(5, config=config, mesh=mesh)
     for peer in P[1:4]:
@@ -87,7 +87,7 @@ def test_an_origin_does_not_start_on_a_link_that_has_announced_it(mesh):
     assert pushed_to(me.receive(P[0], gossip(2), 0.02)) == [P[4]]
 
 
-def test_an_origin_that_everybody_has_announced_starts_on_no_link():
+def test_origin_announced_by_all_peers_starts_without_eager_links():
     me = up(3)
     for peer in P[1:3]:
         me.receive(peer, ihave(1), 0.0)
@@ -97,7 +97,7 @@ def test_an_origin_that_everybody_has_announced_starts_on_no_link():
     assert pushed_to(me.receive(P[0], gossip(3), 0.2)) == [P[1]]
 
 
-def test_where_an_origin_starts_depends_on_the_seed_alone():
+def test_initial_eager_links_depend_only_on_the_seed():
     def starts(seed):
         me = up(30, seed=seed, mesh=False)
         return [pushed_to(me.receive(P[0], gossip(1, origin=f"o{n}"), 0.0)) for n in range(5)]
@@ -109,7 +109,7 @@ def test_where_an_origin_starts_depends_on_the_seed_alone():
 # --- repairs --------------------------------------------------------------------------------------
 
 
-def test_a_repair_is_delivered_and_forwarded_like_a_first_copy():
+def test_repair_is_delivered_and_forwarded_like_a_first_copy():
     me = up()
     grow(me)
     me.receive(P[2], Prune((ORIGIN,)), 0.5)
@@ -118,19 +118,19 @@ def test_a_repair_is_delivered_and_forwarded_like_a_first_copy():
     effects = me.receive(P[3], Repair(4, bundle(2)), 1.3)
     assert delivered(effects) == [2]
     assert pushed_to(effects) == [P[1]]
-    # P[0] was the parent until the graft; P[3] brought it.
+    # P[0] was the parent until the graft, and P[3] sent the repair.
     assert announced(me.advance(2.0)) == {P[0]: [(2, 2, 4)], P[2]: [(2, 2, 4)]}
     assert me.missing_count() == 0
 
 
-def test_an_origin_first_met_by_a_repair_is_announced_and_not_pushed():
+def test_origin_first_seen_in_a_repair_is_announced_not_pushed():
     me = up()
     effects = me.receive(P[1], Repair(3, bundle(1)), 0.0)
     assert (delivered(effects), pushed_to(effects)) == ([1], [])
     assert set(announced(me.advance(1.0))) == {P[0], P[2], P[3]}
 
 
-def test_a_late_repair_is_no_duplicate_and_causes_no_prune():
+def test_late_repair_is_not_a_duplicate_and_causes_no_prune():
     me = up()
     grow(me)
     effects = me.receive(P[1], Repair(2, bundle(1)), 1.0)
@@ -138,7 +138,7 @@ def test_a_late_repair_is_no_duplicate_and_causes_no_prune():
     assert me.stats()["tree_duplicates"] == 0
 
 
-def test_a_repair_never_makes_a_parent():
+def test_repair_never_sets_the_parent():
     me = up()
     for seq in range(1, 6):
         me.receive(P[1], Repair(2, bundle(seq)), 0.0)
@@ -149,7 +149,7 @@ def test_a_repair_never_makes_a_parent():
     assert me.trees.parent(ORIGIN) == P[2]
 
 
-def test_a_part_that_came_starts_the_tries_for_the_rest_again():
+def test_partial_repair_resets_the_retry_count():
     me = up()
     me.receive(P[1], ihave(1, 10), 0.0)
     me.advance(LAN.graft_timeout)
@@ -162,7 +162,7 @@ def test_a_part_that_came_starts_the_tries_for_the_rest_again():
 # --- congestion -----------------------------------------------------------------------------------
 
 
-def test_pushes_to_a_congested_link_become_announcements_until_it_has_drained():
+def test_congested_link_gets_ihaves_until_it_drains():
     me = up()
     grow(me)
     me.links.mark_congested(P[1])
@@ -172,37 +172,37 @@ def test_pushes_to_a_congested_link_become_announcements_until_it_has_drained():
     assert pushed_to(me.receive(P[0], gossip(3), 2.0)) == [P[1], P[2], P[3]]
 
 
-def test_pieces_of_large_messages_are_pushed_as_such_and_small_ones_as_ever():
+def test_chunks_are_pushed_as_chunk_frames_and_others_as_gossip():
     me = up()
     grow(me)
-    piece = Chunk(1, bundle(2, chunk=(0, 2, 4), payload=b"xx"))
-    effects = me.receive(P[0], piece, 1.0)
+    large = Chunk(1, bundle(2, chunk=(0, 2, 4), payload=b"xx"))
+    effects = me.receive(P[0], large, 1.0)
     assert delivered(effects) == [2]
     (push,) = [e for e in effects if isinstance(e, Push)]
-    assert push.message == Chunk(2, piece.bundle)
+    assert push.message == Chunk(2, large.bundle)
     assert announced(me.advance(2.0)) == {}
     (push,) = [e for e in me.receive(P[0], gossip(4), 2.0) if isinstance(e, Push)]
     assert type(push.message) is Gossip
     ((_, repair),) = sent(me.receive(P[1], ask((2, 2)), 3.0), Repair)
-    assert repair.bundle == piece.bundle
+    assert repair.bundle == large.bundle
 
 
-def test_a_full_bulk_lane_turns_pieces_into_announcements_and_nothing_else():
+def test_congested_bulk_lane_affects_only_chunks():
     me = up()
     grow(me)
-    pieces = [Chunk(1, bundle(2 + n, chunk=(n, 3, 6), payload=b"xx")) for n in range(3)]
+    chunks = [Chunk(1, bundle(2 + n, chunk=(n, 3, 6), payload=b"xx")) for n in range(3)]
     me.links.mark_congested(P[1], Lane.BULK)
-    assert pushed_to(me.receive(P[0], pieces[0], 1.0)) == [P[2], P[3]]
+    assert pushed_to(me.receive(P[0], chunks[0], 1.0)) == [P[2], P[3]]
     assert pushed_to(me.receive(P[0], gossip(5), 1.0)) == [P[1], P[2], P[3]]
     assert announced(me.advance(2.0)) == {P[1]: [(2, 2, 1)]}
     assert len(repairs(me.receive(P[1], ask((2, 2)), 2.0))) == 1
     me.links.mark_drained(P[1], Lane.BULK)
-    assert pushed_to(me.receive(P[0], pieces[1], 2.0)) == [P[1], P[2], P[3]]
+    assert pushed_to(me.receive(P[0], chunks[1], 2.0)) == [P[1], P[2], P[3]]
     me.links.mark_congested(P[1])
-    assert pushed_to(me.receive(P[0], pieces[2], 3.0)) == [P[2], P[3]]
+    assert pushed_to(me.receive(P[0], chunks[2], 3.0)) == [P[2], P[3]]
 
 
-def test_the_child_behind_a_congested_link_gets_busy_to_graft_elsewhere():
+def test_graft_on_a_congested_link_is_rejected_as_busy():
     me = up()
     grow(me)
     me.links.mark_congested(P[1])
@@ -211,7 +211,7 @@ def test_the_child_behind_a_congested_link_gets_busy_to_graft_elsewhere():
     assert repairs(effects) == []
 
 
-def test_a_busy_parent_is_replaced_by_the_next_announcer():
+def test_busy_parent_is_replaced_by_the_next_announcer():
     me = up()
     grow(me)
     me.receive(P[0], ihave(2), 1.0)
@@ -225,14 +225,14 @@ def test_a_busy_parent_is_replaced_by_the_next_announcer():
 # --- robustness -----------------------------------------------------------------------------------
 
 
-def test_a_message_from_a_link_that_is_not_up_is_ignored():
+def test_frame_from_an_unknown_link_is_ignored():
     assert up().receive(P[20], gossip(1), 0.0) == []
 
 
-# --- trees as they are told -----------------------------------------------------------------------
+# --- tree reports ---------------------------------------------------------------------------------
 
 
-def test_trees_name_the_parent_and_the_children_and_the_hops_of_each_origin():
+def test_tree_reports_parent_children_and_hops():
     me = up()
     assert me.trees.all() == []
     me.receive(P[1], gossip(1, hop=4), 1.0)
@@ -242,7 +242,7 @@ def test_trees_name_the_parent_and_the_children_and_the_hops_of_each_origin():
     assert me.trees.all() == [Tree(ORIGIN, P[1], (P[0], P[3]), 4, 1.0)]
 
 
-def test_the_tree_of_the_newest_message_stands_first():
+def test_trees_are_sorted_by_most_recent_message():
     me = up()
     me.receive(P[1], gossip(1), 1.0)
     me.receive(P[1], gossip(1, origin="other"), 2.0)
@@ -253,7 +253,7 @@ def test_the_tree_of_the_newest_message_stands_first():
     assert [tree.origin for tree in me.trees.all()] == [ORIGIN, key("me"), key("other")]
 
 
-def test_a_copy_that_was_seen_makes_no_tree_newer():
+def test_duplicate_does_not_update_the_tree_report():
     me = up()
     me.receive(P[1], gossip(1, hop=2), 1.0)
     me.receive(P[2], gossip(1, hop=7), 5.0)
@@ -261,7 +261,7 @@ def test_a_copy_that_was_seen_makes_no_tree_newer():
     assert (tree.hops, tree.received_at) == (2, 1.0)
 
 
-def test_publishers_are_the_origins_with_a_message_in_the_last_ten_seconds():
+def test_publishers_are_origins_active_in_the_last_ten_seconds():
     me = up()
     assert me.trees.count_publishers(0.0) == 0
     me.receive(P[1], gossip(1), 1.0)

@@ -1,4 +1,4 @@
-"""Three zones in a full mesh, without digests: one failure right after a message loses nothing."""
+"""Three zones in a full mesh, without sync: a failure right after a publish loses nothing."""
 
 import attrs
 import pytest
@@ -6,13 +6,14 @@ import pytest
 from plumtree_quic.config import PlumtreeConfig, SyncConfig
 from plumtree_quic.messages import Gossip
 from tests.rigs.broadcast import Net, core, key, node
+from tests.rigs.marks import rest_slow
 
 NEAR_S = 0.001
 FAR_S = 0.03
 
 
 class Regions(Net):
-    """Cores by name; the first two letters name the zone. Who has failed sends and gets nothing."""
+    """A network in which the first two letters of a name are its zone. Failed nodes are cut off."""
 
     def __init__(self, config, sizes, seed):
         super().__init__(config, seed=seed)
@@ -41,7 +42,7 @@ class Regions(Net):
 
 
 def regions(preset, sizes, seed):
-    """With trees that have formed for eu0 and us0."""
+    """Return a network in which the trees of eu0 and us0 have formed."""
     config = getattr(PlumtreeConfig, preset)(sync=SyncConfig(enabled=False))
     net = Regions(config, sizes, seed)
     net.run(2.0)
@@ -53,13 +54,13 @@ def regions(preset, sizes, seed):
     return net
 
 
-def lacking(net, made):
+def lacking(net, published):
     return {
         name
         for name in net.cores
         if name not in net.failed
-        and key(name) != made.origin
-        and (made.origin, made.epoch, made.first) not in net.delivered[name]
+        and key(name) != published.origin
+        and (published.origin, published.epoch, published.first) not in net.delivered[name]
     }
 
 
@@ -67,10 +68,10 @@ SIZES = [{"eu": 4, "us": 3, "ap": 3}, {"eu": 4, "us": 1, "ap": 3}, {"eu": 2, "us
 
 
 @pytest.mark.parametrize("preset", ["lan", "wan"])
-@pytest.mark.parametrize("sizes", SIZES, ids=lambda sizes: "-".join(map(str, sizes.values())))
-def test_a_zone_whose_bridge_dies_with_the_message_gets_it_before_the_death_is_noticed(
-    preset, sizes
-):
+@pytest.mark.parametrize(
+    "sizes", rest_slow(SIZES), ids=lambda sizes: "-".join(map(str, sizes.values()))
+)
+def test_zone_recovers_a_message_before_its_bridge_is_declared_dead(preset, sizes):
     for seed in range(3):
         net = regions(preset, sizes, seed)
         (bridge,) = [
@@ -78,29 +79,31 @@ def test_a_zone_whose_bridge_dies_with_the_message_gets_it_before_the_death_is_n
             for peer in net.cores["eu0"].trees.eager_peers(key("eu0"))
             if "ap" in peer.name
         ]
-        made = net.publish("eu0")
+        published = net.publish("eu0")
         net.run(FAR_S / 2)
         net.failed.add(bridge)
-        assert lacking(net, made) >= {"ap0", "ap1", "ap2"}.intersection(net.cores) - {bridge}
+        assert lacking(net, published) >= {"ap0", "ap1", "ap2"}.intersection(net.cores) - {bridge}
         net.run(8 * net.config.graft_timeout)
-        assert lacking(net, made) == set()
+        assert lacking(net, published) == set()
 
 
 @pytest.mark.parametrize("preset", ["lan", "wan"])
-@pytest.mark.parametrize("sizes", SIZES, ids=lambda sizes: "-".join(map(str, sizes.values())))
-def test_messages_that_only_the_zone_of_a_dead_publisher_has_reach_the_other_zones(preset, sizes):
+@pytest.mark.parametrize(
+    "sizes", rest_slow(SIZES), ids=lambda sizes: "-".join(map(str, sizes.values()))
+)
+def test_message_of_a_dead_publisher_spreads_beyond_its_zone(preset, sizes):
     for seed in range(3):
         net = regions(preset, sizes, seed)
-        honest = net._send
+        real_send = net._send
 
-        def send(name, peer, message, honest=honest):
+        def send(name, peer, message, real_send=real_send):
             if not (name == "eu0" and isinstance(message, Gossip) and peer[:2] != "eu"):
-                honest(name, peer, message)
+                real_send(name, peer, message)
 
         net._send = send
-        made = net.publish("eu0")
+        published = net.publish("eu0")
         net.run(0.005)
         net.failed.add("eu0")
-        assert {name[:2] for name in lacking(net, made)} == {"us", "ap"}
+        assert {name[:2] for name in lacking(net, published)} == {"us", "ap"}
         net.run(8 * net.config.graft_timeout)
-        assert lacking(net, made) == set()
+        assert lacking(net, published) == set()

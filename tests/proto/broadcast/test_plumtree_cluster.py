@@ -1,4 +1,4 @@
-"""Thirty cores on virtual links: what the rules of the tree add up to."""
+"""End-to-end behavior of up to thirty Plumtree cores on simulated links."""
 
 from collections import Counter
 from random import Random
@@ -8,6 +8,7 @@ import pytest
 from plumtree_quic.config import PlumtreeConfig, SyncConfig
 from plumtree_quic.messages import Gossip
 from tests.rigs.broadcast import Net, bundle, key, node, random_mesh
+from tests.rigs.marks import rest_slow
 
 NAMES = [f"n{i:02}" for i in range(30)]
 
@@ -21,7 +22,7 @@ def mesh(seed, *, links_each=6):
     return net
 
 
-def everybody_has(net, published):
+def assert_delivered_once(net, published):
     for name in net.cores:
         counts = Counter(net.delivered[name])
         expected = {(b.origin, b.epoch, b.first) for b in published if b.origin != key(name)}
@@ -29,8 +30,8 @@ def everybody_has(net, published):
         assert max(counts.values()) == 1
 
 
-@pytest.mark.parametrize("seed", range(6))
-def test_links_that_come_go_and_clog_at_random_lose_and_repeat_nothing(seed):
+@pytest.mark.parametrize("seed", rest_slow(range(6), quick=2))
+def test_random_churn_and_congestion_cause_no_loss_or_duplicates(seed):
     rng = Random(seed)
     config = PlumtreeConfig.lan(
         max_eager_peers=rng.choice([None, 3]),
@@ -43,13 +44,13 @@ def test_links_that_come_go_and_clog_at_random_lose_and_repeat_nothing(seed):
         net.add(name)
     random_mesh(net, names, rng.randrange(2, 7))
     net.run(1.0)
-    published, clogged = [], []
+    published, congested = [], []
     for _ in range(60):
         published.append(net.publish(rng.choice(names), count=rng.choice([1, 3])))
         net.run(rng.choice([0.0, 0.001, 0.05, 0.3]))
         dice = rng.random()
         if dice < 0.07:
-            net.cut(*rng.choice(sorted(net.links)))
+            net.disconnect(*rng.choice(sorted(net.links)))
         elif dice < 0.14:
             a, b = rng.sample(names, 2)
             if (a, b) not in net.links:
@@ -57,15 +58,15 @@ def test_links_that_come_go_and_clog_at_random_lose_and_repeat_nothing(seed):
         elif dice < 0.25:
             a, b = rng.choice(sorted(net.links))
             net.cores[a].links.mark_congested(node(b))
-            clogged.append((a, b))
-        elif dice < 0.4 and clogged:
-            a, b = clogged.pop()
+            congested.append((a, b))
+        elif dice < 0.4 and congested:
+            a, b = congested.pop()
             net.cores[a].links.mark_drained(node(b))
-    for a, b in clogged:
+    for a, b in congested:
         net.cores[a].links.mark_drained(node(b))
     random_mesh(net, names, 2)
     net.run(20.0)
-    everybody_has(net, published)
+    assert_delivered_once(net, published)
     for core in net.cores.values():
         assert core.stats()["missing_ranges"] == 0
         for link in core.links.by_peer.values():
@@ -73,7 +74,7 @@ def test_links_that_come_go_and_clog_at_random_lose_and_repeat_nothing(seed):
             assert link.origins_pushed == pushed
 
 
-def test_a_joiner_gets_everything_published_after_it_joined_and_nothing_before():
+def test_joiner_gets_exactly_the_messages_published_after_its_join():
     net = mesh(3)
     for _ in range(5):
         net.publish("n00")
@@ -96,17 +97,17 @@ def test_a_joiner_gets_everything_published_after_it_joined_and_nothing_before()
     assert Counter(net.delivered["late"]) == Counter(
         (b.origin, b.epoch, b.first) for b in published
     )
-    # A tree that exists takes the joiner in without being flooded again.
+    # An existing tree absorbs the joiner without flooding again.
     assert sum(core.stats()["tree_duplicates"] for core in net.cores.values()) == duplicates
 
 
-@pytest.mark.parametrize("is_refused", [True, False])
-@pytest.mark.parametrize("held", [500, 3_000])
-def test_a_returning_node_gets_all_messages_of_a_peer_with_more_ranges_than_a_row_takes(
-    is_refused, held
-):
-    """Or than it remembers holes. Then nothing more is fetched: who signs every second number makes
-    nobody work for ever.
+@pytest.mark.parametrize("is_rejected", [True, False])
+@pytest.mark.parametrize("held", rest_slow([500, 3_000]))
+def test_returning_node_catches_up_on_a_fragmented_stream(is_rejected, held):
+    """The stream has more ranges than fit a digest entry, or even more than the gap limit.
+
+    Repairs must stop afterwards, so that an origin cannot cause endless work by skipping every
+    other sequence number.
     """
     net = Net(PlumtreeConfig.lan(message_cache_ttl=36_000.0), latency_s=0.005)
     for name in "abo":
@@ -116,12 +117,12 @@ def test_a_returning_node_gets_all_messages_of_a_peer_with_more_ranges_than_a_ro
     net.run(8.0)
     net.publish("o")
     net.run(1.0)
-    net.cut("a", "b")
-    net.cut("a", "o")
+    net.disconnect("a", "b")
+    net.disconnect("a", "o")
     b = net.cores["b"]
     for seq in range(2, 2 + 2 * held, 2):
         net.perform("b", b.receive(node("o"), Gossip(1, bundle(seq)), net.now))
-        if is_refused:
+        if is_rejected:
             net.perform("b", b.reject(node("o"), Gossip(1, bundle(seq + 1)), net.now))
     net.crash("o")
     net.link("a", "b")
@@ -134,7 +135,7 @@ def test_a_returning_node_gets_all_messages_of_a_peer_with_more_ranges_than_a_ro
 
 
 @pytest.mark.parametrize("others_after_s", [0.0, 0.1, 0.4])
-def test_joiners_that_meet_each_other_first_get_no_old_messages(
+def test_joiners_that_meet_first_get_no_old_messages(
     others_after_s,
 ):
     net = Net(PlumtreeConfig.lan(), latency_s=0.005)
@@ -162,7 +163,7 @@ def test_joiners_that_meet_each_other_first_get_no_old_messages(
     assert (mine.origin, 1, 1) in net.delivered["a"]
 
 
-def test_a_joiner_gets_no_old_messages_from_a_node_that_was_alone():
+def test_joiner_gets_no_old_messages_from_a_lone_node():
     net = Net(PlumtreeConfig.lan(), latency_s=0.005)
     net.add("a")
     for _ in range(50):

@@ -1,4 +1,4 @@
-"""What a node answers when a peer asks it for bundles."""
+"""How a node replies to grafts."""
 
 import attrs
 import pytest
@@ -24,7 +24,7 @@ from tests.rigs.tree import (
 )
 
 
-def test_a_graft_is_answered_with_each_bundle_that_is_held():
+def test_graft_is_answered_with_every_cached_bundle():
     me = up()
     for first in (1, 4, 7):
         me.receive(P[0], gossip(first, count=3, hop=2), 0.0)
@@ -34,19 +34,19 @@ def test_a_graft_is_answered_with_each_bundle_that_is_held():
     assert refusals(effects) == []
 
 
-def test_announcements_that_cut_ours_to_pieces_cost_a_bounded_list():
+def test_fragmenting_ihaves_cost_a_bounded_pending_list():
     me = up(2)
     grow(me)
     me.receive(P[1], Prune((ORIGIN,)), 0.5)
     for seq in range(2, 2000):
         me.receive(P[0], gossip(seq), 1.0)
     me.receive(P[1], IHave(tuple(ihave(n).announcements[0] for n in range(3, 2000, 2))), 1.0)
-    told = announced(me.advance(2.0))[P[1]]
-    assert len(told) <= 65
-    assert {n for a, b, _ in told for n in range(a, b + 1)} >= set(range(2, 2000, 2))
+    ranges = announced(me.advance(2.0))[P[1]]
+    assert len(ranges) <= 65
+    assert {n for a, b, _ in ranges for n in range(a, b + 1)} >= set(range(2, 2000, 2))
 
 
-def test_prune_and_graft_in_turns_leave_no_state_behind():
+def test_alternating_prune_and_graft_leave_no_state():
     me = up()
     grow(me)
     for n in range(500):
@@ -56,27 +56,27 @@ def test_prune_and_graft_in_turns_leave_no_state_behind():
     assert me.next_deadline() == pytest.approx(LAN.message_cache_ttl)
 
 
-def test_a_request_for_a_bundle_that_left_the_cache_is_answered_gone():
+def test_graft_for_an_uncached_bundle_is_rejected_as_gone():
     me = up()
     grow(me, count=3)
     effects = me.receive(P[1], ask((2, 5)), 1.0)
     assert repairs(effects) == [(P[1], 2), (P[1], 3)]
     assert refusals(effects) == [(GraftRefusedReason.GONE, ((4, 5),))]
-    assert refusals(me.receive(P[1], ask((1, 2), origin="nobody"), 1.0)) == [
+    assert refusals(me.receive(P[1], ask((1, 2), origin="unknown"), 1.0)) == [
         (GraftRefusedReason.GONE, ((1, 2),))
     ]
 
 
 @shows_effect_of("message_cache_ttl")
 @pytest.mark.parametrize(("ttl", "kind"), [(60, Repair), (10, GraftRefused)])
-def test_a_message_can_be_asked_for_during_message_cache_ttl(ttl, kind):
+def test_bundle_can_be_grafted_for_message_cache_ttl(ttl, kind):
     me = up(config=attrs.evolve(LAN, message_cache_ttl=ttl))
     grow(me)
     me.advance(20.0)
     assert len(sent(me.receive(P[1], ask((1, 1)), 20.0), kind)) == 1
 
 
-def test_a_graft_with_promote_sets_our_push():
+def test_graft_with_promote_makes_the_link_eager():
     me = up()
     grow(me)
     me.receive(P[1], Prune((ORIGIN,)), 1.0)
@@ -87,7 +87,7 @@ def test_a_graft_with_promote_sets_our_push():
     assert P[2] not in me.trees.eager_peers(ORIGIN)
 
 
-def test_a_new_child_gets_the_newest_unannounced_bundles_at_once():
+def test_new_child_gets_unannounced_bundles_immediately():
     me = up()
     grow(me)
     me.receive(P[1], Prune((ORIGIN,)), 1.0)
@@ -99,7 +99,7 @@ def test_a_new_child_gets_the_newest_unannounced_bundles_at_once():
     assert announced(me.advance(2.0)) == {}
 
 
-def test_a_promoted_link_is_pushed_no_old_bundles_for_it_probably_has_them():
+def test_promoted_link_is_not_pushed_old_bundles():
     me = pruned(8)
     me.receive(P[0], gossip(2), 2.0)
     late = set(P[1:8]) - announced(me.advance(2.0 + LAN.ihave_interval)).keys()
@@ -109,7 +109,7 @@ def test_a_promoted_link_is_pushed_no_old_bundles_for_it_probably_has_them():
     assert announced(effects) == {min(late): [(2, 2, 1)]}
 
 
-def test_a_parent_that_grafts_us_is_no_parent_any_more():
+def test_parent_that_grafts_this_node_becomes_a_child():
     me = up()
     grow(me)
     me.receive(P[0], ask(promote=True), 1.0)
@@ -119,21 +119,21 @@ def test_a_parent_that_grafts_us_is_no_parent_any_more():
 
 @shows_effect_of("graft_rate_limit_burst", "graft_rate_limit_per_second")
 @pytest.mark.parametrize(("burst", "rate"), [(3, 5), (6, 20)])
-def test_grafts_over_the_rate_are_answered_busy(burst, rate):
+def test_grafts_over_the_rate_limit_are_rejected_as_busy(burst, rate):
     me = up(
         config=attrs.evolve(LAN, graft_rate_limit_burst=burst, graft_rate_limit_per_second=rate)
     )
     grow(me)
-    answers = [me.receive(P[1], ask((1, 1), promote=True), 1.0) for _ in range(burst + 4)]
-    assert sum(len(repairs(a)) for a in answers) == burst
-    assert [refusals(a) for a in answers[burst:]] == [[(GraftRefusedReason.BUSY, ((1, 1),))]] * 4
+    replies = [me.receive(P[1], ask((1, 1), promote=True), 1.0) for _ in range(burst + 4)]
+    assert sum(len(repairs(a)) for a in replies) == burst
+    assert [refusals(a) for a in replies[burst:]] == [[(GraftRefusedReason.BUSY, ((1, 1),))]] * 4
     assert me.stats()["grafts_over_rate"] == 4
-    # Other peers have a budget of their own, and time refills it.
+    # Each peer has its own budget, which refills over time.
     assert repairs(me.receive(P[2], ask((1, 1)), 1.0)) == [(P[2], 1)]
     assert repairs(me.receive(P[1], ask((1, 1)), 1.0 + 1.01 / rate)) == [(P[1], 1)]
 
 
-def test_a_frame_is_answered_with_at_most_1_mib_and_the_rest_is_busy():
+def test_reply_is_capped_at_1_mib_and_the_rest_is_busy():
     me = up()
     for seq in range(1, 41):
         me.receive(P[0], gossip(seq, payload=b"z" * 50_000), 0.0)
@@ -144,7 +144,7 @@ def test_a_frame_is_answered_with_at_most_1_mib_and_the_rest_is_busy():
 
 
 @shows_effect_of("max_eager_peers")
-def test_max_eager_peers_bounds_pushes_and_a_graft_over_it_is_served_and_answered_full():
+def test_graft_over_max_eager_peers_is_repaired_but_not_promoted():
     me = up(6, config=attrs.evolve(LAN, max_eager_peers=3))
     assert len(pushed_to(me.receive(P[0], gossip(1), 0.0))) == 3
     me.advance(0.5)
@@ -154,7 +154,7 @@ def test_max_eager_peers_bounds_pushes_and_a_graft_over_it_is_served_and_answere
     assert len(me.trees.eager_peers(ORIGIN)) == 3
 
 
-def test_a_protected_link_is_never_refused_for_a_cap():
+def test_protected_link_is_exempt_from_max_eager_peers():
     me = up(6, config=attrs.evolve(LAN, max_eager_peers=2))
     me.set_overlay([P[5]], mesh=True)
     me.receive(P[0], gossip(1), 0.0)

@@ -1,4 +1,4 @@
-"""What a node remembers of each origin: its epochs, holes, and contradictions."""
+"""Per-origin state: epochs, gaps and equivocation."""
 
 import pytest
 
@@ -22,7 +22,7 @@ from tests.rigs.tree import (
 )
 
 
-def test_a_replay_is_recognised_after_the_cache_has_forgotten_the_bundle():
+def test_replay_is_detected_after_cache_eviction():
     me = up()
     grow(me)
     me.advance(1000.0)
@@ -31,7 +31,7 @@ def test_a_replay_is_recognised_after_the_cache_has_forgotten_the_bundle():
     assert has_seen(me, bundle(1))
 
 
-def test_epochs_of_which_the_store_holds_something_are_kept_however_many():
+def test_epochs_with_stored_messages_are_kept():
     me = up()
     for epoch in range(1, 13):
         effects = me.receive(P[0], gossip(1, epoch=epoch), 0.0)
@@ -39,7 +39,7 @@ def test_epochs_of_which_the_store_holds_something_are_kept_however_many():
         me.streams.on_stored((ORIGIN, epoch), 1, 1)
     assert not delivered(me.receive(P[1], gossip(1, epoch=1), 0.0))
     assert me.stats()["tree_stale"] == 0
-    # Once the store has let the oldest go, they are forgotten with the next one that comes.
+    # Once the store evicts the oldest epochs, the next new epoch expires them.
     for epoch in range(1, 11):
         me.streams.on_evicted((ORIGIN, epoch), 1, 1)
     effects = me.receive(P[0], gossip(1, epoch=13), 0.0)
@@ -48,7 +48,7 @@ def test_epochs_of_which_the_store_holds_something_are_kept_however_many():
     assert me.stats()["tree_stale"] == 1
 
 
-def test_epochs_of_which_the_store_holds_something_have_a_bound_too(monkeypatch):
+def test_epochs_with_stored_messages_are_bounded(monkeypatch):
     monkeypatch.setattr("plumtree_quic.proto.broadcast.streams.EPOCHS_STORED_MAX", 10)
     me = up()
     for epoch in range(1, 15):
@@ -57,7 +57,7 @@ def test_epochs_of_which_the_store_holds_something_have_a_bound_too(monkeypatch)
     assert sorted(each for key, each in me.streams.by_key if key == ORIGIN) == list(range(5, 15))
 
 
-def test_the_newest_8_epochs_of_an_origin_are_kept_and_an_older_one_is_stale():
+def test_newest_8_epochs_are_kept_and_older_ones_are_stale():
     me = up()
     for epoch in range(10, 20):
         assert delivered(me.receive(P[0], gossip(1, epoch=epoch), 0.0)) == [1]
@@ -70,9 +70,9 @@ def test_the_newest_8_epochs_of_an_origin_are_kept_and_an_older_one_is_stale():
 @pytest.mark.parametrize(
     "second",
     [bundle(3, count=4), bundle(2, count=2), bundle(1, count=4, payload=b"y")],
-    ids=["overlaps", "is inside", "has other bytes"],
+    ids=["overlaps", "contained", "different bytes"],
 )
-def test_equivocation_the_first_stands_and_the_link_is_not_to_blame(second):
+def test_equivocation_keeps_the_first_bundle(second):
     me = up()
     me.receive(P[0], gossip(1, count=4), 0.0)
     assert delivered(me.receive(P[0], Gossip(1, second), 0.0)) == []
@@ -80,15 +80,15 @@ def test_equivocation_the_first_stands_and_the_link_is_not_to_blame(second):
     assert repairs(me.receive(P[1], ask((1, 9)), 1.0)) == [(P[1], 1)]
 
 
-def test_both_bundles_are_told_though_the_second_begins_before_the_first():
+def test_equivocation_reports_a_held_bundle_that_starts_later():
     me, first = up(), bundle(3)
     me.receive(P[0], Gossip(1, first), 0.0)
     effects = me.receive(P[0], Gossip(1, bundle(2, count=2)), 0.0)
-    (told,) = [each for each in effects if isinstance(each, Equivocated)]
-    assert told.held.raw == first.raw
+    (event,) = [each for each in effects if isinstance(each, Equivocated)]
+    assert event.held.raw == first.raw
 
 
-def test_bundles_of_another_process_with_our_key_and_epoch_are_refused():
+def test_foreign_bundles_with_the_local_key_and_epoch_are_rejected():
     me = up()
     me.broadcast(bundle(1, origin="me"), 0.0)
     for seq in (1, 2, 7):
@@ -97,7 +97,7 @@ def test_bundles_of_another_process_with_our_key_and_epoch_are_refused():
     me.broadcast(bundle(2, origin="me"), 0.0)
 
 
-def test_messages_of_an_earlier_start_are_passed_on_like_any_other():
+def test_own_messages_from_an_earlier_epoch_are_forwarded():
     me = core(config=LAN, epoch=9)
     for peer in P[:3]:
         me.link_up(peer, 0.0)
@@ -107,7 +107,7 @@ def test_messages_of_an_earlier_start_are_passed_on_like_any_other():
     assert me.trees.parent(key("me")) is None
 
 
-def test_a_stream_has_at_most_1024_holes_and_gives_up_the_lowest_that_no_peer_offers():
+def test_lowest_unoffered_gap_is_abandoned_beyond_1024_gaps():
     me = up()
     for n in range(1030):
         assert delivered(me.receive(P[0], gossip(2 + 2 * n), 0.0)) == [2 + 2 * n]
@@ -115,7 +115,7 @@ def test_a_stream_has_at_most_1024_holes_and_gives_up_the_lowest_that_no_peer_of
     assert me.stats()["tree_ids_lost"] > 0
 
 
-def test_a_bundle_that_opens_one_gap_too_many_is_not_taken_while_the_lowest_is_on_offer():
+def test_bundle_over_the_gap_limit_is_dropped_while_a_gap_is_offered():
     me = up()
     me.receive(P[1], ihave(1), 0.0)
     for n in range(1024):
@@ -126,7 +126,7 @@ def test_a_bundle_that_opens_one_gap_too_many_is_not_taken_while_the_lowest_is_o
     assert delivered(me.receive(P[0], gossip(5000), 0.0)) == [5000]
 
 
-def test_a_refused_bundle_is_neither_delivered_nor_kept_nor_forwarded_nor_asked_for_again():
+def test_rejected_bundle_is_dropped_and_never_requested_again():
     me = up()
     assert me.reject(P[0], gossip(1), 0.0) == [Skipped(ORIGIN, 1, 1, 1)]
     assert me.stats()["tree_refused"] == 1

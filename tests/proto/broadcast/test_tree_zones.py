@@ -1,4 +1,4 @@
-"""Trees and zones: who pushes across a border, and who asks for what did not come."""
+"""Zone-aware trees: which nodes push and graft across zones."""
 
 import attrs
 import pytest
@@ -43,7 +43,7 @@ def own(first):
 
 
 def grafts(effects):
-    """(peer, promote) of each entry."""
+    """Return (peer, promote) for each graft entry."""
     return [
         (peer, entry.promote) for peer, graft in sent(effects, Graft) for entry in graft.entries
     ]
@@ -54,7 +54,7 @@ def pruned(effects):
 
 
 def until_grafts(me, now, end):
-    """(when, grafts) of the first grafts from `now` on."""
+    """Advance until grafts are sent, and return (time, grafts)."""
     while (due := me.next_deadline()) is not None and due <= end:
         now = max(now, due)
         found = grafts(me.advance(now))
@@ -71,14 +71,14 @@ def zones_of(peers):
 
 
 @pytest.mark.parametrize("mesh", [False, True])
-def test_an_origin_pushes_to_one_neighbour_in_each_other_zone(mesh):
+def test_origin_pushes_to_one_neighbor_in_each_other_zone(mesh):
     me = up(8, 4, 4, mesh=mesh)
     near = 8 if mesh else CONFIG.eager_fanout
     assert zones_of(pushed_to(me.broadcast(own(1), 0.0))) == ["east", *["near"] * near, "west"]
 
 
 @pytest.mark.parametrize("mesh", [False, True])
-def test_a_relay_pushes_within_its_own_zone(mesh):
+def test_relay_pushes_only_within_its_zone(mesh):
     for source in (NEAR[0], EAST[0]):
         me = up(8, 4, 4, mesh=mesh)
         effects = me.receive(source, gossip(1), 0.0)
@@ -88,7 +88,7 @@ def test_a_relay_pushes_within_its_own_zone(mesh):
 
 
 def announced_until(me, now, end):
-    """Who hears of something from `now` to `end`."""
+    """Return the peers that get an IHAVE between `now` and `end`."""
     found = set()
     while (due := me.next_deadline()) is not None and due <= end:
         now = max(now, due)
@@ -96,7 +96,7 @@ def announced_until(me, now, end):
     return found
 
 
-def test_in_a_full_mesh_all_zones_hear_late():
+def test_full_mesh_sends_late_ihaves_to_all_zones():
     me = up(4, 4, 4, mesh=True)
     me.receive(NEAR[0], gossip(1), 0.0)
     announced_until(me, 0.0, 0.5)
@@ -104,18 +104,18 @@ def test_in_a_full_mesh_all_zones_hear_late():
         me.receive(peer, Prune((ORIGIN,)), 0.5)
     me.receive(NEAR[0], gossip(2), 1.0)
     assert announced_until(me, 1.0, 1.0 + CONFIG.ihave_interval) == set()
-    everybody = {*NEAR[1:4], *EAST, *WEST}
-    assert announced_until(me, 1.0, 1.0 + late_interval_s(CONFIG)) == everybody
+    all_peers = {*NEAR[1:4], *EAST, *WEST}
+    assert announced_until(me, 1.0, 1.0 + late_interval_s(CONFIG)) == all_peers
 
 
-def test_while_a_tree_grows_over_rings_other_zones_hear_soon():
-    """A zone without a link to the origin waits for this."""
+def test_new_tree_on_rings_sends_urgent_ihaves_to_other_zones():
+    """A zone without a link to the origin depends on these."""
     me = up(1, 4, 4)
     me.receive(NEAR[0], gossip(1), 0.0)
     assert announced_until(me, 0.0, CONFIG.ihave_interval) == {*EAST, *WEST}
 
 
-def test_a_new_bridge_gets_no_second_copy_of_earlier_bundles():
+def test_new_bridge_gets_no_second_copy_of_earlier_bundles():
     me = up(4, 4, 4, mesh=True)
     me.receive(NEAR[0], gossip(1), 0.0)
     me.receive(NEAR[0], gossip(2), 0.0 + CONFIG.ihave_interval + 0.01)
@@ -125,7 +125,7 @@ def test_a_new_bridge_gets_no_second_copy_of_earlier_bundles():
     assert (peer, announced.announcements[0].last) == (EAST[0], 1)
 
 
-def test_with_one_zone_nothing_is_different():
+def test_single_zone_behaves_like_no_zones():
     with_zone, without = up(8, 0, 0), up(8, 0, 0, config=attrs.evolve(CONFIG, zone=""))
     for peer in NEAR:
         without.set_peer_zone(peer, "")
@@ -134,37 +134,37 @@ def test_with_one_zone_nothing_is_different():
     assert with_zone.trees.eager_peers(ORIGIN) == without.trees.eager_peers(ORIGIN)
 
 
-def test_another_bridge_is_built_when_the_link_to_one_goes_down():
+def test_failed_bridge_is_replaced():
     me = up(4, 2, 2)
     me.broadcast(own(1), 0.0)
     (bridge,) = [peer for peer in me.trees.eager_peers(key("me")) if peer in EAST]
     me.link_down(bridge, 1.0)
     (other,) = [peer for peer in me.trees.eager_peers(key("me")) if peer in EAST]
     assert other != bridge
-    # A bridge that wants no pushes is left alone: its zone has another way.
+    # A bridge that prunes is not replaced, because its zone has another path.
     me.receive(other, Prune((key("me"),)), 2.0)
     me.broadcast(own(2), 3.0)
     assert not [peer for peer in me.trees.eager_peers(key("me")) if peer in EAST]
 
 
-def test_the_only_bridge_into_a_zone_is_never_refused_for_a_cap():
+def test_only_bridge_into_a_zone_is_exempt_from_max_eager_peers():
     me = up(4, 2, 2, config=attrs.evolve(CONFIG, max_eager_peers=1))
     me.receive(NEAR[0], gossip(1), 0.0)
-    ask = Graft((GraftEntry(ORIGIN, 1, (), True),))
-    assert not sent(me.receive(EAST[0], ask, 1.0), GraftRefused)
-    assert not sent(me.receive(WEST[0], ask, 1.0), GraftRefused)
+    graft = Graft((GraftEntry(ORIGIN, 1, (), True),))
+    assert not sent(me.receive(EAST[0], graft, 1.0), GraftRefused)
+    assert not sent(me.receive(WEST[0], graft, 1.0), GraftRefused)
     assert {EAST[0], WEST[0]} <= set(me.trees.eager_peers(ORIGIN))
-    # A second one into the same zone is, like anybody.
-    assert sent(me.receive(EAST[1], ask, 1.0), GraftRefused)
+    # A second bridge into the same zone is rejected like any other peer.
+    assert sent(me.receive(EAST[1], graft, 1.0), GraftRefused)
     assert EAST[1] not in me.trees.eager_peers(ORIGIN)
 
 
-def test_an_origin_builds_its_bridges_whatever_the_cap():
+def test_origin_builds_its_bridges_regardless_of_max_eager_peers():
     me = up(4, 2, 2, config=attrs.evolve(CONFIG, max_eager_peers=1))
     assert {"east", "west"} <= set(zones_of(pushed_to(me.broadcast(own(1), 0.0))))
 
 
-def test_a_peer_that_moves_to_our_zone_is_treated_as_one_of_it():
+def test_peer_that_changes_zone_is_treated_by_its_new_zone():
     me = up(1, 1, 0)
     me.set_peer_zone(EAST[0], "home")
     assert pushed_to(me.receive(NEAR[0], gossip(1), 0.0)) == [EAST[0]]
@@ -173,65 +173,65 @@ def test_a_peer_that_moves_to_our_zone_is_treated_as_one_of_it():
     assert pushed_to(me.receive(NEAR[0], gossip(2), 1.0)) == []
 
 
-# --- asking -------------------------------------------------------------------------------------
+# --- grafting -------------------------------------------------------------------------------------
 
 
-def turns(count, members):
-    """How many graft_timeouts each of so many nodes waits before it asks across the border."""
+def graft_delays(count, members):
+    """Return how long each of `count` nodes waits to graft across zones, in graft timeouts."""
     found = []
     for number in range(count):
         me = up(members=members, name=f"m{number}")
         assert grafts(me.receive(EAST[0], ihave(1), 0.0)) == []
-        when, asked = until_grafts(me, 0.0, 100.0)
-        assert asked == [(EAST[0], True)]
+        when, grafted = until_grafts(me, 0.0, 100.0)
+        assert grafted == [(EAST[0], True)]
         found.append(when / WAIT_S)
     return found
 
 
-def test_the_members_of_a_zone_ask_across_the_border_one_after_the_other():
-    found = sorted(turns(256, 256))
-    # The mean is 1, 2, 4, 8, 16 by then; within what chance does.
+def test_cross_zone_grafts_are_staggered_within_a_zone():
+    found = sorted(graft_delays(256, 256))
+    # The expected counts are 1, 2, 4, 8 and 16. The limits allow for chance.
     for at_most, by in ((6, 1.0), (8, 2.0), (12, 3.0), (20, 4.0), (32, 5.0)):
-        assert sum(turn <= by + 1e-9 for turn in found) <= at_most
+        assert sum(delay <= by + 1e-9 for delay in found) <= at_most
     assert found[0] <= 3.0
     assert found[-1] <= 9.0
-    assert turns(16, 256) == turns(16, 256)
+    assert graft_delays(16, 256) == graft_delays(16, 256)
 
 
-def test_a_bundle_that_is_also_announced_within_the_zone_is_asked_for_there_at_once():
+def test_local_announcer_is_grafted_immediately():
     me = up()
     me.receive(EAST[0], ihave(1), 0.0)
     assert grafts(me.receive(NEAR[2], ihave(1), 0.1)) == [(NEAR[2], True)]
 
 
-def test_a_node_without_neighbours_in_its_zone_asks_other_zones_at_once():
+def test_node_without_local_neighbors_grafts_across_zones_immediately():
     me = up(0, 2, 0)
     assert grafts(me.receive(EAST[0], ihave(1), 0.0)) == [(EAST[0], True)]
 
 
-def test_a_parent_in_the_own_zone_gets_one_more_graft_timeout():
+def test_local_parent_gets_one_extra_graft_timeout():
     alone, me = up(), up()
     me.receive(NEAR[0], gossip(1), 0.0)
     for each in (alone, me):
         each.receive(EAST[0], ihave(2), 1.0)
-    without, asked = until_grafts(alone, 1.0, 100.0)
-    assert asked == [(EAST[0], True)]
-    with_parent, asked = until_grafts(me, 1.0, 100.0)
-    assert asked == [(EAST[0], True)]
+    without, grafted = until_grafts(alone, 1.0, 100.0)
+    assert grafted == [(EAST[0], True)]
+    with_parent, grafted = until_grafts(me, 1.0, 100.0)
+    assert grafted == [(EAST[0], True)]
     assert with_parent - without == pytest.approx(WAIT_S)
 
 
-def test_a_bridge_whose_parent_fails_asks_at_once():
+def test_bridge_with_a_failing_parent_is_not_staggered():
     me = up()
     me.receive(EAST[0], gossip(1), 0.0)
     assert me.trees.parent(ORIGIN) == EAST[0]
     me.receive(EAST[1], ihave(2), 1.0)
-    when, asked = until_grafts(me, 1.0, 100.0)
+    when, grafted = until_grafts(me, 1.0, 100.0)
     assert when == pytest.approx(1.0 + WAIT_S)
-    assert asked == [(EAST[1], True)]
+    assert grafted == [(EAST[1], True)]
 
 
-def test_the_node_that_fetches_an_origin_from_another_zone_starts_its_tree_in_the_zone():
+def test_node_that_grafts_across_zones_starts_the_local_tree():
     me = up(8, 2, 0)
     me.receive(EAST[0], ihave(1), 0.0)
     until_grafts(me, 0.0, 100.0)
@@ -242,36 +242,36 @@ def test_the_node_that_fetches_an_origin_from_another_zone_starts_its_tree_in_th
     assert me.trees.parent(ORIGIN) == EAST[0]
 
 
-def test_when_the_own_zone_does_not_answer_the_border_is_asked_without_promotion():
+def test_failed_local_graft_goes_across_zones_without_promotion():
     me = up(members=1 << 40)
     me.receive(NEAR[1], gossip(1), 0.0)
     me.receive(EAST[0], ihave(2), 1.0)
     me.receive(NEAR[2], ihave(2), 1.0)
-    when, asked = until_grafts(me, 1.0, 100.0)
-    assert asked == [(NEAR[2], True)]
-    # It is not our turn for long: what is missing is fetched, and no bridge built.
-    when, asked = until_grafts(me, when, 100.0)
-    assert asked == [(EAST[0], False)]
+    when, grafted = until_grafts(me, 1.0, 100.0)
+    assert grafted == [(NEAR[2], True)]
+    # This node's slot is far off, so it fetches the bundle without becoming a bridge.
+    when, grafted = until_grafts(me, when, 100.0)
+    assert grafted == [(EAST[0], False)]
 
 
-def test_orphans_ask_the_zone_of_the_parent_that_they_lost():
+def test_orphan_grafts_within_the_zone_of_its_lost_parent():
     me = up(4, 2, 2)
     me.receive(NEAR[0], Prune((ORIGIN,)), 0.0)
     me.receive(NEAR[1], gossip(1), 0.0)
     for peer in NEAR:
         me.receive(peer, Prune((ORIGIN,)), 0.1)
-    ((asked, promote),) = grafts(me.link_down(NEAR[1], 1.0))
+    ((grafted, promote),) = grafts(me.link_down(NEAR[1], 1.0))
     assert promote
-    assert asked in NEAR
+    assert grafted in NEAR
     bridge = up(4, 2, 2)
     bridge.receive(EAST[0], gossip(1), 0.0)
     assert grafts(bridge.link_down(EAST[0], 1.0)) == [(EAST[1], True)]
 
 
-# --- fewer bridges ------------------------------------------------------------------------------
+# --- removing redundant bridges -------------------------------------------------------------------
 
 
-def test_a_neighbour_that_has_it_after_fewer_links_replaces_a_parent_across_the_border():
+def test_local_push_with_fewer_hops_replaces_a_remote_parent():
     me = up()
     me.receive(EAST[0], gossip(1, hop=3), 0.0)
     effects = me.receive(NEAR[3], gossip(1, hop=3), 0.1)
@@ -280,14 +280,14 @@ def test_a_neighbour_that_has_it_after_fewer_links_replaces_a_parent_across_the_
     assert NEAR[3] not in me.trees.eager_peers(ORIGIN)
 
 
-def test_one_that_has_it_after_more_links_may_have_it_from_us_and_is_pruned():
+def test_local_push_with_more_hops_is_pruned():
     me = up()
     me.receive(EAST[0], gossip(1, hop=3), 0.0)
     assert pruned(me.receive(NEAR[3], gossip(1, hop=5), 0.1)) == [NEAR[3]]
     assert me.trees.parent(ORIGIN) == EAST[0]
 
 
-def test_an_announcement_after_fewer_links_replaces_it_as_well():
+def test_local_ihave_with_fewer_hops_replaces_a_remote_parent():
     me = up(8)
     me.receive(EAST[0], gossip(1, hop=3), 0.0)
     lazy = next(peer for peer in NEAR if peer not in me.trees.eager_peers(ORIGIN))
@@ -298,7 +298,7 @@ def test_an_announcement_after_fewer_links_replaces_it_as_well():
     assert me.trees.parent(ORIGIN) == lazy
 
 
-def test_one_that_takes_no_more_children_is_not_asked_again():
+def test_full_local_peer_is_not_grafted_again():
     me = up(8)
     me.receive(EAST[0], gossip(1, hop=3), 0.0)
     lazy = next(peer for peer in NEAR if peer not in me.trees.eager_peers(ORIGIN))
@@ -310,7 +310,7 @@ def test_one_that_takes_no_more_children_is_not_asked_again():
     assert me.trees.parent(ORIGIN) == EAST[1]
 
 
-def test_of_two_bridges_after_equally_many_links_one_yields():
+def test_one_of_two_bridges_with_equal_hops_yields():
     yielding = []
     for name, peer in (("near0", NEAR[1]), ("near1", NEAR[0])):
         me = core(name, config=CONFIG)
@@ -322,7 +322,7 @@ def test_of_two_bridges_after_equally_many_links_one_yields():
     assert sorted(yielding) == [False, True]
 
 
-def test_a_neighbour_that_is_first_replaces_a_parent_across_the_border_at_once():
+def test_faster_local_neighbor_replaces_a_remote_parent_immediately():
     me = up()
     me.receive(EAST[0], gossip(1), 0.0)
     me.receive(NEAR[3], gossip(2), 1.0)
@@ -330,7 +330,7 @@ def test_a_neighbour_that_is_first_replaces_a_parent_across_the_border_at_once()
     assert pruned(me.receive(EAST[0], gossip(2), 1.1)) == [EAST[0]]
 
 
-def test_a_copy_that_left_before_our_prune_got_there_replaces_nothing():
+def test_push_in_flight_during_a_prune_does_not_change_the_parent():
     me = up()
     me.receive(EAST[0], gossip(1, hop=3), 0.0)
     assert pruned(me.receive(NEAR[3], gossip(1, hop=5), 0.1)) == [NEAR[3]]
@@ -339,8 +339,8 @@ def test_a_copy_that_left_before_our_prune_got_there_replaces_nothing():
     assert pruned(me.receive(EAST[0], gossip(2, hop=3), 0.1)) == []
 
 
-def test_a_quicker_peer_in_another_zone_is_not_pruned():
-    # Others may have moved to us for what it brings; pruned, it would leave all of them without.
+def test_faster_peer_in_another_zone_is_not_pruned():
+    # Other nodes may now depend on this one for that peer's pushes. Pruning would starve them all.
     me = up()
     me.receive(NEAR[0], gossip(1), 0.0)
     for seq in (2, 3):
@@ -352,7 +352,7 @@ def test_a_quicker_peer_in_another_zone_is_not_pruned():
     assert pruned(me.receive(NEAR[0], gossip(4, hop=9), 4.1)) == [NEAR[0]]
 
 
-def test_a_bundle_that_the_parent_did_not_bring_changes_no_parent():
+def test_bundle_not_received_from_the_parent_changes_no_parent():
     me = up()
     me.receive(EAST[0], gossip(1, hop=3), 0.0)
     me.receive(EAST[1], gossip(2, hop=5), 1.0)

@@ -1,4 +1,4 @@
-"""How much a publisher may have under way: what the slowest member takes in a second."""
+"""The send window: about one second of the slowest member's throughput."""
 
 from math import inf
 
@@ -18,24 +18,24 @@ SIZE = 10_000 - ENTRY_OVERHEAD_BYTES
 
 
 def fill(window, now, seq=1):
-    """Send bundles of one message each until there is no room. Returns the next number."""
+    """Send single-message bundles until the window is full. Returns the next sequence number."""
     while window.is_writable():
         window.on_sent(seq, seq, SIZE, now)
         seq += 1
     return seq
 
 
-def carry(window, bytes_per_s, seconds):
-    """A publisher that always has more to say, and members that take `bytes_per_s`, for a while."""
+def saturate(window, bytes_per_s, seconds):
+    """Simulate a saturated publisher whose members confirm `bytes_per_s`."""
     now, seq = 0.0, 1
     while now < seconds:
         seq = fill(window, now, seq)
-        run, asked_at = window.oldest(1 << 20), now
+        run, queried_at = window.oldest(1 << 20), now
         now += (run.last - run.first + 1) * 10_000 / bytes_per_s
-        window.confirm(run.last, asked_at, now)
+        window.confirm(run.last, queried_at, now)
 
 
-def test_a_new_window_is_small_and_grows_only_by_what_members_confirm():
+def test_window_starts_small_and_grows_only_with_confirmations():
     window = SendWindow(30.0)
     fill(window, 0.0)
     assert INITIAL_BYTES <= window.unconfirmed < INITIAL_BYTES + 10_000
@@ -45,9 +45,9 @@ def test_a_new_window_is_small_and_grows_only_by_what_members_confirm():
 
 
 @pytest.mark.parametrize("bytes_per_s", [100_000, 1_000_000, 20_000_000])
-def test_as_much_is_under_way_as_members_take_in_a_second(bytes_per_s):
+def test_window_converges_to_one_second_of_throughput(bytes_per_s):
     window = SendWindow(30.0)
-    carry(window, bytes_per_s, 20.0)
+    saturate(window, bytes_per_s, 20.0)
     assert window.limit == pytest.approx(bytes_per_s * WINDOW_S, rel=0.3)
 
 
@@ -55,13 +55,13 @@ def test_as_much_is_under_way_as_members_take_in_a_second(bytes_per_s):
     ("round_trip_s", "limit"),
     [(0.0, INITIAL_BYTES), (0.2, INITIAL_BYTES), (0.02, 1_300_000), (0.001, INITIAL_BYTES_MAX)],
 )
-def test_a_publisher_starts_with_more_where_all_neighbours_are_near(round_trip_s, limit):
+def test_initial_window_is_larger_with_a_short_rtt(round_trip_s, limit):
     window = SendWindow(30.0)
     window.start(round_trip_s)
     assert window.limit == limit
 
 
-def test_members_are_asked_when_half_is_under_way_or_some_for_long():
+def test_query_is_due_when_the_window_is_half_full_or_data_is_old():
     window = SendWindow(40.0)
     window.start(0.001)
     window.on_sent(1, 1, 100_000, 1.0)
@@ -72,7 +72,7 @@ def test_members_are_asked_when_half_is_under_way_or_some_for_long():
     assert window.query_at() == -inf
 
 
-def test_a_window_that_was_never_full_does_not_shrink_because_members_were_asked_late():
+def test_late_query_does_not_shrink_a_window_that_was_never_full():
     window = SendWindow(40.0)
     window.start(0.001)
     window.on_sent(1, 1, 200_000, 1.0)
@@ -83,15 +83,15 @@ def test_a_window_that_was_never_full_does_not_shrink_because_members_were_asked
     assert window.limit < INITIAL_BYTES_MAX
 
 
-def test_members_that_take_next_to_nothing_are_sent_one_full_bundle_at_a_time():
+def test_very_slow_members_get_the_minimum_window():
     window = SendWindow(30.0)
-    carry(window, 1_000, 600.0)
+    saturate(window, 1_000, 600.0)
     assert window.limit == WINDOW_BYTES_MIN
 
 
-def test_a_path_that_becomes_slow_shrinks_the_window_within_seconds():
+def test_shrink_halves_the_window_down_to_its_initial_size():
     window = SendWindow(30.0)
-    carry(window, 20_000_000, 10.0)
+    saturate(window, 20_000_000, 10.0)
     before = window.limit
     for _ in range(3):
         window.shrink()
@@ -101,7 +101,7 @@ def test_a_path_that_becomes_slow_shrinks_the_window_within_seconds():
     assert window.limit == INITIAL_BYTES
 
 
-def test_a_publisher_is_held_as_well_when_the_window_shrinks_below_what_is_under_way():
+def test_shrinking_below_the_bytes_in_flight_blocks_the_publisher():
     window = SendWindow(30.0)
     window.start(0.001)
     window.on_sent(1, 1, INITIAL_BYTES_MAX // 3, 1.0)
@@ -112,14 +112,14 @@ def test_a_publisher_is_held_as_well_when_the_window_shrinks_below_what_is_under
     assert window.was_full
 
 
-def test_publishers_share_the_caches():
+def test_maximum_window_is_divided_among_publishers():
     window = SendWindow(30.0)
     window.set_publisher_count(8)
-    carry(window, 1e9, 1.0)
+    saturate(window, 1e9, 1.0)
     assert window.limit == WINDOW_BYTES_MAX // 8
 
 
-def test_little_traffic_causes_no_question():
+def test_light_traffic_causes_no_query():
     window = SendWindow(30.0)
     for second in range(1_000):
         window.on_sent(second + 1, second + 1, 1_000, float(second))
@@ -128,11 +128,11 @@ def test_little_traffic_causes_no_question():
     assert window.limit == INITIAL_BYTES
 
 
-def test_a_question_leaves_out_what_another_lane_carries_between():
+def test_query_range_excludes_chunks_on_the_bulk_lane():
     window = SendWindow(30.0)
     window.on_sent(1, 2, SIZE, 1.0)
     window.on_sent(3, 9, SIZE, 2.0)
-    # 10 to 50 are pieces of a large message.
+    # Sequence numbers 10 to 50 are chunks of a large message.
     window.on_sent(51, 52, SIZE, 3.0)
     run = window.oldest(1 << 20)
     assert (run.first, run.last, run.sent_at) == (1, 9, 2.0)

@@ -1,4 +1,4 @@
-"""Simulated nodes that share a member list behave as if they had met all members."""
+"""Simulated nodes that share a directory behave as if they had discovered every member."""
 
 import copy
 from random import Random
@@ -23,12 +23,12 @@ def records():
     return [record(name) for name in NAMES]
 
 
-def met(records):
-    """The table of n00 after it has met all members one after the other."""
+def discovered(records):
+    """Return the table of n00 after it has added each member individually."""
     table = MemberTable(records[0], lambda: WALL_MS)
     for each in records[1:]:
-        row = table.add(each)
-        row.reported = MemberState.ALIVE
+        member = table.add(each)
+        member.reported = MemberState.ALIVE
     return table
 
 
@@ -36,8 +36,8 @@ def shared(records):
     return MemberTable(records[0], lambda: WALL_MS, Directory(records))
 
 
-def test_a_table_with_a_directory_equals_one_that_met_all_members(records):
-    ours, theirs = shared(records), met(records)
+def test_table_with_a_directory_equals_one_built_member_by_member(records):
+    ours, theirs = shared(records), discovered(records)
     assert ours.alive_count() == theirs.alive_count() == len(NAMES)
     assert ours.bucket_hashes() == theirs.bucket_hashes()
     assert ours.members() == theirs.members()
@@ -46,7 +46,7 @@ def test_a_table_with_a_directory_equals_one_that_met_all_members(records):
     ]
 
 
-def test_changes_of_one_node_do_not_reach_others_that_share_a_directory(records):
+def test_changes_do_not_leak_between_nodes_sharing_a_directory(records):
     directory = Directory(records)
     one = MemberTable(records[0], lambda: WALL_MS, directory)
     other = MemberTable(records[1], lambda: WALL_MS, directory)
@@ -60,11 +60,11 @@ def test_changes_of_one_node_do_not_reach_others_that_share_a_directory(records)
     one.remove(key)
     assert one.get(key) is None
     assert one.node_id_of(key) is None
-    assert key not in {row.key for row in one}
+    assert key not in {member.key for member in one}
     assert other.node_id_of(key) == node_id("n07")
 
 
-def test_a_forgotten_member_may_come_back(records):
+def test_removed_member_can_be_added_again(records):
     table = shared(records)
     key = member_key(node_id("n07"))
     table.set_state(table.get(key), MemberState.LEFT)
@@ -72,11 +72,11 @@ def test_a_forgotten_member_may_come_back(records):
     assert len(list(table)) == 39
     table.add(records[7])
     assert len(list(table)) == 40
-    assert [row.key for row in table].count(key) == 1
-    assert sum(row.key == key for row in table.entries(key[0])) == 1
+    assert [member.key for member in table].count(key) == 1
+    assert sum(member.key == key for member in table.entries(key[0])) == 1
 
 
-def test_an_overlay_with_a_directory_wants_the_same_links_as_one_that_met_all_members(records):
+def test_overlay_with_a_directory_selects_the_same_neighbors(records):
     config = PlumtreeConfig.lan()
     directory = Directory(records)
     ours = Overlay(node_id("n00"), config, Random(1), directory)
@@ -85,14 +85,14 @@ def test_an_overlay_with_a_directory_wants_the_same_links_as_one_that_met_all_me
     for each in records:
         theirs.member_alive(each.node_id, each.addresses, 0.0)
     for each in records:
-        # It met them one by one, and drops links that it wanted meanwhile.
+        # It learned of the members one by one, and drops the links that it no longer needs.
         theirs.link_up(each.node_id, 0.0)
-    wanted = [name for name in NAMES if ours.wants(node_id(name))]
-    assert 10 <= len(wanted) <= 12
-    assert set(wanted) == {each.name for each in theirs._desired}
+    desired = [name for name in NAMES if ours.wants(node_id(name))]
+    assert 10 <= len(desired) <= 12
+    assert set(desired) == {each.name for each in theirs._desired}
 
 
-def test_an_overlay_that_changes_leaves_the_directory_alone(records):
+def test_overlay_changes_do_not_modify_the_directory(records):
     config = PlumtreeConfig.lan()
     directory = Directory(records)
     before = copy.deepcopy((directory.ring_members(5), directory.addresses, directory.zones))
@@ -105,7 +105,7 @@ def test_an_overlay_that_changes_leaves_the_directory_alone(records):
     assert not overlay.wants(node_id("n03"))
 
 
-def test_an_overlay_knows_the_zones_of_a_directory(records):
+def test_overlay_reads_zones_from_the_directory(records):
     zoned = [attrs.evolve(each, zone=f"z{number % 3}") for number, each in enumerate(records)]
     config = PlumtreeConfig.lan(zone="z0")
     ours = Overlay(node_id("n00"), config, Random(1), Directory(zoned))

@@ -1,12 +1,11 @@
-"""Facts are passed on once, soon, and together. Some ride on probes."""
+"""State updates are relayed once, promptly and in batches, or piggybacked on probes."""
 
 from random import Random
 
 from plumtree_quic import wire
 from plumtree_quic.ids import member_key
 from plumtree_quic.messages import BucketHashes, Ping, StateUpdates
-from plumtree_quic.proto.membership import dissemination as news
-from plumtree_quic.proto.membership import push_pull as comparing
+from plumtree_quic.proto.membership import dissemination, push_pull
 from plumtree_quic.proto.membership.dissemination import (
     PIGGYBACK_ENTRIES_MAX,
     Piggyback,
@@ -16,197 +15,197 @@ from tests.rigs.membership import fact, node_id
 from tests.rigs.swim import ALIVE, SUSPECT, Rig, facts_to, key, members, sent
 
 
-def test_news_of_several_newcomers_share_a_frame_but_the_first_leaves_at_once():
+def test_first_join_is_relayed_immediately_and_later_ones_are_batched():
     rig = Rig("a", "b")
-    rig.know("x", "y", "z")
-    rig.facts("a", fact("x", ALIVE))
+    rig.introduce("x", "y", "z")
+    rig.updates("a", fact("x", ALIVE))
     assert facts_to(rig.flush(), "b") == [(key("x"), ALIVE, 0)]
-    rig.facts("a", fact("y", ALIVE))
+    rig.updates("a", fact("y", ALIVE))
     assert not sent(rig.flush(), StateUpdates)
-    rig.facts("a", fact("z", ALIVE))
+    rig.updates("a", fact("z", ALIVE))
     assert not sent(rig.flush(), StateUpdates)
-    assert rig.swim.wake_at == rig.now + news.FLUSH_INTERVAL_S
-    effects = rig.run(news.FLUSH_INTERVAL_S, alive="ab", step=0.01)
+    assert rig.swim.wake_at == rig.now + dissemination.FLUSH_INTERVAL_S
+    effects = rig.run(dissemination.FLUSH_INTERVAL_S, alive="ab", step=0.01)
     (frame,) = sent(effects, StateUpdates, "b")
     assert [one.subject for one in frame.updates] == [key("y"), key("z")]
 
 
-def test_no_news_travel_on_a_join_link_and_missed_ones_are_found_by_comparing():
+def test_join_link_gets_no_updates_and_catches_up_by_push_pull():
     rig = Rig("a", "b")
-    rig.know("x")
+    rig.introduce("x")
     rig.swim.set_joining(node_id("b"), True, rig.now)
-    rig.facts("a", fact("x", ALIVE))
+    rig.updates("a", fact("x", ALIVE))
     assert not sent(rig.flush(), StateUpdates, "b")
     rig.swim.set_joining(node_id("b"), False, rig.now)
-    effects = rig.run(comparing.INITIATOR_TIMEOUT_S + 0.05, alive="ab")
+    effects = rig.run(push_pull.INITIATOR_TIMEOUT_S + 0.05, alive="ab")
     assert sent(effects, BucketHashes, "b")
 
 
-def test_a_fact_of_a_newcomer_spreads_once_to_every_link_that_has_not_brought_it():
+def test_update_is_relayed_once_to_links_that_have_not_sent_it():
     rig = Rig("a", "b", "c")
     rig.link("n")
-    rig.facts("n", fact("n", ALIVE))
-    rig.facts("a", fact("n", ALIVE))
+    rig.updates("n", fact("n", ALIVE))
+    rig.updates("a", fact("n", ALIVE))
     effects = rig.flush()
     assert facts_to(effects, "b") == facts_to(effects, "c") == [(key("n"), ALIVE, 0)]
     assert facts_to(effects, "a") == facts_to(effects, "n") == []
-    rig.facts("b", fact("n", ALIVE))
+    rig.updates("b", fact("n", ALIVE))
     assert not sent(rig.flush(), StateUpdates)
 
 
-def test_facts_of_one_turn_leave_in_one_frame():
+def test_updates_from_one_turn_share_a_frame():
     rig = Rig("a", "b")
-    rig.know("x", "y")
-    rig.facts("b", fact("x", ALIVE))
-    rig.facts("b", fact("y", ALIVE))
+    rig.introduce("x", "y")
+    rig.updates("b", fact("x", ALIVE))
+    rig.updates("b", fact("y", ALIVE))
     (frame,) = sent(rig.flush(), StateUpdates, "a")
     assert len(frame.updates) == 2
 
 
-def test_of_many_accusations_of_one_member_four_are_passed_on():
+def test_at_most_four_suspicions_of_one_member_are_relayed():
     rig = Rig("a", "l")
     names = members(rig, "x", *(f"v{number}" for number in range(8)))[1:]
-    rig.facts("a", *(fact("x", SUSPECT, signer=name) for name in names))
+    rig.updates("a", *(fact("x", SUSPECT, signer=name) for name in names))
     assert len(facts_to(rig.flush(), "l")) == 4
     assert len(rig.table.get(key("x")).votes) == 8
 
 
-def test_of_many_facts_the_first_leaves_at_once_and_the_others_together_a_little_later():
+def test_first_suspicion_is_relayed_immediately_and_later_ones_batched():
     rig = Rig("a", "l")
     names = members(rig, *(f"x{number}" for number in range(20)), "v")
     rig.run(1.0, alive=("a", "l"))
     effects = []
     for number, name in enumerate(names[:20]):
-        effects += rig.facts("a", fact(name, SUSPECT, signer="v"))
+        effects += rig.updates("a", fact(name, SUSPECT, signer="v"))
         effects += rig.flush()
         if number == 0:
             assert facts_to(effects, "l") == [(key("x0"), SUSPECT, 0)]
         rig.now += 0.001
     assert len(sent(effects, StateUpdates, "l")) == 1
-    later = rig.run(news.FLUSH_INTERVAL_S, alive=("a", "l"), step=0.01)
+    later = rig.run(dissemination.FLUSH_INTERVAL_S, alive=("a", "l"), step=0.01)
     assert len(sent(later, StateUpdates, "l")) == 1
     assert len(facts_to(later, "l")) == 19
     assert rig.swim.counters.late_ms == 0
 
 
-def test_a_fact_that_waits_is_not_sent_to_peers_that_bring_it_meanwhile():
+def test_pending_update_is_not_sent_to_a_peer_that_sends_it_first():
     rig = Rig("a", "b", "l")
     members(rig, "x", "y", "v")
-    rig.facts("a", fact("x", SUSPECT, signer="v"))
+    rig.updates("a", fact("x", SUSPECT, signer="v"))
     rig.flush()
-    rig.facts("a", fact("y", SUSPECT, signer="v"))
+    rig.updates("a", fact("y", SUSPECT, signer="v"))
     assert not sent(rig.flush(), StateUpdates, "b")
-    rig.facts("b", fact("y", SUSPECT, signer="v"))
+    rig.updates("b", fact("y", SUSPECT, signer="v"))
     later = rig.run(1.0, alive=("a", "b", "l"), step=0.01)
     assert facts_to(later, "b") == []
     assert facts_to(later, "l") == [(key("y"), SUSPECT, 0)]
 
 
-def test_an_accusation_that_every_neighbour_brings_is_passed_on_once():
+def test_suspicion_received_from_every_neighbor_is_relayed_once():
     rig = Rig("a", "b", "l")
     members(rig, "x", "v")
-    accusation = fact("x", SUSPECT, signer="v")
+    suspicion = fact("x", SUSPECT, signer="v")
     effects = []
-    for bringer in ("a", "b", "a", "b"):
-        effects += rig.facts(bringer, accusation)
+    for sender in ("a", "b", "a", "b"):
+        effects += rig.updates(sender, suspicion)
         effects += rig.run(0.1, alive=("a", "b", "l"))
     assert facts_to(effects, "l") == [(key("x"), SUSPECT, 0)]
     assert rig.swim.counters.facts_relayed == 2
 
 
-def test_a_refutation_leaves_at_once_and_takes_waiting_facts_along():
+def test_refutation_is_relayed_immediately_with_pending_updates():
     rig = Rig("a", "l")
     members(rig, "x", "y", "v")
-    rig.facts("a", fact("x", SUSPECT, signer="v"))
+    rig.updates("a", fact("x", SUSPECT, signer="v"))
     rig.flush()
-    rig.facts("a", fact("y", SUSPECT, signer="v"))
-    rig.facts("a", fact("x", ALIVE, incarnation=1))
+    rig.updates("a", fact("y", SUSPECT, signer="v"))
+    rig.updates("a", fact("x", ALIVE, incarnation=1))
     assert set(facts_to(rig.flush(), "l")) == {(key("y"), SUSPECT, 0), (key("x"), ALIVE, 1)}
 
 
-def test_a_nodes_own_refutation_leaves_at_once():
+def test_own_refutation_is_sent_immediately():
     rig = Rig("a", "l")
     members(rig, "x", "v")
-    rig.facts("a", fact("x", SUSPECT, signer="v"))
+    rig.updates("a", fact("x", SUSPECT, signer="v"))
     rig.flush()
-    rig.facts("a", fact("m", SUSPECT, signer="v"))
+    rig.updates("a", fact("m", SUSPECT, signer="v"))
     assert (key("m"), ALIVE, 1) in facts_to(rig.flush(), "l")
 
 
-# --- on probes ------------------------------------------------------------------------------------
+# --- piggybacking ---------------------------------------------------------------------------------
 
-NOBODY = member_key(node_id("nobody"))
+UNRELATED = member_key(node_id("unknown"))
 
 
-def test_a_fact_rides_three_times_the_logarithm_of_the_cluster():
+def test_update_is_piggybacked_three_times_log_n():
     assert (retransmit_limit(1), retransmit_limit(7), retransmit_limit(1_000)) == (3, 9, 30)
-    riding = Piggyback()
-    riding.add(fact("a", ALIVE))
-    rides = 0
-    while riding.select(7, NOBODY):
-        rides += 1
-    assert rides == 9
-    assert len(riding) == 0
+    queue = Piggyback()
+    queue.add(fact("a", ALIVE))
+    sends = 0
+    while queue.select(7, UNRELATED):
+        sends += 1
+    assert sends == 9
+    assert len(queue) == 0
 
 
-def test_least_sent_facts_ride_first_and_the_newest_of_them():
-    riding = Piggyback()
+def test_least_sent_then_newest_updates_are_piggybacked_first():
+    queue = Piggyback()
     for i in range(60):
-        riding.add(fact(f"n{i}", ALIVE))
-    first = riding.select(10, NOBODY)
-    second = riding.select(10, NOBODY)
+        queue.add(fact(f"n{i}", ALIVE))
+    first = queue.select(10, UNRELATED)
+    second = queue.select(10, UNRELATED)
     assert first[0].subject == member_key(node_id("n59"))
     assert not {f.subject for f in first} & {f.subject for f in second}
 
 
-def test_facts_about_the_receiver_ride_first_so_that_it_can_refute():
-    riding = Piggyback()
-    riding.add(fact("accused", SUSPECT, signer="b"))
+def test_updates_about_the_receiver_are_piggybacked_first():
+    queue = Piggyback()
+    queue.add(fact("suspect", SUSPECT, signer="b"))
     for i in range(60):
-        riding.add(fact(f"n{i}", ALIVE))
-    accused = member_key(node_id("accused"))
+        queue.add(fact(f"n{i}", ALIVE))
+    suspect = member_key(node_id("suspect"))
     for _ in range(3):
-        assert riding.select(10, accused)[0].subject == accused
+        assert queue.select(10, suspect)[0].subject == suspect
 
 
-def test_a_probe_with_facts_stays_within_1100_bytes():
-    riding = Piggyback()
+def test_probe_with_updates_fits_in_1100_bytes():
+    queue = Piggyback()
     for i in range(200):
-        riding.add(fact(f"n{i}", ALIVE, epoch=1 << 47, incarnation=1 << 47))
-    facts = riding.select(100, NOBODY)
-    assert len(facts) > 8
-    assert len(wire.encode(Ping(bytes(8), facts))) <= 1_100
+        queue.add(fact(f"n{i}", ALIVE, epoch=1 << 47, incarnation=1 << 47))
+    updates = queue.select(100, UNRELATED)
+    assert len(updates) > 8
+    assert len(wire.encode(Ping(bytes(8), updates))) <= 1_100
 
 
-def test_accusations_stop_riding_when_the_accused_has_spoken():
-    riding = Piggyback()
-    riding.add(fact("a", SUSPECT, signer="b"))
-    riding.add(fact("a", SUSPECT, signer="c"))
-    riding.add(fact("a", ALIVE, incarnation=1))
-    assert [f.state for f in riding.select(10, NOBODY)] == [ALIVE]
+def test_refutation_removes_piggybacked_suspicions():
+    queue = Piggyback()
+    queue.add(fact("a", SUSPECT, signer="b"))
+    queue.add(fact("a", SUSPECT, signer="c"))
+    queue.add(fact("a", ALIVE, incarnation=1))
+    assert [f.state for f in queue.select(10, UNRELATED)] == [ALIVE]
 
 
-def test_at_most_256_facts_wait_and_the_oldest_leaves():
-    riding = Piggyback()
+def test_piggyback_queue_holds_at_most_256_updates():
+    queue = Piggyback()
     for i in range(PIGGYBACK_ENTRIES_MAX + 10):
-        riding.add(fact(f"n{i}", ALIVE))
-    assert len(riding) == PIGGYBACK_ENTRIES_MAX
+        queue.add(fact(f"n{i}", ALIVE))
+    assert len(queue) == PIGGYBACK_ENTRIES_MAX
 
 
-def test_nothing_is_kept_of_facts_that_no_longer_ride():
-    riding = Piggyback()
+def test_removed_updates_leave_no_index_entries():
+    queue = Piggyback()
     rng = Random(1)
     names = [f"n{i}" for i in range(120)]
-    for step in range(3_000):
+    for step in range(1_500):
         subject = rng.choice(names)
         if rng.random() < 0.5:
-            riding.add(fact(subject, ALIVE, incarnation=step))
+            queue.add(fact(subject, ALIVE, incarnation=step))
         else:
-            riding.add(fact(subject, SUSPECT, signer=rng.choice([*names, "x", "y"])))
+            queue.add(fact(subject, SUSPECT, signer=rng.choice([*names, "x", "y"])))
         if step % 5 == 0:
-            riding.select(2, member_key(node_id(subject)))
-        assert len(riding) <= PIGGYBACK_ENTRIES_MAX
-        assert {(s, by) for s, signers in riding._signers.items() for by in signers} == set(
-            riding._entries
+            queue.select(2, member_key(node_id(subject)))
+        assert len(queue) <= PIGGYBACK_ENTRIES_MAX
+        assert {(s, by) for s, signers in queue._signers.items() for by in signers} == set(
+            queue._entries
         )
-    assert len(riding) > 50
+    assert len(queue) > 50

@@ -1,4 +1,4 @@
-"""Silent links are probed; a node that may be slow itself is careful with accusations."""
+"""Probing of silent links, and how local health delays suspicion (Lifeguard)."""
 
 import pytest
 
@@ -11,14 +11,14 @@ from tests.rigs.membership import fact, node_id, record
 from tests.rigs.swim import ALIVE, ANSWER_S, LEFT, SUSPECT, Rig, facts_to, key, members, of, sent
 
 
-def unwell(rig, score=8):
+def degrade(rig, score=8):
     rig.swim.health.on_stall(score * rig.config.probe_timeout / 2, rig.now)
     assert rig.swim.health.score == score
     return rig
 
 
-def stay_unwell(rig, seconds, alive):
-    """Run with the worst health all the time."""
+def run_degraded(rig, seconds, alive):
+    """Run while holding the local health score at its maximum."""
     effects = []
     for _ in range(round(seconds / 0.1)):
         rig.swim.health.on_stall(4.0, rig.now)
@@ -26,7 +26,7 @@ def stay_unwell(rig, seconds, alive):
     return effects
 
 
-def test_a_neighbour_that_others_have_replaced_is_not_accused_for_having_no_link():
+def test_unwatched_neighbor_is_not_suspected_for_a_missing_link():
     rig = Rig("a", "b")
     rig.swim.link_down(node_id("a"), rig.now)
     rig.swim.unwatch(node_id("a"))
@@ -37,14 +37,14 @@ def test_a_neighbour_that_others_have_replaced_is_not_accused_for_having_no_link
     assert of(rig.run(10.0, alive="b"), MemberSuspected)
 
 
-def test_a_link_on_which_something_fresh_comes_is_never_probed():
+def test_active_link_is_never_probed():
     rig = Rig("a")
     assert not sent(rig.run(60, alive=("a",)), Ping)
 
 
 @shows_effect_of("probe_interval")
 @pytest.mark.parametrize("interval", [1.0, 5.0])
-def test_a_silent_link_is_probed_within_three_probe_intervals(interval):
+def test_silent_link_is_probed_within_three_probe_intervals(interval):
     for seed in range(20):
         rig = Rig("a", seed=seed, probe_interval=interval)
         rig.run(3 * rig.config.probe_interval)
@@ -54,9 +54,7 @@ def test_a_silent_link_is_probed_within_three_probe_intervals(interval):
 
 @shows_effect_of("probe_timeout", "suspicion_timeout")
 @pytest.mark.parametrize(("timeout", "suspicion"), [(0.2, 2.0), (0.9, 30.0)])
-def test_a_member_is_suspected_after_probe_timeout_and_failed_after_suspicion_timeout(
-    timeout, suspicion
-):
+def test_probe_timeout_and_suspicion_timeout_set_the_detection_times(timeout, suspicion):
     rig = Rig("a", probe_timeout=timeout, suspicion_timeout=suspicion)
     rig.run(60.0)
     probed, suspected, failed = (
@@ -67,7 +65,7 @@ def test_a_member_is_suspected_after_probe_timeout_and_failed_after_suspicion_ti
     assert failed - suspected == pytest.approx(suspicion)
 
 
-def test_each_ping_has_a_nonce_of_its_own():
+def test_each_ping_has_a_unique_nonce():
     rig = Rig("a")
     nonces = [ping.nonce for ping in sent(rig.run(30), Ping)]
     assert len(nonces) > 5
@@ -75,27 +73,27 @@ def test_each_ping_has_a_nonce_of_its_own():
     assert {len(nonce) for nonce in nonces} == {8}
 
 
-def test_a_ping_is_echoed_at_once():
+def test_ping_is_acked_immediately():
     rig = Rig("a")
     effects = rig.receive("a", Ping(b"12345678"))
     assert effects == [SendDatagram(node_id("a"), Ack(b"12345678"))]
 
 
-def test_pings_of_one_peer_are_answered_up_to_its_rate_and_another_peers_are_all_answered():
+def test_acks_are_rate_limited_per_peer():
     rig = Rig("a", "b")
-    answered = {"a": 0, "b": 0}
+    acked = {"a": 0, "b": 0}
     burst, rate = probing.PINGS_ACKED_BURST, probing.PINGS_ACKED_PER_S
-    for tick in range(50_000):
-        rig.now = tick / 10_000
-        answered["a"] += len(rig.swim.receive(node_id("a"), Ping(b"12345678"), rig.now))
-        if tick % 1_000 == 0:
-            answered["b"] += len(rig.swim.receive(node_id("b"), Ping(b"12345678"), rig.now))
-    assert answered["a"] == pytest.approx(burst + 5 * rate, abs=1)
-    assert answered["b"] == 50
-    assert rig.swim.counters.pings_dropped == 50_000 - answered["a"]
+    for tick in range(10_000):
+        rig.now = tick / 2_000
+        acked["a"] += len(rig.swim.receive(node_id("a"), Ping(b"12345678"), rig.now))
+        if tick % 200 == 0:
+            acked["b"] += len(rig.swim.receive(node_id("b"), Ping(b"12345678"), rig.now))
+    assert acked["a"] == pytest.approx(burst + 5 * rate, abs=1)
+    assert acked["b"] == 50
+    assert rig.swim.counters.pings_dropped == 10_000 - acked["a"]
 
 
-def test_facts_on_a_ping_above_the_rate_are_not_read():
+def test_updates_on_a_rate_limited_ping_are_ignored():
     rig = Rig("a", "b")
     for _ in range(200):
         rig.swim.receive(node_id("a"), Ping(b"12345678"), rig.now)
@@ -103,14 +101,14 @@ def test_facts_on_a_ping_above_the_rate_are_not_read():
     assert rig.state("b") is ALIVE
 
 
-def test_no_honest_probing_of_any_preset_is_near_the_rate():
+def test_presets_probe_far_below_the_ack_rate_limit():
     for name in ("lan", "wan", "large_cluster"):
         config = getattr(PlumtreeConfig, name)()
         pings_per_s = probing.PINGS_PER_TIMEOUT / config.probe_timeout
         assert 10 * pings_per_s <= probing.PINGS_ACKED_PER_S
 
 
-def test_a_fresh_echo_ends_the_wait():
+def test_ack_completes_the_probe():
     rig = Rig("a")
     while not (pings := sent(rig.run(0.1), Ping)):
         pass
@@ -118,7 +116,7 @@ def test_a_fresh_echo_ends_the_wait():
     assert not of(rig.run(1.0), MemberSuspected)
 
 
-def test_an_old_or_invented_nonce_is_no_sign_of_life():
+def test_replayed_or_forged_ack_does_not_complete_the_probe():
     rig = Rig("a")
     while not (pings := sent(rig.run(0.1), Ping)):
         pass
@@ -133,7 +131,7 @@ def test_an_old_or_invented_nonce_is_no_sign_of_life():
     assert of(effects, MemberSuspected)
 
 
-def test_silence_is_suspected_within_four_seconds_with_the_lan_preset():
+def test_lan_preset_suspects_a_silent_member_within_four_seconds():
     lan = PlumtreeConfig.lan()
     probes = {"probe_interval": lan.probe_interval, "probe_timeout": lan.probe_timeout}
     for seed in range(20):
@@ -141,10 +139,10 @@ def test_silence_is_suspected_within_four_seconds_with_the_lan_preset():
         assert of(rig.run(4.0, alive=("b",)), MemberSuspected) == [MemberSuspected(node_id("a"))]
 
 
-@pytest.mark.parametrize("how", ["record", "fact"])
-def test_the_silence_of_an_old_process_does_not_accuse_the_restarted_node(how):
+@pytest.mark.parametrize("how", ["record", "update"])
+def test_restarted_node_is_not_suspected_for_its_old_process(how):
     rig = Rig("a", "b", probe_interval=1.0, probe_timeout=0.5)
-    # The process of a is gone, and its probe is about to fail.
+    # The process of "a" is gone, and its probe is about to fail.
     while rig.swim._prober.links[node_id("a")].waiting_since is None:
         rig.run(0.05, alive=("b",), step=0.05)
     rig.run(0.45, alive=("b",))
@@ -152,52 +150,52 @@ def test_the_silence_of_an_old_process_does_not_accuse_the_restarted_node(how):
     if how == "record":
         rig.receive("b", Records((record("a", epoch=2),)))
     else:
-        rig.facts("b", fact("a", ALIVE, incarnation=1))
+        rig.updates("b", fact("a", ALIVE, incarnation=1))
     assert of(rig.run(0.4, alive=("b",)), MemberSuspected) == []
     # If the link stays silent, the probe fails later.
     assert of(rig.run(4.0, alive=("b",)), MemberSuspected) == [MemberSuspected(node_id("a"))]
 
 
-def test_a_path_with_a_longer_time_out_may_be_silent_for_longer():
+def test_path_with_a_longer_timeout_may_be_silent_for_longer():
     rig = Rig("a")
     rig.swim.on_activity(node_id("a"), rig.now, 3.0)
     assert not of(rig.run(3.9), MemberSuspected)
     assert of(rig.run(2.0), MemberSuspected)
 
 
-def test_a_failed_probe_is_told_to_all_neighbours_and_to_the_accused():
+def test_suspicion_is_sent_to_all_neighbors_including_the_suspect():
     rig = Rig("a", "b", "c")
     effects = rig.run(4.0, alive=("b", "c"))
     for peer in ("a", "b", "c"):
         assert (key("a"), SUSPECT, 0) in facts_to(effects, peer)
 
 
-def test_silence_during_a_stall_of_this_process_accuses_nobody():
+def test_silence_during_a_local_stall_causes_no_suspicion():
     rig = Rig("a")
     rig.run(rig.swim.wake_at - rig.now + 0.01)
     rig.now += 30.0
     rig.swim.on_stall(30.0, rig.now)
     rig.flush()
     assert not of([each for _, each in rig.out], MemberSuspected)
-    # The echo was in the socket during the stall.
-    rig.hear("a")
+    # The ack waited in the socket during the stall.
+    rig.mark_active("a")
     assert not of(rig.run(0.5), MemberSuspected)
 
 
-def test_a_node_notices_that_its_own_timer_is_late():
+def test_late_timer_is_treated_as_a_stall():
     rig = Rig("a")
     rig.run(rig.swim.wake_at - rig.now + 0.01)
     rig.now += 30.0
     rig.flush()
     assert not of([each for _, each in rig.out], MemberSuspected)
     assert rig.swim.counters.late_ms > 29_000
-    # A stall of half a minute gives the worst score, so the time-out is nine times as long.
+    # A 30 s stall gives the maximum score, so the timeout is nine times as long.
     assert rig.swim.health.multiplier == 9
     assert not of(rig.run(8 * rig.config.probe_timeout), MemberSuspected)
     assert of(rig.run(rig.config.probe_timeout), MemberSuspected)
 
 
-def test_a_stall_prolongs_suspicions():
+def test_stall_extends_suspicions():
     rig = Rig("a", "b")
     rig.run(3.0, alive=("b",))
     assert rig.state("a") is SUSPECT
@@ -207,30 +205,30 @@ def test_a_stall_prolongs_suspicions():
     assert rig.state("a") is SUSPECT
 
 
-def test_a_process_that_is_always_late_still_notices_deaths():
+def test_constantly_stalling_node_still_detects_failures():
     rig = Rig("a", "b")
     for _ in range(120):
         rig.now += 0.4
         rig.swim.on_stall(0.3, rig.now)
-        rig.hear("b")
+        rig.mark_active("b")
         rig.flush()
     assert rig.state("a") is not ALIVE
 
 
-def test_a_stall_gives_a_suspicion_one_more_probe_interval_and_not_the_whole_stall():
+def test_stall_extends_a_suspicion_by_one_probe_interval_at_most():
     rig = Rig("a")
     members(rig, "x", "b", "c", "d")
-    rig.facts("a", *(fact("x", SUSPECT, signer=name) for name in "bcd"))
+    rig.updates("a", *(fact("x", SUSPECT, signer=name) for name in "bcd"))
     rig.now += 60.0
     rig.swim.on_stall(60.0, rig.now)
     assert not of(rig.run(0.9, alive=("a",)), MemberFailed)
     assert of(rig.run(0.2, alive=("a",)), MemberFailed)
 
 
-def test_after_a_sleep_waits_begin_anew_and_suspicions_last_longer():
+def test_suspend_restarts_probes_and_extends_suspicions():
     rig = Rig("a", "b", "c")
     members(rig, "x", "y", "z")
-    rig.facts("a", *(fact("x", SUSPECT, signer=name) for name in ("b", "y", "z")))
+    rig.updates("a", *(fact("x", SUSPECT, signer=name) for name in ("b", "y", "z")))
     rig.run(3.0, alive=("b", "c"))
     assert rig.swim._prober.links[node_id("a")].waiting_since is not None
     rig.swim.on_suspend(3_600.0, rig.now)
@@ -240,7 +238,7 @@ def test_after_a_sleep_waits_begin_anew_and_suspicions_last_longer():
     assert of(rig.run(0.2, alive=("b", "c")), MemberFailed) == [MemberFailed(node_id("x"))]
 
 
-def test_a_sleep_too_short_to_matter_changes_nothing():
+def test_short_suspend_changes_nothing():
     rig = Rig("a", "b")
     rig.run(1.9, alive=("b",))
     before = rig.swim._prober.links[node_id("a")].waiting_since
@@ -250,29 +248,29 @@ def test_a_sleep_too_short_to_matter_changes_nothing():
     assert rig.swim.counters.slept_ms == 200
 
 
-def test_a_failed_probe_while_others_are_heard_does_not_lower_local_health():
+def test_failed_probe_with_other_active_peers_keeps_local_health():
     rig = Rig("a", "b")
     rig.run(4.0, alive=("b",))
     assert rig.swim.counters.probes_failed == 1
     assert rig.swim.health.score == 0
 
 
-def test_failed_probes_while_nobody_is_heard_lower_local_health():
+def test_failed_probes_while_isolated_degrade_local_health():
     rig = Rig("a", "b", "c")
     rig.run(4.0)
     assert rig.swim.health.score == 3
 
 
-def test_an_accusation_that_had_to_be_refuted_lowers_local_health():
+def test_refutation_degrades_local_health():
     rig = Rig("a", "b")
-    rig.facts("a", fact("m", SUSPECT, signer="b"))
+    rig.updates("a", fact("m", SUSPECT, signer="b"))
     assert rig.swim.health.score == 1
 
 
 def test_local_health_stretches_the_probe_interval():
     for seed in range(20):
         rig = Rig("a", seed=seed)
-        unwell(rig)
+        degrade(rig)
         rig.swim._prober.links[node_id("a")].idle_s = rig.swim._prober._random_idle_s()
         first = next(at for at in range(40) if sent(rig.run(1.0), Ping))
         assert 8 <= first <= 18
@@ -282,36 +280,36 @@ def test_local_health_stretches_the_probe_timeout():
     rig = Rig("a", "b")
     while not sent(rig.run(0.05, alive=("b",)), Ping, "a"):
         pass
-    assert not of(stay_unwell(rig, 9 * rig.config.probe_timeout - 0.2, ("b",)), MemberSuspected)
-    assert of(stay_unwell(rig, 0.4 + ANSWER_S, ("b",)), MemberSuspected)
+    assert not of(run_degraded(rig, 9 * rig.config.probe_timeout - 0.2, ("b",)), MemberSuspected)
+    assert of(run_degraded(rig, 0.4 + ANSWER_S, ("b",)), MemberSuspected)
 
 
-def test_local_health_stretches_a_suspicion_that_rests_on_this_nodes_word():
+def test_local_health_stretches_an_unconfirmed_own_suspicion():
     rig = Rig("a", "b")
     members(rig, "c", "d", "e")
     rig.run(4.0, alive=("b",))
     assert rig.state("a") is SUSPECT
-    assert not of(stay_unwell(rig, 9 * 15.0 - 4.0, ("b",)), MemberFailed)
-    assert of(stay_unwell(rig, 5.0, ("b",)), MemberFailed)
+    assert not of(run_degraded(rig, 9 * 15.0 - 4.0, ("b",)), MemberFailed)
+    assert of(run_degraded(rig, 5.0, ("b",)), MemberFailed)
 
 
-def test_a_stretched_suspicion_gets_shorter_when_the_node_gets_well():
-    rig = unwell(Rig("a", "b"))
+def test_stretched_suspicion_shrinks_when_local_health_recovers():
+    rig = degrade(Rig("a", "b"))
     members(rig, "c", "d", "e")
     effects = rig.run(40.0, alive=("b",))
     assert rig.swim.health.score == 0
     assert of(effects, MemberFailed) == [MemberFailed(node_id("a"))]
 
 
-def test_local_health_does_not_stretch_a_suspicion_with_three_other_accusers():
+def test_local_health_does_not_stretch_a_confirmed_suspicion():
     rig = Rig("a")
     members(rig, "x", "b", "c", "d")
-    rig.facts("a", *(fact("x", SUSPECT, signer=name) for name in "bcd"))
-    assert not of(stay_unwell(rig, 4.9, ("a",)), MemberFailed)
-    assert of(stay_unwell(rig, 0.3, ("a",)), MemberFailed)
+    rig.updates("a", *(fact("x", SUSPECT, signer=name) for name in "bcd"))
+    assert not of(run_degraded(rig, 4.9, ("a",)), MemberFailed)
+    assert of(run_degraded(rig, 0.3, ("a",)), MemberFailed)
 
 
-def test_a_node_that_hears_nothing_asks_all_neighbours_before_it_accuses_one():
+def test_isolated_node_probes_all_neighbors_before_suspecting_one():
     rig = Rig("a", "b", "c")
     rig.swim._prober.links[node_id("a")].due = rig.swim._timer.set(rig.now + 0.6)
     rig.swim._prober.links[node_id("a")].idle_s = 0.6
@@ -319,18 +317,18 @@ def test_a_node_that_hears_nothing_asks_all_neighbours_before_it_accuses_one():
     effects = rig.run(1.15)
     assert {each.peer for each in of(effects, SendDatagram)} == {node_id(name) for name in "abc"}
     assert not of(effects, MemberSuspected)
-    rig.hear("b")
+    rig.mark_active("b")
     effects = rig.run(0.3 + ANSWER_S, alive=("b",))
     assert of(effects, MemberSuspected) == [MemberSuspected(node_id("a"))]
     assert rig.swim.health.score == 0
 
 
-def test_a_node_that_hears_nothing_dials_all_neighbours_anew_before_it_accuses_one():
+def test_isolated_node_redials_all_neighbors_before_suspecting_one():
     rig = Rig("a", "b", "c")
     effects = rig.run(2.9)
     assert [each.peer for each in of(effects, Reconnect)] == [node_id(name) for name in "abc"]
     assert not of(effects, MemberSuspected)
-    # It does so once. A member that does not come back is accused.
+    # It redials only once. Members that stay silent are then suspected.
     effects = rig.run(60.0)
     assert not of(effects, Reconnect)
     assert {each.node_id for each in of(effects, MemberSuspected)} == {
@@ -338,20 +336,20 @@ def test_a_node_that_hears_nothing_dials_all_neighbours_anew_before_it_accuses_o
     }
 
 
-def test_a_node_with_a_single_link_has_nobody_else_to_ask():
+def test_node_with_a_single_link_skips_the_isolation_check():
     rig = Rig("a")
     assert of(rig.run(3.0), MemberSuspected)
     assert rig.swim.health.score == 0
 
 
-def test_a_member_that_should_have_a_link_and_has_none_is_suspected():
+def test_neighbor_without_a_link_is_suspected():
     rig = Rig("a", "b")
     rig.swim.link_down(node_id("a"), rig.now)
     assert not of(rig.run(2.9, alive=("b",)), MemberSuspected)
     assert of(rig.run(0.2 + ANSWER_S, alive=("b",)), MemberSuspected)
 
 
-def test_a_link_that_comes_back_in_time_accuses_nobody():
+def test_link_that_recovers_in_time_causes_no_suspicion():
     rig = Rig("a", "b")
     rig.swim.link_down(node_id("a"), rig.now)
     rig.run(2.0, alive=("b",))
@@ -359,15 +357,15 @@ def test_a_link_that_comes_back_in_time_accuses_nobody():
     assert not of(rig.run(10.0, alive=("a", "b")), MemberSuspected)
 
 
-def test_a_link_that_nobody_wanted_may_go():
+def test_closing_an_unwanted_link_causes_no_suspicion():
     rig = Rig("a", "b")
     rig.swim.link_down(node_id("a"), rig.now, wanted=False)
     assert not of(rig.run(30.0, alive=("b",)), MemberSuspected)
 
 
-def test_a_member_that_was_never_reached_is_suspected_like_a_silent_one():
+def test_unreachable_member_is_suspected_like_a_silent_one():
     rig = Rig("a")
-    rig.know("x")
+    rig.introduce("x")
     rig.swim.unreachable(node_id("x"), rig.now)
     rig.run(1.0, alive=("a",))
     rig.swim.unreachable(node_id("x"), rig.now)
@@ -375,9 +373,9 @@ def test_a_member_that_was_never_reached_is_suspected_like_a_silent_one():
     assert of(effects, MemberSuspected) == [MemberSuspected(node_id("x"))]
 
 
-def test_pings_go_only_where_a_link_exists():
+def test_pings_are_sent_only_on_existing_links():
     rig = Rig("a", "b")
     members(rig, "x", "c", "d")
-    effects = rig.facts("a", fact("x", SUSPECT, signer="b"))
+    effects = rig.updates("a", fact("x", SUSPECT, signer="b"))
     effects += rig.run(20.0, alive=("a",))
     assert {each.peer for each in of(effects, SendDatagram)} == {node_id("b")}

@@ -1,27 +1,27 @@
-"""A node asks its neighbours for records, each of one neighbour at a time."""
+"""Record fetching: each record is requested from one neighbor at a time."""
 
 from plumtree_quic.messages import MemberEntries, MemberEntry, Records, RecordsRequest
 from plumtree_quic.proto.effects import MemberJoined, Send
-from plumtree_quic.proto.membership import record_fetch as fetching
+from plumtree_quic.proto.membership import record_fetch
 from tests.rigs.membership import fact, hello, node_id, record
 from tests.rigs.swim import ALIVE, Rig, facts_to, key, of, rows, sent
 
 
 def joiner(*names, near):
-    """A joiner with a join link to the seed s, which has named the members `names`."""
+    """Return a joiner linked to the seed "s", which has listed the members `names`."""
     rig = Rig(near=near)
     rig.swim.fetcher.start_join()
-    rig.take(
+    rig.collect(
         rig.swim.link_up(node_id("s"), hello(of=record("s")), rig.now, initiate=True, joining=True)
     )
     rig.receive("s", rows(*names))
     return rig
 
 
-STRANGERS = [f"n{number:02}" for number in range(60)]
+UNKNOWN = [f"n{number:02}" for number in range(60)]
 
 
-def test_a_member_that_several_neighbours_are_asked_for_counts_once_as_unmet():
+def test_member_requested_from_several_neighbors_counts_once():
     rig = joiner("n01", "n02", near=("n01",))
     assert rig.swim.fetcher.unknown_count() == 2
     rig.link("n03")
@@ -33,10 +33,10 @@ def test_a_member_that_several_neighbours_are_asked_for_counts_once_as_unmet():
     assert rig.swim.fetcher.has_any_pending
 
 
-def test_a_joiner_asks_a_seed_for_its_neighbours_and_its_neighbours_for_the_rest():
-    rig = joiner(*STRANGERS, near=("n03", "n05"))
-    (wanted,) = sent(rig.flush(), RecordsRequest)
-    assert set(wanted.keys) == {key("n03"), key("n05")}
+def test_joiner_fetches_neighbors_from_the_seed_and_the_rest_from_them():
+    rig = joiner(*UNKNOWN, near=("n03", "n05"))
+    (request,) = sent(rig.flush(), RecordsRequest)
+    assert set(request.keys) == {key("n03"), key("n05")}
     assert not rig.swim.has_synced_with(node_id("s"))
     rig.receive("s", Records((record("n03"), record("n05"))))
     assert rig.swim.has_synced_with(node_id("s"))
@@ -45,106 +45,106 @@ def test_a_joiner_asks_a_seed_for_its_neighbours_and_its_neighbours_for_the_rest
     assert not sent(rig.flush(), RecordsRequest)
     rig.link("n03")
     rig.link("n05")
-    asked = {"s": [], "n03": [], "n05": []}
+    requested = {"s": [], "n03": [], "n05": []}
     for _ in range(10):
         effects = rig.flush()
-        for peer in asked:
+        for peer in requested:
             for message in sent(effects, RecordsRequest, peer):
-                assert len(message.keys) <= fetching.UNKNOWN_PER_LINK
-                asked[peer] += message.keys
-                names = [name for name in STRANGERS if key(name) in message.keys]
+                assert len(message.keys) <= record_fetch.UNKNOWN_PER_LINK
+                requested[peer] += message.keys
+                names = [name for name in UNKNOWN if key(name) in message.keys]
                 rig.receive(peer, Records(tuple(map(record, names))))
-    assert asked["s"] == []
-    every = [*asked["n03"], *asked["n05"]]
+    assert requested["s"] == []
+    every = [*requested["n03"], *requested["n05"]]
     assert len(every) == len(set(every)) == 58
-    assert abs(len(asked["n03"]) - len(asked["n05"])) <= fetching.UNKNOWN_PER_LINK
+    assert abs(len(requested["n03"]) - len(requested["n05"])) <= record_fetch.UNKNOWN_PER_LINK
     assert rig.swim.fetcher.unknown_count() == 0
     assert rig.table.alive_count() == 62
 
 
-def test_a_joiner_asks_another_neighbour_when_the_first_may_not_know_a_member():
+def test_speculative_request_fails_over_to_another_neighbor():
     rig = joiner("a", "b", "x", "y", near="ab")
     rig.flush()
     rig.receive("s", Records((record("a"), record("b"))))
     rig.swim.fetcher.finish_join(rig.now)
     rig.link("a")
-    (guess,) = sent(rig.flush(), RecordsRequest, "a")
-    assert set(guess.keys) == {key("x"), key("y")}
-    # Rows of b name x and y, too. The joiner asks b if a does not answer.
+    (speculative,) = sent(rig.flush(), RecordsRequest, "a")
+    assert set(speculative.keys) == {key("x"), key("y")}
+    # "b" lists x and y too. The joiner asks "b" if "a" does not reply.
     rig.link("b")
     rig.receive("b", rows("x", "y"))
     assert not sent(rig.flush(), RecordsRequest)
-    # A fact shows that b has the record of x now.
-    rig.facts("b", fact("x", ALIVE))
+    # An update proves that "b" now has the record of x.
+    rig.updates("b", fact("x", ALIVE))
     assert [each.keys for each in sent(rig.flush(), RecordsRequest, "b")] == [(key("x"),)]
-    effects = rig.run(fetching.SPECULATIVE_TIMEOUT_S, alive="abs")
+    effects = rig.run(record_fetch.SPECULATIVE_TIMEOUT_S, alive="abs")
     assert [each.keys for each in sent(effects, RecordsRequest, "b")] == [(key("y"),)]
 
 
-def test_a_joiner_asks_its_seeds_for_no_further_members_unless_its_neighbours_do_not_answer():
+def test_joiner_falls_back_to_its_seeds_only_if_neighbors_time_out():
     rig = joiner("a", near="a")
     rig.flush()
     rig.receive("s", Records((record("a"),)))
     rig.swim.fetcher.finish_join(rig.now)
     rig.link("a")
-    # Both seeds name more members now.
-    rig.take(
+    # Both seeds now list more members.
+    rig.collect(
         rig.swim.link_up(node_id("t"), hello(of=record("t")), rig.now, initiate=True, joining=True)
     )
     for seed in ("s", "t"):
         rig.receive(seed, rows("x", "y", "z"))
-    asked = rig.flush()
-    assert not sent(asked, RecordsRequest, "s") + sent(asked, RecordsRequest, "t")
-    (guess,) = sent(asked, RecordsRequest, "a")
-    assert set(guess.keys) == {key("x"), key("y"), key("z")}
-    # The neighbour does not answer, so the seed that named them first is asked.
-    effects = rig.run(fetching.SPECULATIVE_TIMEOUT_S, alive="ast")
-    (sure,) = sent(effects, RecordsRequest, "s")
-    assert set(sure.keys) == set(guess.keys)
+    requested = rig.flush()
+    assert not sent(requested, RecordsRequest, "s") + sent(requested, RecordsRequest, "t")
+    (speculative,) = sent(requested, RecordsRequest, "a")
+    assert set(speculative.keys) == {key("x"), key("y"), key("z")}
+    # The neighbor does not reply, so the request goes to the seed that listed them first.
+    effects = rig.run(record_fetch.SPECULATIVE_TIMEOUT_S, alive="ast")
+    (fallback,) = sent(effects, RecordsRequest, "s")
+    assert set(fallback.keys) == set(speculative.keys)
     assert not sent(effects, RecordsRequest, "t")
 
 
-def test_long_after_it_has_joined_a_node_asks_the_peer_that_names_a_stranger():
+def test_long_after_joining_a_record_is_fetched_from_its_source():
     rig = joiner("a", near="a")
     rig.flush()
     rig.receive("s", Records((record("a"),)))
     rig.swim.fetcher.finish_join(rig.now)
     rig.link("a")
-    rig.run(fetching.SEED_OFFLOAD_S + 0.1, alive="as")
+    rig.run(record_fetch.SEED_OFFLOAD_S + 0.1, alive="as")
     rig.receive("s", rows("x"))
     assert sent(rig.flush(), RecordsRequest, "s")
 
 
-def test_a_joiner_without_neighbours_asks_the_peer_that_named_a_member():
-    rig = joiner(*STRANGERS[:10], near=())
+def test_joiner_without_neighbors_fetches_from_the_seed():
+    rig = joiner(*UNKNOWN[:10], near=())
     rig.swim.fetcher.finish_join(rig.now)
     assert not sent(rig.flush(), RecordsRequest)
-    effects = rig.run(fetching.NEIGHBOR_WAIT_S, alive="s")
-    (wanted,) = sent(effects, RecordsRequest, "s")
-    assert len(wanted.keys) == 10
+    effects = rig.run(record_fetch.NEIGHBOR_WAIT_S, alive="s")
+    (request,) = sent(effects, RecordsRequest, "s")
+    assert len(request.keys) == 10
 
 
-def test_members_that_a_lost_seed_has_named_are_still_fetched():
-    rig = joiner(*STRANGERS, near=("n03", "n05"))
+def test_members_listed_by_a_lost_seed_are_still_fetched():
+    rig = joiner(*UNKNOWN, near=("n03", "n05"))
     rig.flush()
     rig.swim.link_down(node_id("s"), rig.now, wanted=False)
     assert rig.swim.fetcher.unknown_count() == 60
     rig.link("t")
     rig.receive("t", rows("n03", "n05"))
-    (wanted,) = sent(rig.flush(), RecordsRequest, "t")
-    assert set(wanted.keys) == {key("n03"), key("n05")}
+    (request,) = sent(rig.flush(), RecordsRequest, "t")
+    assert set(request.keys) == {key("n03"), key("n05")}
 
 
-def test_a_question_that_one_neighbour_did_not_answer_goes_to_the_next():
+def test_unanswered_request_fails_over_to_the_next_neighbor():
     rig = Rig("a", "b")
     rig.receive("a", rows("x"))
     rig.receive("b", rows("x"))
     effects = rig.flush()
     assert [each.peer.name for each in of(effects, Send)] == ["a"]
-    effects = rig.run(fetching.REQUEST_TIMEOUT_S, alive="ab")
+    effects = rig.run(record_fetch.REQUEST_TIMEOUT_S, alive="ab")
     assert sent(effects, RecordsRequest, "b")
     rig.receive("b", Records((record("x"),)))
-    # Both a and b say that there is a newer record, but a sends one that is not the newest.
+    # Both neighbors list a newer record, but the one that "a" sends is not the newest.
     for peer, incarnation in (("a", 1), ("b", 2)):
         rig.receive(peer, MemberEntries((), (MemberEntry(key("x"), 1, incarnation, ALIVE),), False))
     assert sent(rig.flush(), RecordsRequest, "a")
@@ -152,9 +152,9 @@ def test_a_question_that_one_neighbour_did_not_answer_goes_to_the_next():
     assert sent(rig.flush(), RecordsRequest, "b")
 
 
-def test_a_fact_of_a_stranger_waits_for_its_record():
+def test_update_about_an_unknown_member_waits_for_its_record():
     rig = Rig("a", "b")
-    assert rig.facts("a", fact("x", ALIVE)) == []
+    assert rig.updates("a", fact("x", ALIVE)) == []
     effects = rig.flush()
     assert sent(effects, RecordsRequest, "a") == [RecordsRequest((key("x"),))]
     assert facts_to(effects, "b") == []
@@ -163,45 +163,45 @@ def test_a_fact_of_a_stranger_waits_for_its_record():
     assert facts_to(rig.flush(), "b") == [(key("x"), ALIVE, 0)]
 
 
-def test_a_record_is_asked_of_one_neighbour_at_a_time_and_of_another_after_two_seconds():
+def test_request_goes_to_a_second_neighbor_after_two_seconds():
     rig = Rig("a", "b")
-    rig.facts("a", fact("x", ALIVE))
-    rig.facts("b", fact("x", ALIVE))
+    rig.updates("a", fact("x", ALIVE))
+    rig.updates("b", fact("x", ALIVE))
     assert sent(rig.flush(), RecordsRequest, "b") == []
     later = rig.run(2.5, alive=("a", "b"))
     assert sent(later, RecordsRequest, "b") == [RecordsRequest((key("x"),))]
 
 
-def test_at_most_64_keys_are_asked_of_a_neighbour_at_a_time():
+def test_at_most_64_keys_are_outstanding_per_neighbor():
     rig = Rig("a")
-    rows = tuple(MemberEntry(key(f"n{i}"), 1, 0, ALIVE) for i in range(200))
-    rig.receive("a", MemberEntries(tuple(range(256)), rows, False))
+    entries = tuple(MemberEntry(key(f"n{i}"), 1, 0, ALIVE) for i in range(200))
+    rig.receive("a", MemberEntries(tuple(range(256)), entries, False))
     (first,) = sent(rig.flush(), RecordsRequest)
     assert len(first.keys) == 64
     assert not sent(rig.flush(), RecordsRequest)
-    answer = Records(tuple(record(f"n{i}") for i in range(10)))
-    rig.receive("a", answer)
+    reply = Records(tuple(record(f"n{i}") for i in range(10)))
+    rig.receive("a", reply)
     (second,) = sent(rig.flush(), RecordsRequest)
     assert len(second.keys) == 10
 
 
-def test_the_record_of_an_unknown_origin_can_be_fetched():
+def test_record_of_an_unknown_origin_can_be_fetched():
     rig = Rig("a")
     rig.swim.fetcher.request(node_id("a"), key("x"), rig.now)
     assert sent(rig.flush(), RecordsRequest, "a") == [RecordsRequest((key("x"),))]
 
 
-def test_invented_names_cost_bounded_questions():
+def test_updates_about_fake_members_use_bounded_memory():
     rig = Rig("a")
     for page in range(20):
-        rig.facts("a", *(fact(f"n{page}x{i}", ALIVE) for i in range(1_000)))
+        rig.updates("a", *(fact(f"n{page}x{i}", ALIVE) for i in range(1_000)))
     assert len(rig.swim.fetcher._sources[node_id("a")].queue) <= 10_000
     assert len(rig.swim._states._buffered) <= 4_096
 
 
-def test_a_restarted_members_record_may_come_after_its_link_is_gone():
+def test_record_of_a_restarted_member_may_arrive_after_its_link_closes():
     rig = Rig("a", "x")
-    rig.facts("x", fact("x", ALIVE, epoch=2, incarnation=1))
+    rig.updates("x", fact("x", ALIVE, epoch=2, incarnation=1))
     rig.swim.link_down(node_id("x"), rig.now)
     rig.receive("a", Records((record("x", epoch=2),)))
     assert rig.table.get(key("x")).rank == (2, 1)

@@ -1,4 +1,4 @@
-"""What digests tell a node that joins or returns: which messages are old, and which it lacks."""
+"""The first sync tells a joining or returning node which messages are old and which it lacks."""
 
 import attrs
 import pytest
@@ -32,50 +32,51 @@ from tests.rigs.tree import (
 )
 
 
-def digest(*rows, last=True):
-    return Digest(tuple(DigestEntry(key(o), e, held) for o, e, held in rows), last)
+def digest(*entries, last=True):
+    return Digest(tuple(DigestEntry(key(o), e, held) for o, e, held in entries), last)
 
 
-def test_a_joiner_takes_messages_in_the_first_digest_for_older_than_itself():
+def test_joiner_treats_the_first_digest_as_old_messages():
     me = core(config=LAN)
     me.link_up(P[0], 0.0)
     assert grafts(me.receive(P[0], digest(("o", 1, ((5, 90),))), 0.0)) == []
-    assert has_seen(me, bundle(1)), has_seen(me, bundle(90))
+    assert has_seen(me, bundle(1))
+    assert has_seen(me, bundle(90))
     assert not has_seen(me, bundle(91))
     assert grafts(me.receive(P[0], ihave(91, 92), 0.0)) == [(P[0], ((91, 92),), True)]
 
 
-def test_a_message_that_arrives_while_the_first_digest_is_under_way_is_delivered():
+def test_message_in_flight_during_the_first_digest_is_delivered():
     me = core(config=LAN)
     me.link_up(P[0], 0.0)
     me.receive(P[0], digest(("o", 1, ((5, 90),))), 0.0)
-    # Both left before the digest, which has them too, and came behind it.
+    # Both were sent before the digest, which lists them too, but arrive after it.
     assert grafts(me.receive(P[0], ihave(89, 89), 0.0)) == [(P[0], ((89, 89),), True)]
     assert delivered(me.receive(P[0], gossip(90), 0.0)) == [90]
     assert delivered(me.receive(P[0], Repair(1, bundle(89)), 0.0)) == [89]
     assert delivered(me.receive(P[0], Repair(1, bundle(88)), 0.0)) == []
 
 
-def test_the_floor_takes_all_pages_and_only_of_the_first_link():
+def test_baseline_uses_all_pages_of_the_first_link_only():
     me = core(config=LAN)
     me.link_up(P[0], 0.0)
     me.link_up(P[1], 0.0)
     assert me.receive(P[1], digest(("o", 1, ((5, 99),)), ("b", 1, ((1, 7),))), 0.0) == []
     me.receive(P[0], digest(("o", 1, ((5, 90),)), last=False), 0.0)
     effects = me.receive(P[0], digest(("a", 1, ((1, 3),))), 0.0)
-    # What the second link holds beyond the floor is asked for.
+    # Messages that the second link holds beyond the baseline are requested.
     assert sorted(grafts(effects)) == sorted([(P[1], ((91, 99),), False), (P[1], ((1, 7),), False)])
     assert has_seen(me, bundle(3, origin="a"))
 
 
-def test_messages_that_fill_holes_of_the_first_digest_are_delivered():
+def test_messages_in_gaps_of_the_first_digest_are_delivered():
     me = core(config=LAN)
     me.link_up(P[0], 0.0)
     me.receive(P[0], digest(("o", 1, ((5, 90), (95, 99)))), 0.0)
     assert delivered(me.receive(P[0], gossip(91, count=4), 0.0)) == [91]
 
 
-def test_messages_pushed_or_announced_before_the_first_digest_are_delivered():
+def test_messages_pushed_or_announced_before_the_digest_are_delivered():
     me = core(config=LAN)
     me.link_up(P[0], 0.0)
     assert delivered(me.receive(P[0], gossip(91), 0.0)) == [91]
@@ -85,7 +86,7 @@ def test_messages_pushed_or_announced_before_the_first_digest_are_delivered():
     assert delivered(me.receive(P[0], Repair(1, bundle(88)), 0.02)) == []
 
 
-def test_a_bundle_cut_by_a_false_floor_is_delivered_whole():
+def test_bundle_straddling_a_false_baseline_is_delivered_whole():
     me = core(config=LAN)
     me.link_up(P[0], 0.0)
     me.receive(P[0], digest(("o", 1, ((5, 90),))), 0.0)
@@ -93,7 +94,7 @@ def test_a_bundle_cut_by_a_false_floor_is_delivered_whole():
     assert delivered(me.receive(P[0], gossip(85, count=10), 0.0)) == []
 
 
-def test_announced_or_pushed_messages_are_delivered_whatever_the_first_link_claims():
+def test_false_baseline_does_not_hide_announced_or_pushed_messages():
     me = core(config=LAN)
     for peer in P[:2]:
         me.link_up(peer, 0.0)
@@ -103,14 +104,14 @@ def test_announced_or_pushed_messages_are_delivered_whatever_the_first_link_clai
     assert not me.streams.is_duplicate(bundle(82))
     assert delivered(me.receive(P[1], gossip(82), 0.0)) == [82]
     assert me.streams.is_duplicate(bundle(82))
-    # And each of it once, when nobody holds it any more, too.
+    # Each is delivered only once, even after it has left the cache.
     me.advance(10 * LAN.message_cache_ttl)
     for peer in P[:2]:
         assert delivered(me.receive(peer, gossip(80, count=2), 9.0)) == []
         assert grafts(me.receive(peer, ihave(80, 82), 9.0)) == []
 
 
-def test_announcements_of_claimed_messages_are_bounded_like_any_other():
+def test_announcements_below_the_baseline_are_bounded():
     me = core(config=LAN)
     for peer in P[:2]:
         me.link_up(peer, 0.0)
@@ -120,7 +121,7 @@ def test_announcements_of_claimed_messages_are_bounded_like_any_other():
     assert has_seen(me, bundle(1_002))
 
 
-def test_false_claims_and_announcements_make_no_more_holes_than_a_stream_keeps():
+def test_false_digests_and_announcements_respect_the_gap_limit():
     me = core(config=LAN)
     for peer in P[:2]:
         me.link_up(peer, 0.0)
@@ -136,7 +137,7 @@ def test_false_claims_and_announcements_make_no_more_holes_than_a_stream_keeps()
     assert len(me.streams.by_key[key("a"), 1].seen) <= 1024
 
 
-def test_a_claim_far_above_what_others_hold_is_none():
+def test_baseline_far_above_other_digests_is_lowered():
     me = core(config=LAN)
     for peer in P[:2]:
         me.link_up(peer, 0.0)
@@ -152,19 +153,19 @@ def joiners_hashes(answer=False):
     return DigestHashes(bytes(2048), 1, answer=answer, joins=True)
 
 
-def test_a_fellow_joiner_says_which_messages_are_old_if_no_member_comes():
+def test_another_joiner_sets_the_baseline_if_no_member_connects():
     me = core(config=LAN)
     me.link_up(P[0], 0.0)
     me.receive(P[0], joiners_hashes(), 0.01)
     assert grafts(me.receive(P[0], digest(("o", 1, ((1, 5),))), 0.01)) == []
-    # What it got since is news, to us as well.
+    # Messages that the other joiner received since then are new to this node too.
     assert grafts(me.receive(P[0], digest(("o", 1, ((1, 9),))), 0.4)) == []
     assert not me.baseline.is_set
     assert grafts(me.advance(MEMBER_WAIT_S + 0.01)) == [(P[0], ((6, 9),), False)]
     assert me.baseline.is_set
 
 
-def test_a_member_says_which_messages_are_old_and_not_a_fellow_joiner():
+def test_member_baseline_takes_precedence_over_another_joiner():
     me = core(config=LAN)
     me.link_up(P[0], 0.0)
     me.receive(P[0], joiners_hashes(), 0.01)
@@ -176,18 +177,18 @@ def test_a_member_says_which_messages_are_old_and_not_a_fellow_joiner():
     assert has_seen(me, bundle(7, origin="a"))
 
 
-def test_messages_of_a_fellow_joiner_are_news_whichever_peer_names_them():
+def test_messages_of_another_joiner_are_new_in_any_digest():
     me = core(config=LAN)
     me.link_up(P[0], 0.0)
     me.receive(P[0], joiners_hashes(), 0.01)
     me.receive(P[0], digest(), 0.01)
     me.link_down(P[0], 0.2)
     me.link_up(P[1], 0.3)
-    told = digest(("o", 1, ((1, 90),)), ("p0", 1, ((1, 3),)))
-    assert grafts(me.receive(P[1], told, 0.4)) == [(P[1], ((1, 3),), False)]
+    received = digest(("o", 1, ((1, 90),)), ("p0", 1, ((1, 3),)))
+    assert grafts(me.receive(P[1], received, 0.4)) == [(P[1], ((1, 3),), False)]
 
 
-def test_a_link_that_returns_while_two_nodes_join_makes_no_message_old():
+def test_reconnect_between_two_joiners_does_not_raise_the_baseline():
     me = core(config=LAN)
     me.link_up(P[0], 0.0)
     me.receive(P[0], joiners_hashes(), 0.01)
@@ -196,19 +197,19 @@ def test_a_link_that_returns_while_two_nodes_join_makes_no_message_old():
     assert me.link_up(P[0], 0.3) == []
     (hashes,) = [e.message for e in me.advance(MEMBER_WAIT_S + 0.01) if isinstance(e, Send)]
     assert not hashes.joins
-    told = digest(("o", 1, ((1, 9),)))
-    assert grafts(me.receive(P[0], told, 0.6)) == [(P[0], ((6, 9),), False)]
+    received = digest(("o", 1, ((1, 9),)))
+    assert grafts(me.receive(P[0], received, 0.6)) == [(P[0], ((6, 9),), False)]
 
 
-def test_a_fellow_joiner_is_told_that_we_join():
+def test_reply_to_another_joiner_has_the_join_flag():
     me = core(config=LAN)
     me.link_up(P[0], 0.0)
     assert me.link_up(P[1], 0.0) == []
-    told = [e.message for e in me.receive(P[1], joiners_hashes(), 0.01) if isinstance(e, Send)]
-    assert [each.joins for each in told if isinstance(each, DigestHashes)] == [True]
+    replies = [e.message for e in me.receive(P[1], joiners_hashes(), 0.01) if isinstance(e, Send)]
+    assert [each.joins for each in replies if isinstance(each, DigestHashes)] == [True]
 
 
-def test_a_first_link_that_never_ends_its_digest_holds_nothing_up_for_long():
+def test_unfinished_first_digest_times_out():
     me = core(config=LAN)
     me.link_up(P[0], 0.0)
     me.link_up(P[1], 0.0)
@@ -216,8 +217,7 @@ def test_a_first_link_that_never_ends_its_digest_holds_nothing_up_for_long():
     assert grafts(me.advance(me.next_deadline())) == [(P[1], ((1, 3),), False)]
 
 
-@pytest.mark.parametrize("then", ["goes down", "answers"])
-def test_a_node_that_returns_with_its_store_asks_for_everything_it_lacks(then):
+def test_returning_node_requests_everything_it_lacks():
     me = up(1)
     grow(me, count=3)
     me.link_down(P[0], 1.0)
@@ -228,25 +228,25 @@ def test_a_node_that_returns_with_its_store_asks_for_everything_it_lacks(then):
 
 @shows_effect_of("sync.max_batch_size")
 @pytest.mark.parametrize("batch", [3, 10])
-def test_max_batch_size_bounds_the_ranges_asked_of_one_peer_and_it_goes_on_when_answered(batch):
+def test_max_batch_size_bounds_the_outstanding_ranges_per_peer(batch):
     me = up(config=attrs.evolve(LAN, sync=SyncConfig(enabled=False, max_batch_size=batch)))
     held = tuple((n, n) for n in range(1, 60, 2))
-    wanted = {n for n, _ in held}
+    expected = {n for n, _ in held}
     effects = me.receive(P[1], digest(("o", 1, held)), 0.0)
-    asked = [r for _, ranges, _ in grafts(effects) for r in ranges]
-    assert len(asked) == batch
+    requested = [r for _, ranges, _ in grafts(effects) for r in ranges]
+    assert len(requested) == batch
     got, now = set(), 0.0
-    while asked:
-        first, _ = asked.pop(0)
+    while requested:
+        first, _ = requested.pop(0)
         now += 0.01
         effects = me.receive(P[1], Repair(1, bundle(first)), now)
         got |= set(delivered(effects))
-        asked += [r for _, ranges, _ in grafts(effects) for r in ranges]
-        assert len(asked) <= batch
-    assert got == wanted
+        requested += [r for _, ranges, _ in grafts(effects) for r in ranges]
+        assert len(requested) <= batch
+    assert got == expected
 
 
-def test_a_range_that_a_peer_no_longer_has_is_not_asked_for_again():
+def test_range_that_is_gone_is_not_requested_again():
     me = up()
     me.receive(P[1], digest(("o", 1, ((1, 9),))), 0.0)
     effects = me.receive(P[1], GraftRefused(ORIGIN, 1, ((1, 9),), GraftRefusedReason.GONE), 0.1)
@@ -254,7 +254,7 @@ def test_a_range_that_a_peer_no_longer_has_is_not_asked_for_again():
     assert me.stats()["missing_ranges"] == 0
 
 
-def test_new_messages_in_a_digest_are_waited_for_like_announced_ones():
+def test_new_messages_in_a_digest_wait_for_the_graft_timeout():
     me = up()
     grow(me)
     assert grafts(me.receive(P[1], digest(("o", 1, ((1, 2),))), 1.0)) == []
@@ -263,20 +263,20 @@ def test_new_messages_in_a_digest_are_waited_for_like_announced_ones():
 
 @shows_effect_of("sync.sync_interval")
 @pytest.mark.parametrize("interval", [10.0, 40.0])
-def test_sync_interval_is_how_often_a_random_link_is_compared_with(interval):
+def test_sync_interval_sets_how_often_a_random_link_is_synced(interval):
     config = attrs.evolve(LAN, sync=SyncConfig(enabled=True, sync_interval=interval))
     me = up(4, config=config)
     grow(me)
-    asked = []
+    requested = []
     while me.next_deadline() < 1000.0:
         now = me.next_deadline()
-        asked += [(now, peer) for peer, d in sent(me.advance(now), DigestHashes) if d.answer]
+        requested += [(now, peer) for peer, d in sent(me.advance(now), DigestHashes) if d.answer]
         me.trees.rebalance()
-    assert 1000 / interval * 0.8 <= len(asked) <= 1000 / interval * 1.25
-    assert len({peer for _, peer in asked}) > 1
+    assert 1000 / interval * 0.8 <= len(requested) <= 1000 / interval * 1.25
+    assert len({peer for _, peer in requested}) > 1
 
 
 @shows_effect_of("sync.enabled")
-def test_without_sync_nothing_is_compared_later():
+def test_disabled_sync_schedules_no_timer():
     me = up()
     assert me.next_deadline() is None

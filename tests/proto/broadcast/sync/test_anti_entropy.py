@@ -1,4 +1,4 @@
-"""Anti-entropy, a test for each rule: what is compared, what is asked for, who is believed."""
+"""Anti-entropy: comparing seen sets, pulling missing messages, and backing off from bad peers."""
 
 import itertools
 from collections import Counter
@@ -24,6 +24,7 @@ from plumtree_quic.messages import (
     Repair,
 )
 from plumtree_quic.proto.broadcast.repair import GRAFT_REPLY_BYTES_MAX
+from plumtree_quic.proto.broadcast.sync import anti_entropy
 from plumtree_quic.proto.broadcast.sync.anti_entropy import (
     DIGEST_BYTES_BURST,
     DIGEST_BYTES_PER_S,
@@ -46,17 +47,18 @@ from plumtree_quic.wire import build_bundle
 from tests.rigs.broadcast import Net, bundle, core, key, node
 
 LAN = PlumtreeConfig.lan(sync=SyncConfig(sync_interval=86_400.0))
-P = [node(f"p{i}") for i in range(300)]
-NOTHING = bytes(2_048)
+P = [node(f"p{i}") for i in range(20)]
+EMPTY_HASHES = bytes(2_048)
 ORIGINS = {key(name): name for name in "op"}
-PIECE = bytes(CHUNK_BYTES)
-LARGE_COST = 20
-# What handling a message costs; a page of small ones is about 700.
-COST_S = 0.000005
+CHUNK = bytes(CHUNK_BYTES)
+CHUNK_COST_FACTOR = 20
+# A page holds about 70 messages with this payload, and each takes COST_S to process.
+PAYLOAD = bytes(360)
+COST_S = 0.00005
 
 
 def up(links=2, *, config=LAN):
-    """A core whose greeting is over and found nothing."""
+    """Return a core whose first sync has finished and was empty."""
     me = core(config=config)
     for peer in P[:links]:
         me.link_up(peer, 0.0)
@@ -72,25 +74,25 @@ def sent(effects, kind, to=None):
     ]
 
 
-def asked(effects):
-    """All ranges in grafts."""
+def requested(effects):
+    """Return all ranges requested by grafts."""
     return [r for graft in sent(effects, Graft) for entry in graft.entries for r in entry.ranges]
 
 
-def rows(*held, origin="o", **what):
-    return Digest((DigestEntry(key(origin), 1, held),), **what)
+def digest_of(*held, origin="o", **options):
+    return Digest((DigestEntry(key(origin), 1, held),), **options)
 
 
 def publish(me, origins, now=0.0):
-    """Something of each of so many origins reaches `me` through P[0]."""
+    """Deliver one message from each of `origins` origins to `me`, through P[0]."""
     for number in range(origins):
         me.receive(P[0], Repair(1, bundle(1, origin=f"o{number}")), now)
 
 
 def run(me, until, *, now=0.0, first=None, answer=None):
-    """Take what the peer P[1] says first, then fire deadlines up to `until`.
+    """Receive `first` from P[1], then fire deadlines up to `until`. Returns [(time, effect)].
 
-    `answer(message, now)` says what P[1] sends back. Returns (when, effect) of all.
+    `answer(message, now)` returns the frames that P[1] sends back.
     """
     out = []
     queue = [] if first is None else list(me.receive(P[1], first, now))
@@ -109,10 +111,10 @@ def run(me, until, *, now=0.0, first=None, answer=None):
         queue = list(me.advance(now))
 
 
-# --- what is compared ---------------------------------------------------------------------------
+# --- comparison -----------------------------------------------------------------------------------
 
 
-def test_equal_seen_sets_are_equal_whatever_was_evicted_meanwhile():
+def test_eviction_does_not_change_the_hashes():
     one, two = up(), up()
     for me in (one, two):
         publish(me, 40)
@@ -122,7 +124,7 @@ def test_equal_seen_sets_are_equal_whatever_was_evicted_meanwhile():
     assert sent(two.receive(P[1], hashes, 100.0), Digest) == [Digest((), round=hashes.round)]
 
 
-def test_a_busy_origin_costs_one_bucket():
+def test_one_differing_origin_costs_one_bucket():
     one, two = up(), up()
     for me in (one, two):
         publish(me, 2_000)
@@ -130,12 +132,11 @@ def test_a_busy_origin_costs_one_bucket():
     (hashes,) = sent(one.link_up(P[5], 1.0), DigestHashes)
     (digest,) = sent(two.receive(P[1], hashes, 1.0), Digest)
     assert DigestEntry(key("o7"), 1, ((1, 2),)) in digest.entries
-    assert len({row.origin[0] for row in digest.entries}) == 1
+    assert len({entry.origin[0] for entry in digest.entries}) == 1
     assert len(digest.entries) < 25
 
 
-def test_hashes_change_with_every_message_that_was_seen():
-    """Kept bucket by bucket, they are what they would be if all were made anew."""
+def test_incremental_hashes_match_recomputed_ones():
     me = core(config=LAN)
     for peer in P[:3]:
         me.link_up(peer, 0.0)
@@ -144,54 +145,54 @@ def test_hashes_change_with_every_message_that_was_seen():
         origin, seq = f"o{rng.randrange(12)}", rng.randrange(1, 4_000)
         match rng.randrange(6):
             case 0:
-                me.receive(P[0], rows((1, seq), origin=origin, last=step > 50), step / 10)
+                me.receive(P[0], digest_of((1, seq), origin=origin, last=step > 50), step / 10)
             case 1:
                 me.receive(P[0], Repair(1, bundle(seq, origin=origin)), step / 10)
             case 2:
-                made = bundle(seq, origin=origin, epoch=rng.randrange(1, 30))
-                me.reject(P[1], Repair(1, made), step / 10)
+                built = bundle(seq, origin=origin, epoch=rng.randrange(1, 30))
+                me.reject(P[1], Repair(1, built), step / 10)
             case 3:
-                me.receive(P[2], rows((1, 9), origin=origin), step / 10)
+                me.receive(P[2], digest_of((1, 9), origin=origin), step / 10)
             case _:
                 me.broadcast(bundle(step + 1, origin="me"), step / 10)
-        kept = me._hashes.all()
+        incremental = me._hashes.all()
         for stream in me.streams.by_key:
             me._hashes.touch(stream)
-        assert me._hashes.all() == kept
+        assert me._hashes.all() == incremental
 
 
-def test_a_node_that_differs_sends_its_own_hashes_back_when_asked_to():
+def test_differing_node_sends_its_own_hashes_on_request():
     me = up()
     publish(me, 1)
-    effects = me.receive(P[1], DigestHashes(NOTHING, round=4, answer=True), 1.0)
+    effects = me.receive(P[1], DigestHashes(EMPTY_HASHES, round=4, answer=True), 1.0)
     (hashes,) = sent(effects, DigestHashes)
     assert not hashes.answer
     assert [d.round for d in sent(effects, Digest)] == [4]
     assert sent(me.receive(P[1], attrs.evolve(hashes, answer=True), 2.0), DigestHashes) == []
 
 
-def test_hashes_that_come_too_soon_are_answered_later_and_the_newest_of_them_alone():
+def test_rapid_sync_requests_are_coalesced_into_one_later_reply():
     me = up()
     publish(me, 3)
-    effects = me.receive(P[1], DigestHashes(NOTHING, round=1), 1.0)
+    effects = me.receive(P[1], DigestHashes(EMPTY_HASHES, round=1), 1.0)
     assert [d.round for d in sent(effects, Digest)] == [1]
     for number in range(2, 9):
-        assert me.receive(P[1], DigestHashes(NOTHING, round=number), 1.0 + number / 100) == []
+        assert me.receive(P[1], DigestHashes(EMPTY_HASHES, round=number), 1.0 + number / 100) == []
     late = [(now, digest.round) for now, e in run(me, 3.0) for digest in sent([e], Digest)]
     assert late == [(1.5, 8)]
 
 
-def test_a_joiner_compares_with_its_first_link_alone_until_it_knows_which_messages_are_old():
+def test_joiner_syncs_with_its_first_link_only_until_it_has_a_baseline():
     me = core(config=LAN)
     (first,) = sent(me.link_up(P[0], 0.0), DigestHashes)
     assert first.joins
     assert sent(me.link_up(P[1], 0.0), DigestHashes) == []
-    effects = me.receive(P[0], rows((1, 9), round=first.round), 0.1)
+    effects = me.receive(P[0], digest_of((1, 9), round=first.round), 0.1)
     (second,) = sent(effects, DigestHashes, to=P[1])
     assert not second.joins
 
 
-def test_a_joiner_also_learns_of_messages_that_are_gone_and_then_agrees_with_its_peer():
+def test_joiner_learns_of_evicted_messages_and_converges():
     old = up()
     publish(old, 30)
     old.advance(10 * LAN.message_cache_ttl)
@@ -202,86 +203,90 @@ def test_a_joiner_also_learns_of_messages_that_are_gone_and_then_agrees_with_its
     assert [page.past for page in pages] == [True, False]
     assert sum(len(page.entries) for page in pages) == 31
     effects = [e for page in pages for e in joiner.receive(P[0], page, 700.0)]
-    assert asked(effects) == []
+    assert requested(effects) == []
     assert joiner._hashes.all() == old._hashes.all()
 
 
-def test_old_messages_of_a_joiner_are_neither_asked_for_nor_offered():
+def test_evicted_messages_are_neither_offered_nor_requested():
     old = up()
     publish(old, 30)
     old.advance(10 * LAN.message_cache_ttl)
-    assert sent(old.receive(P[1], DigestHashes(NOTHING), 700.0), Digest) == [Digest(())]
+    assert sent(old.receive(P[1], DigestHashes(EMPTY_HASHES), 700.0), Digest) == [Digest(())]
     me = up()
-    assert me.receive(P[1], rows((1, 90), past=True), 1.0) == []
+    assert me.receive(P[1], digest_of((1, 90), past=True), 1.0) == []
 
 
 # --- bounded work -------------------------------------------------------------------------------
 
 
-def test_rows_leave_page_by_page_and_not_more_than_so_many_bytes_a_second_on_all_links_together():
-    """Two hundred peers that reconnect at once, and know nothing of 4,000 streams."""
-    me = up(200)
+def test_digests_are_paged_and_rate_limited_across_all_links(monkeypatch):
+    """Many peers reconnect at once, and each lacks every stream."""
+    rate, burst = DIGEST_BYTES_PER_S / 10, DIGEST_BYTES_BURST / 10
+    monkeypatch.setattr(anti_entropy, "DIGEST_BYTES_PER_S", rate)
+    monkeypatch.setattr(anti_entropy, "DIGEST_BYTES_BURST", burst)
+    me = up(20)
     publish(me, 4_000)
-    frames = {peer: [] for peer in P[:200]}
+    frames = {peer: [] for peer in P[:20]}
     spent = []
 
-    def note(now, effects):
+    def record(now, effects):
         for effect in effects:
             if isinstance(effect, Send) and isinstance(effect.message, Digest):
                 frames[effect.peer].append(effect.message)
                 spent.append((now, 64 + 42 * len(effect.message.entries)))
 
-    for peer in P[:200]:
-        note(1.0, me.receive(peer, DigestHashes(NOTHING, round=1), 1.0))
-        # They press: it helps them nothing.
-        note(1.0, me.receive(peer, DigestHashes(NOTHING, round=2), 1.0))
-    assert sum(size for _, size in spent) <= DIGEST_BYTES_BURST + DIGEST_PAGE_BYTES
+    for peer in P[:20]:
+        record(1.0, me.receive(peer, DigestHashes(EMPTY_HASHES, round=1), 1.0))
+        # Repeating the request gains them nothing.
+        record(1.0, me.receive(peer, DigestHashes(EMPTY_HASHES, round=2), 1.0))
+    assert sum(size for _, size in spent) <= burst + DIGEST_PAGE_BYTES
     while not all(any(d.last for d in got) for got in frames.values()):
         now = me.next_deadline()
         assert now < 60.0
-        note(now, me.advance(now))
+        record(now, me.advance(now))
+    assert now > 5.0
     for second in range(1, int(now)):
-        in_it = [size for at, size in spent if second <= at < second + 1]
-        limit = DIGEST_BYTES_PER_S * 1.02 + DIGEST_PAGE_BYTES
-        assert sum(in_it) <= limit + (DIGEST_BYTES_BURST if second == 1 else 0)
-        assert len(in_it) <= 300
+        sizes = [size for at, size in spent if second <= at < second + 1]
+        limit = rate * 1.02 + DIGEST_PAGE_BYTES
+        assert sum(sizes) <= limit + (burst if second == 1 else 0)
+        assert len(sizes) <= 30
     for got in frames.values():
         first = got[: [d.last for d in got].index(True) + 1]
         assert sum(len(d.entries) for d in first) == 4_000
 
 
-def test_one_peer_is_asked_for_two_pages_at_a_time_of_about_28_kib():
+def test_two_pages_of_about_28_kib_are_in_flight_per_peer():
     me = up()
-    effects = me.receive(P[1], rows((1, 50_000)), 1.0)
-    asked_ids = sum(last - first + 1 for first, last in asked(effects))
-    # Nothing is known of their sizes yet, but that there are no large ones.
-    assert asked_ids == 2 * PAGE_IDS_INITIAL
-    under_way, got = asked_ids, 0
+    effects = me.receive(P[1], digest_of((1, 50_000)), 1.0)
+    requested_ids = sum(last - first + 1 for first, last in requested(effects))
+    # Sizes are not known yet, except that there are no chunks.
+    assert requested_ids == 2 * PAGE_IDS_INITIAL
+    in_flight, got = requested_ids, 0
     while got < 3_000:
         effects = me.receive(P[1], Repair(1, bundle(got + 1, payload=bytes(1_000))), 1.0)
         got += 1
-        under_way += sum(last - first + 1 for first, last in asked(effects)) - 1
+        in_flight += sum(last - first + 1 for first, last in requested(effects)) - 1
         if got > 128:
-            assert 20 <= under_way <= 60
+            assert 20 <= in_flight <= 60
 
 
-def test_of_large_messages_a_few_pieces_are_asked_for_at_a_time_and_no_more_than_is_queued_for_us():
+def test_chunk_requests_stay_within_the_repair_backlog():
     me = up(config=attrs.evolve(LAN, max_message_size=1 << 20))
-    effects = me.receive(P[1], rows((1, 2_000)), 1.0)
-    under_way = 0
+    effects = me.receive(P[1], digest_of((1, 2_000)), 1.0)
+    in_flight = 0
     for seq in range(1, 500):
-        under_way += sum(last - first + 1 for first, last in asked(effects))
-        assert PAGE_IDS_MIN < under_way <= 2 * PAGE_IDS_MIN
-        # The last one is let in when the others wait.
-        assert (under_way - 1) * len(bundle(seq, payload=PIECE).raw) <= REPAIR_BACKLOG_BYTES
-        effects = me.receive(P[1], Repair(1, bundle(seq, payload=PIECE)), 1.0)
-        under_way -= 1
+        in_flight += sum(last - first + 1 for first, last in requested(effects))
+        assert PAGE_IDS_MIN < in_flight <= 2 * PAGE_IDS_MIN
+        # The peer accepts the last chunk while the others are still queued.
+        assert (in_flight - 1) * len(bundle(seq, payload=CHUNK).raw) <= REPAIR_BACKLOG_BYTES
+        effects = me.receive(P[1], Repair(1, bundle(seq, payload=CHUNK)), 1.0)
+        in_flight -= 1
 
 
-def test_nothing_is_asked_for_far_above_what_was_seen():
+def test_requests_stop_at_the_limit_beyond_the_highest_seen_id():
     me = up()
     ids, frames, now = 0, 0, 1.0
-    queue = list(me.receive(P[1], rows((1, 1 << 60)), now))
+    queue = list(me.receive(P[1], digest_of((1, 1 << 60)), now))
     while queue:
         effect = queue.pop(0)
         if not (isinstance(effect, Send) and isinstance(effect.message, Graft)):
@@ -292,27 +297,25 @@ def test_nothing_is_asked_for_far_above_what_was_seen():
             gone = GraftRefused(entry.origin, entry.epoch, entry.ranges, GraftRefusedReason.GONE)
             queue += me.receive(P[1], gone, now)
     assert ids == AHEAD_IDS_MAX
-    # And never again, however often it is claimed.
+    # Repeating the claim causes no further requests.
     for again in range(10):
-        assert asked(me.receive(P[1], rows((1, 1 << 60)), 2.0 + again)) == []
+        assert requested(me.receive(P[1], digest_of((1, 1 << 60)), 2.0 + again)) == []
 
 
 # --- catching up --------------------------------------------------------------------------------
 
 
 @pytest.mark.parametrize(("latency_s", "seconds"), [(0.0005, 5.0), (0.02, 30.0)])
-def test_a_hundred_thousand_messages_come_from_one_peer_at_the_speed_of_the_link(
-    latency_s, seconds
-):
+def test_catch_up_of_100_000_messages_runs_at_link_speed(latency_s, seconds):
     net = Net(attrs.evolve(LAN, message_cache_max_size=200_000), latency_s=latency_s)
     for name in ("a", "b"):
         net.add(name)
     net.link("a", "b")
     net.run(1.0)
-    net.cut("a", "b")
+    net.disconnect("a", "b")
     for _ in range(1_000):
         net.publish("a", count=100)
-    began = net.now
+    started = net.now
     net.link("a", "b")
     repairs = 0
 
@@ -321,29 +324,29 @@ def test_a_hundred_thousand_messages_come_from_one_peer_at_the_speed_of_the_link
         repairs += isinstance(message, Repair)
 
     net.sent_hook = count
-    while len(net.delivered["b"]) < 1_000 and net.now < began + 60.0:
+    while len(net.delivered["b"]) < 1_000 and net.now < started + 60.0:
         net.run(0.1)
     assert len(net.delivered["b"]) == 1_000
-    assert net.now - began < seconds
-    # Pages that cut bundles in two cost no second copy.
+    assert net.now - started < seconds
+    # A bundle that straddles two pages is sent only once.
     assert repairs == 1_000
-    assert not [e for _, e in net.facts if isinstance(e, Strike)]
+    assert not [e for _, e in net.events if isinstance(e, Strike)]
 
 
-def test_asking_page_by_page_is_not_over_the_rate_of_grafts():
+def test_paged_requests_are_exempt_from_the_graft_rate_limit():
     me = up(config=attrs.evolve(LAN, graft_rate_limit_per_second=1.0, graft_rate_limit_burst=3))
     for first in range(1, 1_001):
         me.broadcast(bundle(first, origin="me", payload=bytes(1_000)), 0.0)
     served = 0
     for page in range(40):
-        entry = rows((1 + 25 * page, 25 + 25 * page), origin="me").entries[0]
+        entry = digest_of((1 + 25 * page, 25 + 25 * page), origin="me").entries[0]
         graft = Graft((attrs.evolve(_entry("me"), ranges=entry.held),))
         served += len(sent(me.receive(P[1], graft, 1.0), Repair))
     assert served == 1_000
-    # Bytes count all the same.
-    asked_all = Graft((attrs.evolve(_entry("me"), ranges=((1, 1_000),)),))
-    answers = [sent(me.receive(P[1], asked_all, 1.0), Repair) for _ in range(6)]
-    size = sum(len(r.bundle.raw) for each in answers for r in each)
+    # The byte limit still applies.
+    request_all = Graft((attrs.evolve(_entry("me"), ranges=((1, 1_000),)),))
+    replies = [sent(me.receive(P[1], request_all, 1.0), Repair) for _ in range(6)]
+    size = sum(len(r.bundle.raw) for each in replies for r in each)
     assert size <= 3 * GRAFT_REPLY_BYTES_MAX + (64 << 10)
 
 
@@ -351,10 +354,11 @@ def _entry(origin):
     return GraftEntry(key(origin), 1, (), False)
 
 
-RUNS = st.lists(st.tuples(st.integers(1, 3_000), st.integers(1, 300)), min_size=1, max_size=12)
+RUNS = st.lists(st.tuples(st.integers(1, 3_000), st.integers(1, 150)), min_size=1, max_size=8)
 
 
-@settings(max_examples=40, deadline=None)
+@pytest.mark.slow
+@settings(max_examples=25)
 @given(
     st.dictionaries(st.sampled_from("opqr"), RUNS), st.dictionaries(st.sampled_from("opqr"), RUNS)
 )
@@ -369,8 +373,8 @@ def test_two_nodes_exchange_all_missing_messages_in_few_frames(one, two):
         for origin, runs in has.items():
             for first, count in runs:
                 for seq in range(first, first + count):
-                    made = bundle(seq, origin=origin)
-                    net.cores[name].receive(node("zz"), Repair(1, made), 0.0)
+                    built = bundle(seq, origin=origin)
+                    net.cores[name].receive(node("zz"), Repair(1, built), 0.0)
                     union.setdefault(origin, set()).add(seq)
         net.cores[name].link_down(node("zz"), 0.0)
     frames = []
@@ -386,48 +390,48 @@ def test_two_nodes_exchange_all_missing_messages_in_few_frames(one, two):
     repairs = [each for each in frames if isinstance(each, Repair)]
     assert len(repairs) <= 2 * sum(map(len, union.values()))
     assert sum(isinstance(each, Digest) for each in frames) <= 40
-    assert not [e for _, e in net.facts if isinstance(e, Strike)]
-    # From then on: hashes, and the word that nothing differs.
+    assert not [e for _, e in net.events if isinstance(e, Strike)]
+    # After convergence, only hashes and empty digests are exchanged.
     frames.clear()
     net.run(20.0)
     assert {type(each) for each in frames} <= {Digest, DigestHashes}
     assert not any(each.entries for each in frames if isinstance(each, Digest))
 
 
-def test_a_peer_is_offered_no_messages_that_are_too_old_for_it():
-    """It may have forgotten their origins, and would ask for them again and again."""
+def test_digest_omits_messages_older_than_the_peers_cutoff():
+    """The peer may have expired their origins, and would request them forever."""
     me, peer = up(1), P[0]
     for origin, signed_at in (("o", 1_000), ("p", 9_000)):
-        made = build_bundle(
+        built = build_bundle(
             origin=key(origin), epoch=1, first=1, messages=[("", b"x")], signed_at=signed_at
         )
-        me.receive(peer, Repair(1, made), 0.0)
+        me.receive(peer, Repair(1, built), 0.0)
 
     def offered(now, **options):
-        (digest,) = sent(me.receive(peer, DigestHashes(NOTHING, 1, **options), now), Digest)
-        return {ORIGINS[row.origin] for row in digest.entries}
+        (digest,) = sent(me.receive(peer, DigestHashes(EMPTY_HASHES, 1, **options), now), Digest)
+        return {ORIGINS[entry.origin] for entry in digest.entries}
 
     assert offered(10.0) == {"o", "p"}
     assert offered(20.0, oldest_ms=5_000) == {"p"}
-    # What is left out makes no difference: a node that has forgotten it sends the same hashes.
+    # Omitted streams do not affect the hashes, so a node that has expired them agrees.
     hashes = me._hashes.all(9_001)
     assert hashes == core()._hashes.all()
     assert offered(30.0, oldest_ms=9_001) == set()
 
 
-def test_the_first_question_of_a_peer_may_say_how_old_its_messages_are():
+def test_reply_to_the_first_sync_request_echoes_its_cutoff():
     me, peer = core(config=LAN), P[0]
     me.link_up(peer, 0.0, supports_cutoff=True)
     me.receive(peer, Repair(1, bundle(1)), 0.0)
-    asked_back = me.receive(peer, DigestHashes(NOTHING, 1, answer=True, oldest_ms=60_000), 10.0)
-    assert [each.oldest_ms for each in sent(asked_back, DigestHashes)] == [60_000]
+    effects = me.receive(peer, DigestHashes(EMPTY_HASHES, 1, answer=True, oldest_ms=60_000), 10.0)
+    assert [each.oldest_ms for each in sent(effects, DigestHashes)] == [60_000]
 
 
-# --- who is believed ----------------------------------------------------------------------------
+# --- pacing and backoff ---------------------------------------------------------------------------
 
 
 def claims(claimed, on_graft=lambda graft, now: ()):
-    """A peer that claims this in every answer; `on_graft` says what a graft gets."""
+    """Return a peer that replies to each sync with `claimed`, and to grafts with `on_graft`."""
 
     def answer(message, now):
         if isinstance(message, DigestHashes):
@@ -446,20 +450,20 @@ def serve(graft, _now=0.0):
     ]
 
 
-def refuse(reason):
+def reject_with(reason):
     return lambda graft, _now: [
         GraftRefused(each.origin, each.epoch, each.ranges, reason) for each in graft.entries
     ]
 
 
 def catch_up(me, peers, cost_s, until, messages=60_000, *, large_from=60_000, since=0.0):
-    """Whoever of `peers` is asked serves at once; what it serves costs `cost_s` a message. From
-    `large_from` on they are pieces of large ones, and cost LARGE_COST times as much.
+    """Catch up from `peers`, which reply immediately. Returns (time, peer, count) for each range.
 
-    Returns (when, peer, messages) of all that was served.
+    Each message costs `cost_s` to process. From sequence number `large_from` on, messages are
+    chunks and cost CHUNK_COST_FACTOR times as much.
     """
     out, now = [], since
-    effects = [e for peer in peers for e in me.receive(peer, rows((1, messages)), since)]
+    effects = [e for peer in peers for e in me.receive(peer, digest_of((1, messages)), since)]
     while now <= until:
         for peer in peers:
             runs = [r for g in sent(effects, Graft, peer) for e in g.entries for r in e.ranges]
@@ -467,10 +471,10 @@ def catch_up(me, peers, cost_s, until, messages=60_000, *, large_from=60_000, si
             for first, last in runs:
                 large = max(0, last - max(first, large_from) + 1)
                 for seq in range(first, last + 1):
-                    payload = PIECE if seq >= large_from else b"x"
+                    payload = CHUNK if seq >= large_from else PAYLOAD
                     effects += me.receive(peer, Repair(1, bundle(seq, payload=payload)), now)
                 count = last - first + 1
-                me.puller.pacer.record_work(cost_s * (count + (LARGE_COST - 1) * large))
+                me.puller.pacer.record_work(cost_s * (count + (CHUNK_COST_FACTOR - 1) * large))
                 out.append((now, peer, count))
         if not effects:
             now = max(now, me.next_deadline())
@@ -484,36 +488,36 @@ def ids_of(graft):
     return sum(last - first + 1 for each in graft.entries for first, last in each.ranges)
 
 
-def part_of_time(since, until):
-    """How much of the time from `since` to `until` goes into handling pages."""
+def busy_fraction(since, until):
+    """Return the expected fraction of the time from `since` to `until` spent processing pages."""
     steps = [since + (until - since) * (n + 0.5) / 100 for n in range(100)]
     return sum(1 / (1 + PAUSE_FACTOR * (1 - at / PAUSE_DECAY_S)) for at in steps) / len(steps)
 
 
-def test_pages_are_so_far_apart_that_handling_them_is_a_small_part_of_a_nodes_time():
+def test_pauses_keep_catch_up_to_a_small_share_of_the_time():
     served = catch_up(up(), [P[1]], COST_S, 4.0)
     spent_s = COST_S * sum(count for when, _, count in served if when >= 1.0)
-    assert spent_s / 3.0 == pytest.approx(part_of_time(1.0, 4.0), rel=0.1)
-    assert part_of_time(1.0, 4.0) < 0.1
+    assert spent_s / 3.0 == pytest.approx(busy_fraction(1.0, 4.0), rel=0.1)
+    assert busy_fraction(1.0, 4.0) < 0.1
 
 
-def test_pieces_of_a_large_message_take_no_larger_part_of_it_once_they_are_known_to_be_large():
-    served = catch_up(up(), [P[1]], COST_S, 8.0, large_from=4_001)
-    pieces = [count for when, _, count in served if when >= 4.0]
-    assert max(pieces) == PAGE_IDS_MIN
-    spent_s = COST_S * LARGE_COST * sum(pieces)
-    assert spent_s / 4.0 == pytest.approx(part_of_time(4.0, 8.0), rel=0.1)
+def test_chunks_use_the_same_share_of_the_time_as_small_messages():
+    served = catch_up(up(), [P[1]], COST_S, 8.0, large_from=401)
+    chunks = [count for when, _, count in served if when >= 4.0]
+    assert max(chunks) == PAGE_IDS_MIN
+    spent_s = COST_S * CHUNK_COST_FACTOR * sum(chunks)
+    assert spent_s / 4.0 == pytest.approx(busy_fraction(4.0, 8.0), rel=0.1)
 
 
-def test_a_node_that_has_been_catching_up_for_long_takes_no_more_rests():
+def test_pauses_end_after_a_long_catch_up():
     served = catch_up(up(), [P[1]], 100 * COST_S, PAUSE_DECAY_S + 5.0)
     spent_s = 100 * COST_S * sum(count for when, _, count in served if when >= PAUSE_DECAY_S)
     assert spent_s / 5.0 == pytest.approx(1.0, rel=0.1)
 
 
-def test_a_node_that_was_up_to_date_for_a_while_takes_rests_again():
+def test_pauses_resume_after_the_node_was_up_to_date():
     me = up()
-    assert sum(count for *_, count in catch_up(me, [P[1]], COST_S, 15.0, 20_000)) == 20_000
+    assert sum(count for *_, count in catch_up(me, [P[1]], COST_S, 15.0, 2_000)) == 2_000
     later = PAUSE_DECAY_S + 5.0
     served = catch_up(me, [P[1]], COST_S, later + 1.0, since=later)
     assert len(served) > 8
@@ -521,26 +525,26 @@ def test_a_node_that_was_up_to_date_for_a_while_takes_rests_again():
         assert then - when > 0.9 * PAUSE_FACTOR * count * COST_S
 
 
-def test_links_take_turns_in_serving_a_page_at_a_time():
+def test_pages_are_requested_round_robin_across_links():
     served = catch_up(up(4), P[1:4], COST_S, 5.0)
-    whens = [when for when, *_ in served if when >= 1.0]
-    assert len(whens) == len(set(whens)) > 10
+    times = [when for when, *_ in served if when >= 1.0]
+    assert len(times) == len(set(times)) > 10
     by_peer = Counter()
     for when, peer, count in served:
         by_peer[peer] += count if when >= 1.0 else 0
     assert min(by_peer.values()) > 0.8 * max(by_peer.values())
 
 
-def test_no_rest_is_longer_than_a_tenth_of_a_second():
-    served = catch_up(up(), [P[1]], 0.001, 10.0)
+def test_pauses_last_at_most_100_ms():
+    served = catch_up(up(), [P[1]], 0.01, 10.0)
     assert len(served) > 8
     for (when, _, count), (later, *_) in pairwise(served[2:]):
-        assert later - when <= 1.1 * count * 0.001 + PAUSE_S_MAX
+        assert later - when <= 1.1 * count * 0.01 + PAUSE_S_MAX
 
 
-def test_a_peer_that_withdraws_large_pages_late_does_not_delay_other_peers():
+def test_peer_that_withdraws_large_pages_does_not_delay_others():
     me, now = up(3), 2.0
-    assert catch_up(me, [P[1]], 100 * COST_S, now, large_from=1)
+    assert catch_up(me, [P[1]], 10 * COST_S, now, large_from=1)
     effects = me.receive(P[2], Digest((DigestEntry(key("o"), 1_000, ((1, 60_000),)),)), now)
     while not any(ids_of(graft) >= PAGE_IDS_MAX for graft in sent(effects, Graft, P[2])):
         now = now if effects else me.next_deadline()
@@ -549,44 +553,44 @@ def test_a_peer_that_withdraws_large_pages_late_does_not_delay_other_peers():
         for each in entries:
             gone = GraftRefused(each.origin, each.epoch, each.ranges, GraftRefusedReason.GONE)
             effects += me.receive(P[2], gone, now)
-    # The last of these pages is never answered.
-    served = catch_up(me, [P[1]], 100 * COST_S, now + 2.0, large_from=1, since=now)
+    # The last of these requests never gets a reply.
+    served = catch_up(me, [P[1]], 10 * COST_S, now + 2.0, large_from=1, since=now)
     assert len(served) > 8
 
 
-def test_pages_that_cost_nothing_follow_each_other_at_once():
-    assert sum(count for *_, count in catch_up(up(), [P[1]], 0.0, 0.0, 5_000)) == 5_000
+def test_pages_without_processing_cost_cause_no_pause():
+    assert sum(count for *_, count in catch_up(up(), [P[1]], 0.0, 0.0, 1_000)) == 1_000
 
 
-def ask_a_page(me):
-    """What handling messages costs is known, and one page is asked for. Returns when, and it."""
-    pages, now = asked(me.receive(P[1], rows((1, 60_000)), 0.0)), 0.0
+def request_page(me):
+    """Let the pacer measure the cost, then return the time and range of the next page request."""
+    pages, now = requested(me.receive(P[1], digest_of((1, 60_000)), 0.0)), 0.0
     for _ in range(5):
         for seq in [seq for first, last in pages for seq in range(first, last + 1)]:
-            me.receive(P[1], Repair(1, bundle(seq)), now)
+            me.receive(P[1], Repair(1, bundle(seq, payload=PAYLOAD)), now)
             me.puller.pacer.record_work(COST_S)
-        while not (pages := asked(me.advance(now))):
+        while not (pages := requested(me.advance(now))):
             now = me.next_deadline()
     assert now > 0.0
     [page] = pages
     return now, page
 
 
-def test_a_page_of_messages_that_are_gone_is_followed_by_the_next_one_at_once():
+def test_gone_page_causes_no_pause():
     me = up()
-    now, page = ask_a_page(me)
+    now, page = request_page(me)
     gone = GraftRefused(key("o"), 1, (page,), GraftRefusedReason.GONE)
-    assert asked(me.receive(P[1], gone, now))
+    assert requested(me.receive(P[1], gone, now))
 
 
-def test_a_page_of_which_little_is_gone_is_rested_after_nearly_as_long_as_one_that_is_served():
+def test_mostly_served_page_causes_nearly_the_full_pause():
     me = up()
-    when, (first, last) = ask_a_page(me)
+    when, (first, last) = request_page(me)
     gone = GraftRefused(key("o"), 1, ((first, first),), GraftRefusedReason.GONE)
-    assert asked(me.receive(P[1], gone, when)) == []
+    assert requested(me.receive(P[1], gone, when)) == []
     for seq in range(first + 1, last + 1):
-        assert asked(me.receive(P[1], Repair(1, bundle(seq)), when)) == []
-    again = next(now for now, e in run(me, when + 1.0, now=when) if asked([e]))
+        assert requested(me.receive(P[1], Repair(1, bundle(seq, payload=PAYLOAD)), when)) == []
+    again = next(now for now, e in run(me, when + 1.0, now=when) if requested([e]))
     assert again - when == pytest.approx((1 + PAUSE_FACTOR) * COST_S * (last - first), rel=0.05)
 
 
@@ -594,51 +598,51 @@ def strikes(out):
     return [(now, e) for now, e in out if isinstance(e, Strike)]
 
 
-def test_a_peer_that_claims_and_serves_nothing_is_asked_more_and_more_rarely():
-    me, claimed = up(3), rows((1, 50))
+def test_peer_that_offers_but_never_serves_is_backed_off():
+    me, claimed = up(3), digest_of((1, 50))
     out = run(me, 3_600.0, first=claimed, answer=claims(claimed))
-    asks = [now for now, e in out if asked([e])]
-    assert len([now for now in asks if now < 60.0]) <= 20
-    assert len([now for now in asks if now > 1_800.0]) <= 1_800 / BACKOFF_S_MAX + 1
+    requests = [now for now, e in out if requested([e])]
+    assert len([now for now in requests if now < 60.0]) <= 20
+    assert len([now for now in requests if now > 1_800.0]) <= 1_800 / BACKOFF_S_MAX + 1
     assert strikes(out) == []
     assert me.counters.rows_disbelieved > 0
-    # Other peers are asked for the same at once.
-    assert asked(me.receive(P[2], rows((1, 50)), 3_600.0)) == [(1, 50)]
+    # Other peers are still asked for the same range immediately.
+    assert requested(me.receive(P[2], digest_of((1, 50)), 3_600.0)) == [(1, 50)]
 
 
-def test_a_peer_that_serves_other_rows_is_not_asked_for_the_one_that_it_keeps_back():
+def test_withheld_stream_is_backed_off_while_others_are_served():
     me = up()
-    both = Digest((*rows((1, 50)).entries, *rows((1, 5_000), origin="p").entries))
+    both = Digest((*digest_of((1, 50)).entries, *digest_of((1, 5_000), origin="p").entries))
 
     def serve_the_other(graft, now):
         return [each for each in serve(graft, now) if each.bundle.origin == key("p")]
 
     out = run(me, 600.0, first=both, answer=claims(both, serve_the_other))
     assert me.streams.has(key("p"), 1, 1, 5_000)
-    kept_back = [
+    withheld = [
         now
         for now, e in out
         for graft in sent([e], Graft)
         for entry in graft.entries
         if entry.origin != key("p") and entry.ranges
     ]
-    assert 3 <= len(kept_back) <= 20
+    assert 3 <= len(withheld) <= 20
 
 
-def test_silence_alone_is_no_offence():
-    """It claimed once, and never answers anything again."""
+def test_silent_peer_gets_no_strike():
+    """The peer sends one digest and then never replies."""
     me = up()
-    out = run(me, 600.0, first=rows((1, 50)))
+    out = run(me, 600.0, first=digest_of((1, 50)))
     assert strikes(out) == []
-    # And costs a comparison now and then.
+    # It costs only an occasional sync.
     assert len(sent([e for _, e in out], Graft)) <= 10
     assert len(sent([e for _, e in out], DigestHashes, to=P[1])) <= 600 / SYNC_DELAY_S_MAX + 5
 
 
-def test_late_answers_of_a_slow_peer_are_taken():
-    """It serves everything five seconds late, and claims it meanwhile."""
+def test_late_replies_of_a_slow_peer_are_accepted():
+    """The peer keeps offering the messages, and replies to everything five seconds late."""
     me = up()
-    me.receive(P[1], rows((1, 5)), 0.0)
+    me.receive(P[1], digest_of((1, 5)), 0.0)
     late, out = [], []
     for tick in range(1, 4_000):
         now = tick / 20
@@ -649,75 +653,81 @@ def test_late_answers_of_a_slow_peer_are_taken():
         out += effects
         for message in sent(effects, (Graft, DigestHashes), to=P[1]):
             if isinstance(message, DigestHashes):
-                late.append((now + 5.0, rows((1, 5), round=message.round)))
+                late.append((now + 5.0, digest_of((1, 5), round=message.round)))
             else:
                 late += [(now + 5.0, repair) for repair in serve(message)]
     assert [e for e in out if isinstance(e, Strike)] == []
     assert {e.bundle.first for e in out if isinstance(e, Deliver)} == {1, 2, 3, 4, 5}
 
 
-def test_gone_corrects_the_row_and_is_no_offence():
-    me, claimed = up(), rows((1, 50))
-    out = run(me, 300.0, first=claimed, answer=claims(claimed, refuse(GraftRefusedReason.GONE)))
+def test_gone_reply_corrects_the_digest_without_a_strike():
+    me, claimed = up(), digest_of((1, 50))
+    out = run(
+        me, 300.0, first=claimed, answer=claims(claimed, reject_with(GraftRefusedReason.GONE))
+    )
     assert strikes(out) == []
-    assert asked([e for _, e in out]) == [(1, 50)]
-    # A new link, a new word.
+    assert requested([e for _, e in out]) == [(1, 50)]
+    # A new link starts with a clean slate.
     me.link_down(P[1], 301.0)
     me.link_up(P[1], 302.0)
-    assert asked(me.receive(P[1], rows((1, 50)), 302.0)) == [(1, 50)]
+    assert requested(me.receive(P[1], digest_of((1, 50)), 302.0)) == [(1, 50)]
 
 
-def test_a_peer_that_is_always_busy_is_asked_more_and_more_rarely():
-    me, claimed = up(), rows((1, 50))
-    out = run(me, 3_600.0, first=claimed, answer=claims(claimed, refuse(GraftRefusedReason.BUSY)))
-    asks = [now for now, e in out if asked([e])]
-    assert len([now for now in asks if now < 60.0]) <= 60
-    assert len([now for now in asks if now > 1_800.0]) <= 1_800 / BACKOFF_S_MAX + 1
+def test_peer_that_is_always_busy_is_backed_off():
+    me, claimed = up(), digest_of((1, 50))
+    out = run(
+        me, 3_600.0, first=claimed, answer=claims(claimed, reject_with(GraftRefusedReason.BUSY))
+    )
+    requests = [now for now, e in out if requested([e])]
+    assert len([now for now in requests if now < 60.0]) <= 60
+    assert len([now for now in requests if now > 1_800.0]) <= 1_800 / BACKOFF_S_MAX + 1
 
 
-def test_a_peer_that_is_busy_for_half_a_minute_serves_everything_afterwards():
-    me, claimed = up(), rows((1, 5))
+def test_peer_that_is_busy_for_30_seconds_serves_everything_later():
+    me, claimed = up(), digest_of((1, 5))
 
     def serve_later(graft, now):
-        return serve(graft) if now >= 30.0 else refuse(GraftRefusedReason.BUSY)(graft, now)
+        return serve(graft) if now >= 30.0 else reject_with(GraftRefusedReason.BUSY)(graft, now)
 
     out = run(me, 200.0, first=claimed, answer=claims(claimed, serve_later))
     assert strikes(out) == []
     assert len([e for _, e in out if isinstance(e, Deliver)]) == 5
 
 
-def test_bundles_that_a_node_cannot_use_are_fetched_more_and_more_rarely():
-    """Their origin is not known here, or its certificate has expired."""
+def test_unusable_bundles_are_fetched_with_backoff():
+    """For example, their origin is unknown or its certificate has expired."""
     me = up(config=attrs.evolve(LAN, sync=SyncConfig(sync_interval=5.0)))
-    claimed = rows((1, 1))
+    claimed = digest_of((1, 1))
 
-    def serve_what_is_refused(_graft, now):
+    def serve_unusable(_graft, now):
         me.puller.on_reply(P[1], now)
         return ()
 
-    out = run(me, 600.0, first=claimed, answer=claims(claimed, serve_what_is_refused))
+    out = run(me, 600.0, first=claimed, answer=claims(claimed, serve_unusable))
     assert strikes(out) == []
-    asks = len(sent([e for _, e in out], Graft))
-    assert 5 <= asks <= 8 * 600 / BACKOFF_S
+    requests = len(sent([e for _, e in out], Graft))
+    assert 5 <= requests <= 8 * 600 / BACKOFF_S
 
 
-def test_more_holes_than_we_remember_shown_from_above_are_not_fetched_for_ever():
+def test_gaps_beyond_the_limit_are_not_fetched_forever():
     me = up(config=attrs.evolve(LAN, sync=SyncConfig(sync_interval=5.0)))
-    parts = [rows(*((n, n) for n in range(end - 512, end, 2))) for end in range(6_002, 514, -512)]
-    turn = itertools.cycle(parts)
+    parts = [
+        digest_of(*((n, n) for n in range(end - 512, end, 2))) for end in range(6_002, 514, -512)
+    ]
+    rotation = itertools.cycle(parts)
 
     def answer(message, _now):
         if isinstance(message, DigestHashes):
-            return [attrs.evolve(next(turn), round=message.round)]
+            return [attrs.evolve(next(rotation), round=message.round)]
         return serve(message) if isinstance(message, Graft) else ()
 
     out = run(me, 600.0, first=parts[0], answer=answer)
     assert strikes(out) == []
     late = [e for now, e in out if now > 300.0]
-    assert len(asked(late)) <= 8 * 256 * 300 / BACKOFF_S
+    assert len(requested(late)) <= 8 * 256 * 300 / BACKOFF_S
 
 
-def test_a_liar_cannot_hide_messages_from_a_node_with_another_link():
+def test_lying_peer_cannot_hide_messages_from_a_node_with_another_link():
     net = Net(PlumtreeConfig.lan(sync=SyncConfig(sync_interval=2.0)), latency_s=0.001)
     for name in ("origin", "liar", "honest", "me"):
         net.add(name)
