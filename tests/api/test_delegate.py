@@ -1,4 +1,4 @@
-"""Each fact of the protocol reaches the delegate method that is named after it."""
+"""Each protocol event calls the corresponding delegate method."""
 
 import pytest
 
@@ -28,7 +28,7 @@ from tests.rigs.nodes import node
 
 B = NodeId("spiffe://test/node/b")
 RECORD = build_record(node_id=B, epoch=1, incarnation=0, addresses=(), valid_until=1)
-FACTS = {
+EVENTS = {
     "on_member_joined": MemberJoined(RECORD),
     "on_member_updated": MemberUpdated(RECORD),
     "on_member_suspected": MemberSuspected(B),
@@ -44,7 +44,7 @@ FACTS = {
 }
 
 
-class Notes(Delegate):
+class Recorder(Delegate):
     def __init__(self):
         self.calls = []
 
@@ -55,22 +55,22 @@ class Notes(Delegate):
 
 
 @pytest.fixture
-async def noted(pki):
-    notes = Notes()
-    async with node(pki, delegate=notes) as started:
-        notes.calls.clear()
-        yield started, notes.calls
+async def recorded(pki):
+    recorder = Recorder()
+    async with node(pki, delegate=recorder) as started:
+        recorder.calls.clear()
+        yield started, recorder.calls
 
 
-@pytest.mark.parametrize("name", FACTS)
-async def test_a_fact_reaches_its_method(noted, name):
-    a, calls = noted
-    inside.tell(a, FACTS[name])
+@pytest.mark.parametrize("name", EVENTS)
+async def test_event_calls_its_delegate_method(recorded, name):
+    a, calls = recorded
+    inside.tell(a, EVENTS[name])
     assert calls == [(name, B)]
 
 
-async def test_a_failed_graft_names_the_origin_when_it_is_known(noted):
-    a, calls = noted
+async def test_failed_graft_reports_the_origin_if_known(recorded):
+    a, calls = recorded
     inside.tell(a, GraftFailed(member_key(a.id), 1, (1, 2)))
     inside.tell(a, GraftFailed(member_key(B), 1, (1, 2)))
     assert calls == [("on_graft_failed", a.id), ("on_graft_failed", None)]
@@ -84,16 +84,16 @@ async def test_a_failed_graft_names_the_origin_when_it_is_known(noted):
         ("on_member_failed", "WARNING", "member.failed"),
     ],
 )
-async def test_the_log_of_a_program_says_who_comes_and_goes(noted, caplog, name, level, event):
-    a, _ = noted
+async def test_membership_changes_are_logged(recorded, caplog, name, level, event):
+    a, _ = recorded
     with caplog.at_level("INFO", "plumtree_quic"):
-        inside.tell(a, FACTS[name])
+        inside.tell(a, EVENTS[name])
     (line,) = caplog.records
     assert (line.levelname, line.event, line.peer) == (level, event, B)
     assert B in line.getMessage()
 
 
-def test_the_log_says_how_many_security_events_were_left_out(caplog, monkeypatch):
+def test_log_counts_suppressed_security_events(caplog, monkeypatch):
     now = [0.0]
     monkeypatch.setattr("plumtree_quic.node.events.time.monotonic", lambda: now[0])
     events = Events(Callbacks(None), None)
@@ -101,4 +101,4 @@ def test_the_log_says_how_many_security_events_were_left_out(caplog, monkeypatch
         events.emit_security("signature.refused", {"peer": B, "reason": "too old"})
     last = caplog.records[-1]
     assert last.suppressed == 31 - len(caplog.records) > 0
-    assert f"({last.suppressed} more like this" in LogLines().format(last)
+    assert f"({last.suppressed} similar messages suppressed" in LogLines().format(last)

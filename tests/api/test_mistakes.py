@@ -1,4 +1,4 @@
-"""Common mistakes with patterns and payloads get advice that works, from every API."""
+"""Every API gives a working hint for common mistakes with patterns and payloads."""
 
 import asyncio
 import dataclasses
@@ -44,7 +44,7 @@ async def ignore(_):
         ("#", "**", "orders.new"),
     ],
 )
-async def test_a_foreign_wildcard_stays_literal_and_warns(caplog, written, meant, topic):
+async def test_foreign_wildcard_stays_literal_and_warns(caplog, written, meant, topic):
     a, b = fake_nodes(2)
     literal, corrected = b.subscribe(written), b.subscribe(meant)
     [warning] = warnings(caplog)
@@ -55,7 +55,7 @@ async def test_a_foreign_wildcard_stays_literal_and_warns(caplog, written, meant
     assert (await collect(corrected, 1))[0].topic == topic
 
 
-async def test_literal_topics_do_not_warn_and_long_lists_warn_briefly(caplog):
+async def test_literal_topics_do_not_warn_and_warnings_are_limited(caplog):
     [a] = fake_nodes(1)
     a.subscribe(Topic("orders.>"))
     a.subscribe([Topic("orders.#"), "", "eu-*.**", "a/b", "user@example.org", "$SYS.x", "a b"])
@@ -81,7 +81,7 @@ async def test_clients_and_blocking_nodes_warn(pki, tmp_path, caplog):
         await asyncio.to_thread(blocking)
 
 
-def test_the_subscribe_command_warns(tmp_path, capsys):
+def test_subscribe_command_warns(tmp_path, capsys):
     run(["subscribe", "--state-dir", str(tmp_path), "--topic", "orders.>"])
     assert "write 'orders.**'" in capsys.readouterr().err
 
@@ -106,8 +106,8 @@ class ModelOrder(pydantic.BaseModel):
 DAY = datetime.date(2026, 1, 2)
 
 
-def follow(error, **variables):
-    """Evaluate the advice in an error, and decode the result."""
+def apply_hint(error, **variables):
+    """Evaluate the expression that an error suggests, and decode the result."""
     modules = {"json": json, "dataclasses": dataclasses, "attrs": attrs}
     return json.loads(eval(str(error).partition(", like ")[2], modules, variables).decode())
 
@@ -125,10 +125,10 @@ def follow(error, **variables):
     ],
     ids=repr,
 )
-def test_the_advice_for_a_payload_works(payload, decoded):
+def test_payload_hint_works(payload, decoded):
     with pytest.raises(ConfigError) as raised:
         check_bytes("payload", payload)
-    assert follow(raised.value, payload=payload) == decoded
+    assert apply_hint(raised.value, payload=payload) == decoded
 
 
 @pytest.mark.parametrize("payload", [object(), Order, {("secret", 1): 2}])
@@ -138,17 +138,17 @@ def test_no_expression_is_suggested_if_none_works(payload):
 
 
 @pytest.mark.parametrize("payloads", [{"id": 1}, ModelOrder(id=1)])
-def test_a_record_is_not_taken_for_a_list_of_payloads(payloads):
+def test_mapping_or_model_is_not_treated_as_a_payload_list(payloads):
     with pytest.raises(ConfigError, match="must be a list of bytes"):
         check_payloads(payloads)
     assert check_payloads(dict.fromkeys([b"x", b"x"])) == [b"x"]
 
 
-async def test_broadcasts_requests_and_clients_give_that_advice(pki, tmp_path):
+async def test_broadcasts_requests_and_clients_give_the_payload_hint(pki, tmp_path):
     order = Order(1)
 
     def check(raised):
-        assert follow(raised.value, payload=order, payloads=[order]) == {"id": 1}
+        assert apply_hint(raised.value, payload=order, payloads=[order]) == {"id": 1}
 
     def blocking():
         with Client(tmp_path) as client:
@@ -170,7 +170,7 @@ async def test_broadcasts_requests_and_clients_give_that_advice(pki, tmp_path):
         await asyncio.to_thread(blocking)
 
 
-async def test_a_reply_gets_that_advice(pki):
+async def test_invalid_reply_gives_the_payload_hint(pki):
     async def answer(_):
         return Order(1)
 
@@ -178,4 +178,4 @@ async def test_a_reply_gets_that_advice(pki):
         b.handler("order", answer)
         with pytest.raises(RemoteError) as raised:
             await a.request(b.id, b"", handler="order")
-    assert follow(raised.value.text, reply=Order(1)) == {"id": 1}
+    assert apply_hint(raised.value.text, reply=Order(1)) == {"id": 1}

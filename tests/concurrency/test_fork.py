@@ -1,4 +1,4 @@
-"""A child of the process that runs a node uses nothing of it, and keeps nothing of it busy."""
+"""A forked child cannot use its parent's node, and holds none of its resources."""
 
 import asyncio
 import copy
@@ -15,11 +15,11 @@ from tests.rigs.forks import fork, idle_child, in_child
 from tests.rigs.nodes import running
 from tests.rigs.waiting import WAIT_S
 
-SAYS = "start a node after fork"
+HINT = "start a new node after fork"
 
 
-def use(call):
-    """What a call says, awaited or not; nothing here needs a loop to be refused."""
+def outcome(call):
+    """Describe the outcome of a call. It needs no event loop, since it should fail immediately."""
     try:
         result = call()
         if inspect.iscoroutine(result):
@@ -31,9 +31,9 @@ def use(call):
     return f"it returned {result!r:.60}"
 
 
-async def test_every_use_of_a_started_node_in_a_child_says_what_to_do(pki, tmp_path):
+async def test_every_use_of_a_node_in_a_child_fails_with_a_hint(pki, tmp_path):
     async with Node(**options(pki, store=SqliteStore(tmp_path / "a.db"))) as node:
-        reader = node.subscribe(own=True)
+        subscription = node.subscribe(own=True)
         ordered = node.subscribe(order="fifo")
         acked = node.subscribe(own=True, ack="manual")
         receipt = await node.broadcast(b"one")
@@ -43,24 +43,24 @@ async def test_every_use_of_a_started_node_in_a_child_says_what_to_do(pki, tmp_p
         static = {"from_env", "from_settings"}
         calls = {name: lambda name=name: getattr(node, name) for name in names} | {
             "async with": node.__aenter__,
-            "anext": reader.__anext__,
-            "pending": lambda: reader.pending,
-            "anext of an ordered one": ordered.__anext__,
+            "anext": subscription.__anext__,
+            "pending": lambda: subscription.pending,
+            "ordered anext": ordered.__anext__,
             "covered": receipt.covered,
             "ack": message.ack,
             "events": lambda: events.asend(None).send(None),
         }
 
         def check():
-            said = {name: use(call) for name, call in calls.items() if name not in static}
-            return {name: each for name, each in said.items() if SAYS not in each}
+            outcomes = {name: outcome(call) for name, call in calls.items() if name not in static}
+            return {name: each for name, each in outcomes.items() if HINT not in each}
 
         assert in_child(check) == "{}"
-        assert (await anext(reader)).payload == b"one"
+        assert (await anext(subscription)).payload == b"one"
         await message.ack()
 
 
-async def test_a_node_can_start_again_where_it_was_while_a_child_of_it_lives(pki, tmp_path):
+async def test_node_restarts_on_its_port_and_store_while_a_child_lives(pki, tmp_path):
     node = Node(**options(pki, store=SqliteStore(tmp_path / "a.db")))
     await node.start()
     address = node.address
@@ -75,25 +75,25 @@ async def test_a_node_can_start_again_where_it_was_while_a_child_of_it_lives(pki
             assert got == [b"one", b"two"]
 
 
-async def test_a_child_does_not_open_a_store_that_was_open_when_it_was_forked(pki, tmp_path):
+async def test_child_cannot_open_a_store_that_was_open_at_the_fork(pki, tmp_path):
     def reopen():
         SqliteStore(tmp_path / "a.db").open(wire.parse_bundle, 0)
 
     async with Node(**options(pki, store=SqliteStore(tmp_path / "a.db"))):
-        assert "start this process by `spawn`" in in_child(reopen)
+        assert "start this process with `spawn`" in in_child(reopen)
     assert in_child(reopen) == "None"
 
 
-async def test_a_node_goes_on_whatever_becomes_of_its_children(pki):
+async def test_node_keeps_working_after_its_children_exit(pki):
     async with running(Node(**options(pki)), Node(**options(pki, "b"))) as (a, b):
-        reader = b.subscribe()
+        subscription = b.subscribe()
         for number in range(3):
             in_child(lambda: None)
             await a.broadcast(b"%d" % number)
-            assert (await asyncio.wait_for(anext(reader), WAIT_S)).payload == b"%d" % number
+            assert (await asyncio.wait_for(anext(subscription), WAIT_S)).payload == b"%d" % number
 
 
-async def test_a_child_that_leaves_the_block_of_its_parent_ends_as_it_wanted(pki):
+async def test_child_keeps_its_exit_code_when_it_leaves_the_parents_block(pki):
     parent = os.getpid()
 
     async def run():
@@ -112,7 +112,7 @@ async def test_a_child_that_leaves_the_block_of_its_parent_ends_as_it_wanted(pki
     assert code == 3
 
 
-async def test_a_node_that_was_only_built_can_be_started_in_a_child(pki):
+async def test_unstarted_node_can_start_in_a_child(pki):
     node = Node(**options(pki, delegate=Delegate()))
 
     async def run():
@@ -124,22 +124,22 @@ async def test_a_node_that_was_only_built_can_be_started_in_a_child(pki):
         pass
 
 
-async def test_a_process_pool_is_sent_messages_and_nothing_that_belongs_to_a_node(pki):
+async def test_messages_can_be_pickled_but_node_objects_cannot(pki):
     async with Node(**options(pki, store=MemoryStore())) as node:
-        reader = node.subscribe(own=True, ack="manual")
+        subscription = node.subscribe(own=True, ack="manual")
         receipt = await node.broadcast(b"one")
-        message = await asyncio.wait_for(anext(reader), WAIT_S)
+        message = await asyncio.wait_for(anext(subscription), WAIT_S)
         sent = pickle.loads(pickle.dumps(message))
         assert sent == message
-        with pytest.raises(LocalProtocolError, match="acknowledge it there"):
+        with pytest.raises(LocalProtocolError, match="acknowledge it in the process that"):
             sent.ack()
         await copy.copy(message).ack()
-        for thing in (node, reader, receipt):
+        for thing in (node, subscription, receipt):
             with pytest.raises(LocalProtocolError, match="cannot be sent to another process"):
                 pickle.dumps(thing)
 
 
-def test_what_belongs_to_the_application_stays_open_in_a_child(tmp_path):
+def test_application_sockets_stay_open_in_a_child(tmp_path):
     ours, theirs = socket.socketpair()
     with ours, theirs:
         in_child(lambda: theirs.send(b"hello"))

@@ -1,4 +1,4 @@
-"""A node for programs without asyncio, and for the other threads of those with it."""
+"""`BlockingNode` and `Node.blocking`: the API for threads and for programs without asyncio."""
 
 import asyncio
 import gc
@@ -26,11 +26,11 @@ from plumtree_quic.node.node import loop_of
 from tests.rigs.nodes import Watch, node, quic
 from tests.rigs.waiting import WAIT_S, until
 
-# Methods of Node that BlockingNode has not, and why.
+# The methods of Node that BlockingNode lacks, and why.
 NOT_BLOCKING = {
-    "blocking": "it is the way from a Node to a BlockingNode",
+    "blocking": "it converts a Node to a BlockingNode",
     "lifespan": "web applications with a lifespan run on asyncio",
-    "run": "it makes an event loop for the main thread, and a BlockingNode has its own",
+    "run": "it runs an event loop in the main thread, and a BlockingNode has its own",
 }
 
 SCRIPT = """
@@ -76,11 +76,11 @@ def public(kind):
     return {name for name in dir(kind) if not name.startswith("_")}
 
 
-def test_each_public_method_of_a_node_has_a_blocking_one():
+def test_every_public_node_method_has_a_blocking_version():
     assert public(Node) - public(BlockingNode) == set(NOT_BLOCKING)
 
 
-def test_blocking_methods_take_the_arguments_of_a_node():
+def test_blocking_methods_have_the_same_parameters():
     for name in ("__init__", *sorted(public(Node) & public(BlockingNode))):
         method = getattr(Node, name)
         if inspect.isroutine(method):
@@ -88,7 +88,7 @@ def test_blocking_methods_take_the_arguments_of_a_node():
             assert list(inspect.signature(getattr(BlockingNode, name)).parameters) == expected, name
 
 
-def test_a_program_without_asyncio_sends_reads_and_asks(pair):
+def test_broadcast_subscribe_and_request_without_asyncio(pair):
     a, b = pair
     with a.subscribe("orders") as orders:
         receipt = b.broadcast(b"one coffee", "orders")
@@ -102,14 +102,14 @@ def test_a_program_without_asyncio_sends_reads_and_asks(pair):
     assert {each.node_id for each in a.members()} == {a.id, b.id}
 
 
-def test_a_dropped_subscription_frees_its_name_at_once_after_a_timeout_too(pki):
+def test_dropped_subscription_frees_its_name_even_after_a_timeout(pki):
     def read(a):
         jobs = a.subscribe(ack="manual", name="billing")
         try:
             jobs.get(timeout=0.01)
         except TimedOut:
             return
-        pytest.fail("nobody has sent anything")
+        pytest.fail("no message was sent")
 
     with blocking(pki, "a", store=MemoryStore()) as a:
         gc.disable()
@@ -120,9 +120,9 @@ def test_a_dropped_subscription_frees_its_name_at_once_after_a_timeout_too(pki):
             gc.enable()
 
 
-def test_a_plain_function_answers_requests_and_may_call_its_blocking_node(pair):
+def test_sync_handler_can_call_its_blocking_node(pair):
     a, b = pair
-    with b.subscribe("asked") as asked:
+    with b.subscribe("asked") as requested:
 
         @a.handler("price")
         def price(request):
@@ -132,42 +132,42 @@ def test_a_plain_function_answers_requests_and_may_call_its_blocking_node(pair):
         assert a.handler("name", lambda request: b"a")
         assert b.request(a.id, b"coffee", handler="price") == b"4.20"
         assert b.request(a.id, b"", handler="name") == b"a"
-        assert next(asked).payload == b"coffee"
+        assert next(requested).payload == b"coffee"
 
 
-def test_a_blocking_subscriber_may_use_its_node(pair):
+def test_sync_subscriber_can_call_its_blocking_node(pair):
     a, b = pair
-    with b.subscribe("heard") as heard:
+    with b.subscribe("heard") as forwarded:
 
         @a.subscriber("orders.*")
-        def pass_on(message):
+        def forward(message):
             a.broadcast(message.payload, "heard")
 
-        assert a.subscriber("none", pass_on) is pass_on
+        assert a.subscriber("none", forward) is forward
         b.broadcast(b"coffee", "orders.new")
-        assert next(heard).payload == b"coffee"
+        assert next(forwarded).payload == b"coffee"
 
 
-def test_on_gap_of_a_blocking_subscription_may_use_its_node(pair):
+def test_on_gap_can_call_its_blocking_node(pair):
     a, b = pair
-    read_anew = []
+    reloaded = []
     b.handler("price", lambda _: b"4.20")
 
     def read():
-        read_anew.append(a.request(b.id, b"", handler="price"))
+        reloaded.append(a.request(b.id, b"", handler="price"))
 
     async def read_later(): ...
 
-    with pytest.raises(ConfigError, match="a thread needs a `def`"):
+    with pytest.raises(ConfigError, match="a blocking subscription needs a `def`"):
         a.subscribe("prices", on_gap=read_later)
     with a.subscribe("prices", on_gap=read) as prices:
         loop_of(a._node).call_soon_threadsafe(prices._subscription.signal_gap)
         b.broadcast(b"coffee", "prices")
         assert prices.get().payload == b"coffee"
-        assert read_anew == [b"4.20"]
+        assert reloaded == [b"4.20"]
 
 
-def test_a_blocking_acknowledgement_is_noted_when_ack_returns(pair):
+def test_blocking_ack_is_recorded_before_it_returns(pair):
     a, b = pair
     with a.subscribe("orders", ack="manual", name="till") as orders:
         b.broadcast_many([b"one", b"two"], "orders")
@@ -178,7 +178,7 @@ def test_a_blocking_acknowledgement_is_noted_when_ack_returns(pair):
         assert (again.payload, again.redelivered) == (b"two", True)
 
 
-def test_a_thread_can_read_a_node_that_changes_meanwhile(pair, monkeypatch):
+def test_query_is_retried_on_the_loop_after_a_concurrent_change(pair, monkeypatch):
     a, _ = pair
     real, loop, threads = Node.peers, loop_of(a._node), []
 
@@ -193,20 +193,21 @@ def test_a_thread_can_read_a_node_that_changes_meanwhile(pair, monkeypatch):
     assert len(set(threads)) == 2
 
 
-def test_what_came_before_the_shutdown_can_be_read_after_it(pair):
+def test_messages_received_before_shutdown_can_be_read_afterwards(pair):
     a, b = pair
     messages = a.subscribe()
     b.broadcast_many([b"one", b"two"])
     assert next(messages).payload == b"one"
     while not messages.pending:
         time.sleep(0.01)
+    b.leave()
     a.shutdown()
     assert messages.get(timeout=1).payload == b"two"
     with pytest.raises(NodeClosed):
         messages.get(timeout=1)
 
 
-def test_a_callback_that_closes_its_blocking_node_gets_an_error_and_the_node_goes_on(pki):
+def test_closing_the_node_from_a_callback_raises_and_is_harmless(pki):
     raised = []
 
     class Closing(Delegate):
@@ -228,22 +229,22 @@ def test_a_callback_that_closes_its_blocking_node_gets_an_error_and_the_node_goe
     assert len(raised) == 4
 
 
-def test_waiting_for_the_end_before_the_start_says_that_nothing_runs(pki):
+def test_wait_closed_before_start_raises(pki):
     with pytest.raises(NodeClosed, match="not running"):
         blocking(pki, "a").wait_closed()
 
 
-def test_a_blocking_iteration_ends_with_its_node(pki):
+def test_blocking_iteration_ends_when_the_node_closes(pki):
     with blocking(pki, "a") as a:
         messages, read = a.subscribe(own=True), []
-        readers = [
+        threads_under_test = [
             threading.Thread(target=read.extend, args=[messages], daemon=True),
             threading.Thread(target=list, args=[a.events()], daemon=True),
         ]
-        for each in readers:
+        for each in threads_under_test:
             each.start()
         a.broadcast(b"last")
-    for each in readers:
+    for each in threads_under_test:
         each.join(WAIT_S)
         assert not each.is_alive()
     assert [each.payload for each in read] == [b"last"]
@@ -254,7 +255,7 @@ def test_a_blocking_iteration_ends_with_its_node(pki):
             call()
 
 
-def test_a_start_that_fails_ends_its_thread(pki):
+def test_failed_start_stops_its_thread(pki):
     with blocking(pki, "a") as a:
         other = BlockingNode(quic(pki, "b"), listen=a.address)
         before = threading.active_count()
@@ -263,14 +264,14 @@ def test_a_start_that_fails_ends_its_thread(pki):
         assert threading.active_count() == before
 
 
-async def test_a_thread_uses_a_node_of_an_event_loop_through_node_blocking(pki):
+async def test_thread_can_use_an_async_node_through_node_blocking(pki):
     async with node(pki) as a:
         messages = a.subscribe("orders", own=True)
         receipt = await asyncio.to_thread(a.blocking.broadcast, b"from a thread", "orders")
         assert (await anext(messages)).id == receipt.id
 
 
-async def test_a_blocking_call_on_the_event_loop_of_its_node_raises_instead_of_hanging(pki):
+async def test_blocking_call_on_the_nodes_own_loop_raises(pki):
     async with node(pki) as a:
         with pytest.raises(LocalProtocolError, match="would block"):
             a.blocking.broadcast(b"")
@@ -278,7 +279,7 @@ async def test_a_blocking_call_on_the_event_loop_of_its_node_raises_instead_of_h
             a.blocking.start()
 
 
-# Those that begin or end with their own loop, or work on every one.
+# The coroutine methods that must run on the node's loop. `start` is what binds it to one.
 def loop_bound():
     for name in sorted(public(Node)):
         method = getattr(Node, name)
@@ -287,7 +288,7 @@ def loop_bound():
 
 
 @pytest.mark.parametrize("name", [*loop_bound(), "subscribe"])
-async def test_a_call_on_a_foreign_loop_names_node_blocking(pki, name):
+async def test_call_on_a_foreign_loop_suggests_node_blocking(pki, name):
     async with node(pki) as a:
         method = getattr(a, name)
         arguments, options = [], {}
@@ -308,7 +309,8 @@ async def test_a_call_on_a_foreign_loop_names_node_blocking(pki, name):
             await asyncio.to_thread(asyncio.run, call())
 
 
-async def test_ctrl_c_ends_a_blocking_call_and_a_forgotten_node_leaves_at_the_end(pki, tmp_path):
+@pytest.mark.slow
+async def test_ctrl_c_interrupts_a_call_and_the_node_leaves_at_exit(pki, tmp_path):
     pki.node("b").write(tmp_path, "b")
     (tmp_path / "ca.crt").write_bytes(pki.ca_pem)
     watch = Watch()
@@ -322,10 +324,10 @@ async def test_ctrl_c_ends_a_blocking_call_and_a_forgotten_node_leaves_at_the_en
         assert not watch.failed
 
 
-def test_an_overflow_is_raised_after_the_end_of_the_node_too(pki):
+def test_overflow_is_raised_even_after_the_node_closed(pki):
     with BlockingNode(quic(pki, "a"), listen="127.0.0.1:0") as a:
         messages = a.subscribe(own=True, buffer=1)
         a.broadcast_many([b"first", b"second"])
     assert messages.get(WAIT_S).payload == b"first"
-    with pytest.raises(LocalProtocolError, match="behind and was ended"):
+    with pytest.raises(LocalProtocolError, match=r"was closed because it fell .* behind"):
         messages.get(WAIT_S)

@@ -1,8 +1,10 @@
-"""Where the work is done, by counting calls. No clock: these hold on any machine."""
+"""Performance checks that count calls instead of measuring time, so they hold on any machine."""
 
 import asyncio
 import socket
 from collections import Counter
+
+import pytest
 
 from plumtree_quic import Delegate, wire
 from plumtree_quic.net import udp
@@ -13,7 +15,7 @@ from tests.rigs.waiting import WAIT_S
 
 
 def counted(monkeypatch, owner, name, calls, key=None):
-    """Count calls of owner.name in `calls`, under its name or what `key(*args)` says."""
+    """Count calls of owner.name in `calls`, keyed by `name` or by `key(*args)`."""
     real = getattr(owner, name)
 
     def counting(*args, **kwargs):
@@ -24,7 +26,7 @@ def counted(monkeypatch, owner, name, calls, key=None):
 
 
 async def delivered(nodes, count):
-    """Wait until all have so many; return how many timers the waiting took."""
+    """Wait until each node has delivered `count` messages. Return how many timers that used."""
     timers = 0
     async with asyncio.timeout(WAIT_S):
         timers += 1
@@ -35,7 +37,8 @@ async def delivered(nodes, count):
     return timers
 
 
-async def test_each_bundle_is_built_once_however_many_nodes_get_it(pki, monkeypatch):
+@pytest.mark.slow
+async def test_bundle_is_built_once_for_all_receivers(pki, monkeypatch):
     calls = Counter()
     async with cluster(pki, "abcde") as nodes:
         counted(monkeypatch, wire, "build_bundle", calls)
@@ -47,9 +50,10 @@ async def test_each_bundle_is_built_once_however_many_nodes_get_it(pki, monkeypa
         assert [each.stats()["bundles_built"] for each in nodes[1:]] == [0, 0, 0, 0]
 
 
-async def test_a_relay_opens_nothing_when_nobody_listens(pki, monkeypatch):
+@pytest.mark.slow
+async def test_relay_without_subscribers_opens_no_bundle(pki, monkeypatch):
     calls = Counter()
-    # A delegate that does not hear messages needs none either.
+    # A delegate without on_deliver does not need them opened either.
     async with cluster(pki, "abcde", delegates={"c": Delegate()}) as nodes:
         counted(monkeypatch, wire, "open_bundle", calls)
         for number in range(50):
@@ -58,7 +62,7 @@ async def test_a_relay_opens_nothing_when_nobody_listens(pki, monkeypatch):
         assert not calls
 
 
-async def test_a_bundle_is_opened_once_for_all_listeners_of_a_node(pki, monkeypatch):
+async def test_bundle_is_opened_once_for_all_subscriptions(pki, monkeypatch):
     calls = Counter()
     async with cluster(pki, "ab") as (a, b):
         subscriptions = [b.subscribe() for _ in range(3)]
@@ -70,10 +74,10 @@ async def test_a_bundle_is_opened_once_for_all_listeners_of_a_node(pki, monkeypa
         assert calls["open_bundle"] == b.stats()["bundles_delivered"]
 
 
-async def test_a_message_costs_no_task_and_no_timer(pki, monkeypatch):
+async def test_messages_create_no_tasks_or_timers(pki, monkeypatch):
     calls = Counter()
     async with cluster(pki, "abc") as nodes:
-        # The tree's first bundle waits for its prunes; what follows is the steady state.
+        # The first bundle waits for prunes. Measure the steady state after that.
         await nodes[0].broadcast(b"first")
         await delivered(nodes[1:], 1)
         await asyncio.sleep(0.3)
@@ -86,12 +90,12 @@ async def test_a_message_costs_no_task_and_no_timer(pki, monkeypatch):
         ours = await delivered(nodes[1:], 2_001)
         turns = sum(each.stats()["turns"] for each in nodes) - turns
         assert calls["create_task"] == 0
-        # One a turn at most. A busy machine makes this test itself wait for longer.
+        # At most one per turn. `ours` grows on a busy machine, where the test polls for longer.
         assert calls["call_at"] - ours < 1_000
         assert turns < 1_000
 
 
-async def test_a_turn_transmits_once_and_asks_each_touched_link_once(pki, monkeypatch):
+async def test_turn_transmits_once_and_polls_each_active_link_once(pki, monkeypatch):
     calls, turn, sent = Counter(), [0], Counter()
     async with cluster(pki, "abcd") as nodes:
         driver = inside.driver(nodes[0])
@@ -102,10 +106,12 @@ async def test_a_turn_transmits_once_and_asks_each_touched_link_once(pki, monkey
             real()
 
         monkeypatch.setattr(driver, "_turn", counting_turn)
-        mine = {link.engine for link in inside.links(nodes[0])}
+        engines = {link.engine for link in inside.links(nodes[0])}
         counted(monkeypatch, Endpoint, "transmit", calls, lambda self, _: (id(self), turn[0]))
-        carrier = type(next(iter(mine)))
-        counted(monkeypatch, carrier, "datagrams_to_send", sent, lambda self, _: (self, turn[0]))
+        engine_class = type(next(iter(engines)))
+        counted(
+            monkeypatch, engine_class, "datagrams_to_send", sent, lambda self, _: (self, turn[0])
+        )
         before = driver.counters.turns
         for number in range(200):
             await nodes[0].broadcast(b"%d" % number * 20)
@@ -117,14 +123,14 @@ async def test_a_turn_transmits_once_and_asks_each_touched_link_once(pki, monkey
         }
         assert set(ours.values()) == {1}
         assert len(ours) <= driver.counters.turns - before
-        touched = [count for (engine, _), count in sent.items() if engine in mine]
-        # A second time only to let a queued probe out behind the first.
+        touched = [count for (engine, _), count in sent.items() if engine in engines]
+        # A link is polled twice only when a probe is queued behind the first packet.
         assert touched
         assert max(touched) <= 2
         assert sum(touched) <= 1.2 * len(touched)
 
 
-async def test_many_broadcasts_of_one_iteration_are_one_turn(pki):
+async def test_broadcasts_in_one_loop_iteration_share_a_bundle(pki):
     async with cluster(pki, "ab") as (a, b):
         await a.broadcast(b"first")
         await delivered([b], 1)
@@ -135,22 +141,22 @@ async def test_many_broadcasts_of_one_iteration_are_one_turn(pki):
         assert a.stats()["bundles_built"] == before + 1
 
 
-async def test_the_socket_is_drained_before_the_core_is_asked(pki, monkeypatch):
+async def test_socket_is_drained_before_the_core_runs(pki, monkeypatch):
     order = []
     async with node(pki, "a") as a:
         driver = inside.driver(a)
         await asyncio.sleep(0.05)
-        real_receive, real_decide = inside.endpoint(a).receive, driver._process
+        real_receive, real_process = inside.endpoint(a).receive, driver._process
         monkeypatch.setattr(
             inside.endpoint(a), "receive", lambda *args: (order.append("in"), real_receive(*args))
         )
         monkeypatch.setattr(
-            driver, "_process", lambda now: (order.append("decide"), real_decide(now))
+            driver, "_process", lambda now: (order.append("process"), real_process(now))
         )
         host, port = driver._socket.address
-        with socket.socket(socket.AF_INET, socket.SOCK_DGRAM) as stranger:
+        with socket.socket(socket.AF_INET, socket.SOCK_DGRAM) as sender:
             for _ in range(udp.DATAGRAMS_PER_WAKEUP + 6):
-                stranger.sendto(b"\x40" + bytes(40), (host, port))
+                sender.sendto(b"\x40" + bytes(40), (host, port))
             async with asyncio.timeout(WAIT_S):
                 while order.count("in") < udp.DATAGRAMS_PER_WAKEUP + 6:
                     await asyncio.sleep(0)
@@ -158,7 +164,8 @@ async def test_the_socket_is_drained_before_the_core_is_asked(pki, monkeypatch):
         assert runs.startswith("i" * udp.DATAGRAMS_PER_WAKEUP + "d")
 
 
-async def test_a_handler_answers_before_its_request_is_acknowledged(pki, monkeypatch):
+@pytest.mark.slow
+async def test_handler_replies_before_its_request_is_acknowledged(pki, monkeypatch):
     order = []
     async with cluster(pki, "ab") as (a, b):
         driver, receive = inside.driver(b), inside.endpoint(b).receive
@@ -174,8 +181,8 @@ async def test_a_handler_answers_before_its_request_is_acknowledged(pki, monkeyp
 
         b.handler("echo", echo)
         for _ in range(20):
-            # A frame after a pause is acknowledged in the next packet.
+            # After an idle period, a frame is acknowledged in the very next packet.
             await asyncio.sleep(0.03)
             await a.request(b.id, b"", handler="echo")
-        # A timer may come between the two now and then.
+        # A timer occasionally fires between the two.
         assert " ".join(order).count("in handler out") >= 15

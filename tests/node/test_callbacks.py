@@ -1,4 +1,4 @@
-"""What an application's delegate may be, and what becomes of what it does wrong."""
+"""Validation of delegates, and handling of errors in their callbacks."""
 
 import asyncio
 import functools
@@ -16,7 +16,7 @@ from tests.rigs.nodes import cluster
 
 class Mixin:
     def on_startup(self):
-        """Of another framework."""
+        """A hook of another framework."""
 
 
 class Shop(Delegate):
@@ -37,7 +37,7 @@ class ManyBases(Mixin, Shop):
 
 
 class Orders(Delegate):
-    """Calls a hook of its own."""
+    """Defines a custom hook whose name starts with on_."""
 
     def on_deliver(self, message):
         self.on_order(message.payload)
@@ -51,11 +51,11 @@ class Billing(Orders):
         pass
 
 
-def made(**methods):
+def make_delegate(**methods):
     return type("Shop", (Delegate,), methods)()
 
 
-async def awaited(*_arguments):
+async def async_function(*_arguments):
     pass
 
 
@@ -63,7 +63,7 @@ def yields(*_arguments):
     yield
 
 
-class Awaited:
+class AsyncCallable:
     async def __call__(self, message):
         pass
 
@@ -71,20 +71,20 @@ class Awaited:
 @pytest.mark.parametrize(
     "delegate", [Delegate(), Shop(), ManyBases(), Billing(), unittest.mock.MagicMock(), None]
 )
-def test_a_delegate_may_have_names_of_its_own(delegate):
+def test_delegate_can_have_additional_attributes(delegate):
     Callbacks(delegate)
 
 
 @pytest.mark.parametrize(
-    ("methods", "said"),
+    ("methods", "pattern"),
     [
-        ({"on_deliver": awaited}, r"Shop\.on_deliver is `async def`.*node\.subscribe\(\)"),
-        ({"on_request": awaited}, r"Shop\.on_request is `async def`.*return the reply"),
-        ({"validate": awaited}, r"Shop\.validate is `async def`.*True or False"),
-        ({"on_member_failed": awaited}, r"on_member_failed is `async def`.*create_task"),
-        ({"on_deliver": staticmethod(functools.partial(awaited, 1))}, "is `async def`"),
-        ({"on_deliver": staticmethod(awaited)}, "is `async def`"),
-        ({"on_deliver": Awaited()}, "is `async def`"),
+        ({"on_deliver": async_function}, r"Shop\.on_deliver is `async def`.*node\.subscribe\(\)"),
+        ({"on_request": async_function}, r"Shop\.on_request is `async def`.*return the reply"),
+        ({"validate": async_function}, r"Shop\.validate is `async def`.*True or False"),
+        ({"on_member_failed": async_function}, r"on_member_failed is `async def`.*create_task"),
+        ({"on_deliver": staticmethod(functools.partial(async_function, 1))}, "is `async def`"),
+        ({"on_deliver": staticmethod(async_function)}, "is `async def`"),
+        ({"on_deliver": AsyncCallable()}, "is `async def`"),
         ({"on_deliver": yields}, "`yield`"),
         ({"on_deliver": None}, "must be a method"),
         ({"on_deliver": lambda self: None}, r"must take the arguments \(message\)"),
@@ -93,35 +93,35 @@ def test_a_delegate_may_have_names_of_its_own(delegate):
         ({"onDeliver": lambda self, message: None}, "did you mean on_deliver"),
         ({"on_member_join": lambda self, node_id: None}, "did you mean on_member_joined"),
         ({"valdiate": lambda self, message: True}, "did you mean validate"),
-        ({"on_xyz": lambda self: None}, "does not begin with on_"),
+        ({"on_xyz": lambda self: None}, "must not start with on_"),
     ],
 )
-def test_a_method_that_could_not_be_called_or_never_would_is_refused_with_its_cure(methods, said):
-    with pytest.raises(ConfigError, match=said):
-        Callbacks(made(**methods))
+def test_uncallable_or_misspelled_method_is_rejected_with_a_hint(methods, pattern):
+    with pytest.raises(ConfigError, match=pattern):
+        Callbacks(make_delegate(**methods))
 
 
-def test_what_is_no_delegate_is_refused():
-    with pytest.raises(ConfigError, match=r"pass an object, Shop\(\)"):
+def test_non_delegate_is_rejected():
+    with pytest.raises(ConfigError, match=r"pass an instance, Shop\(\)"):
         Callbacks(Shop)
-    with pytest.raises(ConfigError, match="derive its class"):
+    with pytest.raises(ConfigError, match=r"subclass plumtree_quic\.Delegate"):
         Callbacks(object())
 
 
-def test_a_method_that_was_put_on_the_object_counts():
-    delegate, heard = Delegate(), []
-    delegate.on_deliver = heard.append
+def test_callback_assigned_to_the_instance_is_called():
+    delegate, received = Delegate(), []
+    delegate.on_deliver = received.append
     callbacks = Callbacks(delegate)
     assert callbacks.has_on_deliver
     callbacks.call("on_deliver", "message")
-    assert heard == ["message"]
+    assert received == ["message"]
 
 
-def test_the_result_of_a_cancelled_future_stops_nothing():
+def test_cancelled_error_from_a_callback_is_counted_not_propagated():
     async def scenario():
         future = asyncio.get_running_loop().create_future()
         future.cancel()
-        callbacks = Callbacks(made(on_deliver=lambda self, message: future.result()))
+        callbacks = Callbacks(make_delegate(on_deliver=lambda self, message: future.result()))
         callbacks.call("on_deliver", None)
         assert callbacks.errors == 1
 
@@ -129,22 +129,22 @@ def test_the_result_of_a_cancelled_future_stops_nothing():
 
 
 @pytest.mark.filterwarnings("error")
-def test_a_coroutine_that_a_plain_method_returns_is_counted_and_told(caplog):
-    callbacks = Callbacks(made(on_deliver=lambda self, message: awaited()))
+def test_coroutine_returned_by_a_callback_is_counted_and_logged(caplog):
+    callbacks = Callbacks(make_delegate(on_deliver=lambda self, message: async_function()))
     callbacks.call("on_deliver", None)
     assert callbacks.errors == 1
-    assert "awaits nothing of its delegate" in caplog.text
+    assert "callbacks are never awaited" in caplog.text
 
 
 @pytest.mark.parametrize("verdict", [None, 1, "yes"])
-def test_a_verdict_that_is_neither_true_nor_false_refuses_and_is_told(verdict, caplog):
-    callbacks = Callbacks(made(validate=lambda self, message: verdict))
+def test_non_bool_validate_result_rejects_the_message_and_is_logged(verdict, caplog):
+    callbacks = Callbacks(make_delegate(validate=lambda self, message: verdict))
     assert not callbacks.accepts(None)
     assert callbacks.errors == 1
-    assert "not True or False" in caplog.text
+    assert "instead of True or False" in caplog.text
 
 
-class Answers(Delegate):
+class Responder(Delegate):
     def on_request(self, sender, payload):
         match payload:
             case b"array":
@@ -160,32 +160,32 @@ class Answers(Delegate):
         raise ValueError("no such item:\n\x1b[2J")
 
 
-async def test_who_asks_gets_any_bytes_or_hears_whose_handler_gave_what(pki):
-    async with cluster(pki, "ab", delegates={"b": Answers()}) as (a, b):
+async def test_caller_gets_any_bytes_like_reply_or_a_remote_error(pki):
+    async with cluster(pki, "ab", delegates={"b": Responder()}) as (a, b):
         assert await a.request(b.id, b"array") == await a.request(b.id, b"view") == b"4.20"
-        for payload, kind, said in (
+        for payload, kind, pattern in (
             (b"text", "TypeError", "of type str"),
             (b"nothing", "TypeError", "of type NoneType"),
             (b"large", "MessageTooLarge", "100000 bytes"),
             (b"raise", "ValueError", r"no such item:\\n\\x1b"),
         ):
-            with pytest.raises(RemoteError, match=said) as raised:
+            with pytest.raises(RemoteError, match=pattern) as raised:
                 await a.request(b.id, payload)
             error = raised.value
             assert (error.origin, error.kind) == (b.id, kind)
             assert b.id in str(error)
             assert isinstance(error, PlumtreeError)
-            # What a program of version 0.1 expects.
+            # Programs written for version 0.1 expect a TimeoutError.
             assert isinstance(error, TimeoutError)
         assert b.stats()["delegate_errors"] == 4
         assert not inside.direct(a)._pending
 
 
-async def test_an_older_asker_is_sent_nothing_that_it_would_not_know(pki, caplog):
+async def test_older_caller_is_sent_no_error_reply(pki, caplog):
     caplog.set_level(logging.WARNING)
-    async with cluster(pki, "ab", delegates={"b": Answers()}) as (a, b):
+    async with cluster(pki, "ab", delegates={"b": Responder()}) as (a, b):
         inside.link(b, a.id).version = (1, 1)
-        with pytest.raises(TimeoutError, match="has not replied within"):
+        with pytest.raises(TimeoutError, match="did not reply within"):
             await a.request(b.id, b"text", 0.2)
         assert await a.request(b.id, b"view") == b"4.20"
     assert "runs an older version" in caplog.text

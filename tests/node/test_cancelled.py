@@ -1,4 +1,4 @@
-"""Whichever await of a node's life is cancelled, nothing stays open; a new node starts there."""
+"""Cancelling a lifecycle call at any await leaks nothing, and a new node can take its place."""
 
 import asyncio
 import itertools
@@ -10,6 +10,7 @@ import pytest
 
 from plumtree_quic import LinkError, LocalProtocolError, NodeClosed, PlumtreeConfig, StorageConfig
 from tests.rigs.cancelling import cancel_at
+from tests.rigs.marks import rest_slow
 from tests.rigs.nodes import node
 from tests.rigs.relay import free_port
 from tests.rigs.waiting import ASIDE
@@ -19,8 +20,8 @@ STORED = PlumtreeConfig.lan(storage=StorageConfig(enabled=True))
 pytestmark = pytest.mark.linux
 
 
-def held(folder):
-    """What this process has open in `folder`, its tasks and its threads."""
+def resources(folder):
+    """Return this process's open files in `folder`, its tasks and its threads."""
     files = [os.readlink(each.path) for each in os.scandir("/proc/self/fd") if os.path.islink(each)]
     tasks = {each.get_name() for each in asyncio.all_tasks()}
     threads = {each.name for each in threading.enumerate()}
@@ -28,7 +29,7 @@ def held(folder):
 
 
 class Host:
-    """Nodes of one name that follow one another at one address, with one `state_dir`."""
+    """Creates successive nodes with the same name, address and `state_dir`."""
 
     def __init__(self, pki, folder, seeds=()):
         self.folder, self.seeds = folder, seeds
@@ -41,98 +42,97 @@ class Host:
         )
 
     async def started(self):
-        made = self.make()
-        await made.start()
+        instance = self.make()
+        await instance.start()
         if self.seeds:
-            await made.join(self.seeds)
-        return made
+            await instance.join(self.seeds)
+        return instance
 
 
 @pytest.fixture
 async def host(pki, tmp_path):
-    """It has another member to talk to."""
+    """A host whose seed is a running node."""
     async with node(pki, "b") as b:
         yield Host(pki, tmp_path, [b.address])
 
 
 async def start(host):
-    async def start_and_end():
-        await made.start()
-        await made.shutdown()
+    async def start_and_stop():
+        await instance.start()
+        await instance.shutdown()
 
-    made = host.make()
-    return start_and_end()
+    instance = host.make()
+    return start_and_stop()
 
 
 async def join(host):
-    """Behind it the node is ended, or it would still be there."""
+    """Also shut the node down, since a cancelled join leaves it running."""
 
-    async def join_and_end():
+    async def join_and_stop():
         try:
-            await made.join(host.seeds)
+            await instance.join(host.seeds)
         finally:
-            await made.shutdown()
+            await instance.shutdown()
 
-    made = host.make()
-    await made.start()
-    return join_and_end()
+    instance = host.make()
+    await instance.start()
+    return join_and_stop()
 
 
 async def leave(host):
-    made = await host.started()
-    await made.broadcast(b"for b")
-    return made.__aexit__(None, None, None)
+    instance = await host.started()
+    await instance.broadcast(b"for b")
+    return instance.__aexit__(None, None, None)
 
 
 async def shutdown(host):
     return (await host.started()).shutdown()
 
 
-@pytest.mark.parametrize("call", [start, join, leave, shutdown])
-async def test_a_call_that_is_cancelled_at_any_await_leaves_nothing_open(host, call):
-    await (await host.started()).shutdown()  # threads and files that stay for good are there now
-    before = held(host.folder)
+@pytest.mark.parametrize("call", rest_slow([start, shutdown, join, leave], quick=2))
+async def test_call_cancelled_at_any_await_leaks_nothing(host, call):
+    await (await host.started()).shutdown()  # Warm up: some threads and files are permanent.
+    before = resources(host.folder)
     for number in itertools.count(1):
         was_cancelled = await cancel_at(number, await call(host))
         if not was_cancelled:
             break
-        assert held(host.folder) == before, f"cancelled at await {number}"
+        assert resources(host.folder) == before, f"cancelled at await {number}"
     assert number > 1
 
 
-async def test_a_start_that_fails_leaves_nothing_open_and_may_be_tried_again(pki, tmp_path):
+async def test_failed_start_leaks_nothing_and_can_be_retried(pki, tmp_path):
     host = Host(pki, tmp_path)
     await (await host.started()).shutdown()
-    before = held(tmp_path)
+    before = resources(tmp_path)
     async with node(pki, "b", listen=host.listen):
-        made = host.make()
-        during = held(tmp_path)
+        instance = host.make()
+        during = resources(tmp_path)
         with pytest.raises(LinkError):
-            await made.start()
-        assert held(tmp_path) == during
-    await made.start()
-    await made.shutdown()
-    assert held(tmp_path) == before
+            await instance.start()
+        assert resources(tmp_path) == during
+    await instance.start()
+    await instance.shutdown()
+    assert resources(tmp_path) == before
 
 
-async def test_who_is_shut_down_while_it_starts_does_not_run(pki, tmp_path):
+async def test_shutdown_during_startup_aborts_the_start(pki, tmp_path):
     host = Host(pki, tmp_path)
     await (await host.started()).shutdown()
-    before = held(tmp_path)
-    made = host.make()
-    starting = asyncio.create_task(made.start())
+    before = resources(tmp_path)
+    instance = host.make()
+    starting = asyncio.create_task(instance.start())
     await asyncio.sleep(0)
     with pytest.raises(LocalProtocolError, match="starting"):
-        await made.start()
-    await made.shutdown()
+        await instance.start()
+    await instance.shutdown()
     with pytest.raises(NodeClosed):
         await starting
-    assert held(tmp_path) == before
-    assert await made.wait_closed() is None
+    assert resources(tmp_path) == before
+    assert await instance.wait_closed() is None
 
 
-async def test_the_applications_threads_may_all_be_busy(pki, tmp_path):
-    """The node opens and closes its store all the same."""
+async def test_store_opens_and_closes_while_the_default_executor_is_busy(pki, tmp_path):
     busy = threading.Event()
     with ThreadPoolExecutor(1) as threads:
         loop = asyncio.get_running_loop()

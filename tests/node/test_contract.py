@@ -1,4 +1,4 @@
-"""What `Node` promises to the program that embeds it, one promise a test."""
+"""The guarantees that `Node` gives to the application, one per test."""
 
 import asyncio
 import socket
@@ -11,7 +11,7 @@ from tests.rigs.nodes import cluster, node, quic
 
 
 def files(pki, folder, name="a"):
-    """Credentials as files, and the variables that name them."""
+    """Write credential files, and return the environment variables that point to them."""
     cert, key = pki.node(name).write(folder, name)
     (folder / "ca.crt").write_bytes(pki.ca_pem)
     paths = {"CERT": cert, "KEY": key, "CA": folder / "ca.crt"}
@@ -29,7 +29,7 @@ async def test_from_env_reads_the_process_environment_by_default(pki, tmp_path, 
 
 
 @pytest.mark.parametrize(
-    ("changes", "says"),
+    ("changes", "expected"),
     [
         ({"PLUMTREE_CERT": ""}, "PLUMTREE_CERT is not set"),
         ({"PLUMTREE_KEY": "/nowhere/a.key"}, "/nowhere/a.key"),
@@ -41,18 +41,18 @@ async def test_from_env_reads_the_process_environment_by_default(pki, tmp_path, 
         ({"PLUMTREE_POLICY": "/nowhere/policy.toml"}, "/nowhere/policy.toml"),
     ],
 )
-def test_from_env_names_what_is_wrong(pki, tmp_path, changes, says):
+def test_from_env_error_names_the_bad_setting(pki, tmp_path, changes, expected):
     environ = {**files(pki, tmp_path), "PLUMTREE_LISTEN": "127.0.0.1:0", **changes}
-    with pytest.raises(ConfigError) as refused:
+    with pytest.raises(ConfigError) as raised:
         Node.from_env(environ)
-    assert says in str(refused.value)
+    assert expected in str(raised.value)
 
 
 # --- addresses ----------------------------------------------------------------------------------
 
 
 @pytest.mark.parametrize("listen", [None, ":7946", "0.0.0.0:0", "[::]:7946", "[0:0::0]:0"])
-async def test_a_wildcard_without_advertise_says_what_to_write(pki, listen):
+async def test_wildcard_listen_address_requires_advertise(pki, listen):
     options = {} if listen is None else {"listen": listen}
     with pytest.raises(ConfigError, match="advertise='"):
         await Node(quic(pki, "a"), **options).start()
@@ -61,7 +61,7 @@ async def test_a_wildcard_without_advertise_says_what_to_write(pki, listen):
 # --- joining ------------------------------------------------------------------------------------
 
 
-async def test_after_a_join_error_trying_goes_on_and_needs_no_second_call(pki):
+async def test_node_keeps_retrying_after_a_join_error(pki):
     with socket.socket(socket.AF_INET, socket.SOCK_DGRAM) as taken:
         taken.bind(("127.0.0.1", 0))
         seed = f"127.0.0.1:{taken.getsockname()[1]}"
@@ -72,15 +72,15 @@ async def test_after_a_join_error_trying_goes_on_and_needs_no_second_call(pki):
             await a.wait_for_peers(1, timeout=30)
 
 
-async def test_our_own_address_is_no_seed_and_one_answer_of_several_is_enough(pki):
+async def test_join_skips_its_own_address_and_needs_only_one_seed(pki, silent):
     async with node(pki, "a") as a, node(pki, "b") as b:
-        assert await b.join([b.address, "127.0.0.1:9", a.address], timeout=10) == 1
+        assert await b.join([b.address, silent, a.address], timeout=10) == 1
 
 
-# --- ending -------------------------------------------------------------------------------------
+# --- draining -------------------------------------------------------------------------------------
 
 
-async def test_drain_returns_when_what_was_accepted_is_with_our_peers(pki):
+async def test_drain_returns_once_peers_have_all_accepted_messages(pki):
     async with cluster(pki, "abc") as (a, b, c):
         for number in range(300):
             await a.broadcast(b"%d" % number * 50)
@@ -89,7 +89,7 @@ async def test_drain_returns_when_what_was_accepted_is_with_our_peers(pki):
         assert all(link.unacknowledged() == 0 for link in inside.links(a))
         with pytest.raises(NodeClosed, match="draining"):
             await a.broadcast(b"more")
-        # Still a member, which takes and relays what others say.
+        # The node is still a member, and receives and relays messages.
         await b.broadcast(b"still here")
         async with asyncio.timeout(10):
             while a.stats()["messages_delivered"] < 1 or c.stats()["messages_delivered"] < 301:

@@ -1,4 +1,4 @@
-"""Revocation lists under running nodes: renewed, damaged, gone, stale, and our own certificate."""
+"""CRLs on running nodes: renewed, corrupt, missing, stale, or revoking the node itself."""
 
 import contextlib
 import datetime
@@ -22,6 +22,7 @@ from plumtree_quic import (
 from plumtree_quic.net.settings import NetSettings
 from plumtree_quic.security.issuers import Signature
 from tests.rigs import inside
+from tests.rigs.marks import rest_slow
 from tests.rigs.nodes import Watch, running
 from tests.rigs.pki import Cert, crl
 from tests.rigs.site import Site, peers
@@ -29,24 +30,24 @@ from tests.rigs.waiting import WAIT_S, until
 
 
 @pytest.fixture(autouse=True)
-def impatient(monkeypatch):
-    """Files are looked at ten times a second."""
+def fast_reload(monkeypatch):
+    """Poll the files ten times a second."""
     monkeypatch.setattr("plumtree_quic.node.lifecycle.CHECK_INTERVAL_S", 0.1)
 
 
-def write_list(site, ends_s):
-    """A list that revokes nobody, until so many seconds from now."""
+def write_crl(site, valid_s):
+    """Write an empty CRL that expires in `valid_s` seconds."""
     key = load_pem_private_key((site.folder / "ca.key").read_bytes(), None)
     now = datetime.datetime.now(datetime.UTC)
-    made = (
+    empty = (
         x509.CertificateRevocationListBuilder()
         .issuer_name(site.ca.cert.subject)
         .last_update(now - datetime.timedelta(days=1))
-        .next_update(now + datetime.timedelta(seconds=ends_s))
+        .next_update(now + datetime.timedelta(seconds=valid_s))
         .sign(key, hashes.SHA256())
     )
     new = site.crl.with_suffix(".new")
-    new.write_bytes(made.public_bytes(Encoding.PEM))
+    new.write_bytes(empty.public_bytes(Encoding.PEM))
     new.rename(site.crl)
 
 
@@ -54,16 +55,16 @@ def links(node):
     return set(inside.endpoint(node)._links)
 
 
-async def test_a_list_that_is_renewed_costs_no_link_and_no_signature(tmp_path):
+async def test_renewed_crl_keeps_links_and_the_member_record(tmp_path):
     site = Site(tmp_path, "a", "b")
     async with running(*map(site.node, "ab")) as (a, b):
         before = links(a), links(b), inside.core(a).record
         for _ in range(3):
-            told = len(site.watches["a"].of("credentials.rotated"))
+            rotations = len(site.watches["a"].of("credentials.rotated"))
             site.ca.revoke()
             await until(
-                lambda told=told: (
-                    len(site.watches["a"].of("credentials.rotated")) > told
+                lambda rotations=rotations: (
+                    len(site.watches["a"].of("credentials.rotated")) > rotations
                     and inside.renewal(a).generation == inside.renewal(b).generation
                 )
             )
@@ -71,20 +72,20 @@ async def test_a_list_that_is_renewed_costs_no_link_and_no_signature(tmp_path):
         assert len(inside.trust(inside.endpoint(a))._outdated) == 0
 
 
-async def test_a_node_that_starts_with_a_revoked_certificate_takes_no_broadcast(tmp_path):
+async def test_node_started_with_a_revoked_certificate_cannot_broadcast(tmp_path):
     site = Site(tmp_path, "a")
     site.ca.revoke("a")
     async with site.node("a") as a:
-        with pytest.raises(NotAllowed, match="others refuse what it signs"):
+        with pytest.raises(NotAllowed, match="peers reject its signatures"):
             await a.broadcast(b"lost")
 
 
-@pytest.mark.parametrize("on_stale", ["open", "closed"])
-@pytest.mark.parametrize("spoil", ["half", "gone"])
-async def test_a_list_that_is_damaged_or_gone_lets_no_revoked_one_in_and_no_other_out(
-    tmp_path, monkeypatch, on_stale, spoil
+@pytest.mark.parametrize("on_stale", rest_slow(["open", "closed"]))
+@pytest.mark.parametrize("damage", ["truncated", "missing"])
+async def test_corrupt_or_missing_crl_keeps_the_previous_revocations(
+    tmp_path, monkeypatch, on_stale, damage
 ):
-    # Who was refused waits half a minute: a busy machine could miss the one dial before that.
+    # A rejected node backs off for 30 s, so a busy machine could miss its only dial before that.
     eager = functools.partial(NetSettings, rejected_backoff_s=0.0, redial_s=(0.1, 0.2))
     monkeypatch.setattr("plumtree_quic.driver.driver.NetSettings", eager)
     site = Site(tmp_path, "a", "b", "c")
@@ -92,12 +93,12 @@ async def test_a_list_that_is_damaged_or_gone_lets_no_revoked_one_in_and_no_othe
     async with running(*nodes) as (a, b, c):
         site.ca.revoke("c")
         await until(lambda: peers(a) == {"b"} and peers(b) == {"a"})
-        # By its own list, too.
+        # c also finds itself in its own CRL.
         await until(lambda: site.watches["c"].of("credentials.revoked"))
         assert site.watches["c"].of("credentials.revoked") == [{"node_id": c.id}]
-        with pytest.raises(NotAllowed, match="others refuse what it signs"):
+        with pytest.raises(NotAllowed, match="peers reject its signatures"):
             await c.broadcast(b"lost")
-        if spoil == "half":
+        if damage == "truncated":
             site.crl.write_bytes(site.crl.read_bytes()[:200])
         else:
             site.crl.unlink()
@@ -105,48 +106,47 @@ async def test_a_list_that_is_damaged_or_gone_lets_no_revoked_one_in_and_no_othe
         rejected = a.stats()["net_rejected"]
         await until(lambda: a.stats()["net_rejected"] > rejected)
         assert peers(a) == {"b"}
-        # What else there is to take is taken meanwhile.
+        # Other files are still reloaded.
         site.ca.issue("a", force=True)
         await until(lambda: inside.quic(a).credentials.link_generation == 2)
         assert len(site.watches["a"].of("credentials.refused")) == 0
 
 
-async def test_a_list_that_becomes_stale_is_told_then_and_cuts_everybody_when_closed(tmp_path):
+async def test_stale_crl_is_reported_and_closes_all_links_in_closed_mode(tmp_path):
     site = Site(tmp_path, "a", "b")
-    write_list(site, 3600)
+    write_crl(site, 3600)
     nodes = [site.node("a", crl_on_stale="closed"), site.node("b")]
     async with running(*nodes) as (a, b):
         assert site.watches["a"].of("crl.unusable") == []
-        write_list(site, -1)
+        write_crl(site, -1)
         for name in "ab":
             await until(lambda name=name: site.watches[name].of("crl.unusable"))
             assert "stale since" in site.watches[name].of("crl.unusable")[0]["reason"]
         await until(lambda: not peers(a))
-        # A newer one heals it.
-        write_list(site, 3600)
+        # A fresh CRL restores the link.
+        write_crl(site, 3600)
         await until(lambda: peers(a) == {"b"} and peers(b) == {"a"})
 
 
-async def test_time_alone_makes_a_list_stale(tmp_path):
+@pytest.mark.slow
+async def test_crl_becomes_stale_without_a_file_change(tmp_path):
     site = Site(tmp_path, "a", "b")
-    write_list(site, 3600)
+    write_crl(site, 3600)
     async with running(*(site.node(name, "closed") for name in "ab")) as (a, b):
-        write_list(site, 2)
+        write_crl(site, 2)
         await until(lambda: inside.renewal(a).generation == inside.renewal(b).generation == 2)
         await until(lambda: not peers(a) and not peers(b))
         assert site.watches["a"].of("revoked.closed") or site.watches["b"].of("revoked.closed")
-        # One may be cut by the other before its own next look.
+        # A node may be disconnected by the other before it checks its own CRL.
         await until(lambda: all(site.watches[name].of("crl.unusable") for name in "ab"))
         for name in "ab":
-            # One of them may have lost the link before it looked at its own list.
-            await until(lambda name=name: site.watches[name].of("crl.unusable"))
             assert len(site.watches[name].of("crl.unusable")) == 1
         assert inside.renewal(a).generation == inside.renewal(b).generation == 2
         assert "revoked" in "".join(a.readiness())
 
 
-@pytest.mark.parametrize("key", [None, b"half"], ids=["gone", "damaged"])
-async def test_a_revocation_does_not_wait_until_the_own_key_file_is_repaired(tmp_path, key):
+@pytest.mark.parametrize("key", [None, b"half"], ids=["missing", "corrupt"])
+async def test_revocation_applies_while_the_nodes_key_file_is_broken(tmp_path, key):
     site = Site(tmp_path, "a", "b")
     site.ca.revoke()
     async with running(site.node("a"), site.node("b")) as (a, _):
@@ -158,14 +158,14 @@ async def test_a_revocation_does_not_wait_until_the_own_key_file_is_repaired(tmp
         assert "a.key" in inside.renewal(a).disk_error
 
 
-def test_closed_without_lists_is_an_error(tmp_path):
+def test_closed_mode_requires_crl_path(tmp_path):
     site = Site(tmp_path, "a")
     site.crl = None
-    with pytest.raises(ConfigError, match="give crl_path"):
+    with pytest.raises(ConfigError, match="set crl_path"):
         site.quic("a", crl_on_stale="closed")
 
 
-async def test_a_damaged_list_degrades_the_node_until_it_is_good_again(tmp_path):
+async def test_corrupt_crl_degrades_health_until_it_is_repaired(tmp_path):
     site = Site(tmp_path, "a")
     site.ca.revoke()
     async with running(site.node("a")) as (a,):
@@ -173,20 +173,20 @@ async def test_a_damaged_list_degrades_the_node_until_it_is_good_again(tmp_path)
         site.crl.write_bytes(good[: len(good) // 2])
         await until(lambda: a.health().reasons)
         (reason,) = a.health().reasons
-        assert reason.startswith(f"a file on the disk is unusable: {site.crl}")
+        assert reason.startswith(f"cannot reload a file: {site.crl}")
         site.crl.write_bytes(good)
         await until(lambda: not a.health().reasons)
 
 
-def two_level_node(folder, pki, below, name, *, trusted=(), crls=(), **options):
-    """A node whose certificate is from `below`, or from the root if that is None."""
+def two_level_node(folder, pki, intermediate, name, *, trusted=(), crls=(), **options):
+    """Create a node whose certificate is issued by `intermediate`, or by the root if None."""
     home = folder / name
     home.mkdir()
     (home / "ca.crt").write_bytes(b"".join(each.leaf_pem for each in (pki.ca, *trusted)))
     if crls:
         (home / "crls.pem").write_bytes(b"".join(crls))
         options["crl_path"] = home / "crls.pem"
-    leaf = pki.node(name, issuer=below)
+    leaf = pki.node(name, issuer=intermediate)
     files = (Cert(leaf.cert, leaf.key) if trusted else leaf).write(home, name)
     watch = Watch()
     quic = QuicConfig(*files, home / "ca.crt", **options)
@@ -194,9 +194,7 @@ def two_level_node(folder, pki, below, name, *, trusted=(), crls=(), **options):
 
 
 @pytest.mark.parametrize("on_stale", ["open", "closed"])
-async def test_a_peer_whose_issuer_has_no_crl_is_logged_and_rejected_if_closed(
-    tmp_path, pki, on_stale
-):
+async def test_issuer_without_a_crl_is_logged_and_rejected_in_closed_mode(tmp_path, pki, on_stale):
     a, watch = two_level_node(tmp_path, pki, None, "a", crls=[crl(pki)], crl_on_stale=on_stale)
     b, _ = two_level_node(tmp_path, pki, pki.authority("below"), "b")
     async with a, b:
@@ -208,20 +206,18 @@ async def test_a_peer_whose_issuer_has_no_crl_is_logged_and_rejected_if_closed(
 
 
 async def test_health_reports_a_revoked_intermediate_in_ca_path(tmp_path, pki):
-    below = pki.authority("below")
-    crls = [crl(pki, below.cert), crl(pki, ca=below)]
-    a, _ = two_level_node(tmp_path, pki, below, "a", trusted=[below], crls=crls)
+    intermediate = pki.authority("below")
+    crls = [crl(pki, intermediate.cert), crl(pki, ca=intermediate)]
+    a, _ = two_level_node(tmp_path, pki, intermediate, "a", trusted=[intermediate], crls=crls)
     async with a:
         assert a.health().status is HealthStatus.UNHEALTHY
         assert "revokes the CA 'CN=below'" in a.health().reasons[0]
 
 
-async def test_a_new_crl_is_parsed_and_verified_once_and_off_the_event_loop(
-    tmp_path, pki, monkeypatch
-):
-    below, calls = pki.authority("below"), []
-    a, watch = two_level_node(tmp_path, pki, None, "a", crls=[crl(pki), crl(pki, ca=below)])
-    others = [two_level_node(tmp_path, pki, below, name)[0] for name in "bcd"]
+async def test_new_crl_is_parsed_and_verified_once_off_the_event_loop(tmp_path, pki, monkeypatch):
+    intermediate, calls = pki.authority("below"), []
+    a, watch = two_level_node(tmp_path, pki, None, "a", crls=[crl(pki), crl(pki, ca=intermediate)])
+    others = [two_level_node(tmp_path, pki, intermediate, name)[0] for name in "bcd"]
 
     def record(method):
         original = getattr(Signature, method)
@@ -235,7 +231,7 @@ async def test_a_new_crl_is_parsed_and_verified_once_and_off_the_event_loop(
     async with running(a, *others):
         record("__init__")
         record("_verify")
-        (tmp_path / "new").write_bytes(crl(pki) + crl(pki, ca=below))
+        (tmp_path / "new").write_bytes(crl(pki) + crl(pki, ca=intermediate))
         (tmp_path / "new").rename(tmp_path / "a/crls.pem")
         await until(lambda: watch.of("credentials.rotated"))
         assert len(peers(a)) == 3

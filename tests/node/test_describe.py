@@ -17,7 +17,7 @@ def data_of(node, member):
     return found.data
 
 
-async def test_others_find_what_a_node_says_among_the_members_and_in_an_event(pki):
+async def test_member_data_appears_in_members_and_in_an_event(pki):
     async with cluster(pki, "ab") as (a, b):
         events = b.events()
         reading = asyncio.ensure_future(anext(events))
@@ -34,7 +34,7 @@ async def test_others_find_what_a_node_says_among_the_members_and_in_an_event(pk
         await events.aclose()
 
 
-async def test_what_is_no_json_changes_nothing(pki):
+async def test_non_json_data_is_rejected_and_changes_nothing(pki):
     async with node(pki, "a") as a:
         await a.describe(self="a")
         with pytest.raises(ConfigError, match="'role'"):
@@ -44,7 +44,7 @@ async def test_what_is_no_json_changes_nothing(pki):
         await a.describe(role="primary")
 
 
-async def test_the_command_describes_a_node_and_members_shows_it(pki, tmp_path, capsys):
+async def test_describe_command_sets_data_that_members_command_shows(pki, tmp_path, capsys):
     async with node(pki, "a") as a:
         server = ControlServer(a, tmp_path)
         await server.start()
@@ -68,7 +68,7 @@ async def test_the_command_describes_a_node_and_members_shows_it(pki, tmp_path, 
         await server.close()
 
 
-async def test_what_a_node_said_before_its_start_is_known_when_it_joins(pki):
+async def test_data_set_before_start_is_known_on_join(pki):
     b = node(pki, "b")
     await b.describe(role="primary")
     async with node(pki, "a") as a, b:
@@ -77,7 +77,7 @@ async def test_what_a_node_said_before_its_start_is_known_when_it_joins(pki):
         assert data_of(a, b) == {"role": "primary"}
 
 
-async def test_a_restarted_node_has_said_nothing(pki):
+async def test_restart_clears_member_data(pki):
     async with node(pki, "a") as a:
         async with node(pki, "b", seeds=[a.address]) as b:
             await b.describe(role="primary")

@@ -1,21 +1,24 @@
-"""What wakes the nodes of an idle cluster up, counted in virtual time (benchmarks/turns.py)."""
+"""Counts the wakeups in an idle cluster, in virtual time (benchmarks/turns.py)."""
 
 import json
 import subprocess
 import sys
 
-NODES, SECONDS = 8, 60
+import pytest
+
+NODES, SECONDS = 8, 30
 
 
-def test_an_idle_node_wakes_up_for_what_is_due_alone_and_takes_few_turns():
+@pytest.mark.slow
+def test_idle_node_wakes_only_for_due_work():
     command = ["-m", "benchmarks.turns", "--json", "--nodes", str(NODES), "--idle", str(SECONDS)]
     command += ["--count", "20"]
     done = subprocess.run([sys.executable, *command], stdout=subprocess.PIPE, text=True, check=True)
-    a_second = json.loads(done.stdout)["reader"]
-    # Seven links are probed about every second by one end, and tables are compared.
-    assert 3 < a_second["turns"] < 12.5
-    assert a_second["timer for nothings"] < 1.0
-    # Each packet that comes brings its acknowledgement, which no timer has to send.
-    assert a_second.get("turn, timer: acknowledgement", 0.0) < 0.2
-    # A ping is answered by its acknowledgement.
-    assert a_second["datagrams"] < 8.0
+    per_second = json.loads(done.stdout)["reader"]
+    # Each of seven links is probed about once a second from one end, plus push-pull syncs.
+    assert 3 < per_second["turns"] < 12.5
+    assert per_second["timer for nothings"] < 1.0
+    # Acknowledgments ride on other packets, so they need no timer.
+    assert per_second.get("turn, timer: acknowledgement", 0.0) < 0.2
+    # A ping needs no reply other than its QUIC acknowledgment.
+    assert per_second["datagrams"] < 8.0

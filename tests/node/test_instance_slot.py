@@ -1,4 +1,4 @@
-"""Processes with one identity and the same settings each find a port and a directory."""
+"""Processes with the same identity and settings each get their own port and directory."""
 
 import asyncio
 import socket
@@ -8,7 +8,7 @@ import pytest
 
 from plumtree_quic import ConfigError, LinkError, PlumtreeConfig, StoreError
 from plumtree_quic.config import StorageConfig
-from plumtree_quic.node import instance as place
+from plumtree_quic.node import instance
 from tests.rigs.forks import idle_child, in_child
 from tests.rigs.nodes import node, running
 from tests.rigs.relay import free_port
@@ -18,7 +18,7 @@ STORED = attrs.evolve(PlumtreeConfig.lan(), storage=StorageConfig(enabled=True))
 
 
 def worker(pki, listen, **options):
-    """One of several processes that have the same certificate and the same settings."""
+    """Create one of several nodes with the same certificate and settings."""
     return node(pki, "api", listen=listen, instance="auto", **options)
 
 
@@ -27,31 +27,31 @@ def port_of(each):
 
 
 def epochs(directory):
-    """Where the nodes that were given `directory` keep their epochs."""
+    """Return the subdirectories of `directory` that contain an epoch file."""
     return sorted(str(each.parent.relative_to(directory)) for each in directory.rglob("epoch"))
 
 
 @pytest.fixture
 def listen():
-    """An address with a port that nobody has."""
+    """An address with a free port."""
     return f"{ASIDE}:{free_port(ASIDE)}"
 
 
 # --- ports --------------------------------------------------------------------------------------
 
 
-async def test_four_workers_with_the_same_settings_are_one_cluster(pki, listen):
+async def test_four_workers_with_the_same_settings_form_a_cluster(pki, listen):
     workers = [worker(pki, listen, seeds=[listen]) for _ in range(4)]
     async with workers[0], workers[1], workers[2], workers[3]:
         await linked(workers)
         assert workers[0].address == listen
         ports = {port_of(each) for each in workers}
         assert len(ports) == 4
-        assert ports <= set(place.next_ports(port_of(workers[0])))
+        assert ports <= set(instance.next_ports(port_of(workers[0])))
         assert {each.id.instance for each in workers} == {f"{ASIDE}-{port}" for port in ports}
 
 
-async def test_the_port_of_a_worker_that_has_ended_is_taken_again(pki, listen):
+async def test_port_of_a_stopped_worker_is_reused(pki, listen):
     async with worker(pki, listen) as first, worker(pki, listen):
         assert first.address == listen
         await first.shutdown()
@@ -59,27 +59,27 @@ async def test_the_port_of_a_worker_that_has_ended_is_taken_again(pki, listen):
             assert (again.address, again.id) == (listen, first.id)
 
 
-async def test_without_an_instance_a_taken_port_is_an_error(pki, listen):
+async def test_port_in_use_is_an_error_without_instance(pki, listen):
     async with node(pki, "api", listen=listen):
         with pytest.raises(LinkError, match=f"{listen} is in use by another process"):
             await node(pki, "other", listen=listen).start()
 
 
-async def test_an_error_names_all_ports_that_were_tried(pki, listen, monkeypatch):
-    monkeypatch.setattr(place, "PORTS_MAX", 2)
+async def test_error_names_all_ports_that_were_tried(pki, listen, monkeypatch):
+    monkeypatch.setattr(instance, "PORTS_MAX", 2)
     async with worker(pki, listen), worker(pki, listen):
         with pytest.raises(LinkError, match=f"{listen} and the next 1 ports are in use"):
             await worker(pki, listen).start()
 
 
-async def test_only_a_taken_port_makes_a_worker_try_the_next_one(pki):
+async def test_only_a_port_in_use_makes_a_worker_try_the_next(pki):
     with pytest.raises(LinkError, match=r"192\.0\.2\.1:7946 is not an address of this machine"):
         await worker(pki, "192.0.2.1:7946").start()
 
 
-def test_the_ports_to_try_end_with_the_last_one():
-    assert list(place.next_ports(65_534)) == [65_534, 65_535]
-    assert list(place.next_ports(0)) == [0]
+def test_port_range_stops_at_65535():
+    assert list(instance.next_ports(65_534)) == [65_534, 65_535]
+    assert list(instance.next_ports(0)) == [0]
 
 
 @pytest.mark.parametrize("has_port", [True, False])
@@ -95,32 +95,32 @@ async def test_each_worker_advertises_its_own_port(pki, listen, has_port):
             assert each.id.instance == f"localhost-{port_of(each)}"
 
 
-async def test_a_port_that_others_forward_is_never_advertised_by_a_sibling(pki, listen):
-    """Its packets would reach the process on the port of `listen`."""
+async def test_sibling_never_advertises_a_forwarded_port(pki, listen):
+    """Packets to the forwarded port would reach the first process."""
     async with worker(pki, listen, advertise="node.example:9") as first:
         assert first.address == "node.example:9"
         with pytest.raises(LinkError, match=f"{listen} is in use by another process"):
             await worker(pki, listen, advertise="node.example:9").start()
 
 
-async def test_a_node_that_was_made_before_fork_finds_its_port_and_name_in_the_child(pki, listen):
+async def test_node_created_before_fork_picks_its_port_in_the_child(pki, listen):
     """As in a pre-fork server, which imports the application once."""
 
     async def start():
-        async with made:
-            return made.id.instance
+        async with preforked:
+            return preforked.id.instance
 
-    made = worker(pki, listen)
+    preforked = worker(pki, listen)
     async with worker(pki, listen) as first:
-        instance = in_child(lambda: asyncio.run(start()))
-        ports = list(place.next_ports(port_of(first)))[1:]
-        assert instance in {f"{ASIDE}-{port}" for port in ports}
+        name = in_child(lambda: asyncio.run(start()))
+        ports = list(instance.next_ports(port_of(first)))[1:]
+        assert name in {f"{ASIDE}-{port}" for port in ports}
 
 
 # --- directories --------------------------------------------------------------------------------
 
 
-async def test_the_directory_of_a_worker_follows_its_port(pki, listen, tmp_path):
+async def test_worker_directory_is_named_after_its_port(pki, listen, tmp_path):
     directory = tmp_path / "state"
     async with (
         worker(pki, listen, state_dir=directory, config=STORED),
@@ -132,8 +132,8 @@ async def test_the_directory_of_a_worker_follows_its_port(pki, listen, tmp_path)
         assert (directory / own / "messages.db").exists()
 
 
-async def test_nobody_else_may_read_the_directories_of_workers(pki, listen, tmp_path):
-    """Whichever of them is the first to start."""
+async def test_worker_directories_are_private(pki, listen, tmp_path):
+    """This holds even if the worker that creates the parent directory is not the first."""
     directory = tmp_path / "state"
     async with (
         worker(pki, listen),
@@ -143,18 +143,18 @@ async def test_nobody_else_may_read_the_directories_of_workers(pki, listen, tmp_
             assert each.stat().st_mode & 0o777 == 0o700
 
 
-async def test_a_worker_finds_its_own_messages_again_and_no_siblings(pki, listen, tmp_path):
+async def test_restarted_worker_finds_only_its_own_messages(pki, listen, tmp_path):
     def start():
         return worker(pki, listen, state_dir=tmp_path, config=STORED)
 
     async def stored(each):
-        """What the store of this worker holds."""
+        """Return the payloads in this worker's store."""
         async with each.subscribe(own=True, since=0) as messages:
             await each.broadcast(b"end")
-            got = []
-            while b"end" not in got:
-                got.append((await anext(messages)).payload)
-            return got
+            payloads = []
+            while b"end" not in payloads:
+                payloads.append((await anext(messages)).payload)
+            return payloads
 
     async with start() as first, start() as second:
         await first.broadcast(b"of the first")
@@ -166,7 +166,7 @@ async def test_a_worker_finds_its_own_messages_again_and_no_siblings(pki, listen
         assert await stored(second) == [b"of the second", b"end"]
 
 
-async def test_with_any_port_a_worker_takes_the_first_directory_that_is_free(pki, tmp_path):
+async def test_worker_on_port_0_takes_the_first_free_directory(pki, tmp_path):
     def start():
         return worker(pki, "127.0.0.1:0", state_dir=tmp_path)
 
@@ -179,7 +179,7 @@ async def test_with_any_port_a_worker_takes_the_first_directory_that_is_free(pki
                 assert epochs(tmp_path) == [".", "worker-2", "worker-3"]
 
 
-async def test_a_script_with_any_port_leaves_the_directory_to_the_service(pki, listen, tmp_path):
+async def test_script_on_port_0_does_not_take_the_services_directory(pki, listen, tmp_path):
     async with (
         worker(pki, listen, state_dir=tmp_path),
         worker(pki, f"{ASIDE}:0", state_dir=tmp_path),
@@ -187,7 +187,7 @@ async def test_a_script_with_any_port_leaves_the_directory_to_the_service(pki, l
         assert epochs(tmp_path) == [".", "worker-2"]
 
 
-async def test_a_child_does_not_keep_the_directory_of_its_parent_locked(pki, tmp_path):
+async def test_forked_child_does_not_hold_the_directory_lock(pki, tmp_path):
     first = worker(pki, "127.0.0.1:0", state_dir=tmp_path)
     await first.start()
     with idle_child():
@@ -196,19 +196,19 @@ async def test_a_child_does_not_keep_the_directory_of_its_parent_locked(pki, tmp
             assert epochs(tmp_path) == ["."]
 
 
-async def test_a_start_that_fails_leaves_port_and_directory_to_others(pki, listen, tmp_path):
+async def test_failed_start_releases_its_port_and_directory(pki, listen, tmp_path):
     (tmp_path / "messages.db").write_text("no database" * 100)
     failing = worker(pki, listen, state_dir=tmp_path, config=STORED)
     with pytest.raises(StoreError):
         await failing.start()
     with socket.socket(socket.AF_INET, socket.SOCK_DGRAM) as other:
         other.bind((ASIDE, int(listen.rpartition(":")[2])))
-        # The same node may start again, and now has another place.
+        # The same node can start again, and gets another slot.
         async with failing:
             assert epochs(tmp_path) == [str(port_of(failing))]
 
 
-async def test_a_directory_that_cannot_be_used_is_named(pki, listen, tmp_path):
+async def test_unusable_directory_is_named_in_the_error(pki, listen, tmp_path):
     (tmp_path / "file").write_text("")
     with pytest.raises(ConfigError, match="file' cannot be used"):
         await worker(pki, listen, state_dir=tmp_path / "file").start()

@@ -1,4 +1,4 @@
-"""Several processes with one certificate are members of their own, told apart by instance names."""
+"""Processes that share a certificate are separate members, distinguished by instance names."""
 
 import re
 
@@ -16,7 +16,7 @@ BAD_NAMES = ["Web-1", "web 1", "-web", "web-", "web/1", "a#b", "x" * 64, "ü"]
 
 @pytest.fixture
 def read(tmp_path):
-    """Settings as a process's environment has them."""
+    """A function that reads settings from environment variables."""
     DevCa.create(tmp_path).issue("api")
     files = {"CERT": "api.crt", "KEY": "api.key", "CA": "ca.crt"}
     own = {name: str(tmp_path / file) for name, file in files.items()}
@@ -32,7 +32,7 @@ def read(tmp_path):
 
 
 @pytest.mark.parametrize("name", BAD_NAMES)
-def test_a_name_that_no_instance_can_have_is_refused_before_anything_leaves(pki, read, name):
+def test_invalid_instance_name_is_rejected(pki, read, name):
     with pytest.raises(ConfigError, match=r"instance .* must have 1 to 63"):
         node(pki, "api", instance=name)
     with pytest.raises(ConfigError, match=r"^PLUMTREE_INSTANCE: instance .* must have 1 to 63"):
@@ -40,15 +40,15 @@ def test_a_name_that_no_instance_can_have_is_refused_before_anything_leaves(pki,
 
 
 @shows_effect_of("node.instance")
-def test_a_name_of_the_environment_is_the_nodes(read):
+def test_instance_name_comes_from_the_environment(read):
     assert Node.from_settings(read(INSTANCE="web-1")).id.instance == "web-1"
 
 
-def test_an_empty_variable_sets_no_instance(read):
+def test_empty_variable_sets_no_instance(read):
     assert Node.from_settings(read(INSTANCE="")).id.instance == ""
 
 
-def test_a_subclass_may_choose_its_own_instance(read):
+def test_subclass_can_choose_its_own_instance(read):
     class Worker(Node):
         def __init__(self, quic, config, **options):
             super().__init__(quic, config, instance="own", **options)
@@ -56,7 +56,7 @@ def test_a_subclass_may_choose_its_own_instance(read):
     assert Worker.from_settings(read(INSTANCE="web-1")).id.instance == "own"
 
 
-async def test_a_node_that_is_a_seed_names_itself_in_full(pki):
+async def test_seed_is_listed_with_its_instance_name(pki):
     async with running(node(pki, "api", instance="a"), node(pki, "api", instance="b")) as (a, b):
         await a.join([a.address])
         assert a.seeds() == {a.id}
@@ -82,13 +82,13 @@ LONG = f"{'x' * 60}.example"
         ("127.0.0.1:0", f"{LONG}:7946", "[0-9a-f]{{32}}"),
     ],
 )
-async def test_auto_names_a_process_by_the_address_that_others_dial(pki, listen, advertise, name):
-    made = node(pki, "api", listen=listen, advertise=advertise, instance="auto")
-    assert made.id == made.id.identity
-    async with made as a:
+async def test_auto_derives_the_name_from_the_advertised_address(pki, listen, advertise, name):
+    unstarted = node(pki, "api", listen=listen, advertise=advertise, instance="auto")
+    assert unstarted.id == unstarted.id.identity
+    async with unstarted as a:
         port = a.address.rpartition(":")[2]
         assert re.fullmatch(name.format(port=port), a.id.instance)
-        # Others read the name.
+        # Peers can parse the name.
         assert NodeId.parse(a.id) == a.id
         (own,) = a.members()
         assert own.addresses == (a.address,)
@@ -97,12 +97,12 @@ async def test_auto_names_a_process_by_the_address_that_others_dial(pki, listen,
 # --- members ------------------------------------------------------------------------------------
 
 
-async def test_members_of_one_identity_can_be_asked_for(pki):
+async def test_members_can_be_filtered_by_identity(pki):
     a, b, c = (node(pki, "api", instance=each) for each in "abc")
     async with running(a, b, c, node(pki, "web")) as nodes:
         ids = [a.id, b.id, c.id]
-        for asked in (a.id.identity, str(a.id.identity), b.id):
-            assert [each.node_id for each in a.members(identity=asked)] == ids
+        for identity_or_id in (a.id.identity, str(a.id.identity), b.id):
+            assert [each.node_id for each in a.members(identity=identity_or_id)] == ids
         assert [each.node_id for each in a.members(identity=nodes[-1].id)] == [nodes[-1].id]
         assert len(a.members()) == 4
         assert a.members(identity="spiffe://test/node/nobody") == []

@@ -1,9 +1,7 @@
-"""A node with `seeds=` joins by itself, and the application need not wait for that."""
+"""A node with `seeds=` joins in the background, so the application need not wait for it."""
 
 import asyncio
-import contextlib
 import logging
-import socket
 
 import pytest
 
@@ -24,34 +22,21 @@ from plumtree_quic.node.blocking import BlockingReceipt
 from plumtree_quic.testing import run_in_virtual_time
 from tests.node.test_contract import files
 from tests.rigs import inside
-from tests.rigs.nodes import cluster, collect, node
+from tests.rigs.marks import rest_slow
+from tests.rigs.nodes import cluster, collect, node, silent_address
 from tests.rigs.relay import free_port
 from tests.rigs.waiting import ASIDE, WAIT_S, linked, until
 
 
-@contextlib.contextmanager
-def silent_address():
-    """An address of this test, at which nobody answers."""
-    with socket.socket(socket.AF_INET, socket.SOCK_DGRAM) as taken:
-        taken.bind(("127.0.0.1", 0))
-        yield f"127.0.0.1:{taken.getsockname()[1]}"
-
-
-@pytest.fixture
-def silent():
-    with silent_address() as address:
-        yield address
-
-
 @pytest.fixture(autouse=True)
-def patient(monkeypatch):
-    """However busy the machine is, no node takes itself for the first one too early."""
+def long_seed_timeout(monkeypatch):
+    """Keep nodes on a busy machine from wrongly concluding that they are the first."""
     monkeypatch.setattr("plumtree_quic.node.join.SEED_TIMEOUT_S", WAIT_S)
 
 
 @pytest.fixture
-def impatient(patient, monkeypatch):
-    """Nodes find out sooner that they are alone."""
+def short_seed_timeout(long_seed_timeout, monkeypatch):
+    """Make nodes conclude quickly that they are alone."""
     monkeypatch.setattr("plumtree_quic.node.join.SEED_TIMEOUT_S", 0.2)
 
 
@@ -62,18 +47,19 @@ def lines(caplog, event):
 # --- broadcasts ---------------------------------------------------------------------------------
 
 
-async def test_a_script_that_publishes_and_ends_loses_nothing(pki):
+@pytest.mark.slow
+async def test_short_lived_publisher_loses_no_messages(pki):
     async with cluster(pki, "abc") as (a, b, c):
         subscriptions = [each.subscribe() for each in (a, b, c)]
         for number in range(5):
             async with node(pki, "script", seeds=[a.address]) as script:
                 await script.broadcast(b"%d" % number)
         for each in subscriptions:
-            got = await collect(each, 5)
-            assert [message.payload for message in got] == [b"0", b"1", b"2", b"3", b"4"]
+            received = await collect(each, 5)
+            assert [message.payload for message in received] == [b"0", b"1", b"2", b"3", b"4"]
 
 
-async def test_early_broadcasts_reach_a_seed_that_starts_later_in_order(pki):
+async def test_early_broadcasts_reach_a_late_seed_in_order(pki):
     seed = f"{ASIDE}:{free_port(ASIDE)}"
     async with node(pki, "b", seeds=[seed]) as b:
         receipts = [await b.broadcast(b"%d" % number) for number in range(20)]
@@ -81,15 +67,15 @@ async def test_early_broadcasts_reach_a_seed_that_starts_later_in_order(pki):
         assert b.stats()["messages_accepted"] == 0
         async with node(pki, "a", listen=seed) as a, a.subscribe(order="fifo") as messages:
             receipts.append(await b.broadcast(b"22"))
-            got = await collect(messages, 23)
-            assert [each.payload for each in got] == [b"%d" % number for number in range(23)]
-            assert [each.id for each in got if each.payload != b"21"] == [
+            received = await collect(messages, 23)
+            assert [each.payload for each in received] == [b"%d" % number for number in range(23)]
+            assert [each.id for each in received if each.payload != b"21"] == [
                 each.id for each in receipts
             ]
             assert (await receipts[0].covered(1)).count == 1
 
 
-async def test_an_early_broadcast_is_covered_only_after_it_has_left(pki, silent):
+async def test_early_broadcast_is_not_covered_before_it_is_sent(pki, silent):
     async with node(pki, "b", seeds=[silent]) as b:
         receipt = await b.broadcast(b"x")
         with pytest.raises(TimedOut, match="0 of 0"):
@@ -99,7 +85,7 @@ async def test_an_early_broadcast_is_covered_only_after_it_has_left(pki, silent)
 
 
 @pytest.mark.parametrize("kind", ["too many", "too large", "durable"])
-async def test_a_broadcast_that_cannot_be_kept_waits_for_the_join(pki, tmp_path, kind):
+async def test_broadcast_that_cannot_be_buffered_waits_for_the_join(pki, tmp_path, kind):
     config = PlumtreeConfig.lan(message_cache_max_size=2, max_message_size=100_000)
     store = SqliteStore(tmp_path / "store") if kind == "durable" else MemoryStore()
     seed = f"{ASIDE}:{free_port(ASIDE)}"
@@ -116,13 +102,15 @@ async def test_a_broadcast_that_cannot_be_kept_waits_for_the_join(pki, tmp_path,
             assert last.payload == payload
 
 
-async def test_a_node_that_nobody_answers_sends_what_it_has_kept_to_itself(pki, silent, impatient):
+async def test_isolated_node_delivers_buffered_broadcasts_to_itself(
+    pki, silent, short_seed_timeout
+):
     async with node(pki, "a", seeds=[silent]) as a, a.subscribe(own=True) as mine:
         await a.broadcast(b"x")
         assert [each.payload for each in await collect(mine, 1)] == [b"x"]
 
 
-async def test_a_shutdown_ends_calls_that_wait_for_the_join(pki, silent):
+async def test_shutdown_fails_calls_that_wait_for_the_join(pki, silent):
     config = PlumtreeConfig.lan(message_cache_max_size=1)
     async with node(pki, "a", config, seeds=[silent]) as a:
         await a.broadcast(b"kept")
@@ -142,13 +130,13 @@ async def test_early_broadcasts_survive_a_clock_that_went_back(pki, monkeypatch)
         monkeypatch.setattr(again._lifecycle, "_new_epoch", lambda _recovered: epoch - 3_600_000)
         async with b.subscribe() as messages, again:
             receipt = await again.broadcast(b"early")
-            noted, blocking = {receipt.id: "early"}, BlockingReceipt(receipt, None)
+            by_id, blocking = {receipt.id: "early"}, BlockingReceipt(receipt, None)
             (message,) = await collect(messages, 1)
             assert message.id == receipt.id == blocking.id
             assert receipt.id.epoch == epoch + 1
-            # An id that the application holds as a key stays what it was.
-            (key,) = noted
-            assert noted[key] == "early"
+            # An ID that the application uses as a key does not change.
+            (key,) = by_id
+            assert by_id[key] == "early"
 
 
 async def test_requests_wait_until_the_node_has_joined(pki):
@@ -169,7 +157,7 @@ async def test_requests_wait_until_the_node_has_joined(pki):
 # --- ready --------------------------------------------------------------------------------------
 
 
-async def test_a_ready_node_gets_what_others_broadcast(pki):
+async def test_ready_node_receives_broadcasts(pki):
     async with cluster(pki, "ab") as (a, b), node(pki, "c", seeds=[a.address, b.address]) as c:
         await c.ready()
         assert c.readiness() == ()
@@ -179,7 +167,7 @@ async def test_a_ready_node_gets_what_others_broadcast(pki):
             assert {each.origin for each in await collect(messages, 2)} == {a.id, b.id}
 
 
-async def test_the_first_of_three_is_ready_though_the_others_are_not_there(pki, silent, impatient):
+async def test_first_of_three_seeds_becomes_ready_alone(pki, silent, short_seed_timeout):
     own = f"{ASIDE}:{free_port(ASIDE)}"
     with silent_address() as other:
         async with node(pki, "a", listen=own, seeds=[own, silent, other]) as a:
@@ -188,7 +176,7 @@ async def test_the_first_of_three_is_ready_though_the_others_are_not_there(pki, 
             assert a.peer_count() == 0
 
 
-async def test_ready_says_what_is_missing_and_the_node_goes_on_trying(pki):
+async def test_ready_timeout_gives_the_reason_and_the_join_continues(pki):
     seed = f"{ASIDE}:{free_port(ASIDE)}"
     async with node(pki, "b", seeds=[seed]) as b:
         with pytest.raises(TimedOut, match="no seed has answered yet"):
@@ -198,7 +186,7 @@ async def test_ready_says_what_is_missing_and_the_node_goes_on_trying(pki):
             await linked([a, b])
 
 
-async def test_ready_ends_with_the_node(pki, silent):
+async def test_ready_fails_when_the_node_closes(pki, silent):
     a = node(pki, "a", seeds=[silent])
     with pytest.raises(NodeClosed):
         await a.ready()
@@ -213,7 +201,7 @@ async def test_ready_ends_with_the_node(pki, silent):
 
 
 @pytest.mark.parametrize("seeds", ["127.0.0.1:7946", ["127.0.0.1"], [":7946"], ["a:0"], [7946], 5])
-def test_a_wrong_seed_is_refused_by_the_constructor(pki, seeds):
+def test_constructor_rejects_invalid_seeds(pki, seeds):
     with pytest.raises(ConfigError):
         node(pki, "a", seeds=seeds)
 
@@ -226,7 +214,7 @@ def environ(pki, folder, seed):
     }
 
 
-async def test_from_env_joins_the_seeds_of_the_settings_when_told_to(pki, tmp_path):
+async def test_from_env_joins_the_configured_seeds_with_join_true(pki, tmp_path):
     async with (
         node(pki, "b") as b,
         Node.from_env(environ(pki, tmp_path, b.address), join=True) as a,
@@ -234,10 +222,10 @@ async def test_from_env_joins_the_seeds_of_the_settings_when_told_to(pki, tmp_pa
         await linked([a, b])
 
 
-# --- the log ------------------------------------------------------------------------------------
+# --- logging --------------------------------------------------------------------------------------
 
 
-async def test_silent_seeds_are_named_once_with_the_reason(pki, silent, monkeypatch, caplog):
+async def test_silent_seeds_are_logged_once_with_the_reason(pki, silent, monkeypatch, caplog):
     monkeypatch.setattr("plumtree_quic.node.join.SILENT_WARNING_S", 0.5)
     monkeypatch.setattr("plumtree_quic.node.lifecycle.CHECK_INTERVAL_S", 0.1)
     unknown = OSError(-2, "Name or service not known")
@@ -251,25 +239,27 @@ async def test_silent_seeds_are_named_once_with_the_reason(pki, silent, monkeypa
         node(pki, "a", seeds=[b.address, silent, "nobody.test:7946"]),
     ):
         await until(lambda: lines(caplog, "seeds.silent"))
-        # The next look logs nothing.
+        # Later checks log nothing more.
         monkeypatch.setattr("plumtree_quic.node.join.SILENT_WARNING_S", 0.0)
         await asyncio.sleep(0.3)
     (line,) = lines(caplog, "seeds.silent")
-    assert line.startswith(f"nobody has answered at 2 of 3 seeds: {silent}; nobody.test:7946 ")
+    assert line.startswith(f"no response from 2 of 3 seeds: {silent}; nobody.test:7946 ")
     assert line.endswith("Name or service not known")
 
 
-async def test_a_script_that_met_nobody_says_so_when_it_ends(pki, silent, impatient, caplog):
+async def test_node_that_never_joined_logs_its_silent_seeds_on_exit(
+    pki, silent, short_seed_timeout, caplog
+):
     async with node(pki, "a", seeds=[silent]) as a:
         await a.broadcast(b"x")
     assert silent in lines(caplog, "seeds.silent")[0]
 
 
 @pytest.mark.parametrize("waits", [False, True])
-async def test_a_node_that_met_nobody_says_at_its_end_how_many_messages_are_lost(
+async def test_node_that_never_joined_logs_its_lost_messages_on_exit(
     pki, silent, monkeypatch, caplog, waits
 ):
-    if not waits:  # The node takes itself for the first one, and sends its messages to nobody.
+    if not waits:  # The node assumes that it is the first, and sends its messages to no peer.
         monkeypatch.setattr("plumtree_quic.node.join.SEED_TIMEOUT_S", 0.0)
     config = PlumtreeConfig.lan(shutdown_timeout=0.2 if waits else WAIT_S)
     async with node(pki, "a", config, seeds=[silent]) as a:
@@ -277,10 +267,10 @@ async def test_a_node_that_met_nobody_says_at_its_end_how_many_messages_are_lost
         await a.broadcast(b"3")
         assert not await a.drain()
     (line,) = lines(caplog, "node.unsent")
-    assert line.startswith("3 messages of this node have reached no other member")
+    assert line.startswith("3 messages reached no other member")
 
 
-async def test_a_node_that_was_told_to_join_in_vain_says_so_at_its_end_too(pki, silent, caplog):
+async def test_lost_messages_are_also_logged_after_a_failed_manual_join(pki, silent, caplog):
     async with node(pki, "a") as a:
         with pytest.raises(JoinError):
             await a.join([silent], timeout=0.1)
@@ -289,7 +279,7 @@ async def test_a_node_that_was_told_to_join_in_vain_says_so_at_its_end_too(pki, 
     assert lines(caplog, "node.unsent")
 
 
-async def test_a_node_finds_itself_under_an_address_that_it_does_not_advertise(pki, caplog):
+async def test_node_recognizes_itself_under_an_unadvertised_address(pki, caplog):
     seed = f"{ASIDE}:{free_port(ASIDE)}"
     async with node(pki, "a", listen=seed, advertise="localhost", seeds=[seed]) as a:
         await until(lambda: inside.dialler(a).own_seeds == {seed})
@@ -298,7 +288,7 @@ async def test_a_node_finds_itself_under_an_address_that_it_does_not_advertise(p
     assert not lines(caplog, "seeds.silent")
 
 
-async def test_a_node_that_is_its_own_only_seed_misses_nobody(pki, caplog):
+async def test_node_that_is_its_only_seed_logs_no_lost_messages(pki, caplog):
     address = f"{ASIDE}:{free_port(ASIDE)}"
     async with node(pki, "a", listen=address, seeds=[address]) as a:
         await a.broadcast(b"x")
@@ -306,7 +296,7 @@ async def test_a_node_that_is_its_own_only_seed_misses_nobody(pki, caplog):
 
 
 @pytest.mark.parametrize("joins", [False, True])
-async def test_seeds_that_nobody_uses_are_told_with_the_remedy(
+async def test_unused_seeds_are_logged_with_a_hint(
     pki, tmp_path, silent, monkeypatch, caplog, joins
 ):
     monkeypatch.setattr("plumtree_quic.node.join.SILENT_WARNING_S", 0.0)
@@ -319,25 +309,23 @@ async def test_seeds_that_nobody_uses_are_told_with_the_remedy(
             joining.cancel()
         else:
             await until(lambda: lines(caplog, "seeds.unused"))
-    told = lines(caplog, "seeds.unused")
-    assert ["join=True" in each for each in told] == ([] if joins else [True])
+    logged = lines(caplog, "seeds.unused")
+    assert ["join=True" in each for each in logged] == ([] if joins else [True])
 
 
-@pytest.mark.parametrize("host", ["127.0.0.1", "localhost"])
-async def test_the_first_of_several_seeds_is_up_before_the_others_are_there(
-    pki, silent, monkeypatch, host
-):
+@pytest.mark.parametrize("host", rest_slow(["localhost", "127.0.0.1"]))
+async def test_first_of_several_seeds_joins_before_the_others_start(pki, silent, monkeypatch, host):
     monkeypatch.setattr("plumtree_quic.node.join.FIRST_NODE_WAIT_S", 0.2)
     async with node(pki, "a") as a:
         assert await a.join([a.address.replace("127.0.0.1", host), silent]) == 0
         with pytest.raises(JoinError):
-            # It is no seed of this cluster, so there must be another node.
+            # The node is not in this seed list, so it cannot be the first.
             await a.join([silent], timeout=0.5)
 
 
-@pytest.mark.parametrize("seed", range(6))
-def test_nodes_that_join_at_the_same_time_get_nothing_from_before(seed):
-    """Each first neighbour of one may be another that joins, and so knows of no message."""
+@pytest.mark.parametrize("seed", rest_slow(range(6)))
+def test_concurrent_joiners_receive_no_earlier_messages(seed):
+    """A joiner's first neighbors may all be joiners too, with no history to set a baseline."""
 
     async def join():
         late = []
@@ -356,9 +344,10 @@ def test_nodes_that_join_at_the_same_time_get_nothing_from_before(seed):
     assert run_in_virtual_time(join(), seed=seed) == [b"news"] * 6
 
 
+@pytest.mark.slow
 def test_join_counts_a_live_seed_that_was_down_at_an_earlier_join(pki):
     async def join():
-        # Too many for a full mesh, so some nodes never have a link with the seed.
+        # Too many for a full mesh, so some nodes never have a link to the seed.
         async with testing.cluster(20) as net:
             address = "127.0.0.1:30000"
             joins = (each.join([address], timeout=20) for each in net)

@@ -1,4 +1,4 @@
-"""What a real node notices of its own stalls, sleeps and clocks, and what it does about them."""
+"""How a real node detects and handles its own stalls, suspends and clock steps."""
 
 import asyncio
 import time
@@ -11,28 +11,30 @@ from plumtree_quic.driver.clocks import ClockJump
 from plumtree_quic.proto.effects import MemberFailed, MemberSuspected, Reconnect
 from plumtree_quic.proto.membership.local_health import SCORE_MAX
 from tests.rigs import inside
+from tests.rigs.marks import rest_slow
 from tests.rigs.nodes import cluster
 from tests.rigs.waiting import until
 
 
 def jump(driver, slept_s, stepped_s):
-    """What the clocks say at the next look, once."""
-    said = iter([ClockJump(slept_s, stepped_s)])
-    driver._machine.clocks.check = lambda: next(said, None)
+    """Make the next clock check report a jump."""
+    jumps = iter([ClockJump(slept_s, stepped_s)])
+    driver._machine.clocks.check = lambda: next(jumps, None)
 
 
-async def test_a_blocked_loop_is_noticed_and_held_against_ourselves(pki):
+@pytest.mark.slow
+async def test_blocked_loop_raises_the_local_health_score(pki):
     async with cluster(pki, "ab") as (a, _b):
         late_ms = a.stats()["swim_late_ms"]
-        # Longer than the timer ever sleeps.
+        # Longer than the timer's maximum interval.
         time.sleep(1.6)
         await until(lambda: a.stats()["swim_late_ms"] >= late_ms + 500)
         assert a.stats()["local_health"] > 0
 
 
-@pytest.mark.parametrize("is_asleep", [False, True])
-async def test_a_subscriber_is_told_that_its_node_stood_still(pki, is_asleep):
-    # A pause counts from half the time for which others keep messages.
+@pytest.mark.parametrize("is_asleep", rest_slow([True, False]))
+async def test_subscriber_gets_a_gap_after_its_node_stalls(pki, is_asleep):
+    # A stall counts as a gap if it exceeds half of the peers' cache TTL.
     config = PlumtreeConfig.lan(message_cache_ttl=3.0)
     async with cluster(pki, "ab", config=config) as (a, _b):
         await until(lambda: inside.core(a).broadcasts.baseline.is_set)
@@ -45,20 +47,20 @@ async def test_a_subscriber_is_told_that_its_node_stood_still(pki, is_asleep):
         await until(lambda: gaps)
 
 
-async def test_a_node_that_is_unwell_says_so(pki):
+async def test_bad_local_health_degrades_the_node(pki):
     async with cluster(pki, "ab") as (a, _b):
         inside.swim(inside.core(a)).health.score = SCORE_MAX
         assert a.stats()["local_health"] == SCORE_MAX
         assert a.health().status is HealthStatus.DEGRADED
         (reason,) = a.health().reasons
-        assert "local health is 8 of 8" in reason
+        assert "local health score is 8 of 8" in reason
         assert "9 times as long" in reason
         inside.swim(inside.core(a)).health.score = 1
         assert a.health().reasons == ()
 
 
-@pytest.mark.parametrize("step_s", [86_400.0, -86_400.0])
-async def test_a_wall_clock_that_is_set_accuses_nobody_and_keeps_the_links(pki, step_s):
+@pytest.mark.parametrize("step_s", rest_slow([86_400.0, -86_400.0]))
+async def test_wall_clock_step_suspects_no_member_and_keeps_links(pki, step_s):
     async with cluster(pki, "ab") as (a, b):
         driver, link_id = inside.driver(a), inside.link(a, b.id).link_id
         jump(driver, 0.0, step_s)
@@ -69,16 +71,16 @@ async def test_a_wall_clock_that_is_set_accuses_nobody_and_keeps_the_links(pki, 
         assert a.stats()["swim_accusations_made"] == 0
 
 
-async def test_after_a_sleep_that_ended_the_links_all_are_dialled_anew(pki):
+async def test_all_links_are_redialed_after_a_long_suspend(pki):
     async with cluster(pki, "abc") as (a, b, c):
         driver = inside.driver(a)
         before = {each: inside.link(a, each).link_id for each in (b.id, c.id)}
-        told = []
+        events = []
 
         def listen(driver):
-            pass_on = driver._listener.core_event
-            told_too = lambda effect: (told.append(effect), pass_on(effect))  # noqa: E731
-            driver._listener = attrs.evolve(driver._listener, fact=told_too)
+            original = driver._listener.core_event
+            recording = lambda effect: (events.append(effect), original(effect))  # noqa: E731
+            driver._listener = attrs.evolve(driver._listener, core_event=recording)
 
         for each in (a, b, c):
             listen(inside.driver(each))
@@ -86,10 +88,10 @@ async def test_after_a_sleep_that_ended_the_links_all_are_dialled_anew(pki):
         await until(
             lambda: all(inside.link(a, each).link_id != link_id for each, link_id in before.items())
         )
-        assert not [each for each in told if isinstance(each, MemberSuspected | MemberFailed)]
+        assert not [each for each in events if isinstance(each, MemberSuspected | MemberFailed)]
 
 
-async def test_relinking_keeps_the_old_link_until_the_new_one_is_up(pki):
+async def test_reconnect_keeps_the_old_link_until_the_new_one_is_up(pki):
     async with cluster(pki, "ab") as (a, b):
         endpoint = inside.endpoint(a)
         before = endpoint.link(b.id).link_id

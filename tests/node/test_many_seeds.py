@@ -14,7 +14,7 @@ from plumtree_quic.config.node import SEEDS_MAX
 from plumtree_quic.driver.dialer import DIAL_BURST
 from plumtree_quic.driver.resolver import ADDRESSES_PER_NAME_MAX, resolve
 from tests.rigs import inside
-from tests.rigs.nodes import node
+from tests.rigs.nodes import node, silent_address
 from tests.rigs.waiting import WAIT_S
 
 TOO_MANY = [f"127.0.0.1:{port}" for port in range(1, SEEDS_MAX + 2)]
@@ -23,17 +23,13 @@ LIMIT = f"too many seeds: the limit is {SEEDS_MAX:,}"
 
 @pytest.fixture
 def silent():
-    """Addresses of sockets that never answer."""
+    """Addresses of sockets that never respond."""
     with contextlib.ExitStack() as stack:
-        addresses = []
-        for _ in range(5 * DIAL_BURST):
-            bound = stack.enter_context(socket.socket(type=socket.SOCK_DGRAM))
-            bound.bind(("127.0.0.1", 0))
-            addresses.append(f"127.0.0.1:{bound.getsockname()[1]}")
-        yield addresses
+        yield [stack.enter_context(silent_address()) for _ in range(5 * DIAL_BURST)]
 
 
-async def test_the_event_loop_runs_between_bursts_and_the_last_seed_is_reached(pki, silent):
+@pytest.mark.slow
+async def test_loop_runs_between_bursts_and_the_last_seed_is_reached(pki, silent):
     async with node(pki, "a") as a, node(pki, "b") as b:
         joining = asyncio.create_task(a.join([*silent, b.address], timeout=WAIT_S))
         counters, dials = inside.endpoint(a).counters, [0]
@@ -54,9 +50,7 @@ async def test_no_queued_seed_is_dialed_after_shutdown(pki, silent):
     assert counters.dialled == dialed < len(silent)
 
 
-async def test_repeated_joins_evict_the_oldest_seeds_but_no_configured_one(
-    pki, silent, monkeypatch
-):
+async def test_repeated_joins_evict_the_oldest_unconfigured_seeds(pki, silent, monkeypatch):
     monkeypatch.setattr("plumtree_quic.node.join.SEEDS_MAX", 2)
     configured, first, second, third = silent[:4]
     async with node(pki, "a", seeds=[configured]) as a:
@@ -91,7 +85,7 @@ async def test_the_constructor_and_join_reject_too_many_seeds(pki):
             await a.join(seeds)
 
 
-def test_an_endless_iterator_or_an_overlong_name_is_rejected():
+def test_endless_iterator_or_overlong_name_is_rejected():
     with pytest.raises(ConfigError, match=LIMIT):
         check_seeds(itertools.repeat("127.0.0.1:1"))
     with pytest.raises(ConfigError, match=f"host name is {HOST_CHARACTERS_MAX} characters"):

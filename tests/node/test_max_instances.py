@@ -1,4 +1,4 @@
-"""A process above `max_instances` is told why no node takes it in."""
+"""A process above `max_instances` logs why it is rejected."""
 
 from plumtree_quic import PlumtreeConfig
 from tests.rigs.nodes import joined, node
@@ -7,9 +7,7 @@ from tests.rigs.waiting import until
 ONE = PlumtreeConfig.lan(max_instances=1)
 
 
-async def test_an_instance_above_the_limit_names_the_setting_and_joins_once_there_is_room(
-    pki, caplog
-):
+async def test_instance_above_the_limit_logs_why_and_joins_once_one_leaves(pki, caplog):
     async with node(pki, "web", ONE) as web, node(pki, "api", ONE, instance="a") as first:
         await joined(web, first)
         async with node(pki, "api", ONE, instance="b", seeds=[web.address]) as late:

@@ -1,15 +1,18 @@
-"""What members tell of one another when they crash, leave and come back. In virtual time."""
+"""Member states after crashes, leaves and restarts, in virtual time."""
 
 import asyncio
 import time
+
+import pytest
 
 from plumtree_quic import MemberState, testing
 from plumtree_quic.testing import run_in_virtual_time
 
 
-def test_a_member_that_crashes_again_and_again_is_found_dead_as_soon_each_time():
-    async def crash_on():
-        took_s = []
+@pytest.mark.slow
+def test_repeated_crashes_do_not_slow_down_failure_detection():
+    async def crash_repeatedly():
+        detection_s = []
         async with testing.cluster(3) as net:
             for _ in range(5):
                 async with net.node("unlucky"):
@@ -18,14 +21,14 @@ def test_a_member_that_crashes_again_and_again_is_found_dead_as_soon_each_time()
                     net.crash("unlucky")
                 crashed_at = time.monotonic()
                 await net.converged()
-                took_s.append(time.monotonic() - crashed_at)
-        assert max(took_s) < 2 * min(took_s)
+                detection_s.append(time.monotonic() - crashed_at)
+        assert max(detection_s) < 2 * min(detection_s)
 
-    run_in_virtual_time(crash_on())
+    run_in_virtual_time(crash_repeatedly())
 
 
-def test_a_member_that_was_found_dead_and_had_left_is_no_longer_dead_for_those_who_hear_of_it():
-    async def leave_behind_a_wall():
+def test_member_declared_dead_becomes_left_once_its_leave_arrives():
+    async def leave_during_a_partition():
         async with testing.cluster(4) as net:
             a, b, c, d = net
             with net.partition(a, b):
@@ -39,4 +42,4 @@ def test_a_member_that_was_found_dead_and_had_left_is_no_longer_dead_for_those_w
                 assert states.pop(d.id) is MemberState.LEFT
                 assert set(states.values()) == {MemberState.ALIVE}
 
-    run_in_virtual_time(leave_behind_a_wall())
+    run_in_virtual_time(leave_during_a_partition())

@@ -1,4 +1,4 @@
-"""Policy and revocation on running nodes: who gets a link, who is heard, and how soon."""
+"""Policy and revocation on running nodes: joining, publishing and relaying."""
 
 import asyncio
 
@@ -9,27 +9,28 @@ from plumtree_quic import ConfigError, JoinError, Node, NotAllowed, PlumtreeConf
 from plumtree_quic.messages import Gossip, Graft, GraftEntry
 from plumtree_quic.security.signatures import SignatureKind
 from tests.rigs import inside
+from tests.rigs.marks import rest_slow
 from tests.rigs.nodes import collect, running
 from tests.rigs.site import ALL, Site, peers
 from tests.rigs.waiting import until
 
 
 @pytest.fixture(autouse=True)
-def impatient(monkeypatch):
-    """Files are looked at five times a second."""
-    monkeypatch.setattr("plumtree_quic.node.lifecycle.CHECK_INTERVAL_S", 0.2)
+def fast_reload(monkeypatch):
+    """Poll the files ten times a second."""
+    monkeypatch.setattr("plumtree_quic.node.lifecycle.CHECK_INTERVAL_S", 0.1)
 
 
 # --- joining ------------------------------------------------------------------------------------
 
 
-async def test_who_may_not_join_is_refused_in_the_handshake(tmp_path):
+async def test_denied_identity_is_rejected_in_the_handshake(tmp_path):
     site = Site(tmp_path, "a", "b")
     site.rule('[[deny]]\nidentities = ["/node/b"]\nmay = ["join"]\n')
     async with site.node("a") as a, site.node("b", policy=None) as b:
         with pytest.raises(JoinError):
             await b.join([a.address], timeout=0.1)
-        # The handshake goes on, however long it takes here; then a join tells how it ended.
+        # The handshake continues after the timeout, and the next join reports how it ended.
         await until(lambda: "access_denied" in str(inside.dialler(b).last_seed_error))
         with pytest.raises(JoinError, match="access_denied"):
             await b.join([a.address], timeout=0.1)
@@ -37,22 +38,22 @@ async def test_who_may_not_join_is_refused_in_the_handshake(tmp_path):
         assert site.watches["a"].of("handshake.rejected")[0]["step"] == 12
 
 
-async def test_who_is_refused_by_one_member_has_not_converged_and_says_why(tmp_path):
+async def test_node_rejected_by_one_member_is_unsettled_with_the_reason(tmp_path):
     site = Site(tmp_path, "a", "b", "c")
     own = tmp_path / "own.toml"
     own.write_text(ALL + '[[deny]]\nidentities = ["/node/b"]\nmay = ["join"]\n')
     async with site.node("a") as a, site.node("c", policy=own) as c, site.node("b") as b:
         await c.join([a.address])
         await b.join([a.address])
-        why = f"(last: {c.address} refused us with TLS alert 49 (access_denied); "
-        await until(lambda: any(why in each for each in b.health().reasons))
-        assert b.health().reasons[0].startswith("links to 1 of 2 other members")
-        # The messages are soon compared, and the link stays away.
+        reason = f"{c.address} rejected this node with TLS alert 49 (access_denied); "
+        await until(lambda: any(f"(last: {reason}" in each for each in b.health().reasons))
+        assert b.health().reasons[0].startswith("connected to only 1 of 2 other members")
+        # The sync soon completes, which leaves only the missing link.
         await until(lambda: len(b.unsettled()) == 1)
-        assert b.unsettled()[0].startswith(f"1 links are not up: {c.id} {why}")
+        assert b.unsettled()[0].startswith(f"1 links are not up: {c.id} (last error: {reason}")
 
 
-async def test_a_seed_that_refuses_is_not_counted_though_another_member_lets_us_in(tmp_path):
+async def test_rejecting_seed_is_not_counted_though_another_member_accepts(tmp_path):
     site = Site(tmp_path, "a", "b", "c")
     own = tmp_path / "own.toml"
     own.write_text(ALL + '[[deny]]\nidentities = ["/node/b"]\nmay = ["join"]\n')
@@ -69,36 +70,36 @@ async def test_a_seed_that_refuses_is_not_counted_though_another_member_lets_us_
         assert await b.join([c.address]) == 1
 
 
-async def test_a_policy_that_changes_counts_within_a_second_and_links_go_with_it(tmp_path):
+async def test_policy_change_closes_and_restores_links(tmp_path):
     site = Site(tmp_path, "a", "b", "c")
     async with running(*map(site.node, "abc")) as (a, b, c):
         site.rule('[[deny]]\nidentities = ["/node/c"]\nmay = ["join"]\n')
         await until(lambda: peers(a) == {"b"} and peers(b) == {"a"})
         assert site.watches["a"].of("policy.changed")
-        # c finds itself denied: its own copy of the file is refused, and the old one stays.
+        # The new policy denies c itself, so c rejects it and keeps the old one.
         await until(lambda: site.watches["c"].of("policy.refused"))
         site.rule("")
         await until(lambda: len(peers(a)) == len(peers(b)) == len(peers(c)) == 2)
 
 
-async def test_a_policy_that_is_wrong_changes_nothing_and_is_told_once(tmp_path):
+async def test_invalid_policy_changes_nothing_and_is_reported_once(tmp_path):
     site = Site(tmp_path, "a", "b")
     async with running(*map(site.node, "ab")) as (a, _):
         site.rule("[[alow]]\n")
         await until(lambda: site.watches["a"].of("policy.refused"))
-        await asyncio.sleep(0.6)
+        await asyncio.sleep(0.3)
         assert len(site.watches["a"].of("policy.refused")) == 1
         assert "did you mean allow" in site.watches["a"].of("policy.refused")[0]["reason"]
         assert peers(a) == {"b"}
 
 
-def test_a_policy_file_that_is_not_there_is_named_at_construction(tmp_path):
+def test_missing_policy_file_is_named_at_construction(tmp_path):
     site = Site(tmp_path, "a")
     with pytest.raises(ConfigError, match=r"nowhere\.toml \(policy\) cannot be read"):
         site.node("a", policy=tmp_path / "nowhere.toml")
 
 
-@pytest.mark.parametrize("sign", ["all", "off"])
+@pytest.mark.parametrize("sign", rest_slow(["all", "off"]))
 @pytest.mark.parametrize(
     "rule",
     [
@@ -107,7 +108,7 @@ def test_a_policy_file_that_is_not_there_is_named_at_construction(tmp_path):
     ],
     ids=["rule", "deny list"],
 )
-async def test_a_relay_cannot_deliver_for_an_identity_that_may_not_join(tmp_path, rule, sign):
+async def test_relay_cannot_deliver_for_an_identity_that_may_not_join(tmp_path, rule, sign):
     site = Site(tmp_path, "hub", "vault", "old")
     config, options = PlumtreeConfig.lan(sign=sign), {"listen": "127.0.0.1:0"}
     hub, old = (Node(site.quic(name), config, **options) for name in ("hub", "old"))
@@ -122,7 +123,7 @@ async def test_a_relay_cannot_deliver_for_an_identity_that_may_not_join(tmp_path
         assert [each.payload for each in await collect(subscription, 1)] == [b"the end"]
 
 
-async def test_the_policy_digest_in_members_follows_a_rollout(tmp_path):
+async def test_policy_digest_in_members_follows_a_rollout(tmp_path):
     site = Site(tmp_path, "a", "b")
     own = tmp_path / "own.toml"
     own.write_text(f"# The same rules.\n{ALL}")
@@ -146,7 +147,7 @@ async def test_the_policy_digest_in_members_follows_a_rollout(tmp_path):
 # --- publishing and relaying --------------------------------------------------------------------
 
 
-async def test_what_an_origin_may_not_publish_it_refuses_itself_and_every_other_hop_does(
+async def test_forbidden_topic_is_rejected_by_the_origin_and_every_hop(
     tmp_path,
 ):
     site = Site(tmp_path, "a", "b", "c")
@@ -168,14 +169,14 @@ async def test_what_an_origin_may_not_publish_it_refuses_itself_and_every_other_
                 assert message.payload == b"yes"
                 break
         assert site.watches["b"].of("publish.refused")[0]["origin"] == a.id
-        # Refused once, not asked for again and no strike: relays differ by a second.
+        # Rejected once, with no repair request and no strike: policies reload at different times.
         assert b.stats()["strikes"] == c.stats()["strikes"] == 0
-        with pytest.raises(NotAllowed, match="does not let"):
+        with pytest.raises(NotAllowed, match="does not allow"):
             async with site.node("a") as honest:
                 await honest.broadcast(b"no", topic="orders")
 
 
-async def test_what_comes_from_a_peer_that_may_not_relay_counts_only_when_it_is_its_own(tmp_path):
+async def test_peer_that_may_not_relay_can_send_only_its_own_messages(tmp_path):
     site = Site(tmp_path, "a", "b", "c")
     site.rule('[[deny]]\nidentities = ["/node/b"]\nmay = ["relay"]\n')
     everything = Policy.from_toml(ALL, "none", site.quic("b").node_id)
@@ -184,13 +185,13 @@ async def test_what_comes_from_a_peer_that_may_not_relay_counts_only_when_it_is_
         subscription = c.subscribe()
         await a.broadcast(b"one")
         await b.broadcast(b"two")
-        got = set()
+        received = set()
         async for message in subscription:
-            got.add(message.payload)
-            if got == {b"one", b"two"}:
+            received.add(message.payload)
+            if received == {b"one", b"two"}:
                 break
         await until(lambda: b.stats()["messages_delivered"] == 1)
-        # b passes on a's bundle: c takes it from nobody but a, or another that may relay.
+        # b forwards a's bundle, but c accepts it only from a or from a permitted relay.
         (held,) = [
             wire.parse_bundle(held.raw)
             for stream in inside.tree(inside.core(b)).streams.by_key.values()
@@ -204,7 +205,7 @@ async def test_what_comes_from_a_peer_that_may_not_relay_counts_only_when_it_is_
 
 
 @pytest.mark.parametrize("since", ["start", "reload"])
-async def test_a_node_that_may_not_relay_forwards_nothing_and_still_publishes(tmp_path, since):
+async def test_node_that_may_not_relay_forwards_nothing_but_still_publishes(tmp_path, since):
     site = Site(tmp_path, "a", "edge", "c")
     rule = '[[deny]]\nidentities = ["/node/edge"]\nmay = ["relay"]\n'
     site.rule(rule if since == "start" else "")
@@ -239,8 +240,8 @@ async def test_a_node_that_may_not_relay_forwards_nothing_and_still_publishes(tm
 # --- revocation ---------------------------------------------------------------------------------
 
 
-@pytest.mark.parametrize("how", ["list", "certificate", "identity"])
-async def test_a_revoked_certificate_loses_its_links_and_gets_no_new_ones(tmp_path, how):
+@pytest.mark.parametrize("how", rest_slow(["crl", "certificate", "identity"], quick=2))
+async def test_revoked_certificate_loses_its_links_and_gets_no_new_ones(tmp_path, how):
     site = Site(tmp_path, "a", "b", "c")
     async with running(*map(site.node, "abc")) as (a, b, c):
         subscription = a.subscribe()
@@ -249,7 +250,7 @@ async def test_a_revoked_certificate_loses_its_links_and_gets_no_new_ones(tmp_pa
             assert message.payload == b"before"
             break
         match how:
-            case "list":
+            case "crl":
                 site.ca.revoke("c")
             case "certificate":
                 leaf = site.quic("c").credentials.leaf.fingerprint(hashes.SHA256()).hex()
@@ -259,13 +260,13 @@ async def test_a_revoked_certificate_loses_its_links_and_gets_no_new_ones(tmp_pa
         await until(lambda: peers(a) == {"b"} and peers(b) == {"a"})
         for name in "ab":
             assert {each["peer"] for each in site.watches[name].of("revoked.closed")} == {c.id}
-        # Its dials are refused, and nothing under its key counts, whoever brings it.
+        # Its new connections are rejected too.
         await until(lambda: site.watches["a"].of("handshake.rejected"))
         rejected = site.watches["a"].of("handshake.rejected")
         assert {(each["step"], each["alert"]) for each in rejected} == {(11, 44)}
 
 
-async def test_nothing_under_a_revoked_key_passes_whoever_brings_it(tmp_path):
+async def test_message_signed_with_a_revoked_key_is_rejected_from_any_relay(tmp_path):
     site = Site(tmp_path, "a", "b", "c")
     async with running(*map(site.node, "abc")) as (a, b, c):
         await c.broadcast(b"before")
@@ -281,7 +282,7 @@ async def test_nothing_under_a_revoked_key_passes_whoever_brings_it(tmp_path):
         await until(lambda: peers(a) == {"b"} and peers(b) == {"a"})
         inside.send(b, a.id, Gossip(2, later))
         await until(lambda: site.watches["a"].of("signature.refused"))
-        told = site.watches["a"].of("signature.refused")[-1]
-        assert told["reason"] == "signed under a revoked certificate"
+        event = site.watches["a"].of("signature.refused")[-1]
+        assert event["reason"] == "signed under a revoked certificate"
         assert a.stats()["messages_delivered"] == 1
         assert a.stats()["strikes"] == 0

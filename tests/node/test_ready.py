@@ -10,16 +10,17 @@ from plumtree_quic.driver.member_sync import STALL_TIMEOUT_S
 from plumtree_quic.messages import BucketHashes, MemberEntries
 from plumtree_quic.testing import run_in_virtual_time
 from tests.rigs import inside
+from tests.rigs.marks import rest_slow
 from tests.rigs.nodes import node
 
 
 async def seconds_until_ready(joiner):
-    began = time.monotonic()
+    started_at = time.monotonic()
     await joiner.ready()
-    return time.monotonic() - began
+    return time.monotonic() - started_at
 
 
-@pytest.mark.parametrize("count", [1, 3, 20])
+@pytest.mark.parametrize("count", rest_slow([1, 3, 20], quick=2))
 def test_members_and_their_handlers_are_known_when_ready_returns(count):
     async def join():
         async with testing.cluster(count, config=PlumtreeConfig()) as net:
@@ -35,14 +36,16 @@ def test_members_and_their_handlers_are_known_when_ready_returns(count):
     run_in_virtual_time(join())
 
 
-def test_ready_waits_for_a_slower_seed_if_the_first_one_knows_nobody(pki):
+def test_ready_waits_for_a_slower_seed_if_the_first_has_no_members(pki):
     async def join():
         async with testing.cluster(3) as net, node(pki, "empty") as empty:
             seed = inside.driver(net[0]).endpoint
             world = asyncio.get_running_loop().world
-            greet = world._complete_handshake
+            complete = world._complete_handshake
             world._complete_handshake = lambda *args: (
-                world.clock.after(0.1, greet, *args) if args[1].endpoint is seed else greet(*args)
+                world.clock.after(0.1, complete, *args)
+                if args[1].endpoint is seed
+                else complete(*args)
             )
             async with node(pki, "joiner", seeds=[empty.address, net[0].address]) as joiner:
                 await joiner.ready()
@@ -87,7 +90,7 @@ def test_members_stay_ready_while_others_join():
     run_in_virtual_time(join())
 
 
-def test_a_node_is_ready_when_join_returns(pki):
+def test_node_is_ready_when_join_returns(pki):
     async def join():
         async with testing.cluster(3) as net, node(pki, "joiner") as joiner:
             assert await joiner.join([net[0].address, "127.0.0.1:30000"]) == 1

@@ -1,4 +1,4 @@
-"""A node that others refuse: what it says of that, and what it says when nobody is there."""
+"""What a node reports when its seeds reject it, and when they are silent."""
 
 import logging
 from functools import partial
@@ -13,12 +13,12 @@ from tests.rigs.pki import Pki
 from tests.rigs.waiting import ASIDE, until
 
 
-def stranger(pki, other, kind):
-    """A node that does not belong to those of `pki`, for one of three reasons."""
+def foreign_node(pki, other, kind):
+    """Create a node that cannot join the cluster of `pki`, for the reason in `kind`."""
     own = (pki if kind == "cluster" else other).node("b")
-    trusted = other if kind == "we refuse" else pki
+    trusted = other if kind == "untrusted seed" else pki
     cluster = "other" if kind == "cluster" else "default"
-    ca = trusted.ca_pem + (other.ca_pem if kind == "they refuse" else b"")
+    ca = trusted.ca_pem + (other.ca_pem if kind == "untrusted joiner" else b"")
     quic = QuicConfig.from_pem(cert=own.cert_pem, key=own.key_pem, ca=ca, cluster=cluster)
     return Node(quic, PlumtreeConfig.lan(), listen="127.0.0.1:0")
 
@@ -28,72 +28,73 @@ def has_failed(node, dials):
 
 
 @pytest.mark.parametrize(
-    ("kind", "why"),
+    ("kind", "expected"),
     [
-        ("they refuse", "refused us with TLS alert 48 (unknown_ca)"),
-        ("we refuse", "we refused {} at step"),
-        ("cluster", "{} belongs to another cluster than 'other'"),
+        ("untrusted joiner", "rejected this node with TLS alert 48 (unknown_ca)"),
+        ("untrusted seed", "rejected {} at step"),
+        ("cluster", "{} is not in cluster 'other'"),
     ],
 )
-async def test_who_is_alone_because_its_seed_refuses_it_is_degraded_and_says_why(
-    pki, caplog, kind, why
-):
-    async with node(pki, "a") as a, stranger(pki, Pki("test"), kind) as b:
-        why = why.format(a.address)
+async def test_node_rejected_by_its_seed_is_degraded_with_the_reason(pki, caplog, kind, expected):
+    async with node(pki, "a") as a, foreign_node(pki, Pki("test"), kind) as b:
+        expected = expected.format(a.address)
         with pytest.raises(JoinError):
             await b.join([a.address], timeout=0.1)
         await until(lambda: b.health().status is HealthStatus.DEGRADED)
         (reason,) = b.health().reasons
-        assert reason.startswith("alone: none of 1 seeds lets us in (last: ")
-        assert why in reason
-        (waits,) = b.unsettled()
-        assert waits.startswith(f"no seed has let us in: {a.address} (last: ")
-        assert why in waits
+        assert reason.startswith("isolated: none of 1 seeds accepts this node (last: ")
+        assert expected in reason
+        (pending,) = b.unsettled()
+        assert pending.startswith(f"no seed has accepted this node: {a.address} (last error: ")
+        assert expected in pending
         assert a.health().status is HealthStatus.HEALTHY
-        # Again and again, and told once.
+        # Repeated failures are logged only once.
         for count in (2, 3):
             with pytest.raises(JoinError):
                 await b.join([a.address], timeout=0.1)
             await until(partial(has_failed, b, count))
     lines = [each for each in caplog.records if getattr(each, "event", "") == "dial.failed"]
-    assert [why in each.getMessage() for each in lines if each.levelno == logging.WARNING] == [True]
+    assert [expected in each.getMessage() for each in lines if each.levelno == logging.WARNING] == [
+        True
+    ]
 
 
-async def test_the_security_log_names_the_address_of_a_node_from_another_cluster(pki):
+async def test_security_log_has_the_address_of_a_node_from_another_cluster(pki):
     watch = Watch()
-    async with node(pki, "a", delegate=watch) as a, stranger(pki, pki, "cluster") as b:
+    async with node(pki, "a", delegate=watch) as a, foreign_node(pki, pki, "cluster") as b:
         with pytest.raises(JoinError):
             await b.join([a.address], timeout=0.1)
         await until(lambda: watch.of("handshake.rejected"))
-        told = watch.of("handshake.rejected")[0]
-        assert (told["reason"], told["address"]) == ("another cluster", b.address)
+        event = watch.of("handshake.rejected")[0]
+        assert (event["reason"], event["address"]) == ("another cluster", b.address)
         await until(lambda: b.stats()["net_refused_by_peer"])
         assert a.stats()["net_refused_wrong_cluster"]
         assert not a.stats()["net_refused_by_peer"]
 
 
-async def test_a_process_that_its_seed_denies_is_told_so(pki, tmp_path):
+async def test_join_error_explains_that_the_seed_denies_the_instance(pki, tmp_path):
     policy = tmp_path / "policy.toml"
     policy.write_text(
         '[[allow]]\nidentities = ["/node/*"]\nmay = ["join"]\n'
         '[deny_certificates]\nidentities = ["spiffe://test/node/b#w1"]\n'
     )
     async with node(pki, "a", policy=policy) as a, node(pki, "b", instance="w1") as b:
-        with pytest.raises(JoinError, match=r"refused us \(record is not allowed.*its policy"):
+        with pytest.raises(
+            JoinError, match=r"rejected this node \(record is not allowed.*its policy"
+        ):
             await b.join([a.address], timeout=1)
 
 
-async def test_who_may_still_join_is_not_degraded_by_a_refusal(pki):
-    async with node(pki, "a") as a, stranger(pki, Pki("test"), "we refuse") as b:
+async def test_rejection_does_not_degrade_a_node_that_is_still_joining(pki):
+    async with node(pki, "a") as a, foreign_node(pki, Pki("test"), "untrusted seed") as b:
         inside.dialler(b).dial_seeds([a.address])
         await until(inside.dialler(b).seed_rejection)
         assert b.health().status is HealthStatus.HEALTHY
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("then", ["silent", "unknown"])
-async def test_who_is_alone_because_its_seeds_are_silent_or_unknown_is_healthy(
-    pki, monkeypatch, then
-):
+async def test_node_with_silent_or_unresolvable_seeds_is_healthy(pki, monkeypatch, then):
     monkeypatch.setattr(
         "plumtree_quic.driver.driver.NetSettings", partial(NetSettings, handshake_s=0.5)
     )
@@ -104,7 +105,7 @@ async def test_who_is_alone_because_its_seeds_are_silent_or_unknown_is_healthy(
             raise OSError("no such name")
         return [(2, 2, 17, "", (ASIDE, port))]
 
-    async with stranger(pki, Pki("test"), "we refuse") as b:
+    async with foreign_node(pki, Pki("test"), "untrusted seed") as b:
         monkeypatch.setattr("socket.getaddrinfo", getaddrinfo)
         async with node(pki, "a", listen=f"{ASIDE}:0") as a:
             with pytest.raises(JoinError):

@@ -1,4 +1,4 @@
-"""What peers, delegates, stalls and half-finished calls do to a node: nothing lasting."""
+"""Bad peers, faulty delegates, stalls and interrupted calls do no lasting damage to a node."""
 
 import asyncio
 import contextlib
@@ -19,7 +19,8 @@ from plumtree_quic.proto import core
 from plumtree_quic.proto.effects import Connect, Deliver, Disconnect, Shed, Strike
 from tests.rigs import inside
 from tests.rigs.byzantine import build_spoiled
-from tests.rigs.nodes import Watch, cluster, collect, joined, node, quic
+from tests.rigs.marks import rest_slow
+from tests.rigs.nodes import Watch, cluster, collect, joined, node, quic, silent_address
 from tests.rigs.waiting import ASIDE, WAIT_S, until
 
 pytestmark = pytest.mark.usefixtures("quiet_log")
@@ -27,7 +28,7 @@ pytestmark = pytest.mark.usefixtures("quiet_log")
 
 @pytest.fixture
 def quiet_log(caplog):
-    """No test here may make the package log an exception, unless it says so."""
+    """Fail the test if the package logs an exception. Tests that expect one clear the log."""
     yield
     shown = [
         record
@@ -37,10 +38,15 @@ def quiet_log(caplog):
     assert not shown, shown
 
 
-# --- what a peer sends --------------------------------------------------------------------------
+async def shut_down(nodes):
+    """Close the nodes without `leave`, which would wait for unresponsive peers."""
+    await asyncio.gather(*(each.shutdown() for each in nodes))
 
 
-async def test_a_malformed_body_is_forwarded_counted_and_never_delivered(pki, monkeypatch):
+# --- bad input from peers -------------------------------------------------------------------------
+
+
+async def test_malformed_body_is_forwarded_counted_and_never_delivered(pki, monkeypatch):
     watch = Watch()
     async with cluster(pki, "abc", delegates={"b": watch}) as (a, b, c):
         real = wire.build_bundle
@@ -52,8 +58,8 @@ async def test_a_malformed_body_is_forwarded_counted_and_never_delivered(pki, mo
         await until(lambda: all(each.stats()["bundles_malformed"] > 1 for each in (b, c)))
         monkeypatch.setattr(wire, "build_bundle", real)
         await a.broadcast(b"good")
-        for reader in readers:
-            (message,) = await collect(reader, 1)
+        for subscription in readers:
+            (message,) = await collect(subscription, 1)
             assert message.payload == b"good"
         assert len(watch.of("bundle.malformed")) == 1, "one event, however many there are"
         assert len(b.peers()) == 2
@@ -61,12 +67,12 @@ async def test_a_malformed_body_is_forwarded_counted_and_never_delivered(pki, mo
         assert b.stats()["strikes"] == 0
 
 
-async def test_a_body_that_validate_cannot_open_is_refused(pki, monkeypatch):
-    class Judge(Delegate):
+async def test_body_that_validate_cannot_open_is_rejected(pki, monkeypatch):
+    class Validator(Delegate):
         def validate(self, message):
             return True
 
-    async with cluster(pki, "ab", delegates={"b": Judge()}) as (a, b):
+    async with cluster(pki, "ab", delegates={"b": Validator()}) as (a, b):
         real = wire.build_bundle
         monkeypatch.setattr(wire, "build_bundle", lambda **options: build_spoiled(real, options))
         await a.broadcast(b"spoiled")
@@ -74,7 +80,7 @@ async def test_a_body_that_validate_cannot_open_is_refused(pki, monkeypatch):
         assert b.stats()["bundles_delivered"] == 0
 
 
-async def test_a_request_that_nobody_answers_is_no_error_of_ours(pki):
+async def test_unhandled_request_is_not_counted_as_a_delegate_error(pki):
     async with cluster(pki, "ab", delegates={"b": Delegate()}) as (a, b):
         with pytest.raises(TimeoutError):
             await a.request(b.id, b"anybody?", timeout=0.3)
@@ -97,7 +103,7 @@ async def test_strikes_are_counted_across_a_replaced_link(pki):
         await until(lambda: inside.link(a, b.id) is None)
 
 
-async def test_who_was_cut_gets_no_new_link_for_a_while_and_then_begins_anew(pki, monkeypatch):
+async def test_disconnected_peer_is_banned_until_the_cooldown_ends(pki, monkeypatch):
     monkeypatch.setattr("plumtree_quic.driver.auth.quota.BAN_DURATION_S", 3600.0)
     eager = functools.partial(NetSettings, rejected_backoff_s=0.0, redial_s=(0.1, 0.2))
     monkeypatch.setattr("plumtree_quic.driver.driver.NetSettings", eager)
@@ -107,8 +113,8 @@ async def test_who_was_cut_gets_no_new_link_for_a_while_and_then_begins_anew(pki
         inside.turn(a)
         await until(lambda: inside.link(a, b.id) is None)
         await until(lambda: 12 in [each["step"] for each in watch.of("handshake.rejected")])
-        # Having been without a link is what it pays; then nothing is held against it. That time
-        # ends only now: on a busy machine a dial may take longer than any time chosen beforehand.
+        # The ban is the whole penalty, so its strikes are cleared. End it explicitly, because on a
+        # busy machine a dial may outlast any fixed duration.
         inside.pardon(a)
         await until(lambda: inside.link(a, b.id) is not None)
         inside.perform(a, [Strike(b.id, "bad")])
@@ -116,16 +122,16 @@ async def test_who_was_cut_gets_no_new_link_for_a_while_and_then_begins_anew(pki
         await until(lambda: a.stats()["messages_delivered"] == 1)
 
 
-async def test_frames_that_break_the_protocol_are_strikes_across_links(pki, monkeypatch):
+async def test_protocol_violations_count_as_strikes_across_links(pki, monkeypatch):
     monkeypatch.setattr("plumtree_quic.driver.auth.quota.BAN_DURATION_S", 3600.0)
     async with cluster(pki, "ab") as (a, b):
         bad = 0
-        # Three are enough; one that leaves on a link which another one just replaces never arrives.
+        # Three suffice, but a frame sent on a link that is being replaced may never arrive.
         while inside.may_return(a, b) and bad < 9:
             bad += 1
             await until(lambda: inside.link(b, a.id) is not None)
             link = inside.link(b, a.id)
-            # A frame of a kind that no lane has.
+            # A frame type that is invalid on every lane.
             link.engine.send_stream_data(inside.lane_out(link, Lane.GOSSIP).stream_id, b"\x01\xff")
             inside.endpoint(b)._dirty[link] = None
             inside.turn(b)
@@ -134,25 +140,27 @@ async def test_frames_that_break_the_protocol_are_strikes_across_links(pki, monk
         await until(lambda: not inside.may_return(a, b))
 
 
-# --- errors of our own --------------------------------------------------------------------------
+# --- internal errors ------------------------------------------------------------------------------
 
 
-async def test_an_effect_that_fails_costs_no_other_effect(pki, monkeypatch, caplog):
+async def test_failing_effect_does_not_prevent_later_effects(pki, silent, monkeypatch, caplog):
     async with cluster(pki, "abc") as (a, b, c):
         closed = []
         monkeypatch.setattr(
-            inside.endpoint(a), "want", lambda *_: (_ for _ in ()).throw(RuntimeError("a bug"))
+            inside.endpoint(a),
+            "maintain_link",
+            lambda *_: (_ for _ in ()).throw(RuntimeError("a bug")),
         )
-        monkeypatch.setattr(inside.endpoint(a), "unwant", lambda peer, now: closed.append(peer))
-        inside.perform(a, [Connect(b.id, ("127.0.0.1:9",)), Disconnect(c.id)])
+        monkeypatch.setattr(
+            inside.endpoint(a), "release_link", lambda peer, now: closed.append(peer)
+        )
+        inside.perform(a, [Connect(b.id, (silent,)), Disconnect(c.id)])
         assert closed == [c.id]
         assert a.stats()["errors"] == 1
     caplog.clear()
 
 
-async def test_a_core_that_fails_every_time_is_no_busy_loop_and_links_go_on(
-    pki, monkeypatch, caplog
-):
+async def test_persistently_failing_core_causes_no_busy_loop_or_link_loss(pki, monkeypatch, caplog):
     async with cluster(pki, "ab") as (a, b):
         monkeypatch.setattr(inside.core(a), "next_deadline", lambda: 0.0)
 
@@ -172,24 +180,26 @@ async def test_a_core_that_fails_every_time_is_no_busy_loop_and_links_go_on(
     caplog.clear()
 
 
-async def test_a_stall_is_noticed_when_packets_wait_behind_it(pki, monkeypatch):
+async def test_stall_is_detected_when_a_packet_precedes_the_timer(pki, silent, monkeypatch):
     async with cluster(pki, "ab") as (a, _b):
         await asyncio.sleep(0.3)
-        driver, told = inside.driver(a), []
-        monkeypatch.setattr(inside.core(a), "late", lambda seconds, now: told.append(seconds))
+        driver, stalls = inside.driver(a), []
+        monkeypatch.setattr(inside.core(a), "on_stall", lambda seconds, now: stalls.append(seconds))
         now = inside.now(a)
         with monkeypatch.context() as frozen:
-            # A stall of the test itself would be told, too.
+            # Otherwise a stall of the test itself would be reported too.
             frozen.setattr(driver._loop, "time", lambda: now)
-            # The turn of a packet comes before the timer that was due meanwhile.
+            # The packet is processed before the overdue timer.
             driver._timer.fires_at = now - 0.7
-            driver._on_datagrams([(b"\x40" + bytes(40), ("127.0.0.1", 9))])
-            assert told == [pytest.approx(0.7)]
+            driver._on_datagrams(
+                [(b"\x40" + bytes(40), ("127.0.0.1", int(silent.rpartition(":")[2])))]
+            )
+            assert stalls == [pytest.approx(0.7)]
             driver._turn()
-            assert len(told) == 1
+            assert len(stalls) == 1
 
 
-# --- waiting and ending -------------------------------------------------------------------------
+# --- waiting and shutdown -------------------------------------------------------------------------
 
 
 async def test_shutdown_with_live_links_is_quiet_and_counts_no_error(pki, caplog):
@@ -198,11 +208,12 @@ async def test_shutdown_with_live_links_is_quiet_and_counts_no_error(pki, caplog
         sending = [asyncio.create_task(each.broadcast(b"in flight")) for each in nodes[1:]]
         await nodes[0].shutdown()
         assert driver.counters.errors == 0
-        # An exception that nobody fetches is told by the garbage collector, at any time.
+        # The garbage collector would log an unretrieved exception at some arbitrary time.
         await asyncio.gather(*sending)
+        await shut_down(nodes)
 
 
-async def test_a_second_shutdown_waits_for_the_first(pki):
+async def test_second_shutdown_waits_for_the_first(pki):
     async with cluster(pki, "ab") as (a, _b):
         first = asyncio.create_task(a.shutdown())
         await asyncio.sleep(0)
@@ -211,7 +222,7 @@ async def test_a_second_shutdown_waits_for_the_first(pki):
         await first
 
 
-async def test_a_cancelled_shutdown_still_frees_the_address(pki):
+async def test_cancelled_shutdown_still_frees_the_address(pki):
     async with cluster(pki, "ab") as (a, b):
         address = a.address
         inside.deafen(b)
@@ -222,9 +233,10 @@ async def test_a_cancelled_shutdown_still_frees_the_address(pki):
             await closing
         async with Node(quic(pki, "c"), listen=address):
             pass
+        await b.shutdown()
 
 
-async def test_whoever_waits_is_released_by_shutdown(pki):
+async def test_shutdown_releases_all_waiting_calls(pki, silent):
     async with cluster(pki, "ab") as (a, b):
         events, messages = [], []
 
@@ -242,7 +254,7 @@ async def test_whoever_waits_is_released_by_shutdown(pki):
         b.handler("never", never)
         closed = (
             a.wait_for_peers(9, timeout=60),
-            a.join(["127.0.0.1:9"], timeout=60),
+            a.join([silent], timeout=60),
             a.request(b.id, b"?", timeout=60, handler="never"),
         )
         ended = (watch(), read())
@@ -257,7 +269,7 @@ async def test_whoever_waits_is_released_by_shutdown(pki):
         assert not inside.direct(a)._pending
 
 
-async def test_waits_that_run_out_leave_nothing_behind(pki):
+async def test_timed_out_waits_leave_no_waiters_behind(pki):
     async with node(pki, "a") as a:
         for _ in range(5):
             with pytest.raises(TimeoutError, match=r"0 of 1 peers after 0\.01 s"):
@@ -270,7 +282,7 @@ async def test_waits_that_run_out_leave_nothing_behind(pki):
         inside.publisher(a)._batch.due = inside.now(a) + 60
 
 
-async def test_an_exception_in_the_block_leaves_and_frees_the_address(pki):
+async def test_exception_in_the_block_leaves_and_frees_the_address(pki):
     watch = Watch()
     async with node(pki, "a", delegate=watch) as a:
         b = node(pki, "b")
@@ -287,7 +299,7 @@ async def test_an_exception_in_the_block_leaves_and_frees_the_address(pki):
         assert inside.driver(b).closed
 
 
-async def test_leaving_after_everybody_is_gone_waits_for_nobody(pki):
+async def test_leave_does_not_wait_when_no_peers_remain(pki):
     async with node(pki, "a") as a:
         async with node(pki, "b") as b:
             await b.join([a.address])
@@ -297,9 +309,9 @@ async def test_leaving_after_everybody_is_gone_waits_for_nobody(pki):
         idle = inside.farewell(a).wait
 
         async def timed(timeout_s):
-            began = inside.driver(a).counters.turns
+            turns_before = inside.driver(a).counters.turns
             done = await idle(timeout_s)
-            waits.append((done, inside.driver(a).counters.turns - began))
+            waits.append((done, inside.driver(a).counters.turns - turns_before))
             return done
 
         inside.farewell(a).wait = timed
@@ -307,7 +319,7 @@ async def test_leaving_after_everybody_is_gone_waits_for_nobody(pki):
         assert [done for done, _ in waits] == [True, True]
 
 
-async def test_a_dead_peer_owes_no_acknowledgement(pki, monkeypatch):
+async def test_drain_does_not_wait_for_a_dead_peer(pki, monkeypatch):
     async with cluster(pki, "ab") as (a, b):
         inside.deafen(b)
         await a.broadcast(b"into the void")
@@ -319,9 +331,10 @@ async def test_a_dead_peer_owes_no_acknowledgement(pki, monkeypatch):
             lambda key: MemberState.DEAD if key != inside.core(a).key else real(key),
         )
         assert await inside.farewell(a).wait(0.2)
+        await shut_down([a, b])
 
 
-async def test_a_cancelled_broadcast_leaves_no_hole(pki):
+async def test_cancelled_broadcast_leaves_no_sequence_gap(pki):
     async with cluster(pki, "ab") as (a, b), b.subscribe() as messages:
         first = await a.broadcast(b"1")
         inside.publisher(a)._forming_until = inside.now(a) + 60
@@ -336,7 +349,7 @@ async def test_a_cancelled_broadcast_leaves_no_hole(pki):
         assert [each.payload for each in await collect(messages, 2)] == [b"1", b"2"]
 
 
-async def test_a_delegate_may_broadcast_subscribe_and_leave_from_a_callback(pki):
+async def test_delegate_can_broadcast_subscribe_and_leave_from_a_callback(pki):
     tasks = []
 
     class Busy(Delegate):
@@ -358,7 +371,7 @@ async def test_a_delegate_may_broadcast_subscribe_and_leave_from_a_callback(pki)
         assert inside.driver(b).counters.errors == 0
 
 
-async def test_a_subscription_may_have_two_readers_and_be_closed_under_them(pki):
+async def test_subscription_can_be_closed_under_concurrent_readers(pki):
     async with cluster(pki, "ab") as (a, b):
         messages = b.subscribe()
         readers = [asyncio.create_task(anext(messages, None)) for _ in range(3)]
@@ -371,7 +384,7 @@ async def test_a_subscription_may_have_two_readers_and_be_closed_under_them(pki)
         assert sorted(message is None for message in done) == [False, True]
 
 
-async def test_a_start_that_fails_frees_the_address_and_can_be_tried_again(pki, monkeypatch):
+async def test_failed_start_frees_the_address_and_can_be_retried(pki, monkeypatch):
     async with node(pki, "a", listen=f"{ASIDE}:0") as a:
         address = a.address
     with pytest.raises(ConfigError, match="advertise"):
@@ -385,24 +398,24 @@ async def test_a_start_that_fails_frees_the_address_and_can_be_tried_again(pki, 
         assert late.address == address
 
 
-# --- room ---------------------------------------------------------------------------------------
+# --- backpressure -------------------------------------------------------------------------------
 
 
-async def test_a_loop_of_large_direct_messages_waits_for_room_and_loses_none(pki):
-    got = []
+async def test_large_direct_messages_apply_backpressure_and_none_is_lost(pki):
+    received = []
 
-    class Keep(Delegate):
+    class Collector(Delegate):
         def on_direct(self, sender, payload):
-            got.append(payload[:4])
+            received.append(payload[:4])
 
-    async with cluster(pki, "ab", delegates={"b": Keep()}) as (a, b):
+    async with cluster(pki, "ab", delegates={"b": Collector()}) as (a, b):
         for number in range(120):
             await a.send(b.id, number.to_bytes(4, "big") + bytes(60_000))
-        await until(lambda: len(got) == 120)
-        assert got == [number.to_bytes(4, "big") for number in range(120)]
+        await until(lambda: len(received) == 120)
+        assert received == [number.to_bytes(4, "big") for number in range(120)]
 
 
-async def test_a_direct_message_that_waits_ends_with_the_link(pki):
+async def test_blocked_direct_message_fails_when_the_link_closes(pki):
     async with cluster(pki, "ab") as (a, b):
         inside.deafen(b)
 
@@ -419,9 +432,10 @@ async def test_a_direct_message_that_waits_ends_with_the_link(pki):
         with pytest.raises((LinkError, NodeClosed)):
             await asyncio.wait_for(flooding, WAIT_S)
         assert not driver.direct.waiting
+        await shut_down([a, b])
 
 
-async def test_a_replaced_parent_link_stays_held_until_released(pki):
+async def test_replaced_parent_link_stays_paused_until_released(pki):
     async with cluster(pki, "abc") as (a, b, c):
         old = inside.link(a, b.id)
         full = inside.link(a, c.id)
@@ -437,7 +451,7 @@ async def test_a_replaced_parent_link_stays_held_until_released(pki):
 # --- joining ------------------------------------------------------------------------------------
 
 
-async def test_nodes_that_join_each_other_by_name_at_once_both_have_their_answer(pki):
+async def test_nodes_can_join_each_other_by_name_simultaneously(pki):
     async with node(pki, "a") as a, node(pki, "b") as b:
         ports = [each.address.rpartition(":")[2] for each in (a, b)]
         joined = await asyncio.gather(
@@ -448,19 +462,21 @@ async def test_nodes_that_join_each_other_by_name_at_once_both_have_their_answer
         await until(lambda: not inside.dialler(a).dials and not inside.dialler(b).dials)
 
 
-async def test_a_name_of_many_addresses_is_answered_by_whichever_lives(pki, monkeypatch):
+@pytest.mark.linux
+async def test_join_by_name_succeeds_if_any_address_responds(pki, monkeypatch):
     async with node(pki, "a") as a, node(pki, "b") as b:
         port = int(a.address.rpartition(":")[2])
 
-        def getaddrinfo(host, asked, **_):
-            return [(2, 2, 17, "", (each, asked)) for each in ("127.0.0.9", "127.0.0.1")]
+        def getaddrinfo(_host, port, **_):
+            return [(2, 2, 17, "", (each, port)) for each in (ASIDE, "127.0.0.1")]
 
         monkeypatch.setattr("socket.getaddrinfo", getaddrinfo)
-        assert await b.join([f"cluster.test:{port}"]) == 1
+        with silent_address(ASIDE, port):
+            assert await b.join([f"cluster.test:{port}"]) == 1
         assert not inside.dialler(b).dials
 
 
-async def test_a_seed_name_that_is_ourselves_is_no_conflict(pki):
+async def test_seed_name_that_resolves_to_the_node_itself_is_no_conflict(pki):
     watch = Watch()
     async with node(pki, "a", delegate=watch) as a:
         port = a.address.rpartition(":")[2]
@@ -469,18 +485,18 @@ async def test_a_seed_name_that_is_ourselves_is_no_conflict(pki):
         assert not watch.events
 
 
-async def test_a_late_dns_answer_does_not_bring_back_an_unwanted_peer(pki, monkeypatch):
+async def test_late_dns_response_does_not_reconnect_an_unwanted_peer(pki, silent, monkeypatch):
     async with cluster(pki, "ab") as (a, b):
         wanted = []
-        monkeypatch.setattr(inside.endpoint(a), "want", lambda *args: wanted.append(args))
+        monkeypatch.setattr(inside.endpoint(a), "maintain_link", lambda *args: wanted.append(args))
         monkeypatch.setattr(inside.core(a).overlay, "wants", lambda peer: False)
-        inside.perform(a, [Connect(b.id, ("localhost:9",))])
+        inside.perform(a, [Connect(b.id, (silent.replace("127.0.0.1", "localhost"),))])
         await until(lambda: not inside.names_sought(a))
         assert not wanted
 
 
-async def test_being_shown_our_own_present_record_is_no_conflict(pki):
-    """A peer greeted us on a link that we never saw up; we have broadcast meanwhile."""
+async def test_own_current_record_in_a_hello_is_no_conflict(pki):
+    """The peer got the record over a link that never came up here, and the node has broadcast."""
     async with node(pki, "a") as a, node(pki, "b") as b:
         await a.broadcast(b"before any link")
         record = inside.core(a).record
@@ -493,11 +509,11 @@ async def test_being_shown_our_own_present_record_is_no_conflict(pki):
         assert inside.author(a).epoch == record.epoch
 
 
-@pytest.mark.parametrize("instance", [None, "one"])
-async def test_a_node_whose_clock_went_back_starts_above_its_own_past_and_keeps_that_epoch(
+@pytest.mark.parametrize("instance", rest_slow([None, "one"]))
+async def test_node_with_a_clock_set_back_advances_and_saves_its_epoch(
     pki, tmp_path, monkeypatch, instance
 ):
-    """Others show it the record of its former life, though that has left."""
+    """Peers show it the record of its previous run, even though that run left."""
     async with node(pki, "b") as b:
         async with node(pki, "a", instance=instance) as a:
             await a.join([b.address])
@@ -516,7 +532,7 @@ async def test_a_node_whose_clock_went_back_starts_above_its_own_past_and_keeps_
 # --- addresses ----------------------------------------------------------------------------------
 
 
-async def test_advertise_without_a_port_takes_the_bound_one(pki):
+async def test_advertise_without_a_port_uses_the_bound_port(pki):
     async with (
         Node(quic(pki, "a"), listen="0.0.0.0:0", advertise="127.0.0.1") as a,
         Node(quic(pki, "b"), listen="[::1]:0", advertise="::1") as b,
@@ -531,7 +547,7 @@ async def test_advertise_without_a_port_takes_the_bound_one(pki):
 @pytest.mark.parametrize(
     "advertise", ["", ":7946", "0.0.0.0", "[::]:1", "a b", "host:99999", "[::1", "host:port"]
 )
-def test_an_advertise_that_nobody_could_dial_is_refused_at_once(pki, advertise):
+def test_undialable_advertise_address_is_rejected(pki, advertise):
     with pytest.raises(ConfigError, match=r"advertise|host:port|bracket"):
         Node(quic(pki, "a"), listen="0.0.0.0:0", advertise=advertise)
 
@@ -539,7 +555,7 @@ def test_an_advertise_that_nobody_could_dial_is_refused_at_once(pki, advertise):
 # --- queries ------------------------------------------------------------------------------------
 
 
-async def test_health_of_a_draining_a_closed_and_a_new_node(pki):
+async def test_health_of_a_new_a_draining_and_a_closed_node(pki):
     a = node(pki, "a")
     assert a.health().reasons == ("the node is new",)
     async with a:
@@ -550,18 +566,18 @@ async def test_health_of_a_draining_a_closed_and_a_new_node(pki):
     assert a.health().reasons == ("the node is closed",)
 
 
-async def test_what_went_wrong_longer_ago_than_a_minute_is_forgotten(pki):
+async def test_health_ignores_failures_older_than_a_minute(pki):
     async with node(pki, "a") as a:
         inside.core(a).broadcasts.counters.grafts_failed = 50
         assert a.health().status is HealthStatus.UNHEALTHY
-        # As if it had been looked at two minutes ago, and nothing has failed since.
+        # Simulate a sample taken two minutes ago, with no failures since.
         before = time.monotonic() - 120
         inside.status(a)._recent = CounterWindow(WINDOW_S, before - 60)
         inside.status(a)._recent.sample(inside.status(a)._recent_counters(), before)
         assert a.health().status is HealthStatus.HEALTHY
 
 
-async def test_events_that_happened_before_shutdown_are_still_read(pki):
+async def test_events_from_before_shutdown_can_still_be_read(pki):
     async with cluster(pki, "ab") as (a, _b):
         events = a.events()
         waiting = asyncio.ensure_future(anext(events))
@@ -569,32 +585,37 @@ async def test_events_that_happened_before_shutdown_are_still_read(pki):
         for number in range(3):
             inside.events(a).emit_security("limit.hit", {"number": number})
         await a.shutdown()
-        got = [await waiting] + [event async for event in events]
-        assert [e.detail["number"] for e in got if e.detail.get("kind") == "limit.hit"] == [0, 1, 2]
+        received = [await waiting] + [event async for event in events]
+        assert [e.detail["number"] for e in received if e.detail.get("kind") == "limit.hit"] == [
+            0,
+            1,
+            2,
+        ]
 
 
 async def test_nothing_is_delivered_after_shutdown(pki):
-    got = []
+    received = []
 
-    class Keep(Delegate):
+    class Collector(Delegate):
         def on_deliver(self, message):
-            got.append(message)
+            received.append(message)
 
-    async with cluster(pki, "ab", delegates={"a": Keep()}) as (a, b):
+    async with cluster(pki, "ab", delegates={"a": Collector()}) as (a, b):
         driver = inside.driver(a)
         await a.shutdown()
         bundle = wire.build_bundle(
             origin=inside.core(b).key, epoch=1, first=1, messages=[("", b"late")]
         )
         driver._perform([Deliver(bundle, 1, b.id)], time.monotonic())
-        assert not got
+        assert not received
         assert driver.counters.errors == 0
 
 
-async def test_a_peer_that_comes_and_goes_leaves_no_task_timer_or_descriptor(pki):
+@pytest.mark.slow
+async def test_peer_churn_leaks_no_task_timer_or_descriptor(pki):
     loop = asyncio.get_running_loop()
 
-    def held(a):
+    def resources(a):
         endpoint = inside.endpoint(a)
         return {
             "descriptors": len(os.listdir("/dev/fd")),
@@ -602,7 +623,7 @@ async def test_a_peer_that_comes_and_goes_leaves_no_task_timer_or_descriptor(pki
             "timers": sum(not each.cancelled() for each in loop._scheduled),
             "links": len(endpoint._links),
             "connection ids": len(endpoint._by_cid),
-            "pairs": len(inside.pairs(endpoint)),
+            "peers": len(inside.pairs(endpoint)),
             "accounts": len(inside.accounts(a)._accounts),
         }
 
@@ -616,52 +637,51 @@ async def test_a_peer_that_comes_and_goes_leaves_no_task_timer_or_descriptor(pki
             await until(lambda: not a.peers() and not inside.endpoint(a)._links)
 
         await visit()
-        before = held(a)
+        before = resources(a)
         for _ in range(12):
             await visit()
-        after = held(a)
-    # A moment may hold a few more than another; what each visit left would be a dozen.
+        after = resources(a)
+    # Allow for fluctuation: a leak of one per visit would add up to twelve.
     more = {name: after[name] - before[name] for name in after if after[name] > before[name] + 3}
     assert more == {}
 
 
-# --- no room ------------------------------------------------------------------------------------
+# --- load shedding --------------------------------------------------------------------------------
 
 
-async def test_a_link_that_is_turned_away_closes_as_overloaded_and_nobody_is_suspected(pki):
+async def test_shed_link_closes_as_overloaded_and_causes_no_suspicion(pki):
     async with cluster(pki, "abc") as (a, b, c):
         codes = []
         endpoint = inside.endpoint(b)
         poll = endpoint.poll
 
-        def note():
+        def recording_poll():
             events = poll()
             codes.extend(each.code for each in events if isinstance(each, LinkDown))
             return events
 
-        endpoint.poll = note
+        endpoint.poll = recording_poll
         inside.perform(a, [Shed(b.id)])
         inside.turn(a)
         await until(lambda: codes)
         assert codes[0] == CloseCode.OVERLOADED
-        # Both still want it in a cluster of three, so it comes back, a little later.
+        # In a cluster of three both ends still want the link, so it is reestablished.
         await until(lambda: inside.link(a, b.id))
         assert {member.state for member in c.members()} == {MemberState.ALIVE}
 
 
-async def test_who_was_turned_away_tries_whom_it_was_told_of_and_gets_in_once_there_is_room(
-    pki, monkeypatch
-):
+@pytest.mark.slow
+async def test_shed_joiner_tries_the_suggested_peers_until_one_has_capacity(pki, monkeypatch):
     async with cluster(pki, "ab") as (a, b):
         cores = [inside.core(each) for each in (a, b)]
         monkeypatch.setattr(core, "JOINERS_MAX", 0)
         monkeypatch.setattr(core.Core, "_is_near_link_limit", lambda _: True)
         for each in cores:
-            # In so small a cluster all are neighbours; to these it shall be a stranger.
+            # In such a small cluster every member is a neighbor. Keep the joiner from becoming one.
             monkeypatch.setattr(inside.overlay(each), "member_alive", lambda *_, **__: [])
         async with node(pki, "c") as c:
             await c.join([a.address])
-            # Of b it knows by a's word alone.
+            # c knows b only because a suggested it.
             await until(lambda: all(each.links_shed for each in cores))
             assert all(c.id not in {view.node_id for view in each.peers()} for each in cores)
             monkeypatch.undo()
@@ -670,19 +690,19 @@ async def test_who_was_turned_away_tries_whom_it_was_told_of_and_gets_in_once_th
             await until(lambda: inside.link(c, a.id) and inside.link(c, b.id))
 
 
-async def test_what_fails_in_the_look_of_every_second_ends_no_later_look(pki, monkeypatch, caplog):
+async def test_failing_periodic_check_does_not_stop_later_checks(pki, monkeypatch, caplog):
     monkeypatch.setattr("plumtree_quic.node.lifecycle.CHECK_INTERVAL_S", 0.01)
     a = node(pki, "a")
-    looks = []
+    checks = []
 
     def fail(_status):
-        looks.append("losses")
+        checks.append("losses")
         raise RuntimeError("counters cannot be read")
 
     monkeypatch.setattr(NodeStatus, "report_losses", fail)
-    monkeypatch.setattr(a._lifecycle, "_reload_files", lambda: looks.append("files"))
+    monkeypatch.setattr(a._lifecycle, "_reload_files", lambda: checks.append("files"))
     async with a:
-        await until(lambda: len(looks) >= 4)
-    assert looks[:4] == ["losses", "files"] * 2
-    assert "going on" in caplog.text
+        await until(lambda: len(checks) >= 4)
+    assert checks[:4] == ["losses", "files"] * 2
+    assert "continuing" in caplog.text
     caplog.clear()

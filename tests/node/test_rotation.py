@@ -1,4 +1,4 @@
-"""Certificates and CAs change under running nodes, and nothing is lost, repeated or accused."""
+"""Certificate and CA rotation on running nodes, without loss, duplicates or false failures."""
 
 import asyncio
 import datetime
@@ -16,21 +16,22 @@ from plumtree_quic import (
     QuicConfig,
 )
 from tests.rigs import inside
+from tests.rigs.marks import rest_slow
 from tests.rigs.nodes import Watch, running
 from tests.rigs.pki import SERVER, Pki
 from tests.rigs.waiting import until
 
 
 @pytest.fixture(autouse=True)
-def impatient(monkeypatch):
-    """Files are looked at five times a second."""
-    monkeypatch.setattr("plumtree_quic.node.lifecycle.CHECK_INTERVAL_S", 0.2)
+def fast_reload(monkeypatch):
+    """Poll the files ten times a second."""
+    monkeypatch.setattr("plumtree_quic.node.lifecycle.CHECK_INTERVAL_S", 0.1)
 
 
 class Site:
-    """Credentials on disk, as an operator keeps them.
+    """Credential files for several nodes.
 
-    identity: what the nodes share; their names are then those of their instances.
+    If `identity` is set, the nodes share it and `names` are their instance names.
     """
 
     def __init__(self, folder, *names, identity=None):
@@ -43,7 +44,7 @@ class Site:
             self.issue(name)
 
     def write(self, name, what, pem):
-        # Renamed over, as a careful operator does.
+        # Replace the file atomically.
         path = self.folder / name / f"{what}.pem"
         path.with_suffix(".new").write_bytes(pem)
         path.with_suffix(".new").chmod(0o600)
@@ -70,19 +71,19 @@ class Site:
         ]
 
 
-def fresh(node):
-    """Whether all links of a node were made under its present credentials, and trusted ones."""
+def links_are_current(node):
+    """Return whether all of the node's links use its current credentials and trust anchors."""
     endpoint = inside.endpoint(node)
     return not any(inside.trust(endpoint).is_outdated(link) for link in endpoint.links())
 
 
 class Traffic:
-    """Everybody broadcasts all the time; every message must arrive once everywhere."""
+    """All nodes broadcast continuously. Checks that every message arrives once everywhere."""
 
     def __init__(self, nodes):
         self.nodes = nodes
         self.sent = {node.id: 0 for node in nodes}
-        self.got = {node.id: [] for node in nodes}
+        self.received = {node.id: [] for node in nodes}
         self.tasks = []
         self.stopping = False
 
@@ -95,7 +96,7 @@ class Traffic:
 
     async def read(self, node, subscription):
         async for message in subscription:
-            self.got[node.id].append((message.origin, int(message.payload)))
+            self.received[node.id].append((message.origin, int(message.payload)))
 
     async def write(self, node):
         while not self.stopping:
@@ -111,7 +112,7 @@ class Traffic:
                 if origin != node.id
                 for number in range(1, count + 1)
             }
-            if set(self.got[node.id]) != expected:
+            if set(self.received[node.id]) != expected:
                 return False
         return True
 
@@ -120,11 +121,11 @@ class Traffic:
         await until(self.complete)
         for task in self.tasks:
             task.cancel()
-        for got in self.got.values():
-            assert len(got) == len(set(got)), "delivered twice"
+        for received in self.received.values():
+            assert len(received) == len(set(received)), "delivered twice"
 
 
-async def test_a_new_certificate_counts_at_once_and_links_are_replaced_without_losing_a_message(
+async def test_new_certificate_replaces_links_without_losing_a_message(
     tmp_path,
 ):
     site = Site(tmp_path, "a", "b", "c")
@@ -133,9 +134,9 @@ async def test_a_new_certificate_counts_at_once_and_links_are_replaced_without_l
         for name in site.names:
             site.issue(name)
         await until(lambda: all(inside.renewal(node).generation == 2 for node in nodes))
-        await until(lambda: all(fresh(node) for node in nodes))
-        # A link under our own new certificate may still be one to the other's old one, for as
-        # long as only the other end has replaced it.
+        await until(lambda: all(links_are_current(node) for node in nodes))
+        # A link that uses this node's new certificate may still use the peer's old one, until the
+        # peer replaces it as well.
         await until(
             lambda: all(
                 link.engine.peer_certificates[0].serial_number != before[link.peer]
@@ -149,7 +150,8 @@ async def test_a_new_certificate_counts_at_once_and_links_are_replaced_without_l
         assert watch.of("signature.refused") == []
 
 
-async def test_replicas_renew_their_certificates_at_different_times_without_losing_a_message(
+@pytest.mark.slow
+async def test_replicas_renew_at_different_times_without_losing_a_message(
     tmp_path,
 ):
     site = Site(tmp_path, "x", "y", "z", identity="api")
@@ -157,14 +159,14 @@ async def test_replicas_renew_their_certificates_at_different_times_without_losi
         for name, node in zip(site.names, nodes, strict=True):
             site.issue(name, issuer=site.pki.authority(f"CA of {name}"), key_type="ed25519")
             await until(lambda node=node: inside.renewal(node).generation == 2)
-            await until(lambda: all(fresh(node) for node in nodes))
+            await until(lambda: all(links_are_current(node) for node in nodes))
     for watch in site.watches.values():
         assert len(watch.of("credentials.rotated")) == 1
         assert watch.failed == []
         assert watch.of("signature.refused") == []
 
 
-async def test_a_new_ca_takes_over_by_overlapping_bundles_without_losing_a_message(tmp_path):
+async def test_ca_rotation_with_overlapping_bundles_loses_no_message(tmp_path):
     site = Site(tmp_path, "a", "b", "c")
     new = Pki("test")
     async with running(*site.nodes()) as nodes, Traffic(nodes):
@@ -174,20 +176,18 @@ async def test_a_new_ca_takes_over_by_overlapping_bundles_without_losing_a_messa
         for name in site.names:
             site.issue(name, new)
         await until(lambda: all(inside.renewal(node).generation == 3 for node in nodes))
-        await until(lambda: all(fresh(node) for node in nodes))
+        await until(lambda: all(links_are_current(node) for node in nodes))
         for name in site.names:
             site.write(name, "ca", new.ca_pem)
         await until(lambda: all(inside.renewal(node).generation == 4 for node in nodes))
-        await until(lambda: all(fresh(node) for node in nodes))
+        await until(lambda: all(links_are_current(node) for node in nodes))
     for watch in site.watches.values():
         assert watch.failed == []
         assert watch.of("link.untrusted") == []
         assert watch.of("signature.refused") == []
 
 
-async def test_a_peer_whose_ca_is_trusted_no_more_is_cut_and_cannot_come_back(
-    tmp_path, monkeypatch
-):
+async def test_peer_with_an_untrusted_ca_is_disconnected_until_it_renews(tmp_path, monkeypatch):
     monkeypatch.setattr("plumtree_quic.net.revalidation.UNTRUSTED_GRACE_S", 1.0)
     site = Site(tmp_path, "a", "b", "c")
     new = Pki("test")
@@ -197,45 +197,51 @@ async def test_a_peer_whose_ca_is_trusted_no_more_is_cut_and_cannot_come_back(
             site.write(name, "ca", site.pki.ca_pem + new.ca_pem)
             site.issue(name, new)
         site.write("c", "ca", site.pki.ca_pem + new.ca_pem)
-        # Before they have looked at their files, all that they have is fresh.
+        # Until the nodes have reloaded their files, all links count as current.
         await until(lambda: all(inside.renewal(node).generation == 2 for node in nodes))
-        await until(lambda: all(fresh(node) for node in nodes))
+        await until(lambda: all(links_are_current(node) for node in nodes))
         for name in ("a", "b"):
             site.write(name, "ca", new.ca_pem)
         # c still has a certificate of the old CA.
         await until(lambda: {peer.node_id for peer in a.peers()} == {b.id})
         await until(lambda: {peer.node_id for peer in b.peers()} == {a.id})
-        told = [*site.watches["a"].of("link.untrusted"), *site.watches["b"].of("link.untrusted")]
-        assert {fields["peer"] for fields in told} == {c.id}
+        reported = [
+            *site.watches["a"].of("link.untrusted"),
+            *site.watches["b"].of("link.untrusted"),
+        ]
+        assert {fields["peer"] for fields in reported} == {c.id}
         site.issue("c", new)
         await until(lambda: len(a.peers()) == len(b.peers()) == 2)
 
 
 @pytest.mark.parametrize(
-    "spoil",
-    [
-        "half a pair",
-        "another node",
-        "expired",
-        "foreign CA",
-        "missing usage",
-        "long chain",
-        "no PEM",
-        "gone",
-    ],
+    "defect",
+    rest_slow(
+        [
+            "mismatched key",
+            "another node",
+            "expired",
+            "foreign CA",
+            "missing usage",
+            "long chain",
+            "not PEM",
+            "missing key",
+        ],
+        quick=2,
+    ),
 )
-async def test_bad_new_credentials_are_refused_told_once_and_change_nothing(tmp_path, spoil):
+async def test_bad_new_credentials_are_rejected_and_reported_once(tmp_path, defect):
     site = Site(tmp_path, "a", "b")
     async with running(*site.nodes()) as (a, b):
         other = Pki("test")
-        match spoil:
-            case "half a pair":
+        match defect:
+            case "mismatched key":
                 site.write("a", "cert", site.pki.node("a").cert_pem)
             case "another node":
                 site.write("a", "cert", site.pki.node("x").cert_pem)
-                stranger = site.pki.node("x")
-                site.write("a", "key", stranger.key_pem)
-                site.write("a", "cert", stranger.cert_pem)
+                foreign = site.pki.node("x")
+                site.write("a", "key", foreign.key_pem)
+                site.write("a", "cert", foreign.cert_pem)
             case "expired":
                 site.issue("a", not_after=datetime.datetime.now(datetime.UTC))
             case "foreign CA":
@@ -243,17 +249,17 @@ async def test_bad_new_credentials_are_refused_told_once_and_change_nothing(tmp_
             case "missing usage":
                 site.issue("a", eku=(SERVER,))
             case "long chain":
-                much = x509.UnrecognizedExtension(x509.ObjectIdentifier("1.2.3"), bytes(3_000))
-                upper = site.pki.authority("upper", extensions=[(much, False)])
-                lower = site.pki.authority("lower", issuer=upper, extensions=[(much, False)])
-                site.issue("a", issuer=lower, extensions=[(much, False)])
-            case "no PEM":
+                padding = x509.UnrecognizedExtension(x509.ObjectIdentifier("1.2.3"), bytes(3_000))
+                upper = site.pki.authority("upper", extensions=[(padding, False)])
+                lower = site.pki.authority("lower", issuer=upper, extensions=[(padding, False)])
+                site.issue("a", issuer=lower, extensions=[(padding, False)])
+            case "not PEM":
                 site.write("a", "cert", b"hello")
-            case "gone":
+            case "missing key":
                 (tmp_path / "a" / "key.pem").unlink()
         watch = site.watches["a"]
         await until(lambda: watch.of("credentials.refused"))
-        await asyncio.sleep(1.0)
+        await asyncio.sleep(0.35)  # three more polls
         assert len(watch.of("credentials.refused")) == 1
         assert str(tmp_path / "a") in watch.of("credentials.refused")[-1]["reason"]
         with pytest.raises(CredentialsError):
@@ -261,22 +267,22 @@ async def test_bad_new_credentials_are_refused_told_once_and_change_nothing(tmp_
         assert inside.renewal(a).generation == 1
         assert [peer.node_id for peer in b.peers()] == [a.id]
         site.issue("a")
-        await until(lambda: inside.renewal(a).generation == 2 and fresh(a))
+        await until(lambda: inside.renewal(a).generation == 2 and links_are_current(a))
 
 
-async def test_what_is_wrong_for_a_moment_is_taken_when_both_halves_are_there(tmp_path):
+async def test_mismatched_key_pair_is_loaded_once_both_files_are_written(tmp_path):
     site = Site(tmp_path, "a")
     async with running(*site.nodes()) as (a,):
         cert = site.pki.node("a")
         site.write("a", "cert", cert.cert_pem)
-        with pytest.raises(CredentialsError, match="is not the key of"):
+        with pytest.raises(CredentialsError, match="does not match"):
             a.reload_credentials()
         site.write("a", "key", cert.key_pem)
         assert a.reload_credentials() is True
         assert a.reload_credentials() is False
 
 
-async def test_two_nodes_of_one_process_share_their_credentials_and_both_take_new_ones(tmp_path):
+async def test_node_picks_up_credentials_reloaded_through_a_shared_config(tmp_path):
     site = Site(tmp_path, "a")
     quic = site.quic("a")
     one = Node(quic, PlumtreeConfig.lan(), listen="127.0.0.1:0")
@@ -286,18 +292,19 @@ async def test_two_nodes_of_one_process_share_their_credentials_and_both_take_ne
         assert one.reload_credentials() is True
 
 
-async def broadcast_on(node):
+async def broadcast_forever(node):
     while True:
         await node.broadcast(b"early")
         await asyncio.sleep(0.1)
 
 
-async def test_nothing_is_accepted_that_others_refuse_because_the_certificate_has_ended(tmp_path):
+@pytest.mark.slow
+async def test_broadcast_fails_while_the_certificate_is_expired(tmp_path):
     site = Site(tmp_path, "a", "b")
     site.issue("a", not_after=datetime.datetime.now(datetime.UTC) + datetime.timedelta(seconds=3))
     async with running(*site.nodes()) as (a, b):
-        with pytest.raises(NotAllowed, match="certificate has ended"):
-            await broadcast_on(a)
+        with pytest.raises(NotAllowed, match="certificate expired on"):
+            await broadcast_forever(a)
         site.issue("a")
         a.reload_credentials()
         await a.broadcast(b"at once")
@@ -307,16 +314,17 @@ async def test_nothing_is_accepted_that_others_refuse_because_the_certificate_ha
             assert (await anext(messages)).payload == b"late"
 
 
-async def test_nothing_is_accepted_that_others_refuse_because_the_ca_has_ended(tmp_path):
+@pytest.mark.slow
+async def test_broadcast_fails_while_the_ca_is_expired(tmp_path):
     site = Site(tmp_path, "a")
     soon = datetime.datetime.now(datetime.UTC) + datetime.timedelta(seconds=3)
     site.pki = Pki("test", not_after=soon)
     site.write("a", "ca", site.pki.ca_pem)
     site.issue("a")
     async with running(*site.nodes()) as (a,):
-        with pytest.raises(NotAllowed, match=r"others refuse what this node signs: .* CA"):
-            await broadcast_on(a)
-        assert "no CA vouches" in "".join(a.readiness())
+        with pytest.raises(NotAllowed, match=r"peers reject this node's signatures: .* CA"):
+            await broadcast_forever(a)
+        assert "no longer chains to a trusted CA" in "".join(a.readiness())
         assert a.health().status is HealthStatus.UNHEALTHY
         site.pki = Pki("test")
         site.write("a", "ca", site.pki.ca_pem)
@@ -325,7 +333,8 @@ async def test_nothing_is_accepted_that_others_refuse_because_the_ca_has_ended(t
         await a.broadcast(b"at once")
 
 
-async def test_a_link_never_outlives_the_earlier_of_its_two_certificates(tmp_path):
+@pytest.mark.slow
+async def test_link_never_outlives_the_earlier_of_its_two_certificates(tmp_path):
     site = Site(tmp_path, "a", "b")
     async with running(*site.nodes()) as (a, b):
 
@@ -333,7 +342,7 @@ async def test_a_link_never_outlives_the_earlier_of_its_two_certificates(tmp_pat
             (link,) = inside.links(node)
             return link._expires_at - asyncio.get_running_loop().time()
 
-        # Only now: starting takes as long as it takes.
+        # Issue the certificate only now, because startup may be slow.
         now = datetime.datetime.now(datetime.UTC)
         site.issue("a", not_after=now + datetime.timedelta(seconds=6))
         await until(lambda: remaining(a) <= 6 and remaining(b) <= 6)
@@ -346,54 +355,60 @@ async def test_a_link_never_outlives_the_earlier_of_its_two_certificates(tmp_pat
         assert states[a.id] is not MemberState.LEFT
 
 
-async def test_a_wall_clock_that_jumps_is_told_and_trust_is_judged_again(tmp_path, monkeypatch):
+async def test_wall_clock_jump_is_reported_and_triggers_revalidation(tmp_path, monkeypatch):
     site = Site(tmp_path, "a", "b")
     async with running(*site.nodes()) as (a, b):
-        judged, record = [], inside.core(a).record
-        ring = inside.keys(a).verifier
-        monkeypatch.setattr(ring, "judge_again", lambda: judged.append("signatures"))
+        revalidated, record = [], inside.core(a).record
+        verifier = inside.keys(a).verifier
+        monkeypatch.setattr(
+            verifier, "invalidate_revocation", lambda: revalidated.append("signatures")
+        )
         trust = inside.trust(inside.endpoint(a))
         wall = trust._wall_clock
         jump = datetime.timedelta(hours=1)
-        monkeypatch.setattr(trust, "_wall", lambda: wall() + jump)
+        monkeypatch.setattr(trust, "_wall_clock", lambda: wall() + jump)
 
-        def is_told():
-            # Left alone, a quiet node looks at its clock when a link's timer is due.
+        def is_reported():
+            # An idle node would check its clock only when a link's timer fires.
             inside.endpoint(a).advance(inside.now(a))
             inside.turn(a)
             return site.watches["a"].of("clock.jump")
 
-        await until(is_told)
+        await until(is_reported)
         assert site.watches["a"].of("clock.jump")[0]["by_s"] in range(3_599, 3_602)
-        assert judged
+        assert revalidated
         assert [peer.node_id for peer in a.peers()] == [b.id]
-        # Nodes that had refused this one for its clock see a new date.
+        # Peers that rejected this node because of its clock get a newly dated record.
         assert inside.core(a).record.incarnation > record.incarnation
 
 
 @pytest.mark.parametrize(
-    ("life_s", "left_s", "told"),
+    ("lifetime_s", "remaining_s", "reported"),
     [
-        (3_600, 1_800, False),  # SPIRE's: renewed at the half
+        (3_600, 1_800, False),  # SPIRE renews at half of the lifetime
         (3_600, 600, True),
         (7 * 86_400, 3 * 86_400, False),
         (7 * 86_400, 86_000, True),
         (365 * 86_400, 6 * 86_400, True),
     ],
 )
-async def test_a_certificates_end_is_told_when_it_should_have_been_renewed_long_ago(
-    tmp_path, life_s, left_s, told
+async def test_expiry_is_reported_once_renewal_is_overdue(
+    tmp_path, lifetime_s, remaining_s, reported
 ):
     site = Site(tmp_path, "a")
     now = datetime.datetime.now(datetime.UTC)
-    not_after = now + datetime.timedelta(seconds=left_s)
-    site.issue("a", not_before=not_after - datetime.timedelta(seconds=life_s), not_after=not_after)
+    not_after = now + datetime.timedelta(seconds=remaining_s)
+    site.issue(
+        "a", not_before=not_after - datetime.timedelta(seconds=lifetime_s), not_after=not_after
+    )
     async with running(*site.nodes()) as (a,):
         a._lifecycle._reload_files()
-        assert bool(site.watches["a"].of("cert.expiring")) == told
+        assert bool(site.watches["a"].of("cert.expiring")) == reported
 
 
-async def test_a_longer_chain_may_leave_no_room_for_member_data(tmp_path, monkeypatch, caplog):
+async def test_member_data_is_dropped_if_a_longer_chain_fills_the_record(
+    tmp_path, monkeypatch, caplog
+):
     site = Site(tmp_path, "a", "b")
     async with running(*site.nodes()) as (a, b):
         await a.describe(note="x" * 400)

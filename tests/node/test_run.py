@@ -1,4 +1,4 @@
-"""`Node.run` and `Node.lifespan`: the whole life of a service."""
+"""`Node.run` and `Node.lifespan`: a service from startup to exit."""
 
 import asyncio
 import contextlib
@@ -22,7 +22,7 @@ node = Node(quic, PlumtreeConfig.lan(), listen="127.0.0.1:0", seeds=["{seed}"])
 
 
 @node.subscriber("end.*", own=True)
-def tell(message):
+def show(message):
     print(message.topic, flush=True)
 
 
@@ -39,7 +39,7 @@ print("left", flush=True)
 
 @contextlib.asynccontextmanager
 async def service(pki, files, config=None):
-    """A node, and the program with another one beside it."""
+    """Yield a node, and a process that runs PROGRAM and has joined it."""
     async with node(pki, "b", config) as b:
         pki.node("a").write(files, "a")
         (files / "ca.crt").write_bytes(pki.ca_pem)
@@ -55,39 +55,42 @@ async def service(pki, files, config=None):
             process.communicate()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("number", [signal.SIGTERM, signal.SIGINT])
-async def test_a_program_of_subscribers_leaves_the_cluster_with_a_signal(pki, files, number):
+async def test_service_leaves_the_cluster_on_a_signal(pki, files, number):
     async with service(pki, files) as (b, process):
         await b.broadcast(b"", topic="end.soon")
         assert await asyncio.to_thread(process.stdout.readline) == "end.soon\n"
         process.send_signal(number)
         assert await asyncio.to_thread(process.communicate) == ("left\n", "")
         assert process.returncode == 0
-        # It said goodbye. Otherwise it would be suspected first, and then fail.
+        # It left gracefully. Otherwise it would be suspected, and then declared dead.
         await until(lambda: not b.peer_count())
         assert b.stats()["swim_members_failed"] == 0
 
 
-async def test_who_asks_a_process_that_is_killed_learns_it_before_the_deadline(pki, files):
+@pytest.mark.slow
+async def test_request_to_a_killed_process_fails_before_its_deadline(pki, files):
     config = PlumtreeConfig(probe_interval=0.1, probe_timeout=0.1, suspicion_timeout=0.5)
     async with service(pki, files, config) as (b, process):
-        (asked,) = (each.node_id for each in b.members() if each.node_id != b.id)
-        asking = asyncio.create_task(b.request(asked, b"", 2 * WAIT_S, handler="work"))
+        (server,) = (each.node_id for each in b.members() if each.node_id != b.id)
+        call = asyncio.create_task(b.request(server, b"", 2 * WAIT_S, handler="work"))
         assert await asyncio.to_thread(process.stdout.readline) == "working\n"
         process.kill()
         with pytest.raises(ReplyLost, match="its handler may have run"):
-            await asyncio.wait_for(asking, WAIT_S)
+            await asyncio.wait_for(call, WAIT_S)
 
 
-async def test_a_program_ends_with_the_conflict_that_stopped_its_node(pki, files):
+@pytest.mark.slow
+async def test_service_exits_with_the_identity_conflict_that_stopped_it(pki, files):
     async with service(pki, files) as (b, process), node(pki, "a", seeds=[b.address]):
-        said, errors = await asyncio.to_thread(process.communicate)
-        assert (said, process.returncode) == ("", 1)
-        assert "IdentityConflict: another process runs as" in errors
+        output, errors = await asyncio.to_thread(process.communicate)
+        assert (output, process.returncode) == ("", 1)
+        assert "IdentityConflict: another process is running as" in errors
 
 
-async def test_run_says_where_it_cannot_work(pki):
-    with pytest.raises(LocalProtocolError, match="one runs here already"):
+async def test_run_fails_inside_an_event_loop_or_outside_the_main_thread(pki):
+    with pytest.raises(LocalProtocolError, match="from a running event loop"):
         node(pki, "a").run()
     found = []
 
@@ -103,7 +106,7 @@ async def test_run_says_where_it_cannot_work(pki):
     assert "main thread" in found[0]
 
 
-async def test_the_node_lives_as_long_as_the_web_application(pki):
+async def test_node_runs_for_the_duration_of_the_lifespan(pki):
     a = node(pki, "a")
     async with a.lifespan(object()) as state:
         assert state is None

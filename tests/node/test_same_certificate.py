@@ -1,4 +1,4 @@
-"""Two processes with one certificate: the later start goes on, and the other says why it stops."""
+"""Two processes with one certificate: the newer one keeps running, and the older one stops."""
 
 import asyncio
 import logging
@@ -20,10 +20,10 @@ async def read(iteration):
 
 
 async def stopped(first):
-    """The error with which `first` has stopped; its text names the cure."""
+    """Wait until `first` has stopped, check the hint in its error, and return the error."""
     error = await asyncio.wait_for(first.wait_closed(), WAIT_S)
     assert isinstance(error, IdentityConflict)
-    assert "certificate of its own" in str(error)
+    assert "its own certificate" in str(error)
     return error
 
 
@@ -31,7 +31,7 @@ def error_lines(caplog):
     return [each.getMessage() for each in caplog.records if each.levelno >= logging.ERROR]
 
 
-async def test_whoever_waits_for_a_node_learns_that_another_process_took_over(pki, caplog):
+async def test_all_waiters_learn_that_another_process_took_over(pki, caplog):
     async def run(first):
         async with first:
             await first.join([b.address])
@@ -55,14 +55,14 @@ async def test_whoever_waits_for_a_node_learns_that_another_process_took_over(pk
     assert error_lines(caplog) == [str(error)]
 
 
-@pytest.mark.parametrize("dialler", ["the older", "the newer"])
-async def test_two_that_know_nobody_else_find_out(pki, caplog, dialler):
+@pytest.mark.parametrize("initiator", ["older", "newer"])
+async def test_conflict_is_detected_without_a_third_node(pki, caplog, initiator):
     watch = Watch()
     first, second = node(pki, "a", delegate=watch), node(pki, "a")
     await first.start()
     await asyncio.sleep(0.002)  # epochs are milliseconds
     await second.start()
-    ends = (first, second) if dialler == "the older" else (second, first)
+    ends = (first, second) if initiator == "older" else (second, first)
     joining = asyncio.create_task(ends[0].join([ends[1].address], timeout=WAIT_S))
     error = await stopped(first)
     assert second.address in str(error)
@@ -78,7 +78,7 @@ async def test_two_that_know_nobody_else_find_out(pki, caplog, dialler):
     assert await second.wait_closed() is None
 
 
-async def test_of_two_that_dial_each_other_at_once_one_goes_on(pki):
+async def test_one_of_two_nodes_that_dial_each_other_survives(pki):
     first, second = node(pki, "a"), node(pki, "a")
     await first.start()
     await asyncio.sleep(0.002)
@@ -91,15 +91,17 @@ async def test_of_two_that_dial_each_other_at_once_one_goes_on(pki):
 
 
 @pytest.mark.parametrize(
-    ("options", "cure"),
+    ("options", "hint"),
     [
-        ({}, "certificate of its own, or instance='auto' to all that share one"),
-        ({"instance": "web"}, "another instance name, or instance='auto'"),
+        ({}, "its own certificate, or set instance='auto' on all that share one"),
+        ({"instance": "web"}, "a unique instance name, or set instance='auto'"),
         # As if all pods advertised the name of their service.
-        ({"instance": "auto", "advertise": "localhost:9"}, "its own as `advertise`"),
+        ({"instance": "auto", "advertise": "shared"}, "set a unique `advertise` for each"),
     ],
 )
-async def test_the_error_says_how_processes_can_share_a_certificate(pki, options, cure):
+async def test_error_explains_how_processes_can_share_a_certificate(pki, silent, options, hint):
+    if "advertise" in options:
+        options = options | {"advertise": silent.replace("127.0.0.1", "localhost")}
     async with node(pki, "b") as b:
         first, second = node(pki, "a", **options), node(pki, "a", **options)
         await first.start()
@@ -108,13 +110,13 @@ async def test_the_error_says_how_processes_can_share_a_certificate(pki, options
             await second.join([b.address])
             error = await asyncio.wait_for(first.wait_closed(), WAIT_S)
             assert isinstance(error, IdentityConflict)
-            assert f"runs as {second.id} at {second.address}" in str(error)
-            assert cure in str(error)
+            assert f"is running as {second.id} at {second.address}" in str(error)
+            assert hint in str(error)
             await second.broadcast(b"still here")
 
 
-async def test_a_seed_that_leads_back_to_the_node_itself_is_no_conflict(pki, caplog):
-    """The address of a load balancer, for one."""
+async def test_seed_that_loops_back_to_the_node_is_no_conflict(pki, caplog):
+    """For example, the address of a load balancer."""
     async with Relay(seed=1) as relay, node(pki, "a") as a:
         assert await a.join([relay.add("a", a.address)], timeout=WAIT_S) == 0
         await a.broadcast(b"alone")
@@ -122,7 +124,7 @@ async def test_a_seed_that_leads_back_to_the_node_itself_is_no_conflict(pki, cap
     assert [each for each in caplog.records if each.levelno >= logging.WARNING] == []
 
 
-async def test_an_ordinary_end_has_no_error_and_who_waits_for_it_may_be_cancelled(pki):
+async def test_wait_closed_can_be_cancelled_and_normally_returns_none(pki):
     async with node(pki, "a") as a:
         waiting = asyncio.create_task(a.wait_closed())
         await asyncio.sleep(0)
@@ -136,14 +138,14 @@ async def test_an_ordinary_end_has_no_error_and_who_waits_for_it_may_be_cancelle
     assert await never_started.wait_closed() is None
 
 
-async def test_an_instance_whose_farewell_somebody_else_signs_stops_and_says_why(pki, caplog):
-    """A thief of the key, or a sibling by mistake: all others take the instance for gone."""
+async def test_instance_stops_if_another_process_signs_its_leave(pki, caplog):
+    """The signer is a key thief or a misconfigured sibling. Peers consider the instance gone."""
     cert = pki.node("api")
     victim, thief = (node(pki, cert=cert, instance=name) for name in ("victim", "thief"))
     async with running(node(pki, "b"), thief) as (b, _):
         await victim.start()
         await victim.join([b.address])
-        farewell = wire.build_update(
+        leave_update = wire.build_update(
             subject=member_key(victim.id),
             epoch=inside.author(victim).epoch,
             incarnation=0,
@@ -152,12 +154,12 @@ async def test_an_instance_whose_farewell_somebody_else_signs_stops_and_says_why
             instance=victim.id.instance,
             **inside.author(thief).signing_args(SignatureKind.STATE_UPDATE),
         )
-        inside.send(thief, b.id, StateUpdates((farewell,)))
+        inside.send(thief, b.id, StateUpdates((leave_update,)))
         error = await asyncio.wait_for(victim.wait_closed(), WAIT_S)
         assert isinstance(error, IdentityConflict)
-        assert "has told the cluster that it leaves" in str(error)
+        assert "announced that it is leaving the cluster" in str(error)
         assert error_lines(caplog) == [str(error)]
-        # Its next start has a later epoch, which the farewell does not concern.
+        # A restart has a later epoch, to which the leave does not apply.
         async with node(pki, cert=cert, instance="victim", seeds=[b.address]) as again:
             await until(lambda: again.id in [each.node_id for each in b.peers()])
             await again.broadcast(b"back")

@@ -11,6 +11,7 @@ from plumtree_quic import HealthStatus, PlumtreeConfig, SqliteStore, TimedOut, t
 from plumtree_quic.observe import health
 from plumtree_quic.store.sqlite_writer import SqliteWriter
 from plumtree_quic.testing import run_in_virtual_time
+from tests.rigs.marks import rest_slow
 from tests.rigs.nodes import node
 from tests.rigs.waiting import until
 
@@ -20,7 +21,7 @@ def stall_of(publisher):
 
 
 async def time_out(publisher, payload, times, timeout=0.5):
-    """Broadcast until so many calls in a row have timed out."""
+    """Broadcast until `times` consecutive calls have timed out."""
     in_a_row = 0
     while in_a_row < times:
         try:
@@ -31,7 +32,9 @@ async def time_out(publisher, payload, times, timeout=0.5):
         await asyncio.sleep(0.01)
 
 
-@pytest.mark.parametrize(("size", "recovery"), [(30_000, "idle"), (3_000_000, "success")])
+@pytest.mark.parametrize(
+    ("size", "recovery"), rest_slow([(30_000, "idle"), (3_000_000, "success")])
+)
 def test_health_names_the_slow_member_while_broadcasts_time_out(size, recovery):
     async def publish():
         config = PlumtreeConfig(max_message_size=4 << 20, message_cache_ttl=120.0)
@@ -67,7 +70,7 @@ async def test_health_reports_a_call_that_waits_for_the_store(pki, tmp_path, mon
 @pytest.mark.parametrize(
     "failing", [(SqliteWriter, "apply"), (SqliteStore, "_read_page")], ids=["write", "read"]
 )
-async def test_a_reason_names_only_events_that_are_in_the_log(
+async def test_health_reason_cites_only_events_that_were_logged(
     pki, tmp_path, monkeypatch, caplog, failing
 ):
     def fail(*_):
@@ -84,7 +87,7 @@ async def test_a_reason_names_only_events_that_are_in_the_log(
                 await until(
                     lambda: a.stats()["store_commit_errors"] + a.stats()["store_read_errors"]
                 )
-        await until(lambda: "works again" in str(a.health().reasons))
+        await until(lambda: "has recovered" in str(a.health().reasons))
         named = set(re.findall(r"`(\w+\.\w+)`", str(a.health().reasons)))
     assert len(named) == 1
     assert named <= {getattr(each, "event", "") for each in caplog.records}

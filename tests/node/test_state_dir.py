@@ -1,4 +1,4 @@
-"""Files in the state directory are written whole or not at all; a damaged one stops no start."""
+"""Files in the state directory are written atomically, and a corrupt one never prevents startup."""
 
 import asyncio
 import errno
@@ -20,7 +20,7 @@ from plumtree_quic.node.state_dir import (
     StateDir,
 )
 from tests.rigs.nodes import node
-from tests.rigs.waiting import ASIDE, until
+from tests.rigs.waiting import until
 
 
 def peer(name, *addresses, domain="test"):
@@ -37,53 +37,53 @@ def state(tmp_path):
     return StateDir(tmp_path, "test", "default")
 
 
-def put(tmp_path, value, *, head=b"plumtree-quic peers 1 ", body=None):
+def write_file(tmp_path, value, *, head=b"plumtree-quic peers 1 ", body=None):
     body = json.dumps(value).encode() if body is None else body
     digest = hashlib.sha256(body).hexdigest().encode()
     (tmp_path / "peers").write_bytes(head + digest + b"\n" + body)
 
 
-def ours(peers):
+def document(peers):
     return {"trust_domain": "test", "cluster": "default", "peers": peers}
 
 
-def test_what_is_written_is_read_and_nobody_else_may_read_it(state, tmp_path):
+def test_peers_file_round_trips_and_is_private(state, tmp_path):
     state.write_peers(PEERS)
     assert state.read_peers() == PEERS
     assert stat.S_IMODE((tmp_path / "peers").stat().st_mode) == 0o600
     assert os.listdir(tmp_path) == ["peers"]
 
 
-def test_without_a_file_nothing_is_known_and_nothing_is_said(state, caplog):
+def test_missing_file_yields_no_peers_and_no_log(state, caplog):
     assert state.read_peers() == []
     assert not caplog.records
 
 
-def test_a_file_is_written_flushed_renamed_and_its_directory_flushed(state, tmp_path, monkeypatch):
+def test_write_syncs_the_file_renames_it_and_syncs_the_directory(state, tmp_path, monkeypatch):
     done = []
     fsync, replace = system.sync, os.replace
 
-    def note_fsync(fd):
+    def record_fsync(fd):
         done.append("directory" if stat.S_ISDIR(os.fstat(fd).st_mode) else "file")
-        # What is flushed is all there, and under its own name only afterwards.
+        # The file is complete when it is synced, and is renamed only afterwards.
         if done[-1] == "file":
             assert (tmp_path / "peers.new").stat().st_size > 100
             assert not (tmp_path / "peers").exists()
         fsync(fd)
 
-    def note_replace(*args):
+    def record_replace(*args):
         done.append("rename")
         replace(*args)
 
-    monkeypatch.setattr(system, "sync", note_fsync)
-    monkeypatch.setattr(os, "replace", note_replace)
-    monkeypatch.setattr(os, "rename", note_replace)
+    monkeypatch.setattr(system, "sync", record_fsync)
+    monkeypatch.setattr(os, "replace", record_replace)
+    monkeypatch.setattr(os, "rename", record_replace)
     state.write_peers(PEERS)
     assert done == ["file", "rename", "directory"]
 
 
 @pytest.mark.parametrize("call", ["plumtree_quic.system.sync", "os.replace"])
-def test_a_write_that_fails_leaves_the_old_file_as_it_was(state, monkeypatch, call):
+def test_failed_write_leaves_the_old_file_intact(state, monkeypatch, call):
     state.write_peers(PEERS)
 
     def fail(*_args):
@@ -98,7 +98,7 @@ def test_a_write_that_fails_leaves_the_old_file_as_it_was(state, monkeypatch, ca
     assert state.read_peers() == PEERS[:1]
 
 
-def test_a_torn_write_is_noticed_wherever_it_was_torn(state, tmp_path, caplog):
+def test_torn_write_is_detected_at_any_offset(state, tmp_path, caplog):
     state.write_peers(PEERS)
     whole = (tmp_path / "peers").read_bytes()
     for size in range(len(whole)):
@@ -112,18 +112,18 @@ def test_a_torn_write_is_noticed_wherever_it_was_torn(state, tmp_path, caplog):
     assert {record.event for record in caplog.records} == {"peers.ignored"}
 
 
-def test_every_flipped_bit_is_noticed(state, tmp_path):
+def test_flipped_bit_is_detected_in_every_byte(state, tmp_path):
     state.write_peers(PEERS)
     whole = (tmp_path / "peers").read_bytes()
     for at in range(len(whole)):
-        spoiled = bytearray(whole)
-        spoiled[at] ^= 1 << at % 8
-        (tmp_path / "peers").write_bytes(spoiled)
+        corrupt = bytearray(whole)
+        corrupt[at] ^= 1 << at % 8
+        (tmp_path / "peers").write_bytes(corrupt)
         assert state.read_peers() == []
 
 
 @pytest.mark.parametrize(("domain", "cluster"), [("other", "default"), ("test", "other")])
-def test_the_file_of_another_cluster_is_ignored(state, tmp_path, caplog, domain, cluster):
+def test_file_of_another_cluster_is_ignored(state, tmp_path, caplog, domain, cluster):
     StateDir(tmp_path, domain, cluster).write_peers([peer("a", domain=domain)])
     assert state.read_peers() == []
     assert "another cluster" in caplog.text
@@ -145,10 +145,8 @@ def test_the_file_of_another_cluster_is_ignored(state, tmp_path, caplog, domain,
         b"NaN",
     ],
 )
-def test_a_hostile_file_with_a_good_checksum_gives_nothing_and_raises_nothing(
-    state, tmp_path, caplog, body
-):
-    put(tmp_path, None, body=body)
+def test_hostile_file_with_a_valid_checksum_is_ignored(state, tmp_path, caplog, body):
+    write_file(tmp_path, None, body=body)
     assert state.read_peers() == []
     assert len(caplog.records) == 1
 
@@ -176,26 +174,24 @@ def test_a_hostile_file_with_a_good_checksum_gives_nothing_and_raises_nothing(
         ["spiffe://test/" + "x" * 5_000, ["10.0.0.1:7946"]],
     ],
 )
-def test_an_entry_that_cannot_be_a_member_is_left_out_and_the_others_are_taken(
-    state, tmp_path, entry
-):
+def test_invalid_entries_are_skipped(state, tmp_path, entry):
     good = ["spiffe://test/node/a", ["10.0.0.1:7946", "[::1]:7946"]]
-    put(tmp_path, ours([entry, good, entry]))
+    write_file(tmp_path, document([entry, good, entry]))
     assert state.read_peers() == PEERS[:1]
 
 
-def test_members_and_addresses_are_bounded_both_ways(state, tmp_path):
+def test_peers_and_addresses_are_bounded_on_write_and_read(state, tmp_path):
     many = [peer(f"n{number}") for number in range(PEERS_MAX + 5)]
     state.write_peers(many)
     assert state.read_peers() == many[:PEERS_MAX]
-    put(tmp_path, ours([[str(each.node_id), list(each.addresses)] for each in many]))
+    write_file(tmp_path, document([[str(each.node_id), list(each.addresses)] for each in many]))
     assert state.read_peers() == many[:PEERS_MAX]
     addresses = [f"10.0.0.1:{port}" for port in range(1, 30)]
-    put(tmp_path, ours([["spiffe://test/node/a", addresses]]))
+    write_file(tmp_path, document([["spiffe://test/node/a", addresses]]))
     assert state.read_peers() == [peer("a", *addresses[:ADDRESSES_MAX])]
 
 
-def test_the_largest_file_that_we_write_is_one_that_we_read(state, tmp_path):
+def test_largest_written_file_is_within_the_read_limit(state, tmp_path):
     addresses = [f"{number}{'x' * 255}:7946" for number in range(ADDRESSES_MAX)]
     many = [peer(f"{number:04}{'y' * 100}", *addresses) for number in range(PEERS_MAX)]
     state.write_peers(many)
@@ -203,14 +199,14 @@ def test_the_largest_file_that_we_write_is_one_that_we_read(state, tmp_path):
     assert state.read_peers() == many
 
 
-def test_a_file_that_is_too_large_is_not_read_to_its_end(state, tmp_path, caplog):
+def test_oversized_file_is_not_read_in_full(state, tmp_path, caplog):
     with (tmp_path / "peers").open("wb") as out:
         out.truncate(FILE_BYTES_MAX * 1_000)
     assert state.read_peers() == []
     assert "larger than" in caplog.text
 
 
-def test_addresses_that_nobody_could_dial_are_not_written(state):
+def test_undialable_addresses_are_not_written(state):
     state.write_peers([peer("a", "10.0.0.1:1", "no port", "ü:7"), peer("b", "nowhere")])
     assert state.read_peers() == [peer("a", "10.0.0.1:1")]
 
@@ -230,16 +226,16 @@ def make_unreadable(path):
 
 
 @pytest.mark.parametrize("make", [make_directory, make_link, os.mkfifo, make_unreadable])
-def test_what_is_no_regular_file_of_ours_is_ignored_and_reading_never_waits(state, tmp_path, make):
+def test_special_or_unreadable_file_is_ignored_without_blocking(state, tmp_path, make):
     make(tmp_path / "peers")
-    got = []
-    reader = threading.Thread(target=lambda: got.append(state.read_peers()), daemon=True)
+    results = []
+    reader = threading.Thread(target=lambda: results.append(state.read_peers()), daemon=True)
     reader.start()
     reader.join(20)
-    assert got == [[]]
+    assert results == [[]]
 
 
-def test_a_link_where_the_new_file_is_to_be_is_not_written_through(state, tmp_path):
+def test_symlink_at_the_temporary_path_is_not_followed(state, tmp_path):
     (tmp_path / "precious").write_text("precious")
     (tmp_path / "peers.new").symlink_to(tmp_path / "precious")
     state.write_peers(PEERS)
@@ -250,73 +246,77 @@ def test_a_link_where_the_new_file_is_to_be_is_not_written_through(state, tmp_pa
 # --- the node -----------------------------------------------------------------------------------
 
 
-def told(tmp_path):
+def saved_peers(tmp_path):
     return [each.node_id.name for each in StateDir(tmp_path, "test", "default").read_peers()]
 
 
-async def test_a_restarted_node_finds_its_cluster_without_a_seed(pki, tmp_path):
+async def test_restarted_node_finds_its_cluster_without_a_seed(pki, tmp_path):
     async with node(pki, "a") as a:
         async with node(pki, "b", state_dir=tmp_path) as b:
             await b.join([a.address])
             await b.wait_for_peers(1)
-        assert told(tmp_path) == ["a"]
+        assert saved_peers(tmp_path) == ["a"]
         async with node(pki, "b", state_dir=tmp_path) as b:
             await b.wait_for_peers(1, timeout=15)
             await a.wait_for_peers(1, timeout=15)
 
 
-async def test_a_restarted_node_is_unsettled_until_it_has_found_somebody(pki, tmp_path):
-    gone = peer("gone", f"{ASIDE}:9")
+async def test_restarted_node_is_unsettled_until_it_finds_a_peer(pki, tmp_path, silent):
+    gone = peer("gone", silent)
     StateDir(tmp_path, "test", "default").write_peers([gone])
     async with node(pki, "a", state_dir=tmp_path) as a:
-        assert a.unsettled() == [f"nobody from before the restart is found yet: {gone.node_id}"]
+        assert a.unsettled() == [
+            f"no peer from before the restart has been found yet: {gone.node_id}"
+        ]
         async with node(pki, "b") as b:
             await b.join([a.address])
             await until(lambda: not a.unsettled())
-        # Who was never found may have left for good.
+        # The saved peer that was never found may have left permanently.
         await until(lambda: a.peer_count() == 0)
         assert a.unsettled() == []
 
 
-async def test_who_is_looked_for_no_more_keeps_no_node_unsettled(pki, tmp_path, monkeypatch):
-    StateDir(tmp_path, "test", "default").write_peers([peer("gone", f"{ASIDE}:9")])
+async def test_expired_saved_peer_does_not_keep_a_node_unsettled(
+    pki, tmp_path, silent, monkeypatch
+):
+    StateDir(tmp_path, "test", "default").write_peers([peer("gone", silent)])
     async with node(pki, "a", state_dir=tmp_path) as a:
         assert len(a.unsettled()) == 1
         monkeypatch.setattr("plumtree_quic.driver.dialer.DEAD_TTL_S", 0.0)
         assert a.unsettled() == []
 
 
-async def test_a_node_under_another_name_does_not_wait_for_itself(pki, tmp_path):
-    StateDir(tmp_path, "test", "default").write_peers([peer("a", f"{ASIDE}:9")])
+async def test_node_does_not_wait_for_itself_among_the_saved_peers(pki, tmp_path, silent):
+    StateDir(tmp_path, "test", "default").write_peers([peer("a", silent)])
     async with node(pki, "a", state_dir=tmp_path) as a:
         assert a.unsettled() == []
 
 
-async def test_join_is_content_when_a_remembered_member_answers_and_no_seed_does(pki, tmp_path):
+async def test_join_succeeds_if_only_a_saved_peer_responds(pki, tmp_path, silent):
     async with node(pki, "a") as a:
         async with node(pki, "b", state_dir=tmp_path) as b:
             await b.join([a.address])
             await b.wait_for_peers(1)
         async with node(pki, "b", state_dir=tmp_path) as b:
-            assert await b.join(["127.0.0.1:1"], timeout=20) == 0
+            assert await b.join([silent], timeout=20) == 0
             assert b.peer_count() == 1
 
 
 @pytest.mark.parametrize("content", [b"", b"damaged", b"plumtree-quic peers 1 0\n{}"])
-async def test_a_bad_file_never_stops_a_node_which_then_writes_a_good_one(pki, tmp_path, content):
+async def test_node_starts_with_a_corrupt_file_and_replaces_it(pki, tmp_path, content):
     (tmp_path / "peers").write_bytes(content)
     async with node(pki, "a") as a, node(pki, "b", state_dir=tmp_path) as b:
         await b.join([a.address])
         await b.wait_for_peers(1)
-    assert told(tmp_path) == ["a"]
+    assert saved_peers(tmp_path) == ["a"]
 
 
-async def test_a_file_of_nobody_does_not_replace_one_of_somebody(pki, tmp_path):
-    StateDir(tmp_path, "test", "default").write_peers([peer("gone", "127.0.0.1:1")])
+async def test_empty_peer_list_does_not_overwrite_saved_peers(pki, tmp_path, silent):
+    StateDir(tmp_path, "test", "default").write_peers([peer("gone", silent)])
     async with node(pki, "b", state_dir=tmp_path) as b:
         with pytest.raises(JoinError):
-            await b.join(["127.0.0.1:1"], timeout=0.2)
-    assert told(tmp_path) == ["gone"]
+            await b.join([silent], timeout=0.2)
+    assert saved_peers(tmp_path) == ["gone"]
 
 
 async def test_changes_are_written_while_the_node_runs(pki, tmp_path, monkeypatch):
@@ -324,14 +324,14 @@ async def test_changes_are_written_while_the_node_runs(pki, tmp_path, monkeypatc
     async with node(pki, "a") as a, node(pki, "b", state_dir=tmp_path) as b:
         await b.join([a.address])
         async with asyncio.timeout(15):
-            while told(tmp_path) != ["a"]:
+            while saved_peers(tmp_path) != ["a"]:
                 await asyncio.sleep(0.02)
         written = (tmp_path / "peers").stat().st_mtime_ns
         await asyncio.sleep(0.3)
         assert (tmp_path / "peers").stat().st_mtime_ns == written
 
 
-async def test_a_directory_that_became_unwritable_costs_a_log_line(pki, tmp_path, caplog):
+async def test_failure_to_save_peers_is_only_logged(pki, tmp_path, caplog):
     state = tmp_path / "state"
     async with node(pki, "a") as a:
         async with node(pki, "b", state_dir=state) as b:

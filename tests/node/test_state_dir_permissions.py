@@ -47,7 +47,7 @@ def test_writable_parent_is_reported_unless_it_is_sticky(state, name):
     assert list(writable_by_others(state.parent / name)) == []
 
 
-def test_directories_of_all_symbolic_links_on_the_way_are_checked(state, tmp_path, monkeypatch):
+def test_directories_of_all_symlinks_in_the_path_are_checked(state, tmp_path, monkeypatch):
     (tmp_path / "links").mkdir(mode=0o755)
     (tmp_path / "links/second").symlink_to("../parent")
     (tmp_path / "first").symlink_to("links/second")
@@ -61,6 +61,7 @@ def test_directories_of_all_symbolic_links_on_the_way_are_checked(state, tmp_pat
         directory.chmod(0o755)
 
 
+@pytest.mark.slow
 @needs_root
 @pytest.mark.parametrize("name", [".", ".."])
 def test_directory_of_another_user_is_reported(state, name):
@@ -70,9 +71,7 @@ def test_directory_of_another_user_is_reported(state, name):
 
 
 @pytest.mark.parametrize(("members", "count"), [([], 0), (["bob"], 1)])
-def test_parent_may_be_writable_by_the_private_group_of_the_user(
-    state, monkeypatch, members, count
-):
+def test_parent_may_be_writable_by_the_users_private_group(state, monkeypatch, members, count):
     if IS_ROOT:
         os.chown(state.parent, -1, UID)
     gid = state.parent.stat().st_gid
@@ -83,6 +82,7 @@ def test_parent_may_be_writable_by_the_private_group_of_the_user(
     assert len(list(writable_by_others(state))) == count
 
 
+@pytest.mark.slow
 @needs_root
 @pytest.mark.parametrize(
     ("in_pod", "name", "count"), [(True, "plumtree", 0), (True, ".", 1), (False, "plumtree", 1)]

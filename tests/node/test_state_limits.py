@@ -1,4 +1,4 @@
-"""A wrong file in the state directory causes a quick error that names it and does not quote it."""
+"""A bad file in the state directory causes an immediate error that names it without quoting it."""
 
 import os
 import sqlite3
@@ -9,7 +9,7 @@ import pytest
 
 from plumtree_quic import ConfigError, PlumtreeConfig, StoreError
 from plumtree_quic.config import StorageConfig
-from plumtree_quic.store import sqlite_schema as database
+from plumtree_quic.store import sqlite_schema
 from tests.rigs import nodes
 from tests.rigs.store import opened, sqlite_store
 
@@ -33,21 +33,23 @@ def sparse(path, size):
     ("name", "limit"), [("epoch", "4,096 bytes"), *((each, "64 GiB") for each in STORE_FILES)]
 )
 async def test_oversized_file_is_rejected_with_its_limit(pki, tmp_path, name, limit):
-    sparse(tmp_path / name, database.FILE_BYTES_MAX + 1)
+    sparse(tmp_path / name, sqlite_schema.FILE_BYTES_MAX + 1)
     with pytest.raises((ConfigError, StoreError), match=f"{name} .*limit of {limit}") as raised:
         await start(pki, tmp_path)
     assert SECRET not in str(raised.value)
 
 
-def test_limit_of_the_store_grows_with_its_capacity(tmp_path):
-    sparse(tmp_path / "store.db", database.FILE_BYTES_MAX + 1)
+def test_store_size_limit_grows_with_its_capacity(tmp_path):
+    sparse(tmp_path / "store.db", sqlite_schema.FILE_BYTES_MAX + 1)
     with pytest.raises(StoreError, match="not a database"):
-        sqlite_store(tmp_path, bytes_max=database.FILE_BYTES_MAX).open(None, 0)
+        sqlite_store(tmp_path, bytes_max=sqlite_schema.FILE_BYTES_MAX).open(None, 0)
 
 
 @pytest.mark.parametrize("name", ["epoch", *STORE_FILES, "messages.db.lock"])
 @pytest.mark.parametrize(
-    "make", [os.mkfifo, os.mkdir, lambda path: path.symlink_to("/dev/zero")], ids="fdl"
+    "make",
+    [os.mkfifo, os.mkdir, lambda path: path.symlink_to("/dev/zero")],
+    ids=["fifo", "directory", "device"],
 )
 async def test_special_file_is_rejected_without_blocking(pki, tmp_path, name, make):
     await start(pki, tmp_path)
@@ -57,7 +59,7 @@ async def test_special_file_is_rejected_without_blocking(pki, tmp_path, name, ma
         await start(pki, tmp_path)
     if name in STORE_FILES:
         with pytest.raises(StoreError, match=f"{name} is not a regular file"):
-            database.verify_file(tmp_path / "messages.db")
+            sqlite_schema.verify_file(tmp_path / "messages.db")
 
 
 @pytest.mark.parametrize(
@@ -68,7 +70,7 @@ async def test_special_file_is_rejected_without_blocking(pki, tmp_path, name, ma
     ],
     ids=["schema", "text"],
 )
-def test_error_of_a_damaged_store_does_not_quote_it(tmp_path, statement):
+def test_error_for_a_corrupt_store_does_not_quote_it(tmp_path, statement):
     with opened(sqlite_store(tmp_path)):
         pass
     with closing(sqlite3.connect(tmp_path / "store.db", isolation_level=None)) as db:

@@ -1,4 +1,4 @@
-"""After an error, a timer or thread of the node runs again, or health reports it."""
+"""After an error, the node's timers and threads either resume or are reported in its health."""
 
 import asyncio
 import threading
@@ -15,7 +15,7 @@ from tests.rigs.waiting import WAIT_S, until
 
 
 def fail_once(monkeypatch, owner, name, error=MemoryError):
-    """Let the next call raise. Return a list that is filled when it has."""
+    """Make the next call raise. Return a list that becomes non-empty when it has."""
     real, failed = getattr(owner, name), []
 
     def call(*args, **named):
@@ -28,8 +28,8 @@ def fail_once(monkeypatch, owner, name, error=MemoryError):
     return failed
 
 
-@pytest.mark.parametrize("step", ["look_at_clocks", "rang", "set"])
-def test_the_protocol_timer_survives_an_error(monkeypatch, step):
+@pytest.mark.parametrize("step", ["check_clocks", "mark_fired", "set"])
+def test_protocol_timer_survives_an_error(monkeypatch, step):
     async def idle():
         async with testing.cluster(1) as net:
             driver = inside.driver(net[0])
@@ -44,14 +44,14 @@ def test_the_protocol_timer_survives_an_error(monkeypatch, step):
     run_in_virtual_time(idle())
 
 
-def test_an_ordered_subscription_gets_its_gap_after_an_error_in_its_timer(monkeypatch):
+def test_ordered_subscription_gets_its_gap_after_a_timer_error(monkeypatch):
     async def read():
         async with testing.cluster(2) as net:
-            origin, reader = net
-            ordered = reader.subscribe(order="fifo", gap_timeout=0.5)
+            origin, receiver = net
+            ordered = receiver.subscribe(order="fifo", gap_timeout=0.5)
             await origin.broadcast(b"first")
             await anext(ordered)
-            failed = fail_once(monkeypatch, delivery, "settle_order")
+            failed = fail_once(monkeypatch, delivery, "release_held")
             inside.publisher(origin)._next_seq += 1
             await origin.broadcast(b"third")
             gap, _ = await collect(ordered, 2)
@@ -61,24 +61,22 @@ def test_an_ordered_subscription_gets_its_gap_after_an_error_in_its_timer(monkey
     run_in_virtual_time(read())
 
 
-async def test_an_error_in_one_delivery_does_not_hold_up_the_rest_of_a_commit(
-    pki, tmp_path, monkeypatch
-):
+async def test_delivery_error_does_not_block_the_rest_of_a_commit(pki, tmp_path, monkeypatch):
     async with node(pki, store=SqliteStore(tmp_path / "a.db", retention_s=86_400)) as a:
         await a.broadcast(b"first")
-        failed = fail_once(monkeypatch, type(inside.driver(a).persistence), "hand_over")
+        failed = fail_once(monkeypatch, type(inside.driver(a).persistence), "deliver_now")
         await a.broadcast(b"second", timeout=WAIT_S)
         assert failed
 
 
-async def test_a_members_name_is_looked_up_again_if_no_thread_could_start(pki, monkeypatch):
+async def test_lookup_is_retried_if_its_thread_could_not_start(pki, monkeypatch):
     monkeypatch.setattr("plumtree_quic.driver.dialer.LOOKUP_RETRY_S", 0.05)
     port = free_port("127.0.0.1")
     named = node(pki, "b", listen=f"127.0.0.1:{port}", advertise=f"localhost:{port}")
     async with node(pki, "a") as a, named as b, node(pki, "c") as c:
         await b.join([a.address])
         await until(lambda: not a.unsettled())
-        monkeypatch.setattr(inside.endpoint(b), "want", lambda *_: None)  # Only c dials.
+        monkeypatch.setattr(inside.endpoint(b), "maintain_link", lambda *_: None)  # Only c dials.
         with monkeypatch.context() as patch:
             patch.setattr(threading.Thread, "start", refuse_thread)
             await c.join([a.address])
@@ -91,7 +89,7 @@ def refuse_thread(_):
 
 
 @pytest.mark.parametrize("thread", ["store-writer", "store-reader"])
-async def test_a_crashed_store_thread_makes_the_node_unhealthy(pki, tmp_path, monkeypatch, thread):
+async def test_crashed_store_thread_makes_the_node_unhealthy(pki, tmp_path, monkeypatch, thread):
     store = SqliteStore(tmp_path / "a.db")
     async with node(pki, store=store) as a:
         await a.broadcast(b"stored")

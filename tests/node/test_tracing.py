@@ -1,4 +1,4 @@
-"""Traces over real links: one trace from the application that publishes to every node."""
+"""Tracing over real links: one trace spans the publishing application and every node."""
 
 import subprocess
 import sys
@@ -23,7 +23,7 @@ UNSAMPLED = SAMPLED[:-1] + "0"
 
 
 class Traced:
-    """A provider of its own: tests of one process do not see one another's spans."""
+    """A private tracer provider, so that tests do not see each other's spans."""
 
     def __init__(self, **options):
         self.exporter = InMemorySpanExporter()
@@ -44,14 +44,14 @@ def by_node(spans):
     return {span.attributes["plumtree.node"]: span for span in spans}
 
 
-async def test_one_trace_goes_from_the_application_through_three_nodes(pki, traced):
+async def test_one_trace_spans_the_application_and_three_nodes(pki, traced):
     async with cluster(pki, "abc", tracer=traced.tracer) as (a, b, c):
-        reader = c.subscribe()
+        subscription = c.subscribe()
         with traced.tracer.start_as_current_span("order") as order:
             receipt = await a.broadcast(b"one coffee", topic="orders")
-        # b has no reader: it relays, and is on the way all the same.
+        # b has no subscription, but as a relay it still records a span.
         await until(lambda: len(traced.spans("deliver")) == 2)
-        (message,) = await collect(reader, 1)
+        (message,) = await collect(subscription, 1)
     (published,) = traced.spans("publish")
     delivered = by_node(traced.spans("deliver"))
     assert set(delivered) == {b.id, c.id}
@@ -74,78 +74,78 @@ async def test_one_trace_goes_from_the_application_through_three_nodes(pki, trac
     assert "one coffee" not in "".join(each.to_json() for each in traced.spans())
 
 
-async def test_what_is_not_sampled_makes_no_span_and_is_carried_all_the_same(pki, traced):
+async def test_unsampled_trace_is_propagated_without_spans(pki, traced):
     async with cluster(pki, "ab", tracer=traced.tracer) as (a, b):
-        reader = b.subscribe()
+        subscription = b.subscribe()
         await a.broadcast(b"1", trace=UNSAMPLED)
         await a.broadcast(b"2")
-        messages = await collect(reader, 2)
+        messages = await collect(subscription, 2)
     assert [each.trace for each in messages] == [UNSAMPLED, None]
     assert traced.spans() == []
 
 
-async def test_a_sampler_that_says_no_is_obeyed_by_every_node(pki, traced):
+async def test_sampler_decision_to_drop_is_respected_by_every_node(pki, traced):
     off = Traced(sampler=ALWAYS_OFF)
     async with (
         node(pki, "a", tracer=off.tracer) as a,
         node(pki, "b", tracer=traced.tracer) as b,
     ):
         await joined(b, a)
-        reader = b.subscribe()
+        subscription = b.subscribe()
         await a.broadcast(b"x", trace=SAMPLED)
-        (message,) = await collect(reader, 1)
+        (message,) = await collect(subscription, 1)
     assert message.trace.startswith(SAMPLED[:35])
     assert message.trace.endswith("-00")
     assert traced.spans() == []
 
 
-async def test_without_a_tracer_a_trace_is_handed_on_as_it_was_given(pki):
-    heard = []
+async def test_trace_is_propagated_unchanged_without_a_tracer(pki):
+    traces_seen = []
 
-    class Hears(Delegate):
+    class Recorder(Delegate):
         def on_deliver(self, message):
-            heard.append(message.trace)
+            traces_seen.append(message.trace)
 
-    async with cluster(pki, "ab", delegates={"b": Hears()}) as (a, b):
-        reader = b.subscribe()
+    async with cluster(pki, "ab", delegates={"b": Recorder()}) as (a, b):
+        subscription = b.subscribe()
         for text in (SAMPLED, None, "no traceparent", UNSAMPLED):
             await a.broadcast(b"x", trace=text)
-        messages = await collect(reader, 4)
-    assert [each.trace for each in messages] == [SAMPLED, None, None, UNSAMPLED] == heard
+        messages = await collect(subscription, 4)
+    assert [each.trace for each in messages] == [SAMPLED, None, None, UNSAMPLED] == traces_seen
 
 
 async def test_each_message_of_a_bundle_has_its_own_trace(pki, traced):
     async with cluster(pki, "ab", tracer=traced.tracer) as (a, b):
         await a.broadcast(b"first")
-        reader = b.subscribe()
+        subscription = b.subscribe()
         built = a.stats()["bundles_built"]
         given = {}
         for number in range(30):
             text = f"00-{number + 1:032x}-{1:016x}-01" if number % 3 == 0 else None
             receipt = await a.broadcast(b"%d" % number, topic=f"t{number % 2}", trace=text)
             given[receipt.id] = (f"t{number % 2}", number + 1 if text else 0)
-        messages = [each for each in await collect(reader, 30) if each.payload != b"first"]
+        messages = [each for each in await collect(subscription, 30) if each.payload != b"first"]
         await until(lambda: len(traced.spans("deliver")) == 10)
         assert a.stats()["bundles_built"] - built < 30, "several were in one bundle"
     for message in messages:
         trace_id = int(message.trace[3:35], 16) if message.trace else 0
         assert (message.topic, trace_id) == given[message.id]
-    told = {
+    reported = {
         each.attributes["messaging.message.id"]: (
             each.attributes["messaging.destination.name"],
             each.context.trace_id,
         )
         for each in traced.spans("deliver")
     }
-    assert told == {str(name): what for name, what in given.items() if what[1]}
+    assert reported == {str(name): expected for name, expected in given.items() if expected[1]}
 
 
-async def test_a_large_message_keeps_its_trace_and_makes_one_span_a_node(pki, traced):
+async def test_large_message_keeps_its_trace_and_makes_one_span_per_node(pki, traced):
     config = PlumtreeConfig.lan(max_message_size=1 << 20)
     async with cluster(pki, "abc", config, tracer=traced.tracer) as (a, b, _):
-        reader = b.subscribe()
+        subscription = b.subscribe()
         await a.broadcast(bytes(300_000), topic="film", trace=SAMPLED)
-        (message,) = await collect(reader, 1)
+        (message,) = await collect(subscription, 1)
         await until(lambda: len(traced.spans("deliver film")) == 2)
     (published,) = traced.spans("publish film")
     assert len(message.payload) == 300_000
@@ -153,7 +153,7 @@ async def test_a_large_message_keeps_its_trace_and_makes_one_span_a_node(pki, tr
     assert len(traced.spans("deliver")) == 2
 
 
-async def test_what_is_read_again_from_a_store_has_its_trace(pki, traced):
+async def test_message_replayed_from_a_store_keeps_its_trace(pki, traced):
     async with (
         node(pki, "a") as a,
         node(pki, "b", store=MemoryStore(), tracer=traced.tracer) as b,
@@ -164,10 +164,10 @@ async def test_what_is_read_again_from_a_store_has_its_trace(pki, traced):
         await collect(first, 1)
         (again,) = await collect(b.subscribe(since=0), 1)
         assert again.trace == SAMPLED
-    assert len(traced.spans("deliver")) == 1, "who reads again is no hop"
+    assert len(traced.spans("deliver")) == 1, "a replay is not a hop"
 
 
-async def test_a_broadcast_that_fails_is_told_without_a_payload(pki, traced):
+async def test_failed_broadcast_is_recorded_without_its_payload(pki, traced):
     async with node(pki, "a", PlumtreeConfig.lan(max_message_size=10), tracer=traced.tracer) as a:
         with pytest.raises(MessageTooLarge):
             await a.broadcast(b"mark" * 10, trace=SAMPLED)
@@ -177,7 +177,7 @@ async def test_a_broadcast_that_fails_is_told_without_a_payload(pki, traced):
     assert "mark" not in published.to_json()
 
 
-async def test_a_local_parent_stays_local_and_passes_on_its_trace_state(pki):
+async def test_local_parent_stays_local_and_passes_on_its_trace_state(pki):
     traced = Traced(sampler=ParentBased(ALWAYS_ON, remote_parent_sampled=ALWAYS_OFF))
     state = trace.TraceState([("vendor", "7")])
     parent = trace.SpanContext(1, 2, False, trace.TraceFlags(1), state)
@@ -204,7 +204,7 @@ async def test_spans_have_the_conventional_attributes(pki, traced):
     assert [each.context.span_id for each in delivered.links] == [one.context.span_id]
 
 
-def test_a_failed_delivery_records_only_the_type_of_its_error(traced):
+def test_failed_delivery_records_only_the_error_type(traced):
     traces = [(0, wire.pack_trace(SAMPLED))]
     bundle = wire.build_bundle(origin=KEY_B, epoch=1, first=1, messages=[("t", b"")], traces=traces)
     spans = tracing.Spans(traced.tracer, ALPHA)
@@ -218,43 +218,45 @@ def test_a_failed_delivery_records_only_the_type_of_its_error(traced):
     assert "mark" not in span.to_json()
 
 
-async def test_no_message_is_lost_for_a_sampler_that_fails(pki, caplog):
-    class Fails(Sampler):
+async def test_failing_sampler_loses_no_message(pki, caplog):
+    class FailingSampler(Sampler):
         def should_sample(self, *args, **kwargs):
             raise ValueError
 
         def get_description(self):
             return "fails"
 
-    tracer = Traced(sampler=Fails()).tracer
+    tracer = Traced(sampler=FailingSampler()).tracer
     async with node(pki, "a") as a, node(pki, "b", tracer=tracer) as b:
         await joined(b, a)
-        reader = b.subscribe()
+        subscription = b.subscribe()
         await a.broadcast(b"x", trace=SAMPLED)
-        await collect(reader, 1)
+        await collect(subscription, 1)
     assert "tracing.error" in [getattr(each, "event", "") for each in caplog.records]
 
 
-async def test_who_judges_and_who_hears_a_message_know_its_trace(pki, caplog):
-    judged = []
+async def test_validate_and_delegate_error_logs_get_the_trace(pki, caplog):
+    validated = []
 
-    class Judges(Delegate):
+    class Validator(Delegate):
         def validate(self, message):
-            judged.append(message.trace)
+            validated.append(message.trace)
             return True
 
         def on_deliver(self, message):
             raise ValueError
 
-    async with cluster(pki, "ab", delegates={"b": Judges()}) as (a, b):
+    async with cluster(pki, "ab", delegates={"b": Validator()}) as (a, b):
         await a.broadcast(b"x", trace=SAMPLED)
         await until(lambda: b.stats()["delegate_errors"])
-    assert judged == [SAMPLED]
-    (told,) = [each for each in caplog.records if getattr(each, "event", "") == "delegate.error"]
-    assert told.trace_id == SAMPLED[3:35]
+    assert validated == [SAMPLED]
+    (reported,) = [
+        each for each in caplog.records if getattr(each, "event", "") == "delegate.error"
+    ]
+    assert reported.trace_id == SAMPLED[3:35]
 
 
-def test_the_spans_of_a_second_are_bounded_and_those_left_out_counted(traced):
+def test_spans_per_second_are_limited_and_drops_are_counted(traced):
     now = [1.0]
     spans = tracing.Spans(traced.tracer, ALPHA, lambda: now[0])
     count = tracing.SPANS_PER_SECOND_MAX + 20
@@ -263,20 +265,20 @@ def test_the_spans_of_a_second_are_bounded_and_those_left_out_counted(traced):
         epoch=1,
         first=1,
         messages=[("t", b"x")] * count,
-        traces=[(place, wire.pack_trace(SAMPLED)) for place in range(count)],
+        traces=[(index, wire.pack_trace(SAMPLED)) for index in range(count)],
     )
     with spans.deliver(Kept(0, bundle, 1, BETA)):
         pass
     assert len(traced.spans()) == tracing.SPANS_PER_SECOND_MAX
-    told = [each.attributes.get("plumtree.spans_left_out") for each in traced.spans()]
-    assert [each for each in told if each] == [20]
+    reported = [each.attributes.get("plumtree.spans_left_out") for each in traced.spans()]
+    assert [each for each in reported if each] == [20]
     now[0] = 2.0
     with spans.deliver(Kept(0, bundle, 1, BETA)):
         pass
     assert len(traced.spans()) == 2 * tracing.SPANS_PER_SECOND_MAX
 
 
-def test_a_node_without_a_tracer_does_not_load_opentelemetry():
+def test_node_without_a_tracer_does_not_import_opentelemetry():
     code = (
         "import sys, plumtree_quic.node; "
         "sys.exit(any(name.startswith('opentelemetry') for name in sys.modules))"
@@ -284,7 +286,7 @@ def test_a_node_without_a_tracer_does_not_load_opentelemetry():
     assert subprocess.run([sys.executable, "-c", code], check=False).returncode == 0
 
 
-def test_the_current_span_is_the_one_that_we_are_in(traced):
+def test_current_returns_the_active_span(traced):
     spans = tracing.Spans(traced.tracer, ALPHA)
     assert spans.current() == b""
     for _ in range(2):

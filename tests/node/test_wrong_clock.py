@@ -1,6 +1,6 @@
-"""A node that started with a clock that was days off joins by itself once the clock is right.
+"""A node started with a clock that is days off joins by itself once the clock is corrected.
 
-The node runs in a process of its own under libfaketime.
+The node runs in a separate process under libfaketime.
 """
 
 import asyncio
@@ -17,6 +17,8 @@ from plumtree_quic.node.state_dir import read_epoch
 from tests.rigs.nodes import collect, node
 from tests.rigs.pki import Pki, utc
 from tests.rigs.waiting import WAIT_S, until
+
+pytestmark = pytest.mark.slow
 
 DATES = {"not_before": utc(days=-10), "not_after": utc(days=10)}
 PROGRAM = """
@@ -98,7 +100,7 @@ class Machine:
 
 
 @pytest.mark.parametrize(("offset", "sign"), [("+3d", "all"), ("-3d", "all"), ("+3d", "off")])
-async def test_a_node_joins_when_its_clock_is_corrected(tmp_path, offset, sign):
+async def test_node_joins_when_its_clock_is_corrected(tmp_path, offset, sign):
     machine = Machine(tmp_path, sign)
     async with machine.seed, machine.running(offset):
         await machine.publish(b"under the wrong clock")
@@ -109,7 +111,7 @@ async def test_a_node_joins_when_its_clock_is_corrected(tmp_path, offset, sign):
         assert offset == "-3d" or machine.seed.stats()["gate_refused"] == 0
 
 
-async def test_a_node_restarts_with_a_store_and_an_epoch_file_from_the_future(tmp_path):
+async def test_node_restarts_with_a_store_and_epoch_file_from_the_future(tmp_path):
     machine = Machine(tmp_path, "all")
     async with machine.seed:
         async with machine.running("+3d"):

@@ -1,4 +1,4 @@
-"""Requests around a member that stops, and around a handler that is new."""
+"""RPC failover while a member shuts down, and discovery of new handlers."""
 
 import asyncio
 import collections
@@ -11,9 +11,10 @@ from plumtree_quic import LinkError, NoHandler
 from plumtree_quic.node.rpc.routing import NO_HANDLER_WAIT_S
 from plumtree_quic.testing import cluster
 from tests.rigs.lifecycle import in_virtual_time, pair, start
+from tests.rigs.marks import rest_slow
 
 
-@pytest.mark.parametrize(("delay_s", "loss"), [(0.0, 0.0), (0.05, 0.0), (0.01, 0.05)])
+@pytest.mark.parametrize(("delay_s", "loss"), rest_slow([(0.01, 0.05), (0.0, 0.0), (0.05, 0.0)]))
 @in_virtual_time
 async def test_rolling_restarts_fail_no_request(delay_s, loss):
     runs, numbers, is_done = collections.Counter(), itertools.count(), False
@@ -23,7 +24,7 @@ async def test_rolling_restarts_fail_no_request(delay_s, loss):
         await asyncio.sleep(0.05)
         return request.payload
 
-    async def ask():
+    async def send_requests():
         while not is_done:
             payload = b"%d" % next(numbers)
             assert await net[0].request_any(payload, handler="work") == payload
@@ -36,7 +37,7 @@ async def test_rolling_restarts_fail_no_request(delay_s, loss):
             is_done = False
             async with asyncio.TaskGroup() as group:
                 for _ in range(20):
-                    group.create_task(ask())
+                    group.create_task(send_requests())
                 await asyncio.sleep(0.3)
                 await servers[name].leave()
                 await servers[name].shutdown()
@@ -48,27 +49,27 @@ async def test_rolling_restarts_fail_no_request(delay_s, loss):
 
 @pytest.mark.parametrize("after_s", [0.0, 0.05, 0.1, 0.15, 0.19])
 @in_virtual_time
-async def test_a_request_in_flight_when_its_server_closes_is_known_not_to_have_run(after_s):
+async def test_request_in_flight_to_a_closing_server_is_known_not_to_run(after_s):
     async with pair() as (net, office, shop):
         shop.handler("work", lambda _: b"")
         net.delay(0.2)
         closing = asyncio.create_task(shop.shutdown())
         await asyncio.sleep(after_s)
-        with pytest.raises(LinkError, match="has not started"):
+        with pytest.raises(LinkError, match="did not run"):
             await office.request(shop.id, b"", handler="work")
         await closing
 
 
 @in_virtual_time
-async def test_requests_that_are_still_queued_at_the_deadline_fail_over():
+async def test_requests_still_queued_at_the_shutdown_deadline_fail_over():
     async def slow(_):
         await asyncio.sleep(2.2)
         return b"slow"
 
     async with pair() as (net, office, shop):
         shop.handler("work", slow, concurrency=1)
-        asking = [office.request_any(b"", handler="work", timeout=30) for _ in range(8)]
-        replies = asyncio.gather(*asking)
+        calls = [office.request_any(b"", handler="work", timeout=30) for _ in range(8)]
+        replies = asyncio.gather(*calls)
         await asyncio.sleep(0.5)
         await start(net, "spare", work=lambda _: b"spare")
         await shop.leave()
@@ -93,12 +94,12 @@ async def test_callers_avoid_a_draining_member():
 
 
 @in_virtual_time
-async def test_a_request_to_a_member_that_has_left_fails_at_once():
+async def test_request_to_a_departed_member_fails_immediately():
     async with pair() as (_, office, shop):
         await shop.leave()
         await shop.shutdown()
         await asyncio.sleep(1)
-        began_at = time.monotonic()
+        started_at = time.monotonic()
         for call in (
             office.request(shop.id, b"", handler="work"),
             office.request(shop.id, b""),
@@ -106,7 +107,7 @@ async def test_a_request_to_a_member_that_has_left_fails_at_once():
         ):
             with pytest.raises(LinkError, match="has left"):
                 await call
-        assert time.monotonic() - began_at < 0.01
+        assert time.monotonic() - started_at < 0.01
 
 
 @in_virtual_time
@@ -118,11 +119,11 @@ async def test_request_any_finds_a_handler_that_was_just_registered():
             assert await net[0].request_any(b"", handler=f"work{number}") == b"done"
 
 
-@pytest.mark.parametrize(("timeout", "took_s"), [(10, NO_HANDLER_WAIT_S), (0.3, 0.3)])
+@pytest.mark.parametrize(("timeout", "expected_s"), [(10, NO_HANDLER_WAIT_S), (0.3, 0.3)])
 @in_virtual_time
-async def test_request_any_gives_up_on_a_missing_handler_within_its_timeout(timeout, took_s):
+async def test_request_any_reports_a_missing_handler_within_its_timeout(timeout, expected_s):
     async with cluster(2) as net:
-        began_at = time.monotonic()
+        started_at = time.monotonic()
         with pytest.raises(NoHandler):
             await net[0].request_any(b"", handler="work", timeout=timeout)
-        assert took_s - 0.1 <= time.monotonic() - began_at <= took_s
+        assert expected_s - 0.1 <= time.monotonic() - started_at <= expected_s

@@ -1,4 +1,4 @@
-"""User functions cannot see each other's context, and cannot end a task of the node."""
+"""User functions have isolated contexts, and cannot terminate the node's tasks."""
 
 import asyncio
 import contextvars
@@ -21,6 +21,7 @@ from plumtree_quic.node.node import loop_of
 from plumtree_quic.node.supervisor import RESTART_DELAY_S, SupervisedTask
 from plumtree_quic.testing import cluster
 from tests.rigs.lifecycle import events, in_virtual_time, pair
+from tests.rigs.marks import rest_slow
 from tests.rigs.nodes import quic
 from tests.rigs.waiting import WAIT_S
 
@@ -39,37 +40,37 @@ def decorated(function):
 
 
 @in_virtual_time
-async def test_each_call_gets_its_own_copy_of_the_context_of_start():
+async def test_each_call_gets_a_copy_of_the_startup_context():
     seen = {}
 
-    def look(name):
+    def record(name):
         seen.setdefault(name, set()).add(user.get())
         user.set(f"set by {name}")
         return b""
 
-    def looking(name):
-        async def look_later(*_):
+    def async_recorder(name):
+        async def record_later(*_):
             await asyncio.sleep(0.01)
-            return look(name)
+            return record(name)
 
-        return look_later
+        return record_later
 
-    class Looking(Delegate):
+    class Recorder(Delegate):
         def on_deliver(self, message):
-            look("on_deliver")
+            record("on_deliver")
 
         def on_request(self, sender, payload):
-            return look("on_request")
+            return record("on_request")
 
         def validate(self, message):
-            return look("validate") == b""
+            return record("validate") == b""
 
     async def route():
         user.set("web request")
         for name, function in kinds.items():
             shop.handler(name, function)
             shop.subscriber("news", function, own=True)
-        shop.subscriber("other", print, on_gap=lambda: look("on_gap"))
+        shop.subscriber("other", print, on_gap=lambda: record("on_gap"))
         for name in [*kinds] * 2:
             await shop.broadcast(b"", "news")
             await shop.request(shop.id, b"", handler=name)
@@ -78,12 +79,12 @@ async def test_each_call_gets_its_own_copy_of_the_context_of_start():
             await office.request(shop.id, b"")
 
     kinds = {
-        "async": looking("async"),
-        "def": lambda _: look("def"),
-        "decorated": decorated(looking("decorated")),
+        "async": async_recorder("async"),
+        "def": lambda _: record("def"),
+        "decorated": decorated(async_recorder("decorated")),
     }
     async with cluster(1) as net:
-        office, shop = net[0], net.node("shop", delegate=Looking())
+        office, shop = net[0], net.node("shop", delegate=Recorder())
         user.set("service")
         await shop.start()
         user.set("changed after the start")
@@ -94,21 +95,21 @@ async def test_each_call_gets_its_own_copy_of_the_context_of_start():
 
 
 @in_virtual_time
-async def test_a_decorator_and_its_coroutine_share_one_context():
-    async def who(_):
+async def test_decorator_and_its_coroutine_share_one_context():
+    async def current_user(_):
         return user.get().encode()
 
     def as_admin(request):
         user.set("admin")
-        return who(request)
+        return current_user(request)
 
     async with pair() as (_, office, shop):
         shop.handler("who", as_admin)
         assert await office.request(shop.id, b"", handler="who") == b"admin"
 
 
-class Later:
-    """An awaitable that is no coroutine."""
+class CustomAwaitable:
+    """An awaitable that is not a coroutine."""
 
     def __init__(self, work):
         self.work = work
@@ -117,9 +118,11 @@ class Later:
         return self.work.__await__()
 
 
-@pytest.mark.parametrize("wrap", [decorated, lambda function: lambda each: Later(function(each))])
+@pytest.mark.parametrize(
+    "wrap", [decorated, lambda function: lambda each: CustomAwaitable(function(each))]
+)
 @in_virtual_time
-async def test_a_function_that_returns_an_awaitable_is_async(wrap):
+async def test_function_returning_an_awaitable_is_treated_as_async(wrap):
     ended = []
 
     async def work(given):
@@ -184,10 +187,10 @@ async def cancel_itself_later():
 
 @pytest.mark.parametrize("fault", [*FAULTS, cancel_itself_and_return, cancel_itself_later])
 @in_virtual_time
-async def test_a_subscriber_gets_the_next_message_whatever_it_does(fault):
+async def test_subscriber_gets_the_next_message_after_any_fault(fault):
     done = []
 
-    async def take(message):
+    async def process(message):
         if message.payload == b"fault":
             await fault()
         else:
@@ -195,7 +198,7 @@ async def test_a_subscriber_gets_the_next_message_whatever_it_does(fault):
             done.append(message.payload)
 
     async with pair() as (_, office, shop):
-        shop.subscriber("work", take)
+        shop.subscriber("work", process)
         for payload in (b"1", b"2"):
             await office.broadcast_many([b"fault", payload], "work")
             await asyncio.sleep(0.5)
@@ -203,9 +206,9 @@ async def test_a_subscriber_gets_the_next_message_whatever_it_does(fault):
         assert done == [b"1", b"2"]
 
 
-@pytest.mark.parametrize("fault", FAULTS)
+@pytest.mark.parametrize("fault", rest_slow(FAULTS, quick=4))
 @in_virtual_time
-async def test_a_handler_answers_the_next_request_whatever_it_raises(fault):
+async def test_handler_serves_the_next_request_after_any_fault(fault):
     async def work(request):
         if request.payload:
             await fault()
@@ -236,21 +239,21 @@ async def test_functions_recover_when_threads_can_be_started_again():
         assert len(got) == 3
 
 
-def test_a_pool_that_cannot_grow_uses_the_threads_that_it_has():
-    workers, go_on = DaemonThreadPool(4, "test"), threading.Event()
-    first = workers.submit(go_on.wait)
+def test_pool_that_cannot_grow_uses_its_existing_threads():
+    workers, proceed = DaemonThreadPool(4, "test"), threading.Event()
+    first = workers.submit(proceed.wait)
     with NO_THREADS:
         second = workers.submit(int, "2")
-    go_on.set()
+    proceed.set()
     assert (first.result(WAIT_S), second.result(WAIT_S)) == (True, 2)
-    together = threading.Barrier(4)
-    for each in [workers.submit(together.wait, WAIT_S) for _ in range(4)]:
+    barrier = threading.Barrier(4)
+    for each in [workers.submit(barrier.wait, WAIT_S) for _ in range(4)]:
         each.result()
     workers.shutdown()
 
 
 @in_virtual_time
-async def test_the_tasks_of_a_node_return_after_they_were_all_cancelled(caplog):
+async def test_background_tasks_restart_after_all_are_cancelled(caplog):
     caplog.set_level("INFO")
     async with pair() as (_, _, shop):
         shop.subscriber("orders", print, on_gap=print)
@@ -265,7 +268,7 @@ async def test_the_tasks_of_a_node_return_after_they_were_all_cancelled(caplog):
 
 
 @in_virtual_time
-async def test_a_task_that_is_cancelled_between_two_runs_stays_ended():
+async def test_task_cancelled_between_restarts_stays_stopped():
     runs = []
 
     async def crash():
@@ -279,7 +282,7 @@ async def test_a_task_that_is_cancelled_between_two_runs_stays_ended():
     assert len(runs) == 2
 
 
-def test_health_reports_that_the_event_loop_has_ended(pki):
+def test_health_reports_a_stopped_event_loop(pki):
     node = BlockingNode(quic(pki), listen="127.0.0.1:0")
     node.start()
     loop, socket = loop_of(node._node), node._node._lifecycle.parts.driver._socket

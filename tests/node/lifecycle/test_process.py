@@ -1,4 +1,4 @@
-"""A process ends on SIGTERM from its first moment, also as PID 1, and exits quietly."""
+"""A process exits quietly on SIGTERM at any point of its startup, even as PID 1."""
 
 import os
 import shlex
@@ -33,6 +33,7 @@ def signaling(directory, name="SIGTERM"):
     return {"PYTHONPATH": f"{directory}{os.pathsep}{ROOT}"}
 
 
+@pytest.mark.slow
 @pytest.mark.linux
 @pytest.mark.parametrize(
     ("arguments", "status"),
@@ -45,7 +46,7 @@ def signaling(directory, name="SIGTERM"):
     ],
     ids=["module", "script", "subscribe", "cluster-member", "seeds"],
 )
-def test_sigterm_during_imports_ends_pid_1(tmp_path, arguments, status):
+def test_sigterm_during_imports_terminates_pid_1(tmp_path, arguments, status):
     assert python(signaling(tmp_path), *arguments, prefix=AS_PID_1, status=status) == ""
 
 
@@ -58,12 +59,13 @@ def test_sigterm_during_imports_ends_pid_1(tmp_path, arguments, status):
     ],
     ids=["killed", "interrupted", "ignored"],
 )
-def test_other_processes_keep_the_usual_behavior(tmp_path, prefix, name, status):
+def test_other_processes_keep_the_default_signal_behavior(tmp_path, prefix, name, status):
     assert python(signaling(tmp_path, name), SCRIPT, "top", prefix=prefix, status=status) == ""
 
 
+@pytest.mark.slow
 @pytest.mark.linux
-def test_the_image_keeps_a_sigterm_from_before_the_interpreter_started():
+def test_image_preserves_a_sigterm_sent_before_python_starts():
     entry = (ROOT / "deploy/Containerfile").read_text().partition("ENTRYPOINT [")[2]
     *wrapper, _ = shlex.split(entry.partition("]")[0].replace(",", ""))
     early = ("bash", "-c", 'kill -TERM $$; exec "$@"', "bash")
@@ -71,7 +73,8 @@ def test_the_image_keeps_a_sigterm_from_before_the_interpreter_started():
     assert python(NATIVE, SCRIPT, "node", prefix=(*AS_PID_1, *wrapper, *early)) == ""
 
 
-def test_a_module_level_node_exits_without_a_traceback(files):
+@pytest.mark.slow
+def test_module_level_node_exits_without_a_traceback(files):
     script = (
         "from plumtree_quic import *\n"
         f"node = Node(QuicConfig(*{identity(files, 'a')[1::2]}), listen='127.0.0.1:0')"

@@ -1,4 +1,4 @@
-"""`Node.run` and `Node.lifespan` serve the operator by themselves, and run the application."""
+"""`Node.run` and `Node.lifespan` start the admin endpoints and run the application."""
 
 import asyncio
 import contextlib
@@ -13,11 +13,12 @@ from fastapi import FastAPI
 from fastapi.testclient import TestClient
 
 from plumtree_quic import ConfigError, LocalProtocolError, Node, SqliteStore
-from plumtree_quic.admin import control_client as client
+from plumtree_quic.admin import control_client
 from plumtree_quic.admin.server import AdminServer
 from plumtree_quic.config import Settings
 from tests.rigs.http import ask
 from tests.rigs.lifecycle import events
+from tests.rigs.marks import rest_slow
 from tests.rigs.nodes import node
 from tests.rigs.relay import free_port
 from tests.rigs.waiting import ASIDE, WAIT_S
@@ -32,11 +33,11 @@ def environ(files):
 
 
 def control(environ):
-    return client.socket_path(environ["PLUMTREE_STATE_DIR"])
+    return control_client.socket_path(environ["PLUMTREE_STATE_DIR"])
 
 
 async def status(environ):
-    return await asyncio.to_thread(client.send_request, control(environ), {"op": "status"})
+    return await asyncio.to_thread(control_client.send_request, control(environ), {"op": "status"})
 
 
 async def probe(environ):
@@ -52,8 +53,8 @@ from plumtree_quic import Node
 node = Node.from_env()
 
 @node.subscriber(own=True)
-def hear(message):
-    print("heard", message.payload.decode(), flush=True)
+def echo(message):
+    print("received", message.payload.decode(), flush=True)
 
 async def main():
 {body}
@@ -98,49 +99,54 @@ def outcome(process):
     return (*process.communicate(timeout=WAIT_S), process.returncode)
 
 
-@pytest.mark.parametrize("how", ["signal", "command"])
-async def test_run_serves_the_operator_and_lets_main_clean_up(environ, how):
+@pytest.mark.parametrize("how", rest_slow(["signal", "command"]))
+async def test_run_serves_admin_endpoints_and_lets_main_clean_up(environ, how):
     with program(environ, FOREVER) as process:
         assert process.stdout.readline() == "running\n"
         assert await probe(environ) == 200
         if how == "signal":
             process.send_signal(signal.SIGTERM)
         else:
-            assert client.leave(control(environ))
-        assert outcome(process) == ("heard goodbye\nreturned\n", "", 0)
+            assert control_client.leave(control(environ))
+        assert outcome(process) == ("received goodbye\nreturned\n", "", 0)
     assert not control(environ).exists()
 
 
-def test_the_command_leave_ends_run_through_the_applications_own_server(environ):
+@pytest.mark.slow
+def test_leave_command_stops_run_through_a_custom_admin_server(environ):
     with program(environ, OWN_SERVER) as process:
         assert process.stdout.readline() == "running\n"
-        assert client.leave(control(environ))
+        assert control_client.leave(control(environ))
         assert outcome(process) == ("returned\n", "", 0)
 
 
 @pytest.mark.parametrize(
     ("last_line", "printed", "code"),
-    [
-        ("return", "returned\n", 0),
-        ("sys.exit(7)", "", 7),
-        ("await node.shutdown(); await asyncio.sleep(0.1); print('on')", "on\nreturned\n", 0),
-    ],
+    rest_slow(
+        [
+            ("return", "returned\n", 0),
+            ("sys.exit(7)", "", 7),
+            ("await node.shutdown(); await asyncio.sleep(0.1); print('on')", "on\nreturned\n", 0),
+        ]
+    ),
 )
-def test_the_node_stops_gracefully_when_main_ends(environ, last_line, printed, code):
+def test_node_stops_gracefully_when_main_ends(environ, last_line, printed, code):
     with program(environ, f"await node.broadcast(b'once')\n{last_line}", "main()") as process:
-        assert outcome(process) == (f"heard once\n{printed}", "", code)
+        assert outcome(process) == (f"received once\n{printed}", "", code)
 
 
+@pytest.mark.slow
 def test_main_can_clean_up_when_a_subscriber_stops_the_node(environ):
     before = "node.subscriber('stop', lambda _: node.leave(), own=True)"
     with program(
         environ, f"await node.broadcast(b'stop', 'stop'){FOREVER}", before=before
     ) as process:
         printed, *rest = outcome(process)
-    assert (printed.splitlines()[-2:], rest) == (["heard goodbye", "returned"], ["", 0])
+    assert (printed.splitlines()[-2:], rest) == (["received goodbye", "returned"], ["", 0])
 
 
-def test_a_signal_during_the_start_ends_run(environ):
+@pytest.mark.slow
+def test_signal_during_startup_stops_run(environ):
     before = textwrap.dedent("""
         import os, signal
         start = node.start
@@ -153,6 +159,7 @@ def test_a_signal_during_the_start_ends_run(environ):
         assert outcome(process) == ("returned\n", "", 0)
 
 
+@pytest.mark.slow
 def test_run_returns_if_the_node_closes_while_its_servers_start(environ):
     before = textwrap.dedent("""
         from plumtree_quic.admin.server import AdminServer
@@ -166,7 +173,8 @@ def test_run_returns_if_the_node_closes_while_its_servers_start(environ):
         assert outcome(process) == ("returned\n", "", 0)
 
 
-def test_run_handles_a_sigterm_that_was_blocked_and_is_pending(environ):
+@pytest.mark.slow
+def test_run_handles_a_blocked_and_pending_sigterm(environ):
     before = textwrap.dedent("""
         import os, signal
         signal.pthread_sigmask(signal.SIG_BLOCK, [signal.SIGTERM])
@@ -176,11 +184,12 @@ def test_run_handles_a_sigterm_that_was_blocked_and_is_pending(environ):
         assert outcome(process) == ("returned\n", "", 0)
 
 
-def test_a_missing_extra_costs_only_http(environ):
+@pytest.mark.slow
+def test_missing_admin_extra_disables_only_http(environ):
     before = "sys.modules['aiohttp'] = None"
     with program(environ, FOREVER, before=before) as process:
         assert process.stdout.readline() == "running\n"
-        assert client.leave(control(environ))
+        assert control_client.leave(control(environ))
         _, logged, code = outcome(process)
     assert "cannot serve http_probes" in logged
     assert "plumtree-quic[admin]" in logged
@@ -196,7 +205,7 @@ def test_run_rejects_a_main_that_it_cannot_call(pki, main):
 # --- lifespan -----------------------------------------------------------------------------------
 
 
-async def test_a_port_in_use_is_logged_and_the_rest_is_served(environ, caplog):
+async def test_port_in_use_is_logged_and_other_endpoints_still_start(environ, caplog):
     host, port = environ["PLUMTREE_HTTP_PROBES"].split(":")
     shop = Node.from_env(environ)
     with socket.create_server((host, int(port))):
@@ -205,18 +214,18 @@ async def test_a_port_in_use_is_logged_and_the_rest_is_served(environ, caplog):
     assert "in use" in events(caplog, "admin.unavailable")[0]
 
 
-async def test_the_socket_of_another_node_is_left_alone(environ, files, caplog):
+async def test_control_socket_of_another_node_is_left_alone(environ, files, caplog):
     other = environ | {"PLUMTREE_CERT": str(files / "b.crt"), "PLUMTREE_KEY": str(files / "b.key")}
     first = Node.from_env(environ)
     async with first.lifespan(None):
         async with Node.from_env(other).lifespan(None):
             pass
         assert (await status(environ))["node_id"] == first.id
-    assert "another node runs" in events(caplog, "admin.unavailable")[1]
+    assert "another node is using" in events(caplog, "admin.unavailable")[1]
 
 
 @pytest.mark.parametrize("made", ["before", "after"])
-async def test_the_applications_own_server_replaces_the_automatic_one(environ, made, caplog):
+async def test_custom_admin_server_replaces_the_automatic_one(environ, made, caplog):
     settings = Settings.read(environ)
     shop = Node.from_settings(settings)
     admin = AdminServer(shop, settings) if made == "before" else None
@@ -224,7 +233,7 @@ async def test_the_applications_own_server_replaces_the_automatic_one(environ, m
         assert control(environ).exists() == (made == "after")
         await admin.start()
         assert await probe(environ) == 200
-        await asyncio.to_thread(client.send_request, control(environ), {"op": "leave"})
+        await asyncio.to_thread(control_client.send_request, control(environ), {"op": "leave"})
         await asyncio.sleep(0.1)
         # The application decides what to do.
         assert admin.leave_asked.is_set()
@@ -232,25 +241,25 @@ async def test_the_applications_own_server_replaces_the_automatic_one(environ, m
     assert not events(caplog, "admin.unavailable")
 
 
-async def test_async_with_serves_nothing(environ):
+async def test_async_with_starts_no_admin_endpoints(environ):
     async with Node.from_env(environ):
         assert not control(environ).exists()
 
 
-async def test_the_command_leave_stops_the_node_of_a_web_application(environ):
+async def test_leave_command_stops_the_node_of_a_web_application(environ):
     shop = Node.from_env(environ)
     async with shop.lifespan(None):
-        assert await asyncio.to_thread(client.leave, control(environ))
+        assert await asyncio.to_thread(control_client.leave, control(environ))
         assert await probe(environ) == 503
 
 
 @pytest.mark.parametrize("store", ["settings", "argument"])
-def test_a_test_client_can_run_the_lifespan_again_and_again(environ, pki, tmp_path, store):
+def test_web_test_client_can_rerun_the_lifespan(environ, pki, tmp_path, store):
     if store == "settings":
         shop = Node.from_env(environ | {"PLUMTREE_STORAGE__ENABLED": "true"})
     else:
         shop = node(pki, store=SqliteStore(tmp_path / "store.db"), instance="auto")
-    app, heard = FastAPI(lifespan=shop.lifespan), []
+    app, received = FastAPI(lifespan=shop.lifespan), []
     shop.blocking.describe(role="shop")
 
     @shop.handler("price")
@@ -258,8 +267,8 @@ def test_a_test_client_can_run_the_lifespan_again_and_again(environ, pki, tmp_pa
         return b"4.20"
 
     @shop.subscriber("orders", own=True, ack="manual")
-    async def take(message):
-        heard.append(message.payload)
+    async def handle_order(message):
+        received.append(message.payload)
         await message.ack()
 
     @app.post("/orders/{item}")
@@ -273,25 +282,25 @@ def test_a_test_client_can_run_the_lifespan_again_and_again(environ, pki, tmp_pa
         with TestClient(app) as web:
             assert web.post(f"/orders/{item}").json() == ["4.20", {"role": "shop"}]
             assert control(environ).exists() == (store == "settings")
-    assert heard == [b"tea", b"coffee", b"milk"]
+    assert received == [b"tea", b"coffee", b"milk"]
 
 
-def test_a_lifespan_of_the_application_can_register_functions_before_each_start(pki):
-    shop, heard = node(pki), []
+def test_functions_can_be_registered_before_each_lifespan(pki):
+    shop, received = node(pki), []
 
     async def lifespan(number):
         shop.handler("number", lambda _: number)
-        shop.subscriber("orders", lambda _: heard.append(number), own=True)
+        shop.subscriber("orders", lambda _: received.append(number), own=True)
         async with shop.lifespan(None):
             await shop.broadcast(b"", "orders")
             assert await shop.request(shop.id, b"", handler="number") == number
 
     for number in (b"1", b"2", b"3"):
         asyncio.run(lifespan(number))
-    assert heard == [b"1", b"2", b"3"]
+    assert received == [b"1", b"2", b"3"]
 
 
-async def test_a_lifespan_cannot_run_twice_at_once(environ):
+async def test_lifespan_cannot_run_twice_concurrently(environ):
     shop = Node.from_env(environ)
     async with shop.lifespan(None):
         with pytest.raises(LocalProtocolError, match="running"):

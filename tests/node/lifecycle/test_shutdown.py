@@ -1,4 +1,4 @@
-"""The shutdown order: running work completes, within shutdown_timeout, whoever starts it."""
+"""Graceful shutdown: running work completes within shutdown_timeout, wherever it is triggered."""
 
 import asyncio
 import contextlib
@@ -26,7 +26,7 @@ from tests.rigs.waiting import until
 @pytest.mark.parametrize("kind", ["async", "def"])
 @pytest.mark.parametrize("order", ["unordered", "fifo"])
 @in_virtual_time
-async def test_a_backlog_can_publish_request_and_acknowledge(kind, order):
+async def test_subscriber_can_publish_request_and_ack_during_shutdown(kind, order):
     billed, receipts, store = [], [], MemoryStore()
 
     async def bill(message):
@@ -62,7 +62,7 @@ async def test_a_backlog_can_publish_request_and_acknowledge(kind, order):
 
 
 @in_virtual_time
-async def test_a_backlog_longer_than_the_timeout_is_cut_between_two_calls(caplog):
+async def test_backlog_exceeding_the_timeout_stops_between_two_calls(caplog):
     billed, store = [], MemoryStore()
 
     async def bill(message):
@@ -87,7 +87,7 @@ async def test_a_backlog_longer_than_the_timeout_is_cut_between_two_calls(caplog
 
 
 @in_virtual_time
-async def test_a_steady_stream_does_not_prolong_the_shutdown():
+async def test_steady_stream_does_not_prolong_the_shutdown():
     async def publish():
         while True:
             await office.broadcast(b"", "orders")
@@ -97,21 +97,21 @@ async def test_a_steady_stream_does_not_prolong_the_shutdown():
         shop.subscriber("orders", lambda _: asyncio.sleep(0.02))
         publishing = asyncio.create_task(publish())
         await asyncio.sleep(1)
-        began_at = time.monotonic()
+        started_at = time.monotonic()
         await shop.leave()
-        assert time.monotonic() - began_at < 2
+        assert time.monotonic() - started_at < 2
         assert shop.stats()["delegate_errors"] == 0
         publishing.cancel()
 
 
 @pytest.mark.parametrize("order", ["unordered", "fifo"])
 @in_virtual_time
-async def test_a_subscriber_without_acknowledgements_resumes_from_the_store(order):
-    got, store, sent = [], MemoryStore(), 0
+async def test_subscriber_without_acks_resumes_from_the_store(order):
+    received, store, sent = [], MemoryStore(), 0
 
-    async def take(message):
+    async def process(message):
         await asyncio.sleep(0.05)
-        got.append(int(message.payload))
+        received.append(int(message.payload))
 
     async def publish():
         nonlocal sent
@@ -124,30 +124,30 @@ async def test_a_subscriber_without_acknowledgements_resumes_from_the_store(orde
         publishing = None
         for run_s in (1, 1, 1, 20):
             shop = net.node("shop", store=store)
-            shop.subscriber("orders", take, order=order)
+            shop.subscriber("orders", process, order=order)
             async with shop:
                 if publishing is None:
                     await net.converged()
                     publishing = asyncio.create_task(publish())
                 await asyncio.sleep(run_s)
-    assert (got if order == "fifo" else sorted(got)) == list(range(200))
+    assert (received if order == "fifo" else sorted(received)) == list(range(200))
 
 
-async def test_a_subscriber_gets_what_its_own_node_published_last(tmp_path):
-    got = []
+async def test_subscriber_receives_its_own_nodes_last_broadcast(tmp_path):
+    received = []
     async with cluster(0) as net:
         shop = net.node("shop", store=SqliteStore(tmp_path / "store.db"))
-        shop.subscriber("last", got.append, own=True)
+        shop.subscriber("last", received.append, own=True)
         async with shop:
             sending = asyncio.create_task(shop.broadcast(b"", "last"))
             await asyncio.sleep(0)
         await sending
-    assert len(got) == 1
+    assert len(received) == 1
 
 
 @pytest.mark.parametrize("call", ["drain", "leave"])
 @in_virtual_time
-async def test_a_running_handler_can_publish_and_call_its_own_node(call):
+async def test_running_handler_can_publish_and_call_its_own_node(call):
     async with pair() as (_, office, shop):
         saved = office.subscribe("saved")
         shop.handler("tax", lambda _: b"20 %")
@@ -158,23 +158,23 @@ async def test_a_running_handler_can_publish_and_call_its_own_node(call):
             await shop.broadcast(request.payload, "saved")
             return await shop.request(shop.id, b"", handler="tax")
 
-        asking = asyncio.create_task(office.request(shop.id, b"tea", handler="order"))
+        call_task = asyncio.create_task(office.request(shop.id, b"tea", handler="order"))
         await asyncio.sleep(0.1)
         await getattr(shop, call)()
-        assert (await asking, saved.pending) == (b"20 %", 1)
+        assert (await call_task, saved.pending) == (b"20 %", 1)
         with pytest.raises(NodeClosed, match="draining"):
             await shop.broadcast(b"")
 
 
 @in_virtual_time
-async def test_after_drain_subscribers_still_get_messages():
+async def test_subscribers_still_receive_messages_after_drain():
     async with pair() as (_, office, shop):
-        got = []
-        shop.subscriber("orders", got.append)
+        received = []
+        shop.subscriber("orders", received.append)
         assert await shop.drain()
         await office.broadcast(b"", "orders")
         await asyncio.sleep(1)
-        assert len(got) == 1
+        assert len(received) == 1
 
 
 @pytest.mark.parametrize("cleanup_s", [0, 60])
@@ -192,22 +192,23 @@ async def test_stuck_work_and_a_silent_peer_fit_in_the_timeout(caplog, cleanup_s
     async with pair() as (net, office, shop):
         shop.handler("hang", hang)
         shop.subscriber("hang", hang)
-        asking = asyncio.create_task(office.request(shop.id, b"", 60, handler="hang"))
+        call_task = asyncio.create_task(office.request(shop.id, b"", 60, handler="hang"))
         await office.broadcast(b"", "hang")
         await asyncio.sleep(1)
         net.partition(shop)
         await shop.broadcast(b"")
-        began_at = time.monotonic()
+        started_at = time.monotonic()
         await shop.__aexit__(None, None, None)
-        assert time.monotonic() - began_at <= TIMEOUT_S
+        assert time.monotonic() - started_at <= TIMEOUT_S
         assert len(cancelled) == 2
         with pytest.raises(ReplyLost):
-            await asking
+            await call_task
     assert "hang" in events(caplog, "handler.unanswered")[0]
     assert "hang" in events(caplog, "subscriber.unfinished")[0]
 
 
-async def test_shutdown_without_leave_logs_how_much_was_not_sent(caplog):
+@pytest.mark.slow
+async def test_shutdown_without_leave_logs_the_unsent_bytes(caplog):
     async with pair() as (net, _, shop):
         await shop.broadcast(b"")
         await net.converged()
@@ -223,7 +224,7 @@ async def test_shutdown_without_leave_logs_how_much_was_not_sent(caplog):
 
 
 async def test_anyio_cannot_cancel_the_shutdown():
-    got, sent = [], asyncio.Event()
+    received, sent = [], asyncio.Event()
 
     async def serve():
         async with shop:
@@ -234,21 +235,21 @@ async def test_anyio_cannot_cancel_the_shutdown():
 
     async with cluster(1) as net:
         shop = net.node("shop")
-        net[0].subscriber("orders", got.append)
+        net[0].subscriber("orders", received.append)
         async with anyio.create_task_group() as group:
             group.start_soon(serve)
             await sent.wait()
             group.cancel_scope.cancel()
         await net.converged()
-        assert (len(got), state_of(shop, net[0])) == (500, MemberState.LEFT)
+        assert (len(received), state_of(shop, net[0])) == (500, MemberState.LEFT)
 
 
 @in_virtual_time
-async def test_an_application_that_cancels_all_tasks_still_stops_gracefully(caplog):
-    got = []
+async def test_shutdown_is_graceful_after_all_tasks_were_cancelled(caplog):
+    received = []
 
-    async def take(message):
-        got.append(message)
+    async def process(message):
+        received.append(message)
         await asyncio.sleep(0.1)
 
     async def serve():
@@ -258,13 +259,13 @@ async def test_an_application_that_cancels_all_tasks_still_stops_gracefully(capl
 
     async with cluster(0) as net:
         shop = net.node("shop")
-        shop.subscriber("orders", take, own=True)
+        shop.subscriber("orders", process, own=True)
         serving = asyncio.create_task(serve())
         await asyncio.sleep(0.35)
         for task in asyncio.all_tasks() - {asyncio.current_task()}:
             task.cancel()
         await asyncio.wait([serving], timeout=0.9)
-        assert (serving.done(), len(got)) == (True, 10)
+        assert (serving.done(), len(received)) == (True, 10)
     assert [each.event for each in caplog.records if each.levelno > logging.INFO] == [
         "subscriber.unfinished"
     ]
@@ -272,7 +273,7 @@ async def test_an_application_that_cancels_all_tasks_still_stops_gracefully(capl
 
 @pytest.mark.parametrize("call", ["__aexit__", "shutdown"])
 @in_virtual_time
-async def test_cancelling_all_tasks_during_the_shutdown_closes_at_once(call):
+async def test_cancelling_all_tasks_during_shutdown_closes_immediately(call):
     async with pair() as (_, office, shop):
         shop.subscriber("orders", lambda _: asyncio.sleep(1))
         await office.broadcast_many([b""] * 10, "orders")
@@ -300,9 +301,9 @@ def in_a_thread(shop):
 
 
 @pytest.mark.parametrize("stop", [directly, through_a_task, in_a_thread])
-@pytest.mark.parametrize("place", ["subscriber", "handler"])
+@pytest.mark.parametrize("caller", ["subscriber", "handler"])
 @in_virtual_time
-async def test_a_user_function_can_stop_its_node(stop, place, caplog):
+async def test_user_function_can_stop_its_node(stop, caller, caplog):
     async with pair() as (_, office, shop):
         others, returned = [], []
 
@@ -321,23 +322,23 @@ async def test_a_user_function_can_stop_its_node(stop, place, caplog):
             return b""
 
         shop.subscriber("work", work)
-        getattr(shop, place)("stop", in_thread if stop is in_a_thread else on_loop)
+        getattr(shop, caller)("stop", in_thread if stop is in_a_thread else on_loop)
         await office.broadcast_many([b""] * 5, "work")
-        began_at = time.monotonic()
-        if place == "subscriber":
+        started_at = time.monotonic()
+        if caller == "subscriber":
             await office.broadcast_many([b""] * 2, "stop")
         else:
             with contextlib.suppress(ReplyLost):
                 await office.request(shop.id, b"", handler="stop")
         await shop.wait_closed()
-        assert time.monotonic() - began_at < TIMEOUT_S / 3
+        assert time.monotonic() - started_at < TIMEOUT_S / 3
         await asyncio.sleep(1)
         assert (returned, state_of(shop, office)) == ([5], MemberState.LEFT)
     assert not [each for each in caplog.records if each.levelname == "ERROR"]
 
 
 @in_virtual_time
-async def test_a_handler_that_only_starts_the_shutdown_is_waited_for():
+async def test_shutdown_waits_for_the_handler_that_spawned_it():
     async with pair() as (_, office, shop):
         stopping = []
 
@@ -353,7 +354,7 @@ async def test_a_handler_that_only_starts_the_shutdown_is_waited_for():
 
 
 @in_virtual_time
-async def test_a_thread_that_only_starts_the_shutdown_is_waited_for():
+async def test_shutdown_waits_for_the_thread_that_spawned_it():
     loop, published = asyncio.get_running_loop(), []
 
     def stop(_):
@@ -369,7 +370,7 @@ async def test_a_thread_that_only_starts_the_shutdown_is_waited_for():
 
 
 @in_virtual_time
-async def test_a_subscriber_that_waits_for_the_close_does_not_delay_it():
+async def test_subscriber_in_wait_closed_does_not_delay_the_shutdown():
     async with pair() as (_, office, shop):
         shop.subscriber("stop", lambda _: shop.wait_closed())
         await office.broadcast(b"", "stop")
@@ -379,18 +380,18 @@ async def test_a_subscriber_that_waits_for_the_close_does_not_delay_it():
 
 
 @in_virtual_time
-async def test_a_crashed_node_calls_no_more_subscribers():
-    got = []
+async def test_crashed_node_calls_no_more_subscribers():
+    received = []
 
-    async def take(message):
-        got.append(message)
+    async def process(message):
+        received.append(message)
         await asyncio.sleep(1)
 
     async with cluster(1) as net:
         shop = await start(net, "shop")
-        shop.subscriber("orders", take)
+        shop.subscriber("orders", process)
         await net[0].broadcast_many([b""] * 5, "orders")
         await asyncio.sleep(0.5)
         net.crash(shop)
         await asyncio.sleep(10)
-    assert len(got) == 1
+    assert len(received) == 1

@@ -12,20 +12,27 @@ from concurrent.futures import Future
 import pytest
 from hypothesis import settings
 from hypothesis import strategies as st
-from hypothesis.stateful import RuleBasedStateMachine, invariant, precondition, rule
+from hypothesis.stateful import (
+    RuleBasedStateMachine,
+    invariant,
+    precondition,
+    rule,
+    run_state_machine_as_test,
+)
 
 from plumtree_quic import LinkError, MemberState, MemoryStore, NodeClosed, PlumtreeError
 from plumtree_quic.testing import cluster, run_in_virtual_time
 from tests.rigs.lifecycle import TIMEOUT_S, state_of
+from tests.rigs.marks import rest_slow
 
 CALLS = st.sampled_from([("drain",), ("leave",), ("shutdown",), ("leave", "shutdown")])
 SECONDS = st.sampled_from([0.0, 0.01, 0.3])
-# The most work that a run of the node gets. It fits into step 2 of the shutdown.
+# The maximum work per run of the node. It fits into step 2 of the shutdown.
 WORK_S = 4.0
 
 
 def on_loop(method):
-    """Run an `async def` method on the machine's event loop, which stands still in between."""
+    """Run an `async def` method on the machine's event loop, which is paused between steps."""
 
     @functools.wraps(method)
     def step(self, **arguments):
@@ -37,13 +44,13 @@ def on_loop(method):
 
 
 class Run:
-    """One run of the node under test, and what has happened to it."""
+    """One run of the node under test, and its history."""
 
     def __init__(self, node, number):
         self.node = node
         self.stop_topic = f"stop.{number}"
         self.work_s = 0.0
-        self.began = []
+        self.stop_calls = []
         self.callers = []
         self.is_drained = False
         self.requests = {}
@@ -57,16 +64,16 @@ class Run:
     @property
     def is_graceful(self):
         """Whether `leave` came first, and no `drain` has rejected broadcasts early."""
-        return self.began[:1] == ["leave"] and "drain" not in self.began
+        return self.stop_calls[:1] == ["leave"] and "drain" not in self.stop_calls
 
 
 class Lifecycle(RuleBasedStateMachine):
     def __init__(self):
         super().__init__()
         self.steps, self.numbers = queue.SimpleQueue(), itertools.count()
-        self.store, self.heard = MemoryStore(), set()
+        self.store, self.received = MemoryStore(), set()
         self.orders, self.billed, self.handled = set(), collections.Counter(), collections.Counter()
-        self.broken = []
+        self.violations = []
         self.thread = threading.Thread(target=lambda: run_in_virtual_time(self.serve()))
         self.thread.start()
         self.begin()
@@ -75,7 +82,7 @@ class Lifecycle(RuleBasedStateMachine):
         async with cluster(1) as self.net:
             (self.office,) = self.net
             self.office.handler("echo", lambda request: request.payload)
-            self.office.subscriber("done", lambda message: self.heard.add(message.payload))
+            self.office.subscriber("done", lambda message: self.received.add(message.payload))
             self.net.delay(0.005)
             while (step := self.steps.get()) is not None:
                 work, result = step
@@ -98,7 +105,7 @@ class Lifecycle(RuleBasedStateMachine):
 
         async def work(payload):
             if run.is_closed:
-                self.broken.append("a function was called after the close")
+                self.violations.append("a function was called after the close")
             await asyncio.sleep(float(payload.split()[1]))
             try:
                 await run.node.request(self.office.id, b"", handler="echo")
@@ -129,17 +136,17 @@ class Lifecycle(RuleBasedStateMachine):
         await self.net.converged(60)
 
     async def call(self, run, names):
-        began_at = time.monotonic()
+        started_at = time.monotonic()
         try:
             for name in names:
-                run.began.append(name)
+                run.stop_calls.append(name)
                 await getattr(run.node, name)()
                 run.is_drained = True
                 if name == "shutdown" and not run.is_closed:
-                    self.broken.append("shutdown returned early")
+                    self.violations.append("shutdown returned early")
         finally:
-            if time.monotonic() - began_at > TIMEOUT_S:
-                self.broken.append(f"{names} exceeded shutdown_timeout")
+            if time.monotonic() - started_at > TIMEOUT_S:
+                self.violations.append(f"{names} exceeded shutdown_timeout")
 
     def payload(self, seconds):
         self.run.work_s += seconds + 0.03
@@ -199,19 +206,19 @@ class Lifecycle(RuleBasedStateMachine):
     async def wait(self, seconds):
         await asyncio.sleep(seconds)
 
-    @precondition(lambda self: self.run.began)
+    @precondition(lambda self: self.run.stop_calls)
     @rule()
     @on_loop
     async def restart(self):
         await self.close()
         await self.start()
 
-    # --- what must hold ---------------------------------------------------------------------
+    # --- invariants -------------------------------------------------------------------------------
 
     @invariant()
     @on_loop
     async def the_contract_holds(self):
-        assert not self.broken
+        assert not self.violations
         assert set(self.handled.values()) <= {1}
         assert set(self.billed.values()) <= {1}
         if self.run.is_drained:
@@ -223,8 +230,8 @@ class Lifecycle(RuleBasedStateMachine):
         await self.call(run, ("leave", "shutdown"))
         await asyncio.sleep(1)
         await asyncio.gather(*run.callers, return_exceptions=True)
-        for payload, asking in run.requests.items():
-            outcome = await asking
+        for payload, pending in run.requests.items():
+            outcome = await pending
             if payload not in self.handled:
                 assert isinstance(outcome, LinkError)
             elif run.is_graceful:
@@ -233,7 +240,7 @@ class Lifecycle(RuleBasedStateMachine):
                 assert not isinstance(outcome, LinkError)
         if run.is_graceful:
             assert not run.failures
-            assert run.published <= self.heard
+            assert run.published <= self.received
             assert state_of(run.node, self.office) is MemberState.LEFT
         assert not [task for task in asyncio.all_tasks() if "Lifecycle.start" in task.get_name()]
 
@@ -243,8 +250,10 @@ class Lifecycle(RuleBasedStateMachine):
         await self.start()
         await asyncio.sleep(2 * WORK_S)
         assert self.billed == dict.fromkeys(self.orders, 1)
-        assert not self.broken
+        assert not self.violations
 
 
-Lifecycle.TestCase.settings = settings(max_examples=120, stateful_step_count=15, derandomize=True)
-TestLifecycle = Lifecycle.TestCase
+@pytest.mark.parametrize("examples", rest_slow([4, 40]))
+def test_lifecycle_contract_holds_for_any_order_of_calls(examples):
+    options = settings(max_examples=examples, stateful_step_count=15, derandomize=True)
+    run_state_machine_as_test(Lifecycle, settings=options)

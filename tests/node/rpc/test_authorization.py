@@ -1,8 +1,9 @@
-"""Private handlers on running nodes: who receives a request, and who may send one."""
+"""Private handlers: the policy decides which nodes may serve and call them."""
 
 import pytest
 
 from plumtree_quic import Delegate, NoHandler, NotAllowed, PlumtreeConfig, Policy
+from tests.rigs.marks import rest_slow
 from tests.rigs.nodes import Watch, node, running
 from tests.rigs.site import ALL, Site
 from tests.rigs.waiting import until
@@ -28,23 +29,24 @@ def guarded(pki, name, private="payments.*", delegate=None):
 
 def serve(server, name=CHARGE):
     """Register a handler, and return the list of the payloads that reach it."""
-    got = []
+    payloads = []
 
     async def handler(request):
-        got.append(request.payload)
+        payloads.append(request.payload)
         return b"done"
 
     server.handler(name, handler)
-    return got
+    return payloads
 
 
-async def test_an_impostor_receives_none_of_1000_calls(pki):
+@pytest.mark.parametrize("calls", rest_slow([30, 1_000]))
+async def test_impostor_receives_no_calls(pki, calls):
     # The impostor ignores the policy.
     web, billing, impostor = guarded(pki, "web"), guarded(pki, "billing"), node(pki, "x", CONFIG)
     served, stolen = serve(billing), serve(impostor)
     async with running(web, billing, impostor):
         assert sum(CHARGE in each.handlers for each in web.members()) == 2
-        for _ in range(1_000):
+        for _ in range(calls):
             assert await web.request_any(b"card", handler=CHARGE) == b"done"
         reply = await web.request_any_reply(b"card", handler=CHARGE)
         assert (reply.origin, reply.payload) == (billing.id, b"done")
@@ -52,23 +54,23 @@ async def test_an_impostor_receives_none_of_1000_calls(pki):
             billing.id
         ]
         for payload in (b"card", bytes(200_000)):
-            with pytest.raises(NotAllowed, match=r"does not let \S+/x serve handler"):
+            with pytest.raises(NotAllowed, match=r"does not allow \S+/x to serve handler"):
                 await web.request(impostor.id, payload, handler=CHARGE)
         [reply] = [each async for each in web.request_all(b"", handler=CHARGE, among=[impostor.id])]
         assert isinstance(reply.error, NotAllowed)
-        with pytest.raises(NoHandler, match="that policy lets it serve"):
+        with pytest.raises(NoHandler, match="that policy allows it to serve"):
             await web.request_any(b"card", handler=CHARGE, among=[impostor.id])
-        assert (len(served), stolen) == (1_002, [])
+        assert (len(served), stolen) == (calls + 2, [])
 
 
-async def test_an_unauthorized_caller_never_reaches_the_handler(pki):
+async def test_unauthorized_caller_never_reaches_the_handler(pki):
     watch = Watch()
     billing, thief = guarded(pki, "billing", delegate=watch), node(pki, "x", CONFIG)
     served, public = serve(billing), serve(billing, "price")
     async with running(billing, thief):
-        # The answer does not reveal whether a private handler exists.
+        # The error does not reveal whether a private handler exists.
         for name, payload in ((CHARGE, b"1"), (CHARGE, bytes(200_000)), ("payments.none", b"1")):
-            with pytest.raises(NotAllowed, match="does not let this node call it"):
+            with pytest.raises(NotAllowed, match="policy does not allow this caller"):
                 await thief.request(billing.id, payload, handler=name)
         with pytest.raises(NotAllowed):
             await thief.request_any(b"1", handler=CHARGE)
@@ -81,9 +83,9 @@ async def test_an_unauthorized_caller_never_reaches_the_handler(pki):
     }
 
 
-async def test_a_node_enforces_its_own_rights_even_for_callers_without_the_policy(pki):
+async def test_node_enforces_its_policy_for_callers_without_one(pki):
     web, billing, other = node(pki, "web"), guarded(pki, "billing"), guarded(pki, "other")
-    served, refused = serve(billing), serve(other)
+    served, unauthorized = serve(billing), serve(other)
     async with running(web, billing, other):
         for _ in range(20):
             await web.request_any(b"", handler=CHARGE)
@@ -91,19 +93,19 @@ async def test_a_node_enforces_its_own_rights_even_for_callers_without_the_polic
             await web.request(other.id, b"", handler=CHARGE)
         with pytest.raises(NotAllowed):
             await billing.request(billing.id, b"", handler=CHARGE)
-        assert (len(served), refused) == (20, [])
+        assert (len(served), unauthorized) == (20, [])
 
 
-async def test_direct_messages_and_delegate_requests_have_the_empty_name(pki):
+async def test_direct_messages_and_delegate_requests_use_the_empty_name(pki):
     class Inbox(Delegate):
         def __init__(self):
-            self.got = []
+            self.payloads = []
 
         def on_direct(self, sender, payload):
-            self.got.append(payload)
+            self.payloads.append(payload)
 
         def on_request(self, sender, payload):
-            self.got.append(payload)
+            self.payloads.append(payload)
             return b"done"
 
     inbox = Inbox()
@@ -112,15 +114,15 @@ async def test_direct_messages_and_delegate_requests_have_the_empty_name(pki):
         await thief.send(billing.id, b"no")
         with pytest.raises(NotAllowed):
             await thief.request(billing.id, b"no")
-        for ask in (web.send, web.request):
+        for call in (web.send, web.request):
             with pytest.raises(NotAllowed, match="nothing was sent"):
-                await ask(thief.id, b"no")
+                await call(thief.id, b"no")
         await web.send(billing.id, b"message")
         assert await web.request(billing.id, b"request") == b"done"
-        assert inbox.got == [b"message", b"request"]
+        assert inbox.payloads == [b"message", b"request"]
 
 
-async def test_a_reloaded_policy_applies_to_the_next_request(tmp_path, monkeypatch):
+async def test_reloaded_policy_applies_to_the_next_request(tmp_path, monkeypatch):
     monkeypatch.setattr("plumtree_quic.node.lifecycle.CHECK_INTERVAL_S", 0.1)
     site = Site(tmp_path, "web", "x")
     web, impostor = site.node("web"), site.node("x", policy=None)

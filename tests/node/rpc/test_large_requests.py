@@ -19,43 +19,41 @@ CONFIG = PlumtreeConfig.lan(max_message_size=6 * MIB)
 
 
 def thumbnail(request):
-    """Answer with as much as came."""
+    """Reply with as much data as the request had."""
     return request.payload[::-1] + request.headers["size"].encode()
 
 
 def make_older(link):
-    """Let a link look as if the peer were of a build without pieces."""
+    """Make the peer look like an older version that does not support pieces."""
     link.hello = attrs.evolve(link.hello, features=link.hello.features & ~Feature.PIECES)
 
 
-async def test_a_picture_of_5_mb_reaches_a_worker_and_comes_back(pki):
+async def test_request_and_reply_of_5_mb(pki):
     picture = random.Random(1).randbytes(5_000_000)
     async with cluster(pki, "ab", CONFIG) as (a, b):
         for each in (a, b):
             each.handler("thumbnail", thumbnail, concurrency=2)
         await until(lambda: all(each.handlers for each in a.members()))
-        ask = {"handler": "thumbnail", "headers": {"size": "64"}, "timeout": 60}
-        assert await a.request_any(picture, **ask) == picture[::-1] + b"64"
-        assert await a.request(a.id, picture, **ask) == picture[::-1] + b"64"
-        (reply,) = [each async for each in a.request_all(picture[:MIB], **ask)]
+        options = {"handler": "thumbnail", "headers": {"size": "64"}, "timeout": 60}
+        assert await a.request_any(picture, **options) == picture[::-1] + b"64"
+        assert await a.request(a.id, picture, **options) == picture[::-1] + b"64"
+        (reply,) = [each async for each in a.request_all(picture[:MIB], **options)]
         assert reply.payload == picture[MIB - 1 :: -1] + b"64"
         for each in (a, b):
             await until(lambda each=each: not each.stats()["pieces_held_bytes"])
             assert not each.stats()["strikes"]
 
 
-async def test_a_small_reply_is_too_large_as_well_if_the_asker_takes_less(pki):
-    least = PlumtreeConfig.lan(max_message_size=10)
-    async with running(node(pki, "a", least), node(pki, "b", CONFIG)) as (a, b):
+async def test_single_frame_reply_above_the_callers_limit_fails(pki):
+    tiny = PlumtreeConfig.lan(max_message_size=10)
+    async with running(node(pki, "a", tiny), node(pki, "b", CONFIG)) as (a, b):
         b.handler("grow", lambda request: bytes(int(request.payload)))
         assert await a.request(b.id, b"10", handler="grow") == bytes(10)
-        with pytest.raises(RemoteError, match="MessageTooLarge: the reply has 11 bytes"):
+        with pytest.raises(RemoteError, match="MessageTooLarge: the reply of 11 bytes"):
             await a.request(b.id, b"11", handler="grow")
 
 
-async def test_a_reply_that_is_too_large_is_told_to_the_asker_and_the_log_names_the_handler(
-    pki, caplog
-):
+async def test_oversized_reply_fails_the_call_and_logs_the_handler(pki, caplog):
     small = PlumtreeConfig.lan(max_message_size=MIB)
     async with running(node(pki, "a", small), node(pki, "b", CONFIG)) as (a, b):
 
@@ -73,27 +71,27 @@ async def test_a_reply_that_is_too_large_is_told_to_the_asker_and_the_log_names_
         assert len(await a.request(b.id, b"%d" % MIB, handler="grow", timeout=60)) == MIB
 
 
-async def test_a_request_above_the_limit_of_a_member_says_so_and_another_one_is_asked(pki):
+async def test_request_above_a_members_limit_fails_over(pki):
     small = PlumtreeConfig.lan()
     nodes = node(pki, "a", CONFIG), node(pki, "b", small), node(pki, "c", CONFIG)
     for each in nodes[1:]:
         each.handler("size", lambda request: b"%d" % len(request.payload))
     async with running(*nodes) as (a, b, c):
         await until(lambda: sum(each.handlers == ("size",) for each in a.members()) == 2)
-        ask = {"handler": "size", "timeout": 60}
-        with pytest.raises(MessageTooLarge, match="max_message_size there"):
-            await a.request(b.id, bytes(MIB), **ask)
-        with pytest.raises(MessageTooLarge, match="max_message_size there"):
-            await a.request_any(bytes(MIB), among=[b.id], **ask)
+        options = {"handler": "size", "timeout": 60}
+        with pytest.raises(MessageTooLarge, match="remote max_message_size"):
+            await a.request(b.id, bytes(MIB), **options)
+        with pytest.raises(MessageTooLarge, match="remote max_message_size"):
+            await a.request_any(bytes(MIB), among=[b.id], **options)
         for _ in range(4):
-            assert await a.request_any(bytes(MIB), **ask) == b"%d" % MIB
-        replies = {each.origin: each.error async for each in a.request_all(bytes(MIB), **ask)}
+            assert await a.request_any(bytes(MIB), **options) == b"%d" % MIB
+        replies = {each.origin: each.error async for each in a.request_all(bytes(MIB), **options)}
         assert isinstance(replies[b.id], MessageTooLarge)
         assert replies[c.id] is None
         assert b.stats()["pieces_received"] == 0
 
 
-async def test_an_older_member_is_sent_no_large_request_and_no_large_reply(pki):
+async def test_older_member_is_sent_no_large_request_or_reply(pki):
     async with cluster(pki, "ab", CONFIG) as (a, b):
 
         @b.handler("grow")
@@ -102,26 +100,26 @@ async def test_an_older_member_is_sent_no_large_request_and_no_large_reply(pki):
 
         make_older(inside.link(a, b.id))
         make_older(inside.link(b, a.id))
-        with pytest.raises(MessageTooLarge, match="older version, which takes at most 65536"):
+        with pytest.raises(MessageTooLarge, match="older version, which accepts at most 65536"):
             await a.request(b.id, bytes(MIB), handler="grow")
         assert b.stats()["requests_refused"] == b.stats()["handlers_running"] == 0
         with pytest.raises(RemoteError, match="older version, which takes at most 65536"):
             await a.request(b.id, bytes(65_536), handler="grow")
 
 
-async def test_a_member_that_goes_away_before_it_has_all_has_not_started(pki, monkeypatch):
+async def test_handler_did_not_run_if_the_member_fails_mid_transfer(pki, monkeypatch):
     monkeypatch.setattr(PieceSender, "advance", lambda *_: None)
     async with cluster(pki, "ab", CONFIG) as (a, b):
-        begun = []
-        b.handler("size", lambda request: begun.append(request) or b"")
-        asking = a.request(b.id, bytes(MIB), handler="size", timeout=60)
+        started = []
+        b.handler("size", lambda request: started.append(request) or b"")
+        call = a.request(b.id, bytes(MIB), handler="size", timeout=60)
 
         async def end():
             await until(lambda: b.stats()["pieces_held_bytes"])
             abort(b)
 
         task = asyncio.create_task(end())
-        with pytest.raises(LinkError, match="has not started: only 0 of 1048576 bytes"):
-            await asking
+        with pytest.raises(LinkError, match="did not run: only 0 of 1048576 bytes"):
+            await call
         await task
-        assert not begun
+        assert not started

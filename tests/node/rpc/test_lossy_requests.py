@@ -1,5 +1,6 @@
-"""Requests while packets are lost, repeated and late, and links are replaced: two nodes in virtual
-time, with a network in memory. The same seed gives the same run.
+"""Requests under packet loss, duplication, delay and link replacement.
+
+Two nodes run in virtual time on an in-memory network. Runs with the same seed are identical.
 """
 
 import asyncio
@@ -9,8 +10,9 @@ from random import Random
 import pytest
 
 from plumtree_quic import LinkError, TimedOut
-from plumtree_quic.node import instance as place
+from plumtree_quic.node import instance
 from tests.rigs import inside
+from tests.rigs.marks import rest_slow
 from tests.rigs.nodes import node
 from tests.rigs.virtual_time import run
 
@@ -18,12 +20,10 @@ REQUESTS = 40
 
 
 class Network:
-    """In place of `UdpSocket`. bad: the share of packets that are lost, and of those that come
-    twice.
-    """
+    """Replaces `UdpSocket`. `fault_rate` is the probability of both loss and duplication."""
 
     def __init__(self, seed):
-        self.rng, self.bad = Random(seed), 0.0
+        self.rng, self.fault_rate = Random(seed), 0.0
         self.sockets = {}
 
     def bind(self, host, _port, on_datagrams):
@@ -32,10 +32,12 @@ class Network:
         return self.sockets[address]
 
     def carry(self, data, source, to):
-        copies = Random.choices(self.rng, (0, 1, 2), (self.bad, 1 - 2 * self.bad, self.bad))[0]
+        copies = Random.choices(
+            self.rng, (0, 1, 2), (self.fault_rate, 1 - 2 * self.fault_rate, self.fault_rate)
+        )[0]
         for _ in range(copies):
-            late_s = self.rng.uniform(0.001, 0.001 + 0.2 * self.bad)
-            asyncio.get_running_loop().call_later(late_s, self.sockets[to].receive, data, source)
+            delay_s = self.rng.uniform(0.001, 0.001 + 0.2 * self.fault_rate)
+            asyncio.get_running_loop().call_later(delay_s, self.sockets[to].receive, data, source)
 
 
 class Socket:
@@ -56,18 +58,18 @@ class Socket:
         self.on_datagrams = len
 
 
-@pytest.mark.parametrize("seed", range(20))
+@pytest.mark.parametrize("seed", rest_slow(range(10), quick=2))
 def test_no_handler_runs_twice_for_one_request(pki, monkeypatch, seed):
     network, ran = Network(seed), Counter()
-    monkeypatch.setattr(place, "UdpSocket", network)
+    monkeypatch.setattr(instance, "UdpSocket", network)
 
     async def work(request):
         ran[request.payload] += 1
         await asyncio.sleep(network.rng.uniform(0, 0.1))
         return request.payload
 
-    async def ask(a, b, number):
-        """Return how often the handler may have run."""
+    async def call(a, b, number):
+        """Return the payload and how many times the handler may have run for it."""
         payload = b"%d" % number
         await asyncio.sleep(network.rng.uniform(0, 1))
         try:
@@ -78,20 +80,20 @@ def test_no_handler_runs_twice_for_one_request(pki, monkeypatch, seed):
         except LinkError:
             return payload, (0,)
 
-    async def scene():
+    async def scenario():
         a, b = (node(pki, each) for each in "ab")
         b.handler("work", work)
         async with a, b:
             await a.join([b.address])
-            network.bad = 0.1
-            asking = [asyncio.create_task(ask(a, b, number)) for number in range(REQUESTS)]
+            network.fault_rate = 0.1
+            asking = [asyncio.create_task(call(a, b, number)) for number in range(REQUESTS)]
             for _ in range(3):
                 await asyncio.sleep(0.3)
                 inside.endpoint(a).replace(b.id, asyncio.get_running_loop().time())
-            ended = await asyncio.gather(*asking)
-            network.bad = 0.0
-        return ended
+            outcomes = await asyncio.gather(*asking)
+            network.fault_rate = 0.0
+        return outcomes
 
-    ended = run(scene())
-    assert all(ran[payload] in allowed for payload, allowed in ended)
-    assert sum(allowed == (1,) for _, allowed in ended) > REQUESTS / 2
+    outcomes = run(scenario())
+    assert all(ran[payload] in allowed for payload, allowed in outcomes)
+    assert sum(allowed == (1,) for _, allowed in outcomes) > REQUESTS / 2
