@@ -5,20 +5,20 @@ import sys
 
 from plumtree_quic import wire
 from plumtree_quic.cli.main import run
-from tests.rigs import terminals
-from tests.rigs.terminals import address_of, identity, terminal
+from tests.rigs.terminals import PROGRAM, address_of, identity, terminal
+
+NEWER = [sys.executable, "-m", "tests.rigs.newer"]
 
 
-def test_processes_with_different_wire_versions_form_one_cluster(files, capsys, monkeypatch):
-    def started(name, *options):
+def test_processes_with_different_wire_versions_form_one_cluster(files, capsys):
+    def started(name, program, *options):
         state = ("--state-dir", str(files / f"s{name}"))
         common = ("node", "--listen", "127.0.0.1:0", "--print", "--stdin")
-        return terminal(*common, *state, *identity(files, name), *options)
+        return terminal(*common, *state, *identity(files, name), *options, program=program)
 
-    with started("a") as a:
+    with started("a", PROGRAM) as a:
         seed = ("--seed", address_of(a))
-        monkeypatch.setattr(terminals, "PROGRAM", [sys.executable, "-m", "tests.rigs.newer"])
-        with started("b", *seed) as b, started("c", *seed) as c:
+        with started("b", NEWER, *seed) as b, started("c", NEWER, *seed) as c:
             nodes = {"a": a, "b": b, "c": c}
             for name, each in nodes.items():
                 for other in nodes.keys() - name:
